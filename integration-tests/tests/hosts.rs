@@ -55,6 +55,23 @@ pub(crate) fn trials() -> Vec<Trial> {
         ],
     );
 
+    // These need nothing of Debian 13.
+    let mut undelete_missing = systemd::missing_prerequisites();
+    undelete_missing.extend(host::missing_kubectl());
+    undelete_missing
+        .extend(["busybox", "pgbench"].into_iter().filter(|it| vm::which(it).is_none()));
+    trials.extend(host::trials_unless_missing(
+        &undelete_missing,
+        vec![
+            ("root_node_storage_drill_undelete_with_unit_per_daemon", || {
+                run_on_hosts_from(systemd::debian_root, 1, "undelete.sh", "")
+            }),
+            ("root_node_storage_drill_undelete_with_one_process", || {
+                run_on_hosts_from(systemd::debian_root, 1, "undelete.sh", "--one-process")
+            }),
+        ],
+    ));
+
     let mut storage_missing = missing.clone();
     storage_missing.extend(host::missing_kubectl());
     storage_missing
@@ -112,8 +129,17 @@ fn run(script: &mut Command) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Boots the hosts `n1` and so on in namespaces, and runs a script.
 fn run_on_hosts(count: usize, name: &str, argument: &str) -> anyhow::Result<()> {
+    run_on_hosts_from(|| systemd::copy_root(DEBIAN_13), count, name, argument)
+}
+
+/// Boots the hosts `n1` and so on in namespaces, each from a `new_root`, and runs a script.
+fn run_on_hosts_from(
+    new_root: fn() -> anyhow::Result<tempfile::TempDir>,
+    count: usize,
+    name: &str,
+    argument: &str,
+) -> anyhow::Result<()> {
     create_bridge()?;
     let mut script = script(name);
     let mut hosts = Vec::new();
@@ -124,7 +150,7 @@ fn run_on_hosts(count: usize, name: &str, argument: &str) -> anyhow::Result<()> 
         host::output("ip", &["link", "set", &name, "master", "switch"])?;
         network.run("ip", &["route", "add", "default", "via", GATEWAY])?;
 
-        let root = systemd::copy_root(DEBIAN_13)?;
+        let root = new_root()?;
         std::fs::write(root.path().join("etc/hostname"), &name)?;
         vm::install(&binary_path("ironclad")?, &root.path().join("release/ironclad"), root.path())?;
 

@@ -175,6 +175,11 @@ pub struct Config {
     pub container_log_max_size_mib: u32,
     /// Number of log files to keep per container, at least 2. Kubelet: `containerLogMaxFiles`.
     pub container_log_max_files: usize,
+    /// Seconds for which the logs of a deleted pod are kept. 0 keeps none.
+    pub deleted_pod_logs_retention_s: u32,
+    /// Size limit in MiB for the logs of all deleted pods on this node. The namespace that uses the
+    /// most loses its oldest first.
+    pub deleted_pod_logs_max_size_mib: u32,
     /// Seconds of inactivity after which exec, attach and port-forward sessions are closed. 0
     /// disables the timeout. Kubelet: `streamingConnectionIdleTimeout`.
     pub streaming_connection_idle_timeout_s: u32,
@@ -186,6 +191,9 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Directory for this node's new local volumes, unless their StorageClass names another.
     pub local_path: PathBuf,
+    /// Seconds for which a deleted local volume stays in the trash, unless its disk is needed. 0
+    /// deletes volumes at once, and empties the trash.
+    pub volume_trash_retention_s: u32,
     /// Directory for pod logs. Defaults to `/var/log/pods` with the default `data_dir` and the
     /// embedded containerd, and otherwise to `logs` in `data_dir`. Kubelet: `podLogsDir`.
     #[serde(with = "optional")]
@@ -273,10 +281,13 @@ impl Default for Config {
             runtime_handlers: BTreeMap::new(),
             container_log_max_size_mib: 10,
             container_log_max_files: 5,
+            deleted_pod_logs_retention_s: 7 * 24 * 3600,
+            deleted_pod_logs_max_size_mib: 256,
             streaming_connection_idle_timeout_s: 4 * 3600,
             node_lease_duration_s: 40,
             data_dir: "/var/lib/ironclad/node".into(),
             local_path: "/var/lib/ironclad/local-path".into(),
+            volume_trash_retention_s: 24 * 3600,
             log_dir: None,
             cgroup_root: "kubepods".into(),
             cgroup_driver: CgroupDriver::Auto,

@@ -27,11 +27,15 @@ use crate::pod::eviction::{
 };
 use crate::pod::runtime_config::NodeInfo;
 use crate::pod::{resources, runtime_config, uid};
+use crate::retention::{RetainedData, SpaceNeed};
 use crate::runtime::Runtime;
 use crate::volumes::VolumeManager;
 
 /// How often the eviction thresholds are checked.
 const MONITORING_PERIOD: Duration = Duration::from_secs(10);
+
+/// How long a check waits for the data of deleted objects to be deleted from one disk.
+const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The `eviction_signal` label of a pod that exceeded one of its own storage limits.
 const STORAGE_LIMIT_SIGNAL: &str = "ephemeralpodfs.limit";
@@ -72,6 +76,7 @@ pub(crate) struct EvictionManager {
     pub(crate) runtime: Runtime,
     pub(crate) volumes: VolumeManager,
     pub(crate) image_gc: Arc<ImageGcManager>,
+    pub(crate) retained: Arc<RetainedData>,
     pub(crate) evictor: Arc<dyn PodEvictor>,
     /// Publishes the signals that are under pressure, for admission and the node conditions.
     pub(crate) pressure: watch::Sender<Vec<EvictionSignal>>,
@@ -197,9 +202,9 @@ impl EvictionManager {
     /// Observes all eviction signals, publishes the pressure conditions, and returns the first
     /// threshold that is met.
     async fn observe_signals(&self, pressure: &mut PressureTracker) -> Option<ThresholdMet> {
-        let dirs = [self.data_dir.clone(), self.node.image_dir.clone()];
-        let read = self.ctx.tasks.spawn_blocking(move || dirs.map(|dir| MachineInfo::read(&dir)));
-        let [mut host, images] = read.await.ok()?;
+        use EvictionSignal::{Disk, ImageDisk, ImageInodes, Inodes};
+        let mut host = self.observe_disk(&self.data_dir, Disk, Inodes).await?;
+        let images = self.observe_disk(&self.node.image_dir, ImageDisk, ImageInodes).await?;
 
         // With reserved memory, pods reach their cgroup's limit before the host runs out.
         let cgroup_available = cgroup::memory_available(&self.node.cgroup_root);
@@ -217,6 +222,33 @@ impl EvictionManager {
         });
 
         thresholds_met.into_iter().next()
+    }
+
+    /// Reads the host's state with the file system of `dir`. If that is below a threshold, it first
+    /// deletes the data of deleted objects, which must never cause pressure.
+    async fn observe_disk(
+        &self,
+        dir: &Path,
+        bytes: EvictionSignal,
+        inodes: EvictionSignal,
+    ) -> Option<MachineInfo> {
+        let read = || {
+            let dir = dir.to_owned();
+            self.ctx.tasks.spawn_blocking(move || MachineInfo::read(&dir))
+        };
+        let host = read().await.ok()?;
+        if !self.allocatable_config.is_disk_low(&host, bytes, inodes) {
+            return Some(host);
+        }
+
+        let config = self.allocatable_config.clone();
+        let is_low = move |disk: &MachineInfo| config.is_disk_low(disk, bytes, inodes);
+        let freeing = self.retained.free_space(dir.to_owned(), SpaceNeed::Eviction, is_low);
+        match tokio::time::timeout(FREE_SPACE_TIMEOUT, freeing).await {
+            Ok(()) => read().await.ok(),
+            // The other signals cannot wait for a large volume. One without a capacity is ignored.
+            Err(_) => Some(MachineInfo { disk_bytes: 0, inodes: 0, ..host }),
+        }
     }
 
     /// Measures the resource usage of each pod.

@@ -8,6 +8,7 @@
 //! - `prober`: liveness, readiness and startup probes.
 //! - `status_manager`: writes pod status to the API server.
 //! - `eviction` and `node_shutdown`: node-pressure eviction and graceful node shutdown.
+//! - `retention`: expires the logs of deleted pods and the trash of local volumes.
 //! - `static_pods`: static pods and their mirror pods.
 //! - `plugin_manager`: registration of CSI and DRA plugins.
 //! - `cm`: the CPU, memory, device and topology managers, DRA, pod cgroups and node allocatable.
@@ -38,12 +39,14 @@ mod plugin_registration;
 pub mod pod;
 pub mod pod_workers;
 pub mod prober;
+mod retention;
 pub mod runtime;
 pub mod server;
 mod startup;
 mod static_pods;
 pub mod stats;
 mod status_manager;
+mod usage_history;
 pub mod volumes;
 
 use std::path::{Path, PathBuf};

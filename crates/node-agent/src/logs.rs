@@ -6,6 +6,7 @@
 //!
 //! Upstream: `k8s.io/cri-client/pkg/logs`.
 
+pub(crate) mod deleted_pods;
 pub(crate) mod rotation;
 pub(crate) mod symlinks;
 pub(crate) mod termination_message;

@@ -39,6 +39,8 @@ use crate::allocation::AllocationManager;
 use crate::cm::dra::DraManager;
 use crate::cm::pod_cgroups::PodCgroupManager;
 use crate::events::object_ref;
+use crate::logs::deleted_pods::DeletedPodLogs;
+use crate::logs::symlinks;
 use crate::metrics::KubeletMetrics;
 use crate::pod::eviction::EVICTED_REASON;
 use crate::pod::restart::should_restart;
@@ -96,6 +98,7 @@ pub(crate) struct WorkerDependencies {
     pub(crate) cgroups: Arc<PodCgroupManager>,
     pub(crate) dra: Arc<DraManager>,
     pub(crate) volumes: VolumeManager,
+    pub(crate) deleted_pod_logs: Arc<DeletedPodLogs>,
     pub(crate) watch_manager: Arc<WatchManager>,
     pub(crate) starter: Arc<StarterDependencies>,
     pub(crate) prober: Arc<Prober>,
@@ -468,8 +471,23 @@ impl PodWorker {
         let deps = &self.deps;
         deps.volumes.remove_pod_files(&self.uid).await?;
         deps.cgroups.remove_pod_cgroup(&self.uid).await?;
-        crate::logs::symlinks::remove_pod_logs(&deps.node.log_dir, &self.uid)?;
+        self.retire_logs().await?;
         deps.volumes.remove_pod_dir(&self.uid)
+    }
+
+    /// Moves the pod's logs to those of the deleted pods, where log collectors do not look.
+    async fn retire_logs(&self) -> std::io::Result<()> {
+        let deps = self.deps.clone();
+        let uid = self.uid.clone();
+        let moving = self.deps.ctx.tasks.spawn_blocking(move || {
+            if let Some(dir) = symlinks::find_pod_log_dir(&deps.node.log_dir, &uid)
+                && let Err(error) = deps.deleted_pod_logs.keep(&dir, &uid)
+            {
+                tracing::warn!(%error, pod_uid = uid, "failed to keep the logs of a deleted pod");
+            }
+            symlinks::remove_pod_logs(&deps.node.log_dir, &uid)
+        });
+        moving.await.map_err(std::io::Error::other)?
     }
 
     /// Reacts to changes in the pod since the previous sync.

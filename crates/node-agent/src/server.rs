@@ -38,13 +38,15 @@ use wire::apiserver as pb;
 use wire::apiserver::node_server::{Node, NodeServer};
 use wire::apiserver::system_logs_server::SystemLogsServer;
 
-use crate::logs::{LogOptions, LogReader};
+use crate::logs::deleted_pods::{DeletedPodLogs, instance_logs};
+use crate::logs::{LogOptions, LogReader, symlinks};
 use crate::pod::runtime_config::NodeInfo;
 use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState};
 use crate::prober::manager::ProbeMetrics;
 use crate::runtime::containerd::exec::{ExecCommand, ExecProcess};
 use crate::runtime::{Error, Runtime};
 use crate::stats::{NodeUsage, StatsSample};
+use crate::usage_history::{self, UsageHistory};
 use attach::StreamSession;
 pub use blobs::BlobService;
 use idle_timeout::{IdleTimeout, MessageStream};
@@ -76,10 +78,12 @@ pub struct NodeService {
     scratch_dir: PathBuf,
     pub(crate) node: Arc<NodeInfo>,
     pub(crate) last_sample: Arc<Mutex<Option<StatsSample>>>,
+    usage_history: Arc<Mutex<UsageHistory>>,
     pub(crate) probe_metrics: Arc<ProbeMetrics>,
     recent_grants: secure_serving::RecentGrants,
     pub(crate) volumes: Option<crate::volumes::VolumeManager>,
     pub(crate) blobs: Option<BlobService>,
+    pub(crate) deleted_pod_logs: Option<Arc<DeletedPodLogs>>,
     /// The idle timeout of streaming sessions. Zero disables it.
     pub(crate) idle_timeout: Duration,
     /// Whether `/logs/` is served.
@@ -110,10 +114,12 @@ impl NodeService {
             scratch_dir,
             node,
             last_sample,
+            usage_history: Arc::default(),
             probe_metrics,
             recent_grants: secure_serving::RecentGrants::default(),
             volumes: None,
             blobs: None,
+            deleted_pod_logs: None,
             idle_timeout: Duration::ZERO,
             enable_system_log_handler: false,
         }
@@ -236,6 +242,16 @@ impl NodeService {
         let reader = LogReader::open(&PathBuf::from(&container.log_path), options)
             .map_err(|e| Status::not_found(format!("failed to open the log: {e}")))?;
         let follow = Some(FollowedContainer { pod_uid: uid.to_owned(), id: container.id.clone() });
+
+        let output = self.stream_log(reader, follow).map(|chunk| chunk.map(|it| stdout(it.data)));
+        Ok(Response::new(Box::pin(output)))
+    }
+
+    fn stream_log(
+        &self,
+        reader: LogReader,
+        follow: Option<FollowedContainer>,
+    ) -> MessageStream<pb::LogChunk> {
         let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);
         let service = self.clone();
 
@@ -245,9 +261,30 @@ impl NodeService {
             }
         });
 
-        let output = ReceiverStream::new(rx)
-            .map(|chunk| chunk.map(|chunk: pb::LogChunk| stdout(chunk.data)));
-        Ok(Response::new(Box::pin(output)))
+        Box::pin(ReceiverStream::new(rx))
+    }
+
+    /// Opens the log of a deleted pod. It blocks.
+    fn open_deleted_log(&self, request: &pb::LogsRequest) -> Result<LogReader, Status> {
+        let options = log_options(request, self.ctx.clock.now())?;
+        let open = |pod_dir: Option<PathBuf>| {
+            let logs = instance_logs(&pod_dir?, &request.container);
+            LogReader::open(logs.get(usize::from(request.previous))?, options.clone()).ok()
+        };
+
+        // The pod may still be stopping, and its logs may be moved at any moment.
+        let reader = open(symlinks::find_pod_log_dir(&self.node.log_dir, &request.uid))
+            .or_else(|| open(self.deleted_pod_logs.as_ref()?.find(&request.uid)));
+        reader.ok_or_else(|| {
+            Status::failed_precondition(format!(
+                "node {} has no {}log of container {:?} in the deleted pod {:?}. It never ran, or \
+                 the log has expired or was deleted to free space",
+                self.node.name,
+                if request.previous { "previous " } else { "" },
+                request.container,
+                request.pod
+            ))
+        })
     }
 
     /// Relays a session of the runtime's streaming server to the client.
@@ -277,6 +314,22 @@ impl NodeService {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let node = NodeUsage::parse(&read("/proc/stat"), &read("/proc/meminfo"));
         Ok(StatsSample { timestamp: self.ctx.clock.now(), node, containers })
+    }
+
+    /// Samples the usage of the node and its pods until the task is cancelled.
+    pub(crate) async fn record_usage(self) {
+        loop {
+            match self.sample().await {
+                Ok(sample) => self.usage_history.lock().record(&sample, |container| {
+                    let pod = self.cache.get::<Pod>(&container.namespace, &container.pod)?;
+                    let mut owners = pod.metadata.owner_references.iter().flatten();
+                    Some(owners.find(|owner| owner.controller == Some(true))?.uid.clone())
+                }),
+                Err(error) => tracing::debug!(%error, "failed to sample the resource usage"),
+            }
+
+            tokio::time::sleep(usage_history::until_next_sample(self.ctx.clock.now())).await;
+        }
     }
 }
 
@@ -674,6 +727,13 @@ impl Node for NodeService {
         request: Request<pb::LogsRequest>,
     ) -> Result<Response<Self::LogsStream>, Status> {
         let request = request.into_inner();
+        if request.deleted {
+            let service = self.clone();
+            let opened = self.ctx.tasks.spawn_blocking(move || service.open_deleted_log(&request));
+            let reader = opened.await.map_err(|e| Status::internal(e.to_string()))??;
+            return Ok(Response::new(self.stream_log(reader, None)));
+        }
+
         let pod = self.find_pod(&request.namespace, &request.pod, &request.uid).await?;
         let container =
             match select_container(&pod, &request.pod, &request.container, Instance::Latest) {
@@ -696,16 +756,7 @@ impl Node for NodeService {
         let reader = opened
             .map_err(|e| Status::internal(e.to_string()))?
             .map_err(|e| Status::not_found(format!("failed to open the log: {e}")))?;
-        let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);
-        let service = self.clone();
-
-        self.ctx.tasks.spawn(async move {
-            if let Err(status) = send_log(service, reader, follow, &tx).await {
-                drop(tx.send(Err(status)).await);
-            }
-        });
-
-        Ok(Response::new(Box::pin(ReceiverStream::new(rx))))
+        Ok(Response::new(self.stream_log(reader, follow)))
     }
 
     async fn exec(
@@ -800,6 +851,14 @@ impl Node for NodeService {
         Ok(Response::new(pb::SocketsReply {
             addresses: sockets.iter().map(ToString::to_string).collect(),
         }))
+    }
+
+    async fn usage_history(
+        &self,
+        request: Request<pb::UsageHistoryRequest>,
+    ) -> Result<Response<pb::UsageHistoryReply>, Status> {
+        let points = self.usage_history.lock().query(request.get_ref());
+        Ok(Response::new(pb::UsageHistoryReply { points }))
     }
 
     async fn stats(

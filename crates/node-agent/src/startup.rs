@@ -4,6 +4,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use client::{Cache, Client, EventType, InformerSpec, Recorder};
@@ -24,6 +25,7 @@ use crate::host::cni::CniProvider;
 use crate::host::machine_info::{DnsSettings, MachineInfo};
 use crate::host::{cgroup, cni};
 use crate::images::{blob_store, builtin, content, gc, puller};
+use crate::logs::deleted_pods::{DeletedPodLogs, RetentionPolicy};
 use crate::logs::rotation;
 use crate::node_status::{NodeSettings, NodeStatusUpdater, build_node_info};
 use crate::pod::eviction::EvictionSignal;
@@ -34,6 +36,7 @@ use crate::pod_workers::registry::WorkerRegistry;
 use crate::pod_workers::start::StarterDependencies;
 use crate::pod_workers::start_limiter::StartLimiter;
 use crate::prober::manager::{ProbeMetrics, Prober};
+use crate::retention::RetainedData;
 use crate::runtime;
 use crate::runtime::Runtime;
 use crate::runtime::containerd::{cgroup_driver, snapshotter};
@@ -102,12 +105,14 @@ pub(crate) async fn start_agent(
     let local_volumes = volumes::local::start_driver(
         &config.data_dir,
         &config.local_path,
+        Duration::from_secs(config.volume_trash_retention_s.into()),
         &name,
         cgroup_root,
         &csi_drivers,
         ctx,
     );
-    volumes.local = Some(local_volumes.await?);
+    let local_volumes = local_volumes.await?;
+    volumes.local = Some(local_volumes.clone());
     volumes.events = Some(events.clone());
     if config.containerd_address.is_none() {
         volumes.snapshotter = snapshotter::in_use(&embedded_containerd(config).dir);
@@ -131,6 +136,11 @@ pub(crate) async fn start_agent(
         puller: Arc::new(puller),
         events,
         volumes,
+        retained: Arc::new(RetainedData::new(
+            local_volumes,
+            deleted_pod_logs(config, ctx),
+            ctx.clone(),
+        )),
         workers: Arc::default(),
         probe_metrics: Arc::default(),
         pressure: watch::Sender::new(Vec::new()),
@@ -143,6 +153,14 @@ pub(crate) async fn start_agent(
     wiring.start_node_status(settings, cni_conf_dir);
     wiring.start_housekeeping();
     Ok(wiring.node_service())
+}
+
+fn deleted_pod_logs(config: &Config, ctx: &Context) -> DeletedPodLogs {
+    let policy = RetentionPolicy {
+        max_age: Duration::from_secs(config.deleted_pod_logs_retention_s.into()),
+        max_bytes: u64::from(config.deleted_pod_logs_max_size_mib) << 20,
+    };
+    DeletedPodLogs::new(config.data_dir.join("deleted-pod-logs"), policy, ctx.clock.clone())
 }
 
 /// Serves the local health endpoint, and registers the metrics that follow from the configuration.
@@ -231,6 +249,7 @@ struct Wiring<'a> {
     puller: Arc<puller::ImagePuller>,
     events: Recorder,
     volumes: VolumeManager,
+    retained: Arc<RetainedData>,
     devices: Arc<device_manager::DeviceManager>,
     dra: Arc<dra::DraManager>,
     assignments: Arc<state::AssignmentState>,
@@ -301,6 +320,7 @@ impl Wiring<'_> {
             cgroups,
             dra: self.dra.clone(),
             volumes: self.volumes.clone(),
+            deleted_pod_logs: self.retained.logs.clone(),
             watch_manager: Arc::new(WatchManager::new(self.client.clone(), self.ctx.clone())),
             starter: Arc::new(starter),
             prober: Arc::new(prober),
@@ -322,7 +342,7 @@ impl Wiring<'_> {
             self.node.clone(),
             self.ctx.clone(),
         ));
-        tasks.spawn_loop("images", image_gc.clone().run());
+        tasks.spawn_loop("images", image_gc.clone().run(self.retained.clone()));
 
         let eviction = EvictionManager {
             allocatable_config: settings.allocatable_config.clone(),
@@ -332,6 +352,7 @@ impl Wiring<'_> {
             runtime: self.runtime.clone(),
             volumes: self.volumes.clone(),
             image_gc,
+            retained: self.retained.clone(),
             evictor: self.workers.clone(),
             pressure: self.pressure.clone(),
             events: self.events.clone(),
@@ -403,6 +424,7 @@ impl Wiring<'_> {
 
         let reclaim = volumes::reclaim::run(self.volumes.clone(), self.ctx.clone());
         tasks.spawn_critical("volumes", reclaim);
+        tasks.spawn_loop("retention", self.retained.clone().run());
 
         let logs = PathBuf::from(self.config.pod_logs_dir());
         let policy = rotation::LogRotatePolicy {
@@ -427,9 +449,10 @@ impl Wiring<'_> {
         );
 
         let idle_seconds = self.config.streaming_connection_idle_timeout_s;
-        service.idle_timeout = std::time::Duration::from_secs(idle_seconds.into());
+        service.idle_timeout = Duration::from_secs(idle_seconds.into());
         service.enable_system_log_handler = self.config.enable_system_log_handler;
         service.probe_metrics = self.probe_metrics;
+        service.deleted_pod_logs = Some(self.retained.logs.clone());
         service.volumes = Some(self.volumes);
 
         let blobs = blob_store::BlobStores::new(self.config.data_dir.join("registry"));
@@ -439,6 +462,7 @@ impl Wiring<'_> {
             ctx: self.ctx.clone(),
         });
 
+        self.ctx.tasks.spawn_loop("usage history", service.clone().record_usage());
         service
     }
 }

@@ -29,7 +29,7 @@ snapshot_and_restore() {
   prints 'true ' field '.status.readyToUse} {.status.error' volumesnapshot "$1"
   kubectl delete "volumesnapshot/$1" "pvc/$1-copy" --timeout ${TIMEOUT_SECONDS}s
   eventually prints '' kubectl get volumesnapshotcontents,pv -o name
-  eventually prints '' find "$CLUSTER_DIR/local-path" -name file
+  eventually prints '' find "$CLUSTER_DIR/local-path" -name file -not -path '*/trash-*'
 }
 
 add_shell && load_image sh sh

@@ -721,7 +721,7 @@ async fn provisions_local_volumes() -> anyhow::Result<()> {
         })
         .await?;
 
-    // The PVC is protected while pods use it. Deleting it removes the directory.
+    // The PVC is protected while pods use it. Deleting it moves the directory to the trash.
     watcher
         .client
         .delete::<PersistentVolumeClaim>("default", "data", DeleteOptions::default())
@@ -730,6 +730,9 @@ async fn provisions_local_volumes() -> anyhow::Result<()> {
         watcher.client.delete::<Pod>("default", name, DeleteOptions::default()).await?;
     }
     watcher.wait_for("the volume is gone", |s| (volumes(s) == 0).then_some(())).await?;
-    ensure!(!std::path::Path::new(&path).exists(), "{path} is still there");
+
+    let entries = std::fs::read_dir(cluster.dir().join("local-path"))?;
+    let left: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
+    ensure!(left == [&*format!("trash-{name}")], "only the claim's volume is kept: {left:?}");
     cluster.check_log(&[])
 }

@@ -150,6 +150,7 @@ async fn serve_logs(
         since_time: query.text("sinceTime"),
         tail_lines: query.int("tailLines")?,
         limit_bytes: query.int("limitBytes")?,
+        deleted: false,
     };
 
     let mut agent = nodes.dedicated_client(&location.node)?;

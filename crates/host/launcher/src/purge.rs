@@ -15,7 +15,7 @@ use host::data_dir::ownership::{
 use host::data_dir::{BACKUP_DIRECTORY, DataDir, OLD_DATA_PREFIX, RECOVERY_STAGING_DIR};
 
 /// How the names of the directories of local volumes and their snapshots begin.
-const VOLUME_PREFIXES: [&str; 2] = ["pvc-", "snapshot-"];
+const VOLUME_PREFIXES: [&str; 3] = ["pvc-", "snapshot-", "trash-"];
 
 /// What a purge may do beyond its defaults.
 #[derive(Debug, Clone, Copy, Default)]

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use client::local_volumes::LAST_BACKUP_ANNOTATION;
+use client::local_volumes::{
+    BACKUP_ERROR_ANNOTATION, BACKUP_REQUEST_ANNOTATION, LAST_BACKUP_ANNOTATION,
+};
 use host::settings::BackupConfig;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
@@ -20,11 +22,6 @@ use crate::repository::rest_server::{self, Access};
 use crate::repository::{Target, Trigger, VolumeBackup, hex};
 use crate::volume::{PROGRESS_ANNOTATION, Volume};
 
-/// Asks for a manual backup. The controller removes it after one attempt, unless its value has changed.
-const REQUEST_ANNOTATION: &str = "ironclad.io/backup-requested";
-/// Says why the last backup failed.
-pub(crate) const ERROR_ANNOTATION: &str = "ironclad.io/backup-error";
-
 const PASSWORD_NAMESPACE: &str = "kube-system";
 const PASSWORD_SECRET: &str = "volume-backup-password";
 const PASSWORD_KEY: &str = "password";
@@ -36,13 +33,13 @@ impl Volume {
     /// Returns whether a manual backup is waiting or running.
     #[must_use]
     pub fn is_backup_requested(&self) -> bool {
-        self.annotation(REQUEST_ANNOTATION).is_some()
+        self.annotation(BACKUP_REQUEST_ANNOTATION).is_some()
     }
 
     /// Returns why the last backup failed, if it did.
     #[must_use]
     pub fn backup_error(&self) -> Option<&str> {
-        self.annotation(ERROR_ANNOTATION)
+        self.annotation(BACKUP_ERROR_ANNOTATION)
     }
 
     /// Returns how many seconds ago the scheduled backup became due, which is negative before that.
@@ -62,7 +59,9 @@ impl Volume {
 /// # Errors
 /// If the API request fails.
 pub async fn request(cluster: &Cluster, volume: &Volume) -> anyhow::Result<()> {
-    cluster.annotate(volume, json!({REQUEST_ANNOTATION: uuid::Uuid::new_v4().to_string()})).await
+    cluster
+        .annotate(volume, json!({BACKUP_REQUEST_ANNOTATION: uuid::Uuid::new_v4().to_string()}))
+        .await
 }
 
 /// Returns the password of the cluster's repositories, and generates it on first use.
@@ -153,7 +152,7 @@ pub(crate) async fn run(
 
     let result = back_up(cluster, config, &volume, trigger, now).await;
     let error = result.as_ref().err().map(|error| format!("{error:#}"));
-    let mut outcome = json!({PROGRESS_ANNOTATION: null, ERROR_ANNOTATION: error});
+    let mut outcome = json!({PROGRESS_ANNOTATION: null, BACKUP_ERROR_ANNOTATION: error});
     if result.is_ok() {
         outcome[LAST_BACKUP_ANNOTATION] = apimachinery::time::format(now).into();
     }
@@ -161,9 +160,10 @@ pub(crate) async fn run(
     // A request that came during the backup wants data from after it began.
     let latest = cluster.volume(name).await?;
     if trigger == Trigger::Manual
-        && latest.annotation(REQUEST_ANNOTATION) == volume.annotation(REQUEST_ANNOTATION)
+        && latest.annotation(BACKUP_REQUEST_ANNOTATION)
+            == volume.annotation(BACKUP_REQUEST_ANNOTATION)
     {
-        outcome[REQUEST_ANNOTATION] = json!(null);
+        outcome[BACKUP_REQUEST_ANNOTATION] = json!(null);
     }
 
     cluster.annotate(&volume, outcome).await?;

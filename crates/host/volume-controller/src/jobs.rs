@@ -30,7 +30,7 @@ use crate::snapshots::resources::{
     CustomResourceDefinition, VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent,
 };
 use crate::volume::{ERROR_ANNOTATION, PROGRESS_ANNOTATION, Volume};
-use crate::{backups, images, populate, restore, snapshots};
+use crate::{backups, images, populate, restore, snapshots, trash};
 
 /// How often the jobs are derived without any change, to find the backups that are due.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -189,13 +189,18 @@ impl Controller {
             .start(&self.ctx.scoped(leading.clone()));
         core.wait_for_sync().await;
 
+        let undelete = trash::run(&self.cluster, &core, &self.events);
+        futures::future::join(self.run_jobs(&core, nodes, leading), undelete).await;
+    }
+
+    async fn run_jobs(self: &Arc<Self>, core: &Cache, nodes: &Cache, leading: &CancellationToken) {
         let mut changes = [core.changes(), nodes.changes()];
         let mut snapshot_cache: Option<SnapshotCache> = None;
         let mut running: BTreeMap<Job, DropGuard> = BTreeMap::new();
         let backup_interval = Duration::from_secs(self.config.backup.interval_s.max(1));
 
         loop {
-            if !snapshots::is_api_installed(&core) {
+            if !snapshots::is_api_installed(core) {
                 snapshot_cache = None;
             } else if snapshot_cache.is_none() {
                 snapshot_cache = Some(self.watch_snapshots(leading));
@@ -203,16 +208,16 @@ impl Controller {
 
             let volumes: Vec<Volume> =
                 core.list().iter().filter_map(|it| Volume::new(it)).collect();
-            let mut wanted = self.volume_jobs(&core, &volumes);
-            wanted.extend(capacity_jobs(&core, &volumes, nodes_with_driver(nodes)));
+            let mut wanted = self.volume_jobs(core, &volumes);
+            wanted.extend(capacity_jobs(core, &volumes, nodes_with_driver(nodes)));
             if let Some(snapshots) = snapshot_cache.as_ref().filter(|it| it.cache.is_synced()) {
-                wanted.extend(snapshot_jobs(&snapshots.cache, &core));
+                wanted.extend(snapshot_jobs(&snapshots.cache, core));
             }
 
             if snapshot_cache.iter().all(|it| it.cache.is_synced()) {
                 let sources =
                     snapshot_cache.iter().flat_map(|it| snapshots::source_claims(&it.cache));
-                wanted.extend(protection_jobs(&core, &volumes, sources.collect()));
+                wanted.extend(protection_jobs(core, &volumes, sources.collect()));
             }
 
             running.retain(|job, _| wanted.contains(job));

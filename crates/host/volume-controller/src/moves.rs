@@ -317,7 +317,7 @@ pub async fn replace_with_backup(
     annotations[BACKUP_DIR_ANNOTATION] = json!(backup_dir);
     annotations[local_volumes::LAST_BACKUP_ANNOTATION] =
         apimachinery::time::format(backup.created_at).into();
-    annotations[crate::backups::ERROR_ANNOTATION] = json!(null);
+    annotations[client::local_volumes::BACKUP_ERROR_ANNOTATION] = json!(null);
 
     // The volume may have been expanded after the backup that the cluster was restored from.
     if actual_bytes(&backup.claim) > Some(volume.local.capacity_bytes) {

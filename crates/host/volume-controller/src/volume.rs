@@ -2,14 +2,10 @@
 
 use client::Key;
 use client::local_volumes::{self, LocalVolume};
+pub(crate) use client::local_volumes::{ERROR_ANNOTATION, PROGRESS_ANNOTATION};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use wire::apiserver as pb;
-
-/// Says what the controller is doing with a volume.
-pub(crate) const PROGRESS_ANNOTATION: &str = "ironclad.io/progress";
-/// Says why the last attempt to fill or move a volume failed.
-pub(crate) const ERROR_ANNOTATION: &str = "ironclad.io/error";
 
 /// A claim or snapshot to copy.
 pub(crate) struct DataSource {

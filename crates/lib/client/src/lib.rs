@@ -9,6 +9,7 @@
 //! - `scheduling_helpers`: node selector, node affinity, toleration and host port matching.
 //! - `ingress_ports`: the host ports that the built-in Ingress controller has claimed.
 //! - `local_volumes`: how PersistentVolumes of the built-in storage driver are described.
+//! - `undeleted_claims`: which data an undeleted PersistentVolumeClaim gets back.
 //! - `leader_election`: Lease-based leader election.
 //! - `events`: the event recorder.
 //!
@@ -29,6 +30,7 @@ mod metrics;
 mod object;
 pub mod plan;
 pub mod scheduling_helpers;
+pub mod undeleted_claims;
 pub mod workqueue;
 
 pub use apimachinery::Subresource;

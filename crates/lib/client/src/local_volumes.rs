@@ -43,6 +43,15 @@ pub const FROM_DATA_SOURCE: &str = "data-source";
 
 /// When the last good backup of a volume was taken, in RFC 3339.
 pub const LAST_BACKUP_ANNOTATION: &str = "ironclad.io/last-backup";
+/// Asks for a manual backup. The controller removes it after one attempt, unless its value has
+/// changed.
+pub const BACKUP_REQUEST_ANNOTATION: &str = "ironclad.io/backup-requested";
+/// Says why the last backup of a volume failed.
+pub const BACKUP_ERROR_ANNOTATION: &str = "ironclad.io/backup-error";
+/// Says what the volume controller is doing with a volume.
+pub const PROGRESS_ANNOTATION: &str = "ironclad.io/progress";
+/// Says why the last attempt to fill or move a volume failed.
+pub const ERROR_ANNOTATION: &str = "ironclad.io/error";
 /// With the value `false`, this annotation of a claim excludes its volume from backups.
 pub const BACKUP_ANNOTATION: &str = "ironclad.io/backup";
 
@@ -154,12 +163,17 @@ pub fn claim_names(pod: &Pod) -> Vec<String> {
     names.collect()
 }
 
+/// Returns whether a claim belongs to a generic ephemeral volume.
+#[must_use]
+pub fn is_ephemeral(claim: &PersistentVolumeClaim) -> bool {
+    let mut owners = claim.metadata.owner_references.iter().flatten();
+    owners.any(|owner| owner.kind == "Pod" && owner.controller == Some(true))
+}
+
 /// Returns whether backups include the volume of a claim. They leave out ephemeral volumes.
 #[must_use]
 pub fn is_backed_up(claim: &PersistentVolumeClaim) -> bool {
-    let mut owners = claim.metadata.owner_references.iter().flatten();
-    let is_ephemeral = owners.any(|owner| owner.kind == "Pod" && owner.controller == Some(true));
-    !is_ephemeral && annotation(&claim.metadata, BACKUP_ANNOTATION) != Some("false")
+    !is_ephemeral(claim) && annotation(&claim.metadata, BACKUP_ANNOTATION) != Some("false")
 }
 
 /// Returns the `spec.nodeAffinity` of a volume on `node`.

@@ -127,7 +127,7 @@ fn stage(
     }
 
     // `fstrim` on the host frees the unused parts of the image.
-    if let Err(error) = image::allocate(&record.image_file(), 0) {
+    if let Err(error) = image::allocate(&record.image_file(), 0, &store.trash) {
         tracing::warn!(%error, volume = id, "failed to reserve the space of a volume");
     }
     fs::create_dir_all(path)?;
@@ -158,7 +158,7 @@ fn publish(store: &VolumeStore, id: &str, request: &pb::NodePublishVolumeRequest
 
 fn expand(store: &VolumeStore, id: &str, path: &Path, bytes: u64) -> Result<u64> {
     let mut record = store.complete_volume(id)?;
-    image::allocate(&record.image_file(), image::image_bytes(record.format, bytes))?;
+    image::allocate(&record.image_file(), image::image_bytes(record.format, bytes), &store.trash)?;
     record.capacity_bytes = record.capacity_bytes.max(bytes);
     record.is_growth_pending = true;
     store.volumes.write(&record)?;

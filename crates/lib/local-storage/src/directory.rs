@@ -11,7 +11,7 @@ use std::{fs, io};
 
 use crate::error::{Error, Result};
 use crate::host::{if_exists, sync_parent};
-use crate::record::{Record, SNAPSHOT_PREFIX};
+use crate::record::{Record, SNAPSHOT_PREFIX, TRASH_PREFIX};
 
 /// Any user that a pod runs as must be able to write. The parent keeps the host's users out.
 pub(crate) const VOLUME_MODE: u32 = 0o777;
@@ -78,7 +78,8 @@ pub(crate) fn restrict_root(root: &Path) -> Result<()> {
         return Ok(());
     }
 
-    let is_ours = |name: &str| name.starts_with("pvc-") || name.starts_with(SNAPSHOT_PREFIX);
+    let is_ours =
+        |name: &str| ["pvc-", SNAPSHOT_PREFIX, TRASH_PREFIX].iter().any(|it| name.starts_with(it));
     if mode != OLD_MODE && !root.ends_with("local-path") && !holds_only(root, is_ours)? {
         return Err(Error::SharedParent(root.to_owned()));
     }

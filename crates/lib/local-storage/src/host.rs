@@ -14,9 +14,20 @@ const MAX_RESERVE_BYTES: u64 = 6 << 30;
 
 /// The space on a file system, in bytes.
 pub(crate) struct DiskSpace {
-    /// What is free above the reserve.
-    pub(crate) usable: u64,
+    free: u64,
     reserve: u64,
+}
+
+impl DiskSpace {
+    /// Returns what would be free above the reserve if `bytes` were deleted.
+    pub(crate) fn usable_after_freeing(&self, bytes: u64) -> u64 {
+        self.free.saturating_add(bytes).saturating_sub(self.reserve)
+    }
+
+    /// Returns whether less than a quarter of the reserve is free above it.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.usable_after_freeing(0) < self.reserve / 4
+    }
 }
 
 /// Returns the space on the file system that holds `path`, or would hold it.
@@ -24,7 +35,7 @@ pub(crate) fn disk_space(path: &Path) -> Result<DiskSpace> {
     let existing = path.ancestors().find(|path| path.exists()).unwrap_or(path);
     let disk = rustix::fs::statvfs(existing)?;
     let reserve = (disk.f_blocks * disk.f_frsize / 100 * RESERVE_PERCENT).min(MAX_RESERVE_BYTES);
-    Ok(DiskSpace { usable: (disk.f_bavail * disk.f_frsize).saturating_sub(reserve), reserve })
+    Ok(DiskSpace { free: disk.f_bavail * disk.f_frsize, reserve })
 }
 
 /// Checks that writing `bytes` below `path` leaves the host enough space.
@@ -32,9 +43,9 @@ pub(crate) fn disk_space(path: &Path) -> Result<DiskSpace> {
 /// # Errors
 /// `DiskFull` if it does not.
 pub fn check_free_space(path: &Path, bytes: u64) -> Result<()> {
-    let DiskSpace { usable, reserve } = disk_space(path)?;
-    if usable <= bytes {
-        return Err(Error::DiskFull { path: path.to_owned(), reserve_bytes: reserve });
+    let space = disk_space(path)?;
+    if space.usable_after_freeing(0) <= bytes {
+        return Err(Error::DiskFull { path: path.to_owned(), reserve_bytes: space.reserve });
     }
     Ok(())
 }
@@ -62,6 +73,12 @@ pub(crate) fn one_line(output: &[u8]) -> String {
 /// Deletes a tree if it exists. Unlike `remove_dir_all`, `rm` handles any depth.
 pub(crate) fn remove_tree(path: &Path) -> Result<()> {
     run("rm", &["--recursive", "--force", "--one-file-system", "--"], &[path]).map(drop)
+}
+
+/// Returns the disk space that a tree occupies, in bytes. Like `rm`, `du` handles any depth.
+pub(crate) fn used_bytes(path: &Path) -> Option<u64> {
+    let options = ["--summarize", "--one-file-system", "--block-size=1", "--"];
+    run("du", &options, &[path]).ok()?.split_whitespace().next()?.parse().ok()
 }
 
 /// Returns whether something is mounted at `path`.

@@ -15,6 +15,7 @@ use crate::directory::{LOST_AND_FOUND, VOLUME_MODE};
 use crate::error::{Error, Result};
 use crate::host::{self, if_exists, run};
 use crate::record::{Format, Record, Records};
+use crate::trash::Trash;
 
 /// Sizes are multiples of this, so that any sector and block size fits.
 const ALIGNMENT_BYTES: u64 = 4096;
@@ -40,11 +41,11 @@ pub(crate) fn exists(record: &Record) -> Result<bool> {
 }
 
 /// Creates an empty image. It gets its name only when it is complete.
-pub(crate) fn create(record: &Record, mounts_dir: &Path) -> Result<()> {
+pub(crate) fn create(record: &Record, mounts_dir: &Path, trash: &Trash) -> Result<()> {
     let bytes = image_bytes(record.format, record.capacity_bytes);
     let partial = record.image_file().with_extension("new");
     host::remove_tree(&partial)?;
-    host::check_free_space(record.root(), bytes)?;
+    trash.ensure_free_space(record.root(), bytes)?;
 
     daemon::private_files::create_dir(&record.path)?;
     File::options().write(true).create_new(true).mode(0o600).open(&partial)?.set_len(bytes)?;
@@ -61,14 +62,14 @@ pub(crate) fn create(record: &Record, mounts_dir: &Path) -> Result<()> {
         fs::set_permissions(&mount.0, fs::Permissions::from_mode(VOLUME_MODE))?;
     }
 
-    allocate(&partial, bytes)?;
+    allocate(&partial, bytes, trash)?;
     fs::rename(&partial, record.image_file())?;
     host::sync_parent(&record.image_file())?;
     Ok(host::sync_parent(&record.path)?)
 }
 
 /// Grows an image to at least `bytes`, and reserves the space of its holes.
-pub(crate) fn allocate(image: &Path, bytes: u64) -> Result<()> {
+pub(crate) fn allocate(image: &Path, bytes: u64, trash: &Trash) -> Result<()> {
     let no_follow = OFlags::NOFOLLOW.bits().cast_signed();
     let file = File::options().write(true).custom_flags(no_follow).open(image)?;
     let metadata = file.metadata()?;
@@ -76,7 +77,7 @@ pub(crate) fn allocate(image: &Path, bytes: u64) -> Result<()> {
     let bytes = bytes.max(metadata.len());
     let missing_bytes = bytes.saturating_sub(metadata.blocks() * 512);
     if missing_bytes > 0 {
-        host::check_free_space(image, missing_bytes)?;
+        trash.ensure_free_space(image, missing_bytes)?;
     }
 
     match rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes) {

@@ -3,6 +3,7 @@
 //! A volume is a directory. It holds either the pod's files, or one image file of a fixed size.
 //!
 //! - [`VolumeStore`] creates, checks, fills and deletes volumes, and takes their snapshots.
+//! - [`Trash`] keeps deleted volumes for a while.
 //! - [`csi`] serves the store through the Container Storage Interface.
 //! - [`tools`] runs rsync and restic on a volume, for moves and backups.
 //!
@@ -19,9 +20,11 @@ mod record;
 mod snapshot;
 mod store;
 pub mod tools;
+mod trash;
 
 pub use error::Error;
 pub use host::check_free_space;
 pub use image::detach_all as detach_block_devices;
 pub use snapshot::{SnapshotInfo, TemporarySnapshot};
 pub use store::{Contents, Creation, PodCgroups, Source, StoreConfig, VolumeStore};
+pub use trash::Trash;

@@ -21,6 +21,9 @@ const MAX_ID_BYTES: usize = 240;
 /// The start of the name of a snapshot's directory, which lies beside its volume.
 pub(crate) const SNAPSHOT_PREFIX: &str = "snapshot-";
 
+/// The start of the name of a deleted volume's directory, which lies where the volume was.
+pub(crate) const TRASH_PREFIX: &str = "trash-";
+
 /// The driver's directory, relative to the node agent's. Earlier releases kept the identity of each
 /// volume there, in a file with its name.
 pub(crate) const STATE_DIR: &str = "plugins/ironclad.io/local-path";
@@ -46,6 +49,17 @@ impl From<VolumeFormat> for Format {
             VolumeFormat::Ext4 => Self::Ext4,
             VolumeFormat::Xfs => Self::Xfs,
             VolumeFormat::Block => Self::Block,
+        }
+    }
+}
+
+impl From<Format> for VolumeFormat {
+    fn from(format: Format) -> Self {
+        match format {
+            Format::Directory => Self::Directory,
+            Format::Ext4 => Self::Ext4,
+            Format::Xfs => Self::Xfs,
+            Format::Block => Self::Block,
         }
     }
 }
@@ -92,6 +106,23 @@ pub(crate) struct Record {
     pub(crate) source: Option<String>,
     /// When a snapshot was taken, in Unix seconds.
     pub(crate) created_seconds: i64,
+    /// Set for a volume in the trash.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) deletion: Option<Deletion>,
+}
+
+/// Whose volume was deleted, and when.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Deletion {
+    pub(crate) namespace: String,
+    pub(crate) namespace_uid: String,
+    pub(crate) claim: String,
+    pub(crate) claim_uid: String,
+    /// In Unix milliseconds.
+    pub(crate) deleted_millis: i64,
+    /// The disk space that the volume occupies.
+    pub(crate) used_bytes: u64,
 }
 
 impl Record {
@@ -107,7 +138,15 @@ impl Record {
             is_growth_pending: false,
             source: None,
             created_seconds: 0,
+            deletion: None,
         }
+    }
+
+    /// Returns `false` if an administrator has written a PersistentVolume for a directory that is
+    /// not ours.
+    pub(crate) fn is_provisioned(&self) -> bool {
+        let name = self.path.file_name().unwrap_or_default().to_string_lossy();
+        name.split('_').next() == self.id.split('_').next()
     }
 
     pub(crate) fn image_file(&self) -> PathBuf {

@@ -136,7 +136,7 @@ impl VolumeStore {
 
     fn fill_snapshot(&self, volume: &Record, snapshot: &mut Record) -> Result<()> {
         host::remove_tree(&snapshot.path)?;
-        host::check_free_space(volume.root(), 0)?;
+        self.trash.ensure_free_space(volume.root(), 0)?;
         fs::create_dir(&snapshot.path)?;
 
         if volume.format == Format::Directory || !self.reflink_image(volume, snapshot)? {

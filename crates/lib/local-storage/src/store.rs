@@ -6,8 +6,10 @@
 use std::collections::HashSet;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
 
 use client::local_volumes::LocalVolume;
+use client::undeleted_claims::FormerClaim;
 use daemon::{Clock, Context};
 use parking_lot::{Condvar, Mutex};
 use wire::apiserver::VolumeState;
@@ -16,7 +18,8 @@ use crate::copy::{self, TreeCopy};
 use crate::error::{Error, Result};
 use crate::host::{self, if_exists};
 use crate::image::{self, TemporaryMount};
-use crate::record::{Format, Record, Records, STATE_DIR, State, volume_records_dir};
+use crate::record::{Deletion, Format, Record, Records, STATE_DIR, State, volume_records_dir};
+use crate::trash::Trash;
 use crate::{directory, pause};
 
 /// Has an entry for each local volume of a pod. The agent deletes it with the pod's other volumes.
@@ -33,6 +36,8 @@ pub struct StoreConfig {
     pub default_root: PathBuf,
     /// Finds the pods to pause for a snapshot.
     pub pod_cgroups: PodCgroups,
+    /// How long a deleted volume stays in the trash. Zero turns the trash off.
+    pub trash_retention: Duration,
 }
 
 /// When a missing volume may be created empty.
@@ -100,6 +105,8 @@ pub struct VolumeStore {
     config: StoreConfig,
     pub(crate) volumes: Records,
     pub(crate) snapshots: Records,
+    /// The deleted volumes.
+    pub trash: Trash,
     pub(crate) clock: Clock,
     ctx: Context,
     /// The names that an operation has locked.
@@ -130,7 +137,9 @@ impl VolumeStore {
     /// Opens the store, and cleans up after a crash: resumes paused pods at once, and deletes
     /// unfinished snapshots in the background.
     pub fn open(config: StoreConfig, ctx: &Context) -> std::sync::Arc<Self> {
+        let trashed = Records(config.data_dir.join(STATE_DIR).join("trash"));
         let store = std::sync::Arc::new(Self {
+            trash: Trash::new(trashed, config.trash_retention, ctx.clock.clone()),
             volumes: Records(volume_records_dir(&config.data_dir)),
             snapshots: Records(config.data_dir.join(STATE_DIR).join("snapshots")),
             config,
@@ -183,14 +192,16 @@ impl VolumeStore {
     }
 
     /// Returns the bytes that new volumes may use in `root`, or in the default one if it is empty.
+    /// That includes the space of the trash.
     ///
     /// # Errors
     /// If the disk cannot be queried.
     pub fn available_bytes(&self, root: &str) -> Result<u64> {
-        match self.existing_root(root) {
-            Err(Error::RootMissing(_)) => Ok(0),
-            root => Ok(host::disk_space(root?)?.usable),
-        }
+        let root = match self.existing_root(root) {
+            Err(Error::RootMissing(_)) => return Ok(0),
+            root => root?,
+        };
+        Ok(host::disk_space(root)?.usable_after_freeing(self.trash.used_bytes(root)))
     }
 
     fn existing_root<'a>(&'a self, root: &'a str) -> Result<&'a Path> {
@@ -386,6 +397,7 @@ impl VolumeStore {
             image::allocate(
                 &record.image_file(),
                 image::image_bytes(record.format, record.capacity_bytes),
+                &self.trash,
             )?;
         }
 
@@ -427,13 +439,61 @@ impl VolumeStore {
         self.volumes.read(id)?.filter(is_spare).map_or(Ok(()), |record| self.remove(&record))
     }
 
-    /// Deletes a volume's data if it exists. Its snapshots stay.
+    /// Deletes a volume's data if it exists. Its snapshots stay. A complete volume goes to the
+    /// trash if its `claim` can be undeleted.
     ///
     /// # Errors
     /// If the volume is in use or cannot be deleted.
-    pub fn delete(&self, volume: &LocalVolume) -> Result<()> {
+    pub fn delete(&self, volume: &LocalVolume, claim: Option<FormerClaim>) -> Result<()> {
         let _guard = self.lock(&volume.id);
-        self.remove(&self.locate(volume)?.0)
+        let claim = claim.filter(|_| self.trash.is_enabled());
+        if claim.is_some() {
+            // An undeleted claim may have been deleted again before this node noticed it.
+            self.trash.restore(&volume.id, &self.volumes)?;
+        }
+
+        let (mut record, _) = self.locate(volume)?;
+        if let Some(FormerClaim { key, uid, namespace_uid }) = claim
+            && record.is_provisioned()
+            && record.state != State::Filling
+            && self.find_problem(&mut record)?.is_none()
+        {
+            // `remove` checks this again, and would delete the data if its last user just left.
+            if self.is_in_use(&record)? {
+                return Err(Error::InUse);
+            }
+
+            let deletion = Deletion {
+                namespace: key.namespace,
+                namespace_uid,
+                claim: key.name,
+                claim_uid: uid,
+                ..Deletion::default()
+            };
+            let is_full = |dir| host::check_free_space(dir, 0).is_err();
+            match self.trash.add(&record, deletion) {
+                // Deleting a volume must free a disk that is full.
+                Err(error) if is_full(&self.config.data_dir) || is_full(record.root()) => {
+                    tracing::warn!(%error, volume = volume.id, "failed to keep a deleted volume");
+                }
+                result => result?,
+            }
+        }
+        self.remove(&record)
+    }
+
+    /// Takes a volume out of the trash, if it is there and this node has no other data of it.
+    ///
+    /// # Errors
+    /// If it cannot be moved.
+    pub fn undelete(&self, id: &str) -> Result<()> {
+        // The lock of a volume that is not in the trash may be held for a snapshot.
+        if !self.trash.contains(id)? {
+            return Ok(());
+        }
+
+        let _guard = self.lock(id);
+        self.trash.restore(id, &self.volumes)
     }
 
     pub(crate) fn remove(&self, record: &Record) -> Result<()> {
@@ -441,9 +501,7 @@ impl VolumeStore {
             return Err(Error::InUse);
         }
 
-        // An administrator may have written a PersistentVolume for a directory that is not ours.
-        let name = record.path.file_name().unwrap_or_default().to_string_lossy();
-        if name.split('_').next() == record.id.split('_').next() {
+        if record.is_provisioned() {
             host::remove_tree(&record.path)?;
         }
         clear_incomplete(record)?;
@@ -530,7 +588,9 @@ impl VolumeStore {
         if self.ctx.shutdown.is_cancelled() {
             return Err(Error::Interrupted);
         }
-        destination.check_free_space()
+        destination
+            .check_free_space()
+            .or_else(|_| self.trash.ensure_free_space(destination.path(), 0))
     }
 
     pub(crate) fn lock(&self, name: &str) -> Lock<'_> {
@@ -595,7 +655,7 @@ impl VolumeStore {
         record.capacity_bytes = volume.capacity_bytes.unsigned_abs();
         match record.format {
             Format::Directory => Ok(directory::create(record)?),
-            _ => image::create(record, &self.mounts_dir()),
+            _ => image::create(record, &self.mounts_dir(), &self.trash),
         }
     }
 

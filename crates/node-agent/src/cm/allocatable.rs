@@ -216,6 +216,22 @@ impl NodeAllocatableConfig {
         }
     }
 
+    /// Returns whether a file system is below the hard or soft threshold of its `bytes` signal or
+    /// its `inodes` signal.
+    pub(crate) fn is_disk_low(
+        &self,
+        disk: &MachineInfo,
+        bytes: EvictionSignal,
+        inodes: EvictionSignal,
+    ) -> bool {
+        let is_low = |signal, available: i64, capacity: i64| {
+            let soft = self.soft.get(&signal).map_or(0, |(soft, _)| soft.resolve(capacity));
+            capacity > 0 && available < self.hard_threshold(signal, capacity).max(soft)
+        };
+        is_low(bytes, disk.disk_free_bytes, disk.disk_bytes)
+            || is_low(inodes, disk.inodes_free, disk.inodes)
+    }
+
     /// Returns the allocatable millicores, memory bytes and disk bytes.
     #[must_use]
     pub fn allocatable(&self, machine: &MachineInfo) -> [i64; 3] {

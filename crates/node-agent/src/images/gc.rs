@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use crate::events::node_event_ref;
 use crate::host::machine_info::MachineInfo;
 use crate::pod::runtime_config::NodeInfo;
+use crate::retention::{RetainedData, SpaceNeed};
 use crate::runtime::{Image, Result, Runtime};
 
 const GC_PERIOD: Duration = Duration::from_secs(300);
@@ -135,14 +136,18 @@ impl ImageGcManager {
         Self { usage: ImageUsageTracker::new(policy), runtime, cache, events, node, ctx }
     }
 
-    /// Runs image garbage collection periodically.
-    pub(crate) async fn run(self: Arc<Self>) {
+    /// Runs image garbage collection periodically. It empties the trash of local volumes first.
+    pub(crate) async fn run(self: Arc<Self>, retained: Arc<RetainedData>) {
         // Until the pods are known, every image would look unused.
         self.cache.wait_for_sync().await;
         loop {
             let dir = self.node.image_dir.clone();
+            let policy = self.usage.policy;
+            let is_low = move |disk: &MachineInfo| policy.bytes_to_free(disk) > 0;
+            retained.free_space(dir.clone(), SpaceNeed::ImageGc, is_low).await;
+
             let host = self.ctx.tasks.spawn_blocking(move || MachineInfo::read(&dir)).await;
-            let excess = self.usage.policy.bytes_to_free(&host.unwrap_or_default());
+            let excess = policy.bytes_to_free(&host.unwrap_or_default());
 
             match self.free_space(excess).await {
                 Ok(freed) if freed < excess => {

@@ -33,12 +33,15 @@ pub(crate) fn create(
     )
 }
 
+/// Returns the log directory of a pod, if it has one.
+pub(crate) fn find_pod_log_dir(pod_logs_dir: &str, uid: &str) -> Option<PathBuf> {
+    let suffix = format!("_{uid}");
+    dir_entries(pod_logs_dir.into()).find(|dir| dir.to_string_lossy().ends_with(&suffix))
+}
+
 /// Removes the logs of a pod and their symlinks.
 pub(crate) fn remove_pod_logs(pod_logs_dir: &str, uid: &str) -> io::Result<()> {
-    let suffix = format!("_{uid}");
-    for dir in
-        dir_entries(pod_logs_dir.into()).filter(|dir| dir.to_string_lossy().ends_with(&suffix))
-    {
+    if let Some(dir) = find_pod_log_dir(pod_logs_dir, uid) {
         remove_symlinks_to(pod_logs_dir, &dir)?;
         fs::remove_dir_all(dir)?;
     }
@@ -68,7 +71,7 @@ fn remove_symlinks_to(pod_logs_dir: &str, target: &Path) -> io::Result<()> {
         .try_for_each(fs::remove_file)
 }
 
-fn dir_entries(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
+pub(super) fn dir_entries(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 

@@ -159,6 +159,11 @@ fn open_volume(
     Ok(TransferData { contents, _snapshot: snapshot, restore_options })
 }
 
+fn is_selected(request: &pb::TrashRequest, volume: &pb::TrashedVolume) -> bool {
+    (request.namespace.is_empty() || request.namespace == volume.namespace)
+        && (request.claim.is_empty() || request.claim == volume.claim)
+}
+
 #[tonic::async_trait]
 impl Volumes for VolumeService {
     type TransferStream = MessageStream<pb::TransferOutput>;
@@ -239,6 +244,19 @@ impl Volumes for VolumeService {
         let id = request.into_inner().snapshot_id;
         self.store.run(move |store| store.delete_snapshot(&id)).await?;
         Ok(Response::new(pb::VolumeSnapshotReply::default()))
+    }
+
+    async fn list_trash(&self, request: Request<pb::TrashRequest>) -> Reply<pb::TrashReply> {
+        let mut volumes = self.store.run(|store| Ok(store.trash.list())).await?;
+        volumes.retain(|volume| is_selected(request.get_ref(), volume));
+        Ok(Response::new(pb::TrashReply { volumes }))
+    }
+
+    async fn empty_trash(&self, request: Request<pb::TrashRequest>) -> Reply<pb::TrashReply> {
+        let request = request.into_inner();
+        let emptied =
+            self.store.run(move |store| store.trash.empty(|it| is_selected(&request, it)));
+        Ok(Response::new(pb::TrashReply { volumes: emptied.await? }))
     }
 
     async fn transfer(

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use client::local_volumes::{
@@ -40,6 +40,7 @@ const SOCKET: &str = "plugins/local.sock";
 pub(crate) async fn start_driver(
     data_dir: &Path,
     local_path: &Path,
+    trash_retention: Duration,
     node: &str,
     cgroup_root: String,
     drivers: &CsiDriverRegistry,
@@ -49,6 +50,7 @@ pub(crate) async fn start_driver(
         data_dir: data_dir.to_owned(),
         default_root: local_path.to_owned(),
         pod_cgroups: Box::new(move |uid| cgroup::pod_cgroup_paths(&cgroup_root, uid).into()),
+        trash_retention,
     };
     let store = VolumeStore::open(store_config, ctx);
 
@@ -85,6 +87,21 @@ pub(super) async fn remove_create_annotation(
     }
 }
 
+/// Takes the data of a PersistentVolume out of the trash. The object exists again if its claim was
+/// undeleted, or the cluster was restored from a backup.
+pub(super) async fn undelete(
+    store: &Arc<VolumeStore>,
+    pv: &PersistentVolume,
+) -> Result<(), local_storage::Error> {
+    let wants_other_data = annotation(&pv.metadata, POPULATE_ANNOTATION).is_some();
+    if wants_other_data || pv.metadata.deletion_timestamp.is_some() {
+        return Ok(());
+    }
+
+    let id = pv.metadata.name.clone().unwrap_or_default();
+    store.run(move |store| store.undelete(&id)).await
+}
+
 impl VolumeManager {
     /// Creates a local volume at its first use, or checks that its data is here and complete.
     /// Returns its directory.
@@ -115,6 +132,8 @@ impl VolumeManager {
             Some(ACCEPT_DATA_LOSS) => Creation::Always,
             _ => Creation::Never,
         };
+
+        undelete(store, pv).await?;
         let described = volume.clone();
         let pod_uid = uid(pod).to_owned();
         let path = store.run(move |store| store.acquire(&described, creation, &pod_uid)).await?;

@@ -1,10 +1,11 @@
-//! Follows this node's local PersistentVolumes: deletes the data of a deleted one and removes its
-//! finalizer, and wakes the pods that wait for one to be filled. It also protects the volumes that
-//! no pod has used since an upgrade.
+//! Follows this node's local PersistentVolumes: moves the data of a deleted one to the trash and
+//! removes its finalizer, and wakes the pods that wait for one to be filled. It also protects the
+//! volumes that no pod has used since an upgrade.
 
 use std::sync::Arc;
 
 use client::local_volumes::{self, FINALIZER, NODE_LABEL, POPULATE_ANNOTATION, annotation};
+use client::undeleted_claims::FormerClaim;
 use client::workqueue::Queue;
 use client::{Cache, Client, InformerSpec, Key, Patch};
 use daemon::Context;
@@ -14,7 +15,7 @@ use serde_json::json;
 
 use super::VolumeManager;
 use super::error::VolumeError;
-use super::local::remove_create_annotation;
+use super::local::{remove_create_annotation, undelete};
 
 /// Reclaims the deleted volumes of the node until shutdown.
 ///
@@ -82,6 +83,7 @@ async fn protect(
         tracing::warn!(%error, "failed to restrict access to local volumes");
     }
 
+    undelete(store, pv).await?;
     match store.run(move |store| store.verify(&volume)).await {
         Ok(()) => Ok(remove_create_annotation(client, pv).await?),
         // A pod that needs the volume creates it or reports this.
@@ -104,7 +106,10 @@ async fn reclaim(
 ) -> Result<(), VolumeError> {
     let policy = pv.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     match local_volumes::describe(pv) {
-        Some(volume) if policy == Some("Delete") => store.run(move |it| it.delete(&volume)).await?,
+        Some(volume) if policy == Some("Delete") => {
+            let claim = FormerClaim::of(pv);
+            store.run(move |store| store.delete(&volume, claim)).await?
+        }
         Some(volume) => store.forget(&volume.id)?,
         None => {}
     }

@@ -80,7 +80,7 @@ impl DrainSimulation {
                 && storage.classes.get(&claim.class).is_some_and(|c| c.wait_for_first_consumer)
             {
                 storage.volumes.remove(&std::mem::take(&mut claim.volume));
-                claim.has_volume_name = false;
+                claim.has_fixed_volume = false;
                 claim.selected_node.clear();
             }
         }

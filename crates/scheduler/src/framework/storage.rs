@@ -45,8 +45,9 @@ pub(crate) struct ClaimInfo {
     pub(crate) owner: Option<String>,
     /// The name of the bound volume, or empty until binding completes.
     pub(crate) volume: String,
-    /// Whether `spec.volumeName` is set, which leaves nothing for the scheduler to choose.
-    pub(crate) has_volume_name: bool,
+    /// Whether the claim names its volume or waits for its former one, which leaves nothing for the
+    /// scheduler to choose.
+    pub(crate) has_fixed_volume: bool,
     /// The selected-node annotation, or empty.
     pub(crate) selected_node: String,
     /// Whether the provisioner removed the selected-node annotation to request rescheduling.
@@ -135,7 +136,8 @@ impl StorageCache {
                 .flatten()
                 .find(|o| o.controller == Some(true))
                 .map(|o| o.uid.clone()),
-            has_volume_name: spec.volume_name.as_ref().is_some_and(|name| !name.is_empty()),
+            has_fixed_volume: spec.volume_name.as_ref().is_some_and(|name| !name.is_empty())
+                || client::undeleted_claims::is_waiting(claim),
             volume: spec.volume_name.filter(|_| bound).unwrap_or_default(),
             selected_node: annotation(SELECTED_NODE_ANNOTATION).unwrap_or_default(),
             class: annotation(BETA_STORAGE_CLASS_ANNOTATION)

@@ -83,7 +83,7 @@ impl<'a> PodVolumeClaims<'a> {
         }
 
         let class = storage.classes.get(&claim.class);
-        if claim.has_volume_name || !class.is_some_and(|class| class.wait_for_first_consumer) {
+        if claim.has_fixed_volume || !class.is_some_and(|class| class.wait_for_first_consumer) {
             return Err(VolumeClaimError::UnboundImmediate);
         }
 

@@ -17,7 +17,7 @@ use wire::apiserver::node_server::Node;
 
 use super::{GrpcService, authenticated_user, first_message, to_grpc_status};
 use crate::endpoints::request_info::{StreamingSubresource, Verb};
-use crate::endpoints::streaming::location::{ContainerLocation, locate_container};
+use crate::endpoints::streaming::location::{ContainerLocation, locate_container, locate_in_pod};
 use crate::request::Request;
 
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -68,6 +68,29 @@ impl GrpcService {
     ) -> Result<ContainerLocation, Status> {
         let location = locate_container(&self.registry.storage, request, container).await;
         location.map_err(|error| to_grpc_status(&error))
+    }
+
+    /// Locates a container of the last deleted pod with the request's name, in this namespace and
+    /// not in an earlier one with the same name.
+    async fn locate_deleted(
+        &self,
+        request: &Request,
+        container: &str,
+    ) -> Result<ContainerLocation, ApiError> {
+        let Request { resource, namespace, name, .. } = request;
+        if namespace.is_empty() || name.is_empty() {
+            return Err(ApiError::bad_request("the pod's namespace and name are required"));
+        }
+
+        let pod = self.registry.history.last_deleted(resource, namespace, name).await?;
+        let location = locate_in_pod(&pod.ok_or_else(|| request.not_found())?, Some(container))?;
+
+        if location.node.is_empty() {
+            return Err(ApiError::bad_request(format!(
+                "pod {name} was deleted before it had a node"
+            )));
+        }
+        Ok(location)
     }
 
     /// Reads the start message of an exec or attach call, authorizes it, and returns the input
@@ -135,7 +158,12 @@ impl Node for GrpcService {
         let request = self
             .admit_pod_stream(user, subresource, &message.namespace, &message.pod, None)
             .await?;
-        let location = self.locate(&request, Some(&message.container)).await?;
+        let location = if message.deleted {
+            let location = self.locate_deleted(&request, &message.container).await;
+            location.map_err(|error| to_grpc_status(&error))?
+        } else {
+            self.locate(&request, Some(&message.container)).await?
+        };
 
         let mut agent = self.node_agent(&location.node)?;
         let message =
@@ -215,6 +243,15 @@ impl Node for GrpcService {
             .sockets(pb::SocketsRequest { uid: location.uid, ..message })
             .await
             .map_err(|e| from_agent_status(&e))
+    }
+
+    async fn usage_history(
+        &self,
+        call: Call<pb::UsageHistoryRequest>,
+    ) -> Result<Reply<pb::UsageHistoryReply>, Status> {
+        let user = authenticated_user(&call)?;
+        let reply = self.sum_usage_history(user, call.into_inner()).await;
+        reply.map(Reply::new).map_err(|error| to_grpc_status(&error))
     }
 
     async fn stats(&self, call: Call<pb::StatsRequest>) -> Result<Reply<pb::StatsReply>, Status> {

@@ -63,6 +63,8 @@ forward_to_agent! {
     discard(VolumeRequest) -> VolumeState;
     create_snapshot(VolumeSnapshotRequest) -> VolumeSnapshotReply;
     delete_snapshot(VolumeSnapshotRequest) -> VolumeSnapshotReply;
+    list_trash(TrashRequest) -> TrashReply;
+    empty_trash(TrashRequest) -> TrashReply;
 }
 
 async fn forward_transfer(

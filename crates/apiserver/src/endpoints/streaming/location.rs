@@ -52,14 +52,25 @@ pub(crate) async fn locate_container_if_scheduled(
     let entry =
         storage.get_consistent(&request.resource, &request.namespace, &request.name).await?;
     let pod = entry.ok_or_else(|| request.not_found())?.parse();
+    locate_in_pod(&pod, container)
+}
 
+/// Like `locate_container_if_scheduled`, for a pod that has been read already.
+///
+/// # Errors
+///
+/// Returns 400 if the container is invalid.
+pub(crate) fn locate_in_pod(
+    pod: &Value,
+    container: Option<&str>,
+) -> Result<ContainerLocation, ApiError> {
     let container = match container {
-        Some(requested) => resolve_container_name(&pod, &request.name, requested)?,
+        Some(requested) => resolve_container_name(pod, apimachinery::meta::name(pod), requested)?,
         None => String::new(),
     };
 
     let node = pod.str_at(&["spec", "nodeName"]).unwrap_or("").to_owned();
-    Ok(ContainerLocation { node, uid: apimachinery::meta::uid(&pod).to_owned(), container })
+    Ok(ContainerLocation { node, uid: apimachinery::meta::uid(pod).to_owned(), container })
 }
 
 fn resolve_container_name(

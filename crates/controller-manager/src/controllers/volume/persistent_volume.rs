@@ -12,15 +12,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use apimachinery::history::UNDELETED_FROM_ANNOTATION;
 use client::client::Object;
 use client::local_volumes::{self, DIRECTORY_PROVISIONER, DRIVER, PROVISIONED_BY, is_built_in};
-use client::{Action, Cache, Client, Controller, EventType, Key, Plan, Trigger};
+use client::{Action, Cache, Client, Controller, EventType, Key, Plan, Trigger, undeleted_claims};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass};
 use serde_json::json;
 
 mod matching;
+mod undelete;
 
 use matching::{claim_key, find_best_match, mismatch_reason, refers_to};
 
@@ -131,6 +133,7 @@ pub struct ClaimBindingState {
     default_class: Option<String>,
     /// For a local class that binds immediately: the nodes that may get the volume.
     nodes: Vec<String>,
+    namespace: Option<Arc<Namespace>>,
 }
 
 /// Binds PVCs to PVs and triggers provisioning.
@@ -152,6 +155,12 @@ impl Controller for PersistentVolumeBinder {
             keys
         }),
         Trigger::keys("StorageClass", |cache, _| unbound_claims(cache)),
+        Trigger::keys("Namespace", |cache, changed| {
+            let mut claims =
+                cache.by_index::<PersistentVolumeClaim>("namespace", &changed.key.name);
+            claims.retain(|claim| undeleted_claims::is_waiting(claim));
+            claims.iter().map(|claim| Key::from_meta(&claim.metadata)).collect()
+        }),
     ];
 
     // Reconcile serially, so that two claims never get the same volume.
@@ -186,6 +195,7 @@ impl Controller for PersistentVolumeBinder {
 
         Some(ClaimBindingState {
             nodes: nodes.unwrap_or_default(),
+            namespace: cache.get("", &key.namespace),
             claim,
             named_volume,
             volumes,
@@ -211,6 +221,9 @@ impl Controller for PersistentVolumeBinder {
             return Plan::new().push(Action::merge_if_unchanged(claim, patch));
         }
 
+        if undeleted_claims::is_waiting(claim) {
+            return undelete::reconcile_claim(state);
+        }
         if spec.volume_name.is_some_and(|name| !name.is_empty()) {
             return match &state.named_volume {
                 Some(volume) => bind_named(claim, volume),
@@ -400,6 +413,11 @@ fn bind(
             patch["metadata"]["annotations"][BOUND_BY_CONTROLLER] = json!("yes");
         }
 
+        // A copy or a backup of the bound claim must not wait for deleted data.
+        if annotations.contains_key(UNDELETED_FROM_ANNOTATION) {
+            patch["metadata"]["annotations"][UNDELETED_FROM_ANNOTATION] = json!(null);
+        }
+
         // The next reconcile updates the status.
         return plan.push(Action::merge_if_unchanged(claim, patch));
     }
@@ -504,6 +522,8 @@ pub struct VolumeReclaimState {
     claim: Option<Arc<PersistentVolumeClaim>>,
     /// Whether this is a local volume whose Node no longer exists.
     is_node_deleted: bool,
+    /// The namespace of `claim`.
+    namespace: Option<Arc<Namespace>>,
 }
 
 /// Maintains the phase of PVs and reclaims those whose claims were deleted.
@@ -518,6 +538,11 @@ impl Controller for PersistentVolumeReclaimer {
         Trigger::keys("PersistentVolumeClaim", |cache, changed| {
             let volumes = cache.by_index::<PersistentVolume>("claim", &changed.key.to_string());
             volumes.iter().map(|volume| Key::from_meta(&volume.metadata)).collect()
+        }),
+        Trigger::keys("Namespace", |cache, changed| {
+            let claims = cache.by_index::<PersistentVolumeClaim>("namespace", &changed.key.name);
+            let names = claims.iter().filter_map(|claim| claim.spec.as_ref()?.volume_name.as_ref());
+            names.map(|name| Key::new("", name)).collect()
         }),
         Trigger::keys("Node", |cache, changed| {
             if changed.new_as::<Node>().is_some() {
@@ -536,7 +561,8 @@ impl Controller for PersistentVolumeReclaimer {
             claim_key(&volume).and_then(|key| cache.get_by_key::<PersistentVolumeClaim>(&key));
         let node = local_volumes::node_name(&volume);
         let is_node_deleted = node.is_some_and(|node| cache.get::<Node>("", node).is_none());
-        Some(VolumeReclaimState { volume, claim, is_node_deleted })
+        let namespace = claim_key(&volume).and_then(|key| cache.get("", &key.namespace));
+        Some(VolumeReclaimState { volume, claim, is_node_deleted, namespace })
     }
 
     fn reconcile(state: &VolumeReclaimState, _: Timestamp) -> Plan {
@@ -571,7 +597,10 @@ impl Controller for PersistentVolumeReclaimer {
                     {
                         unbind_volume(volume)
                     }
-                    _ => set_phase(volume, "Bound", ""),
+                    _ => match set_phase(volume, "Bound", "") {
+                        plan if !plan.is_empty() => plan,
+                        _ => undelete::record_namespace(volume, claim, state.namespace.as_deref()),
+                    },
                 }
             }
             (Some(_), None) => reclaim_volume(volume).require_fresh_cache(),

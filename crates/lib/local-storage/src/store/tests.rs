@@ -16,12 +16,18 @@ fn open_store(dir: &Path) -> Arc<VolumeStore> {
         data_dir: dir.join("node"),
         default_root: dir.join("volumes"),
         pod_cgroups: Box::new(|_| Vec::new()),
+        trash_retention: Duration::from_secs(3600),
     };
     VolumeStore::open(config, &Context::new(CancellationToken::new()))
 }
 
 fn volume(id: &str) -> LocalVolume {
     LocalVolume { id: id.into(), directory: format!("{id}_shop_db"), ..LocalVolume::default() }
+}
+
+fn claim() -> Option<FormerClaim> {
+    let key = client::Key::new("shop", "db");
+    Some(FormerClaim { key, uid: "claim-1".into(), namespace_uid: "shop-1".into() })
 }
 
 impl Node {
@@ -160,7 +166,7 @@ fn snapshot_outlives_its_volume_and_fills_another() {
     fs::write(&file, "later rows").unwrap();
     node.store.create_snapshot("pvc-1", "monday").unwrap();
     node.stop_pods();
-    node.store.delete(&volume("pvc-1")).unwrap();
+    node.store.delete(&volume("pvc-1"), None).unwrap();
 
     let source = Source::Snapshot("monday".into());
     node.store.prepare(&volume("pvc-2"), "clone", Some(&source)).unwrap();
@@ -177,7 +183,41 @@ fn only_provisioned_directories_are_deleted() {
     fs::create_dir(&foreign).unwrap();
 
     for directory in [foreign.display().to_string(), "../home".into(), String::new()] {
-        let _rejected_or_kept = node.store.delete(&LocalVolume { directory, ..volume("pvc-1") });
+        let _rejected_or_kept =
+            node.store.delete(&LocalVolume { directory, ..volume("pvc-1") }, claim());
         assert!(foreign.exists());
     }
+}
+
+#[test]
+fn deleted_volume_returns_from_the_trash_after_a_restart() {
+    let node = Node::new();
+    let file = node.with_data();
+    assert!(matches!(node.store.delete(&volume("pvc-1"), claim()), Err(Error::InUse)));
+
+    // The node repeats the deletion if it crashes before it has removed the finalizer.
+    node.stop_pods();
+    node.store.delete(&volume("pvc-1"), claim()).unwrap();
+    node.store.delete(&volume("pvc-1"), claim()).unwrap();
+    assert!(node.is_missing(Creation::Never));
+
+    let store = open_store(node.dir.path());
+    assert_eq!(store.trash.list()[0].namespace_uid, "shop-1");
+    store.undelete("pvc-1").unwrap();
+    store.trash.empty(|_| true).unwrap();
+
+    node.acquire(Creation::Never, "new").unwrap();
+    assert_eq!(fs::read_to_string(file).unwrap(), "rows");
+}
+
+#[test]
+fn incomplete_and_ephemeral_volumes_skip_the_trash() {
+    let node = Node::new();
+    node.with_data();
+    node.stop_pods();
+    node.store.prepare(&volume("pvc-2"), "restore", None).unwrap();
+
+    node.store.delete(&volume("pvc-1"), None).unwrap();
+    node.store.delete(&volume("pvc-2"), claim()).unwrap();
+    assert_eq!(fs::read_dir(node.dir.path().join("volumes")).unwrap().count(), 0);
 }

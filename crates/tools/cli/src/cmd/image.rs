@@ -288,7 +288,7 @@ fn names_and_tags(image: &Found) -> Vec<(String, String)> {
 }
 
 /// Formats a size with three significant digits and decimal units, such as `749kB` or `1.24MB`.
-fn format_size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     let mut unit = "B";
     let mut divisor = 1_u64;
     for larger_unit in ["kB", "MB", "GB", "TB"] {

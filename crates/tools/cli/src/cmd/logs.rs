@@ -1,5 +1,7 @@
 //! `ironclad logs`: prints container logs.
 
+mod deleted;
+
 use std::io::Write as _;
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use wire::apiserver::LogsRequest;
 
 use crate::context::{ClusterFlags, Session, default_container, items};
 use daemon::block_on;
+use deleted::DeletedPod;
 
 /// Arguments of `logs`.
 #[derive(Debug, clap::Args)]
@@ -19,6 +22,7 @@ use daemon::block_on;
   ironclad logs web-0
   ironclad logs deploy/web -c proxy -f --tail 20
   ironclad logs web-0 --previous
+  ironclad logs job/nightly-29480760    # also after the Job and its pods were deleted
   ironclad logs -l app=web --all-containers --prefix --since 10m")]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -47,6 +51,9 @@ pub(crate) struct Args {
     /// Print the logs of the previous container instance
     #[arg(long, short)]
     previous: bool,
+    /// Print the logs of the last deleted pod, even if another one has its name or Job now
+    #[arg(long, requires = "object", conflicts_with = "restarts")]
+    deleted: bool,
     /// Number of recent lines to print, or -1 for all [default: all, or 10 with --selector]
     #[arg(long, allow_hyphen_values = true)]
     tail: Option<i64>,
@@ -72,8 +79,24 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     block_on(async {
         let session = Session::open(&args.target).await?;
         let pods = match (&args.object, &args.selector) {
+            (Some(object), None) if args.deleted => {
+                let found = find_deleted(&session, object).await?;
+                let found =
+                    found.with_context(|| format!("the history has no deleted pod of {object}"))?;
+                return print_deleted(args, &session, &found).await;
+            }
             (Some(object), None) => {
-                let pod = session.resolve_pod(std::slice::from_ref(object)).await?;
+                let pod = match session.resolve_pod(std::slice::from_ref(object)).await {
+                    Ok(pod) => pod,
+                    // The history may be turned off, so its errors say less than the first one.
+                    Err(error) if is_missing(&error) => {
+                        match find_deleted(&session, object).await {
+                            Ok(Some(found)) => return print_deleted(args, &session, &found).await,
+                            _ => return Err(error),
+                        }
+                    }
+                    Err(error) => return Err(error),
+                };
                 if object.contains('/') && !object.starts_with("po") {
                     eprintln!("Using pod/{}", apimachinery::meta::name(&pod));
                 }
@@ -110,6 +133,32 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
 
         Ok(())
     })
+}
+
+/// Returns whether `Session::resolve_pod` has found no object, or one without pods.
+fn is_missing(error: &anyhow::Error) -> bool {
+    error.downcast_ref().is_none_or(client::Error::is_not_found)
+}
+
+async fn find_deleted(session: &Session, object: &str) -> anyhow::Result<Option<DeletedPod>> {
+    let (resource, name) = session.resolve_one(&[object.to_owned()], "pods").await?;
+    match resource.kind.as_str() {
+        "Pod" if !name.is_empty() => deleted::find_pod(session, &name).await,
+        "Job" => {
+            let job = session.get(&resource, &name).await.ok();
+            deleted::find_job_pod(session, &name, job.as_ref().map(apimachinery::meta::uid)).await
+        }
+        _ => bail!("--deleted needs a pod or a Job. 'ironclad history' lists the deleted pods"),
+    }
+}
+
+async fn print_deleted(args: &Args, session: &Session, found: &DeletedPod) -> anyhow::Result<()> {
+    found.announce();
+    for container in selected_containers(args, &found.pod) {
+        let request = LogsRequest { deleted: true, ..logs_request(args, &found.pod, container) };
+        print_logs(args, session, request).await?;
+    }
+    Ok(())
 }
 
 fn selected_containers(args: &Args, pod: &Value) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! `ironclad volume`: lists, moves and restores local volumes.
+//! `ironclad volume`: lists, moves and restores local volumes, and shows their trash.
 //!
 //! The volume controller does the work. These commands request it and follow it, so interrupting
 //! one changes nothing, and repeating it resumes following.
@@ -9,15 +9,17 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use apimachinery::time::human_duration;
 use client::Key;
-use client::local_volumes::fs_type;
+use client::local_volumes::{VolumeFormat, fs_type};
 use daemon::{Clock, block_on, outln};
 use host::settings::Settings;
 use volume_controller::moves::{self, Phase, UnmanagedPods};
 use volume_controller::repository::{Target, VolumeBackup};
 use volume_controller::restore::{self, Destination};
 use volume_controller::summary::{self, BoundVolume};
+use volume_controller::trash::{self, TrashAction, TrashEntry};
 use volume_controller::{Cluster, Volume};
 
+use super::image::format_size;
 use crate::context::{ClusterFlags, Session};
 use crate::printers::{Table, escape_terminal};
 
@@ -39,6 +41,22 @@ pub(crate) enum VolumeCommand {
     Move(MoveArgs),
     /// Restore a claim's volume from a backup, into a new claim by default
     Restore(RestoreArgs),
+    /// List the deleted volumes that 'ironclad undelete' can still bring back
+    Trash {
+        #[command(flatten)]
+        target: ClusterFlags,
+    },
+    /// Delete volumes in the trash for good
+    EmptyTrash {
+        #[command(flatten)]
+        target: ClusterFlags,
+        /// Name of the deleted PersistentVolumeClaim
+        #[arg(required_unless_present = "all")]
+        claim: Option<String>,
+        /// Delete all volumes in the trash, or with --namespace those of one namespace
+        #[arg(long, conflicts_with = "claim")]
+        all: bool,
+    },
 }
 
 /// Arguments of `volume move`.
@@ -100,8 +118,68 @@ pub(crate) fn main(command: &VolumeCommand) -> anyhow::Result<()> {
             VolumeCommand::Restore(args) => {
                 restore_claim(&Session::open(&args.target).await?, args).await
             }
+            VolumeCommand::Trash { target } => {
+                let claims = Key::new(target.namespace.clone().unwrap_or_default(), "");
+                visit_trash(&Session::open(target).await?, TrashAction::List, &claims).await
+            }
+            VolumeCommand::EmptyTrash { target, claim, all: _ } => {
+                let session = Session::open(target).await?;
+                let claims = match claim {
+                    Some(name) if name.is_empty() => bail!("the claim's name may not be empty"),
+                    Some(name) => Key::new(&session.namespace, name),
+                    None => Key::new(target.namespace.clone().unwrap_or_default(), ""),
+                };
+                visit_trash(&session, TrashAction::Empty, &claims).await
+            }
         }
     })
+}
+
+/// Prints what the nodes have reported, and fails if one of them has not.
+async fn visit_trash(session: &Session, action: TrashAction, claims: &Key) -> anyhow::Result<()> {
+    let report = trash::ask_nodes(&session.volumes(), action, claims).await?;
+    match (action, report.entries.as_slice()) {
+        (_, []) if !report.errors.is_empty() => {}
+        (_, []) if !claims.name.is_empty() => bail!("the trash has no volume of {claims}"),
+        (_, []) => outln!("No volumes found in the trash."),
+        (TrashAction::List, entries) => print_trash(entries),
+        (TrashAction::Empty, entries) => {
+            for TrashEntry { node, volume } in entries {
+                let claim = escape_terminal(&format!("{}/{}", volume.namespace, volume.claim));
+                outln!("{claim}: deleted {} on {node}", format_size(volume.used_bytes));
+            }
+        }
+    }
+
+    let errors: Vec<String> = report.errors.iter().map(|error| format!("{error:#}")).collect();
+    ensure!(errors.is_empty(), "some nodes are left out: {}", escape_terminal(&errors.join("; ")));
+    Ok(())
+}
+
+fn print_trash(entries: &[TrashEntry]) {
+    let now = Clock::system().now().as_second();
+    let row = |TrashEntry { node, volume }: &TrashEntry| {
+        vec![
+            volume.namespace.clone(),
+            volume.claim.clone(),
+            node.clone(),
+            format_name(volume.format()).to_owned(),
+            format_size(volume.used_bytes),
+            format!("{} ago", human_duration(now.saturating_sub(volume.deleted_seconds).max(0))),
+            format!("in {}", human_duration(volume.expires_seconds.saturating_sub(now).max(0))),
+        ]
+    };
+
+    let heading = ["NAMESPACE", "CLAIM", "NODE", "FORMAT", "SIZE", "DELETED", "EXPIRES"];
+    let rows = std::iter::once(heading.map(str::to_owned).to_vec()).chain(entries.iter().map(row));
+    daemon::print_stdout(&Table::default().format_rows(&rows.collect::<Vec<_>>()));
+}
+
+fn format_name(format: VolumeFormat) -> &'static str {
+    match format {
+        VolumeFormat::Block => "block",
+        format => fs_type(format).unwrap_or("directory"),
+    }
 }
 
 /// Lists all namespaces unless one is given, because a node's disk is shared by all.
@@ -118,17 +196,13 @@ async fn list(session: &Session, target: &ClusterFlags) -> anyhow::Result<()> {
         let volume = &bound.volume;
         let spec = volume.object.spec.clone().unwrap_or_default();
         let capacity = spec.capacity.and_then(|mut it| it.remove("storage")).unwrap_or_default();
-        let format = match spec.volume_mode.as_deref() {
-            Some("Block") => "block",
-            _ => fs_type(volume.local.format()).unwrap_or("directory"),
-        };
 
         let Key { namespace, name } = volume.claim.clone();
         vec![
             namespace,
             name,
             volume.node.clone(),
-            format.to_owned(),
+            format_name(volume.local.format()).to_owned(),
             capacity.0,
             bound.backup_age(now),
             state(volume),

@@ -76,7 +76,12 @@ fn claim_state(
         class,
         default_class: None,
         nodes: Vec::new(),
+        namespace: namespace("ns-1"),
     }
+}
+
+fn namespace(uid: &str) -> Option<Arc<Namespace>> {
+    Some(Arc::new(serde_json::from_value(json!({"metadata": {"name": "ns", "uid": uid}})).unwrap()))
 }
 
 fn reconcile_claim(state: &ClaimBindingState) -> Plan {
@@ -201,7 +206,7 @@ fn deleted_volume_does_not_wait_for_a_deleted_node() {
     let metadata =
         json!({"deletionTimestamp": NOW, "finalizers": [local_volumes::FINALIZER, "other"]});
     let volume = volume("v", "1Gi", &json!({"metadata": metadata}));
-    let state = VolumeReclaimState { volume, claim: None, is_node_deleted: true };
+    let state = VolumeReclaimState { namespace: None, volume, claim: None, is_node_deleted: true };
 
     let plan = PersistentVolumeReclaimer::reconcile(&state, NOW.parse().unwrap());
     assert_eq!(action_body(&plan, 0)["metadata"]["finalizers"], json!(["other"]));
@@ -240,7 +245,12 @@ fn reclaim(
     volume: &Arc<PersistentVolume>,
     claim: Option<Arc<PersistentVolumeClaim>>,
 ) -> Vec<String> {
-    let state = VolumeReclaimState { is_node_deleted: false, volume: volume.clone(), claim };
+    let state = VolumeReclaimState {
+        namespace: None,
+        is_node_deleted: false,
+        volume: volume.clone(),
+        claim,
+    };
     action_lines(&PersistentVolumeReclaimer::reconcile(&state, NOW.parse().unwrap()))
 }
 
@@ -266,6 +276,7 @@ fn unneeded_external_volume_is_released() {
 
     let bound_elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
     let state = VolumeReclaimState {
+        namespace: None,
         is_node_deleted: false,
         volume: volume("v", "1Gi", &overrides),
         claim: Some(bound_elsewhere),
@@ -293,6 +304,7 @@ fn released_local_path_volume_is_deleted() {
 
     for phase in ["Bound", "Released"] {
         let state = VolumeReclaimState {
+            namespace: None,
             is_node_deleted: false,
             volume: released_volume(phase, "Delete"),
             claim: None,
@@ -317,5 +329,64 @@ fn unneeded_local_path_volume_is_deleted_once() {
 
         let bound_elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
         assert_eq!(reclaim(&volume("v", "1Gi", &overrides), Some(bound_elsewhere)).len(), actions);
+    }
+}
+
+fn undeleted_claim() -> Arc<PersistentVolumeClaim> {
+    let annotations = json!({UNDELETED_FROM_ANNOTATION: "old", SELECTED_NODE: "n1"});
+    claim(&json!({"metadata": {"annotations": annotations}}))
+}
+
+#[test]
+fn undeleted_claim_never_gets_an_empty_volume() {
+    for (provisioner, reason) in [(DRIVER, "Undeleting"), ("csi.example", "UndeleteFailed")] {
+        let free = vec![volume("free", "2Gi", &json!({}))];
+        let state = claim_state(undeleted_claim(), free, class(provisioner, "Immediate"));
+        assert_eq!(action_lines(&reconcile_claim(&state)), [format!("event c {reason}")]);
+    }
+}
+
+#[test]
+fn undeleted_claim_gets_its_retained_volume_unless_the_namespace_was_recreated() {
+    let plan = |policy: &str, namespace_uid: &str| {
+        let released = json!({
+            "metadata": {"annotations": {undeleted_claims::NAMESPACE_UID_ANNOTATION: "ns-1"}},
+            "spec": {
+                "claimRef": {"namespace": "ns", "name": "c", "uid": "old"},
+                "persistentVolumeReclaimPolicy": policy,
+            },
+        });
+        let state = claim_state(undeleted_claim(), vec![volume("v", "2Gi", &released)], None);
+        reconcile_claim(&ClaimBindingState { namespace: namespace(namespace_uid), ..state })
+    };
+
+    let rebind = plan("Retain", "ns-1");
+    assert!(rebind.needs_fresh_cache);
+    assert_eq!(action_body(&rebind, 0)["spec"]["claimRef"]["uid"], "u");
+    let annotations = &action_body(&rebind, 1)["metadata"]["annotations"];
+    assert_eq!(annotations.get(UNDELETED_FROM_ANNOTATION), Some(&Value::Null));
+
+    assert_eq!(action_lines(&plan("Retain", "ns-2")), ["event c UndeleteFailed"]);
+    assert_eq!(action_lines(&plan("Delete", "ns-1")), ["event c UndeleteFailed"]);
+}
+
+#[test]
+fn bound_volume_records_its_namespace_unless_it_is_ephemeral() {
+    let owner =
+        json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "p", "controller": true});
+    let bound = json!({
+        "spec": {"claimRef": {"namespace": "ns", "name": "c", "uid": "u"}},
+        "status": {"phase": "Bound"},
+    });
+
+    for (owners, is_recorded) in [(json!([]), true), (json!([owner]), false)] {
+        let state = VolumeReclaimState {
+            volume: volume("v", "2Gi", &bound),
+            claim: Some(claim(&json!({"metadata": {"ownerReferences": owners}}))),
+            is_node_deleted: false,
+            namespace: namespace("ns-1"),
+        };
+        let plan = PersistentVolumeReclaimer::reconcile(&state, NOW.parse().unwrap());
+        assert_eq!((!plan.is_empty(), plan.needs_fresh_cache), (is_recorded, is_recorded));
     }
 }

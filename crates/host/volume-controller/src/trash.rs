@@ -1,0 +1,283 @@
+//! Lists and empties the nodes' trash, and gives undeleted claims their volumes back.
+//!
+//! For such a claim, the controller only recreates the PersistentVolume under its old name, so its
+//! backups continue. The node takes every volume that has a PersistentVolume out of its trash.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use apimachinery::quantity::Quantity;
+use client::client::Scope;
+use client::local_volumes::{self, CREATE_ANNOTATION, DRIVER, VolumeFormat};
+use client::plan::object_reference;
+use client::undeleted_claims::{self, FAILED_REASON, FormerClaim, NAMESPACE_UID_ANNOTATION};
+use client::{Cache, EventType, Key, Recorder};
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
+use k8s_openapi::apimachinery::pkg::api::resource;
+use wire::apiserver::{TrashRequest, TrashedVolume};
+
+use crate::cluster::{Cluster, node_error};
+use crate::volume::Volume;
+
+/// How many nodes are asked at once, and how long each may take to list its trash.
+const NODE_CONCURRENCY: usize = 32;
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A search asks every node, and tenants can start one, so there is a pause after each.
+const SEARCH_PAUSE: Duration = Duration::from_secs(1);
+/// How often the search is repeated for a claim whose data was not found.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A volume in the trash of a node.
+#[derive(Debug, Clone)]
+pub struct TrashEntry {
+    /// The node.
+    pub node: String,
+    /// What the node reports. It is as trustworthy as that node.
+    pub volume: TrashedVolume,
+}
+
+impl TrashEntry {
+    fn former_claim(&self) -> FormerClaim {
+        let TrashedVolume { namespace, claim, claim_uid, namespace_uid, .. } = self.volume.clone();
+        FormerClaim { key: Key::new(namespace, claim), uid: claim_uid, namespace_uid }
+    }
+}
+
+/// The responses of all nodes.
+#[derive(Debug, Default)]
+pub struct TrashReport {
+    /// The volumes, oldest first.
+    pub entries: Vec<TrashEntry>,
+    /// The error of each node that has failed. It names the node.
+    pub errors: Vec<anyhow::Error>,
+}
+
+/// What to do with the selected volumes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TrashAction {
+    /// Only report them.
+    List,
+    /// Delete them for good.
+    Empty,
+}
+
+/// Lists or empties the trash of all nodes. An empty part of `claims` selects all.
+///
+/// # Errors
+/// If the nodes cannot be listed.
+pub async fn ask_nodes(
+    cluster: &Cluster,
+    action: TrashAction,
+    claims: &Key,
+) -> anyhow::Result<TrashReport> {
+    let (mut nodes, _) = cluster.client.list::<CSINode>(&Scope::default()).await?;
+    nodes.retain(|node| node.spec.drivers.iter().any(|driver| driver.name == DRIVER));
+
+    let ask =
+        |node: CSINode| ask_node(cluster, action, node.metadata.name.unwrap_or_default(), claims);
+    let mut responses = futures::stream::iter(nodes).map(ask).buffer_unordered(NODE_CONCURRENCY);
+
+    let mut report = TrashReport::default();
+    while let Some(response) = responses.next().await {
+        match response {
+            Ok(entries) => report.entries.extend(entries),
+            Err(error) => report.errors.push(error),
+        }
+    }
+    report.entries.sort_by_key(|entry| entry.volume.deleted_seconds);
+    Ok(report)
+}
+
+async fn ask_node(
+    cluster: &Cluster,
+    action: TrashAction,
+    node: String,
+    claims: &Key,
+) -> anyhow::Result<Vec<TrashEntry>> {
+    let Key { namespace, name: claim } = claims.clone();
+    let request = TrashRequest { node: node.clone(), namespace, claim };
+    let reply = match action {
+        TrashAction::Empty => cluster.nodes().empty_trash(request).await,
+        TrashAction::List => {
+            tokio::time::timeout(LIST_TIMEOUT, cluster.nodes().list_trash(request))
+                .await
+                .ok()
+                .with_context(|| format!("node {node} does not respond"))?
+        }
+    };
+
+    let volumes = reply.map_err(node_error)?.into_inner().volumes;
+    Ok(volumes.into_iter().map(|volume| TrashEntry { node: node.clone(), volume }).collect())
+}
+
+/// A claim whose data can only be in the trash.
+struct WaitingClaim {
+    claim: Arc<PersistentVolumeClaim>,
+    class: Arc<StorageClass>,
+}
+
+/// Leaves out a claim while its former or new PersistentVolume exists. The former one is rebound if
+/// it is retained, and otherwise its data has not reached the trash.
+fn waiting_claims(cache: &Cache) -> Vec<WaitingClaim> {
+    let mut claims = cache.list::<PersistentVolumeClaim>();
+    claims
+        .retain(|it| undeleted_claims::is_waiting(it) && it.metadata.deletion_timestamp.is_none());
+    if claims.is_empty() {
+        return Vec::new();
+    }
+
+    let volumes: Vec<Volume> = cache.list().iter().filter_map(|it| Volume::new(it)).collect();
+    let claims_with_volumes: BTreeSet<(&Key, &str)> =
+        volumes.iter().filter_map(|it| Some((&it.claim, it.claim_uid()?))).collect();
+
+    let waiting = |claim: Arc<PersistentVolumeClaim>| {
+        let class = claim.spec.as_ref()?.storage_class_name.as_deref()?;
+        let class = cache.get::<StorageClass>("", class)?;
+        let key = Key::from_meta(&claim.metadata);
+        let has_volume = undeleted_claims::former_uids(&claim.metadata)
+            .chain(claim.metadata.uid.as_deref())
+            .any(|uid| claims_with_volumes.contains(&(&key, uid)));
+        (local_volumes::is_built_in(&class.provisioner) && !has_volume)
+            .then_some(WaitingClaim { claim, class })
+    };
+    claims.into_iter().filter_map(waiting).collect()
+}
+
+/// Recreates the PersistentVolumes of undeleted claims. `cache` has the claims, the StorageClasses
+/// and the local volumes. Never returns.
+pub(crate) async fn run(cluster: &Cluster, cache: &Cache, events: &Recorder) {
+    let mut changes = cache.changes();
+    let mut searched = BTreeSet::new();
+    let mut retry = std::pin::pin!(tokio::time::sleep(RETRY_INTERVAL));
+
+    loop {
+        if searched.is_empty() {
+            retry.set(tokio::time::sleep(RETRY_INTERVAL));
+        }
+
+        let mut waiting = waiting_claims(cache);
+        waiting.retain(|it| searched.insert(it.claim.metadata.uid.clone()));
+        if !waiting.is_empty()
+            && let Err(error) = search(cluster, &waiting, events).await
+        {
+            tracing::info!(%error, "failed to search the trash, will retry");
+        }
+
+        tokio::select! {
+            _changed = changes.changed() => tokio::time::sleep(SEARCH_PAUSE).await,
+            () = &mut retry, if !searched.is_empty() => searched.clear(),
+        }
+    }
+}
+
+async fn search(
+    cluster: &Cluster,
+    waiting: &[WaitingClaim],
+    events: &Recorder,
+) -> anyhow::Result<()> {
+    // A node that learned which claims are wanted could offer them, and attract their pods.
+    let report = ask_nodes(cluster, TrashAction::List, &Key::default()).await?;
+
+    for it in waiting {
+        if let Err(error) = recreate_volume(cluster, it, &report).await {
+            let message = undeleted_claims::failure_message(format_args!("{error:#}"));
+            events.record(object_reference(&*it.claim), EventType::Warning, FAILED_REASON, message);
+        }
+    }
+    Ok(())
+}
+
+async fn recreate_volume(
+    cluster: &Cluster,
+    WaitingClaim { claim, class }: &WaitingClaim,
+    report: &TrashReport,
+) -> anyhow::Result<()> {
+    let key = Key::from_meta(&claim.metadata);
+    let namespace = cluster.client.get::<Namespace>("", &key.namespace).await?;
+    let is_wanted = |entry: &&TrashEntry| entry.former_claim().is_undeleted_as(claim, &namespace);
+
+    let Some(entry) = report.entries.iter().rfind(is_wanted) else {
+        if let Some(error) = report.errors.first() {
+            bail!("the data may be in the trash of a node that cannot be asked: {error:#}");
+        }
+        bail!(
+            "the volume is not in the trash: it has expired, its disk was needed, or it belonged \
+             to another claim or namespace. If it has a backup, delete this claim and run \
+             'ironclad volume restore'"
+        );
+    };
+
+    cluster.client.create(&build_volume(claim, class, entry)?).await?;
+    tracing::info!(claim = %key, node = entry.node, "recreated the volume of an undeleted claim");
+    Ok(())
+}
+
+/// Takes no path from the node, which remembers where the volume is.
+fn build_volume(
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    TrashEntry { node, volume: trashed }: &TrashEntry,
+) -> anyhow::Result<PersistentVolume> {
+    let mut volume = local_volumes::build_volume(&trashed.id, claim, class, node, None)?;
+    let annotations = volume.metadata.annotations.get_or_insert_default();
+    annotations.remove(CREATE_ANNOTATION);
+    annotations.insert(NAMESPACE_UID_ANNOTATION.to_owned(), trashed.namespace_uid.clone());
+
+    let requested = local_volumes::describe(&volume).context("the volume is not local")?;
+    ensure!(
+        requested.format() == trashed.format(),
+        "the deleted volume has another file system or volumeMode than the claim's StorageClass \
+         provides. Recreate the StorageClass as it was"
+    );
+
+    // An image that is too small is expanded like any other. A larger one would evade the quota.
+    let size = Quantity::parse(&trashed.capacity_bytes.to_string()).unwrap_or(Quantity::ZERO);
+    if trashed.format() != VolumeFormat::Directory && size.value() != requested.capacity_bytes {
+        ensure!(
+            size.value() < requested.capacity_bytes,
+            "the deleted volume has {size} bytes. Recreate the claim with at least that request"
+        );
+        let capacity = [("storage".to_owned(), resource::Quantity(size.to_string()))];
+        volume.spec.get_or_insert_default().capacity = Some(capacity.into());
+    }
+    Ok(volume)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn recreated_volume_keeps_its_name_and_size_and_is_never_created_empty() {
+        let build = |request: &str, format: VolumeFormat| {
+            let claim = json!({
+                "metadata": {"namespace": "shop", "name": "db", "uid": "new"},
+                "spec": {"resources": {"requests": {"storage": request}}},
+            });
+            let class = json!({"metadata": {"name": "limited"}, "provisioner": DRIVER});
+            let volume = TrashedVolume {
+                id: "pvc-old".into(),
+                format: format.into(),
+                capacity_bytes: 2 << 30,
+                ..TrashedVolume::default()
+            };
+            let entry = TrashEntry { node: "n2".into(), volume };
+            build_volume(&from_value(claim).unwrap(), &from_value(class).unwrap(), &entry)
+        };
+
+        let volume = Volume::new(&build("3Gi", VolumeFormat::Ext4).unwrap()).unwrap();
+        assert_eq!((volume.name(), &*volume.node), ("pvc-old", "n2"));
+        assert_eq!(volume.local.capacity_bytes, 2 << 30);
+        assert!(volume.has_data());
+
+        assert!(build("1Gi", VolumeFormat::Ext4).is_err(), "it would evade the quota");
+        assert!(build("2Gi", VolumeFormat::Block).is_err());
+    }
+}
