@@ -99,7 +99,8 @@ mod tests {
 
         let text = format!("{diff:?}");
         assert!(["b2xk", "bmV3", "c2FtZQ"].iter().all(|value| !text.contains(value)), "{text}");
-        assert!(text.contains(r#"Added("  password: (hidden, changed)")"#), "{text}");
-        assert!(text.contains(r#"Context("  user: (hidden)")"#), "{text}");
+        let lines = &diff.hunks[0];
+        assert!(lines.contains(&DiffLine::Added(r#"  password: "(hidden, changed)""#.into())));
+        assert!(lines.contains(&DiffLine::Context(r#"  user: "(hidden)""#.into())));
     }
 }
