@@ -29,7 +29,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("store", &["wire", "daemon"]),
     ("diagnosis", &["apimachinery", "component-helpers"]),
     ("operations", &["apimachinery", "client", "component-helpers", "daemon", "wire"]),
-    ("console", &["apimachinery", "client", "daemon", "operations", "wire"]),
+    ("console", &["apimachinery", "client", "component-helpers", "daemon", "operations", "wire"]),
     (
         "apiserver",
         &[
