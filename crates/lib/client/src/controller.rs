@@ -370,6 +370,9 @@ async fn process_key(
     }
 
     queue.done(&key);
+
+    // An empty plan awaits nothing, so a key that is due at once would hold this thread for good.
+    tokio::task::yield_now().await;
 }
 
 /// Waits for the watched kinds to catch up with the server. Returns `false` on timeout or error.
