@@ -268,6 +268,11 @@ impl ResourceMetrics {
 
 /// Builds the NodeMetrics or PodMetrics object.
 fn build_metrics(resource: &Resource, subject: &Value, pair: &SamplePair) -> Option<Value> {
+    // The node still lists the containers of a finished pod. metrics-server leaves such pods out.
+    if matches!(subject["status"]["phase"].text(), "Succeeded" | "Failed") {
+        return None;
+    }
+
     let mut object = Value::Object(Map::default());
     object.set("apiVersion", resource.api_version());
     object.set("kind", resource.kind.as_ref());
