@@ -5,6 +5,7 @@ use apimachinery::Subresource;
 use apimachinery::history::{has_tracked_change, is_replica_resource};
 use apimachinery::meta;
 use apimachinery::value::Value;
+use auth::identity::MASTERS;
 use bytes::Bytes;
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, ObjectKey};
@@ -13,6 +14,9 @@ use crate::request::{Action, Request};
 
 /// A longer user name or field manager is cut to this many characters.
 const MAX_NAME_CHARS: usize = 256;
+
+/// The field manager of the volume controller, which has the host agent's credentials.
+const VOLUME_CONTROLLER: &str = "volume-controller";
 
 /// The labels of the Endpoints and EndpointSlices that a controller maintains.
 const MANAGED_BY_LABELS: [&str; 2] =
@@ -98,12 +102,6 @@ pub(super) fn describe(request: &Request, mutation: Mutation<'_>) -> Option<Chan
 
     let controller = meta::controller(object)
         .map(|owner| format!("{}/{}", owner["kind"].text(), owner["name"].text()));
-    let field_manager = match &request.action {
-        Action::Create { options, .. }
-        | Action::Update { options, .. }
-        | Action::Patch { options, .. } => options.manager.as_str(),
-        _ => "",
-    };
 
     Some(Change {
         operation: operation.into(),
@@ -116,7 +114,7 @@ pub(super) fn describe(request: &Request, mutation: Mutation<'_>) -> Option<Chan
         kind: resource.kind.to_string(),
         uid: meta::uid(object).to_owned(),
         user: bounded(&request.user.name),
-        field_manager: bounded(field_manager),
+        field_manager: bounded(field_manager(request)),
         automatic,
         controller: bounded(&controller.unwrap_or_default()),
         ..Change::default()
@@ -127,11 +125,21 @@ pub(super) fn bounded(name: &str) -> String {
     name.chars().take(MAX_NAME_CHARS).collect()
 }
 
+fn field_manager(request: &Request) -> &str {
+    match &request.action {
+        Action::Create { options, .. }
+        | Action::Update { options, .. }
+        | Action::Patch { options, .. } => &options.manager,
+        _ => "",
+    }
+}
+
 /// Returns whether a component of the cluster makes the request on its own.
 fn is_automatic(request: &Request) -> bool {
     let mut components = auth::cert_dir::COMPONENTS.iter().filter(|(_, _, group)| group.is_none());
     request.is_internal()
         || request.user.node().is_some()
+        || (request.user.in_group(MASTERS) && field_manager(request) == VOLUME_CONTROLLER)
         || components.any(|(_, user, _)| *user == request.user.name)
 }
 

@@ -105,8 +105,8 @@ impl Registry {
         }
     }
 
-    /// Commits `write` together with `extras` and its record in the history. The inner result is the
-    /// new revision, or the reason why the transaction failed.
+    /// Commits `write` together with `extras` and its record in the history. The inner result is
+    /// the new revision, or the reason why the transaction failed.
     async fn transact(
         &self,
         resource: &Resource,
