@@ -10,7 +10,7 @@ mod body_budget;
 mod borrowing;
 mod configuration;
 mod debug;
-mod flow_schema;
+pub(crate) mod flow_schema;
 mod metrics;
 mod priority_level;
 mod queue_set;

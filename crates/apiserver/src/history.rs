@@ -11,8 +11,9 @@ mod recorder;
 pub(crate) mod summary;
 mod versions;
 
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -23,8 +24,9 @@ use apimachinery::meta;
 use apimachinery::value::Value;
 use auth::User;
 use daemon::Context;
+use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, Gap, ListChangesRequest, ObjectKey};
 
@@ -32,6 +34,7 @@ pub(crate) use record::{Mutation, Record, scope_of};
 pub(crate) use versions::Versions;
 
 use crate::config::HistoryConfig;
+use crate::flow_control::flow_schema::owner;
 use crate::request::Request;
 use crate::storage::etcd::{TxnResult, Write, store_error};
 use crate::storage::{Storage, keys};
@@ -50,6 +53,9 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum number of scans at once. Each may read the whole journal.
 const MAX_CONCURRENT_SCANS: usize = 2;
+
+/// Maximum number of reads that one user, or the ServiceAccounts of one namespace, have under way.
+const MAX_READS_PER_OWNER: usize = 3;
 
 const COMMAND_QUEUE_CAPACITY: usize = 64;
 
@@ -95,6 +101,8 @@ pub(crate) struct History {
     state: watch::Receiver<State>,
     commands: mpsc::Sender<Command>,
     scans: Arc<Semaphore>,
+    /// The slots of each owner that is reading.
+    readers: Mutex<HashMap<String, Weak<Semaphore>>>,
     has_unrecorded_write: AtomicBool,
     ctx: Context,
 }
@@ -120,6 +128,7 @@ impl History {
             state,
             commands,
             scans: Arc::new(Semaphore::new(MAX_CONCURRENT_SCANS)),
+            readers: Mutex::default(),
             has_unrecorded_write: AtomicBool::new(false),
             ctx: ctx.clone(),
         }
@@ -194,6 +203,22 @@ impl History {
         }
     }
 
+    /// Waits for one of a user's slots. A reader holds it until its response is sent, so that one
+    /// tenant can neither fill the queue of scans nor pin memory with unread responses.
+    pub(crate) async fn begin_read(&self, user: &User) -> Option<OwnedSemaphorePermit> {
+        let slots = {
+            let mut readers = self.readers.lock();
+            readers.retain(|_, slots| slots.strong_count() > 0);
+
+            let entry = readers.entry(owner(&user.name).to_owned()).or_default();
+            let slots =
+                entry.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(MAX_READS_PER_OWNER)));
+            *entry = Arc::downgrade(&slots);
+            slots
+        };
+        slots.acquire_owned().await.ok()
+    }
+
     /// Returns the changes that `request` and `is_visible` select. That function may block.
     pub(crate) async fn list(
         &self,
@@ -240,14 +265,14 @@ impl History {
         opened.context("the earlier version cannot be read")
     }
 
-    /// Returns the last version of the newest deleted object with this name, unless its namespace
+    /// Returns the last version of the newest deleted object that `get` names, unless its namespace
     /// was deleted too. The caller has authorized the read.
     pub(crate) async fn last_deleted(
         self: &Arc<Self>,
-        resource: &Resource,
-        namespace: &str,
-        name: &str,
+        get: &Request,
     ) -> Result<Option<Value>, ApiError> {
+        let Request { user, resource, namespace, name, .. } = get;
+        let _slot = self.begin_read(user).await;
         let request = ListChangesRequest {
             object: Some(object_key(resource, namespace, name)),
             limit: 1,
@@ -271,13 +296,28 @@ impl History {
         object: ObjectKey,
     ) -> Result<usize, HistoryError> {
         let request = ListChangesRequest {
-            object: Some(object),
+            object: Some(object.clone()),
             limit: u32::MAX,
             automatic: true,
             ..ListChangesRequest::default()
         };
         let page = self.list(request, |it| it.change.operation() != Operation::Purge).await?;
-        let Some(newest) = page.records.first() else { return Ok(0) };
+
+        // Another API server may have changes that this one lacks.
+        let catalog = self.storage.catalog.load_full();
+        let record =
+            match (page.records.first(), catalog.find_any_version(&object.group, &object.resource))
+            {
+                (Some(newest), _) => newest.clone(),
+                (None, Some(resource)) => {
+                    let kind = resource.kind.to_string();
+                    self.complete(
+                        resource,
+                        Change { object: Some(object), kind, ..Change::default() },
+                    )
+                }
+                (None, None) => return Err(ApiError::NoSuchPath.into()),
+            };
 
         let change = Change {
             operation: Operation::Purge.into(),
@@ -286,10 +326,9 @@ impl History {
             field_manager: String::new(),
             automatic: false,
             controller: String::new(),
-            ..newest.change.clone()
+            ..record.change
         };
-        let record =
-            Record { change, storage_key: newest.storage_key.clone(), ..Record::default() };
+        let record = Record { change, storage_key: record.storage_key, ..Record::default() };
 
         // The request outlives every change that it covers.
         let etcd = &self.storage.etcd;

@@ -37,6 +37,9 @@ const MONITORING_PERIOD: Duration = Duration::from_secs(10);
 /// How long a check waits for the data of deleted objects to be deleted from one disk.
 const FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// After this long, a deletion postpones evictions only while it gains space.
+const FREE_SPACE_PATIENCE: Duration = Duration::from_secs(30);
+
 /// The `eviction_signal` label of a pod that exceeded one of its own storage limits.
 const STORAGE_LIMIT_SIGNAL: &str = "ephemeralpodfs.limit";
 
@@ -244,11 +247,18 @@ impl EvictionManager {
         let config = self.allocatable_config.clone();
         let is_low = move |disk: &MachineInfo| config.is_disk_low(disk, bytes, inodes);
         let freeing = self.retained.free_space(dir.to_owned(), SpaceNeed::Eviction, is_low);
-        match tokio::time::timeout(FREE_SPACE_TIMEOUT, freeing).await {
-            Ok(()) => read().await.ok(),
-            // The other signals cannot wait for a large volume. One without a capacity is ignored.
-            Err(_) => Some(MachineInfo { disk_bytes: 0, inodes: 0, ..host }),
+        let is_deleting = tokio::time::timeout(FREE_SPACE_TIMEOUT, freeing).await.is_err();
+
+        // The other signals cannot wait for a large volume. One without a capacity is ignored.
+        let mut now = read().await.ok()?;
+        let is_early = self.retained.freeing_time() < FREE_SPACE_PATIENCE;
+        if is_deleting && (is_early || now.disk_free_bytes > host.disk_free_bytes) {
+            now.disk_bytes = 0;
         }
+        if is_deleting && (is_early || now.inodes_free > host.inodes_free) {
+            now.inodes = 0;
+        }
+        Some(now)
     }
 
     /// Measures the resource usage of each pod.

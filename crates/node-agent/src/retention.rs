@@ -31,12 +31,20 @@ pub(crate) struct RetainedData {
     pub(crate) logs: Arc<DeletedPodLogs>,
     /// Keeps callers that have stopped waiting from piling up blocked threads.
     freeing: Arc<tokio::sync::Mutex<()>>,
+    /// When the running deletion began, in monotonic time.
+    freeing_since: parking_lot::Mutex<Duration>,
     ctx: Context,
 }
 
 impl RetainedData {
     pub(crate) fn new(volumes: Arc<VolumeStore>, logs: DeletedPodLogs, ctx: Context) -> Self {
-        Self { volumes, logs: Arc::new(logs), freeing: Arc::default(), ctx }
+        let freeing_since = parking_lot::Mutex::default();
+        Self { volumes, logs: Arc::new(logs), freeing: Arc::default(), freeing_since, ctx }
+    }
+
+    /// Returns how long ago the latest deletion for lack of space began.
+    pub(crate) fn freeing_time(&self) -> Duration {
+        self.ctx.clock.monotonic().saturating_sub(*self.freeing_since.lock())
     }
 
     /// Enforces the age limits. Never returns.
@@ -64,6 +72,8 @@ impl RetainedData {
         is_low: impl Fn(&MachineInfo) -> bool + Send + 'static,
     ) {
         let guard = self.freeing.clone().lock_owned().await;
+        *self.freeing_since.lock() = self.ctx.clock.monotonic();
+
         let this = self.clone();
         let freeing = self.ctx.tasks.spawn_blocking(move || {
             let _guard = guard;

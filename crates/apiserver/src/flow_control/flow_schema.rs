@@ -31,7 +31,7 @@ pub(super) fn distinguisher<'a>(
 
 /// Returns the owner of a flow. The ServiceAccounts of a namespace have one owner, because an
 /// editor of that namespace can create any number of them.
-pub(super) fn owner(distinguisher: &str) -> &str {
+pub(crate) fn owner(distinguisher: &str) -> &str {
     match (split_service_account(distinguisher), distinguisher.rsplit_once(':')) {
         (Some(_), Some((namespace_prefix, _))) => namespace_prefix,
         _ => distinguisher,

@@ -203,12 +203,16 @@ async fn recreate_volume(
 
     let Some(entry) = report.entries.iter().rfind(is_wanted) else {
         if let Some(error) = report.errors.first() {
-            bail!("the data may be in the trash of a node that cannot be asked: {error:#}");
+            bail!(
+                "the data may be in the trash of a node that cannot be asked: {error:#}. Bring the \
+                 node back, and the claim is bound within a minute"
+            );
         }
         bail!(
             "the volume is not in the trash: it has expired, its disk was needed, or it belonged \
-             to another claim or namespace. If it has a backup, delete this claim and run \
-             'ironclad volume restore'"
+             to another claim or namespace. If a PersistentVolume with the policy Retain was \
+             deleted, undelete that. If it has a backup, delete this claim and run 'ironclad volume \
+             restore'"
         );
     };
 

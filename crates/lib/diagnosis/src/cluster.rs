@@ -366,15 +366,15 @@ impl<'a> Cluster<'a> {
         explanations.get(&key).cloned().unwrap_or_default()
     }
 
-    /// Returns the latest changes that users made to an object, newest first.
-    pub(crate) fn changes(&self, object: &ObjectRef) -> Vec<Change> {
+    /// Returns the latest changes that users made to an object, newest first, if they are readable.
+    pub(crate) fn changes(&self, object: &ObjectRef) -> Option<Vec<Change>> {
         let changes = self.reader.changes(object);
 
         // The rules have reported the objects that the user may not read.
         if let Some(error) = changes.as_ref().err().filter(|it| **it != ReadError::Forbidden) {
             self.record(format!("recent changes: {error}"));
         }
-        changes.unwrap_or_default()
+        changes.ok()
     }
 
     fn read_log(&self, log: &ContainerLog) -> String {

@@ -52,6 +52,9 @@ pub enum HistoryError {
         /// A clause that says why, and what to do instead.
         reason: String,
     },
+    /// The API server became unreachable during an undelete.
+    #[error("{0}. When the cluster is back, run the same command again to restore the rest")]
+    Interrupted(client::Error),
     /// Objects could not be recreated. Holds their number.
     #[error(
         "{0} object(s) could not be restored. Fix the cause and run the command again, or add \
@@ -286,7 +289,13 @@ impl History {
         let dry_run = self.client.dry_run();
         let result = dry_run.patch_raw(&kind, &key, Patch::Json(patch.clone())).await?;
 
-        let diff = Diff::between(&current, &parse(&result.json)?);
+        let result = parse(&result.json)?;
+        if on_conflict == OnConflict::Fail {
+            let is_in_use = |claim: &Key| undelete::uses_claim(&current, &claim.name);
+            undelete::check_claims(self, change, &result, is_in_use).await?;
+        }
+
+        let diff = Diff::between(&current, &result);
         if diff.hunks.is_empty() {
             return Err(irreversible(change, "the object already has the earlier values"));
         }

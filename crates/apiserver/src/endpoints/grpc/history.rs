@@ -23,7 +23,7 @@ use crate::history::{History, HistoryError, Record, UNDELETE_VERB, scope_of};
 const PURGE_VERB: &str = "purge";
 
 /// A page ends with the change whose versions bring it to this size.
-const MAX_PAGE_BYTES: usize = 16 << 20;
+const MAX_PAGE_BYTES: usize = 4 << 20;
 
 /// A change as its reader sees it.
 pub(super) struct VisibleChange {
@@ -188,11 +188,15 @@ impl pb::history_server::History for GrpcService {
         call: Call<pb::ListChangesRequest>,
     ) -> Result<Reply<Self::ListChangesStream>, Status> {
         let user = authenticated_user(&call)?;
+        let slot = self.registry.history.begin_read(&user).await;
         let (changes, gaps) = self.visible_changes(user, call.into_inner()).await?;
 
         let changes = changes.into_iter().map(|visible| Item::Change(visible.change));
         let items = changes.chain(gaps.into_iter().map(Item::Gap));
-        let replies = items.map(|item| Ok(pb::ListChangesReply { item: Some(item) }));
+        let replies = items.map(move |item| {
+            let _held_until_sent = &slot;
+            Ok(pb::ListChangesReply { item: Some(item) })
+        });
         Ok(Reply::new(Box::pin(futures::stream::iter(replies))))
     }
 

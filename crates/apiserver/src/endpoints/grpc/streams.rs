@@ -77,12 +77,12 @@ impl GrpcService {
         request: &Request,
         container: &str,
     ) -> Result<ContainerLocation, ApiError> {
-        let Request { resource, namespace, name, .. } = request;
+        let Request { namespace, name, .. } = request;
         if namespace.is_empty() || name.is_empty() {
             return Err(ApiError::bad_request("the pod's namespace and name are required"));
         }
 
-        let pod = self.registry.history.last_deleted(resource, namespace, name).await?;
+        let pod = self.registry.history.last_deleted(request).await?;
         let location = locate_in_pod(&pod.ok_or_else(|| request.not_found())?, Some(container))?;
 
         if location.node.is_empty() {

@@ -1,6 +1,7 @@
 //! Explains why the API server rejects the objects that a controller creates, and assesses the
 //! objects that configure admission.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use apimachinery::quantity::Quantity;
@@ -75,14 +76,7 @@ fn rejection(cluster: &Cluster, workload: &Object, message: &str) -> Vec<Finding
         exceeded_quota(cluster, &owner, &this.sibling::<ResourceQuota>(name), message)
     } else if let Some(name) = between(message, "failed quota: ", ":") {
         let quota = this.sibling::<ResourceQuota>(name);
-        let fields = after("must specify ").unwrap_or_default().split("; ");
-        let fields: Vec<_> = fields.filter_map(|field| field.split(' ').next()).collect();
-
-        let cause = format!("{quota} requires every container to set {}.", text::list(fields));
-        let arguments = "--requests=cpu=CPU,memory=MEMORY --limits=cpu=CPU,memory=MEMORY";
-        Finding::new("QuotaRequiresResources", &owner.reference, cause)
-            .fixes([owner.set("Set requests and limits", "resources", arguments)])
-            .advice("Add a LimitRange with defaults to the namespace")
+        missing_resources(&owner, &quota, after("must specify ").unwrap_or_default())
     } else if let Some(level) = between(message, "violates PodSecurity \"", ":") {
         pod_security(workload, &owner, level, message)
     } else if let Some(dependency) = missing_dependency(this, message) {
@@ -98,6 +92,26 @@ fn rejection(cluster: &Cluster, workload: &Object, message: &str) -> Vec<Finding
     };
 
     vec![finding]
+}
+
+/// Explains a quota's demand, such as `limits.cpu for: a,b; requests.cpu for: a`.
+fn missing_resources(owner: &TemplateOwner, quota: &ObjectRef, demand: &str) -> Finding {
+    let parts = demand.split("; ").map(|part| part.split_once(" for: ").unwrap_or((part, "")));
+    let fields = text::list(parts.clone().map(|(field, _)| field));
+    let names = parts.flat_map(|(_, names)| names.split(',')).filter(|name| !name.is_empty());
+    let containers: BTreeSet<&str> = names.collect();
+
+    let fixes = containers.iter().map(|name| {
+        let amounts = "--requests=cpu=CPU,memory=MEMORY --limits=cpu=CPU,memory=MEMORY";
+        let arguments = format!("-c {} {amounts}", command::quote(name));
+        owner.set(format!("Set the requests and limits of {name:?}"), "resources", &arguments)
+    });
+
+    let lacking = text::list(containers.iter().map(|name| format!("{name:?}")));
+    let cause = format!("{quota} requires every container to set {fields}. Missing in {lacking}.");
+    Finding::new("QuotaRequiresResources", &owner.reference, cause)
+        .fixes(fixes)
+        .advice("Add a LimitRange with defaults to the namespace")
 }
 
 fn is_limit_range_error(message: &str) -> bool {

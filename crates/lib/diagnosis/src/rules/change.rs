@@ -24,11 +24,7 @@ pub(crate) fn attribute(cluster: &Cluster, findings: &mut [Finding]) {
     let problems = findings.iter_mut().filter(|finding| finding.needs_attention());
 
     for finding in problems.take(MAX_ATTRIBUTED_FINDINGS) {
-        let changes = suspects(cluster, finding).into_iter().filter_map(|object| {
-            let mut changes = cluster.changes(&object).into_iter();
-            Some((changes.find(|change| is_relevant(cluster, finding, &object, change))?, object))
-        });
-        let Some((change, object)) = changes.max_by_key(|(change, _)| change.id) else { continue };
+        let Some((change, object)) = likeliest_change(cluster, finding) else { continue };
 
         let what = describe(&object, &change);
         let when = format!("{} ({})", change.time.strftime("%H:%M UTC"), cluster.ago(change.time));
@@ -43,12 +39,30 @@ pub(crate) fn attribute(cluster: &Cluster, findings: &mut [Finding]) {
 
         if follows(cluster, finding, &object, &change) {
             finding.add_change(format!("Failing since {when}, when {what}"));
-            finding.fixes.insert(0, undo(""));
+
+            // Deleting a policy lifts all of its restrictions, so a narrower fix comes first.
+            let position = if change.kind == ChangeKind::Created { finding.fixes.len() } else { 0 };
+            finding.fixes.insert(position, undo(""));
         } else if cluster.seconds_since(change.time) <= RECENT_SECONDS {
             finding.add_change(format!("At {when}, {what}"));
             finding.fixes.push(undo(", if it is the cause"));
         }
     }
+}
+
+/// Returns the deletion of a finding's root, or else the latest relevant change of any suspect.
+fn likeliest_change(cluster: &Cluster, finding: &Finding) -> Option<(Change, ObjectRef)> {
+    let mut candidates = Vec::new();
+    for object in suspects(cluster, finding) {
+        // Without the root's own history, an innocent change would get the blame.
+        let changes = cluster.changes(&object).or((object != finding.root).then(Vec::new))?;
+        let relevant = changes.into_iter().find(|it| is_relevant(cluster, finding, &object, it));
+        candidates.extend(relevant.map(|change| (change, object)));
+    }
+
+    candidates.into_iter().max_by_key(|(change, object)| {
+        (change.kind == ChangeKind::Deleted && *object == finding.root, change.id)
+    })
 }
 
 /// Returns the objects that users maintain and whose change can cause a finding.

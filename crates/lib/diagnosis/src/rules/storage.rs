@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use apimachinery::history::UNDELETED_FROM_ANNOTATION;
 use apimachinery::quantity::Quantity;
+use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeSpec,
     PersistentVolumeStatus, Pod, Volume,
@@ -164,7 +165,8 @@ fn unprovisioned(
                 return no_matching_volume(cluster, claim, spec);
             }
 
-            let fix = template::recreate(this, "Name an existing class, or none for the default");
+            let fix =
+                recreate_claim(cluster, claim, "Name an existing class, or none for the default");
             return Some(missing::not_found(cluster, &class).fixes([fix]));
         }
         Lookup::Found(_) | Lookup::Unreadable => {}
@@ -172,7 +174,7 @@ fn unprovisioned(
 
     if let Some(event) = cluster.last_event(claim, &["ProvisioningFailed", "FailedBinding"]) {
         let cause = format!("{this} cannot be provisioned: {}.", text::clause(&event.message));
-        let fix = template::recreate(this, "Request what the StorageClass can provide");
+        let fix = recreate_claim(cluster, claim, "Request what the StorageClass can provide");
         return Some(Finding::new("ProvisioningFailed", this, cause).fixes([fix]));
     }
 
@@ -181,8 +183,35 @@ fn unprovisioned(
     let finding = Finding::new("ProvisionerNotRunning", &class, cause)
         .progressing_if(cluster.age_seconds(claim) < PROVISIONING_GRACE_SECONDS)
         .fix("Check that its CSI driver is installed and running", "ironclad get csidrivers".into())
-        .fixes([template::recreate(this, "Use another StorageClass")]);
+        .fixes([recreate_claim(cluster, claim, "Use another StorageClass")]);
     Some(finding)
+}
+
+/// Returns the fix for an unbound claim, whose spec cannot be changed. Neither can the template of
+/// a StatefulSet, which would create the same claim again.
+fn recreate_claim(cluster: &Cluster, claim: &Object, description: &str) -> Fix {
+    let this = &claim.reference;
+    let sets = cluster.list_if_allowed(&GroupKind::of::<StatefulSet>(), claim.namespace());
+    let origin = sets.iter().find_map(|set| {
+        let templates = set.spec::<StatefulSetSpec>().volume_claim_templates?;
+        let mut prefixes = templates.into_iter().filter_map(|template| template.metadata.name);
+        let pod = prefixes.find_map(|prefix| this.name.strip_prefix(&format!("{prefix}-")))?;
+        let ordinal = pod.strip_prefix(set.name())?.strip_prefix('-')?;
+        ordinal.parse::<u32>().is_ok().then(|| (&set.reference, this.sibling::<Pod>(pod)))
+    });
+    let Some((set, pod)) = origin else { return template::recreate(this, description) };
+
+    let steps = [
+        command::kubectl("delete --cascade=orphan", set),
+        command::kubectl("delete --ignore-not-found", &pod),
+        command::kubectl("delete", this),
+        format!("kubectl apply -n {} -f FILE", command::quote(&this.namespace)),
+    ];
+    let description = format!(
+        "{description}, in the volumeClaimTemplates of {set}. Then recreate it with this claim \
+         and its pod. Its other pods and claims stay"
+    );
+    Fix::new(description, steps.join(" && "))
 }
 
 /// Explains a claim that needs an existing volume. Returns `None` if one fits.
@@ -227,7 +256,7 @@ fn no_matching_volume(
         .advice("Create a PersistentVolume with the claim's class, size and access modes");
 
     // A volume that the claim names may have data, and be deleted with the claim.
-    let provision = || template::recreate(this, "Name a StorageClass that has a provisioner");
+    let provision = || recreate_claim(cluster, claim, "Name a StorageClass that has a provisioner");
     Some(finding.fixes(spec.volume_name.is_none().then(provision)))
 }
 

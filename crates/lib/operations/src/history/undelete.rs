@@ -5,11 +5,15 @@
 //! former UID in an annotation, for which the cluster gives it its history and data back.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use apimachinery::history::{UNDELETED_FROM_ANNOTATION, former_uids, is_replica_resource, tracked};
+use apimachinery::history::{
+    UNDELETED_FROM_ANNOTATION, content, former_uids, is_replica_resource, tracked,
+};
 use apimachinery::meta;
 use apimachinery::value::Value;
 use client::{Client, Key, Kind, Patch};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::json;
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, ListChangesRequest, ObjectKey, gap};
@@ -28,6 +32,13 @@ const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/contro
 
 /// The cluster publishes this in every namespace.
 const ROOT_CA_CONFIG_MAP: &str = "configmap/kube-root-ca.crt";
+
+/// The number of top-level fields of an object without content: `apiVersion` and `kind`.
+const TYPE_FIELDS: usize = 2;
+
+/// How often, and how many times, a new quota is checked for its status.
+const QUOTA_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const QUOTA_POLLS: u32 = 300;
 
 /// How many former UIDs an object keeps.
 const MAX_FORMER_UIDS: usize = 16;
@@ -77,11 +88,11 @@ enum Stage {
     /// A token Secret is deleted without its ServiceAccount, and a binding is checked against its Role.
     Identities,
     Dependencies,
+    /// They come after the claims, which may exceed a quota that was lowered since their creation.
+    Quotas,
     Workloads,
     /// Operators create the workloads of their objects if those are missing.
     CustomResources,
-    /// A new quota rejects every object until its usage is known.
-    Quotas,
 }
 
 impl Stage {
@@ -120,8 +131,13 @@ impl Undelete {
             let reason = format!("{} replaces it. Undelete that, if it is gone", root.controller);
             return Err(irreversible(root, reason));
         }
-        if let Some(reason) = first.obstacle() {
-            return Err(irreversible(root, format!("it {reason}")));
+        match first.obstacle() {
+            Some(_) if first.has_finished() && on_conflict == OnConflict::Force => {}
+            Some(reason) if first.has_finished() => {
+                return Err(irreversible(root, format!("it {reason}. To run it, add --force")));
+            }
+            Some(reason) => return Err(irreversible(root, format!("it {reason}"))),
+            None => {}
         }
         first.check_name_is_free(&history.client, root).await?;
 
@@ -138,11 +154,26 @@ impl Undelete {
                 continue;
             }
 
+            // The history names a controller only by its name, which a later one may have too.
             let object = Restoration::new(&change)?;
+            let controller = meta::controller(&object.deleted).map(|owner| owner["uid"].text());
+            let is_owner = |it: &Restoration| Some(meta::uid(&it.deleted)) == controller;
+            if !is_namespace_deletion(root) && !plan.objects.iter().any(is_owner) {
+                continue;
+            }
+
             match object.obstacle() {
                 Some(reason) => plan.skipped.push(format!("{} {reason}", object.name)),
                 None => plan.objects.push(object),
             }
+        }
+
+        if on_conflict == OnConflict::Fail {
+            let is_planned = |key: &Key| {
+                let mut planned = plan.objects.iter();
+                planned.any(|it| it.key == *key && it.kind.resource == "persistentvolumeclaims")
+            };
+            check_claims(history, root, &plan.objects[0].deleted, is_planned).await?;
         }
 
         plan.objects.sort_by(|a, b| (a.stage, &a.name).cmp(&(b.stage, &b.name)));
@@ -159,7 +190,12 @@ impl Undelete {
 
         for stage in self.objects.chunk_by(|a, b| a.stage == b.stage) {
             for object in stage {
-                let outcome = object.create(client).await.unwrap_or_else(Outcome::Failed);
+                let outcome = match object.create(client).await {
+                    Err(error) if error.is_unavailable() => {
+                        return Err(HistoryError::Interrupted(error));
+                    }
+                    result => result.unwrap_or_else(Outcome::Failed),
+                };
                 report(object, &outcome);
                 match outcome {
                     Outcome::Failed(_) => failures += 1,
@@ -177,7 +213,7 @@ impl Undelete {
     }
 }
 
-/// Returns the last deletion of each object that was deleted because of `root`, without versions.
+/// Returns the deletion of each object that was deleted because of `root`, without versions.
 async fn deleted_with(
     history: &History,
     root: &Change,
@@ -213,30 +249,89 @@ async fn deleted_with(
     let mut candidates = listed.changes;
     candidates.retain(|it| it.id > root.id && (is_same_namespace(it) || !it.former_namespace));
 
-    // An object that was deleted again after an earlier undelete stays deleted.
-    let mut seen = BTreeSet::new();
-    candidates.retain(|change| seen.insert((display_name(change), key_of(change))));
-    candidates.retain(is_same_namespace);
-
-    if !is_namespace {
+    if is_namespace {
+        // An object that was deleted again after an earlier undelete stays deleted.
+        let mut seen = BTreeSet::new();
+        candidates.retain(|change| seen.insert((display_name(change), key_of(change))));
+    } else {
         candidates = dependents(root, candidates);
     }
+
+    candidates.retain(is_same_namespace);
     candidates.retain(|change| !is_replica(change) && display_name(change) != ROOT_CA_CONFIG_MAP);
     Ok(candidates)
 }
 
+/// Fails if `object` is a StatefulSet that would replace a deleted claim with an empty one.
+/// `is_settled` says which claims the caller restores, or does not need.
+pub(super) async fn check_claims(
+    history: &History,
+    change: &Change,
+    object: &Value,
+    is_settled: impl Fn(&Key) -> bool,
+) -> Result<(), HistoryError> {
+    if meta::type_meta(object) != ("apps/v1", "StatefulSet") {
+        return Ok(());
+    }
+
+    let claims = Kind::of::<PersistentVolumeClaim>();
+    let namespace = key_of(change).namespace;
+    let resource = claims.resource.clone();
+    let request = ListChangesRequest {
+        object: Some(ObjectKey { resource, namespace, ..ObjectKey::default() }),
+        automatic: true,
+        deletions: true,
+        ..ListChangesRequest::default()
+    };
+
+    for deletion in history.list(request).await?.changes {
+        let key = key_of(&deletion);
+        if deletion.former_namespace || !uses_claim(object, &key.name) || is_settled(&key) {
+            continue;
+        }
+
+        let current = history.client.get_raw(&claims, &key.namespace, &key.name).await;
+        let is_gone = match current {
+            Ok(claim) => meta::deletion_timestamp(&parse(&claim.json)?).is_some(),
+            Err(error) => error.is_not_found(),
+        };
+
+        if is_gone {
+            let reason = format!(
+                "a pod would start on a new, empty volume, because its claim was deleted. First \
+                 run 'ironclad undelete -n {} pvc/{}', or add --force",
+                key.namespace, key.name
+            );
+            return Err(irreversible(change, reason));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether one of a StatefulSet's replicas has the claim `name`.
+pub(super) fn uses_claim(set: &Value, name: &str) -> bool {
+    let spec = &set["spec"];
+    let first = spec["ordinals"]["start"].as_int().unwrap_or(0);
+    let ordinals = first..first + spec["replicas"].as_int().unwrap_or(1);
+
+    spec["volumeClaimTemplates"].items().iter().any(|template| {
+        let ordinal = name.strip_prefix(&format!("{}-{}-", meta::name(template), meta::name(set)));
+        ordinal.and_then(|it| it.parse().ok()).is_some_and(|it| ordinals.contains(&it))
+    })
+}
+
 /// Selects the objects that the garbage collector deleted because `owner` controlled them, directly
-/// or not. `deletions` are newest first.
+/// or not. `deletions` are newest first, and the result is oldest first.
+///
+/// Later objects of the same name belonged to a later owner.
 fn dependents(owner: &Change, deletions: Vec<Change>) -> Vec<Change> {
     let as_controller = |change: &Change| format!("{}/{}", change.kind, object_of(change).name);
     let mut owners = BTreeSet::from([as_controller(owner)]);
 
     let is_dependent = |change: &Change| {
-        let is_dependent = change.automatic && owners.contains(&change.controller);
-        if is_dependent {
-            owners.insert(as_controller(change));
-        }
-        is_dependent
+        change.automatic
+            && owners.contains(&change.controller)
+            && owners.insert(as_controller(change))
     };
     deletions.into_iter().rev().filter(is_dependent).collect()
 }
@@ -276,21 +371,24 @@ impl Restoration {
         (&self.kind.group, &self.kind.resource)
     }
 
-    /// Returns why recreating the object would do harm, as the predicate of a sentence.
-    fn obstacle(&self) -> Option<&'static str> {
+    fn has_finished(&self) -> bool {
         let object = &self.deleted;
         let is_true =
             |kind| meta::condition(object, kind).is_some_and(|it| it["status"].text() == "True");
-        let has_finished = match self.resource() {
+        match self.resource() {
             ("", "pods") => matches!(object["status"]["phase"].text(), "Succeeded" | "Failed"),
             ("batch", "jobs") => is_true("Complete") || is_true("Failed"),
             _ => false,
-        };
+        }
+    }
 
+    /// Returns why recreating the object would do harm, as the predicate of a sentence.
+    fn obstacle(&self) -> Option<&'static str> {
+        let object = &self.deleted;
         match self.resource() {
-            _ if has_finished => Some("had finished, and would run again"),
-            _ if meta::controller(object).is_some_and(|it| it["kind"].text() == "Pod") => {
-                Some("belonged to a pod")
+            _ if self.has_finished() => Some("had finished, and would run again"),
+            ("", "persistentvolumeclaims") if self.is_ephemeral_claim() => {
+                Some("was the ephemeral volume of a pod")
             }
             ("snapshot.storage.k8s.io", "volumesnapshots") => {
                 Some("would be a new snapshot, without the old data")
@@ -302,6 +400,15 @@ impl Restoration {
             }
             _ => None,
         }
+    }
+
+    /// A StatefulSet also gives its claims to their pods when it scales down, but names them the
+    /// other way round.
+    fn is_ephemeral_claim(&self) -> bool {
+        let pod = meta::controller(&self.deleted).filter(|owner| owner["kind"].text() == "Pod");
+        pod.map(|pod| pod["name"].text()).is_some_and(|pod| {
+            self.key.name.starts_with(&format!("{pod}-")) && !self.key.name.ends_with(pod)
+        })
     }
 
     /// Fails if another object has the name, unless it is this namespace from an earlier attempt.
@@ -322,7 +429,14 @@ impl Restoration {
         if self.stage == Stage::Namespace && former_uids(former).any(|uid| uid == root.uid) {
             return Ok(());
         }
-        Err(irreversible(root, format!("{} exists. Delete that one first", self.name)))
+        let advice = match self.stage {
+            Stage::Namespace if !former.is_empty() => {
+                "It was undeleted from another deletion. To finish that, pass its ID to \
+                 'ironclad undo'"
+            }
+            _ => "Delete that one first",
+        };
+        Err(irreversible(root, format!("{} exists. {advice}", self.name)))
     }
 
     /// Returns the object to create: the deleted one without what the cluster had assigned to it.
@@ -395,8 +509,18 @@ impl Restoration {
         let mut manifest = self.manifest();
         let outcome = match create(&manifest).await {
             Ok(_) => Outcome::Restored,
+            Err(error) if error.to_string().starts_with("object is being deleted") => {
+                return Err(error);
+            }
             // The cluster creates this one in every namespace, without the user's settings.
             Err(error) if error.is_already_exists() && self.name == "serviceaccount/default" => {
+                // One that has settings of its own was restored before, and perhaps changed since.
+                let current = tracked(&self.get(client).await?);
+                let mut maps = current["metadata"].members();
+                if content(&current).count() > TYPE_FIELDS || !maps.all(|(_, map)| map.is_empty()) {
+                    return Ok(Outcome::Exists);
+                }
+
                 self.patch(client, (&manifest).into()).await?;
                 return Ok(Outcome::Restored);
             }
@@ -414,6 +538,10 @@ impl Restoration {
             Err(error) => return Err(error),
         };
 
+        if self.stage == Stage::Quotas {
+            self.wait_for_usage(client).await?;
+        }
+
         // Otherwise the next server-side apply of Helm or kubectl would conflict with this client.
         let managers = &self.deleted["metadata"]["managedFields"];
         if !managers.is_empty() {
@@ -422,6 +550,20 @@ impl Restoration {
             patched.or_else(|error| if error.is_forbidden() { Ok(()) } else { Err(error) })?;
         }
         Ok(outcome)
+    }
+
+    /// Waits for the controller to calculate a quota, which is not enforced before that.
+    async fn wait_for_usage(&self, client: &Client) -> Result<(), client::Error> {
+        for _ in 0..QUOTA_POLLS {
+            let quota = self.get(client).await?;
+            if quota["spec"]["hard"].is_empty() || !quota["status"]["hard"].is_empty() {
+                return Ok(());
+            }
+            tokio::time::sleep(QUOTA_POLL_INTERVAL).await;
+        }
+        Err(client::Error::Transport(
+            "the controller manager has not calculated a quota".to_owned(),
+        ))
     }
 
     async fn get(&self, client: &Client) -> Result<Value, client::Error> {

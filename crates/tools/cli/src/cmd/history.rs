@@ -157,6 +157,9 @@ pub(crate) fn history(args: &HistoryArgs) -> anyhow::Result<()> {
             let object = resolve_object(&session, &args.objects).await?;
             let count = history.purge(object).await.map_err(for_user)?;
             outln!("Purged {count} change(s).");
+            if count == 0 {
+                eprintln!("warning: this API server had none. Check the name and the namespace");
+            }
             return Ok(());
         }
 
@@ -257,7 +260,8 @@ fn format_table(changes: &[Change], shows_namespace: bool) -> String {
             Operation::Purge => "history purged",
             _ => verb(change),
         };
-        let note = if change.former_namespace { " (namespace deleted)" } else { "" };
+        let is_orphan = change.former_namespace && !object_of(change).namespace.is_empty();
+        let note = if is_orphan { " (namespace deleted)" } else { "" };
 
         vec![
             change.id.to_string(),
@@ -369,7 +373,7 @@ pub(crate) fn undo(args: &UndoArgs) -> anyhow::Result<()> {
 
         let object = resolve_object(&session, &args.objects).await?;
         let request = ListChangesRequest { object: Some(object), ..Default::default() };
-        let change = newest(&history, request).await?;
+        let change = latest_changes(&history, request).await?.into_iter().next();
         let change = change.context("the history has no change that a user made to this object")?;
 
         // Deleting needs more intent than naming the object.
@@ -386,27 +390,48 @@ pub(crate) fn undo(args: &UndoArgs) -> anyhow::Result<()> {
 
 /// Runs `undelete`.
 pub(crate) fn undelete(args: &UndeleteArgs) -> anyhow::Result<()> {
+    if let Some(id) = as_id(&args.objects) {
+        bail!("'undelete' takes an object, such as deploy/web. Run 'ironclad undo {id}'");
+    }
+
     block_on(async {
         let session = Session::open(&args.target).await?;
         let history = History::new(session.channel());
-
         let request = ListChangesRequest {
             object: Some(resolve_object(&session, &args.objects).await?),
             automatic: true,
             deletions: true,
             ..ListChangesRequest::default()
         };
-        let change = newest(&history, request).await?.context(
-            "the history has no deletion of this object. Run 'ironclad history -A --deleted' to \
-             see what it has. Only administrators see deleted namespaces",
-        )?;
-        run_undo(&history, &change, &args.confirm).await
+
+        let deletions = latest_changes(&history, request).await?;
+        let Some((newest, earlier)) = deletions.split_first() else {
+            bail!(
+                "the history has no deletion of this object, or none that you may see. Run \
+                 'ironclad history -A --deleted' for a list"
+            );
+        };
+
+        // The newest may be the deletion of an empty replacement, or of a half-restored namespace.
+        for Change { id, time_millis, .. } in earlier {
+            let time = local_time(*time_millis);
+            eprintln!(
+                "note: it was also deleted at {time}. For that one, run 'ironclad undo {id}'"
+            );
+        }
+        run_undo(&history, newest, &args.confirm).await
     })
 }
 
-async fn newest(history: &History, request: ListChangesRequest) -> anyhow::Result<Option<Change>> {
-    let request = ListChangesRequest { limit: 1, versions: true, ..request };
-    Ok(history.list(request).await.map_err(for_user)?.changes.pop())
+/// Returns a few of the selected changes with their versions, newest first.
+async fn latest_changes(
+    history: &History,
+    request: ListChangesRequest,
+) -> anyhow::Result<Vec<Change>> {
+    const COUNT: u32 = 4;
+
+    let request = ListChangesRequest { limit: COUNT, versions: true, ..request };
+    Ok(history.list(request).await.map_err(for_user)?.changes)
 }
 
 /// Shows what undoing a change would do, asks, and does it.

@@ -53,8 +53,8 @@ pub(crate) enum VolumeCommand {
         /// Name of the deleted PersistentVolumeClaim
         #[arg(required_unless_present = "all")]
         claim: Option<String>,
-        /// Delete all volumes in the trash, or with --namespace those of one namespace
-        #[arg(long, conflicts_with = "claim")]
+        /// Delete all volumes in the trash, or all those of the namespace or claim that you name
+        #[arg(long)]
         all: bool,
     },
 }
@@ -122,13 +122,24 @@ pub(crate) fn main(command: &VolumeCommand) -> anyhow::Result<()> {
                 let claims = Key::new(target.namespace.clone().unwrap_or_default(), "");
                 visit_trash(&Session::open(target).await?, TrashAction::List, &claims).await
             }
-            VolumeCommand::EmptyTrash { target, claim, all: _ } => {
+            VolumeCommand::EmptyTrash { target, claim, all } => {
                 let session = Session::open(target).await?;
                 let claims = match claim {
                     Some(name) if name.is_empty() => bail!("the claim's name may not be empty"),
                     Some(name) => Key::new(&session.namespace, name),
                     None => Key::new(target.namespace.clone().unwrap_or_default(), ""),
                 };
+                if !all {
+                    let cluster = session.volumes();
+                    let listed = trash::ask_nodes(&cluster, TrashAction::List, &claims).await?;
+                    let count = listed.entries.len();
+                    ensure!(
+                        count <= 1,
+                        "the trash has {count} volumes of {claims}, from different deletions. \
+                         Undelete the one to keep, or add --all to delete them all"
+                    );
+                }
+
                 visit_trash(&session, TrashAction::Empty, &claims).await
             }
         }

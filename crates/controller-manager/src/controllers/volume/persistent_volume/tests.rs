@@ -371,6 +371,22 @@ fn undeleted_claim_gets_its_retained_volume_unless_the_namespace_was_recreated()
 }
 
 #[test]
+fn undeleted_claim_cannot_request_less_than_its_predecessor() {
+    let annotations = json!({
+        undeleted_claims::NAMESPACE_UID_ANNOTATION: "ns-1",
+        "ironclad.io/claim-request-bytes": (3_i64 << 30).to_string(),
+    });
+    let released = json!({
+        "metadata": {"annotations": annotations},
+        "spec": {"claimRef": {"namespace": "ns", "name": "c", "uid": "old"}},
+    });
+
+    let state = claim_state(undeleted_claim(), vec![volume("v", "3Gi", &released)], None);
+    let plan = reconcile_claim(&ClaimBindingState { namespace: namespace("ns-1"), ..state });
+    assert_eq!(action_lines(&plan), ["event c UndeleteFailed"]);
+}
+
+#[test]
 fn bound_volume_records_its_namespace_unless_it_is_ephemeral() {
     let owner =
         json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "p", "controller": true});

@@ -12,10 +12,29 @@ use client::{Action, EventType, Plan};
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
 use serde_json::json;
 
+use super::matching::requested_bytes;
 use super::{ChosenBy, ClaimBindingState, bind, event, pending};
 
 /// How often the Event of a waiting claim is repeated, so that it does not expire.
 const EVENT_INTERVAL: Duration = Duration::from_secs(1200);
+
+/// On a retained volume: the bytes that its claim requested, which a quota has counted.
+const REQUEST_ANNOTATION: &str = "ironclad.io/claim-request-bytes";
+
+fn request(claim: &PersistentVolumeClaim) -> i64 {
+    claim.spec.as_ref().map_or(0, requested_bytes)
+}
+
+/// Returns whether a claim counts against quotas as much as the volume's former claim did.
+fn requests_the_same(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
+    let former = annotation(&volume.metadata, REQUEST_ANNOTATION).and_then(|it| it.parse().ok());
+    let class = claim.spec.as_ref().and_then(|it| it.storage_class_name.as_deref());
+    let volume_class = volume.spec.as_ref().and_then(|it| it.storage_class_name.as_deref());
+
+    // A claim without a class gets the default one, if there is one by now.
+    volume_class.is_none_or(|it| it.is_empty() || Some(it) == class)
+        && request(claim) >= former.unwrap_or(0)
+}
 
 fn is_retained(volume: &PersistentVolume) -> bool {
     let policy = volume.spec.as_ref().and_then(|it| it.persistent_volume_reclaim_policy.as_deref());
@@ -41,7 +60,8 @@ pub(super) fn reconcile_claim(state: &ClaimBindingState) -> Plan {
         let pair = FormerClaim::of(volume).zip(state.namespace.as_deref());
         pair.is_some_and(|(former, namespace)| former.is_undeleted_as(claim, namespace))
     };
-    if let Some(volume) = volumes.find(|volume| is_retained(volume) && is_former(volume)) {
+    let retained = volumes.find(|volume| is_retained(volume) && is_former(volume));
+    if let Some(volume) = retained.filter(|volume| requests_the_same(claim, volume)) {
         // The cache may still have the namespace of a former tenant.
         return bind(claim, volume, ChosenBy::Controller).require_fresh_cache();
     }
@@ -52,7 +72,9 @@ pub(super) fn reconcile_claim(state: &ClaimBindingState) -> Plan {
     let failed =
         |problem| event(claim, EventType::Warning, FAILED_REASON, &failure_message(problem));
 
-    let claim_event = if state.volumes.iter().any(|volume| is_denied(volume)) {
+    let claim_event = if retained.is_some() {
+        failed("the claim must request the size and the StorageClass that the deleted claim had")
+    } else if state.volumes.iter().any(|volume| is_denied(volume)) {
         failed("the volume of the deleted claim is not known to belong to this namespace")
     } else if state.class.iter().any(|class| is_built_in(&class.provisioner)) {
         let message = "waiting for the volume to return from the trash of its node";
@@ -74,15 +96,15 @@ pub(super) fn record_namespace(
 ) -> Plan {
     let uid = namespace.and_then(|namespace| namespace.metadata.uid.as_deref());
     let outlives_claim = is_retained(volume) || local_volumes::describe(volume).is_some();
-    if uid.is_none()
-        || uid == annotation(&volume.metadata, NAMESPACE_UID_ANNOTATION)
-        || !outlives_claim
-        || local_volumes::is_ephemeral(claim)
-    {
+    let bytes = is_retained(volume).then(|| request(claim).to_string());
+    let is_recorded = uid == annotation(&volume.metadata, NAMESPACE_UID_ANNOTATION)
+        && bytes.as_deref() == annotation(&volume.metadata, REQUEST_ANNOTATION);
+    if uid.is_none() || is_recorded || !outlives_claim || local_volumes::is_ephemeral(claim) {
         return Plan::new();
     }
 
     // A stale cache could pair a deleted claim with the namespace of the next tenant.
-    let patch = json!({"metadata": {"annotations": {NAMESPACE_UID_ANNOTATION: uid}}});
+    let annotations = json!({NAMESPACE_UID_ANNOTATION: uid, REQUEST_ANNOTATION: bytes});
+    let patch = json!({"metadata": {"annotations": annotations}});
     Plan::new().push(Action::merge_if_unchanged(volume, patch)).require_fresh_cache()
 }
