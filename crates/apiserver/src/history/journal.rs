@@ -144,7 +144,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Opens the journal, or creates it. A damaged file is set aside, and the journal starts anew.
+    /// Opens the journal, or creates it. A damaged file is renamed, and a new one is created.
     pub(super) fn open(dir: Option<&Path>) -> Result<Self> {
         let Some(dir) = dir else { return Self::load(None, FILE_NAME) };
         daemon::private_files::create_dir(dir)?;
@@ -154,7 +154,7 @@ impl Journal {
             Err(error) if error.is_damage() => {
                 let kept = dir.join(DAMAGED_FILE_NAME);
                 let file = kept.display();
-                tracing::error!(%error, %file, "the history is damaged, starting anew");
+                tracing::error!(%error, %file, "the history is damaged, creating a new one");
                 fs::rename(dir.join(FILE_NAME), kept)?;
                 Self::load(Some(dir), FILE_NAME)
             }

@@ -237,7 +237,7 @@ impl History {
             Operation::Delete => {
                 Ok(UndoPlan::Undelete(Undelete::plan(self, change, on_conflict).await?))
             }
-            Operation::Purge => Err(irreversible(change, "purged changes are gone for good")),
+            Operation::Purge => Err(irreversible(change, "a purge is permanent")),
         }
     }
 

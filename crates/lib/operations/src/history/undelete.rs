@@ -1,7 +1,7 @@
 //! Recreates a deleted object together with what was deleted because of it: the contents of a
 //! namespace, or the objects that it controlled.
 //!
-//! Each object is created anew and gets a new UID. A Namespace or PersistentVolumeClaim names its
+//! Each object is recreated and gets a new UID. A Namespace or PersistentVolumeClaim names its
 //! former UID in an annotation, for which the cluster gives it its history and data back.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! Finds mistakes in a container's spec that the API server accepts.
 //!
-//! A finding is `Degraded` if nobody would intend it, and then also explains a crash whose log does
+//! A finding is `Degraded` if it cannot be intended, and then also explains a crash whose log does
 //! not. Otherwise it is a note.
 
 use k8s_openapi::ByteString;
