@@ -165,7 +165,7 @@ impl Extender {
 
         let endpoint = daemon::net::http_client::HttpEndpoint {
             url: &url,
-            address: None,
+            dialer: None,
             tls,
             insecure_skip_verify: false,
         };

@@ -218,7 +218,7 @@ impl KubeconfigWebhook {
     ) -> Result<Bytes, WebhookCallError> {
         let endpoint = HttpEndpoint {
             url: &self.url,
-            address: None,
+            dialer: None,
             tls: Some(&self.tls),
             insecure_skip_verify: self.insecure_skip_verify,
         };

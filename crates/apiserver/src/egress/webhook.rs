@@ -6,6 +6,7 @@ use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use daemon::net::dialer::Dialer;
 use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::ClientTls;
 
@@ -67,9 +68,10 @@ pub(crate) async fn post_review(
     }
 
     url.push_str(query);
+    let dialer = address.map(Dialer::tcp);
     let endpoint = HttpEndpoint {
         url: &url,
-        address: address.as_deref(),
+        dialer: dialer.as_ref(),
         tls: Some(&tls),
         insecure_skip_verify: false,
     };

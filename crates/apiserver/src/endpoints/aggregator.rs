@@ -15,6 +15,7 @@ use apimachinery::value::Value;
 use arc_swap::ArcSwap;
 use auth::User;
 use auth::pki::{CertKeyPair, CertificateAuthority, LEAF_VALIDITY, Subject};
+use daemon::net::dialer::Dialer;
 use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::{ClientIdentity, ClientTls};
 use daemon::{Clock, Context};
@@ -146,7 +147,7 @@ impl Aggregator {
 /// The URL and TLS settings for one call to an extension API server.
 struct ProxyTarget {
     url: String,
-    address: String,
+    dialer: Dialer,
     tls: ClientTls,
     insecure_skip_verify: bool,
 }
@@ -170,7 +171,7 @@ impl ProxyTarget {
         let url = format!("https://{address}{path}");
         let insecure_skip_verify = spec["insecureSkipTLSVerify"].as_bool() == Some(true);
 
-        Ok(Self { url, address, tls, insecure_skip_verify })
+        Ok(Self { url, dialer: Dialer::tcp(address), tls, insecure_skip_verify })
     }
 
     fn http_endpoint(&self) -> HttpEndpoint<'_> {
@@ -178,7 +179,7 @@ impl ProxyTarget {
         let tls = Some(&self.tls);
         HttpEndpoint {
             url,
-            address: Some(&self.address),
+            dialer: Some(&self.dialer),
             tls,
             insecure_skip_verify: self.insecure_skip_verify,
         }

@@ -207,7 +207,7 @@ impl SelectedCluster {
         daemon::net::tls::install_provider();
         let url = format!("{}/version", self.connection.server.trim_end_matches('/'));
         let tls = Some(&self.connection.tls);
-        let endpoint = HttpEndpoint { url: &url, address: None, tls, insecure_skip_verify: false };
+        let endpoint = HttpEndpoint { url: &url, dialer: None, tls, insecure_skip_verify: false };
 
         let bearer = self.connection.token.as_ref().map(|token| format!("Bearer {token}"));
         let headers = Vec::from_iter(bearer.as_deref().map(|value| ("authorization", value)));

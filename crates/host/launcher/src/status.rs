@@ -301,7 +301,7 @@ async fn undecodable_values(data_dir: &DataDir) -> Option<String> {
     let admin = kubeconfig::read_admin(&data_dir.kubeconfig()).ok()?;
     let url = format!("{}/readyz/stored-values", admin.server.trim_end_matches('/'));
     let tls = Some(&admin.tls);
-    let endpoint = HttpEndpoint { url: &url, address: None, tls, insecure_skip_verify: false };
+    let endpoint = HttpEndpoint { url: &url, dialer: None, tls, insecure_skip_verify: false };
 
     let response = endpoint.request(http::Method::GET, &[], Vec::new(), NETWORK_TIMEOUT).await;
     let (_status, body) = response.ok()?;

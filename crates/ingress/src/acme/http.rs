@@ -38,7 +38,7 @@ async fn fetch(
         ClientTls { ca: ca.unwrap_or_default().to_owned(), identity: None, server_name: None };
     let endpoint = HttpEndpoint {
         url: &uri.to_string(),
-        address: None,
+        dialer: None,
         tls: Some(&tls),
         insecure_skip_verify: ca.is_none(),
     };

@@ -4,6 +4,7 @@ pub(crate) mod authority_fixup;
 pub mod channel;
 pub mod connection_limit;
 pub(crate) mod connection_pool;
+pub mod dialer;
 pub mod health_endpoints;
 pub mod host_port;
 pub mod http_client;

@@ -56,7 +56,7 @@ pub(crate) async fn wait_for_cluster(cluster: &ControlPlane, nodes: usize) -> an
 
     let url = format!("{}/readyz", cluster.url);
     let tls = cluster.tls.as_ref();
-    let endpoint = HttpEndpoint { url: &url, address: None, tls, insecure_skip_verify: false };
+    let endpoint = HttpEndpoint { url: &url, dialer: None, tls, insecure_skip_verify: false };
     poll("/readyz", async || {
         let response = endpoint.request(http::Method::GET, &[], Vec::new(), HEALTH_CHECK_TIMEOUT);
         let (status, _) = response.await?;

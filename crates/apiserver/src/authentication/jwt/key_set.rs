@@ -175,8 +175,7 @@ async fn fetch_keys(source: &KeySource) -> Result<Vec<SigningKey>, FetchError> {
 
 async fn get(source: &KeySource, url: &str) -> Result<bytes::Bytes, FetchError> {
     let tls = ClientTls { ca: source.ca.clone(), ..ClientTls::default() };
-    let endpoint =
-        HttpEndpoint { url, address: None, tls: Some(&tls), insecure_skip_verify: false };
+    let endpoint = HttpEndpoint { url, dialer: None, tls: Some(&tls), insecure_skip_verify: false };
 
     let response = endpoint.request(http::Method::GET, &[], Vec::new(), FETCH_TIMEOUT).await;
     match response.map_err(FetchError::Transport)? {

@@ -90,7 +90,7 @@ pub(crate) async fn serve_proxy(
     // Pods usually have self-signed certificates, so they are not verified.
     let tls = ClientTls { ca: String::new(), identity: None, server_name: None };
     let backend =
-        HttpEndpoint { url: &url, address: None, tls: Some(&tls), insecure_skip_verify: true };
+        HttpEndpoint { url: &url, dialer: None, tls: Some(&tls), insecure_skip_verify: true };
     let response = proxy_request(ctx, parts, body, &backend, &[]).await?;
 
     rewrite_response(response, &format!("{scheme}://{address}"), prefix).await

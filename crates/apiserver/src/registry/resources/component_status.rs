@@ -89,7 +89,7 @@ async fn check_health(registry: &Registry, name: &str) -> Result<(), ComponentEr
 async fn probe(url: &'static str) -> Result<(), ComponentError> {
     // The components' certificates are self-signed by default. The probe sends no credentials.
     let tls = ClientTls { ca: String::new(), identity: None, server_name: None };
-    let endpoint = HttpEndpoint { url, address: None, tls: Some(&tls), insecure_skip_verify: true };
+    let endpoint = HttpEndpoint { url, dialer: None, tls: Some(&tls), insecure_skip_verify: true };
 
     match endpoint.request(http::Method::GET, &[], Vec::new(), PROBE_TIMEOUT).await {
         Ok((status, _)) if status.is_success() => Ok(()),

@@ -73,7 +73,7 @@ impl ApiServer {
         let (path, body) = command.encode();
         let url = format!("{}{path}", self.url);
         let tls = Some(&self.tls);
-        let endpoint = HttpEndpoint { url: &url, address: None, tls, insecure_skip_verify: false };
+        let endpoint = HttpEndpoint { url: &url, dialer: None, tls, insecure_skip_verify: false };
 
         let response = endpoint.request(Method::POST, &[], body, timeout).await;
         let (status, body) = response.map_err(|error| anyhow!(connection_failure(&error)))?;

@@ -26,6 +26,7 @@ use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt};
 
 use crate::net::connection_pool::{ConnectionPool, StreamSlot};
+use crate::net::dialer::Dialer;
 use crate::net::http_client::{ServerVerification, client_tls_config};
 pub use crate::net::server_urls::{InvalidServerUrl, ServerUrls};
 use crate::net::tls::ClientTls;
@@ -130,17 +131,8 @@ fn connect_until(
 
     // TLS is set up here instead of by tonic, because writes must be coalesced before encryption.
     let port = uri.port_u16().unwrap_or(if tls_target.is_some() { 443 } else { 80 });
-    let (executor, driver) = crate::net::inline_executor::inline_executor();
-
-    #[allow(clippy::disallowed_methods)] // The task ends with the channel, like tonic's own tasks.
-    tokio::spawn(driver);
-    let endpoint = Endpoint::from_shared(format!("http://{host}:{port}"))?
-        .origin(uri)
-        .executor(executor)
-        .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(keep_alive.interval)
-        .keep_alive_timeout(keep_alive.timeout)
-        .keep_alive_while_idle(true);
+    let endpoint = Endpoint::from_shared(format!("http://{host}:{port}"))?;
+    let endpoint = configure(endpoint, keep_alive).origin(uri).connect_timeout(CONNECT_TIMEOUT);
 
     let mut tcp = HttpConnector::new();
     tcp.set_nodelay(true);
@@ -170,6 +162,34 @@ fn connect_until(
 
     let connect = move || endpoint.connect_with_connector_lazy(connector.clone());
     Ok(pooled_channel(ConnectionPool::new(connect)))
+}
+
+/// Creates a channel to `origin` whose connections `dialer` opens. The dialer is responsible for
+/// TLS and for a timeout.
+pub fn connect_through(origin: Uri, dialer: Dialer) -> Channel {
+    let endpoint = Endpoint::from_static("http://localhost");
+    let endpoint = configure(endpoint, DEFAULT_KEEP_ALIVE).origin(origin);
+
+    let connector = tower::service_fn(move |_: Uri| {
+        let dialing = dialer.dial();
+        async move { Ok::<_, BoxError>(TokioIo::new(CoalescingWriter::new(dialing.await?))) }
+    });
+
+    let connect = move || endpoint.connect_with_connector_lazy(connector.clone());
+    pooled_channel(ConnectionPool::new(connect))
+}
+
+/// Sets the executor and the keepalive of a channel's connections.
+fn configure(endpoint: Endpoint, keep_alive: KeepAlive) -> Endpoint {
+    let (executor, driver) = crate::net::inline_executor::inline_executor();
+
+    #[allow(clippy::disallowed_methods)] // The task ends with the channel, like tonic's own tasks.
+    tokio::spawn(driver);
+    endpoint
+        .executor(executor)
+        .http2_keep_alive_interval(keep_alive.interval)
+        .keep_alive_timeout(keep_alive.timeout)
+        .keep_alive_while_idle(true)
 }
 
 /// Creates a channel that sends each call over a connection with a free stream.

@@ -23,11 +23,11 @@ use rustls::{
 };
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tower::util::BoxCloneSyncService;
 
+pub use crate::net::dialer::Duplex;
+use crate::net::dialer::{Dialer, connect_tcp};
 use crate::net::tls::{ClientIdentity, ClientTls, install_provider};
 
 /// Maximum size of a response body.
@@ -46,11 +46,6 @@ static CLIENT_CACHE: LazyLock<Mutex<HashMap<ConnectionKey, PooledClient>>> =
 type PooledClient =
     Client<BoxCloneSyncService<Uri, TokioIo<Box<dyn Duplex>>, anyhow::Error>, Full<Bytes>>;
 
-/// A bidirectional stream, with or without TLS.
-pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
-
 impl Connection for Box<dyn Duplex> {
     fn connected(&self) -> Connected {
         Connected::new()
@@ -62,8 +57,8 @@ impl Connection for Box<dyn Duplex> {
 pub struct HttpEndpoint<'a> {
     /// The request URL.
     pub url: &'a str,
-    /// The `host:port` to connect to instead of the URL's host.
-    pub address: Option<&'a str>,
+    /// Opens the connection. `None` connects to the URL's host.
+    pub dialer: Option<&'a Dialer>,
     /// The CA bundle and client certificate. Required for `https`.
     pub tls: Option<&'a ClientTls>,
     /// Accept any server certificate, like `insecureSkipTLSVerify` on an APIService.
@@ -94,7 +89,7 @@ impl HttpEndpoint<'_> {
         Ok(ConnectionKey {
             host,
             port,
-            address: self.address.map(str::to_owned),
+            dialer: self.dialer.cloned(),
             tls,
             insecure_skip_verify: self.insecure_skip_verify,
         })
@@ -145,20 +140,19 @@ impl HttpEndpoint<'_> {
 struct ConnectionKey {
     host: String,
     port: u16,
-    address: Option<String>,
+    dialer: Option<Dialer>,
     tls: Option<ClientTls>,
     insecure_skip_verify: bool,
 }
 
 impl ConnectionKey {
     async fn connect(&self) -> anyhow::Result<Box<dyn Duplex>> {
-        let stream = match &self.address {
-            Some(address) => TcpStream::connect(address).await?,
-            None => TcpStream::connect((self.host.as_str(), self.port)).await?,
+        let stream = match &self.dialer {
+            Some(dialer) => dialer.dial().await?,
+            None => connect_tcp((self.host.as_str(), self.port)).await?,
         };
-        stream.set_nodelay(true)?;
 
-        let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
+        let Some(tls) = &self.tls else { return Ok(stream) };
         let verification = if self.insecure_skip_verify {
             ServerVerification::InsecureSkip
         } else {
@@ -381,7 +375,7 @@ mod tests {
     #[tokio::test]
     async fn connection_is_reused_until_server_closes_it() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
+        let address = listener.local_addr().unwrap();
 
         // Serve two requests per connection, responding with the connection's number.
         let server = async {
@@ -402,8 +396,9 @@ mod tests {
         };
 
         let url = "http://hook.example/check";
+        let dialer = Dialer::tcp(address.to_string());
         let endpoint =
-            HttpEndpoint { url, address: Some(&address), tls: None, insecure_skip_verify: false };
+            HttpEndpoint { url, dialer: Some(&dialer), tls: None, insecure_skip_verify: false };
 
         let client = async {
             for expected in ["0", "0", "1", "1"] {

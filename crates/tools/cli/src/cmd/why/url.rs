@@ -8,6 +8,7 @@ use apimachinery::meta;
 use apimachinery::value::Value;
 use client::Key;
 use client::client::Scope;
+use daemon::net::dialer::Dialer;
 use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::ClientTls;
 use http::{Method, StatusCode, Uri};
@@ -68,7 +69,7 @@ impl Trace {
         let tls = ClientTls::default();
         let endpoint = HttpEndpoint {
             url: &url.to_string(),
-            address: Some(&address),
+            dialer: Some(&Dialer::tcp(address)),
             tls: Some(&tls),
             insecure_skip_verify: false,
         };
