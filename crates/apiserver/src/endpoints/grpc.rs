@@ -30,6 +30,7 @@ use crate::request::{
 };
 use crate::storage::etcd::store_unavailable;
 use authorization::{CallAuthorizer, ObjectCall};
+pub(crate) use blobs::release_store;
 
 /// An idle watch gets a bookmark after this long, so that it can resume from a recent revision.
 const BOOKMARK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
@@ -70,6 +71,8 @@ pub(crate) struct GrpcService {
     pub(crate) aggregator: Arc<Aggregator>,
     pub(crate) nodes: Arc<NodeConnections>,
     pub(crate) images: Arc<crate::image_registry::ImageRegistry>,
+    /// The files of a cluster upgrade, if this server keeps any.
+    pub(crate) releases: Option<oci::blob_server::BlobServer>,
     pub(crate) ctx: daemon::Context,
 }
 
@@ -742,6 +745,7 @@ fn to_watch_event(event: WatchEvent, projection: &Projection) -> Result<pb::Watc
         r#type: kind.into(),
         object: Some(object),
         initial_done: event.initial_end,
+        history_id: 0,
     })
 }
 

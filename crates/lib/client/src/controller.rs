@@ -458,7 +458,7 @@ mod tests {
             let event = pb::WatchEvent {
                 r#type: event_type.into(),
                 object: Some(object.clone()),
-                initial_done: false,
+                ..Default::default()
             };
             cache.apply_event("Pod", event);
             tokio::time::sleep(period * 2).await;
@@ -486,7 +486,12 @@ mod tests {
 
         let json = br#"{"metadata": {"name": "web"}}"#[..].into();
         let object = Some(pb::Object { json, ..pb::Object::default() });
-        let event = pb::WatchEvent { r#type: Type::Added.into(), object, initial_done: true };
+        let event = pb::WatchEvent {
+            r#type: Type::Added.into(),
+            object,
+            initial_done: true,
+            history_id: 0,
+        };
         cache.apply_event("Pod", event);
         assert_eq!(pods.await, 1);
     }
@@ -505,7 +510,7 @@ mod tests {
         let add = |name: &str| {
             let json = serde_json::json!({"metadata": {"name": name}}).to_string().into();
             let object = Some(pb::Object { json, ..pb::Object::default() });
-            let event = pb::WatchEvent { r#type: Type::Added.into(), object, initial_done: false };
+            let event = pb::WatchEvent { r#type: Type::Added.into(), object, ..Default::default() };
             cache.apply_event("Pod", event);
         };
 

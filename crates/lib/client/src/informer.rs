@@ -257,7 +257,7 @@ pub struct Expectation {
 enum WatchError {
     #[error(transparent)]
     Request(#[from] Error),
-    #[error("the server does not continue the event history of the last list")]
+    #[error("the server does not continue the event history of the last watch")]
     HistoryChanged,
 }
 
@@ -685,7 +685,7 @@ impl Informer {
         if retry == Retry::Probe {
             backoff = backoff.with_factor(PROBE_BACKOFF_FACTOR);
         }
-        let mut listed_from = None;
+        let mut history_id = None;
         let mut logged_failure = None;
 
         loop {
@@ -693,12 +693,12 @@ impl Informer {
             let server_reached = notifiers.server_reached.notified();
             let from_revision = self.store.read().resume_revision();
             let result = self
-                .watch(client, notifiers, retry, from_revision, &mut listed_from, &mut backoff)
+                .watch(client, notifiers, retry, from_revision, &mut history_id, &mut backoff)
                 .await;
 
             match result {
                 Err(WatchError::HistoryChanged) => {
-                    tracing::info!(kind = self.name, "the API server has changed, relisting");
+                    tracing::info!(kind = self.name, "the event history has changed, relisting");
                     self.store.write().begin_relist();
                     continue;
                 }
@@ -725,15 +725,15 @@ impl Informer {
         }
     }
 
-    /// Runs one watch until it ends. A `from_revision` of 0 starts with a full list, and records its
-    /// history ID in `listed_from`.
+    /// Runs one watch until it ends. A `from_revision` of 0 starts with a full list. `history_id`
+    /// follows the history ID of the last event.
     async fn watch(
         &self,
         client: &Client,
         notifiers: &Notifiers,
         retry: Retry,
         from_revision: i64,
-        listed_from: &mut Option<String>,
+        history_id: &mut Option<String>,
         backoff: &mut Backoff,
     ) -> Result<(), WatchError> {
         let mut watch = client.open_watch(&self.kind, &self.scope, from_revision).await?;
@@ -742,9 +742,9 @@ impl Informer {
         }
 
         if from_revision == 0 {
-            *listed_from = watch.history_id;
+            *history_id = watch.history_id;
             self.store.write().begin_relist();
-        } else if watch.history_id != *listed_from {
+        } else if watch.history_id != *history_id {
             return Err(WatchError::HistoryChanged);
         }
 
@@ -752,6 +752,9 @@ impl Informer {
 
         while let Some(event) = watch.events.message().await.map_err(Error::from)? {
             backoff.reset();
+            if event.history_id != 0 {
+                *history_id = Some(event.history_id.to_string());
+            }
             self.apply(event, notifiers);
         }
 

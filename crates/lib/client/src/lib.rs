@@ -10,6 +10,7 @@
 //! - `ingress_ports`: the host ports that the built-in Ingress controller has claimed.
 //! - `local_volumes`: how PersistentVolumes of the built-in storage driver are described.
 //! - `undeleted_claims`: which data an undeleted PersistentVolumeClaim gets back.
+//! - `peer_report`: which other nodes a node can reach.
 //! - `leader_election`: Lease-based leader election.
 //! - `events`: the event recorder.
 //!
@@ -28,6 +29,7 @@ pub mod leader_election;
 pub mod local_volumes;
 mod metrics;
 mod object;
+pub mod peer_report;
 pub mod plan;
 pub mod scheduling_helpers;
 pub mod undeleted_claims;

@@ -660,7 +660,7 @@ impl Watcher {
 
             let bookmark = pb::Object { revision: state.revision, ..Default::default() };
             let object = Some(bookmark);
-            let done = pb::WatchEvent { r#type: 0, object, initial_done: true };
+            let done = pb::WatchEvent { r#type: 0, object, initial_done: true, history_id: 0 };
             events.push(done);
         } else {
             for entry in state.history.iter().filter(|p| p.revision > self.revision) {
@@ -701,5 +701,5 @@ fn event(kind: Type, value: &Value, revision: i64) -> pb::WatchEvent {
     if kind == Type::Deleted {
         object.revision = revision;
     }
-    pb::WatchEvent { r#type: kind.into(), object: Some(object), initial_done: false }
+    pb::WatchEvent { r#type: kind.into(), object: Some(object), ..Default::default() }
 }
