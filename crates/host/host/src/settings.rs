@@ -3,7 +3,8 @@
 //!
 //! It has four layers, however the daemons are run. In increasing precedence:
 //!
-//! 1. the defaults, and what the host recorded when it created, joined or restored the cluster;
+//! 1. the defaults, what the host recorded when it created, joined or restored the cluster, and the
+//!    [settings that the cluster shares](shared);
 //! 2. `ironclad.toml`;
 //! 3. the environment, as `IRONCLAD_<SECTION>__<KEY>`;
 //! 4. flags, which are saved in the data directory for later starts.
@@ -17,6 +18,7 @@ pub mod links;
 mod portable;
 mod recorded;
 mod saved_flags;
+pub mod shared;
 
 use std::path::{Path, PathBuf};
 
@@ -30,10 +32,11 @@ use daemon::telemetry::LogConfig;
 
 use crate::data_dir::DataDir;
 pub use backup_config::{BackupConfig, S3Config, parse_recipient};
-pub use cluster_config::{ClusterConfig, Component, Mode};
+pub use cluster_config::{ClusterConfig, Component, Mode, PodEncryption, Recovery};
 use recorded::Recorded;
 use saved_flags::SavedFlags;
 pub use saved_flags::{FlagSetting, Overrides};
+use shared::SharedSettings;
 
 /// The name of the file that configures all daemons.
 pub const CONFIG_FILE: &str = "ironclad.toml";
@@ -108,12 +111,14 @@ impl Settings {
         environment: Vec<Variable>,
     ) -> anyhow::Result<Self> {
         let recorded = Recorded::read(data_dir)?;
+        let shared = SharedSettings::read(data_dir)?;
         let mut flags = SavedFlags::read(data_dir)?;
         flags.apply(overrides, &known_keys)?;
         let mut environment = [service_environment(data_dir), environment].concat();
         let old_files = daemon_files::read(data_dir, &mut environment)?;
 
-        let mut entries = [recorded.entries.clone(), old_files.entries].concat();
+        let mut entries =
+            [recorded.entries.clone(), shared.entries(data_dir), old_files.entries].concat();
         for file in config_files(data_dir, flags.config.as_deref()) {
             let file = overrides.copies.as_ref().map_or(Some(&file), |copies| copies.get(&file));
             if let Some(file) = file {
@@ -125,10 +130,12 @@ impl Settings {
 
         entries.iter().try_for_each(|entry| check_section(entry, &known_keys))?;
         let mut entries = links::resolve(entries)?;
-        let warnings = [old_files.warnings, saved_flags::shadowed_settings(&entries)].concat();
+        let mut warnings = [old_files.warnings, saved_flags::shadowed_settings(&entries)].concat();
 
         let cluster = build_cluster(data_dir, &entries)?;
         recorded.check_compatible(&cluster, data_dir)?;
+        warnings.extend(shared.overridden(&shared::given_values(&cluster, &entries)));
+        entries.splice(0..0, links::profile_entries(&cluster));
         entries.extend(links::derived_entries(&cluster)?);
 
         let mut backup: BackupConfig = entry::build(Some("backup"), &entries)?;

@@ -10,6 +10,7 @@
 //! - [`cron`] parses CronJob schedules.
 //! - [`ingress_annotations`] classifies the annotations of other Ingress controllers, and
 //!   [`ingress_nodes`] names the nodes that run the built-in one.
+//! - [`wireguard`] defines what nodes publish to encrypt pod traffic.
 //!
 //! This crate has no clock or randomness, and reads only the time zone database.
 //! Upstream: `k8s.io/component-helpers`.
@@ -24,3 +25,4 @@ pub mod pod_resources;
 pub mod qos;
 pub mod quota;
 pub mod rollout;
+pub mod wireguard;

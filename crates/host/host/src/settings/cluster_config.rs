@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
 use apimachinery::names::validate_dns_subdomain;
+pub use component_helpers::wireguard::PodEncryption;
 use daemon::config::value::{Cidrs, IpAddresses, optional};
 use daemon::net::channel::ServerUrls;
 use ipnet::{IpNet, Ipv4Net};
@@ -50,6 +51,8 @@ pub struct ClusterConfig {
     pub pod_cidr: Cidrs,
     /// Service CIDR, of the same IP families. Flag: `--service-cidr`.
     pub service_cidr: Cidrs,
+    /// Encryption of pod traffic between nodes: `none` or `wireguard`.
+    pub pod_encryption: PodEncryption,
     /// DNS domain of Services and pods. Flag: `--cluster-domain`.
     pub cluster_domain: String,
     /// Address pools for LoadBalancer Services, such as `192.0.2.64/27` or `192.0.2.10-192.0.2.20`.
@@ -58,6 +61,9 @@ pub struct ClusterConfig {
     /// Built-in components to turn off: `ingress`, `dns`, `proxy`, `load-balancer`, `local-path`,
     /// `metrics-api` and `network-policy`. Flag: `--disable`.
     pub disable: Vec<Component>,
+    /// How soon the pods of a failed node are replaced: `default` takes about six minutes, like
+    /// Kubernetes. `fast` takes seconds for stateless pods, if the other nodes confirm the failure.
+    pub recovery: Recovery,
     /// Comma-separated URLs of an external etcd, whose TLS files are in `apiserver.store.tls`. Empty
     /// uses the built-in store. Flag: `--store-endpoints`.
     pub store_endpoints: ServerUrls,
@@ -80,6 +86,17 @@ pub enum Mode {
     NoNode,
     /// Only the store and the API server.
     ApiOnly,
+}
+
+/// A profile of the settings that determine how soon the cluster recovers from the loss of a host.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Recovery {
+    /// Kubernetes' defaults.
+    #[default]
+    Default,
+    /// Frequent heartbeats, short leader leases, and the peer check.
+    Fast,
 }
 
 /// A built-in component that can be disabled, usually to install another implementation.
@@ -156,9 +173,11 @@ impl Default for ClusterConfig {
             api_listen: (Ipv4Addr::UNSPECIFIED, API_PORT).into(),
             pod_cidr: private_cidr(244),
             service_cidr: private_cidr(96),
+            pod_encryption: PodEncryption::default(),
             cluster_domain: "cluster.local".to_owned(),
             load_balancer_pools: Vec::new(),
             disable: Vec::new(),
+            recovery: Recovery::default(),
             store_endpoints: ServerUrls::default(),
             manifests_dir: MANIFESTS_DIRECTORY.into(),
             ignore_checks: Vec::new(),
