@@ -12,6 +12,7 @@ use apimachinery::value::Value;
 use tracing::debug;
 
 use crate::authorization::Authorizer;
+use crate::egress::node_dialer::NodeDialer;
 use crate::request::{Action, Request, Warnings};
 use crate::storage::Storage;
 use plugins::{Plugins, ValidatingPlugin};
@@ -85,6 +86,8 @@ fn check_inputs_are_decodable(attrs: &AdmissionAttributes<'_>) -> Result<(), Api
 pub(crate) struct AdmissionAttributes<'a> {
     pub(crate) plugins: &'a Plugins,
     pub(crate) storage: &'a Storage,
+    /// Connects to webhooks.
+    pub(crate) dialer: &'a Arc<NodeDialer>,
     pub(crate) authorizer: &'a Arc<Authorizer>,
     pub(crate) request: &'a Request,
     pub(crate) resource: &'a Resource,

@@ -15,6 +15,7 @@ use apimachinery::error::ApiError;
 use apimachinery::json;
 use apimachinery::value::Value;
 
+use crate::egress::node_dialer::NodeDialer;
 use crate::egress::webhook;
 use crate::storage::cacher::WatchCache;
 use crate::storage::cacher::entry::Entry;
@@ -29,7 +30,7 @@ const CONVERSION_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// Returns 500 if the conversion webhook fails.
 pub(crate) async fn convert_entries(
-    cache: &WatchCache,
+    dialer: &Arc<NodeDialer>,
     resource: &Resource,
     mut entries: Vec<Arc<Entry>>,
 ) -> Result<Vec<Arc<Entry>>, ApiError> {
@@ -63,7 +64,7 @@ pub(crate) async fn convert_entries(
         api::defaults::default_custom_object(object, schema);
     }
 
-    let converted = convert(cache, resource, conversion, &version, defaulted).await?;
+    let converted = convert(dialer, resource, conversion, &version, defaulted).await?;
     for ((index, stored), mut object) in pending.into_iter().zip(stored).zip(converted) {
         let entry = &mut entries[index];
 
@@ -71,7 +72,7 @@ pub(crate) async fn convert_entries(
         // that it started with.
         if !entry.has_api_version(&version)
             && (entry.revision < conversion.crd_revision
-                || is_latest_generation(cache, resource, conversion))
+                || is_latest_generation(&dialer.cache, resource, conversion))
         {
             prune(&mut object, &resource.schema);
         }
@@ -108,7 +109,7 @@ fn is_latest_generation(
 
 /// Converts objects to `version`, through the webhook if the CRD has one.
 pub(crate) async fn convert(
-    cache: &WatchCache,
+    dialer: &Arc<NodeDialer>,
     resource: &Resource,
     conversion: &CustomConversion,
     version: &str,
@@ -129,7 +130,7 @@ pub(crate) async fn convert(
     }
 
     let source = format!("{}, Kind={}", to_convert[0]["apiVersion"].text(), resource.kind);
-    call_webhook(cache, conversion, version, to_convert).await.map_err(|error| {
+    call_webhook(dialer, conversion, version, to_convert).await.map_err(|error| {
         ApiError::Unexpected(format!("conversion webhook for {source} {error}"))
     })?;
     Ok(objects)
@@ -156,7 +157,7 @@ enum ConversionError {
 
 /// Replaces each object with the webhook's conversion of it to `version`.
 async fn call_webhook(
-    cache: &WatchCache,
+    dialer: &Arc<NodeDialer>,
     conversion: &CustomConversion,
     version: &str,
     to_convert: Vec<&mut Value>,
@@ -171,7 +172,7 @@ async fn call_webhook(
     });
 
     let client_config = &conversion.webhook["clientConfig"];
-    let response = webhook::post_review(cache, client_config, "", &review, CONVERSION_TIMEOUT)
+    let response = webhook::post_review(dialer, client_config, "", &review, CONVERSION_TIMEOUT)
         .await
         .map_err(|error| ConversionError::Failed(error.to_string()))?;
 
@@ -243,7 +244,7 @@ fn merge_metadata(original: &Value, converted: &Value) -> Result<Value, Conversi
 ///
 /// Returns 500 if the conversion webhook fails.
 pub(crate) async fn convert_between(
-    cache: &WatchCache,
+    dialer: &Arc<NodeDialer>,
     object: &Value,
     from: &Resource,
     to: &Resource,
@@ -255,7 +256,7 @@ pub(crate) async fn convert_between(
     }
 
     if let Some(conversion) = &to.conversion {
-        let results = convert(cache, to, conversion, &version, vec![object]).await?;
+        let results = convert(dialer, to, conversion, &version, vec![object]).await?;
         return Ok(results.into_iter().next().unwrap_or_default());
     }
 

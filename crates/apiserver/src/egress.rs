@@ -2,6 +2,8 @@
 
 pub(crate) mod kubeconfig_webhook;
 pub(crate) mod node_client;
+pub(crate) mod node_dialer;
+mod node_tls;
 pub(crate) mod review_client;
 pub(crate) mod service_resolver;
 pub(crate) mod webhook;

@@ -17,6 +17,7 @@ pub(crate) mod encryption;
 pub(crate) mod filters;
 pub(crate) mod grpc;
 pub(crate) mod health;
+pub(crate) mod node_tunnel;
 pub(crate) mod request_info;
 pub(crate) mod rest;
 pub(crate) mod streaming;

@@ -25,6 +25,7 @@ use hyper::body::Incoming;
 use tokio::sync::oneshot;
 use tonic::body::Body;
 use tower::ServiceExt as _;
+use tunnel::server::Tunnels;
 
 mod admission;
 mod audit;
@@ -72,6 +73,7 @@ use controllers::{
     bootstrap, crd, endpoint_reconciler, flow_schema_status, legacy_token_tracking, serving_names,
 };
 use egress::node_client::NodeConnections;
+use egress::node_dialer::NodeDialer;
 use encryption::Encryption;
 use endpoints::aggregator::{self, Aggregator};
 use endpoints::discovery::Discovery;
@@ -200,8 +202,16 @@ async fn build_server(
     let authorizer = Authorizer::load(&config.authorization, cache.clone(), ctx);
     let authorizer = Arc::new(authorizer.map_err(ConfigFileError::into_permanent)?);
     let front_proxy_ca = authenticator.external.front_proxy_ca().map(str::to_owned);
-    let nodes = Arc::new(NodeConnections::new(cache.clone(), config.node.client()?, local));
-    let aggregator = Arc::new(Aggregator::new(cache.clone(), ctx.clock.clone()));
+
+    let advertised = config.advertised_address();
+    let tunnels = Tunnels::new(endpoint_reconciler::server_id(advertised));
+    let dialer = Arc::new(NodeDialer::new(cache.clone(), tunnels));
+    let announcer = endpoint_reconciler::announce_to_nodes(dialer.clone(), advertised.port());
+    ctx.tasks.spawn_loop("tunnel announcer", announcer);
+
+    let nodes = NodeConnections::new(dialer.clone(), config.node.client()?.as_ref(), local)?;
+    let nodes = Arc::new(nodes);
+    let aggregator = Arc::new(Aggregator::new(dialer, ctx.clock.clone()));
     let metrics = Metrics::new(&ctx.metrics);
     for files in [&config.tls, &config.node, &config.store.tls] {
         daemon::metrics::track_certificates(&ctx.metrics, files.certificates());
@@ -221,7 +231,6 @@ async fn build_server(
         ctx.clock.clone(),
     ));
 
-    let advertised = config.advertised_address();
     bootstrap::ensure_bootstrap_objects(&registry, advertised, ctx)
         .await
         .context("failed to create the bootstrap objects")?;
@@ -279,6 +288,7 @@ async fn build_server(
         authorizer: Arc::new(call_authorizer),
         nodes,
         images: images.clone(),
+        releases: config.releases_dir.clone().map(|dir| grpc::release_store(dir, ctx)),
         ctx: ctx.clone(),
     };
     let grpc = grpc::routes(service, health);

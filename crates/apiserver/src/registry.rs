@@ -21,6 +21,7 @@ use crate::admission::{self, AdmissionAttributes};
 use crate::authentication::Authenticator;
 use crate::authorization::Authorizer;
 use crate::egress::node_client::NodeConnections;
+use crate::egress::node_dialer::NodeDialer;
 use crate::history::History;
 use crate::registry::watch::Watcher;
 use crate::request::{Action, List, Object, Request};
@@ -50,6 +51,8 @@ pub(crate) struct Registry {
     pub(crate) history: Arc<History>,
     pub(crate) service_network: ServiceNetwork,
     pub(crate) clock: Clock,
+    /// Connects to admission and conversion webhooks.
+    dialer: Arc<NodeDialer>,
     /// Answers access reviews, and the checks that depend on an object's contents.
     authorizer: Arc<Authorizer>,
     /// Answers TokenReviews and signs the tokens of TokenRequests.
@@ -85,6 +88,7 @@ impl Registry {
         let RegistryOptions { service_network, event_ttl, history } = options;
 
         Self {
+            dialer: nodes.dialer.clone(),
             resource_metrics: ResourceMetrics::new(storage.clone(), nodes, clock.clone()),
             storage,
             history,
@@ -112,6 +116,7 @@ impl Registry {
         let mut attrs = AdmissionAttributes {
             plugins: &self.admission_plugins,
             storage: &self.storage,
+            dialer: &self.dialer,
             authorizer: &self.authorizer,
             request,
             resource,

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use component_helpers::wireguard::PodEncryption;
 use daemon::config::value::{IpAddresses, optional};
 use daemon::net::tls::TlsFiles;
 use daemon::{HostPort, ListenAddress, ServerUrls, ensure_in_range};
@@ -45,6 +46,9 @@ pub struct Config {
     /// Address on which to serve logs, exec and the other kubelet endpoints. Kubelet: `address` and
     /// `port`.
     pub listen: HostPort,
+    /// Open a tunnel to each API server, through which it reaches this node and its pods. Off on
+    /// control-plane hosts.
+    pub tunnel: bool,
     /// Serving certificate, and the CA that verifies client certificates such as the API server's.
     pub serving: TlsFiles,
     /// Name of the node. Defaults to the hostname. Kubelet: `--hostname-override`.
@@ -187,6 +191,9 @@ pub struct Config {
     /// times in that time. Keep it below the controller manager's `node_monitor_grace_period_s`.
     /// Kubelet: `nodeLeaseDurationSeconds`.
     pub node_lease_duration_s: u32,
+    /// Add to each heartbeat which other nodes the proxy can reach, for
+    /// `controller-manager.peer_check`.
+    pub report_peers: bool,
     /// Directory for the agent's state. Kubelet: `--root-dir`.
     pub data_dir: PathBuf,
     /// Directory for this node's new local volumes, unless their StorageClass names another.
@@ -218,6 +225,11 @@ pub struct Config {
     /// Pod network provider: `ironclad`, or `external` for a third-party CNI configured in
     /// `/etc/cni/net.d`.
     pub cni: crate::host::cni::CniProvider,
+    /// Encryption of pod traffic between nodes, which lowers the MTU of new pods.
+    pub pod_encryption: PodEncryption,
+    /// The proxy's `wireguard_dir`, whose report is published on the Node.
+    #[serde(with = "optional")]
+    pub wireguard_dir: Option<PathBuf>,
     /// Directory of the CNI plugin binaries.
     pub cni_bin_dir: PathBuf,
     /// Directory of the CNI configuration. Empty uses the runtime's default.
@@ -235,6 +247,7 @@ impl Default for Config {
             tls: TlsFiles::default(),
             healthz_listen: ListenAddress::loopback(10248),
             listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 10250)).into(),
+            tunnel: true,
             serving: TlsFiles::default(),
             node_name: None,
             node_ip: IpAddresses::default(),
@@ -285,6 +298,7 @@ impl Default for Config {
             deleted_pod_logs_max_size_mib: 256,
             streaming_connection_idle_timeout_s: 4 * 3600,
             node_lease_duration_s: 40,
+            report_peers: false,
             data_dir: "/var/lib/ironclad/node".into(),
             local_path: "/var/lib/ironclad/local-path".into(),
             volume_trash_retention_s: 24 * 3600,
@@ -295,6 +309,8 @@ impl Default for Config {
             containerd_program: "containerd".into(),
             containerd_unit: None,
             cni: crate::host::cni::CniProvider::default(),
+            pod_encryption: PodEncryption::default(),
+            wireguard_dir: None,
             cni_bin_dir: "/usr/lib/cni".into(),
             cni_conf_dir: None,
             images_dir: None,
@@ -528,6 +544,7 @@ impl Config {
             taints: self.taints.iter().map(|text| parse_taint(text)).collect::<Result<_, _>>()?,
             port: self.listen.port(),
             lease_duration: Duration::from_secs(self.node_lease_duration_s.into()),
+            report_peers: self.report_peers,
             max_pods: i64::from(self.pods_max),
             swap_allowed: self.swap_behavior == SwapBehavior::LimitedSwap,
             allocatable_config: self.allocatable_config()?,
@@ -537,6 +554,7 @@ impl Config {
             seccomp_default: self.seccomp_default,
             cluster_dns: self.cluster_dns.map(|ip| ip.to_string()).unwrap_or_default(),
             cluster_domain: self.cluster_domain.clone(),
+            pod_encryption: self.pod_encryption,
             cgroup_root: self.cgroup_root.clone(),
             log_dir: self.pod_logs_dir(),
             data_dir: self.data_dir.clone(),

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use apimachinery::quantity::Quantity;
 use client::client::Patch;
-use client::{Cache, Client, Error};
+use client::{Cache, Client, Error, peer_report};
+use component_helpers::wireguard::PodEncryption;
 use daemon::{Backoff, Context, jitter};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -25,7 +26,10 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference, Time};
 use serde_json::{Map, Value, json};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
+use tunnel::agent::TunnelHealth;
 
 use crate::cm::allocatable::NodeAllocatableConfig;
 use crate::cm::device_manager::{DeviceCount, DeviceManager};
@@ -43,6 +47,9 @@ const LEASE_NAMESPACE: &str = "kube-node-lease";
 
 /// How many times the Lease is renewed within its duration, as in the kubelet.
 const RENEWALS_PER_LEASE: u32 = 4;
+
+/// How long a heartbeat waits for the proxy's report.
+const PEER_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How often the status is recomputed. Kubelet: `nodeStatusUpdateFrequency`.
 const STATUS_UPDATE_PERIOD: Duration = Duration::from_secs(10);
@@ -76,6 +83,8 @@ pub struct NodeSettings {
     pub port: u16,
     /// The duration of the heartbeat Lease.
     pub lease_duration: Duration,
+    /// Whether the Lease carries the proxy's report on the other nodes.
+    pub report_peers: bool,
     /// The maximum number of pods.
     pub max_pods: i64,
     /// Whether pods may use swap.
@@ -94,6 +103,8 @@ pub struct NodeSettings {
     pub cluster_dns: String,
     /// The cluster domain, such as `cluster.local`.
     pub cluster_domain: String,
+    /// How pod traffic between nodes is protected.
+    pub pod_encryption: PodEncryption,
     /// The parent cgroup of all pods.
     pub cgroup_root: String,
     /// The directory of pod logs.
@@ -172,6 +183,8 @@ pub struct ObservedNode {
     pub pressure: Vec<EvictionSignal>,
     /// Whether a graceful node shutdown is in progress.
     pub shutting_down: bool,
+    /// The state of the tunnels to the API servers. `None` if the node opens none.
+    pub tunnels: Option<TunnelHealth>,
 }
 
 /// Builds the Node object to register.
@@ -407,8 +420,37 @@ fn build_conditions(
         })
         .collect();
 
-    let others = old.iter().filter(|c| managed.iter().all(|o| o.type_ != c.type_)).cloned();
-    others.collect::<Vec<_>>().into_iter().chain(managed).collect()
+    let is_foreign = |condition: &&NodeCondition| {
+        condition.type_ != tunnel::UNAVAILABLE_CONDITION
+            && managed.iter().all(|own| own.type_ != condition.type_)
+    };
+    let mut conditions: Vec<NodeCondition> = old.iter().filter(is_foreign).cloned().collect();
+
+    // Many scripts expect `Ready` to be last.
+    conditions.extend(observed.tunnels.as_ref().map(|health| tunnel_condition(old, health, now)));
+    conditions.extend(managed);
+    conditions
+}
+
+/// Builds the `TunnelUnavailable` condition. It has no heartbeat, because after a downgrade a stale
+/// one would make the agent write its status again and again.
+fn tunnel_condition(old: &[NodeCondition], health: &TunnelHealth, now: Timestamp) -> NodeCondition {
+    let (status, reason, message) = match health {
+        TunnelHealth::Available => ("False", "TunnelsOpen", "node has a tunnel to each API server"),
+        TunnelHealth::Unavailable(problem) => ("True", "TunnelMissing", problem.as_str()),
+    };
+
+    let kind = tunnel::UNAVAILABLE_CONDITION;
+    let unchanged = old.iter().find(|c| c.type_ == kind && c.status == status);
+    let since = unchanged.and_then(|condition| condition.last_transition_time.clone());
+    NodeCondition {
+        type_: kind.to_owned(),
+        status: status.to_owned(),
+        reason: Some(reason.to_owned()),
+        message: Some(message.to_owned()),
+        last_heartbeat_time: None,
+        last_transition_time: since.or(Some(Time(now))),
+    }
 }
 
 /// Returns the merge patch from `stored` to `desired`, or `None` if only the heartbeat times differ
@@ -477,6 +519,8 @@ pub struct NodeStatusUpdater {
     pub shutting_down: watch::Receiver<bool>,
     /// The resources that are under pressure.
     pub pressure: watch::Receiver<Vec<EvictionSignal>>,
+    /// The state of the tunnels to the API servers. `None` if the node opens none.
+    pub tunnels: Option<watch::Receiver<TunnelHealth>>,
     /// Where to write the CNI configuration. `None` if a third-party CNI provides the pod network.
     pub cni_dir: Option<PathBuf>,
     /// Where the CNI plugins record IP allocations.
@@ -567,7 +611,8 @@ impl NodeStatusUpdater {
 
     fn write_cni_config(&self, pod_cidrs: &[String]) {
         let Some(dir) = &self.cni_dir else { return };
-        let mtu = self.settings.ips.first().and_then(|ip| cni::pod_mtu(ip.parse().ok()?));
+        let node_ip = self.settings.ips.first().and_then(|ip| ip.parse().ok());
+        let mtu = node_ip.and_then(|ip| cni::pod_mtu(ip, self.settings.pod_encryption));
         let text = cni::render_conflist(pod_cidrs, mtu, &self.cni_state_dir);
 
         if let Err(error) = cni::write(dir, &text) {
@@ -606,6 +651,7 @@ impl NodeStatusUpdater {
             volumes: self.volumes.in_use(),
             pressure: self.pressure.borrow().clone(),
             shutting_down: *self.shutting_down.borrow(),
+            tunnels: self.tunnels.as_ref().map(|health| health.borrow().clone()),
         }
     }
 
@@ -674,7 +720,7 @@ impl NodeStatusUpdater {
                 }
                 Err(error) => {
                     tracing::info!(%error, "failed to renew node lease");
-                    backoff.delay()
+                    backoff.delay().min(self.settings.lease_duration / RENEWALS_PER_LEASE)
                 }
             };
             tokio::time::sleep(wait).await;
@@ -686,11 +732,17 @@ impl NodeStatusUpdater {
         let name = &self.settings.name;
         let now = self.ctx.clock.now();
         let seconds = i32::try_from(self.settings.lease_duration.as_secs()).unwrap_or(i32::MAX);
-        let patch = json!({"spec": {
-            "holderIdentity": name,
-            "leaseDurationSeconds": seconds,
-            "renewTime": MicroTime(now),
-        }});
+        let report = if self.settings.report_peers { read_peer_report().await } else { None };
+
+        // Null removes an earlier report, which must not pass for a current one.
+        let patch = json!({
+            "metadata": {"annotations": {peer_report::ANNOTATION: report}},
+            "spec": {
+                "holderIdentity": name,
+                "leaseDurationSeconds": seconds,
+                "renewTime": MicroTime(now),
+            },
+        });
 
         let patched = self.client.patch::<Lease>(LEASE_NAMESPACE, name, Patch::Merge(patch)).await;
         let node = match (patched, self.cache.get::<Node>("", name)) {
@@ -723,6 +775,17 @@ impl NodeStatusUpdater {
 
         self.client.create::<Lease>(&lease).await.map(drop)
     }
+}
+
+/// Returns the proxy's report on the other nodes as JSON, or `None` if it gives none in time.
+async fn read_peer_report() -> Option<String> {
+    let read = async {
+        let stream = UnixStream::connect(peer_report::SOCKET).await.ok()?;
+        let mut json = String::new();
+        stream.take(peer_report::MAX_BYTES as u64).read_to_string(&mut json).await.ok()?;
+        serde_json::from_str::<peer_report::PeerReport>(&json).is_ok().then_some(json)
+    };
+    tokio::time::timeout(PEER_REPORT_TIMEOUT, read).await.ok()?
 }
 
 /// Returns the node's pod CIDRs, once they have been assigned.

@@ -13,6 +13,7 @@ pub(crate) mod images;
 mod sockets;
 mod state_metrics;
 mod system_logs;
+pub(crate) mod tunnel_targets;
 mod volumes;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};

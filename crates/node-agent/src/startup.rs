@@ -15,6 +15,7 @@ use daemon::{Channel, Context};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tunnel::agent::TunnelHealth;
 
 use crate::allocation::AllocationManager;
 use crate::cm::pod_cgroups::PodCgroupManager;
@@ -24,7 +25,7 @@ use crate::eviction::EvictionManager;
 use crate::host::cni::CniProvider;
 use crate::host::machine_info::{DnsSettings, MachineInfo};
 use crate::host::{cgroup, cni};
-use crate::images::{blob_store, builtin, content, gc, puller};
+use crate::images::{builtin, content, gc, puller};
 use crate::logs::deleted_pods::{DeletedPodLogs, RetentionPolicy};
 use crate::logs::rotation;
 use crate::node_status::{NodeSettings, NodeStatusUpdater, build_node_info};
@@ -40,6 +41,7 @@ use crate::retention::RetainedData;
 use crate::runtime;
 use crate::runtime::Runtime;
 use crate::runtime::containerd::{cgroup_driver, snapshotter};
+use crate::server::tunnel_targets::TunnelTargets;
 use crate::server::{BlobService, NodeService};
 use crate::volumes;
 use crate::volumes::csi::registry;
@@ -145,6 +147,8 @@ pub(crate) async fn start_agent(
         probe_metrics: Arc::default(),
         pressure: watch::Sender::new(Vec::new()),
         shutting_down: watch::Sender::new(false),
+        // An agent in the API server's process may have no client certificate.
+        tunnels: (config.tunnel && config.tls.cert.is_some()).then(watch::Sender::default),
     };
 
     wiring.start_pod_workers();
@@ -257,6 +261,8 @@ struct Wiring<'a> {
     probe_metrics: Arc<ProbeMetrics>,
     pressure: watch::Sender<Vec<EvictionSignal>>,
     shutting_down: watch::Sender<bool>,
+    /// `None` if the node opens no tunnels.
+    tunnels: Option<watch::Sender<TunnelHealth>>,
 }
 
 impl Wiring<'_> {
@@ -401,11 +407,23 @@ impl Wiring<'_> {
             volumes: self.volumes.clone(),
             shutting_down: self.shutting_down.subscribe(),
             pressure: self.pressure.subscribe(),
+            tunnels: self.tunnels.as_ref().map(watch::Sender::subscribe),
             cni_dir: (self.config.cni == CniProvider::Ironclad).then_some(cni_dir),
             cni_state_dir: self.config.data_dir.join("containerd/cni/state"),
             ctx: self.ctx.clone(),
         };
         self.ctx.tasks.spawn_critical("node", updater.run());
+
+        if let Some(dir) = self.config.wireguard_dir.clone() {
+            let agent = crate::wireguard::WireguardAgent {
+                dir,
+                encryption: self.config.pod_encryption,
+                node_name: self.node.name.clone(),
+                client: self.client.clone(),
+                cache: self.cache.clone(),
+            };
+            self.ctx.tasks.spawn(self.ctx.shutdown.clone().run_until_cancelled_owned(agent.run()));
+        }
     }
 
     /// Starts cpuset reconciliation, `resolv.conf` polling, local volume reclamation and log rotation.
@@ -437,7 +455,7 @@ impl Wiring<'_> {
         );
     }
 
-    /// Returns the service that the API server calls.
+    /// Returns the service that the API server calls, and opens the tunnels for its calls.
     fn node_service(self) -> NodeService {
         let mut service = NodeService::new(
             self.runtime,
@@ -455,14 +473,17 @@ impl Wiring<'_> {
         service.deleted_pod_logs = Some(self.retained.logs.clone());
         service.volumes = Some(self.volumes);
 
-        let blobs = blob_store::BlobStores::new(self.config.data_dir.join("registry"));
-        service.blobs = Some(BlobService {
-            stores: Arc::new(blobs),
-            puller: self.puller,
-            ctx: self.ctx.clone(),
-        });
+        let registry_dir = self.config.data_dir.join("registry");
+        service.blobs = Some(BlobService::new(registry_dir, self.puller, self.ctx));
 
         self.ctx.tasks.spawn_loop("usage history", service.clone().record_usage());
+
+        if let Some(health) = self.tunnels {
+            let Config { server, tls, listen, .. } = self.config.clone();
+            let resolver = Arc::new(TunnelTargets { service: service.clone(), listen });
+            let agent = tunnel::agent::Agent { urls: server, tls, resolver, health };
+            self.ctx.tasks.spawn_loop("tunnels", agent.run());
+        }
         service
     }
 }

@@ -196,7 +196,7 @@ pub(super) async fn to_versioned<'a>(
         for object in [&mut versioned.object, &mut versioned.old] {
             if !object.is_null() {
                 let converted = conversion::convert_between(
-                    &attrs.storage.cache,
+                    attrs.dialer,
                     object,
                     attrs.resource,
                     &versioned.resource,

@@ -160,7 +160,7 @@ async fn apply_patch(
     let new = new.map_err(|error| patch_error(error.message()))?;
 
     let new = conversion::convert_between(
-        &attrs.storage.cache,
+        attrs.dialer,
         &new,
         object_resource(attrs, &versioned.resource),
         attrs.resource,
@@ -237,14 +237,8 @@ async fn call_webhook(
     let timeout = timeout_s.unsigned_abs();
     let client_config = &hook["clientConfig"];
     let timeout = Duration::from_secs(timeout);
-    let response = webhook::post_review(
-        &attrs.storage.cache,
-        client_config,
-        &query,
-        &admission_review,
-        timeout,
-    )
-    .await;
+    let response =
+        webhook::post_review(attrs.dialer, client_config, &query, &admission_review, timeout).await;
 
     let mut response = match response {
         Ok(response) => response,

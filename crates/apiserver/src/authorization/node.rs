@@ -40,6 +40,11 @@ pub(crate) fn authorize_node(
         return Some(false);
     }
 
+    // The endpoint takes the node's name from its certificate.
+    if attributes.path == tunnel::PATH {
+        return Some(attributes.verb == "get");
+    }
+
     let Attributes { verb, subresource, namespace, name, .. } = *attributes;
     let is_get = verb == "get" && subresource.is_empty();
     let is_list = matches!(verb, "list" | "watch") && subresource.is_empty();

@@ -15,9 +15,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 use apimachinery::value::Value;
 use daemon::Context;
+use tunnel::ServerId;
 
 use crate::controllers::bootstrap::{create_or_replace, new_object, parse_manifest};
+use crate::egress::node_dialer::NodeDialer;
 use crate::registry::Registry;
+use crate::storage::cacher::WatchCache;
 use crate::storage::etcd::Write;
 
 /// The storage prefix of the lease keys.
@@ -38,8 +41,7 @@ pub(crate) async fn start(
     advertised: SocketAddr,
     ctx: &Context,
 ) -> anyhow::Result<()> {
-    if advertised.ip().is_loopback() || advertised.ip().is_unspecified() {
-        // Pods cannot reach this address, so do not publish it.
+    if !is_published(advertised) {
         tracing::info!(%advertised, "the kubernetes Service has no endpoint: set `advertise`");
         return Ok(());
     }
@@ -52,6 +54,35 @@ pub(crate) async fn start(
     ctx.tasks.spawn_critical("endpoint reconciler", reconciler.run(ctx.clone()));
 
     Ok(())
+}
+
+/// Returns whether `advertised` becomes an endpoint, which it does only if pods can reach it.
+fn is_published(advertised: SocketAddr) -> bool {
+    !advertised.ip().is_loopback() && !advertised.ip().is_unspecified()
+}
+
+/// Returns the name by which nodes know this server.
+pub(crate) fn server_id(advertised: SocketAddr) -> ServerId {
+    if is_published(advertised) { advertised.to_string() } else { uuid::Uuid::new_v4().to_string() }
+}
+
+/// Keeps telling the nodes which servers need tunnels. All servers have the same `port`.
+pub(crate) async fn announce_to_nodes(dialer: Arc<NodeDialer>, port: u16) {
+    let mut changes = dialer.cache.resource(MASTER_LEASES_PREFIX).subscribe();
+    loop {
+        let servers = live_servers(&dialer.cache).into_iter();
+        dialer.tunnels.set_servers(servers.map(|ip| server_id((ip, port).into())).collect());
+
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Returns the addresses of all servers that hold a lease.
+fn live_servers(cache: &WatchCache) -> BTreeSet<IpAddr> {
+    let keys = cache.resource(MASTER_LEASES_PREFIX).list("", "");
+    keys.iter().filter_map(|(key, _)| key.parse().ok()).collect()
 }
 
 /// Maintains this server's lease and the endpoints of the `kubernetes` Service.
@@ -96,10 +127,8 @@ impl EndpointReconciler {
         Ok(())
     }
 
-    /// Returns the addresses of all servers that hold a lease.
     fn live_servers(&self) -> BTreeSet<IpAddr> {
-        let keys = self.registry.storage.cache.resource(MASTER_LEASES_PREFIX).list("", "");
-        keys.iter().filter_map(|(key, _)| key.parse().ok()).collect()
+        live_servers(&self.registry.storage.cache)
     }
 
     async fn run(self, ctx: Context) -> anyhow::Result<()> {

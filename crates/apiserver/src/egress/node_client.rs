@@ -3,15 +3,21 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use anyhow::Context as _;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use daemon::Channel;
+use daemon::net::dialer::{Dialer, Duplex};
 use daemon::net::tls::ClientTls;
 use parking_lot::Mutex;
+use tunnel::Target;
 use wire::apiserver::node_client::NodeClient;
 
-use crate::storage::cacher::WatchCache;
+use crate::egress::node_dialer::NodeDialer;
+use crate::egress::node_tls::NodeTls;
+use crate::egress::service_resolver::join_host_port;
 
 /// A gRPC client for one node agent.
 pub(crate) type AgentClient = NodeClient<Channel>;
@@ -19,15 +25,24 @@ pub(crate) type AgentClient = NodeClient<Channel>;
 /// Maximum number of cached connections.
 const MAX_CACHED_CHANNELS: usize = 4096;
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Resolves and connects to node agents.
 #[derive(Debug)]
 pub(crate) struct NodeConnections {
-    cache: Arc<WatchCache>,
-    tls: Option<ClientTls>,
+    pub(crate) dialer: Arc<NodeDialer>,
+    tls: Option<Arc<NodeTls>>,
     /// In-process node agents, by node name.
     local: Arc<Mutex<HashMap<String, Channel>>>,
-    remote: Mutex<HashMap<String, Channel>>,
+    remote: Mutex<HashMap<AgentAddress, Channel>>,
+}
+
+/// Where a node agent serves. Nodes behind NAT can share a host and port.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct AgentAddress {
+    node: String,
+    host: String,
+    port: i64,
 }
 
 /// The registry through which a single-process cluster exposes its in-process node agent.
@@ -43,8 +58,22 @@ impl LocalAgents {
 
 impl NodeConnections {
     /// Creates a client that reaches remote agents over TLS, and those in `local` in-process.
-    pub(crate) fn new(cache: Arc<WatchCache>, tls: Option<ClientTls>, local: &LocalAgents) -> Self {
-        Self { cache, tls, local: local.0.clone(), remote: Mutex::default() }
+    ///
+    /// # Errors
+    ///
+    /// Fails if a certificate or the key is invalid.
+    pub(crate) fn new(
+        dialer: Arc<NodeDialer>,
+        tls: Option<&ClientTls>,
+        local: &LocalAgents,
+    ) -> anyhow::Result<Self> {
+        let tls = tls.map(NodeTls::new).transpose().context("invalid TLS settings in [node]")?;
+        Ok(Self {
+            dialer,
+            tls: tls.map(Arc::new),
+            local: local.0.clone(),
+            remote: Mutex::default(),
+        })
     }
 
     /// Returns a client with a dedicated connection, for one long-lived stream. A few stalled
@@ -60,7 +89,7 @@ impl NodeConnections {
     /// Like `dedicated_client`, for the agent's other services.
     pub(crate) fn dedicated_channel(&self, node: &str) -> Result<Channel, ApiError> {
         let local = self.local.lock().get(node).cloned();
-        local.map_or_else(|| self.connect(&self.url(node)?), Ok)
+        local.map_or_else(|| self.connect(self.address(node)?), Ok)
     }
 
     /// Returns a client on a shared connection, for short calls.
@@ -82,14 +111,24 @@ impl NodeConnections {
         local.map_or_else(|| self.cached_channel(node), Ok)
     }
 
-    fn connect(&self, url: &str) -> Result<Channel, ApiError> {
-        let channel = daemon::net::channel::connect(url, self.tls.as_ref());
-        channel.map_err(|error| ApiError::Internal(format!("{error:#}")))
+    fn connect(&self, agent: AgentAddress) -> Result<Channel, ApiError> {
+        let address = join_host_port(&agent.host, agent.port);
+        let origin = format!("https://{address}").parse().map_err(|_| {
+            ApiError::Internal(format!("node {:?} has the invalid address {address}", agent.node))
+        })?;
+        let tls = self.tls.clone().ok_or_else(|| {
+            ApiError::Internal("node agents use TLS, but node.ca is not configured".to_owned())
+        })?;
+
+        let dialer = self.dialer.clone();
+        let dial = move || connect_to_agent(dialer.clone(), tls.clone(), agent.clone());
+        Ok(daemon::net::channel::connect_through(origin, Dialer::new(address, dial)))
     }
 
-    fn url(&self, node: &str) -> Result<String, ApiError> {
+    fn address(&self, node: &str) -> Result<AgentAddress, ApiError> {
         // As upstream, Nodes are stored under their historical name.
-        let entry = self.cache.resource("minions").get(node).ok_or_else(|| ApiError::NotFound {
+        let entry = self.dialer.cache.resource("minions").get(node);
+        let entry = entry.ok_or_else(|| ApiError::NotFound {
             resource: apimachinery::error::ResourceName::new("", "nodes"),
             name: node.to_owned(),
         })?;
@@ -106,24 +145,40 @@ impl NodeConnections {
             .int_at(&["status", "daemonEndpoints", "kubeletEndpoint", "Port"])
             .filter(|port| *port > 0)
             .unwrap_or(10250);
-        Ok(format!("https://{}", crate::egress::service_resolver::join_host_port(host, port)))
+        Ok(AgentAddress { node: node.to_owned(), host: host.to_owned(), port })
     }
 
     fn cached_channel(&self, node: &str) -> Result<Channel, ApiError> {
-        let url = self.url(node)?;
-        if let Some(channel) = self.remote.lock().get(&url) {
+        let address = self.address(node)?;
+        if let Some(channel) = self.remote.lock().get(&address) {
             return Ok(channel.clone());
         }
 
-        let channel = self.connect(&url)?;
+        let channel = self.connect(address.clone())?;
         let mut remote = self.remote.lock();
         if remote.len() >= MAX_CACHED_CHANNELS {
             remote.clear();
         }
 
-        remote.insert(url, channel.clone());
+        remote.insert(address, channel.clone());
         Ok(channel)
     }
+}
+
+async fn connect_to_agent(
+    dialer: Arc<NodeDialer>,
+    tls: Arc<NodeTls>,
+    agent: AgentAddress,
+) -> anyhow::Result<Box<dyn Duplex>> {
+    let AgentAddress { node, host, port } = &agent;
+    let connecting = async {
+        let stream = dialer.dial(node, &Target::NodeAgent, &join_host_port(host, *port)).await?;
+        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.connect(node, host, stream));
+        handshake.await.with_context(|| format!("TLS handshake with node {node:?}"))?
+    };
+
+    // A gRPC status keeps only the outermost message.
+    connecting.await.map_err(|error| anyhow::anyhow!("{error:#}"))
 }
 
 fn agent_client(channel: Channel) -> AgentClient {

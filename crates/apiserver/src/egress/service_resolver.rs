@@ -1,32 +1,65 @@
 //! Resolves a Service to one of its ready endpoints, so that the API server's host needs no service
 //! proxy. Upstream: `--enable-aggregator-routing`.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
+
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
+use daemon::net::dialer::Dialer;
 use rand::seq::SliceRandom as _;
 
+use crate::egress::node_dialer::NodeDialer;
 use crate::storage::cacher::WatchCache;
 
-/// Resolves a Service port to `host:port`.
+/// A server behind a Service.
+#[derive(Debug)]
+pub(crate) struct Backend {
+    /// Its `host:port`.
+    pub(crate) address: String,
+    pub(crate) dialer: Dialer,
+}
+
+impl Backend {
+    /// Returns the backend at `address`, which has one of the IPs of `pod`.
+    pub(crate) fn in_pod(dialer: &Arc<NodeDialer>, pod: &Value, address: String) -> Self {
+        match address.parse::<SocketAddr>() {
+            Ok(socket) => Self { dialer: dialer.pod_dialer(pod, socket), address },
+            Err(_) => Self::external(address),
+        }
+    }
+
+    fn external(address: String) -> Self {
+        Self { dialer: Dialer::tcp(address.clone()), address }
+    }
+}
+
+/// Resolves a Service port to one of its backends.
 ///
 /// # Errors
 ///
 /// Returns 503 if the Service does not exist or has no ready endpoints.
 pub(crate) fn resolve_service(
-    cache: &WatchCache,
+    dialer: &Arc<NodeDialer>,
     namespace: &str,
     name: &str,
     port: i64,
-) -> Result<String, ApiError> {
+) -> Result<Backend, ApiError> {
+    let cache = &dialer.cache;
     let service = cache.resource("services/specs").get(&format!("{namespace}/{name}"));
     let not_found = || ApiError::Unavailable(format!("service {name:?} not found"));
     let service = service.ok_or_else(not_found)?.parsed();
     if service["spec"]["type"].text() == "ExternalName" {
-        return Ok(format!("{}:{port}", service["spec"]["externalName"].text()));
+        let host = service["spec"]["externalName"].text();
+        return Ok(Backend::external(format!("{host}:{port}")));
     }
 
     let endpoints = ready_endpoints(cache, &service, &port.to_string())?;
-    endpoints.first().map(Endpoint::address).ok_or_else(|| no_endpoints(name))
+    let endpoint = endpoints.first().ok_or_else(|| no_endpoints(name))?;
+    Ok(match endpoint.pod(cache, namespace) {
+        Some(pod) => Backend::in_pod(dialer, &pod, endpoint.address()),
+        None => Backend::external(endpoint.address()),
+    })
 }
 
 /// One endpoint of a Service port.
@@ -35,7 +68,7 @@ pub(crate) struct Endpoint {
     pub(crate) ip: String,
     port: i64,
     /// The name in the endpoint's `targetRef`, or empty. It may be false.
-    pub(crate) target_name: String,
+    target_name: String,
 }
 
 impl Endpoint {
@@ -43,6 +76,20 @@ impl Endpoint {
     pub(crate) fn address(&self) -> String {
         join_host_port(&self.ip, self.port)
     }
+
+    /// Returns the pod of `namespace` that the endpoint names, if it really has the endpoint's IP.
+    pub(crate) fn pod(&self, cache: &WatchCache, namespace: &str) -> Option<Value> {
+        let pod = cache.resource("pods").get(&format!("{namespace}/{}", self.target_name))?.parse();
+        let ips = items_at(&pod, &["status", "podIPs"]).iter().map(|entry| entry["ip"].text());
+        let has_ip = ips.chain([pod["status"]["podIP"].text()]).any(|ip| ip == self.ip);
+
+        (has_ip && !is_finished(&pod)).then_some(pod)
+    }
+}
+
+/// A finished pod still shows its IP, which a pod of another namespace may have by now.
+pub(crate) fn is_finished(pod: &Value) -> bool {
+    matches!(pod["status"]["phase"].text(), "Succeeded" | "Failed")
 }
 
 /// Returns the ready endpoints of a port of `service`, given by name or number, in random order.

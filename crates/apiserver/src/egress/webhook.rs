@@ -1,17 +1,17 @@
 //! The HTTP client shared by admission webhooks and CRD conversion webhooks.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use daemon::net::dialer::Dialer;
 use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::ClientTls;
 
+use crate::egress::node_dialer::NodeDialer;
 use crate::egress::service_resolver;
-use crate::storage::cacher::WatchCache;
 
 /// Why a webhook call failed.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +42,7 @@ pub(crate) enum WebhookError {
 ///
 /// Fails on a connection error, a timeout or an invalid response.
 pub(crate) async fn post_review(
-    cache: &WatchCache,
+    dialer: &Arc<NodeDialer>,
     client_config: &Value,
     query: &str,
     review: &Value,
@@ -51,7 +51,7 @@ pub(crate) async fn post_review(
     let tls = ClientTls { ca: decode_ca_bundle(client_config)?, identity: None, server_name: None };
     let service = &client_config["service"];
     let mut url = client_config["url"].text().to_owned();
-    let mut address = None;
+    let mut backend = None;
 
     if !service.is_null() {
         let namespace = service["namespace"].text();
@@ -60,18 +60,17 @@ pub(crate) async fn post_review(
         let path = service["path"].text().trim_start_matches('/');
         url = format!("https://{name}.{namespace}.svc:{port}/{path}");
 
-        let actual = service_resolver::resolve_service(cache, namespace, name, port);
-        address = Some(actual.map_err(|error| WebhookError::ServiceUnresolved {
+        let actual = service_resolver::resolve_service(dialer, namespace, name, port);
+        backend = Some(actual.map_err(|error| WebhookError::ServiceUnresolved {
             url: format!("{url}{query}"),
             error: Box::new(error),
         })?);
     }
 
     url.push_str(query);
-    let dialer = address.map(Dialer::tcp);
     let endpoint = HttpEndpoint {
         url: &url,
-        dialer: dialer.as_ref(),
+        dialer: backend.as_ref().map(|backend| &backend.dialer),
         tls: Some(&tls),
         insecure_skip_verify: false,
     };

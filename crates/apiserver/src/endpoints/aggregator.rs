@@ -25,11 +25,12 @@ use http::{HeaderName, HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use tonic::body::Body;
 
+use crate::egress::node_dialer::NodeDialer;
+use crate::egress::service_resolver::Backend;
 use crate::egress::{service_resolver, webhook};
 use crate::endpoints::request_info::{RequestTarget, parse};
 use crate::endpoints::rest::{HttpResponse, full_response};
 use crate::endpoints::streaming::proxy::proxy_request;
-use crate::storage::cacher::WatchCache;
 
 pub(crate) mod controller;
 mod metrics;
@@ -65,7 +66,7 @@ impl Availability {
 /// The aggregation layer's state.
 #[derive(Debug)]
 pub(crate) struct Aggregator {
-    cache: Arc<WatchCache>,
+    dialer: Arc<NodeDialer>,
     clock: Clock,
     remote: ArcSwap<Vec<Arc<RemoteApiService>>>,
     front_proxy: OnceLock<FrontProxyCerts>,
@@ -109,8 +110,8 @@ impl FrontProxyCerts {
 
 impl Aggregator {
     /// Creates an aggregator that has no APIServices until its controller runs.
-    pub(crate) fn new(cache: Arc<WatchCache>, clock: Clock) -> Self {
-        Self { cache, clock, remote: ArcSwap::default(), front_proxy: OnceLock::new() }
+    pub(crate) fn new(dialer: Arc<NodeDialer>, clock: Clock) -> Self {
+        Self { dialer, clock, remote: ArcSwap::default(), front_proxy: OnceLock::new() }
     }
 
     /// Returns all remote APIServices in name order.
@@ -159,7 +160,8 @@ impl ProxyTarget {
         let namespace = reference["namespace"].text();
         let name = reference["name"].text();
         let port = reference["port"].as_int().unwrap_or(443);
-        let address = service_resolver::resolve_service(&aggregator.cache, namespace, name, port)?;
+        let Backend { address, dialer } =
+            service_resolver::resolve_service(&aggregator.dialer, namespace, name, port)?;
         let front_proxy = aggregator.front_proxy.get();
         let identity = front_proxy
             .map(|front_proxy| front_proxy.identity(aggregator.clock.now().as_second()))
@@ -171,7 +173,7 @@ impl ProxyTarget {
         let url = format!("https://{address}{path}");
         let insecure_skip_verify = spec["insecureSkipTLSVerify"].as_bool() == Some(true);
 
-        Ok(Self { url, dialer: Dialer::tcp(address), tls, insecure_skip_verify })
+        Ok(Self { url, dialer, tls, insecure_skip_verify })
     }
 
     fn http_endpoint(&self) -> HttpEndpoint<'_> {

@@ -18,6 +18,7 @@ use super::aggregator::Aggregator;
 use super::audit_details;
 use super::discovery::Discovery;
 use super::filters::{self, BufferedBody, HttpRequest, request_user};
+use super::node_tunnel::TunnelHandler;
 use super::request_info::{RequestTarget, ResourcePath, RestRequestInfo, Verb};
 use super::streaming::StreamingHandler;
 use crate::encryption;
@@ -50,6 +51,7 @@ pub(crate) struct RestHandler {
     streaming: StreamingHandler,
     flow_controller: Arc<FlowController>,
     encryption: EncryptionHandler,
+    tunnels: TunnelHandler,
     encoded_events: Arc<EncodedEventCache>,
     ctx: daemon::Context,
 }
@@ -65,6 +67,7 @@ impl RestHandler {
     ) -> Self {
         let encryption =
             EncryptionHandler::new(registry.storage.clone(), registry.history.clone(), ctx.clone());
+        let tunnels = TunnelHandler::new(streaming.nodes.dialer.clone(), &ctx.metrics);
         let encoded_events = Arc::default();
         Self {
             registry,
@@ -73,6 +76,7 @@ impl RestHandler {
             streaming,
             flow_controller,
             encryption,
+            tunnels,
             encoded_events,
             ctx,
         }
@@ -136,6 +140,10 @@ impl RestHandler {
         let path = match &info.target {
             RequestTarget::Resource(path) => path,
             RequestTarget::Other => {
+                if info.path == tunnel::PATH {
+                    return self.tunnels.serve(&user, parts, &self.ctx);
+                }
+
                 if let Some(page) = self.flow_controller.debug_page(&info.path) {
                     return Ok(full_response(StatusCode::OK, "text/plain; charset=utf-8", page));
                 }

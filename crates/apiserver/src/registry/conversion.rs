@@ -27,8 +27,7 @@ impl Registry {
         if resource.conversion.is_none() {
             return Ok(entry);
         }
-        let mut entries =
-            convert_entries(&self.storage.cache, resource, vec![entry.clone()]).await?;
+        let mut entries = convert_entries(&self.dialer, resource, vec![entry.clone()]).await?;
         Ok(entries.pop().unwrap_or(entry))
     }
 
@@ -73,9 +72,9 @@ impl Registry {
             };
 
             let objects = vec![call.object.clone()];
-            let cache = &self.storage.cache;
             let mut converted =
-                Box::pin(convert(cache, resource, conversion, &call.api_version, objects)).await?;
+                Box::pin(convert(&self.dialer, resource, conversion, &call.api_version, objects))
+                    .await?;
             converter.resolve(call, converted.pop().unwrap_or_default());
         }
     }
@@ -95,7 +94,7 @@ impl Registry {
         {
             let version = resource.storage_api_version();
             let results =
-                convert(&self.storage.cache, resource, conversion, &version, vec![object]).await?;
+                convert(&self.dialer, resource, conversion, &version, vec![object]).await?;
             object = results.into_iter().next().unwrap_or_default();
 
             if let Some(schema) = conversion.schemas.get(&version) {

@@ -115,6 +115,7 @@ impl Registry {
         let mut attrs = admission::AdmissionAttributes {
             plugins: &self.admission_plugins,
             storage: &self.storage,
+            dialer: &self.dialer,
             authorizer: &self.authorizer,
             request,
             resource,
@@ -149,6 +150,7 @@ impl Registry {
             let attrs = admission::AdmissionAttributes {
                 plugins: &self.admission_plugins,
                 storage: &self.storage,
+                dialer: &self.dialer,
                 authorizer: &self.authorizer,
                 request,
                 resource,
@@ -216,6 +218,7 @@ impl Registry {
         let mut attrs = admission::AdmissionAttributes {
             plugins: &self.admission_plugins,
             storage: &self.storage,
+            dialer: &self.dialer,
             authorizer: &self.authorizer,
             request,
             resource,

@@ -222,6 +222,7 @@ impl Registry {
         let mut attrs = admission::AdmissionAttributes {
             plugins: &self.admission_plugins,
             storage: &self.storage,
+            dialer: &self.dialer,
             authorizer: &self.authorizer,
             request,
             resource,

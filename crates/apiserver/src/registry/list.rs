@@ -422,8 +422,7 @@ impl Registry {
         }
 
         let (keys, entries): (Vec<_>, Vec<_>) = found.into_iter().unzip();
-        let converted =
-            crate::conversion::convert_entries(&self.storage.cache, resource, entries).await?;
+        let converted = crate::conversion::convert_entries(&self.dialer, resource, entries).await?;
         Ok(keys.into_iter().zip(converted).collect())
     }
 

@@ -12,6 +12,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::Registry;
 use super::list::{SelectionPredicate, needs_conversion, parse_version, to_served_version};
 use crate::authorization::node_component::{NodeBinding, Redaction};
+use crate::egress::node_dialer::NodeDialer;
 use crate::registry::Outcome;
 use crate::request::{ListOptions, Request, WatchOptions};
 use crate::storage::cacher::Snapshot;
@@ -67,6 +68,8 @@ pub(crate) struct Watcher {
     convert_version: bool,
     resource_cache: Arc<ResourceCache>,
     cache: Arc<WatchCache>,
+    /// Connects to the conversion webhook.
+    dialer: Arc<NodeDialer>,
     watch_scope: WatchScope,
     /// Set while the watcher is caught up and waiting for a relevant change.
     wakeup: Option<Wakeup>,
@@ -77,8 +80,8 @@ pub(crate) struct Watcher {
     /// The key prefix being watched, or a single key.
     key_scope: String,
     revision: i64,
-    /// The history that `revision` belongs to. `None` if the store has not reached that revision.
-    pub(crate) history_id: Option<u64>,
+    /// The fill of the cache that `revision` belongs to. `None` if the store has not reached it.
+    fill_id: Option<u64>,
     pending: VecDeque<WatchEvent>,
     /// The timeout after which the watch ends.
     pub(crate) timeout: Option<Duration>,
@@ -116,6 +119,11 @@ impl Watcher {
                 self.wakeup = self.resource_cache.register_idle(self.revision, &self.watch_scope);
             }
         }
+    }
+
+    /// Returns the revision up to which the watcher has read the history.
+    pub(crate) fn revision(&self) -> i64 {
+        self.revision
     }
 
     /// Leaves the idle state and skips ahead to `first_revision`, the first relevant change.
@@ -157,7 +165,7 @@ impl Watcher {
 
         match self.resource_cache.changes_after(self.revision, MAX_CHANGES_PER_BATCH) {
             HistoryRead::Changes(changes) if self.is_in_current_history() => Ok(changes),
-            _ if self.history_id.is_none() => Err(ApiError::Expired(format!(
+            _ if self.fill_id.is_none() => Err(ApiError::Expired(format!(
                 "resource version {} is newer than the store, which may have been restored",
                 self.revision
             ))),
@@ -166,7 +174,7 @@ impl Watcher {
     }
 
     fn is_in_current_history(&self) -> bool {
-        self.history_id == Some(self.cache.history_id())
+        self.fill_id == Some(self.cache.fill_id())
     }
 
     fn enqueue(&mut self, changes: &[Arc<CacheEvent>]) -> bool {
@@ -186,7 +194,7 @@ impl Watcher {
     async fn convert_change(&self, change: &CacheEvent) -> Result<CacheEvent, ApiError> {
         let entries = change.before.iter().chain([&change.entry]).cloned().collect();
         let mut converted =
-            crate::conversion::convert_entries(&self.cache, &self.resource, entries).await?;
+            crate::conversion::convert_entries(&self.dialer, &self.resource, entries).await?;
         let entry = converted.pop().unwrap_or_else(|| change.entry.clone());
         let CacheEvent { revision, deleted, .. } = *change;
 
@@ -340,6 +348,7 @@ impl Registry {
             watch_scope,
             wakeup: None,
             cache: self.storage.cache.clone(),
+            dialer: self.dialer.clone(),
             resource_cache,
             filter,
             redaction: Redaction::new(&request.user, &request.resource),
@@ -350,7 +359,7 @@ impl Registry {
             ),
             key_scope,
             revision: 0,
-            history_id: Some(self.storage.cache.history_id()),
+            fill_id: Some(self.storage.cache.fill_id()),
             pending: VecDeque::new(),
             timeout: options.timeout,
             bookmarks: options.bookmarks,
@@ -373,7 +382,7 @@ impl Registry {
             if watcher.revision > self.storage.cache.revision()
                 && watcher.revision > self.storage.wait_until_fresh().await?
             {
-                watcher.history_id = None;
+                watcher.fill_id = None;
             }
         }
 
@@ -396,8 +405,7 @@ impl Registry {
 
         let entries = entries.into_iter().map(|(_, entry)| entry).collect();
         for entry in
-            crate::conversion::convert_entries(&self.storage.cache, &watcher.resource, entries)
-                .await?
+            crate::conversion::convert_entries(&self.dialer, &watcher.resource, entries).await?
         {
             if watcher.filter.matches(&entry) {
                 watcher.pending.push_back(watcher.make_event(EventKind::Added, entry));

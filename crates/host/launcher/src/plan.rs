@@ -329,6 +329,7 @@ impl Planner<'_> {
         config.tokens.key = Some(self.pki.join("sa.key"));
         config.audit.default_log_to(data_dir.dir());
         config.history.dir.get_or_insert_with(|| data_dir.history_dir());
+        config.releases_dir = Some(data_dir.releases_dir());
         config
     }
 
@@ -342,6 +343,7 @@ impl Planner<'_> {
             tls: self.tls(if self.host.role == Role::Worker { NODE_CERT } else { ADMIN_CERT }),
             host: self.host.clone(),
             cluster: self.settings.cluster.clone(),
+            given_settings: self.settings.given_shared_values(),
             backup,
             firewalld_policies: self.host.has_node && self.config.proxy.firewall_rules,
         }
@@ -389,6 +391,7 @@ impl Planner<'_> {
         let given = &self.config.node_agent;
         let listen = self.host.wildcard(NODE_AGENT_PORT).into();
         let static_pods_dir = Some(data_dir.node_dir().join("static-pods"));
+        let is_worker = self.host.role == Role::Worker;
         let has_containerd_unit = self.layout.uses_systemd() && given.containerd_address.is_none();
 
         // Earlier releases had only the controller manager's setting.
@@ -400,6 +403,7 @@ impl Planner<'_> {
             tls: self.tls(NODE_CERT),
             serving: self.tls(SERVING_CERT),
             listen: self.or_default("node-agent.listen", &given.listen, listen),
+            tunnel: self.or_default("node-agent.tunnel", &given.tunnel, is_worker),
             healthz_listen: self.monitoring("node-agent.healthz_listen", given.healthz_listen),
             node_name: Some(self.host.node_name.clone()),
             node_ip: self.host.addresses.clone(),
@@ -414,6 +418,7 @@ impl Planner<'_> {
                 static_pods_dir,
             ),
             data_dir: data_dir.node_dir(),
+            wireguard_dir: Some(data_dir.wireguard_dir()),
             local_path: self.or_default("node-agent.local_path", &given.local_path, local_path),
             cgroup_root: data_dir.cgroup_root(),
             containerd_unit: has_containerd_unit.then(|| format!("{CONTAINERD_SERVICE}.service")),
@@ -433,6 +438,9 @@ impl Planner<'_> {
         let mut protected_addresses = given.protected_addresses.clone();
         protected_addresses.extend(cluster.api_vip);
 
+        let advertised = cluster.advertise_address.filter(|ip| !self.host.addresses.contains(ip));
+        let advertised = advertised.map(|ip| SocketAddr::new(ip, given.wireguard_port));
+
         proxy::Config {
             server: self.api_servers(),
             tls: self.tls(PROXY.file),
@@ -444,6 +452,12 @@ impl Planner<'_> {
             dns_address: cluster.is_enabled(Component::Dns).then(|| cluster.dns_address()),
             dns_port: self.dns_port(),
             protected_addresses,
+            wireguard_endpoint: self.or_default(
+                "proxy.wireguard_endpoint",
+                &given.wireguard_endpoint,
+                advertised,
+            ),
+            wireguard_dir: Some(self.settings.data_dir.wireguard_dir()),
             ..given.clone()
         }
     }

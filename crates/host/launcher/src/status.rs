@@ -4,6 +4,7 @@
 //! then test the API server, the store, the node, cluster DNS, the proxy and the pod network.
 
 mod dns_query;
+mod encryption;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -68,6 +69,7 @@ impl HostStatus {
         status.probe_components(data_dir, report.node.as_ref()).await;
 
         status.check_store_members(data_dir).await;
+        status.check_upgrade(data_dir).await;
         if let Some(values) = undecodable_values(data_dir).await {
             let advice = "Restore the key, or see 'Delete an unreadable object' in the \
                           troubleshooting guide";
@@ -82,7 +84,7 @@ impl HostStatus {
             && config.proxy.pod_routes
             && !node.has_external_cni
         {
-            status.check_pod_network(data_dir, &node.name, config.proxy.ping_nodes).await;
+            status.check_pod_network(data_dir, &node.name, &config.proxy).await;
         }
 
         if let Ok(HostConfig { settings, .. }) = &config
@@ -230,7 +232,7 @@ impl HostStatus {
     }
 
     /// Tests pod traffic between the node `name` and the other Ready nodes, if there are any.
-    async fn check_pod_network(&mut self, data_dir: &DataDir, name: &str, may_ping: bool) {
+    async fn check_pod_network(&mut self, data_dir: &DataDir, name: &str, config: &proxy::Config) {
         const COMPONENT: &str = "pod network";
 
         // Another row reports an API server that does not work.
@@ -251,11 +253,20 @@ impl HostStatus {
         };
 
         let is_local = |node: &&Node| node.metadata.name.as_deref() == Some(name);
+        let encryption = encryption::status(data_dir, name, &nodes, config.pod_encryption);
+        let advice = match encryption {
+            Some(_) => "Allow ICMP from the pod CIDR and WireGuard's UDP port on those nodes",
+            None => {
+                "Allow UDP 8472 and ICMP between the nodes, and check proxy.pod_network_backend"
+            }
+        };
+        self.components.extend(encryption);
+
         let is_ready = |node: &&Node| crate::progress::NodeSummary::from(*node).ready;
         let peers = nodes.iter().filter(|node| !is_local(node)).filter(is_ready);
         let peers: Vec<&Node> = peers.take(POD_NETWORK_PEERS_MAX).collect();
         let Some(local) = nodes.iter().find(is_local).filter(|_| !peers.is_empty()) else { return };
-        if !may_ping {
+        if !config.ping_nodes {
             return self.set(COMPONENT, State::Disabled, "not tested: proxy.ping_nodes is false");
         }
 
@@ -266,13 +277,30 @@ impl HostStatus {
             }
             Ok(unreachable) => {
                 let detail = format!(
-                    "pings from a pod address do not reach {}. Allow UDP 8472 and ICMP between the \
-                     nodes, and check proxy.pod_network_backend",
+                    "pings from a pod address do not reach {}. {advice}",
                     Vec::from_iter(unreachable).join(", ")
                 );
                 self.set(COMPONENT, State::Degraded, detail);
             }
             Err(error) => self.set(COMPONENT, State::Disabled, format!("not tested: {error:#}")),
+        }
+    }
+
+    /// Reports a cluster upgrade that is running or has failed.
+    async fn check_upgrade(&mut self, data_dir: &DataDir) {
+        if let Some(own_step) = upgrade::status::of_host(data_dir) {
+            return self.components.push(own_step);
+        }
+
+        // Another row reports an API server that does not work.
+        let works = |row: &ComponentStatus| row.name == names::API_SERVER && row.state == State::Ok;
+        if self.components.iter().any(works)
+            && let Ok(api) = ApiAccess::open(data_dir)
+        {
+            match with_timeout(API_TIMEOUT, upgrade::status::of_cluster(api.channel)).await {
+                Ok(row) => self.components.extend(row),
+                Err(error) => self.set("upgrade", State::Warning, format!("unknown: {error:#}")),
+            }
         }
     }
 
@@ -365,10 +393,21 @@ fn evaluate_node(node: &NodeProbes, conditions: &[NodeCondition]) -> NodeVerdict
         PRESSURE_CONDITIONS.contains(&condition.type_.as_str()) && condition.status == "True"
     });
     let pressures: Vec<&str> = pressures.map(|condition| condition.type_.as_str()).collect();
-    if pressures.is_empty() {
-        return verdict(State::Ok, format!("{name} is Ready"));
+    if !pressures.is_empty() {
+        return verdict(State::Degraded, format!("{name} has {}", pressures.join(", ")));
     }
-    verdict(State::Degraded, format!("{name} has {}", pressures.join(", ")))
+
+    match missing_tunnels(conditions) {
+        Some(problem) => verdict(State::Degraded, format!("{name} has {problem}")),
+        None => verdict(State::Ok, format!("{name} is Ready")),
+    }
+}
+
+/// Returns a node's report of the API servers to which it has no tunnel, if there are any.
+#[must_use]
+pub fn missing_tunnels(conditions: &[NodeCondition]) -> Option<&str> {
+    let condition = conditions.iter().find(|condition| condition.type_ == "TunnelUnavailable")?;
+    condition.message.as_deref().filter(|_| condition.status == "True")
 }
 
 /// This host's connections to the API server: as the administrator, or as a worker's components.

@@ -288,18 +288,26 @@ impl NodeCredentials {
         let signer = "kubernetes.io/kubelet-serving";
         let name = &self.config.node;
         let by_address = node_subject(name).serving(addresses.iter().map(IpAddr::to_string));
-        let by_name = by_address.clone().serving(name.parse::<IpAddr>().is_err().then_some(name));
+        let dns_name = name.parse::<IpAddr>().is_err().then_some(name);
+        let by_name = node_subject(name).serving(dns_name);
+        let complete = by_address.clone().serving(dns_name);
 
-        // The API server connects by address, so a node with a reserved name can do without it.
-        let pair = match request_certificate(&client, signer, &by_name, previous.as_ref(), ctx)
-            .await
-        {
-            Err(error) if error.is::<RequestRejected>() => {
-                tracing::info!(%error, "requesting a serving certificate without the node name");
-                request_certificate(&client, signer, &by_address, previous.as_ref(), ctx).await?
+        // The API server checks the subject. So a node can do without its name if that is reserved,
+        // and without its addresses if a host in another private network has them too.
+        let mut result =
+            request_certificate(&client, signer, &complete, previous.as_ref(), ctx).await;
+        for subject in [by_address, by_name].iter().filter(|_| dns_name.is_some()) {
+            let Err(error) = &result else { break };
+            if !error.is::<RequestRejected>() {
+                break;
             }
-            other => other?,
-        };
+
+            let hosts = subject.hosts.join(",");
+            tracing::info!(%error, hosts, "requesting a serving certificate for fewer names");
+            result = request_certificate(&client, signer, subject, previous.as_ref(), ctx).await;
+        }
+
+        let pair = result?;
         write_pair(&self.pki, SERVING_CERT, &pair)?;
         let _usually_missing = std::fs::remove_file(self.pki.join(SET_ASIDE_FILE));
         Ok(())
@@ -525,9 +533,18 @@ fn needs_renewal(pair: &CertKeyPair, ctx: &Context) -> bool {
     auth::cert_dir::usable_period(&pair.cert).is_none_or(|period| period.end <= now)
 }
 
-/// Returns whether a serving certificate has all of `addresses`.
+/// Returns whether a serving certificate has all of `addresses`, or had to do without any.
 fn covers(pair: &CertKeyPair, addresses: &[IpAddr]) -> bool {
     addresses.iter().all(|address| auth::pki::has_host(&pair.cert, &address.to_string()))
+        || has_only_dns_names(pair).unwrap_or(false)
+}
+
+fn has_only_dns_names(pair: &CertKeyPair) -> Option<bool> {
+    let der = auth::pki::der(&pair.cert).ok()?;
+    let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
+    let names = &certificate.subject_alternative_name().ok()??.value.general_names;
+
+    Some(names.iter().all(|name| matches!(name, x509_parser::extensions::GeneralName::DNSName(_))))
 }
 
 /// Creates a CSR and waits until it is signed. The request proves possession of `previous`, if that

@@ -98,6 +98,7 @@ async fn check_node_becomes_ready(
         volumes,
         shutting_down: tokio::sync::watch::channel(false).1,
         pressure: tokio::sync::watch::channel(Vec::new()).1,
+        tunnels: None,
         cni_dir: Some(containerd.cni_dir.clone()),
         cni_state_dir: containerd.cni_state_dir(),
         ctx: ctx.clone(),

@@ -123,7 +123,13 @@ fn pod_status(pod: &Value, now: Timestamp) -> Status {
 }
 
 fn node_status(node: &Value) -> Status {
-    let problems = ["MemoryPressure", "DiskPressure", "PIDPressure", "NetworkUnavailable"];
+    let problems = [
+        "MemoryPressure",
+        "DiskPressure",
+        "PIDPressure",
+        "NetworkUnavailable",
+        "TunnelUnavailable",
+    ];
 
     if !is_true(node, "Ready") {
         Health::Failing.with("NotReady")

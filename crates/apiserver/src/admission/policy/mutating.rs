@@ -101,9 +101,7 @@ async fn apply_mutations(
         }
     }
 
-    conversion::convert_between(&attrs.storage.cache, &object, resource, attrs.resource)
-        .await
-        .map(Some)
+    conversion::convert_between(attrs.dialer, &object, resource, attrs.resource).await.map(Some)
 }
 
 fn apply_patch(

@@ -336,7 +336,7 @@ async fn discover(
 ) -> Result<Value, Availability> {
     let reference = &service["spec"]["service"];
     let service_key = format!("{}/{}", reference["namespace"].text(), reference["name"].text());
-    if aggregator.cache.resource("services/specs").get(&service_key).is_none() {
+    if aggregator.dialer.cache.resource("services/specs").get(&service_key).is_none() {
         return Err(Availability::new(
             "ServiceNotFound",
             format!(

@@ -2,6 +2,7 @@
 //! aggregator shares.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::error::ApiError;
@@ -23,7 +24,8 @@ use wire::apiserver::{StatsRequest, SystemLogRequest};
 
 use super::upgrade;
 use crate::egress::node_client::{NodeConnections, agent_error};
-use crate::egress::service_resolver::{self, items_at, join_host_port};
+use crate::egress::node_dialer::NodeDialer;
+use crate::egress::service_resolver::{self, Backend, is_finished, items_at, join_host_port};
 use crate::endpoints::rest::query::Query;
 use crate::endpoints::rest::{HttpResponse, full_response};
 use crate::request::Request;
@@ -76,10 +78,10 @@ pub(crate) async fn serve_proxy(
         || ApiError::NotFound { resource: request.resource.resource_name(), name: name.to_owned() };
     let object = entry.ok_or_else(not_found)?.parse();
 
-    let address = if request.resource.plural == "pods" {
-        pod_address(&object, port)?
+    let Backend { address, dialer } = if request.resource.plural == "pods" {
+        Backend::in_pod(&nodes.dialer, &object, pod_address(&object, port)?)
     } else {
-        service_pod_address(storage, &object, port)?
+        service_backend(storage, &nodes.dialer, &object, port)?
     };
 
     let query = parts.uri.query().map(|q| format!("?{q}")).unwrap_or_default();
@@ -89,8 +91,12 @@ pub(crate) async fn serve_proxy(
 
     // Pods usually have self-signed certificates, so they are not verified.
     let tls = ClientTls { ca: String::new(), identity: None, server_name: None };
-    let backend =
-        HttpEndpoint { url: &url, dialer: None, tls: Some(&tls), insecure_skip_verify: true };
+    let backend = HttpEndpoint {
+        url: &url,
+        dialer: Some(&dialer),
+        tls: Some(&tls),
+        insecure_skip_verify: true,
+    };
     let response = proxy_request(ctx, parts, body, &backend, &[]).await?;
 
     rewrite_response(response, &format!("{scheme}://{address}"), prefix).await
@@ -220,23 +226,22 @@ fn is_proxyable_ip(ip: IpAddr) -> bool {
     }
 }
 
-/// Returns the address of a random ready pod of a Service.
+/// Returns a random ready pod of a Service.
 ///
 /// An editor of the namespace can put any address into an ExternalName Service or into Endpoints.
 /// Only the IPs of that namespace's pods are used, which an editor cannot choose. Upstream:
 /// `isValidAddress` in `pkg/registry/core/service/storage`.
-fn service_pod_address(storage: &Storage, service: &Value, port: &str) -> Result<String, ApiError> {
+fn service_backend(
+    storage: &Storage,
+    dialer: &Arc<NodeDialer>,
+    service: &Value,
+    port: &str,
+) -> Result<Backend, ApiError> {
     let namespace = apimachinery::meta::namespace(service);
-    let pods = storage.cache.resource("pods");
-
-    let is_pod_of_namespace = |endpoint: &service_resolver::Endpoint| {
-        let has_ip = |pod: &Value| {
-            let ips = items_at(pod, &["status", "podIPs"]).iter().map(|entry| entry["ip"].text());
-            ips.chain([pod["status"]["podIP"].text()]).any(|ip| ip == endpoint.ip)
-        };
-        let pod = pods.get(&format!("{namespace}/{}", endpoint.target_name));
-        endpoint.ip.parse().is_ok_and(is_proxyable_ip)
-            && pod.map(|pod| pod.parse()).is_some_and(|pod| has_ip(&pod) && !is_finished(&pod))
+    let pod_backend = |endpoint: &service_resolver::Endpoint| {
+        let pod = endpoint.pod(&storage.cache, namespace)?;
+        let is_proxyable = endpoint.ip.parse().is_ok_and(is_proxyable_ip);
+        is_proxyable.then(|| Backend::in_pod(dialer, &pod, endpoint.address()))
     };
 
     // Upstream reports a missing Endpoints object as a missing Service.
@@ -251,14 +256,7 @@ fn service_pod_address(storage: &Storage, service: &Value, port: &str) -> Result
         return Err(ApiError::NotFound { resource, name: name.to_owned() });
     }
 
-    let endpoint = endpoints?.into_iter().find(is_pod_of_namespace);
-    let no_endpoints = || service_resolver::no_endpoints(name);
-    Ok(endpoint.ok_or_else(no_endpoints)?.address())
-}
-
-/// A finished pod still shows its IP, which a pod of another namespace may have by now.
-fn is_finished(pod: &Value) -> bool {
-    matches!(pod["status"]["phase"].text(), "Succeeded" | "Failed")
+    endpoints?.iter().find_map(pod_backend).ok_or_else(|| service_resolver::no_endpoints(name))
 }
 
 fn pod_address(pod: &Value, port: &str) -> Result<String, ApiError> {

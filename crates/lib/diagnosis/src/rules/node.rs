@@ -1,5 +1,6 @@
 //! Assesses nodes: readiness, pressure, and drains that cannot finish.
 
+use component_helpers::wireguard::{NodeState, Phase, STATE_ANNOTATION};
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 
 use super::disruption;
@@ -12,6 +13,8 @@ use crate::text;
 pub(super) fn assess(cluster: &Cluster, node: &Object) -> Assessment {
     let mut summary = if node.is_ready() { "ready" } else { "not ready" }.to_owned();
     let mut findings = problems(cluster, node);
+    findings.extend(encryption_problems(cluster, node));
+    findings.extend(missing_tunnel(node));
 
     if is_cordoned(node) {
         summary.push_str(", and cordoned");
@@ -52,6 +55,44 @@ pub(super) fn problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
         Some(finding.degraded().status(condition).advice(advice))
     });
 
+    findings.collect()
+}
+
+/// Reports an API server that may not reach the node. The node's pods are not affected.
+fn missing_tunnel(node: &Object) -> Option<Finding> {
+    let condition =
+        node.condition("TunnelUnavailable").filter(|it| it.is_true() && node.is_ready())?;
+    let cause = format!(
+        "{} has no tunnel to an API server. Behind NAT or a firewall, logs, exec, metrics and \
+         webhooks then fail on that server.",
+        node.reference
+    );
+
+    let finding = Finding::new(&condition.type_, &node.reference, cause);
+    Some(finding.degraded().status(condition).advice(
+        "Let the node connect to the API port of every control-plane host, or to a load balancer \
+         in front of all",
+    ))
+}
+
+/// Returns what a ready node reports about WireGuard.
+fn encryption_problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
+    let state = node.annotation(STATE_ANNOTATION).and_then(|text| NodeState::parse(&text));
+    let Some(mut state) = state.filter(|_| node.is_ready()) else { return Vec::new() };
+
+    // A node that is down has a finding of its own, unless it holds up the switch-over.
+    if state.phase == Phase::Enforced {
+        let is_ready = |name: &String| {
+            cluster.get(&ObjectRef::new::<Node>("", name)).found().is_some_and(|it| it.is_ready())
+        };
+        state.unreachable.retain(is_ready);
+        state.without_key.retain(is_ready);
+    }
+
+    let findings = state.problems().into_iter().map(|problem| {
+        let cause = format!("{} reports: {}.", node.reference, problem.cause);
+        Finding::new("PodEncryption", &node.reference, cause).degraded().advice(problem.advice)
+    });
     findings.collect()
 }
 

@@ -168,12 +168,24 @@ fn log_location(data_dir: &DataDir) -> String {
     data_dir.log_file().display().to_string()
 }
 
+/// Returns whether a Ready node reports that it has no tunnel to an API server.
+fn lacks_tunnel(node: &Node) -> bool {
+    let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref());
+    NodeSummary::from(node).ready
+        && conditions.and_then(launcher::status::missing_tunnels).is_some()
+}
+
 /// Adds the numbers of nodes and pods in the whole cluster.
 async fn add_summary(data_dir: &DataDir, report: &mut Report) -> anyhow::Result<()> {
     let client = Client::new(local_admin_channel(data_dir)?, "ironclad");
     let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
+    let without_tunnel = nodes.iter().filter(|node| lacks_tunnel(node)).count();
     let nodes: Vec<NodeSummary> = nodes.iter().map(NodeSummary::from).collect();
     report.text += &format!("\n{}\n", nodes_line(&nodes));
+
+    if without_tunnel > 0 {
+        report.problems.push(format!("the tunnels of {without_tunnel} of {} nodes", nodes.len()));
+    }
 
     let not_ready = nodes.iter().filter(|node| !node.ready).count();
     if not_ready > 0 {

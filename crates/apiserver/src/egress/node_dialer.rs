@@ -1,0 +1,122 @@
+//! Opens every connection from the API server to a node agent or a pod. Upstream: the egress
+//! selector's `cluster` dialer.
+//!
+//! A connection goes through the node's tunnel. Control-plane hosts and nodes of older releases
+//! have none, and are dialed directly.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{anyhow, bail};
+use apimachinery::meta;
+use apimachinery::value::Value;
+use daemon::net::dialer::{Dialer, Duplex};
+use tunnel::server::{OpenError, Tunnels};
+use tunnel::{PodTarget, Target, UNAVAILABLE_CONDITION};
+
+use crate::storage::cacher::WatchCache;
+
+/// How long to wait for a direct connection, and for a node to open its tunnel again.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Limits a whole dial. Within this time, a node notices a dead tunnel and replaces it.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Connects to node agents and pods.
+#[derive(Debug)]
+pub(crate) struct NodeDialer {
+    pub(crate) cache: Arc<WatchCache>,
+    pub(crate) tunnels: Tunnels,
+    /// Keeps apart the pooled connections of several API servers in one process.
+    instance: uuid::Uuid,
+}
+
+impl NodeDialer {
+    pub(crate) fn new(cache: Arc<WatchCache>, tunnels: Tunnels) -> Self {
+        Self { cache, tunnels, instance: uuid::Uuid::new_v4() }
+    }
+
+    /// Returns a dialer for `address`, which has one of the IPs of `pod`.
+    pub(crate) fn pod_dialer(self: &Arc<Self>, pod: &Value, address: SocketAddr) -> Dialer {
+        let node = pod["spec"]["nodeName"].text().to_owned();
+        let uid = meta::uid(pod).to_owned();
+        let destination = format!("{}/{uid}/{address}", self.instance);
+        let target = Target::Pod(PodTarget {
+            namespace: meta::namespace(pod).to_owned(),
+            name: meta::name(pod).to_owned(),
+            uid,
+            address,
+        });
+
+        let this = self.clone();
+        Dialer::new(destination, move || {
+            let this = this.clone();
+            let node = node.clone();
+            let target = target.clone();
+            async move { this.dial(&node, &target, &address.to_string()).await }
+        })
+    }
+
+    /// Connects to `target` on `node`. `address` is its `host:port` for a direct connection.
+    pub(crate) async fn dial(
+        &self,
+        node: &str,
+        target: &Target,
+        address: &str,
+    ) -> anyhow::Result<Box<dyn Duplex>> {
+        let dialing = self.dial_without_timeout(node, target, address);
+        let result = tokio::time::timeout(DIAL_TIMEOUT, dialing).await;
+        result.unwrap_or_else(|_| bail!("node {node:?} does not respond in its tunnel"))
+    }
+
+    async fn dial_without_timeout(
+        &self,
+        node: &str,
+        target: &Target,
+        address: &str,
+    ) -> anyhow::Result<Box<dyn Duplex>> {
+        loop {
+            // After a restart of either side, the tunnel is back in a moment.
+            let tunnel = tokio::select! {
+                biased;
+                tunnel = self.tunnels.wait_for(node) => tunnel,
+                result = self.dial_directly(node, address) => return result,
+            };
+
+            match tunnel.open(target).await {
+                Err(OpenError::Closed) => {}
+                result => return result.map_err(|error| anyhow!("node {node:?}: {error}")),
+            }
+        }
+    }
+
+    /// Connects without a tunnel. If the node is about to open one, a failure is delayed.
+    async fn dial_directly(&self, node: &str, address: &str) -> anyhow::Result<Box<dyn Duplex>> {
+        let deadline = tokio::time::Instant::now() + CONNECT_TIMEOUT;
+        let connecting = Dialer::tcp(address.to_owned()).dial();
+        let error = match tokio::time::timeout_at(deadline, connecting).await {
+            Ok(Ok(stream)) => return Ok(stream),
+            Ok(Err(error)) => error,
+            Err(_) => anyhow!("i/o timeout"),
+        };
+
+        let error = error.context(format!("dial tcp {address}"));
+        let Some(condition) = self.tunnel_condition(node) else { return Err(error) };
+        if condition["status"].text() == "False" {
+            tokio::time::sleep_until(deadline).await;
+        }
+
+        bail!(
+            "node {node:?} has no tunnel to this API server, and a direct connection failed: \
+             {error:#}. Run 'ironclad why node/{node}'"
+        )
+    }
+
+    /// Returns the condition that shows that a node opens tunnels.
+    fn tunnel_condition(&self, node: &str) -> Option<Value> {
+        let node = self.cache.resource("minions").get(node)?.parse();
+        let conditions = node["status"]["conditions"].items();
+        conditions.iter().find(|it| it["type"].text() == UNAVAILABLE_CONDITION).cloned()
+    }
+}
