@@ -29,7 +29,6 @@ mod events;
 mod eviction;
 pub mod host;
 pub mod images;
-mod keyed_mutex;
 pub mod logs;
 mod metrics;
 mod node_shutdown;
@@ -48,6 +47,7 @@ pub mod stats;
 mod status_manager;
 mod usage_history;
 pub mod volumes;
+mod wireguard;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -190,7 +190,8 @@ async fn serve_node_api(
         routes = routes.add_service(VolumesServer::with_interceptor(volumes, authorize_caller));
     }
     if let Some(blobs) = service.blobs() {
-        routes = routes.add_service(BlobsServer::with_interceptor(blobs.clone(), authorize_caller));
+        let registry = blobs.registry.clone();
+        routes = routes.add_service(BlobsServer::with_interceptor(registry, authorize_caller));
         routes = routes.add_service(ImageCacheServer::with_interceptor(blobs, authorize_caller));
     }
     let routes = routes.add_service(health).add_service(reflection).prepare();

@@ -2,19 +2,25 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
+use component_helpers::wireguard::PodEncryption;
 use daemon::config::value::{Cidrs, IpAddresses, optional};
 use daemon::net::tls::TlsFiles;
 use daemon::{ListenAddress, ServerUrls};
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::model::{Address, Cidr, DNS_PORT};
+use crate::model::{Address, Cidr, DNS_PORT, Protocol};
 use crate::protected_ports::{DEFAULT_PORTS, Port};
 
 const DEFAULT_POD_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16);
 const DEFAULT_SERVICE_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 16);
+
+/// Cilium's port, which leaves 51820 to a VPN of the host.
+const DEFAULT_WIREGUARD_PORT: u16 = 51871;
+const DEFAULT_WIREGUARD_KEY_LIFETIME_S: u64 = 7 * 24 * 3600;
 
 /// The IPVS schedulers that Linux provides.
 const IPVS_SCHEDULERS: [&str; 14] =
@@ -109,6 +115,21 @@ pub struct Config {
     /// How pod traffic reaches nodes of the same subnet: `host-gw` routes it directly, `vxlan`
     /// tunnels it, and `auto` tunnels it only where the network drops it otherwise.
     pub pod_network_backend: PodNetworkBackend,
+    /// Encryption of pod traffic between nodes: `none` or `wireguard`.
+    pub pod_encryption: PodEncryption,
+    /// UDP port of WireGuard. Nodes may differ in it.
+    pub wireguard_port: u16,
+    /// Public address and port that a NAT forwards to `wireguard_port`, such as a cloud server's.
+    /// Defaults to `cluster.advertise_address`. A node that only connects out needs none.
+    #[serde(with = "optional")]
+    pub wireguard_endpoint: Option<SocketAddr>,
+    /// MTU of the WireGuard interface, at least 1280. 0 uses that of the node's link minus 80.
+    pub wireguard_mtu: u32,
+    /// Age at which this node replaces its WireGuard key, at least 60 seconds.
+    pub wireguard_key_lifetime_s: u64,
+    /// Directory of the WireGuard key, and of the report that the node agent publishes.
+    #[serde(with = "optional")]
+    pub wireguard_dir: Option<PathBuf>,
     /// Forward `hostPort` traffic to pods. Disable if another network plugin does.
     pub host_ports: bool,
     /// Enforce NetworkPolicies. Disable if another network plugin does.
@@ -157,6 +178,12 @@ impl Default for Config {
             load_balancer: true,
             pod_routes: true,
             pod_network_backend: PodNetworkBackend::default(),
+            pod_encryption: PodEncryption::default(),
+            wireguard_port: DEFAULT_WIREGUARD_PORT,
+            wireguard_endpoint: None,
+            wireguard_mtu: 0,
+            wireguard_key_lifetime_s: DEFAULT_WIREGUARD_KEY_LIFETIME_S,
+            wireguard_dir: None,
             host_ports: true,
             network_policies: true,
             ping_nodes: true,
@@ -171,9 +198,12 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Parses the `protected_ports` setting.
+    /// Parses the `protected_ports` setting, and adds the port of WireGuard if that is on.
     pub(crate) fn protected_ports(&self) -> anyhow::Result<BTreeSet<Port>> {
-        self.protected_ports.iter().map(|port| port.parse().context("protected_ports")).collect()
+        let wireguard = Port { number: self.wireguard_port, protocol: Protocol::Udp };
+        let wireguard = (self.pod_encryption == PodEncryption::Wireguard).then_some(Ok(wireguard));
+        let given = self.protected_ports.iter().map(|port| port.parse().context("protected_ports"));
+        given.chain(wireguard).collect()
     }
 
     /// Returns where the node's DNS server listens, if it has one.
@@ -227,6 +257,19 @@ impl daemon::Config for Config {
         let same_families = pods.has_same_families(&services);
         ensure!(same_families, "pod_cidr and service_cidr must have CIDRs of the same families");
         ensure!(self.dns_port != 0, "dns_port: must be between 1 and 65535");
+        ensure!(self.wireguard_port != 0, "wireguard_port: must be between 1 and 65535");
+        ensure!(
+            matches!(self.wireguard_mtu, 0 | 1280..=65_000),
+            "wireguard_mtu: must be 0, or between 1280 and 65000"
+        );
+        ensure!(
+            self.wireguard_key_lifetime_s >= 60,
+            "wireguard_key_lifetime_s: must be at least 60"
+        );
+        ensure!(
+            self.pod_routes || self.pod_encryption == PodEncryption::None,
+            "pod_encryption: needs pod_routes. Encrypt with your network plugin instead"
+        );
         self.protected_ports().map(drop)
     }
 
@@ -252,6 +295,8 @@ mod tests {
         for (key, value, expected) in [
             ("ipvs_scheduler", "fastest", "wlc"),
             ("mode", "iptables", "nftables"),
+            ("pod_encryption", "ipsec", "wireguard"),
+            ("wireguard_mtu", "576", "1280"),
             ("service_cidr", "10.96.0.0/16,fd00:96::/112", "same families"),
             ("pod_cidr", "", "expected a CIDR"),
             ("node_ip", "192.0.2.1,n1", "invalid value for node_ip"),

@@ -3,18 +3,24 @@
 //!
 //! It uses ICMP echo, which the kernel answers. A node whose daemons are down, or that has lost the
 //! API server, therefore still counts as serving. A single-node cluster sends no pings.
+//!
+//! The node agent reads the result as a [`PeerReport`], and passes it on to the control plane.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use client::Cache;
+use client::peer_report::{self, PeerReport};
 use daemon::Context;
 use k8s_openapi::api::core::v1::Node;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::UnixListener;
 use tokio::sync::watch;
 
 use crate::Config;
 use crate::linux::ping::Ping;
+use crate::pod_network::ping_address;
 use crate::predicates::{notify_on_change, same_node};
 
 /// Duration of a probe round, which is also the reply timeout.
@@ -22,6 +28,15 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Consecutive missed pings after which a node is unreachable.
 const MISSES_MAX: u8 = 4;
+
+/// Rounds (8 seconds) without a reply after which a node is reported as lost. A shorter
+/// interruption of the network must evict no pod.
+const LOST_ROUNDS_MIN: u8 = 20;
+
+const LISTEN_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The pause after each report, because any process on the host can ask for one.
+const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Rounds (90 seconds) within which a live control plane would have marked the node NotReady. If
 /// its endpoints remain, only ICMP is blocked.
@@ -34,17 +49,49 @@ const ROUND_NODES_MAX: usize = 32;
 pub(crate) fn start(cache: &Cache, config: &Config, ctx: &Context) -> watch::Receiver<Vec<String>> {
     let (sender, receiver) = watch::channel(Vec::new());
     if config.ping_nodes {
+        let (report, reports) = watch::channel(PeerReport::default());
         ctx.tasks.spawn_loop(
             "node failure detector",
-            run(cache.clone(), config.node_name.clone(), sender),
+            run(cache.clone(), config.node_name.clone(), sender, report),
         );
+        ctx.tasks.spawn_loop("peer report", serve_report(reports));
     }
 
     receiver
 }
 
-/// Pings the other nodes in rounds and publishes the names of the unreachable ones.
-async fn run(cache: Cache, local_name: String, sender: watch::Sender<Vec<String>>) {
+/// Sends the latest report to each connection on [`peer_report::SOCKET`].
+async fn serve_report(mut reports: watch::Receiver<PeerReport>) {
+    // A host may run several clusters of one node, which have no use for the socket.
+    let _has_peers = reports.changed().await;
+
+    loop {
+        let listener = match UnixListener::bind(peer_report::SOCKET) {
+            Ok(listener) => listener,
+            Err(error) => {
+                tracing::warn!(%error, "failed to listen for the node agent, will retry");
+                tokio::time::sleep(LISTEN_RETRY_INTERVAL).await;
+                continue;
+            }
+        };
+
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let json = serde_json::to_vec(&*reports.borrow()).unwrap_or_default();
+            let _is_sent = tokio::time::timeout(PROBE_INTERVAL, stream.write_all(&json)).await;
+            drop(stream);
+            tokio::time::sleep(REPORT_INTERVAL).await;
+        }
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// Pings the other nodes in rounds, and publishes the names of the unreachable ones and the report.
+async fn run(
+    cache: Cache,
+    local_name: String,
+    sender: watch::Sender<Vec<String>>,
+    report: watch::Sender<PeerReport>,
+) {
     let (wake, mut node_changes) = watch::channel(());
     notify_on_change::<Node>(&cache, &wake, same_node);
 
@@ -71,6 +118,8 @@ async fn run(cache: Cache, local_name: String, sender: watch::Sender<Vec<String>
             continue;
         }
 
+        report.send_replace(misses.report(&nodes));
+
         // A changed revision shows that the control plane is alive. Bookmarks advance it every
         // minute.
         let revision = cache.revision::<Node>();
@@ -91,13 +140,12 @@ async fn run(cache: Cache, local_name: String, sender: watch::Sender<Vec<String>
     }
 }
 
-/// Returns the names of the other nodes, keyed by their first `InternalIP`.
+/// Returns the names of the other nodes, keyed by the address at which they are pinged.
 fn other_nodes(cache: &Cache, local_name: &str) -> BTreeMap<IpAddr, String> {
+    let local = cache.get::<Node>("", local_name);
     let address_and_name = |node: &Node| {
         let name = node.metadata.name.clone().filter(|name| name != local_name)?;
-        let addresses = node.status.as_ref()?.addresses.as_ref()?;
-        let internal_ip = addresses.iter().find(|address| address.type_ == "InternalIP")?;
-        Some((internal_ip.address.parse::<IpAddr>().ok()?, name))
+        Some((ping_address(local.as_deref(), node)?, name))
     };
     cache.list::<Node>().iter().filter_map(|node| address_and_name(node)).collect()
 }
@@ -140,6 +188,18 @@ impl MissCounter {
         });
     }
 
+    fn report(&self, nodes: &BTreeMap<IpAddr, String>) -> PeerReport {
+        let mut report = PeerReport::default();
+        for (address, name) in nodes {
+            match self.counts.get(address) {
+                None => report.unknown.extend([name.clone()]),
+                Some(LOST_ROUNDS_MIN..) => report.lost.extend([name.clone()]),
+                Some(_) => {}
+            }
+        }
+        report
+    }
+
     fn unreachable(&self) -> impl Iterator<Item = &IpAddr> {
         self.counts.iter().filter(|(_, count)| **count >= MISSES_MAX).map(|(node, _)| node)
     }
@@ -175,6 +235,22 @@ mod tests {
                 usize::from((4..225).contains(&round)),
                 "{round}"
             );
+        }
+    }
+
+    #[test]
+    fn node_is_reported_as_lost_only_after_a_long_silence() {
+        let nodes = BTreeMap::from([(node(1), "dies".into()), (node(2), "behind-nat".into())]);
+        let mut misses = MissCounter::default();
+
+        for round in 0..30 {
+            misses.age(true);
+            misses.record(node(1), round == 0);
+            misses.record(node(2), false);
+
+            let report = misses.report(&nodes);
+            assert_eq!(report.lost.contains("dies"), round >= LOST_ROUNDS_MIN, "{round}");
+            assert_eq!(Vec::from_iter(report.unknown), ["behind-nat"]);
         }
     }
 

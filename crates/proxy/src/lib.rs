@@ -4,7 +4,7 @@
 //! changes to them. A `Proxier` programs these in nftables, IPVS or userspace mode, and then clears
 //! stale conntrack entries.
 //!
-//! The crate also implements `hostPort`, routes to other nodes' pods, NetworkPolicy,
+//! The crate also implements `hostPort`, routes to other nodes' pods and their encryption, NetworkPolicy,
 //! `healthCheckNodePort`, layer 2 announcement of LoadBalancer IPs, node reachability probing, and
 //! protection of the cluster's own host ports. It restores the rules, routes, addresses and sysctls
 //! that other software removes, and lets pod traffic through the host's firewall.
@@ -43,6 +43,7 @@ pub mod proxier;
 mod proxy_health;
 mod repairs;
 pub mod virtual_ip;
+pub mod wireguard;
 
 use config::DualStackCidrs;
 pub use config::{Config, IpvsScheduler};
@@ -80,8 +81,9 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 const EXCLUDE_FROM_LB_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// The Node fields that the proxy caches.
-const NODE_FIELDS: [&str; 8] = [
+const NODE_FIELDS: [&str; 9] = [
     "metadata.name",
+    "metadata.annotations",
     "metadata.deletionTimestamp",
     "metadata.labels",
     "spec.podCIDR",
@@ -128,7 +130,9 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     let mut protector = PortProtector::new(config, events.clone(), ctx.clock.clone()).await?;
     let repairs = Repairs::new(&ctx.metrics);
     let (blocked, mut blocked_cidrs) = watch::channel(BTreeSet::new());
-    let table = set_up_node(config, &client, &events, &repairs, blocked, &ctx).await?.services;
+    let (encrypted, mut encrypted_nodes) = watch::channel(None);
+    let paths = PodPaths { blocked, encrypted };
+    let table = set_up_node(config, &client, &events, &repairs, paths, &ctx).await?.services;
 
     let (proxier_v4, proxier_v6) = proxier::start(config, &ctx).await?;
     let host_settings = HostSettings::new(config).run(repairs.clone(), ctx.clone());
@@ -148,6 +152,10 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
         ProxyHealth::serve(if_proxying(config.healthz_listen), &cache, &config.node_name, &ctx);
 
     ctx.shutdown.run_until_cancelled(cache.wait_for_sync()).await;
+
+    // Masquerading would let pod traffic to nodes out as plaintext before WireGuard has its routes.
+    let has_routes = async { encrypted_nodes.wait_for(Option::is_some).await.map(drop) };
+    ctx.shutdown.run_until_cancelled(has_routes).await;
     let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
 
     let mut last_zone = None;
@@ -324,7 +332,9 @@ fn start_informers(config: &Config, client: Client, ctx: &Context) -> Cache {
                 .labels("!service.kubernetes.io/headless")
                 .index(SERVICE_INDEX, service_key_index),
         )
-        .kind::<Node>(InformerSpec::all().project(&NODE_FIELDS));
+        .kind::<Node>(
+            InformerSpec::all().project(&NODE_FIELDS).trim(pod_network::keep_wireguard_annotations),
+        );
 
     if config.host_ports {
         let local_pods = InformerSpec::all().fields(&format!("spec.nodeName={}", config.node_name));
@@ -583,14 +593,22 @@ fn node_addresses<A: Address>(cache: &Cache) -> BTreeSet<A> {
     addresses.filter_map(|address| address.address.parse().ok()).collect()
 }
 
-/// Enables IP forwarding, and starts the nftables monitor and the firewall, pod route and
+/// Where the pod network's controllers publish the paths that they have chosen.
+struct PodPaths {
+    /// The pod CIDRs whose direct route does not work.
+    blocked: watch::Sender<BTreeSet<IpNet>>,
+    /// `None` until it is known.
+    encrypted: watch::Sender<Option<pod_network::EncryptedNodes>>,
+}
+
+/// Enables IP forwarding, and starts the nftables monitor and the firewall, pod route, WireGuard and
 /// NetworkPolicy controllers.
 async fn set_up_node(
     config: &Config,
     client: &Client,
     events: &Recorder,
     repairs: &Repairs,
-    blocked: watch::Sender<BTreeSet<IpNet>>,
+    paths: PodPaths,
     ctx: &Context,
 ) -> anyhow::Result<NftablesMonitor> {
     routes::enable_ipv4_forwarding()?;
@@ -605,18 +623,25 @@ async fn set_up_node(
     ctx.tasks.spawn_loop("firewall", firewall);
 
     if config.pod_routes {
-        let name = config.node_name.clone();
-        let node_ips = config.node_ip.to_vec();
         let controller = pod_network::run(
+            config.clone(),
             client.clone(),
-            name,
-            node_ips,
-            config.pod_network_backend,
-            blocked,
+            paths.blocked,
+            paths.encrypted.subscribe(),
             repairs.clone(),
             ctx.clone(),
         );
         ctx.tasks.spawn_critical("pod routes", controller);
+
+        let controller = wireguard::run(
+            config.clone(),
+            client.clone(),
+            monitor.encryption.clone(),
+            paths.encrypted,
+            repairs.clone(),
+            ctx.clone(),
+        );
+        ctx.tasks.spawn_critical("WireGuard", controller);
     }
 
     if config.network_policies {

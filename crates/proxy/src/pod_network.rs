@@ -7,6 +7,8 @@
 //!
 //! Pod traffic to a remote node's own address also uses the tunnel, as its replies do. Those routes
 //! are in a separate table, because the encapsulated packets have the same destination.
+//!
+//! The `wireguard` module takes over the nodes whose traffic is encrypted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,6 +17,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use client::{Cache, Client, InformerSpec};
+use component_helpers::wireguard::{NodeState, ROTATE_ANNOTATION, STATE_ANNOTATION};
 use daemon::{Backoff, Context};
 use futures::TryStreamExt as _;
 use ipnet::{IpAdd as _, IpNet};
@@ -26,7 +29,7 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{Handle, LinkVxlan, RouteMessageBuilder, RuleAddRequest};
 use tokio::sync::watch;
 
-use crate::config::PodNetworkBackend;
+use crate::config::{Config, PodNetworkBackend};
 use crate::linux::network_state::{NetworkState, Route, list_interfaces, list_routes};
 use crate::linux::routes::{
     RESYNC_INTERVAL, add_host_address, connect_rtnetlink, host_prefix_len, link_index, parse_cidr,
@@ -47,6 +50,9 @@ use pod_links::PodLinks;
 /// The routing protocol number that marks our routes. It is unassigned in
 /// `/etc/iproute2/rt_protos`.
 const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(0x1C);
+
+/// The same for the routes into WireGuard.
+pub(crate) const WIREGUARD_ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(0x1D);
 
 /// The VXLAN interface. Its VNI and UDP port are the same as flannel's.
 pub(crate) const VXLAN_INTERFACE: &str = "ironclad.vxlan";
@@ -76,6 +82,29 @@ pub enum NextHop {
     Direct(IpAddr),
     /// Through VXLAN to the node's address.
     Tunnel(IpAddr),
+}
+
+/// The nodes that must have no plaintext route.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum EncryptedNodes {
+    /// Those with these names, during a switch-over.
+    Only(BTreeSet<String>),
+    All,
+}
+
+impl Default for EncryptedNodes {
+    fn default() -> Self {
+        Self::Only(BTreeSet::new())
+    }
+}
+
+impl EncryptedNodes {
+    fn contains(&self, name: &str) -> bool {
+        match self {
+            Self::Only(names) => names.contains(name),
+            Self::All => true,
+        }
+    }
 }
 
 /// A node on a shared link, which both a direct route and a tunnel can reach.
@@ -114,10 +143,7 @@ impl PodRoutes {
                 continue;
             }
 
-            let addresses = node.status.iter().flat_map(|s| s.addresses.iter().flatten());
-            let internal_ips = addresses.filter(|a| a.type_ == "InternalIP");
-            let internal_ips: Vec<IpAddr> =
-                internal_ips.filter_map(|a| a.address.parse().ok()).collect();
+            let internal_ips: Vec<IpAddr> = internal_ips(node).collect();
             let mut tunneled = internal_ips
                 .iter()
                 .filter(|a| links.first().is_none_or(|link| link.addr().is_ipv4() == a.is_ipv4()));
@@ -220,6 +246,35 @@ pub(crate) fn pod_cidrs(node: &Node) -> Vec<IpNet> {
     cidrs.into_iter().filter_map(|cidr| parse_cidr(cidr).ok()).collect()
 }
 
+/// Returns a node's `InternalIP` addresses.
+pub(crate) fn internal_ips(node: &Node) -> impl Iterator<Item = IpAddr> {
+    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    addresses.filter(|it| it.type_ == "InternalIP").filter_map(|it| it.address.parse().ok())
+}
+
+/// Returns what a node has published about its WireGuard interface.
+#[must_use]
+pub fn wireguard_state(node: &Node) -> Option<NodeState> {
+    NodeState::parse(node.metadata.annotations.as_ref()?.get(STATE_ANNOTATION)?)
+}
+
+/// Drops the annotations of a cached node that the proxy does not read.
+pub(crate) fn keep_wireguard_annotations(node: &mut Node) {
+    if let Some(annotations) = &mut node.metadata.annotations {
+        annotations
+            .retain(|name, _| [STATE_ANNOTATION, ROTATE_ANNOTATION].contains(&name.as_str()));
+    }
+}
+
+/// Returns the address at which the node `local` pings `peer`. If both have WireGuard, that is the
+/// peer's tunnel address, which is unique and reachable even behind NAT.
+pub(crate) fn ping_address(local: Option<&Node>, peer: &Node) -> Option<IpAddr> {
+    if local.and_then(wireguard_state).and(wireguard_state(peer)).is_some() {
+        return pod_cidrs(peer).first().map(IpNet::addr);
+    }
+    internal_ips(peer).next()
+}
+
 /// Derives a node's VTEP MAC address. An IPv6 address is XOR-folded to 32 bits, which distinguishes
 /// addresses that differ in one word.
 fn vtep_mac(node: IpAddr) -> [u8; 6] {
@@ -235,20 +290,20 @@ fn vtep_mac(node: IpAddr) -> [u8; 6] {
     [VTEP_MAC_PREFIX[0], VTEP_MAC_PREFIX[1], a, b, c, d]
 }
 
-/// Reconciles the pod routes of node `name` until shutdown. Publishes the pod CIDRs whose direct
-/// route does not work in `blocked`.
+/// Reconciles the plaintext pod routes until shutdown. Publishes the pod CIDRs whose direct route
+/// does not work in `blocked`.
 ///
 /// # Errors
 /// Fails if the kernel's routes cannot be listed.
 pub(crate) async fn run(
+    config: Config,
     client: Client,
-    name: String,
-    node_ips: Vec<IpAddr>,
-    backend: PodNetworkBackend,
     blocked: watch::Sender<BTreeSet<IpNet>>,
+    mut encrypted: watch::Receiver<Option<EncryptedNodes>>,
     repairs: Repairs,
     ctx: Context,
 ) -> anyhow::Result<()> {
+    let Config { node_name: name, node_ip: node_ips, pod_network_backend: backend, .. } = config;
     let fields = ["metadata.name", "spec.podCIDR", "spec.podCIDRs", "status.addresses"];
     let cache =
         Cache::builder(client).kind::<Node>(InformerSpec::all().project(&fields)).start(&ctx);
@@ -271,6 +326,8 @@ pub(crate) async fn run(
         () = ctx.shutdown.cancelled() => return Ok(()),
         () = cache.wait_for_sync() => {}
     }
+    let is_known = async { encrypted.wait_for(Option::is_some).await.map(drop) };
+    ctx.shutdown.run_until_cancelled(is_known).await;
 
     let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
     let mut applied: Option<PodRoutes> = None;
@@ -282,7 +339,13 @@ pub(crate) async fn run(
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
         let links = local_subnets(&node_ips)?;
-        let routing = PodRoutes::new(&cache.list(), &name, &links)
+        let excluded = encrypted.borrow_and_update().clone().unwrap_or(EncryptedNodes::All);
+        let mut nodes = cache.list::<Node>();
+        nodes.retain(|node| {
+            node.metadata.name.as_ref().is_some_and(|it| *it == name || !excluded.contains(it))
+        });
+
+        let routing = PodRoutes::new(&nodes, &name, &links)
             .with_backend(backend, &blocked_cidrs.borrow_and_update());
         let mut wait = None;
 
@@ -295,8 +358,8 @@ pub(crate) async fn run(
         let inventory = Inventory::read(&state, &handle).await?;
         let needs_sync = || {
             needs_retry
-                || applied_inventory.report_missing(&inventory, &repairs)
                 || applied.as_ref() != Some(&routing)
+                || applied_inventory.report_missing(&inventory, &repairs)
                 || routing.lacks_routes(&state)
         };
 
@@ -337,6 +400,7 @@ pub(crate) async fn run(
             () = ctx.shutdown.cancelled() => {}
             () = tokio::time::sleep(wait.unwrap_or(RESYNC_INTERVAL)) => {}
             Ok(()) = blocked_cidrs.changed() => {}
+            Ok(()) = encrypted.changed() => {}
             changed = changes.changed() => {
                 changed.context("the node informer stopped")?;
                 tokio::time::sleep(BATCH_WINDOW).await;
@@ -510,9 +574,7 @@ fn pod_rule(handle: &Handle) -> RuleAddRequest {
     handle.rule().add().priority(POD_TABLE).table_id(POD_TABLE).action(RuleAction::ToTable)
 }
 
-/// Creates the VXLAN interface if needed and returns its index. It gets the network address of each
-/// local pod CIDR, which no pod uses, so that replies to this node are routable. It also gets the
-/// pods' gateway address, from which paths are tested even if the node has no pods.
+/// Creates the VXLAN interface if needed and returns its index.
 async fn ensure_vxlan(handle: &Handle, local_cidrs: &[IpNet], node: IpAddr) -> anyhow::Result<u32> {
     // An interface from before the node's address changed would send from the old address.
     let mut existing = list_interfaces()?.remove(VXLAN_INTERFACE);
@@ -545,6 +607,19 @@ async fn ensure_vxlan(handle: &Handle, local_cidrs: &[IpNet], node: IpAddr) -> a
         }
     };
 
+    add_tunnel_addresses(handle, index, local_cidrs).await?;
+    set_link_up(handle, index).await?;
+    Ok(index)
+}
+
+/// Gives a tunnel the network address of each local pod CIDR, which no pod uses, so that replies to
+/// this node are routable. It also gets the pods' gateway address, from which paths are tested even
+/// if the node has no pods.
+pub(crate) async fn add_tunnel_addresses(
+    handle: &Handle,
+    index: u32,
+    local_cidrs: &[IpNet],
+) -> anyhow::Result<()> {
     for cidr in local_cidrs {
         // NetworkPolicies know the Ingress controller by the gateway address, so masquerading must
         // choose the other. IPv4 prefers the first address of an interface, and IPv6 the last.
@@ -557,8 +632,7 @@ async fn ensure_vxlan(handle: &Handle, local_cidrs: &[IpNet], node: IpAddr) -> a
         }
     }
 
-    set_link_up(handle, index).await?;
-    Ok(index)
+    Ok(())
 }
 
 /// Returns the index of the interface that has `address`.

@@ -20,9 +20,11 @@ pub(crate) fn notify_on_change<T: Object>(
     });
 }
 
-/// Returns whether the cached parts of a node's spec and status are unchanged.
+/// Returns whether the cached parts of a node's annotations, spec and status are unchanged.
 pub(crate) fn same_node(old: &Node, new: &Node) -> bool {
-    old.spec == new.spec && old.status == new.status
+    old.metadata.annotations == new.metadata.annotations
+        && old.spec == new.spec
+        && old.status == new.status
 }
 
 /// Returns whether a pod's labels and the cached parts of its spec and status are unchanged.

@@ -154,6 +154,11 @@ impl DataDir {
         self.0.join("flags.json")
     }
 
+    /// Returns the file with the settings that this host follows.
+    pub fn shared_settings_file(&self) -> PathBuf {
+        self.0.join("shared-settings.json")
+    }
+
     /// Returns the file with the settings that a restore brought to this host.
     pub fn restored_settings_file(&self) -> PathBuf {
         self.0.join("restored.toml")
@@ -200,9 +205,24 @@ impl DataDir {
         self.0.join("store")
     }
 
+    /// Returns the directory in which the proxy keeps this node's WireGuard key.
+    pub fn wireguard_dir(&self) -> PathBuf {
+        self.0.join("wireguard")
+    }
+
     /// Returns the directory of the API server's journal of changes.
     pub fn history_dir(&self) -> PathBuf {
         self.0.join("history")
+    }
+
+    /// Returns the directory in which the API server keeps the files of a cluster upgrade.
+    pub fn releases_dir(&self) -> PathBuf {
+        self.0.join("releases")
+    }
+
+    /// Returns the directory with this host's part in a cluster upgrade, and its previous release.
+    pub fn upgrade_dir(&self) -> PathBuf {
+        self.0.join("upgrade")
     }
 
     /// Returns the directory of the store members' certificates and keys.

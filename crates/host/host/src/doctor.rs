@@ -72,6 +72,8 @@ pub struct NodeRequirements {
     pub has_external_cni: bool,
     /// The proxy mode, or `None` if the proxy is disabled.
     pub proxy_mode: Option<ServiceProxy>,
+    /// The UDP port of WireGuard, if pod traffic is encrypted.
+    pub wireguard_port: Option<u16>,
     /// Whether the cluster DNS server runs.
     pub has_dns: bool,
     /// The pod CIDRs, separated by a comma. Empty if they are not known yet, as before a join.

@@ -6,7 +6,8 @@ use anyhow::{Context as _, bail};
 use daemon::config::entry::{self, Source};
 use daemon::{Config as _, PermanentError};
 use host::data_dir::DataDir;
-use host::settings::{Overrides, Settings};
+use host::settings::{Overrides, PodEncryption, Settings};
+use node_agent::host::cni::CniProvider;
 
 pub use rows::SettingRow;
 
@@ -62,7 +63,10 @@ impl HostConfig {
         };
 
         check_node_labels(&config.node_agent)?;
+        check_pod_encryption(&config.node_agent)?;
         let warning = config.heartbeat_warning();
+        config.settings.warnings.extend(warning);
+        let warning = config.peer_report_warning();
         config.settings.warnings.extend(warning);
         Ok(config)
     }
@@ -108,6 +112,16 @@ impl HostConfig {
         })
     }
 
+    /// Returns a warning if this node cannot take part in the peer check.
+    fn peer_report_warning(&self) -> Option<String> {
+        let is_prevented = !self.proxy.ping_nodes || self.node_agent.node_lease_duration_s > 12;
+        (self.node_agent.report_peers && is_prevented).then(|| {
+            "this node cannot confirm that another is down, which fast recovery needs. Turn on \
+             proxy.ping_nodes, and keep node-agent.node_lease_duration_s at 12 or less"
+                .to_owned()
+        })
+    }
+
     /// Reports the settings that were given but have no effect.
     pub fn report_warnings(&self) {
         for warning in &self.settings.warnings {
@@ -141,6 +155,18 @@ fn daemon_keys() -> Vec<String> {
         entry::known_keys::<ingress::Config>(Some("ingress")),
     ]
     .concat()
+}
+
+/// Rejects encryption where another plugin carries the pod traffic.
+fn check_pod_encryption(config: &node_agent::Config) -> anyhow::Result<()> {
+    if config.pod_encryption != PodEncryption::None && config.cni == CniProvider::External {
+        bail!(PermanentError(
+            "cluster.pod_encryption needs the built-in pod network, but node-agent.cni is external. \
+             Encrypt with that plugin instead"
+                .to_owned()
+        ));
+    }
+    Ok(())
 }
 
 /// Rejects labels with which the API server would never let the node register.

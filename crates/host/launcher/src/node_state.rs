@@ -36,11 +36,12 @@ pub(crate) fn record(plan: &HostPlan) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Gives the loopback interface the addresses on which the plan's daemons listen.
-pub(crate) async fn add_addresses(plan: &HostPlan, ctx: &Context) -> anyhow::Result<()> {
-    if plan.node_agent.is_none() {
-        return Ok(());
-    }
+/// Gives the loopback interface the addresses on which the plan's daemons listen, and blocks
+/// plaintext pod traffic if that must be encrypted.
+pub(crate) async fn prepare_network(plan: &HostPlan, ctx: &Context) -> anyhow::Result<()> {
+    let Some(proxy) = &plan.proxy else { return Ok(()) };
+    let blocked = proxy::wireguard::block_plaintext(proxy, ctx).await;
+    blocked.context("cannot block plaintext pod traffic")?;
 
     if plan.host.detected.addresses.is_empty() {
         for address in plan.host.addresses.iter() {
@@ -66,6 +67,7 @@ async fn remove_network(data_dir: &DataDir) -> anyhow::Result<()> {
 
     let remove = async {
         proxy::pod_network::remove(&ctx).await?;
+        proxy::wireguard::remove(&ctx).await?;
         if let Some(cidrs) = read("services") {
             routes::remove_service_routes(&cidrs, &ctx).await?;
         }

@@ -135,7 +135,9 @@ fn node_requirements(plan: &HostPlan) -> Option<NodeRequirements> {
             cni_bin_dir: agent.cni_bin_dir.clone(),
         },
     };
-    let proxy_mode = match plan.proxy.as_ref()?.mode {
+    let proxy = plan.proxy.as_ref()?;
+    let is_encrypted = cluster.pod_encryption == host::settings::PodEncryption::Wireguard;
+    let proxy_mode = match proxy.mode {
         proxy::ProxyMode::Ipvs => ServiceProxy::Ipvs,
         _ => ServiceProxy::Nftables,
     };
@@ -144,6 +146,7 @@ fn node_requirements(plan: &HostPlan) -> Option<NodeRequirements> {
         runtime,
         has_external_cni: agent.cni == CniProvider::External,
         proxy_mode: cluster.is_enabled(Component::Proxy).then_some(proxy_mode),
+        wireguard_port: is_encrypted.then_some(proxy.wireguard_port),
         has_dns: plan.dns.is_some(),
         pod_cidr: cluster.pod_cidr.to_string(),
         service_cidr: cluster.service_cidr.to_string(),

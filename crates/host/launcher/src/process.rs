@@ -177,7 +177,7 @@ async fn run(config: HostConfig, options: RunOptions, ctx: Context) -> anyhow::R
 /// Prepares the host for a start of all its daemons, and returns its plan.
 async fn prepare(config: &HostConfig, ctx: &Context) -> anyhow::Result<HostPlan> {
     let plan = startup::prepare(config, Layout::of(&config.settings.data_dir))?;
-    node_state::add_addresses(&plan, ctx).await?;
+    node_state::prepare_network(&plan, ctx).await?;
     if plan.apiserver.is_some() {
         pki::issue::reissue_api_certificate(&plan.settings, &plan.host)?;
     }

@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
+use component_helpers::wireguard::{self, PodEncryption};
 use nix::sys::socket::SockaddrStorage;
 use serde_json::json;
 
@@ -39,10 +40,10 @@ pub enum CniProvider {
     External,
 }
 
-/// Returns the pod MTU: the MTU of the interface with the node's address, minus the VXLAN
-/// (RFC 7348) overhead. Otherwise large packets would rely on path MTU discovery, whose ICMP
-/// messages are often dropped.
-pub(crate) fn pod_mtu(node: IpAddr) -> Option<u32> {
+/// Returns the pod MTU: the MTU of the interface with the node's address, minus the overhead of
+/// VXLAN (RFC 7348) or WireGuard. Otherwise large packets would rely on path MTU discovery, whose
+/// ICMP messages are often dropped.
+pub(crate) fn pod_mtu(node: IpAddr, encryption: PodEncryption) -> Option<u32> {
     let is_node_address = |address: SockaddrStorage| match node {
         IpAddr::V4(node) => address.as_sockaddr_in().is_some_and(|addr| addr.ip() == node),
         IpAddr::V6(node) => address.as_sockaddr_in6().is_some_and(|addr| addr.ip() == node),
@@ -56,7 +57,12 @@ pub(crate) fn pod_mtu(node: IpAddr) -> Option<u32> {
     // Prefer `/proc`: sysfs reflects the network namespace that mounted it, which may not be ours.
     let read = |dir| std::fs::read_to_string(format!("{dir}/{link}/mtu")).ok()?.trim().parse().ok();
     let link_mtu: u32 = ["/proc/sys/net/ipv6/conf", "/sys/class/net"].into_iter().find_map(read)?;
-    Some(link_mtu.saturating_sub(if node.is_ipv4() { 50 } else { 70 }).max(MIN_MTU))
+    let overhead = match (encryption, node) {
+        (PodEncryption::Wireguard, _) => wireguard::OVERHEAD_BYTES,
+        (PodEncryption::None, IpAddr::V4(_)) => 50,
+        (PodEncryption::None, IpAddr::V6(_)) => 70,
+    };
+    Some(link_mtu.saturating_sub(overhead).max(MIN_MTU))
 }
 
 /// Returns the CNI conflist for the given pod CIDRs, one per address family.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Node;
 
-use super::{ROUTE_PROTOCOL, gateway_address, pod_cidrs};
+use super::{ROUTE_PROTOCOL, WIREGUARD_ROUTE_PROTOCOL, gateway_address, pod_cidrs};
 use crate::linux::network_state::NetworkState;
 use crate::linux::ping::{Ping, ping_all};
 
@@ -39,11 +39,14 @@ pub async fn unreachable_nodes(local: &Node, peers: &[&Node]) -> anyhow::Result<
         let name = peer.metadata.name.clone().unwrap_or_default();
         for cidr in pod_cidrs(peer) {
             let source = sources.iter().copied().find(|ip| ip.is_ipv4() == cidr.addr().is_ipv4());
-            let route = state.routes.iter().find(|route| {
-                route.destination == cidr && route.protocol == u8::from(ROUTE_PROTOCOL)
+            let mut routes = state.routes.iter().filter(|route| route.destination == cidr);
+            let next_hop = routes.find_map(|route| match route.protocol.into() {
+                ROUTE_PROTOCOL => route.gateway,
+                WIREGUARD_ROUTE_PROTOCOL => Some(cidr.addr()),
+                _ => None,
             });
 
-            match route.and_then(|route| route.gateway) {
+            match next_hop {
                 _ if source.is_none() => {}
                 Some(target) => {
                     pending.push((name.clone(), Ping { target, source, interface: None }))

@@ -26,6 +26,7 @@ use crate::model::{Address, Cidr, DnsServer, Frontend, Protocol, ServiceEndpoint
 
 pub(crate) mod base_chains;
 mod dump;
+pub(crate) mod encryption;
 pub(crate) mod expr;
 pub(crate) mod firewall;
 pub(crate) mod monitor;

@@ -7,6 +7,7 @@
 use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
+use component_helpers::wireguard::{NodeState, STATE_ANNOTATION};
 use tonic::async_trait;
 
 use super::certificate_signer::{new_certificate_request, signer_name};
@@ -314,6 +315,7 @@ fn admit_node(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     if field_changed("podCIDR") || field_changed("podCIDRs") {
         return Err(Denial(format!("node {node:?} is not allowed to set its own podCIDR")));
     }
+    check_wireguard_keys(attrs, node)?;
 
     let Some(old) = attrs.old else {
         let forbidden = forbidden_labels(&attrs.object["metadata"]["labels"], &Value::Null);
@@ -338,6 +340,35 @@ fn admit_node(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
         return Ok(());
     }
     Err(Denial(format!("is not allowed to modify labels: {}", forbidden.join(", "))))
+}
+
+/// A node may not publish another's WireGuard key, because peers know each key only once.
+fn check_wireguard_keys(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
+    let keys_of = |object: &Value| -> Vec<String> {
+        let state =
+            apimachinery::meta::annotation(object, STATE_ANNOTATION).and_then(NodeState::parse);
+        let keys = state.into_iter().flat_map(|state| [Some(state.key), state.next_key]);
+        keys.flatten().filter(|key| !key.is_empty()).collect()
+    };
+    let old_keys = attrs.old.map(keys_of).unwrap_or_default();
+
+    for key in keys_of(attrs.object).iter().filter(|key| !old_keys.contains(key)) {
+        // Searching the text first spares decoding every Node.
+        let nodes = attrs.storage.cache.resource("minions").list("", "").into_iter();
+        let candidates = nodes
+            .filter(|(_, entry)| memchr::memmem::find(&entry.json(), key.as_bytes()).is_some());
+
+        for other in candidates.map(|(_, entry)| entry.parse()) {
+            let owner = apimachinery::meta::name(&other);
+            if owner != node && keys_of(&other).contains(key) {
+                return Err(Denial(format!(
+                    "node {node:?} is not allowed to use the WireGuard key of node {owner:?}"
+                )));
+            }
+        }
+    }
+
+    Ok(())
 }
 
 /// Returns whether `NodeRestriction` allows a node to set the label `key` on its own Node.

@@ -18,10 +18,11 @@ pub const MARKER_FILE: &str = ".ironclad-data-dir";
 
 /// Directories that Ironclad creates in a data directory, in the order in which a purge deletes
 /// them. The PKI is last: while it exists, an interrupted purge cannot be started as a new cluster.
-pub const MANAGED_DIRECTORIES: [&str; 5] = ["node", "plan", "history", "store", "pki"];
+pub const MANAGED_DIRECTORIES: [&str; 8] =
+    ["node", "wireguard", "plan", "history", "releases", "upgrade", "store", "pki"];
 
 /// The names, without their extensions, of what Ironclad creates in each managed directory.
-const MANAGED_ENTRIES: [(&str, &str); 7] = [
+const MANAGED_ENTRIES: [(&str, &str); 10] = [
     (
         "node",
         "containerd deleted-pod-logs device-plugins dns-zone exec logs network pins plugins \
@@ -32,7 +33,10 @@ const MANAGED_ENTRIES: [(&str, &str); 7] = [
         "apiserver apiserver-urls applied controller-manager dns host-agent ingress ironclad \
          node-agent proxy restart scheduler store store-urls",
     ),
+    ("wireguard", "enforced keys report"),
     ("history", "journal"),
+    ("releases", "cluster_upgrade"),
+    ("upgrade", "installer job prefix previous staging"),
     ("store", "incomplete log member replaced snapshots state"),
     (
         "pki",
@@ -96,7 +100,7 @@ pub fn origin(entry: &Path) -> Origin {
 }
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
-pub const MANAGED_FILES: [&str; 22] = [
+pub const MANAGED_FILES: [&str; 23] = [
     "addresses",
     "admin.kubeconfig",
     "backup-status.json",
@@ -116,6 +120,7 @@ pub const MANAGED_FILES: [&str; 22] = [
     "restore-volumes.json",
     "restored.toml",
     "servers",
+    "shared-settings.json",
     "store-members",
     "super-admin.kubeconfig",
     "watchdog.pid",

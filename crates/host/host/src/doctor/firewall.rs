@@ -15,10 +15,32 @@ const FIREWALLD_TABLE: &str = "table inet firewalld";
 /// How long listing the rules may take. A node with many Services has many rules.
 const LIST_TIMEOUT: Duration = Duration::from_millis(700);
 
+/// A port that other hosts must reach.
+#[derive(Debug, Clone, Copy)]
+enum Port {
+    Tcp(u16),
+    Udp(u16),
+}
+
+impl Port {
+    fn number(self) -> String {
+        let (Self::Tcp(number) | Self::Udp(number)) = self;
+        number.to_string()
+    }
+
+    fn protocol(self) -> &'static str {
+        match self {
+            Self::Tcp(_) => "tcp",
+            Self::Udp(_) => "udp",
+        }
+    }
+}
+
 pub(super) fn check(requirements: &Requirements) -> Vec<Finding> {
     let exposed =
         requirements.listeners.iter().filter(|l| l.is_required && !l.address.ip().is_loopback());
-    let ports: Vec<u16> = exposed.map(|listener| listener.address.port()).collect();
+    let mut ports = Vec::from_iter(exposed.map(|listener| Port::Tcp(listener.address.port())));
+    ports.extend(requirements.node.as_ref().and_then(|node| node.wireguard_port).map(Port::Udp));
     let pod_cidr = requirements.node.as_ref().map(|node| node.pod_cidr.as_str());
     if ports.is_empty() && pod_cidr.is_none() {
         return Vec::new();
@@ -53,7 +75,7 @@ fn without_own_tables(ruleset: &str) -> String {
 
 /// Evaluates rules in the formats of `nft list ruleset` and `iptables -S`. `pod_cidr` is `None`
 /// without a node.
-fn evaluate(rules: &str, ports: &[u16], pod_cidr: Option<&str>) -> Vec<Finding> {
+fn evaluate(rules: &str, ports: &[Port], pod_cidr: Option<&str>) -> Vec<Finding> {
     let is_firewalld = rules.contains(FIREWALLD_TABLE);
     let drops = |hook: &str| {
         rules.lines().any(|line| {
@@ -63,8 +85,8 @@ fn evaluate(rules: &str, ports: &[u16], pod_cidr: Option<&str>) -> Vec<Finding> 
     };
     let mentions = |word: &str| rules.split([' ', ',', '\n']).any(|token| token == word);
 
-    let closed_ports = ports.iter().map(u16::to_string).filter(|port| !mentions(port));
-    let closed_ports: Vec<String> = closed_ports.collect();
+    let closed_ports = ports.iter().copied().filter(|port| !mentions(&port.number()));
+    let closed_ports: Vec<Port> = closed_ports.collect();
 
     // Ironclad itself lets pod traffic through all firewalls but iptables-legacy.
     let cidrs = pod_cidr.unwrap_or_default().split(',');
@@ -74,7 +96,9 @@ fn evaluate(rules: &str, ports: &[u16], pod_cidr: Option<&str>) -> Vec<Finding> 
 
     let mut findings = Vec::new();
     if (drops("input") || is_firewalld) && !(closed_ports.is_empty() && closed_cidrs.is_empty()) {
-        let ports = closed_ports.iter().map(|port| format!("to TCP {port}"));
+        let ports = closed_ports
+            .iter()
+            .map(|port| format!("to {} {}", port.protocol().to_uppercase(), port.number()));
         let blocked: Vec<_> =
             ports.chain(closed_cidrs.iter().map(|cidr| format!("from pods ({cidr})"))).collect();
 
@@ -102,7 +126,7 @@ fn evaluate(rules: &str, ports: &[u16], pod_cidr: Option<&str>) -> Vec<Finding> 
 }
 
 /// Returns the commands that open `ports` and accept `cidrs`, for the tool that wrote `rules`.
-fn allow_commands(rules: &str, ports: &[String], cidrs: &[&str]) -> Vec<String> {
+fn allow_commands(rules: &str, ports: &[Port], cidrs: &[&str]) -> Vec<String> {
     let is_firewalld = rules.contains(FIREWALLD_TABLE);
 
     // `@` stands for the port or the CIDR.
@@ -122,7 +146,8 @@ fn allow_commands(rules: &str, ports: &[String], cidrs: &[&str]) -> Vec<String> 
         ["iptables -I INPUT -p tcp --dport @ -j ACCEPT", "iptables -I INPUT -s @ -j ACCEPT"]
     };
 
-    let mut commands: Vec<String> = ports.iter().map(|port| for_port.replace('@', port)).collect();
+    let allow = |port: &Port| for_port.replace("tcp", port.protocol()).replace('@', &port.number());
+    let mut commands: Vec<String> = ports.iter().map(allow).collect();
     for cidr in cidrs {
         let command = for_cidr.replace('@', cidr);
         commands.push(match cidr.contains(':') {
@@ -156,7 +181,8 @@ mod tests {
             ("-P INPUT ACCEPT\n-P FORWARD DROP\n", Severity::Warning, "iptables-legacy -A"),
             (" type filter hook forward priority filter; policy drop;\n", Severity::Info, ""),
         ] {
-            let findings = evaluate(&without_own_tables(rules), &[6443], Some("10.244.0.0/16"));
+            let findings =
+                evaluate(&without_own_tables(rules), &[Port::Tcp(6443)], Some("10.244.0.0/16"));
             assert_eq!(findings[0].severity, severity, "{rules}");
             assert!(findings[0].fix.clone().unwrap_or_default().contains(fix), "{}", findings[0]);
         }

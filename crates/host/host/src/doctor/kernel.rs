@@ -9,9 +9,10 @@ use std::path::Path;
 use anyhow::Context as _;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType};
-use rtnetlink::{LinkVeth, LinkVxlan};
+use rtnetlink::{LinkVeth, LinkVxlan, LinkWireguard};
 
 use super::{Finding, NodeRequirements, Requirements, ServiceProxy};
+use crate::commands::find_executable;
 use crate::networks::with_rtnetlink;
 
 const CHECK: &str = "kernel";
@@ -38,6 +39,16 @@ struct Features {
     /// True if IPVS is not needed, because looking for it would load the module.
     ipvs: bool,
     ipv6: bool,
+    /// `None` if it is not needed.
+    wireguard: Option<Wireguard>,
+}
+
+/// The implementation of WireGuard that a node would use.
+#[derive(Debug, Clone, Copy)]
+enum Wireguard {
+    Kernel,
+    Userspace,
+    Missing,
 }
 
 pub(super) fn check(requirements: &Requirements) -> Vec<Finding> {
@@ -76,8 +87,22 @@ fn probe(node: &NodeRequirements) -> anyhow::Result<Features> {
             nftables: is_accepted(SockProtocol::NetlinkNetFilter, NFT_GET_GENERATION, &NFGENMSG),
             ipvs: node.proxy_mode != Some(ServiceProxy::Ipvs) || has_ipvs(),
             ipv6: ipv6.is_ok_and(|disabled| disabled.trim() == "0"),
+            wireguard: match node.wireguard_port {
+                Some(_) => Some(probe_wireguard(&handle).await),
+                None => None,
+            },
         })
     })
+}
+
+async fn probe_wireguard(handle: &rtnetlink::Handle) -> Wireguard {
+    if handle.link().add(LinkWireguard::new("probe3").build()).execute().await.is_ok() {
+        Wireguard::Kernel
+    } else if find_executable("wireguard-go").is_some() && Path::new("/dev/net/tun").exists() {
+        Wireguard::Userspace
+    } else {
+        Wireguard::Missing
+    }
 }
 
 fn has_ipvs() -> bool {
@@ -128,7 +153,21 @@ fn evaluate(node: &NodeRequirements, features: Features) -> Vec<Finding> {
         findings.push(Finding::failure(CHECK, "the kernel has no IPVS", fix));
     }
 
-    if !features.vxlan && node.proxy_mode.is_some() && !node.has_external_cni {
+    match features.wireguard {
+        None | Some(Wireguard::Kernel) => {}
+        Some(Wireguard::Userspace) => findings.push(Finding::info(
+            CHECK,
+            "the kernel has no WireGuard, so the slower wireguard-go encrypts pod traffic",
+        )),
+        Some(Wireguard::Missing) => findings.push(Finding::failure(
+            CHECK,
+            "the kernel has no WireGuard, which cluster.pod_encryption needs",
+            format!("{} Or install wireguard-go, which needs /dev/net/tun.", load("wireguard")),
+        )),
+    }
+
+    let needs_vxlan = !node.has_external_cni && features.wireguard.is_none();
+    if !features.vxlan && node.proxy_mode.is_some() && needs_vxlan {
         let message =
             "the kernel has no VXLAN, so pods cannot reach nodes on other subnets or in a cloud";
         findings.push(Finding::warning(CHECK, message, load("vxlan")));
@@ -157,12 +196,19 @@ mod tests {
 
     #[test]
     fn only_features_of_enabled_components_are_required() {
-        let features =
-            Features { veth: true, vxlan: false, nftables: false, ipvs: true, ipv6: false };
+        let features = Features {
+            veth: true,
+            vxlan: false,
+            nftables: false,
+            ipvs: true,
+            ipv6: false,
+            wireguard: None,
+        };
         let mut node = NodeRequirements {
             runtime: Runtime::External("socket".into()),
             has_external_cni: false,
             proxy_mode: None,
+            wireguard_port: None,
             has_dns: true,
             pod_cidr: "10.244.0.0/16".into(),
             service_cidr: "10.96.0.0/16".into(),

@@ -7,7 +7,7 @@
 use daemon::config::entry::{Entry, Source};
 use daemon::config::{ConfigError, DAEMON_SECTIONS};
 
-use super::{ClusterConfig, Component, Mode};
+use super::{ClusterConfig, Component, Mode, Recovery};
 
 /// A key of the `[cluster]` section, and the daemons' keys that mean the same.
 struct Link {
@@ -15,7 +15,7 @@ struct Link {
     daemon_keys: &'static [&'static str],
 }
 
-const LINKS: [Link; 9] = [
+const LINKS: [Link; 10] = [
     Link {
         cluster_key: "pod_cidr",
         daemon_keys: &["controller-manager.pod_cidr", "proxy.pod_cidr"],
@@ -23,6 +23,10 @@ const LINKS: [Link; 9] = [
     Link {
         cluster_key: "service_cidr",
         daemon_keys: &["apiserver.service_cidr", "proxy.service_cidr"],
+    },
+    Link {
+        cluster_key: "pod_encryption",
+        daemon_keys: &["node-agent.pod_encryption", "proxy.pod_encryption"],
     },
     Link {
         cluster_key: "cluster_domain",
@@ -52,8 +56,9 @@ pub(super) const SHARED_SECTIONS: [&str; 4] = ["log", "health", "tls_policy", "c
 const CLIENT_KEYS: [&str; 2] = ["server", "tls"];
 
 /// The additional keys with which the daemons are connected.
-const WIRING_KEYS: [&str; 22] = [
+const WIRING_KEYS: [&str; 25] = [
     "apiserver.encryption.key_file",
+    "apiserver.releases_dir",
     "apiserver.node",
     "apiserver.serves_virtual_ip",
     "apiserver.tokens.key",
@@ -65,7 +70,9 @@ const WIRING_KEYS: [&str; 22] = [
     "node-agent.containerd_unit",
     "node-agent.data_dir",
     "node-agent.serving",
+    "node-agent.wireguard_dir",
     "proxy.dns_address",
+    "proxy.wireguard_dir",
     "scheduler.identity",
     "scheduler.leader_elect",
     "store.accept_data_loss",
@@ -152,6 +159,23 @@ pub(super) fn derived_entries(cluster: &ClusterConfig) -> anyhow::Result<Vec<Ent
     }
 
     Ok(derived)
+}
+
+/// Returns the daemons' defaults under the cluster's recovery profile. Given settings override them.
+pub(super) fn profile_entries(cluster: &ClusterConfig) -> Vec<Entry> {
+    let values: Vec<(&str, toml::Value)> = match cluster.recovery {
+        Recovery::Default => Vec::new(),
+        Recovery::Fast => vec![
+            ("controller-manager.leader_elect_lease_duration_s", 8.into()),
+            ("controller-manager.peer_check", true.into()),
+            ("node-agent.node_lease_duration_s", 6.into()),
+            ("node-agent.report_peers", true.into()),
+            ("scheduler.leader_elect_lease_duration_s", 8.into()),
+        ],
+    };
+
+    let source = Source::Derived("cluster.recovery".to_owned());
+    values.into_iter().map(|(key, value)| Entry::new(key, value, source.clone())).collect()
 }
 
 /// Returns the daemons' keys and values that turn `component` off.

@@ -76,7 +76,7 @@ fn prepare(data_dir: &DataDir, daemon: Daemon) -> anyhow::Result<()> {
 
     daemon::block_on(async {
         let ctx = Context::new(CancellationToken::new());
-        node_state::add_addresses(&plan, &ctx).await?;
+        node_state::prepare_network(&plan, &ctx).await?;
         if daemon == Daemon::ApiServer { check_cluster(&plan, &ctx).await } else { Ok(()) }
     })?;
 

@@ -70,8 +70,14 @@ pub(super) fn grant(plan: &HostPlan, daemon: Daemon, plan_file: &Path) -> anyhow
     let written_dirs = match daemon {
         Daemon::Store => Vec::from_iter(plan.settings.store_dir()),
         Daemon::ApiServer => {
-            vec![encryption_keys_dir(plan), data_dir.dir().join("audit"), data_dir.history_dir()]
+            vec![
+                encryption_keys_dir(plan),
+                data_dir.dir().join("audit"),
+                data_dir.history_dir(),
+                data_dir.releases_dir(),
+            ]
         }
+        Daemon::Proxy => vec![data_dir.wireguard_dir()],
         _ => Vec::new(),
     };
     for dir in written_dirs {

@@ -357,3 +357,10 @@ situations:
   ask: Deployment.apps/a/web
   state: ready
   objects: {Deployment.apps/a/web: {status: {observedGeneration: 1, availableReplicas: 1, updatedReplicas: 1}}, HorizontalPodAutoscaler.autoscaling/a/h: *scaler}
+# WireGuard
+- alarm: "PodEncryption … no WireGuard handshake with gone, so pod traffic is not encrypted … UDP 51871"
+  ask: Node//n1
+  objects: {Node//n1: {metadata: {annotations: {ironclad.io/wireguard: '{"port": 51871, "unreachable": ["gone"]}'}}}}
+- quiet: A peer that is down, after the switch-over
+  ask: Node//n1
+  objects: {Node//n1: {metadata: {annotations: {ironclad.io/wireguard: '{"phase": "Enforced", "unreachable": ["gone"]}'}}}}

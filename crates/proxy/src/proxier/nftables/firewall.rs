@@ -25,7 +25,7 @@ use super::expr::{
 use super::network_policy::{NF_ACCEPT, NF_DROP, verdict};
 use super::{
     Batch, Chain, Expr, InsertedRule, IpFamily, MsgType, ProtoFamily, Rule, TABLE, Table,
-    USERSPACE_VETH, commit_batch, match_cidr, network_policy,
+    USERSPACE_VETH, commit_batch, encryption, match_cidr, network_policy,
 };
 use crate::config::{Config, DualStackCidrs, ProxyMode};
 use crate::linux::netlink::{find_attribute, find_attributes};
@@ -181,7 +181,7 @@ impl FilterChain {
         let mut families = [ProtoFamily::Ipv4, ProtoFamily::Ipv6, ProtoFamily::Inet].into_iter();
         let family = families.find(|family| *family as u8 == chain.family)?;
         let table = chain.text(NFTA_TABLE)?;
-        let is_skipped = [TABLE, network_policy::TABLE].contains(&table)
+        let is_skipped = [TABLE, network_policy::TABLE, encryption::TABLE].contains(&table)
             || table.to_bytes().starts_with(FIREWALLD_PREFIX);
         if is_skipped || chain.text(NFTA_CHAIN_TYPE)? != c"filter" {
             return None;

@@ -21,7 +21,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::{Notify, watch};
 
 use super::dump::{self, NFTA_TABLE, RawObject};
-use super::{ProtoFamily, TABLE, network_policy};
+use super::{ProtoFamily, TABLE, encryption, network_policy};
 use crate::config::DualStackCidrs;
 use crate::linux::netlink::{self, NETLINK_NETFILTER, OWN_PORT_PREFIX};
 use crate::repairs::{RepairKind, Repairs};
@@ -59,6 +59,11 @@ impl TableWatch {
     /// Declares that the table must exist from now on.
     pub(crate) fn set_programmed(&self) {
         self.is_programmed.send_replace(true);
+    }
+
+    /// Declares that the table need no longer exist.
+    pub(crate) fn set_removed(&self) {
+        self.is_programmed.send_replace(false);
     }
 
     /// Returns whether something else has changed the table since the last call.
@@ -116,7 +121,7 @@ impl Changes {
             }
 
             let is_ip = [ProtoFamily::Ipv4 as u8, ProtoFamily::Ipv6 as u8].contains(&object.family);
-            let mut own = [TABLE, network_policy::TABLE].into_iter();
+            let mut own = [TABLE, network_policy::TABLE, encryption::TABLE].into_iter();
             match own.find(|name| is_ip && object.text(NFTA_TABLE) == Some(name)) {
                 Some(name) => drop(self.own_tables.insert(name)),
                 // Higher numbers are about sets and their elements.
@@ -152,6 +157,8 @@ pub(crate) struct NftablesMonitor {
     pub(crate) services: Arc<TableWatch>,
     /// The table of NetworkPolicies.
     pub(crate) policies: Arc<TableWatch>,
+    /// The table that goes with WireGuard.
+    pub(crate) encryption: Arc<TableWatch>,
     /// Notified when the rules of other software change.
     pub(crate) firewall: Arc<Notify>,
     families: Vec<ProtoFamily>,
@@ -166,6 +173,7 @@ impl NftablesMonitor {
         let monitor = Self {
             services: TableWatch::new(TABLE),
             policies: TableWatch::new(network_policy::TABLE),
+            encryption: TableWatch::new(encryption::TABLE),
             firewall: Arc::default(),
             families: ipv4.into_iter().chain(ipv6).collect(),
             repairs,
@@ -208,7 +216,7 @@ impl NftablesMonitor {
             tokio::time::sleep(BATCH_WINDOW).await;
             let changes = Changes::receive(&socket).context("cannot receive from netlink")?;
 
-            for table in [&self.services, &self.policies] {
+            for table in [&self.services, &self.policies, &self.encryption] {
                 if changes.own_tables.contains(table.name) {
                     let process = changes.process.as_deref().unwrap_or("another process");
                     table.report_damage(&format!("changed by {process}"), &self.repairs);
@@ -225,7 +233,7 @@ impl NftablesMonitor {
 
     /// Reports the programmed tables that have no rules.
     async fn check_tables(&self, ctx: &Context) {
-        for table in [&self.services, &self.policies] {
+        for table in [&self.services, &self.policies, &self.encryption] {
             if !*table.is_programmed.borrow() {
                 continue;
             }

@@ -1,5 +1,7 @@
 //! The static nftables rules, which are independent of Services and work by set and map lookups.
 
+use component_helpers::wireguard::INTERFACE_PREFIX;
+
 use super::expr::{
     Cmp, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, NFTA_FIB_F_DADDR,
     NFTA_FIB_F_SADDR, RejectWith, add_mark, compare, destination, destination_port, expr,
@@ -330,13 +332,10 @@ fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>) 
     add_rule(batch, &chain, local);
 
     // Traffic to other nodes, tunneled or on-link, keeps the pod's address.
-    add_rule(
-        batch,
-        &chain,
-        match_oifname(VXLAN_INTERFACE)
-            .into_iter()
-            .chain([network_policy::verdict(network_policy::NF_ACCEPT)]),
-    );
+    for tunnel in [VXLAN_INTERFACE, INTERFACE_PREFIX] {
+        let accept = network_policy::verdict(network_policy::NF_ACCEPT);
+        add_rule(batch, &chain, match_oifname(tunnel).into_iter().chain([accept]));
+    }
 
     // `ip saddr POD_CIDR ip daddr != POD_CIDR ip daddr != @neighbours masquerade`
     let outside =
@@ -361,7 +360,7 @@ fn add_routing_mark<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>
 }
 
 /// Matches packets from a pod to a non-pod address.
-fn is_pod_egress<A: IpFamily>(pods: Cidr<A>) -> impl Iterator<Item = Expr> {
+pub(super) fn is_pod_egress<A: IpFamily>(pods: Cidr<A>) -> impl Iterator<Item = Expr> {
     match_cidr(source::<A>, pods, Cmp::Eq).into_iter().chain(match_cidr(
         destination::<A>,
         pods,
