@@ -1,5 +1,5 @@
 //! Watchers relist after the store was replaced by an older copy of its files, which assigns the
-//! same revisions a second time.
+//! same revisions a second time. After a restart of the API server, they resume.
 #![allow(clippy::disallowed_methods)] // Test code.
 
 use anyhow::{Context as _, ensure};
@@ -24,6 +24,9 @@ const LOST_WRITES: usize = 30;
 
 pub(crate) fn trials() -> Vec<Trial> {
     vec![
+        host::trial("watchers_resume_after_an_api_server_restart", || {
+            host::block_on(watchers_resume())
+        }),
         host::trial("watchers_that_are_ahead_of_a_restored_store_relist", || {
             host::block_on(watchers_ahead_relist())
         }),
@@ -110,6 +113,53 @@ async fn wait_for_informer(cache: &Cache, count: usize, lost: usize) -> anyhow::
 async fn expect_expiry(watch: &mut WatchStream) -> anyhow::Result<()> {
     let event = tokio::time::timeout(WAIT_TIMEOUT, watch.next()).await.context("no event")??;
     ensure!(event["type"] == "ERROR" && event["object"]["code"] == 410, "{event}");
+    Ok(())
+}
+
+/// An informer and a REST watch miss writes while their server is down. The informer has seen the
+/// history ID change before.
+async fn watchers_resume() -> anyhow::Result<()> {
+    let mut servers = ApiServers::prepare(2)?;
+    servers.start_store()?;
+    servers.start_server(0)?;
+    servers.wait_until_ready(0).await?;
+    create(&servers, 0, "doomed", 1).await?;
+
+    let cache = start_informer(&servers.address(0), &servers)?;
+    wait_for_informer(&cache, 1, 0).await?;
+    let (deletions, mut was_relisted) = tokio::sync::mpsc::unbounded_channel();
+    cache.on_change::<ConfigMap>(move |change| {
+        if change.new.is_none() {
+            let _test_has_ended = deletions.send(change.missing_from_relist);
+        }
+    });
+
+    servers.start_server(1)?;
+    servers.wait_until_ready(1).await?;
+    let revision = create(&servers, 0, "seen", 1).await?;
+    wait_for_informer(&cache, 2, 0).await?;
+
+    servers.kill_server(0)?;
+    let path = format!("{CONFIG_MAPS_PATH}/doomed-0");
+    let (code, status) = servers.rest(1).await?.request(Method::DELETE, &path, "").await?;
+    ensure!(code == 200, "{status}");
+    create(&servers, 1, "missed", 2).await?;
+    servers.start_server(0)?;
+    servers.wait_until_ready(0).await?;
+
+    wait_for_informer(&cache, 3, 0).await?;
+    ensure!(was_relisted.recv().await == Some(false), "the informer has relisted");
+
+    let path = format!("{CONFIG_MAPS_PATH}?watch=1&resourceVersion={revision}");
+    let mut watch = WatchStream::watch(&servers.rest(0).await?, &path).await?;
+    for expected in [["DELETED", "doomed-0"], ["ADDED", "missed-0"], ["ADDED", "missed-1"]] {
+        let event =
+            tokio::time::timeout(WAIT_TIMEOUT, watch.next()).await.context("no event")??;
+        ensure!(
+            json!([event["type"], event["object"]["metadata"]["name"]]) == json!(expected),
+            "{event}"
+        );
+    }
     Ok(())
 }
 

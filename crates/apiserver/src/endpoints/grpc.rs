@@ -546,7 +546,9 @@ impl Objects for GrpcService {
             return Err(Status::internal("not a watch"));
         };
 
-        let history_id = watcher.history_id.unwrap_or_default();
+        let history_id_at = self.registry.storage.cache.history_ids();
+        let start_revision = watcher.revision();
+        let history_id = history_id_at(start_revision);
 
         // Events are not buffered. The connection polls for the next one when it can send, until an
         // error ends the stream.
@@ -563,7 +565,15 @@ impl Objects for GrpcService {
             }
         });
 
-        let events = events.map(move |event| to_watch_event(event?, &projection));
+        let mut sent_id = history_id;
+        let events = events.map(move |event| {
+            let event = event?;
+
+            // An initial event has the revision of its object, which is before the start.
+            let id = history_id_at(event.entry.revision.max(start_revision));
+            let changed_id = if std::mem::replace(&mut sent_id, id) == id { 0 } else { id };
+            Ok(pb::WatchEvent { history_id: changed_id, ..to_watch_event(event, &projection)? })
+        });
         let events = time_slice::run_stream(self.ctx.clock.clone(), events);
         let events = events.take_until(self.ctx.shutdown.clone().cancelled_owned());
 

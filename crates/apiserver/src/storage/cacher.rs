@@ -7,13 +7,14 @@
 //! Upstream: `k8s.io/apiserver/pkg/storage/cacher`.
 
 pub(crate) mod entry;
+mod history_id;
 pub(crate) mod reflector;
 pub(crate) mod undecodable;
 pub(crate) mod watcher_index;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -461,7 +462,11 @@ pub(crate) struct WatchCache {
     /// The built-in storage prefixes that have two segments, such as `services/specs`.
     two_segment_prefixes: Vec<String>,
     revision: watch::Sender<i64>,
-    history_id: AtomicU64,
+    fill_id: AtomicU64,
+    /// The revision of the list that filled the cache.
+    fill_revision: AtomicI64,
+    /// Whether this server wrote a history ID before that list.
+    has_history_id: AtomicBool,
     /// Notified when a reader waits for a revision that the cache has not reached.
     pub(crate) lagging: tokio::sync::Notify,
     /// Notified when the reflector must list the store again.
@@ -485,7 +490,9 @@ impl WatchCache {
             resources: RwLock::new(resources),
             two_segment_prefixes,
             revision: watch::Sender::new(0),
-            history_id: AtomicU64::new(rand::random()),
+            fill_id: AtomicU64::new(rand::random()),
+            fill_revision: AtomicI64::new(0),
+            has_history_id: AtomicBool::new(false),
             lagging: tokio::sync::Notify::new(),
             needs_refill: tokio::sync::Notify::new(),
             is_stale: AtomicBool::new(false),
@@ -500,7 +507,8 @@ impl WatchCache {
             return resource_cache.clone();
         }
 
-        let oldest_revision = *self.revision.borrow();
+        // Any object or change since the fill would have created the cache.
+        let oldest_revision = self.fill_revision.load(Ordering::SeqCst);
         let mut resources = self.resources.write();
         resources
             .entry(prefix.to_owned())
@@ -517,8 +525,21 @@ impl WatchCache {
     ///
     /// While it stays the same, a revision always means the same state. Otherwise the store may have
     /// been restored, and may have assigned the revision again.
-    pub(crate) fn history_id(&self) -> u64 {
-        self.history_id.load(Ordering::SeqCst)
+    pub(crate) fn fill_id(&self) -> u64 {
+        self.fill_id.load(Ordering::SeqCst)
+    }
+
+    /// Returns a function from a revision to its [history ID](history_id). Where that is unknown, it
+    /// returns an ID that no other server or fill has.
+    pub(crate) fn history_ids(self: &Arc<Self>) -> impl Fn(i64) -> u64 + Send + use<> {
+        let cache = self.clone();
+        let records = self.resource(history_id::RECORDS_PREFIX);
+
+        move |revision| {
+            let is_known = cache.has_history_id.load(Ordering::SeqCst);
+            let id = history_id::at(&records, revision).filter(|_| is_known);
+            id.unwrap_or_else(|| cache.fill_id())
+        }
     }
 
     /// Returns whether the cache has lost contact with the store or its quorum.
@@ -569,7 +590,8 @@ impl WatchCache {
         }
 
         // Change the ID before and after, so that watches that start in between also expire.
-        self.history_id.store(rand::random(), Ordering::SeqCst);
+        self.fill_id.store(rand::random(), Ordering::SeqCst);
+        self.fill_revision.store(revision, Ordering::SeqCst);
         for prefix in by_prefix.keys() {
             self.resource(prefix);
         }
@@ -578,7 +600,7 @@ impl WatchCache {
         }
 
         self.revision.send_replace(revision);
-        self.history_id.store(rand::random(), Ordering::SeqCst);
+        self.fill_id.store(rand::random(), Ordering::SeqCst);
         for resource_cache in self.resources.read().values() {
             resource_cache.notifier.send_replace(revision);
         }
@@ -648,12 +670,12 @@ impl WatchCache {
     /// Periodically drops the old changes and the cached encodings of every resource. Never returns.
     pub(crate) async fn expire_history(self: Arc<Self>) {
         loop {
-            let history_id = self.history_id();
+            let fill_id = self.fill_id();
             let revision = self.revision();
             tokio::time::sleep(HISTORY_EXPIRY_PERIOD).await;
 
             // After a restore, the same revision may be a recent one.
-            if self.history_id() == history_id {
+            if self.fill_id() == fill_id {
                 self.expire_up_to(revision);
             }
         }

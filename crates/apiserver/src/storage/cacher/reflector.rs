@@ -1,7 +1,9 @@
 //! The reflector, which lists and watches the store to keep the watch cache current, and the
 //! progress requests behind consistent reads from the cache (KEP-2340).
 
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -22,7 +24,7 @@ use wire::mvccpb::{Event, KeyValue};
 
 use super::entry::Entry;
 use super::undecodable::UndecodableVersion;
-use super::{StoreEvent, WatchCache};
+use super::{MAX_HISTORY_EVENTS, StoreEvent, WatchCache, history_id};
 use crate::encryption::DecryptError;
 use crate::storage::codec::{DecodeFailure, UndecodableValue};
 use crate::storage::etcd::{Etcd, REQUIRE_LEADER_HEADER, StoreError};
@@ -42,8 +44,15 @@ const MAX_WAITING_READERS: usize = 4096;
 /// fresh as a linearizable read. etcd's may be older.
 const PROGRESS_HEADER: &str = "ironclad-progress";
 
+/// Why a replay is given up. A resumed watch would miss the changes of such an object.
+const UNDECODABLE_HISTORY: &str = "the store's history has a value that cannot be decoded";
+
 /// How often values that could not be decrypted are tried again.
 const DECRYPT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How many of the store's latest revisions a starting API server replays, so that clients can
+/// resume the watches that they had before.
+const REPLAYED_REVISIONS: i64 = MAX_HISTORY_EVENTS as i64;
 
 /// What the cache does with values that cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,6 +110,7 @@ pub(crate) async fn run_reflector(
         backoff,
         resume: None,
         last_event: None,
+        replay: Replay::Pending,
         revision_source: RevisionSource::ProgressNotifications,
     };
 
@@ -128,12 +138,12 @@ pub(crate) async fn run_reflector(
 pub(crate) async fn retry_decryption(etcd: Etcd, cache: Arc<WatchCache>) {
     loop {
         tokio::time::sleep(DECRYPT_RETRY_INTERVAL).await;
-        let history_id = cache.history_id();
+        let fill_id = cache.fill_id();
 
         for key in cache.undecodable.sample_encrypted() {
             if let Ok((Some(stored), _)) = etcd.get(&key.into()).await
                 && etcd.decrypt(&stored.key, stored.value.clone()).await.is_ok()
-                && cache.history_id() == history_id
+                && cache.fill_id() == fill_id
             {
                 // A request during a refill is dropped, because that may repair the value.
                 cache.needs_refill.notify_waiters();
@@ -154,7 +164,17 @@ struct Reflector {
     resume: Option<i64>,
     /// The newest event in the cache. `None` if there has been none since the last list.
     last_event: Option<Event>,
+    replay: Replay,
     revision_source: RevisionSource,
+}
+
+/// The progress of the first fill, which lists an earlier revision and replays the changes since.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Replay {
+    Pending,
+    /// The cache is current once it reaches this revision.
+    Until(i64),
+    Finished,
 }
 
 impl Reflector {
@@ -165,15 +185,12 @@ impl Reflector {
             _ => {
                 self.resume = None;
                 self.last_event = None;
-                list_all(&self.etcd, &self.cache, self.on_undecodable).await?
+                self.fill().await?
             }
         };
         self.resume = Some(start_revision);
 
-        if let Some(loaded) = self.loaded.take() {
-            // The receiver is gone only during shutdown.
-            let _ = loaded.send(());
-        }
+        self.signal_if_loaded();
 
         let (requests, stream) = mpsc::channel(4);
         requests
@@ -253,12 +270,46 @@ impl Reflector {
 
             let is_progress = message.events.is_empty() && !message.created;
             let reached = self.apply_response(message).await?;
+            self.signal_if_loaded();
             if is_progress && progress_deadline.take().is_some() {
                 for reader in waiting.drain(..) {
                     // The reader may have been cancelled.
                     let _ = reader.send(reached);
                 }
             }
+        }
+    }
+
+    /// Lists the store into the cache, and returns the revision of the list.
+    async fn fill(&mut self) -> anyhow::Result<i64> {
+        let renewed =
+            history_id::renew(&self.etcd).await.context("failed to write to the store")?;
+        self.cache.has_history_id.store(renewed.is_some(), Ordering::SeqCst);
+
+        // A later fill may follow a restore, after which no watch must resume.
+        let is_first = std::mem::replace(&mut self.replay, Replay::Finished) == Replay::Pending;
+        let Some(current) = renewed.filter(|_| is_first) else {
+            return Ok(list_all(&self.etcd, &self.cache, 0, self.on_undecodable).await?.revision);
+        };
+
+        let start = oldest_readable(&self.etcd, (current - REPLAYED_REVISIONS).max(1)..current);
+        let listed = list_all(&self.etcd, &self.cache, start.await?, self.on_undecodable).await?;
+        anyhow::ensure!(listed.is_complete, UNDECODABLE_HISTORY);
+
+        self.replay = Replay::Until(current);
+        Ok(listed.revision)
+    }
+
+    /// Lets the API server start, unless the cache is still replaying.
+    fn signal_if_loaded(&mut self) {
+        if matches!(self.replay, Replay::Until(current) if self.cache.revision() < current) {
+            return;
+        }
+
+        self.replay = Replay::Finished;
+        if let Some(loaded) = self.loaded.take() {
+            // The receiver is gone only during shutdown.
+            let _ = loaded.send(());
         }
     }
 
@@ -316,6 +367,10 @@ impl Reflector {
             match decoded.transpose() {
                 Ok(value) => {
                     changes.push(StoreEvent { revision: kv.mod_revision, key: kv.key, value })
+                }
+                Err(_) if self.replay != Replay::Finished => {
+                    self.resume = None;
+                    anyhow::bail!(UNDECODABLE_HISTORY);
                 }
                 // Open watches continue with the last readable version.
                 Err(error) => {
@@ -396,17 +451,41 @@ fn watch_create_request(start_revision: i64, revision_source: RevisionSource) ->
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
-/// Lists the whole registry at one revision into the cache.
+/// Returns the first of `revisions` that has not been compacted, or else the end of the range.
+async fn oldest_readable(etcd: &Etcd, mut revisions: Range<i64>) -> Result<i64, StoreError> {
+    let key = Bytes::from_static(keys::ROOT.as_bytes());
+
+    while !revisions.is_empty() {
+        let middle = revisions.start.midpoint(revisions.end);
+        match etcd.record_at(&key, middle).await {
+            Ok(_) => revisions.end = middle,
+            Err(StoreError::Compacted) => revisions.start = middle + 1,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(revisions.end)
+}
+
+/// The result of `list_all`.
+struct Listed {
+    revision: i64,
+    /// Whether every value could be decoded.
+    is_complete: bool,
+}
+
+/// Lists the whole registry into the cache, at `revision` or at the latest one if that is 0.
 async fn list_all(
     etcd: &Etcd,
     cache: &WatchCache,
+    revision: i64,
     on_undecodable: OnUndecodable,
-) -> anyhow::Result<i64> {
+) -> anyhow::Result<Listed> {
     let start = Bytes::from_static(keys::ROOT.as_bytes());
-    let mut pager = Pager::new(etcd, start, keys::prefix_range_end(keys::ROOT), 0);
+    let mut pager = Pager::new(etcd, start, keys::prefix_range_end(keys::ROOT), revision);
 
     let mut items = Vec::new();
     let mut undecodable = Vec::new();
+    let mut is_complete = true;
     let mut compressor = Compressor::default();
     while let Some(page) = pager.next(usize::MAX).await.context("failed to list the store")? {
         for item in &page {
@@ -422,6 +501,7 @@ async fn list_all(
                     return Err(error.into());
                 }
                 Err(error) => {
+                    is_complete = false;
                     log_undecodable(&error);
                     if on_undecodable == OnUndecodable::Fail {
                         undecodable.push(UndecodableVersion { revision: item.revision, error });
@@ -436,7 +516,7 @@ async fn list_all(
     cache.replace(pager.revision(), items);
     cache.undecodable.replace(undecodable);
 
-    Ok(pager.revision())
+    Ok(Listed { revision: pager.revision(), is_complete })
 }
 
 /// Returns whether a KMS plugin is down, as opposed to unable to decrypt this one value.
