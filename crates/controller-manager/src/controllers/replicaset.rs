@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use serde_json::{Value, json};
 
-use crate::creation_limits::PendingPodLimit;
+use crate::creation_limits::{PendingPodLimit, rejection_backoff};
 use crate::pod_control::{
     ClaimedObjects, adoptable_pods, claim_objects, is_active, is_ready, is_terminal,
     metadata_from_template, potential_adopters, rank_for_deletion, seconds_until_available,
@@ -205,6 +205,10 @@ impl ReplicaSpec<'_> {
         if owner.metadata().deletion_timestamp.is_none() {
             let current = active.len() + orphans.len();
             let mut missing = desired.saturating_sub(current).min(CREATIONS_MAX);
+            if let Some(wait) = rejection_backoff(&owned, missing, now) {
+                missing = 0;
+                plan = plan.requeue_after(wait);
+            }
             if missing > 0 {
                 let limit = PendingPodLimit::new(&owned, &self.template);
                 missing = missing.min(limit.available());
@@ -371,6 +375,23 @@ mod tests {
         let state = ReplicaSetState { set: Arc::new(set(replicas)), owned, orphans: Vec::new() };
         let plan = ReplicaSetController::reconcile(&state, Timestamp::UNIX_EPOCH);
         plan.actions.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn replacement_backs_off_while_nodes_keep_rejecting_pods() {
+        let creates = |replicas: i32, rejected: usize| {
+            let rejected_pod = |index: usize| {
+                let mut pod = Arc::unwrap_or_clone(pod(&index.to_string(), "Failed"));
+                pod.metadata.creation_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
+                Arc::new(pod)
+            };
+            let actions = plan(replicas, (0..rejected).map(rejected_pod).collect());
+            actions.iter().any(|action| action.starts_with("create"))
+        };
+
+        assert!(creates(1, 2));
+        assert!(!creates(1, 3));
+        assert!(creates(20, 20), "one failure of every replica should not delay them");
     }
 
     #[test]
