@@ -10,6 +10,7 @@
 //! Upstream: `cmd/kube-controller-manager`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use client::controller::{self, DynController};
@@ -48,6 +49,9 @@ pub use informers::shared_informers;
 pub use settings::ControllerSettings;
 
 const COMPONENT: &str = "kube-controller-manager";
+
+/// How long the garbage collector waits for the other controllers to list the pods.
+const GC_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// A controller that reconciles one object at a time. Upstream: `ControllerDescriptor`.
 #[derive(Debug, Clone, Copy)]
@@ -247,6 +251,13 @@ async fn run_standalone_controllers(
     let scaler = executor().for_component("horizontal-pod-autoscaler");
     let span = |controller: &str| tracing::info_span!("controller", controller);
 
+    // The garbage collector lists every object again, and no new pod needs to wait for that.
+    let collect_garbage = async {
+        let _timed_out = tokio::time::timeout(GC_DELAY_MAX, cache().wait_for_kinds(&["Pod"])).await;
+        let quotas = dirty_quotas.clone();
+        garbage_collector::run(client(), ctx(), quotas, migrations.clone(), leading()).await;
+    };
+
     tokio::join!(
         resource_quota::run(client(), cache(), dirty_quotas.clone(), leading())
             .instrument(span("resourcequota")),
@@ -266,8 +277,7 @@ async fn run_standalone_controllers(
             .instrument(span("serviceaccount-token")),
         storage_version_migrator::run(client(), executor(), ctx(), migrations.clone(), leading())
             .instrument(span("storage-version-migrator")),
-        garbage_collector::run(client(), ctx(), dirty_quotas, migrations, leading())
-            .instrument(span("garbage-collector")),
+        collect_garbage.instrument(span("garbage-collector")),
         reloader::run(client(), cache(), executor(), ctx()).instrument(span("reloader")),
         namespace::run(client(), cache(), ctx(), leading()).instrument(span("namespace")),
     );
@@ -275,7 +285,6 @@ async fn run_standalone_controllers(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use super::*;
 

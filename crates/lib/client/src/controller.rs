@@ -267,7 +267,13 @@ pub async fn run(
 
 fn lane_for(change: &Delta<'_>) -> Lane {
     let namespace = &change.key.namespace;
-    if is_spec_change(change) { Lane::for_spec_changes(namespace) } else { Lane::new(namespace) }
+    if change.in_initial_list {
+        Lane::INITIAL_LIST
+    } else if is_spec_change(change) {
+        Lane::for_spec_changes(namespace)
+    } else {
+        Lane::new(namespace)
+    }
 }
 
 /// Returns whether an update changed `metadata.generation`, that is, more than the status.

@@ -208,6 +208,8 @@ pub struct Delta<'a> {
     /// The object was missing from a relist, so its deletion was not observed. A restore may have
     /// undone its creation. Upstream: `DeletedFinalStateUnknown`.
     pub missing_from_relist: bool,
+    /// The change is part of the informer's first list. Upstream: `isInInitialList`.
+    pub in_initial_list: bool,
     objects: &'a StoreChange,
 }
 
@@ -810,6 +812,7 @@ impl Informer {
             old: applied.old.as_ref().map(|o| o.meta()),
             new: applied.new.as_ref().map(|o| o.meta()),
             missing_from_relist: ends_relist && applied.new.is_none(),
+            in_initial_list: !self.store.read().has_synced(),
             objects: applied,
         };
 

@@ -30,25 +30,39 @@ const MAX_BACKOFF_EXPONENT: u32 = 18;
 /// delay the others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lane {
-    /// The spec of an existing object changed, so a user is probably waiting for the result.
-    spec_changed: bool,
+    cause: Cause,
     /// Hash of the namespace.
     namespace_hash: u64,
 }
 
+/// Why a key was queued, from the least to the most urgent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    /// The object existed when the controller started, and most likely needs nothing.
+    InitialList,
+    #[default]
+    Change,
+    /// The spec of an existing object changed, so a user is probably waiting for the result.
+    SpecChange,
+}
+
 impl Lane {
+    /// The lane for the objects of an informer's first list. After a restart, new work does not wait
+    /// until all of them have been checked.
+    pub const INITIAL_LIST: Self = Self { cause: Cause::InitialList, namespace_hash: 0 };
+
     /// Returns the lane for a namespace.
     #[must_use]
     pub fn new(namespace: &str) -> Self {
         let mut hasher = DefaultHasher::new();
         namespace.hash(&mut hasher);
-        Self { spec_changed: false, namespace_hash: hasher.finish() }
+        Self { cause: Cause::Change, namespace_hash: hasher.finish() }
     }
 
     /// Returns the separate lane for spec changes in a namespace.
     #[must_use]
     pub fn for_spec_changes(namespace: &str) -> Self {
-        Self { spec_changed: true, ..Self::new(namespace) }
+        Self { cause: Cause::SpecChange, ..Self::new(namespace) }
     }
 }
 
@@ -107,8 +121,7 @@ impl<K: Ord + Clone> QueueState<K> {
         self.add_to(Lane::default(), key);
     }
 
-    /// Enqueues `key` in `lane`. A key that is already queued moves only if `lane` is for spec
-    /// changes and its current lane is not.
+    /// Enqueues `key` in `lane`. A key that is already queued moves only if `lane` is more urgent.
     pub fn add_to(&mut self, lane: Lane, key: K) {
         if let Some(Processing { requeue_lane, .. }) = self.processing.get_mut(&key) {
             *requeue_lane = Some(requeue_lane.map_or(lane, |current| current.max(lane)));
@@ -116,7 +129,7 @@ impl<K: Ord + Clone> QueueState<K> {
         }
 
         match self.queued.get_mut(&key) {
-            Some(current) if current.lane.spec_changed || !lane.spec_changed => return,
+            Some(current) if current.lane.cause >= lane.cause => return,
             Some(current) => current.lane = lane,
             None => {
                 self.queued.insert(key.clone(), Queued { lane, since: self.now });
@@ -424,6 +437,17 @@ mod tests {
         let first: Vec<i32> = (0..4).filter_map(|_| queue.take(SECOND)).collect();
         assert_eq!(first, [0, 2000, 3000, 1]);
         assert_eq!(queue.len(), 998);
+    }
+
+    #[test]
+    fn changes_do_not_wait_for_the_initial_list() {
+        let mut queue = QueueState::default();
+        (0..1000).for_each(|n| queue.add_to(Lane::INITIAL_LIST, n));
+        queue.add_to(Lane::new("n"), 900);
+        queue.add_to(Lane::new("n"), 2000);
+
+        let first: Vec<i32> = (0..4).filter_map(|_| queue.take(SECOND)).collect();
+        assert_eq!(first, [0, 900, 1, 2000]);
     }
 
     #[test]
