@@ -56,6 +56,9 @@ pub struct Config {
     /// it above every node's `node_lease_duration_s`, or healthy nodes may be marked too. Upstream:
     /// `--node-monitor-grace-period`.
     pub node_monitor_grace_period_s: u32,
+    /// Replace the stateless pods of a silent node as soon as the other nodes report that they have
+    /// lost it. They need `node-agent.report_peers`. `cluster.recovery = "fast"` sets both.
+    pub peer_check: bool,
     /// Seconds between two evaluations of each HorizontalPodAutoscaler, from 1 to 3600. Upstream:
     /// `--horizontal-pod-autoscaler-sync-period`.
     pub horizontal_pod_autoscaler_sync_period_s: u32,
@@ -119,6 +122,7 @@ impl Default for Config {
             candidates: Candidates::default(),
             identity: None,
             node_monitor_grace_period_s: 50,
+            peer_check: false,
             horizontal_pod_autoscaler_sync_period_s: 15,
             local_path: Some("/var/lib/ironclad/local-path".into()),
             signing: SigningConfig::default(),

@@ -106,7 +106,9 @@ pub fn shared_informers(client: &Client) -> CacheBuilder {
         .kind::<APIService>(InformerSpec::all())
         .kind::<CertificateSigningRequest>(InformerSpec::all())
         .kind::<Lease>(
-            InformerSpec::compact().namespace("kube-node-lease").project(&["spec.renewTime"]),
+            InformerSpec::compact()
+                .namespace("kube-node-lease")
+                .project(&["metadata.annotations", "spec.renewTime"]),
         )
 }
 

@@ -8,7 +8,7 @@ use client::{Cache, Controller as _};
 
 use crate::config::Config;
 use crate::controllers::node_ipam::ClusterCidrs;
-use crate::controllers::node_lifecycle::NodeMonitorGracePeriod;
+use crate::controllers::node_lifecycle::{NodeMonitorGracePeriod, PeerCheckEnabled};
 use crate::controllers::pod_autoscaler::HpaSyncPeriod;
 use crate::controllers::service_lb::{AddressPools, ServiceLbController};
 use crate::controllers::serviceaccount::RootCa;
@@ -29,6 +29,8 @@ pub struct ControllerSettings {
     pub signing_ca: Option<Arc<CertificateAuthority>>,
     /// The time after which a silent node is marked unreachable.
     pub node_monitor_grace_period: NodeMonitorGracePeriod,
+    /// Whether the reports of other nodes can shorten that time.
+    pub peer_check: PeerCheckEnabled,
     /// The time between two reconciles of every HorizontalPodAutoscaler.
     pub hpa_sync_period: HpaSyncPeriod,
     /// The names of the controllers that do not run.
@@ -49,6 +51,7 @@ impl ControllerSettings {
             node_monitor_grace_period: NodeMonitorGracePeriod(seconds(
                 config.node_monitor_grace_period_s,
             )),
+            peer_check: PeerCheckEnabled(config.peer_check),
             hpa_sync_period: HpaSyncPeriod(seconds(config.horizontal_pod_autoscaler_sync_period_s)),
             disabled_controllers: Vec::from_iter(
                 (!config.load_balancer).then_some(ServiceLbController::NAME),
@@ -63,6 +66,7 @@ impl ControllerSettings {
         cache.insert_extension(Arc::new(self.root_ca.clone()));
         cache.insert_extension(Arc::new(self.local_classes));
         cache.insert_extension(Arc::new(self.hpa_sync_period));
+        cache.insert_extension(Arc::new(self.peer_check));
         if let Some(ca) = &self.signing_ca {
             cache.insert_extension(ca.clone());
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use daemon::net::channel::ServerUrls;
 use daemon::net::tls::TlsFiles;
 use host::facts::HostFacts;
-use host::settings::{BackupConfig, ClusterConfig};
+use host::settings::{BackupConfig, ClusterConfig, shared};
 use serde::{Deserialize, Serialize};
 
 /// The host agent's part of the host's plan.
@@ -22,6 +22,8 @@ pub struct Config {
     pub host: HostFacts,
     /// The `[cluster]` section.
     pub cluster: ClusterConfig,
+    /// The values of that section that the cluster's hosts share, and that were given on this one.
+    pub given_settings: shared::Values,
     /// The `[backup]` section.
     pub backup: BackupConfig,
     /// Whether to let pod traffic through firewalld.

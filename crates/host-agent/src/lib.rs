@@ -1,8 +1,10 @@
 //! The daemon for host maintenance. It does the same however the host's daemons are run.
 //!
 //! On every host, it follows the list of API servers, and notices when the daemons must restart:
-//! for renewed certificates, a step of a key rotation, or a changed address. It does not restart
-//! them itself, but returns a [`Reload`] to the launcher. It also configures [`firewalld`].
+//! for renewed certificates, a step of a key rotation, a changed address, or a changed
+//! cluster-wide setting. It does not restart them itself,
+//! but returns a [`Reload`] to the launcher. It also configures [`firewalld`], and does the host's
+//! part of a cluster upgrade.
 //!
 //! On a control-plane host, it also holds the [virtual IP](api_vip), takes the scheduled backups,
 //! applies the manifests directory, runs the volume and Helm controllers, and keeps the
@@ -14,6 +16,7 @@ mod control_plane;
 pub mod firewalld;
 mod node_role;
 mod reload;
+mod shared_settings;
 mod worker;
 
 use std::sync::Arc;
@@ -50,9 +53,10 @@ impl HostAgent {
         match config.host.role {
             Role::ControlPlane => Self::start_with(config, Connections::open(config, ctx)?, ctx),
             Role::Worker => {
-                let role = RoleAgent::Worker(WorkerAgent::start(config, ctx)?);
+                let agent = WorkerAgent::start(config, ctx)?;
                 firewalld::start(config, ctx);
-                Ok(Self { config: config.clone(), role })
+                start_upgrade_agent(config, agent.node_channel(), None, ctx);
+                Ok(Self { config: config.clone(), role: RoleAgent::Worker(agent) })
             }
         }
     }
@@ -66,8 +70,10 @@ impl HostAgent {
         connections: Connections,
         ctx: &Context,
     ) -> anyhow::Result<Self> {
+        let api_server = connections.api_server.clone();
         let agent = ControlPlaneAgent::start(config, connections, ctx)?;
         firewalld::start(config, ctx);
+        start_upgrade_agent(config, api_server, Some(agent.own_api_server()), ctx);
         Ok(Self { config: config.clone(), role: RoleAgent::ControlPlane(Box::new(agent)) })
     }
 
@@ -102,13 +108,34 @@ impl HostAgent {
             }
         };
 
+        let settings_changed = async {
+            let channel = match &self.role {
+                RoleAgent::ControlPlane(agent) => agent.own_api_server(),
+                RoleAgent::Worker(agent) => agent.node_channel(),
+            };
+            shared_settings::wait_for_change(&self.config, channel).await;
+        };
+
         // Without a node or other hosts, nothing depends on the host's address.
         let uses_address = host.has_node || host.member_address.is_some();
         let detector = AddressDetector::new(cluster, &DataDir::new(Some(&self.config.data_dir)));
 
         tokio::select! {
             reason = credentials_changed => reason,
+            () = settings_changed => Reload::SettingsChanged,
             () = detector.wait_for_change(&host.detected), if uses_address => Reload::AddressChanged,
         }
     }
+}
+
+fn start_upgrade_agent(
+    config: &Config,
+    api_server: Channel,
+    own_api_server: Option<Channel>,
+    ctx: &Context,
+) {
+    let sources =
+        upgrade::agent::Sources { servers: config.server.clone(), tls: config.tls.clone() };
+    let connections = upgrade::agent::Connections { api_server, own_api_server, sources };
+    upgrade::agent::start(&DataDir::new(Some(&config.data_dir)), &config.host, connections, ctx);
 }

@@ -12,6 +12,9 @@ pub enum Reload {
     /// The host has written the files of a step of a key rotation.
     #[error("the CA or the service account key is being rotated")]
     KeysRotated,
+    /// The host has recorded a new value of a setting that all hosts share.
+    #[error("the cluster's settings changed")]
+    SettingsChanged,
     /// The operator has run `ironclad restart`.
     #[error("a restart was requested")]
     Requested,

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use daemon::Context;
+use daemon::{Channel, Context};
 use host::apiserver_endpoints;
 use host::data_dir::DataDir;
 use host::data_dir::join_config::NOT_JOINED_MESSAGE;
-use pki::credentials::{NodeCredentials, PROXY};
+use pki::credentials::{NODE_CERT, NodeCredentials, PROXY};
 
 use crate::config::Config;
 use crate::reload::Reload;
@@ -17,6 +17,7 @@ use crate::reload::Reload;
 pub(crate) struct WorkerAgent {
     credentials: Arc<NodeCredentials>,
     addresses: Vec<IpAddr>,
+    node_channel: Channel,
 }
 
 impl WorkerAgent {
@@ -38,11 +39,16 @@ impl WorkerAgent {
             async move { credentials.obtain_serving_certificate(&addresses, &ctx).await }
         }));
 
-        Ok(Self { credentials, addresses })
+        Ok(Self { node_channel: credentials.channel(NODE_CERT)?, credentials, addresses })
     }
 
     pub(crate) fn credentials(&self) -> Arc<NodeCredentials> {
         self.credentials.clone()
+    }
+
+    /// Returns a channel to the API servers with the node's identity.
+    pub(crate) fn node_channel(&self) -> Channel {
+        self.node_channel.clone()
     }
 
     /// Returns when a certificate or the CA bundle has been replaced.

@@ -27,6 +27,7 @@ mod outage;
 mod partition;
 mod pod_burst;
 mod prometheus;
+mod recovery;
 mod rejoin;
 mod source_check;
 
@@ -66,6 +67,9 @@ pub(crate) fn trials() -> Vec<Trial> {
         }),
         ("root_node_paused_control_plane_marks_only_dead_nodes", || {
             host::block_on(outage::pause_marks_only_dead_nodes())
+        }),
+        ("root_node_fast_recovery_evicts_only_from_dead_nodes", || {
+            host::block_on(recovery::fast_profile_evicts_only_from_dead_nodes())
         }),
         ("root_node_pod_burst_costs_no_leader_lease", || host::block_on(pod_burst::keeps_leases())),
         ("root_node_worker_rejoins_with_a_new_token", || host::block_on(rejoin::worker())),

@@ -51,6 +51,7 @@ mod rbac_escalation;
 pub(crate) mod resource_quota;
 mod runtime_class;
 mod service_account;
+mod shared_settings;
 mod storage_object_in_use_protection;
 mod taint_nodes_by_condition;
 
@@ -144,7 +145,7 @@ impl Plugins {
                 ("Priority", Arc::new(priority::Priority)),
                 (
                     "DefaultTolerationSeconds",
-                    Arc::new(default_toleration_seconds::DefaultTolerationSeconds),
+                    Arc::new(default_toleration_seconds::DefaultTolerationSeconds::new(config)),
                 ),
                 ("DefaultStorageClass", Arc::new(default_storage_class::DefaultStorageClass)),
                 ("DefaultIngressClass", Arc::new(default_ingress_class::DefaultIngressClass)),
@@ -199,6 +200,7 @@ impl Plugins {
         validating.push(Arc::new(dra::DynamicResourceAllocation));
         validating.push(Arc::new(namespace_undelete::NamespaceUndelete));
         validating.push(Arc::new(rbac_escalation::RbacEscalation));
+        validating.push(Arc::new(shared_settings::SharedSettings));
 
         let mut validating_deletes = enabled::<dyn ValidatingPlugin>(
             config,

@@ -62,7 +62,7 @@ const UNIMPLEMENTED: &[&str] = &[
 ];
 
 /// Settings for admission control.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AdmissionConfig {
     /// Plugins to run in addition to the default ones: `AlwaysPullImages`,
@@ -75,6 +75,23 @@ pub struct AdmissionConfig {
     /// `--admission-control-config-file`.
     #[serde(with = "optional")]
     pub config_file: Option<PathBuf>,
+    /// Seconds for which a new pod stays on a node that is not ready, unless it has its own
+    /// toleration. kube-apiserver: `--default-not-ready-toleration-seconds`.
+    pub default_not_ready_toleration_s: u32,
+    /// The same for an unreachable node. kube-apiserver: `--default-unreachable-toleration-seconds`.
+    pub default_unreachable_toleration_s: u32,
+}
+
+impl Default for AdmissionConfig {
+    fn default() -> Self {
+        Self {
+            enable_plugins: Vec::new(),
+            disable_plugins: Vec::new(),
+            config_file: None,
+            default_not_ready_toleration_s: 300,
+            default_unreachable_toleration_s: 300,
+        }
+    }
 }
 
 /// Why the lists of plugins cannot be used.

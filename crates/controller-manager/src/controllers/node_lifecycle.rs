@@ -6,13 +6,18 @@
 //! NoExecute taints are rate limited per zone, and suspended while no node is Ready, since the
 //! control plane itself is then probably partitioned.
 //!
+//! With the [peer check](peer_check), a node that the other nodes have lost is marked sooner.
+//!
 //! Upstream: `pkg/controller/nodelifecycle`.
+
+mod peer_check;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use client::client::Scope;
+use client::peer_report::PeerReport;
 use client::{Action, Cache, Client, Controller, EventType, Key, Kind, Plan, Trigger};
 use daemon::Clock;
 use jiff::Timestamp;
@@ -35,9 +40,14 @@ const UNHEALTHY_ZONE_PERCENT: usize = 55;
 /// Partially disrupted zones of at most this size evict nothing.
 const LARGE_ZONE_NODES: usize = 50;
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
-const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+pub(super) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+
+const LEASE_NAMESPACE: &str = "kube-node-lease";
+
+/// The reason of the conditions of a node that the peer check has found to be down.
+const NODE_DOWN_REASON: &str = "NodeDown";
 
 /// Node conditions and the taints that they cause.
 const CONDITION_TAINTS: [(&str, &str); 4] = [
@@ -76,6 +86,10 @@ impl NodeMonitorGracePeriod {
         self.0 * 4 / 10
     }
 }
+
+/// Whether the controller asks a silent node's peers.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PeerCheckEnabled(pub bool);
 
 /// Tracks node heartbeats and zone health.
 #[derive(Debug)]
@@ -226,6 +240,28 @@ impl NodeHealthTracker {
         }
     }
 
+    /// Returns whether the other nodes confirm that a node, which has sent no heartbeat for
+    /// `silence`, is down.
+    fn is_down(&self, cache: &Cache, name: &str, silence: Duration) -> bool {
+        if silence < peer_check::MIN_SILENCE || !cache.extension_or_default::<PeerCheckEnabled>().0
+        {
+            return false;
+        }
+
+        let now = self.clock.monotonic();
+        let peer = |key: Key| {
+            let heartbeat = self.heartbeats.lock().nodes.get(&key.name).copied();
+            let lease = cache.get::<Lease>(LEASE_NAMESPACE, &key.name);
+            peer_check::Peer {
+                heartbeat_age: heartbeat.map_or(Duration::MAX, |at| now.saturating_sub(at)),
+                report: lease.and_then(|lease| PeerReport::from_lease(&lease)),
+            }
+        };
+
+        let others = cache.keys("Node").into_iter().filter(|key| key.name != name);
+        peer_check::is_down(name, silence, &Vec::from_iter(others.map(peer)))
+    }
+
     fn reserve_eviction(&self, node: &Node) -> Option<Duration> {
         self.zones.lock().reserve_eviction(node, self.clock.monotonic())
     }
@@ -243,7 +279,7 @@ async fn confirm_no_missed_heartbeat(
 ) -> Option<()> {
     tokio::time::sleep(delay).await;
 
-    let scope = Scope { namespace: "kube-node-lease".into(), ..Scope::default() };
+    let scope = Scope { namespace: LEASE_NAMESPACE.into(), ..Scope::default() };
     let (leases, _) = client.list_raw(&Kind::of::<Lease>(), &scope).await.ok()?;
     let observed = cache.revision::<Lease>();
     leases.iter().all(|lease| lease.revision <= observed).then_some(())
@@ -365,6 +401,8 @@ pub struct NodeLifecycleState {
     node: Arc<Node>,
     heartbeat_age: Duration,
     grace_period: Duration,
+    /// Whether the peer check has found the node to be down.
+    is_down: bool,
     /// The wait until the node may be tainted NoExecute. `None` if it is healthy or evictions are
     /// suspended.
     eviction_delay: Option<Duration>,
@@ -382,7 +420,14 @@ pub struct NodeLifecycleController;
 impl Controller for NodeLifecycleController {
     const NAME: &'static str = "node-lifecycle";
     type State = NodeLifecycleState;
-    const TRIGGERS: &'static [Trigger] = &[Trigger::own("Node")];
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("Node"),
+        // Each heartbeat of a node that has lost others prompts a check of those.
+        Trigger::keys("Lease", |_, changed| {
+            let report = changed.new_as::<Lease>().and_then(PeerReport::from_lease);
+            report.unwrap_or_default().lost.into_iter().map(|name| Key::new("", name)).collect()
+        }),
+    ];
 
     fn observe(cache: &Cache, key: &Key) -> Option<NodeLifecycleState> {
         let node = cache.get_by_key::<Node>(key)?;
@@ -390,10 +435,12 @@ impl Controller for NodeLifecycleController {
         let heartbeat_age =
             tracker.heartbeats.lock().heartbeat_age(&key.name, tracker.clock.monotonic());
         let grace_period = tracker.heartbeats.lock().grace_period.0;
-        let healthy = heartbeat_age <= grace_period && matches!(ready_status(&node), "True" | "");
+        let is_down = is_marked_down(&node) || tracker.is_down(cache, &key.name, heartbeat_age);
+        let healthy =
+            !is_down && heartbeat_age <= grace_period && matches!(ready_status(&node), "True" | "");
         let eviction_delay = if healthy { None } else { tracker.reserve_eviction(&node) };
 
-        Some(NodeLifecycleState { node, heartbeat_age, grace_period, eviction_delay })
+        Some(NodeLifecycleState { node, heartbeat_age, grace_period, is_down, eviction_delay })
     }
 
     fn reconcile(state: &NodeLifecycleState, now: Timestamp) -> Plan {
@@ -401,8 +448,9 @@ impl Controller for NodeLifecycleController {
         let mut plan = Plan::new();
         let mut ready = ready_status(node).to_owned();
 
-        if state.heartbeat_age > state.grace_period && ready != "Unknown" {
-            plan = plan.push(Action::status(node, unknown_conditions(node, now)));
+        let is_overdue = state.heartbeat_age > state.grace_period && ready != "Unknown";
+        if is_overdue || (state.is_down && !is_marked_down(node)) {
+            plan = plan.push(Action::status(node, unknown_conditions(state, now)));
             plan = plan.push(Action::event(
                 node,
                 EventType::Normal,
@@ -442,6 +490,12 @@ pub(super) fn ready_status(node: &Node) -> &str {
     conditions(node).iter().find(|c| c.type_ == "Ready").map_or("", |c| c.status.as_str())
 }
 
+/// Returns whether the node is unreachable, and its peers have confirmed that it is down.
+pub(super) fn is_marked_down(node: &Node) -> bool {
+    let is_down = |c: &NodeCondition| c.reason.as_deref() == Some(NODE_DOWN_REASON);
+    conditions(node).iter().any(|c| c.type_ == "Ready" && c.status == "Unknown" && is_down(c))
+}
+
 /// Returns when the node stopped being Ready.
 pub(super) fn unready_since(node: &Node) -> Option<Timestamp> {
     let ready = conditions(node).iter().find(|c| c.type_ == "Ready" && c.status != "True")?;
@@ -455,7 +509,8 @@ pub(super) fn is_out_of_service(node: &Node) -> bool {
 }
 
 /// Returns the status patch that sets the node agent's conditions to `Unknown`.
-fn unknown_conditions(node: &Node, now: Timestamp) -> Value {
+fn unknown_conditions(state: &NodeLifecycleState, now: Timestamp) -> Value {
+    let node = &*state.node;
     let kinds = ["MemoryPressure", "DiskPressure", "PIDPressure", "Ready"];
     let other_conditions = conditions(node).iter().filter(|c| !kinds.contains(&c.type_.as_str()));
     let mut updated: Vec<NodeCondition> = other_conditions.cloned().collect();
@@ -464,6 +519,9 @@ fn unknown_conditions(node: &Node, now: Timestamp) -> Value {
         let old = conditions(node).iter().find(|c| c.type_ == kind);
         let heartbeat = old.and_then(|c| c.last_heartbeat_time.clone());
         let (reason, message) = match old {
+            _ if state.is_down => {
+                (NODE_DOWN_REASON, "The node sends no heartbeat, and other nodes cannot reach it.")
+            }
             Some(_) => ("NodeStatusUnknown", "Kubelet stopped posting node status."),
             None => ("NodeStatusNeverUpdated", "Kubelet never posted node status."),
         };
@@ -563,7 +621,13 @@ mod tests {
         let eviction_delay = eviction_delay.map(Duration::from_secs);
         let grace_period = NodeMonitorGracePeriod::default().0;
         let plan = NodeLifecycleController::reconcile(
-            &NodeLifecycleState { node: node.clone(), heartbeat_age, grace_period, eviction_delay },
+            &NodeLifecycleState {
+                node: node.clone(),
+                heartbeat_age,
+                grace_period,
+                is_down: false,
+                eviction_delay,
+            },
             at(9),
         );
 

@@ -12,8 +12,13 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use serde_json::json;
 
-use super::node_lifecycle::{no_execute_taints, ready_status, timed_no_execute_taints};
+use super::node_lifecycle::{
+    UNREACHABLE, is_marked_down, no_execute_taints, ready_status, timed_no_execute_taints,
+};
 use crate::pod_control::{condition, mark_disruption_target, node_name_of};
+
+/// Upstream's default toleration of an unreachable node. A pod with a longer one has asked to stay.
+const DEFAULT_TOLERATION_SECONDS: i64 = 300;
 
 /// A pod, its node, and the node's active NoExecute taints.
 #[derive(Debug)]
@@ -48,7 +53,8 @@ impl Controller for TaintEvictionController {
         Trigger::keys("Node", |cache, changed| {
             let taints = |node: Option<&Node>| {
                 node.map(|n| {
-                    (n.spec.as_ref().and_then(|s| s.taints.clone()), ready_status(n).to_owned())
+                    let taints = n.spec.as_ref().and_then(|s| s.taints.clone());
+                    (taints, ready_status(n).to_owned(), is_marked_down(n))
                 })
             };
 
@@ -88,9 +94,10 @@ impl Controller for TaintEvictionController {
             return plan;
         }
 
+        let is_cut_short = is_marked_down(node) && may_leave_down_node(pod, &state.taints);
         match seconds_until_eviction(pod, &state.taints, now) {
             None => plan,
-            Some(remaining) if remaining > 0 => {
+            Some(remaining) if remaining > 0 && !is_cut_short => {
                 plan.requeue_after(Duration::from_secs(remaining.unsigned_abs()))
             }
             Some(_) => {
@@ -108,6 +115,27 @@ impl Controller for TaintEvictionController {
             }
         }
     }
+}
+
+/// Returns whether a pod need not wait out its toleration of a node that is known to be down.
+///
+/// That is a pod of a ReplicaSet or ReplicationController without a PersistentVolumeClaim. Others
+/// may have state that a second instance could damage, or that cannot follow them.
+fn may_leave_down_node(pod: &Pod, taints: &[Taint]) -> bool {
+    let Some(spec) = &pod.spec else { return false };
+    let Some(taint) = taints.iter().find(|taint| taint.key == UNREACHABLE) else { return false };
+
+    let is_replica = pod.metadata.owner_references.iter().flatten().any(|owner| {
+        owner.controller == Some(true)
+            && ["ReplicaSet", "ReplicationController"].contains(&owner.kind.as_str())
+    });
+    let has_claim = spec.volumes.iter().flatten().any(|it| it.persistent_volume_claim.is_some());
+
+    let mut tolerations = spec.tolerations.iter().flatten();
+    let toleration = tolerations.find(|it| tolerates(std::slice::from_ref(it), taint));
+    let seconds = toleration.and_then(|it| it.toleration_seconds);
+
+    is_replica && !has_claim && seconds.is_some_and(|it| it <= DEFAULT_TOLERATION_SECONDS)
 }
 
 /// Returns the seconds until the pod must be evicted, or `None` if it tolerates all taints forever.
@@ -144,6 +172,37 @@ mod tests {
         let taints = timed_no_execute_taints(&Cache::fake(), &node);
 
         TaintEvictionState { pod: serde_json::from_value(pod).unwrap(), node, taints }
+    }
+
+    #[test]
+    fn only_stateless_pods_leave_a_down_node_early() {
+        let claim = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
+
+        for (reason, owner, volumes, seconds, is_evicted) in [
+            ("NodeDown", "ReplicaSet", json!([]), Some(300), true),
+            ("NodeStatusUnknown", "ReplicaSet", json!([]), Some(300), false),
+            ("NodeDown", "StatefulSet", json!([]), Some(300), false),
+            ("NodeDown", "ReplicaSet", claim, Some(300), false),
+            ("NodeDown", "ReplicaSet", json!([]), Some(301), false),
+            ("NodeDown", "ReplicaSet", json!([]), None, false),
+        ] {
+            let taint = json!({"key": UNREACHABLE, "effect": "NoExecute"});
+            let node = json!({"spec": {"taints": [taint]},
+                "status": {"conditions": [{"type": "Ready", "status": "Unknown", "reason": reason}]}});
+            let reference = json!({"apiVersion": "apps/v1", "kind": owner, "name": "o", "uid": "o",
+                "controller": true});
+            let toleration = json!({"operator": "Exists", "tolerationSeconds": seconds});
+            let pod = json!({"metadata": {"ownerReferences": [reference]},
+                "spec": {"containers": [], "volumes": volumes, "tolerations": [toleration]}});
+
+            let node: Arc<Node> = serde_json::from_value(node).unwrap();
+            let taints = timed_no_execute_taints(&Cache::fake(), &node);
+            let state =
+                TaintEvictionState { pod: serde_json::from_value(pod).unwrap(), node, taints };
+
+            let plan = TaintEvictionController::reconcile(&state, Timestamp::UNIX_EPOCH);
+            assert_eq!(!plan.actions.is_empty(), is_evicted, "{reason} {owner} {seconds:?}");
+        }
     }
 
     #[test]

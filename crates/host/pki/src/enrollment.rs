@@ -24,6 +24,7 @@ use host::data_dir::join_config::JoinConfig;
 use host::doctor::{self, ClusterCidrs, Phase};
 use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
 use host::settings::Settings;
+use host::settings::shared::{self, SharedSettings};
 use host::{apiserver_endpoints, process};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -179,9 +180,12 @@ pub fn enroll(invitation: &Invitation, settings: &Settings) -> anyhow::Result<()
 
         // A worker requests certificates. A control-plane host downloads the CA keys and joins the
         // store as a learner.
+        let shared = SharedSettings { followed: shared::published(&info, data_dir)?, given: None };
         data_dir.prepare()?;
+
         if !invitation.control_plane {
             NodeCredentials::enroll(data_dir, config, &ca, channel, &ctx).await?;
+            shared.write(data_dir)?;
             return trust::record_cluster(data_dir, &info);
         }
         let keys = download_shared_keys(&client, token, key).await?;
@@ -202,6 +206,7 @@ pub fn enroll(invitation: &Invitation, settings: &Settings) -> anyhow::Result<()
         config.initial_cluster =
             Some(members::register_learner(data_dir, own_address, &member, &ctx).await?);
         crate::secrets_encrypt::download_keys(data_dir, &url).await?;
+        shared.write(data_dir)?;
         config.write(data_dir)?;
 
         // A former member kept the ID until now. With it, an empty store would count as lost.

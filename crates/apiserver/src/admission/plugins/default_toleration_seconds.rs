@@ -1,5 +1,5 @@
 //! The DefaultTolerationSeconds admission plugin: lets a pod tolerate a not-ready or unreachable
-//! node for five minutes, unless it has its own toleration.
+//! node for a time, by default five minutes, unless it has its own toleration.
 //!
 //! Upstream: `plugin/pkg/admission/defaulttolerationseconds`.
 
@@ -9,13 +9,25 @@ use tonic::async_trait;
 
 use super::{MutatingPlugin, append_at};
 use crate::admission::AdmissionAttributes;
+use crate::config::AdmissionConfig;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-const DEFAULT_TOLERATION_SECONDS: i64 = 300;
 
 #[derive(Debug)]
-pub(super) struct DefaultTolerationSeconds;
+pub(super) struct DefaultTolerationSeconds {
+    not_ready_s: u32,
+    unreachable_s: u32,
+}
+
+impl DefaultTolerationSeconds {
+    pub(super) fn new(config: &AdmissionConfig) -> Self {
+        Self {
+            not_ready_s: config.default_not_ready_toleration_s,
+            unreachable_s: config.default_unreachable_toleration_s,
+        }
+    }
+}
 
 #[async_trait]
 impl MutatingPlugin for DefaultTolerationSeconds {
@@ -24,7 +36,7 @@ impl MutatingPlugin for DefaultTolerationSeconds {
             return Ok(());
         }
 
-        for key in [NOT_READY, UNREACHABLE] {
+        for (key, seconds) in [(NOT_READY, self.not_ready_s), (UNREACHABLE, self.unreachable_s)] {
             let tolerations = attrs.object.at(&["spec", "tolerations"]).map(Value::items);
             let is_tolerated = tolerations.unwrap_or_default().iter().any(|t| {
                 let toleration_key = t.str_at(&["key"]).unwrap_or("");
@@ -41,7 +53,7 @@ impl MutatingPlugin for DefaultTolerationSeconds {
             toleration.set("key", key);
             toleration.set("operator", "Exists");
             toleration.set("effect", "NoExecute");
-            toleration.set("tolerationSeconds", DEFAULT_TOLERATION_SECONDS);
+            toleration.set("tolerationSeconds", i64::from(seconds));
             append_at(attrs.object, &["spec", "tolerations"], toleration);
         }
 
