@@ -176,6 +176,11 @@ write_tree() {
   install_missing "binutils-${prefix/_/-}"
   "$prefix-strip" --remove-section=.comment -o "$2/bin/ironclad" "${binaries[$1]}"
   chmod 755 "$2/bin/ironclad"
+
+  # `ironclad cluster upgrade` reads these: the release of this binary, and the key of the releases that may replace it.
+  echo "$version $(stat -c %s "$2/bin/ironclad")" >"$2/share/ironclad/release"
+  ! $signed || cp "$work/release.pub" "$2/share/ironclad/"
+
   "$repo/deploy/kubectl/build.sh" "${go_options[@]}" "$1" "$2/libexec/ironclad/kubectl"
   "$repo/deploy/helm/build.sh" "${go_options[@]}" "$1" "$2/libexec/ironclad/helm"
 

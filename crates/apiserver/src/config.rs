@@ -68,6 +68,9 @@ pub struct Config {
     pub audit: AuditConfig,
     /// The journal of changes.
     pub history: HistoryConfig,
+    /// The directory for the files that `ironclad cluster upgrade` distributes. Empty accepts none.
+    #[serde(with = "optional")]
+    pub releases_dir: Option<PathBuf>,
 }
 
 /// Settings for the connection to the store.
@@ -261,6 +264,7 @@ impl Default for Config {
             flow_control: FlowControlConfig::default(),
             audit: AuditConfig::default(),
             history: HistoryConfig::default(),
+            releases_dir: None,
         }
     }
 }

@@ -3,7 +3,6 @@
 //!
 //! Upstream: `pkg/kubelet/images`.
 
-pub(crate) mod blob_store;
 pub mod builtin;
 pub(crate) mod content;
 pub mod credentials;

@@ -40,6 +40,13 @@ pub const RELEASE_HEADER: &str = "ironclad-release";
 /// The etcd API itself limits a range only by key count.
 pub const RANGE_BYTES_HEADER: &str = "ironclad-range-bytes";
 
+/// Names the formats of the files that this release writes. A release with another name may be
+/// unable to read them.
+#[must_use]
+pub fn data_format() -> String {
+    format!("{}.{}", storage::wal::FORMAT, storage::snapshot::FORMAT_COMPRESSED)
+}
+
 /// Runs a store member until shutdown.
 ///
 /// # Errors

@@ -150,6 +150,8 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     tour.succeeds("up @ --detach --node-name n1", "The cluster is ready")?;
     tour.succeeds("status @", "node n1 Ready")?;
     tour.succeeds("cluster status @", "")?;
+    // `hosts/upgrade.sh` runs whole upgrades.
+    tour.fails("cluster upgrade @ --rollback", "there is no upgrade to roll back")?;
     tour.succeeds("kubectl @ get nodes", "n1")?;
     tour.succeeds("restart @", "")?;
 

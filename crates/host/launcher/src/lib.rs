@@ -13,6 +13,7 @@
 
 pub mod config;
 pub mod down;
+mod installer;
 pub mod join;
 pub mod multicall;
 pub mod node_state;

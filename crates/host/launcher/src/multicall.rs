@@ -32,6 +32,7 @@ const ENTRY_POINTS: &[EntryPoint] = &[
     daemon!("ingress", ingress::run),
     daemon!("host-agent", crate::systemd::host_agent::run),
     EntryPoint { name: "prepare", main: crate::systemd::prepare::main },
+    EntryPoint { name: "installer", main: crate::installer::main },
     EntryPoint { name: "pki", main: auth::pki_command::main },
 ];
 

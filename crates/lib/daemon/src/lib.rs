@@ -16,6 +16,7 @@ pub mod context;
 pub mod fs;
 pub mod handover;
 pub mod health;
+pub mod keyed_mutex;
 pub mod log_rotation;
 pub mod metrics;
 pub mod mounts;

@@ -3,12 +3,14 @@
 //! - [`reference`] parses image names.
 //! - [`Digest`] and [`manifest`] follow the [OCI image specification].
 //! - [`registry`] describes the repositories and the `Image` objects of the cluster's registry.
-//! - [`blob_store`] is the client for the blobs that a node keeps for that registry.
+//! - [`blob_store`] is the client for the blobs that a node keeps for that registry, and
+//!   [`blob_server`] is its server.
 //!
 //! See ADR 37.
 //!
 //! [OCI image specification]: https://github.com/opencontainers/image-spec
 
+pub mod blob_server;
 pub mod blob_store;
 mod digest;
 pub mod manifest;

@@ -17,6 +17,7 @@ use anyhow::Context as _;
 use client::Client;
 use client::client::{Kind, Scope};
 use daemon::Context;
+use daemon::keyed_mutex::KeyedMutex;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
 use parking_lot::Mutex;
@@ -31,7 +32,6 @@ use wire::dra::dra_plugin_client::DraPluginClient;
 use wire::registration::PluginInfo;
 
 use crate::cm::checkpoint::{self, CheckpointError};
-use crate::keyed_mutex::KeyedMutex;
 use crate::plugin_registration::PluginSocket;
 use crate::pod::{namespace, uid};
 use crate::runtime::{Error, unix_channel, with_timeout};

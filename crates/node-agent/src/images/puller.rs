@@ -15,6 +15,7 @@ use std::{fs, io};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use base64::Engine as _;
+use daemon::keyed_mutex::KeyedMutex;
 use oci::Descriptor;
 use oci::reference::{canonical_reference, normalize_reference, repository_of};
 use oci::registry::{HOST, PushedImage};
@@ -28,7 +29,6 @@ use wire::apiserver::{ImageLocation, PodImage, ReadImageRequest};
 use crate::images::content::{self, with_lease};
 use crate::images::credentials::RegistryCredentials;
 use crate::images::transfer::{ImageContents, Source};
-use crate::keyed_mutex::KeyedMutex;
 use crate::runtime::{Image, Runtime};
 
 /// How long the API server may take to resolve a pushed image.

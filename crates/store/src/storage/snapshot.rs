@@ -28,7 +28,7 @@ const FORMAT: u16 = 3;
 const FORMAT_MIN: u16 = 2;
 
 /// Like `FORMAT`, but everything after the header is one LZ4 frame.
-const FORMAT_COMPRESSED: u16 = 4;
+pub(crate) const FORMAT_COMPRESSED: u16 = 4;
 
 /// The size of the data from which snapshots are compressed.
 const COMPRESSION_BYTES_MIN: usize = 16 << 20;

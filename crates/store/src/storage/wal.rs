@@ -28,7 +28,7 @@ use scan::{Tail, partial_block};
 
 /// The format version that is written. Versions back to `FORMAT_MIN` are readable. Format 3 lacks
 /// compressed entries, and format 2 also lacks joint membership changes.
-const FORMAT: u16 = 4;
+pub(crate) const FORMAT: u16 = 4;
 const FORMAT_MIN: u16 = 2;
 const MAGIC: &[u8; 6] = b"ICWAL\n";
 const HEADER_BYTES: usize = 16;

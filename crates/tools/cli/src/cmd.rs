@@ -5,6 +5,7 @@ pub(crate) mod backup;
 pub(crate) mod certificate;
 pub(crate) mod cluster;
 pub(crate) mod cluster_status;
+mod cluster_upgrade;
 pub(crate) mod completion;
 pub(crate) mod compose;
 pub(crate) mod config;

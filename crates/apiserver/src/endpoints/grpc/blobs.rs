@@ -1,16 +1,39 @@
 //! The `Blobs` gRPC service, which passes each call on to the node agent that it names, and the
 //! `ImageSources` service for nodes.
+//!
+//! A call that names no node is for this API server's own blobs: the files of a cluster upgrade.
 
+use std::io;
+use std::path::{Path, PathBuf};
+
+use daemon::{Disk as _, SystemDisk};
 use futures::TryStreamExt as _;
+use oci::blob_server::BlobServer;
+use tonic::service::Routes;
 use tonic::{Code, Request as Call, Response as Reply, Status, Streaming};
 use wire::apiserver as pb;
 use wire::apiserver::blobs_client::BlobsClient;
-use wire::apiserver::blobs_server::Blobs;
+use wire::apiserver::blobs_server::{Blobs, BlobsServer};
 use wire::apiserver::image_sources_server::ImageSources;
 
 use super::streams::{ResponseStream, missing_start_error, prepend_first};
 use super::{GrpcService, authenticated_user, first_message, to_grpc_status};
 use crate::endpoints::request_info::Verb;
+
+/// What the files of an upgrade leave free, because the store usually has the same disk.
+const DISK_RESERVE_BYTES: u64 = 512 << 20;
+
+/// Returns the server for the files of a cluster upgrade in `dir`.
+pub(crate) fn release_store(dir: PathBuf, ctx: &daemon::Context) -> BlobServer {
+    let check_space = |dir: &Path, bytes: u64| {
+        if SystemDisk.free_bytes(dir)? >= bytes + DISK_RESERVE_BYTES {
+            return Ok(());
+        }
+        let mebibytes = DISK_RESERVE_BYTES >> 20;
+        Err(io::Error::other(format!("{} has less than {mebibytes} MiB free", dir.display())))
+    };
+    BlobServer::new(dir, check_space, ctx)
+}
 
 impl GrpcService {
     /// Authorizes `create` on `nodes/proxy`, which gives access to all data on the node.
@@ -21,8 +44,20 @@ impl GrpcService {
     ) -> Result<BlobsClient<daemon::Channel>, Status> {
         let node = key.map_or("", |key| &key.node);
         let authorized = self.authorizer.authorize_node_proxy(user, Verb::Create, node).await;
-        let channel = authorized.and_then(|()| self.nodes.channel(node));
-        channel.map(BlobsClient::new).map_err(|error| to_grpc_status(&error))
+        authorized.map_err(|error| to_grpc_status(&error))?;
+
+        if node.is_empty() {
+            return self.releases_client();
+        }
+        self.nodes.channel(node).map(BlobsClient::new).map_err(|error| to_grpc_status(&error))
+    }
+
+    fn releases_client(&self) -> Result<BlobsClient<daemon::Channel>, Status> {
+        let Some(releases) = self.releases.clone() else {
+            return Err(Status::failed_precondition("this API server has no releases_dir"));
+        };
+        let routes = Routes::new(BlobsServer::new(releases));
+        Ok(BlobsClient::new(daemon::net::channel::in_memory(routes, ())))
     }
 }
 
@@ -53,8 +88,15 @@ impl Blobs for GrpcService {
         &self,
         call: Call<pb::ReadBlobRequest>,
     ) -> Result<Reply<Self::ReadStream>, Status> {
-        let mut agent =
-            self.blobs_client(&*authenticated_user(&call)?, call.get_ref().key.as_ref()).await?;
+        let user = authenticated_user(&call)?;
+        let key = call.get_ref().key.as_ref();
+
+        // Every node may download a release.
+        let is_release = key.is_some_and(|key| key.node.is_empty());
+        let mut agent = match is_release && user.node().is_some() {
+            true => self.releases_client()?,
+            false => self.blobs_client(&user, key).await?,
+        };
         agent.read(call.into_inner()).await.map(forward).map_err(from_agent)
     }
 

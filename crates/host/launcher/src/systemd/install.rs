@@ -122,6 +122,7 @@ fn apply(options: &InstallOptions, restart: Restart) -> anyhow::Result<()> {
     if !target.is_live() {
         return Ok(());
     }
+    upgrade::installation::record_prefix(&data_dir)?;
     daemon::block_on(readiness::wait_until_ready(&data_dir, readiness::INSTALL_TIMEOUT))
 }
 

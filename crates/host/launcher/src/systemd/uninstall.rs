@@ -7,6 +7,7 @@ use host::data_dir::DataDir;
 use host::data_dir::ownership::Marker;
 use host::layout::{self, CONTAINERD_SERVICE, Layout, UNIT_DIR};
 use host::settings::daemon_files;
+use upgrade::installation::PACKAGE_FILE_LIST;
 
 use super::binaries::PREVIOUS_BINARY;
 use super::target::{CONFIG_DIR, LOG_DIR, Target};
@@ -15,9 +16,6 @@ use crate::plan::DNS_RUNTIME_DIR;
 use crate::plan_files::{BIN_DIR, SINGLE_SERVICE_BINARY};
 use crate::process;
 use crate::purge::{self, PurgeOptions};
-
-/// Exists while the Debian package is installed. The package then owns `/usr/bin/ironclad`.
-const PACKAGE_FILE_LIST: &str = "/var/lib/dpkg/info/ironclad.list";
 
 /// The directory in which legacy builds gave each service its settings.
 const RETIRED_SETTINGS_DIR: &str = "/run/ironclad-services";
@@ -29,6 +27,7 @@ const RETIRED_SETTINGS_DIR: &str = "/run/ironclad-services";
 /// If the host cannot leave the control plane, or a service or file cannot be removed.
 pub fn uninstall(target: &Target, purge: Option<PurgeOptions>) -> anyhow::Result<()> {
     let data_dir = target.data_dir();
+    upgrade::installer::ensure_idle(&data_dir)?;
     let _lock = target.lock()?;
 
     // Leave while the store is still running: the removal may need its vote.
@@ -63,7 +62,8 @@ pub fn uninstall(target: &Target, purge: Option<PurgeOptions>) -> anyhow::Result
         ),
     }
 
-    // This comes last, so that an interrupted purge can be repeated.
+    // This comes last, so that an interrupted purge can be repeated. The Debian package removes
+    // its own binary.
     if !target.resolve(PACKAGE_FILE_LIST).exists() {
         target.remove(&target.resolve(BIN_DIR).join("ironclad"))?;
     }

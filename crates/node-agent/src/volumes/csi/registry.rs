@@ -11,6 +11,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use client::{Client, Error, Patch};
+use daemon::keyed_mutex::KeyedMutex;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::CSINode;
 use nix::mount::{MsFlags, mount};
@@ -22,7 +23,6 @@ use wire::csi as pb;
 use wire::csi::node_client::NodeClient;
 use wire::registration::PluginInfo;
 
-use crate::keyed_mutex::KeyedMutex;
 use crate::plugin_registration::{PluginSocket, REGISTRATION_TIMEOUT};
 use crate::runtime;
 use crate::volumes::error::VolumeError;

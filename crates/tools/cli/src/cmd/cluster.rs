@@ -7,13 +7,15 @@ use daemon::outln;
 use host::data_dir::DataDir;
 
 use super::backup::print_next_steps;
-use super::cluster_status;
+use super::{cluster_status, cluster_upgrade};
 
 /// The `cluster` commands.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Show all control-plane hosts: quorum, leaders and certificate expiry
     Status(cluster_status::StatusArgs),
+    /// Upgrade all hosts to a signed release, or roll them back
+    Upgrade(cluster_upgrade::Args),
     /// Make this host the only control-plane member, after the quorum is lost for good
     Reset(ResetArgs),
 }
@@ -34,6 +36,7 @@ pub(crate) struct ResetArgs {
 pub(crate) fn main(command: &ClusterCommand) -> anyhow::Result<()> {
     match command {
         ClusterCommand::Status(args) => cluster_status::main(args),
+        ClusterCommand::Upgrade(args) => cluster_upgrade::main(args),
         ClusterCommand::Reset(args) => {
             let data_dir = DataDir::new(args.data_dir.as_deref());
             let recovered = reset::run(&data_dir, ResetOptions { force: args.force })?;

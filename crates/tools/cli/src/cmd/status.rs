@@ -55,7 +55,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
         format!("Run 'ironclad cluster status{flag}' to check the control plane")
     } else if problems == ["volume backups"] {
         format!("Run 'ironclad volume list{flag}' to see each volume")
-    } else if problems == ["images"] {
+    } else if problems == ["images"] || problems == ["upgrade"] {
         "See the line above".to_owned()
     } else if problems.iter().all(|name| name.ends_with(" nodes") || name == "Helm charts") {
         format!("Run 'ironclad why{flag}' to find the cause")

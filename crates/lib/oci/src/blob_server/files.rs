@@ -1,5 +1,4 @@
-//! The files that a node keeps for the cluster's registry: `STORE/DIGEST` for each blob, and
-//! `STORE/ID` for each upload.
+//! The files of the blob stores: `STORE/DIGEST` for each blob, and `STORE/ID` for each upload.
 //!
 //! A file gets a digest as its name only after it was verified and synced. Its modification time
 //! says when it was last used. All calls block.
@@ -13,10 +12,11 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use daemon::fs::{Disk as _, SystemDisk};
-use oci::Digest;
-use oci::blob_store::CHUNK_BYTES;
 use parking_lot::Mutex;
 use wire::apiserver::{BlobInfo, BlobKey, WriteBlobOptions};
+
+use crate::blob_store::CHUNK_BYTES;
+use crate::digest::{Digest, Digester};
 
 /// What each file counts toward the quota beyond its size, which bounds their number.
 const FILE_OVERHEAD_BYTES: u64 = 64 << 10;
@@ -43,10 +43,14 @@ pub(crate) enum BlobError {
 
 type Result<T> = std::result::Result<T, BlobError>;
 
-/// The stores of all namespaces.
+/// Fails if the disk of a directory cannot spare that many more bytes.
+pub type SpaceCheck = fn(&Path, u64) -> io::Result<()>;
+
+/// The stores in one directory.
 #[derive(Debug)]
 pub(crate) struct BlobStores {
     dir: PathBuf,
+    check_space: SpaceCheck,
     /// The bytes used by each store that has open uploads. The lock also orders changes of names
     /// and times, so that a blob is not deleted just as it is used again.
     usage: Mutex<HashMap<String, Weak<AtomicU64>>>,
@@ -77,8 +81,8 @@ fn scan(store: &Path, now: SystemTime) -> io::Result<Vec<(String, u64)>> {
 }
 
 impl BlobStores {
-    pub(crate) fn new(dir: PathBuf) -> Self {
-        Self { dir, usage: Mutex::default() }
+    pub(crate) fn new(dir: PathBuf, check_space: SpaceCheck) -> Self {
+        Self { dir, check_space, usage: Mutex::default() }
     }
 
     fn path(&self, key: &BlobKey) -> Result<PathBuf> {
@@ -170,7 +174,12 @@ impl BlobStores {
         };
         usages.insert(key.store.clone(), Arc::downgrade(&usage));
 
-        let quota = Quota { dir: dir.clone(), usage, limit_bytes: options.quota_bytes };
+        let quota = Quota {
+            dir: dir.clone(),
+            usage,
+            limit_bytes: options.quota_bytes,
+            check_space: self.check_space,
+        };
         if options.create {
             SystemDisk.create_dir(&dir)?;
             quota.charge(FILE_OVERHEAD_BYTES)?;
@@ -213,7 +222,7 @@ pub(crate) struct BlobReader {
     path: PathBuf,
     file: io::Take<File>,
     digest: Digest,
-    digester: Option<oci::Digester>,
+    digester: Option<Digester>,
 }
 
 impl BlobReader {
@@ -241,11 +250,12 @@ struct Quota {
     dir: PathBuf,
     usage: Arc<AtomicU64>,
     limit_bytes: u64,
+    check_space: SpaceCheck,
 }
 
 impl Quota {
     fn charge(&self, bytes: u64) -> io::Result<()> {
-        let checked = local_storage::check_free_space(&self.dir, bytes);
+        let checked = (self.check_space)(&self.dir, bytes);
         checked.map_err(|error| io::Error::new(ErrorKind::StorageFull, error))?;
 
         let add = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= self.limit_bytes);
@@ -306,7 +316,7 @@ mod tests {
     }
 
     fn open(stores: &BlobStores, quota_bytes: u64) -> Result<Upload> {
-        let key = Some(key(&oci::blob_store::new_upload_id()));
+        let key = Some(key(&crate::blob_store::new_upload_id()));
         stores.open_upload(
             &WriteBlobOptions { key, create: true, quota_bytes, ..Default::default() },
             START,
@@ -323,7 +333,7 @@ mod tests {
     #[test]
     fn concurrent_uploads_share_the_quota() {
         let dir = tempfile::tempdir().unwrap();
-        let stores = BlobStores::new(dir.path().to_owned());
+        let stores = BlobStores::new(dir.path().to_owned(), |_, _| Ok(()));
         let [first, second] =
             [(); 2].map(|()| open(&stores, 2 * FILE_OVERHEAD_BYTES + 10).unwrap());
 
@@ -336,7 +346,7 @@ mod tests {
     #[test]
     fn blob_that_was_used_again_is_not_deleted() {
         let dir = tempfile::tempdir().unwrap();
-        let stores = BlobStores::new(dir.path().to_owned());
+        let stores = BlobStores::new(dir.path().to_owned(), |_, _| Ok(()));
         let key = store(&stores, b"layer");
 
         stores.touch(&key, START + HOUR).unwrap();
@@ -347,7 +357,7 @@ mod tests {
     #[test]
     fn damaged_blob_is_deleted_before_its_last_part_is_sent() {
         let dir = tempfile::tempdir().unwrap();
-        let stores = BlobStores::new(dir.path().to_owned());
+        let stores = BlobStores::new(dir.path().to_owned(), |_, _| Ok(()));
         let key = store(&stores, b"layer");
         fs::write(stores.path(&key).unwrap(), "other").unwrap();
 

@@ -8,11 +8,11 @@ use tokio::sync::OwnedMutexGuard;
 
 /// A set of async mutexes, one per name. Upstream: `k8s.io/utils/keymutex`.
 #[derive(Debug, Default)]
-pub(crate) struct KeyedMutex(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>);
+pub struct KeyedMutex(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>);
 
 impl KeyedMutex {
     /// Locks the mutex for `name`.
-    pub(crate) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
+    pub async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         let mutex = {
             let mut locks = self.0.lock();
             locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
@@ -22,7 +22,8 @@ impl KeyedMutex {
     }
 
     /// Returns whether a task holds the mutex for `name`, or waits for it.
-    pub(crate) fn is_locked(&self, name: &str) -> bool {
+    #[must_use]
+    pub fn is_locked(&self, name: &str) -> bool {
         self.0.lock().get(name).is_some_and(|mutex| Arc::strong_count(mutex) > 1)
     }
 }

@@ -1,0 +1,89 @@
+//! The directory or URL from which the command reads a release.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use oci::blob_store::CHUNK_BYTES;
+use tempfile::TempDir;
+
+use crate::release::{Package, Release};
+use crate::subprocess;
+
+/// The checksums become part of the plan, which every host watches.
+const MAX_CHECKSUMS_BYTES: u64 = 64 << 10;
+
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The files of one release.
+pub(super) enum Source {
+    Directory(PathBuf),
+    Url { url: String, downloads: TempDir },
+}
+
+impl Source {
+    pub(super) fn new(location: &str) -> anyhow::Result<Self> {
+        if !location.starts_with("https://") && !location.starts_with("http://") {
+            return Ok(Self::Directory(location.into()));
+        }
+
+        // `/tmp` is often in memory.
+        let downloads = tempfile::tempdir_in("/var/tmp").or_else(|_| tempfile::tempdir())?;
+        Ok(Self::Url { url: location.trim_end_matches('/').to_owned(), downloads })
+    }
+
+    /// Returns the path of a file, after downloading it if necessary.
+    fn fetch(&self, name: &str) -> anyhow::Result<PathBuf> {
+        let (url, path) = match self {
+            Self::Directory(dir) => return Ok(dir.join(name)),
+            Self::Url { url, downloads } => (format!("{url}/{name}"), downloads.path().join(name)),
+        };
+
+        // curl knows the host's proxies and CAs.
+        let mut curl = Command::new("curl");
+        curl.args(["--fail", "--silent", "--show-error", "--location", "--retry", "3", "--output"]);
+        let fetched = subprocess::run(curl.arg(&path).arg(&url), DOWNLOAD_TIMEOUT);
+        fetched.with_context(|| format!("cannot download {url}"))?;
+        Ok(path)
+    }
+
+    pub(super) fn release(&self) -> anyhow::Result<Release> {
+        let read = |name| {
+            let path = self.fetch(name)?;
+            let bytes = read_small(&path);
+            bytes.with_context(|| {
+                format!("cannot read {}, which a signed release has", path.display())
+            })
+        };
+
+        let checksums = String::from_utf8(read("SHA256SUMS")?).context("SHA256SUMS is not text")?;
+        Ok(Release::new(checksums, &read("SHA256SUMS.sig")?))
+    }
+
+    /// Returns the path of a package that has the signed checksum.
+    pub(super) fn package(&self, package: &Package) -> anyhow::Result<PathBuf> {
+        let path = self.fetch(&package.name)?;
+        let context = || format!("cannot read {}", path.display());
+        let mut file = std::fs::File::open(&path).with_context(context)?;
+
+        let mut digester = package.digest.digester();
+        let mut buffer = vec![0; CHUNK_BYTES];
+        while let count @ 1.. = file.read(&mut buffer).with_context(context)? {
+            digester.update(&buffer[..count]);
+        }
+
+        ensure!(
+            digester.finish() == package.digest,
+            "{} does not have the signed checksum. Download it again",
+            package.name
+        );
+        Ok(path)
+    }
+}
+
+fn read_small(path: &Path) -> anyhow::Result<Vec<u8>> {
+    ensure!(path.metadata()?.len() <= MAX_CHECKSUMS_BYTES, "it is too large");
+    Ok(std::fs::read(path)?)
+}
