@@ -149,8 +149,12 @@ pub(crate) async fn run(
     if dir.is_some() {
         tokio::time::sleep(REMOVAL_DELAY).await;
     }
-    remove(&ctx).await?;
-    dir.map_or(Ok(()), |dir| dir.remove_keys())?;
+
+    // What is left does not disturb the plaintext routes, and the next start tries again.
+    let removed = remove(&ctx).await.and_then(|()| dir.map_or(Ok(()), |dir| dir.remove_keys()));
+    if let Err(error) = removed {
+        tracing::warn!(error = format!("{error:#}"), "failed to remove WireGuard");
+    }
 
     ctx.shutdown.cancelled().await;
     Ok(())

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use anyhow::Context as _;
 use futures::TryStreamExt as _;
 use ipnet::IpNet;
-use nix::net::if_::InterfaceFlags;
+use nix::net::if_::{InterfaceFlags, if_nametoindex};
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
 use rtnetlink::{Handle, RouteMessageBuilder};
 
@@ -106,6 +106,11 @@ pub(crate) fn list_interfaces() -> anyhow::Result<BTreeMap<String, Interface>> {
             interface.index = u32::try_from(link.ifindex()).unwrap_or(0);
             interface.mac = link.addr();
         }
+    }
+
+    // An interface without a MAC address, such as WireGuard's, has no entry with its index.
+    for (name, interface) in interfaces.iter_mut().filter(|(_, interface)| interface.index == 0) {
+        interface.index = if_nametoindex(name.as_str()).unwrap_or(0);
     }
 
     Ok(interfaces)

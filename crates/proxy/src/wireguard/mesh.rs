@@ -84,6 +84,8 @@ struct History {
     attempts: usize,
     next_attempt_at: Duration,
     missed_pings: u8,
+    /// Whether a ping was missed since the last plan.
+    has_missed_ping: bool,
 }
 
 impl History {
@@ -154,6 +156,7 @@ impl Mesh {
 
     pub(super) fn record_ping(&mut self, relay: &str, has_reply: bool) {
         if let Some(history) = self.histories.get_mut(relay) {
+            history.has_missed_ping = !has_reply;
             history.missed_pings =
                 if has_reply { 0 } else { history.missed_pings.saturating_add(1) };
         }
@@ -221,9 +224,13 @@ impl Mesh {
             }
             let Some(key) = key else { continue };
 
+            // After a change of this host's address, wireguard-go keeps sending from the old one
+            // until the endpoint is set again.
+            let is_silent = std::mem::take(&mut history.has_missed_ping);
+            let current = peers.get(&key).and_then(|peer| peer.endpoint);
             let endpoint = history.choose_endpoint(remote_endpoints(member, members), now);
-            let endpoint =
-                endpoint.filter(|_| endpoint != peers.get(&key).and_then(|p| p.endpoint));
+            let endpoint = endpoint.filter(|_| is_silent || endpoint != current);
+
             let peer = plan.peers.entry(key).or_default();
             peer.keepalive_s = KEEPALIVE_S;
             peer.endpoint = endpoint;
