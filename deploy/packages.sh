@@ -11,7 +11,8 @@ NODE_PACKAGES=(containerd runc containernetworking-plugins nftables iproute2 e2f
 TEST_PACKAGES=(age busybox-static chromium chromium-driver conntrack crun curl debootstrap etcd-client etcd-server
   iptables libfaketime openssl procps protobuf-compiler-grpc python3-grpcio python3-kubernetes python3-pip systemd)
 # Additional ones for `deploy/test.sh --full`. Keep any edition of Docker that is already installed.
-FULL_TEST_PACKAGES=(apparmor buildah cpio ipvsadm prometheus qemu-system-x86 secilc)
+FULL_TEST_PACKAGES=(ansible-core apparmor buildah cpio ipvsadm openssh-client prometheus qemu-system-x86 secilc tcpdump
+  wireguard-go)
 command -v dockerd >/dev/null || FULL_TEST_PACKAGES+=(docker.io docker-compose)
 # Tools for `deploy/release.sh`.
 RELEASE_PACKAGES=(apt-utils binutils gnupg help2man lintian openssl python3)
@@ -71,6 +72,18 @@ debian_root() (
   unshare --mount debootstrap --variant=minbase --components=$components --include="$(IFS=, && echo "${packages[*]}")" \
     "$VERSION_CODENAME" "$1" >/dev/null && rm -r "$1"/var/cache/apt/archives/*.deb "$1"/var/lib/apt/lists/*
 )
+
+# cloud_root DIR: copies the result of debian_root, and adds what a cloud image has. Requires root.
+cloud_root() {
+  cp -a "$CACHE_DIR/ironclad-debian" "$1" &&
+    unshare --pid --fork --root="$1" --mount-proc env -i PATH=/usr/sbin:/usr/bin DEBIAN_FRONTEND=noninteractive \
+      sh -ec '
+      printf "#!/bin/sh\nexit 101\n" >/usr/sbin/policy-rc.d && chmod +x /usr/sbin/policy-rc.d
+      apt-get update -qq
+      apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-unsafe-io "$@"
+      rm -r /usr/sbin/policy-rc.d /var/cache/apt/archives/*.deb /var/lib/apt/lists/*
+    ' sh ca-certificates cloud-init openssh-server sudo tzdata >/dev/null
+}
 
 # debian13_root DIR: creates a Debian 13 root filesystem with a kernel, firewalls and a registry, none of which is
 # enabled. /opt/containerd2 has containerd and runc of Debian 14. Requires root.

@@ -1,5 +1,5 @@
 //! Tests on Debian 13, with the containerd versions and the firewalls that hosts have today, and
-//! the storage and Compose drills.
+//! the storage, Compose and upgrade drills.
 //!
 //! The steps are in the scripts of `hosts/`. They run in the test's network namespace, on a bridge
 //! with the hosts.
@@ -32,6 +32,13 @@ const COMPOSE_FILES: [&str; 5] = [
     "/usr/bin/redis-server",
     "/usr/bin/skopeo",
 ];
+
+/// The root filesystem with cloud-init and an SSH server.
+const DEBIAN_CLOUD: &str = "ironclad-debian-cloud";
+
+/// What the tests of the Ansible playbook and the cloud-init example need.
+const BOOTSTRAP_FILES: [&str; 4] =
+    [DEBIAN_CLOUD, "/usr/bin/ansible-playbook", "/usr/bin/ssh", "/bin/busybox"];
 
 const ARM64_BINARY_VARIABLE: &str = "IRONCLAD_ARM64_BINARY";
 
@@ -68,6 +75,66 @@ pub(crate) fn trials() -> Vec<Trial> {
             }),
             ("root_node_storage_drill_undelete_with_one_process", || {
                 run_on_hosts_from(systemd::debian_root, 1, "undelete.sh", "--one-process")
+            }),
+        ],
+    ));
+
+    let mut tunnel_missing = systemd::missing_prerequisites();
+    tunnel_missing.extend(host::missing_kubectl());
+    tunnel_missing.extend(["busybox", "python3"].into_iter().filter(|it| vm::which(it).is_none()));
+    trials.push(host::trial_unless_missing(
+        &tunnel_missing,
+        "root_node_several_hosts_behind_nat_work_through_tunnels",
+        || run_on_hosts_from(systemd::debian_root, 4, "tunnel.sh", ""),
+    ));
+
+    let mut tools = vec!["python3", "tcpdump", "wireguard-go"];
+    tools.retain(|it| vm::which(it).is_none());
+    tools.extend(host::missing_kubectl());
+    let wireguard_missing = [systemd::missing_prerequisites(), tools.clone()].concat();
+    let kernel_missing = [vm::missing_prerequisites(), tools].concat();
+    trials.extend(host::trials_each(vec![
+        (
+            wireguard_missing,
+            ("root_node_wireguard_drill_with_nat_and_relays", || {
+                run_on_hosts_from(systemd::debian_root, 4, "wireguard.sh", "")
+            }),
+        ),
+        (
+            kernel_missing,
+            ("root_node_qemu_encrypts_with_the_kernels_wireguard", || {
+                create_bridge()?;
+                let kernel = host::cache_path("ironclad-vm");
+                run(script("wireguard-kernel.sh").arg(kernel).arg(binary_path("ironclad")?))
+            }),
+        ),
+    ]));
+
+    let mut bootstrap_missing = host::missing_prerequisites();
+    bootstrap_missing
+        .extend(BOOTSTRAP_FILES.into_iter().filter(|file| !host::cache_path(file).exists()));
+    trials.extend(host::trials_unless_missing(
+        &bootstrap_missing,
+        vec![
+            ("root_node_several_hosts_are_built_by_ansible", || bootstrap("ansible")),
+            ("root_node_several_hosts_are_built_by_cloud_init", || bootstrap("cloud-init")),
+        ],
+    ));
+
+    let mut upgrade_missing = systemd::missing_prerequisites();
+    let tools = ["openssl", "python3", "strip", "tcpdump", "wireguard-go"];
+    upgrade_missing.extend(tools.into_iter().filter(|it| vm::which(it).is_none()));
+    trials.extend(host::trials_unless_missing(
+        &upgrade_missing,
+        vec![
+            ("root_node_upgrade_drill_with_nat_and_power_loss", || {
+                run_on_hosts_from(systemd::debian_root, 5, "upgrade-drill.sh", "")
+            }),
+            ("root_node_upgrade_drill_with_one_unit", || {
+                run_on_hosts_from(systemd::debian_root, 2, "upgrade.sh", "one-unit")
+            }),
+            ("root_node_upgrade_drill_without_systemd", || {
+                run_on_hosts_from(systemd::debian_root, 2, "upgrade.sh", "detached")
             }),
         ],
     ));
@@ -131,6 +198,10 @@ fn run(script: &mut Command) -> anyhow::Result<()> {
 
 fn run_on_hosts(count: usize, name: &str, argument: &str) -> anyhow::Result<()> {
     run_on_hosts_from(|| systemd::copy_root(DEBIAN_13), count, name, argument)
+}
+
+fn bootstrap(tool: &str) -> anyhow::Result<()> {
+    run_on_hosts_from(|| systemd::copy_root(DEBIAN_CLOUD), 4, "bootstrap.sh", tool)
 }
 
 /// Boots the hosts `n1` and so on in namespaces, each from a `new_root`, and runs a script.
