@@ -1,8 +1,8 @@
 //! Does for the proxy's WireGuard what the proxy has no right to do. See ADR 43.
 //!
 //! It publishes the proxy's report on this Node, where NodeRestriction keeps other nodes from
-//! changing it. On a kernel without WireGuard, it also starts wireguard-go, which then outlives both
-//! daemons, as containers do.
+//! changing it. On a kernel without WireGuard, it also starts wireguard-go, which then outlives
+//! both daemons, as containers do.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _};
@@ -48,8 +48,8 @@ impl WireguardAgent {
         let interface = async {
             repeat(|| async {
                 let report = self.read_report()?;
-                if let Some(name) = report.as_ref().and_then(|it| it.userspace_interface.as_ref()) {
-                    self.ensure_interface(name).await?;
+                if let Some(report) = &report {
+                    self.ensure_interface(report).await?;
                 }
                 Ok(report.is_none() && self.encryption == PodEncryption::None)
             })
@@ -102,14 +102,20 @@ impl WireguardAgent {
         Ok(wanted.is_none() && self.encryption == PodEncryption::None)
     }
 
-    /// Starts wireguard-go unless the interface exists, and gives its socket to the proxy's user.
-    async fn ensure_interface(&self, name: &str) -> anyhow::Result<()> {
+    /// Starts wireguard-go if the proxy lacks its interface, and gives the proxy its socket.
+    async fn ensure_interface(&self, report: &Report) -> anyhow::Result<()> {
+        let Some(name) = report.userspace_interface.as_deref() else { return Ok(()) };
         let suffix = name.strip_prefix(INTERFACE_PREFIX);
         ensure!(
             suffix.is_some_and(|suffix| suffix.bytes().all(|byte| byte.is_ascii_alphanumeric())),
             "the proxy asks for an interface that is not its own"
         );
+
         if nix::net::if_::if_nametoindex(name).is_err() {
+            // The report may be from before a reboot into a kernel that has WireGuard.
+            if report.state.error.is_none() {
+                return Ok(());
+            }
             start_wireguard_go(name).await?;
         }
 

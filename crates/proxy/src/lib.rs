@@ -4,10 +4,11 @@
 //! changes to them. A `Proxier` programs these in nftables, IPVS or userspace mode, and then clears
 //! stale conntrack entries.
 //!
-//! The crate also implements `hostPort`, routes to other nodes' pods and their encryption, NetworkPolicy,
-//! `healthCheckNodePort`, layer 2 announcement of LoadBalancer IPs, node reachability probing, and
-//! protection of the cluster's own host ports. It restores the rules, routes, addresses and sysctls
-//! that other software removes, and lets pod traffic through the host's firewall.
+//! The crate also implements `hostPort`, routes to other nodes' pods and their encryption,
+//! NetworkPolicy, `healthCheckNodePort`, layer 2 announcement of LoadBalancer IPs, node
+//! reachability probing, and protection of the cluster's own host ports. It restores the rules,
+//! routes, addresses and sysctls that other software removes, and lets pod traffic through the
+//! host's firewall.
 //!
 //! Upstream: `pkg/proxy`.
 
@@ -601,8 +602,8 @@ struct PodPaths {
     encrypted: watch::Sender<Option<pod_network::EncryptedNodes>>,
 }
 
-/// Enables IP forwarding, and starts the nftables monitor and the firewall, pod route, WireGuard and
-/// NetworkPolicy controllers.
+/// Enables IP forwarding, and starts the nftables monitor and the firewall, pod route, WireGuard
+/// and NetworkPolicy controllers.
 async fn set_up_node(
     config: &Config,
     client: &Client,

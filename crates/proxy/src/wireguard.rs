@@ -4,7 +4,7 @@
 //! paths, and `device` and `routing` apply them. The interface, its routes and the rules that drop
 //! plaintext all stay when the proxy stops.
 //!
-//! Similar to flannel's `wireguard` backend, with relays as in Kilo.
+//! Similar to flannel's `wireguard` backend, which has no relays.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -115,8 +115,8 @@ pub fn read_report(state_dir: &Path) -> Option<Report> {
     StateDir(state_dir.to_owned()).read_report()
 }
 
-/// Reconciles WireGuard until shutdown. Publishes the nodes that the plaintext routes must leave out
-/// in `encrypted`, first when no pod traffic can bypass WireGuard any more.
+/// Reconciles WireGuard until shutdown. Publishes the nodes that the plaintext routes must leave
+/// out in `encrypted`, first when no pod traffic can bypass WireGuard any more.
 ///
 /// # Errors
 /// Fails if the keys cannot be read or created.

@@ -1,5 +1,5 @@
-//! The nftables rules that go with WireGuard. They have a table of their own, which can be loaded at
-//! boot without the API server.
+//! The nftables rules that go with WireGuard. They have a table of their own, which can be loaded
+//! at boot without the API server.
 
 use std::ffi::CStr;
 
