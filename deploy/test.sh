@@ -83,6 +83,7 @@ install_tools() {
       go -C integration-tests/ecosystem/csi-sanity mod download ||
       echo "warning: cannot fetch the packaged CRDs" >&2
     fetch debian13 debian13_root
+    fetch debian-cloud cloud_root
     if [ -n "${IRONCLAD_ARM64_BINARY:-}" ]; then
       install_missing qemu-system-arm
       fetch arm64 node_base arm64 busybox-static liblzma5 linux-image-arm64 linux-image-arm64-16k
