@@ -19,6 +19,10 @@ use membership::members;
 
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
+/// How long to wait for the store to elect a leader after a member has left.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
 /// The `node` commands.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum NodeCommand {
@@ -157,9 +161,24 @@ async fn remove(client: &Client, name: &str, data_dir: Option<&DataDir>) -> anyh
         outln!("node/{name} left the control plane");
     }
 
-    client.delete::<Node>("", name, DeleteOptions::default()).await?;
+    delete_node(client, name).await?;
     outln!("node/{name} removed");
     Ok(())
+}
+
+/// Deletes a Node. If its member was the store's leader, the others are electing a new one.
+async fn delete_node(client: &Client, name: &str) -> Result<(), client::Error> {
+    let deadline = tokio::time::Instant::now() + ELECTION_TIMEOUT;
+    loop {
+        match client.delete::<Node>("", name, DeleteOptions::default()).await {
+            Err(error) if error.is_unavailable() && tokio::time::Instant::now() < deadline => {
+                tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
+            }
+            // An attempt that seemed to fail may have succeeded.
+            Err(error) if error.is_not_found() => return Ok(()),
+            result => return result.map(drop),
+        }
+    }
 }
 
 async fn cordon_all(client: &Client, nodes: &[String]) -> anyhow::Result<()> {
