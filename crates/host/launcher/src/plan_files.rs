@@ -63,6 +63,19 @@ impl Service {
         let _maybe_missing = std::fs::remove_file(self.digest_file(plan));
     }
 
+    /// Records the serving certificate that a worker's node agent has got after its start. The agent
+    /// waits for that file, so it needs no restart.
+    pub(crate) fn record_first_serving_certificate(&self, plan: &HostPlan) {
+        let Some(agent) = &plan.node_agent else { return };
+        let files = agent.serving.cert.iter().chain(&agent.serving.key);
+        let files: Vec<PathBuf> = files.filter_map(|file| file.canonicalize().ok()).collect();
+
+        let recorded = std::fs::read_to_string(self.digest_file(plan)).unwrap_or_default();
+        if self.digest_without(plan, &files).is_ok_and(|digest| digest == recorded) {
+            self.record_start(plan);
+        }
+    }
+
     /// Returns whether anything has changed since the service was last started.
     pub(crate) fn is_outdated(&self, plan: &HostPlan) -> anyhow::Result<bool> {
         let recorded = std::fs::read_to_string(self.digest_file(plan)).unwrap_or_default();
@@ -72,6 +85,11 @@ impl Service {
     /// Returns a digest of all that the service reads when it starts: its binary, unit, environment
     /// and settings, and the files that those name.
     fn digest(&self, plan: &HostPlan) -> anyhow::Result<String> {
+        self.digest_without(plan, &[])
+    }
+
+    /// Returns the digest that the service would have if the `missing` files did not exist.
+    fn digest_without(&self, plan: &HostPlan, missing: &[PathBuf]) -> anyhow::Result<String> {
         let mut digest = Sha256::new();
         if let Ok(binary) = Path::new(BIN_DIR).join(&self.binary_name).metadata() {
             digest.update(format!("{} {} {}", binary.ino(), binary.len(), binary.mtime()));
@@ -101,7 +119,7 @@ impl Service {
             digest.update(plan.settings.cluster.tls_san.join(","));
         }
 
-        for file in files {
+        for file in files.iter().filter(|file| !missing.contains(file)) {
             digest.update(std::fs::read(file).unwrap_or_default());
         }
         Ok(format!("{:x}", digest.finalize()))

@@ -16,6 +16,7 @@ use host::data_dir::write_if_changed;
 use host::facts::HostFacts;
 use host::layout::Layout;
 use host::settings::Overrides;
+use pki::credentials::NodeCredentials;
 use pki::enrollment::Invitation;
 
 use super::binaries;
@@ -114,16 +115,28 @@ fn apply(options: &InstallOptions, restart: Restart) -> anyhow::Result<()> {
         change.apply(&plan, restart)?;
         Ok(plan)
     });
-    match outcome {
-        Ok(plan) => change.commit(&plan)?,
+    let plan = match outcome {
+        Ok(plan) => plan,
         Err(cause) => return Err(change.revert(cause, &config.settings)),
-    }
+    };
+    change.commit(&plan)?;
 
     if !target.is_live() {
         return Ok(());
     }
     upgrade::installation::record_prefix(&data_dir)?;
-    daemon::block_on(readiness::wait_until_ready(&data_dir, readiness::INSTALL_TIMEOUT))
+    daemon::block_on(async {
+        readiness::wait_until_ready(&data_dir, readiness::INSTALL_TIMEOUT).await?;
+
+        let credentials = NodeCredentials::open(&data_dir)?;
+        if let Some(worker) = credentials.filter(|credentials| credentials.config.is_worker()) {
+            worker.warn_if_not_serving(&data_dir).await;
+            for service in plan.services() {
+                service.record_first_serving_certificate(&plan);
+            }
+        }
+        Ok(())
+    })
 }
 
 /// Loads the settings, and checks them and the host before anything is stopped or written.
