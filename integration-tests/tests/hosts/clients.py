@@ -1,0 +1,59 @@
+#!/usr/bin/env python3
+"""The clients of upgrade-drill.sh. Each runs until it is killed, and prints one line per outcome.
+
+    clients.py visit PATH ADDRESS...     requests a page from each Ingress in turn, and never retries
+    clients.py write PKI ADDRESS...      creates ConfigMaps, and prints the name of each acknowledged one
+"""
+
+import http.client
+import itertools
+import json
+import ssl
+import sys
+import time
+
+ERRORS = (OSError, http.client.HTTPException)
+
+
+def visit(path, addresses):
+    for address in itertools.cycle(addresses):
+        connection = http.client.HTTPConnection(address, 80, timeout=10)
+        started = time.time()
+        try:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            body = " ".join(response.read().decode().split())
+            outcome = f"{'ok' if response.status == 200 else 'failed'} {response.status} {body}"
+        except ERRORS as error:
+            outcome = f"failed {error!r}"
+        connection.close()
+        print(f"{started:.2f} {time.time() - started:.2f} {address} {outcome}", flush=True)
+        time.sleep(0.05)
+
+
+def write(pki, addresses):
+    context = ssl.create_default_context(cafile=f"{pki}/ca.crt")
+    context.load_cert_chain(f"{pki}/admin.crt", f"{pki}/admin.key")
+    numbers = itertools.count()
+
+    # Like any client of several API servers, this moves on to the next after an error.
+    for address in itertools.cycle(addresses):
+        connection = http.client.HTTPSConnection(address, 6443, timeout=5, context=context)
+        try:
+            for number in itertools.islice(numbers, 20):
+                time.sleep(0.1)
+                name = f"write-{number}"
+                body = json.dumps({"metadata": {"name": name}})
+                headers = {"Content-Type": "application/json"}
+                connection.request("POST", "/api/v1/namespaces/default/configmaps", body, headers)
+                response = connection.getresponse()
+                response.read()
+                if response.status != 201:
+                    break
+                print(f"{time.time():.2f} {name}", flush=True)
+        except ERRORS:
+            pass
+        connection.close()
+
+
+{"visit": visit, "write": write}[sys.argv[1]](sys.argv[2], sys.argv[3:])
