@@ -358,7 +358,7 @@ situations:
   state: ready
   objects: {Deployment.apps/a/web: {status: {observedGeneration: 1, availableReplicas: 1, updatedReplicas: 1}}, HorizontalPodAutoscaler.autoscaling/a/h: *scaler}
 # Tunnels
-- alarm: "TunnelUnavailable … has no tunnel to an API server … https://192.0.2.2:6443 … load balancer"
+- alarm: "TunnelUnavailable … has no tunnel to an API server … load balancer"
   ask: Node//n1
   objects: {Node//n1: {status: {conditions: [{type: Ready, status: "True"}, {type: TunnelUnavailable, status: "True", message: "no tunnel to https://192.0.2.2:6443"}]}}}
 # WireGuard
