@@ -36,6 +36,7 @@ mod deletion_protection;
 mod deny_service_external_ips;
 mod dra;
 pub(super) mod event_rate_limit;
+mod host_instructions;
 mod limit_ranger;
 pub(crate) mod namespace_lifecycle;
 mod namespace_undelete;
@@ -51,7 +52,6 @@ mod rbac_escalation;
 pub(crate) mod resource_quota;
 mod runtime_class;
 mod service_account;
-mod shared_settings;
 mod storage_object_in_use_protection;
 mod taint_nodes_by_condition;
 
@@ -200,7 +200,7 @@ impl Plugins {
         validating.push(Arc::new(dra::DynamicResourceAllocation));
         validating.push(Arc::new(namespace_undelete::NamespaceUndelete));
         validating.push(Arc::new(rbac_escalation::RbacEscalation));
-        validating.push(Arc::new(shared_settings::SharedSettings));
+        validating.push(Arc::new(host_instructions::HostInstructions));
 
         let mut validating_deletes = enabled::<dyn ValidatingPlugin>(
             config,
