@@ -75,7 +75,7 @@ boot_with_user_data() {
     mkdir -p $seed
     cat >$seed/user-data
     echo "{instance-id: $HOSTNAME, local-hostname: $HOSTNAME}" >$seed/meta-data
-    echo '{network: {config: disabled}, growpart: {mode: "off"}, resize_rootfs: false}' >/etc/cloud/cloud.cfg.d/99-test.cfg
+    echo '{network: {config: disabled}, growpart: {mode: "off"}, resize_rootfs: false, locale: false}' >/etc/cloud/cloud.cfg.d/99-test.cfg
 
     rm -rf /run/cloud-init
     systemctl daemon-reload
@@ -98,7 +98,7 @@ test_cloud_init() {
     on n4 grep 'has no join command' /var/log/cloud-init-output.log
     on n4 test ! -e /var/lib/ironclad
     on n4 cloud-init clean
-    on n4 systemctl stop cloud-init-local cloud-init cloud-config cloud-final
+    on n4 systemctl stop cloud-init-local cloud-init cloud-config cloud-final cloud-config.target
 
     echo "# the other hosts boot at the same time"
     control_plane=$(on n1 ironclad token create --control-plane --ttl 30m)
