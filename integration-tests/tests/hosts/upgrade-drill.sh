@@ -86,6 +86,10 @@ ready_endpoints() {
         -o 'jsonpath={range .items[*].endpoints[?(@.conditions.ready==true)]}{.nodeName}{"\n"}{end}'
 }
 
+has_left() {
+    ready_endpoints >"$SCRATCH/endpoints" && fails grep -x n3 "$SCRATCH/endpoints"
+}
+
 is_replaced() {
     ready_endpoints >"$SCRATCH/endpoints" && prints '^5$' grep -vcx n3 "$SCRATCH/endpoints"
 }
@@ -158,18 +162,21 @@ cut_at=$EPOCHREALTIME
 hosts=(n1 n2 n4 n5)
 
 # Kubernetes' default would be 350 seconds.
+WAIT_SECONDS=60 eventually has_left
+left_at=$EPOCHREALTIME
 WAIT_SECONDS=60 eventually is_replaced
 replaced_at=$EPOCHREALTIME
 written=$(wc -l <"$SCRATCH/writes")
 eventually sh -c "test \$(wc -l <'$SCRATCH/writes') -gt $((written + 20))"
 kill $visitor $writer
 
-# A request for the dead node's pod fails, or is slow because the Ingress must try another.
-awk -v cut="$cut_at" -v replaced="$replaced_at" '
+# A request for the dead node's pod is slow, because the Ingress must try another. So is one on an overloaded test host.
+awk -v cut="$cut_at" -v left="$left_at" -v replaced="$replaced_at" '
     $4 != "ok" { failed++ }
-    ($4 != "ok" || $2 > 0.5) && $1 > cut + last { last = $1 - cut }
-    END { printf "# traffic left n3 after %.1f s (%d of %d requests failed), and its pod was replaced after %.1f s\n",
-                 last, failed, NR, replaced - cut }' "$SCRATCH/visits"
+    $2 > 1 { slow++; last = $1 - cut }
+    END { printf "# n3 left the endpoints after %.1f s, and its pod was replaced after %.1f s\n", left - cut, replaced - cut
+          printf "# of %d requests, %d failed and %d took over a second, the last of them after %.1f s\n", NR, failed, slow, last }
+' "$SCRATCH/visits"
 prints ' ok 200 ' tail -n 1 "$SCRATCH/visits"
 run eventually on n2 reach_workers
 
