@@ -38,14 +38,17 @@ pub(super) async fn pods_fall_back_to_the_tunnel() -> anyhow::Result<()> {
 
     // Drop pod addresses in both directions, and at first the tunnel too.
     let (port, network) = NEAR;
-    let source_check = format!(
-        "table netdev cloud {{ chain check {{ type filter hook ingress device {port} priority 0; \
-         ip saddr != {network}.2 drop; ip daddr != {network}.1 drop; }}; }}"
-    );
+    let source_check = |device: &str, from: u8, to: u8| {
+        format!(
+            "table netdev cloud {{ chain check {{ type filter hook ingress device {device} \
+             priority 0; ip saddr != {network}.{from} drop; ip daddr != {network}.{to} drop; }}; }}"
+        )
+    };
     let firewall = "table ip closed { chain input { type filter hook input priority 0; \
                     udp dport 8472 drop; }; }";
     host::output("nft", &[firewall])?;
-    host::output("nft", &[&source_check])?;
+    host::output("nft", &[&source_check(port, 2, 1)])?;
+    near.host.run("nft", &[&source_check("eth0", 1, 2)])?;
 
     let status = near.ironclad(&["status"]).err().context("status reports no problem")?;
     ensure!(format!("{status:#}").contains("pod network"), "{status:#}");
