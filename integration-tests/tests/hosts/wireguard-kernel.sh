@@ -13,25 +13,25 @@ ironclad() { "$binary" "$@"; }
 
 # add_program PATH NAME: copies a program and its libraries into the VM.
 add_program() {
-    strip -o "$work/root/sbin/$2" "$1"
-    ldd "$1" | grep -o '/[^ ]*' | xargs cp --parents --dereference --target-directory "$work/root"
+    strip -o "$work/initramfs/sbin/$2" "$1"
+    ldd "$1" | grep -o '/[^ ]*' | xargs cp --parents --dereference --target-directory "$work/initramfs"
 }
 
 boot() {
-    mkdir -p "$work"/root/{bin,sbin,dev,proc,sys,run,pki,var/lib}
-    cp "$(command -v busybox)" "$work/root/bin/"
-    ln -s /bin/busybox "$work/root/sbin/modprobe"
+    mkdir -p "$work"/initramfs/{bin,sbin,dev,proc,sys,run,pki,var/lib}
+    cp "$(command -v busybox)" "$work/initramfs/bin/"
+    ln -s /bin/busybox "$work/initramfs/sbin/modprobe"
     add_program "$binary" ironclad-proxy
     add_program "$(command -v ip)" ip
-    cp "$work"/n1/pki/{ca.crt,proxy.crt,proxy.key} "$work/root/pki/"
+    cp "$work"/n1/pki/{ca.crt,proxy.crt,proxy.key} "$work/initramfs/pki/"
 
-    (cd "$kernel" && cp -r --parents --target-directory "$work/root" lib/modules/*/modules.* \
+    (cd "$kernel" && cp -r --parents --target-directory "$work/initramfs" lib/modules/*/modules.* \
         lib/modules/*/kernel/{arch/x86/crypto,crypto,lib,net/{core,ipv4,ipv6,netfilter},drivers/virtio} \
         lib/modules/*/kernel/drivers/net/{dummy.ko,net_failover.ko,veth.ko,virtio_net.ko,wireguard})
-    busybox depmod -b "$work/root" "$(ls "$kernel/lib/modules")"
+    busybox depmod -b "$work/initramfs" "$(ls "$kernel/lib/modules")"
 
     # The shell on port 2323 is for `on_vm`. Only the test's network namespace can reach it.
-    cat >"$work/root/init" <<'INIT'
+    cat >"$work/initramfs/init" <<'INIT'
 #!/bin/busybox sh
 /bin/busybox --install -s /bin
 mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev
@@ -43,8 +43,8 @@ ip link set lo up; ip link set eth0 up; ip address add 10.83.0.1/24 dev eth0; ip
     --set pod_encryption=wireguard --set wireguard_dir=/var/lib/ironclad/wireguard &
 nc -ll -p 2323 -e /bin/sh
 INIT
-    chmod +x "$work/root/init"
-    (cd "$work/root" && find . | cpio --quiet -o -H newc >../initrd)
+    chmod +x "$work/initramfs/init"
+    (cd "$work/initramfs" && find . | cpio --quiet -o -H newc >../initrd)
 
     ip tuntap add vm mode tap
     ip link set vm master switch up

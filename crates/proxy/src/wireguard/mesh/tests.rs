@@ -1,3 +1,5 @@
+//! Tests of path selection, against a simulated interface.
+
 use std::sync::Arc;
 
 use component_helpers::wireguard::{RELAY_LABEL, STATE_ANNOTATION};
