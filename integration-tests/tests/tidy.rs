@@ -136,6 +136,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "host-agent",
         &[
+            "auth",
             "backup",
             "client",
             "daemon",

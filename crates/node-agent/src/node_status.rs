@@ -565,9 +565,7 @@ impl NodeStatusUpdater {
 
             // A Node that vanished without a deletion may be newer than a restored backup.
             if registered && stored.is_none() && !vanished.load(Ordering::SeqCst) {
-                tracing::warn!(
-                    "this node was removed from the cluster: restart its agent to register it again"
-                );
+                tracing::warn!("this node was removed from the cluster: join again to register it");
                 changed.notified().await;
                 continue;
             }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use auth::csr::CertificateRequest;
-use auth::node_component::{is_node_component, node_group};
+use auth::node_component::{REMOVED_NODES, is_node_component, node_group};
 use auth::pki::CertificateAuthority;
 use client::workqueue::Queue;
 use client::{
@@ -23,6 +23,7 @@ use k8s_openapi::api::authorization::v1::{
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestCondition,
 };
+use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -353,6 +354,10 @@ async fn approve_one(
             node_identity::decide_serving(client, cache, request, node, hosts).await?
         }
     };
+    if let (Check::Join { node }, Verdict::Approve) = (&rule.check, &verdict) {
+        forget_removal(client, node).await?;
+    }
+
     let patch = match verdict {
         Verdict::Approve => approval_patch(request, rule, now),
         Verdict::Deny(message) => condition_patch(request, "Denied", "AutoDenied", &message, now),
@@ -369,6 +374,15 @@ async fn approve_one(
         )
         .await?;
     Ok(true)
+}
+
+/// Lets a node register although an administrator once removed one with its name.
+async fn forget_removal(client: &Client, node: &str) -> Result<(), Error> {
+    let patch = Patch::Merge(json!({"data": {node: null}}));
+    match client.patch::<ConfigMap>("kube-system", REMOVED_NODES, patch).await {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Asks the API server whether the requester may create this subresource of CSRs.

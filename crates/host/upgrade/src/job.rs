@@ -1,11 +1,9 @@
 //! This host's part in a plan, as files through which the agent and the installer talk.
 //!
-//! ```text
-//! upgrade/job.json    the agent creates it, and from then on only the installer writes it
-//! upgrade/installer   a copy of the binary that ran when the job began
-//! upgrade/staging/    exists until the job is over: the new package, and `saved/`
-//! upgrade/previous/   the `saved/` of the last upgrade, for a rollback
-//! ```
+//! - `upgrade/job.json`: the agent creates it, and from then on only the installer writes it.
+//! - `upgrade/installer`: a copy of the binary that ran when the job began.
+//! - `upgrade/staging/`: exists until the job is over, with the new package and `saved/`.
+//! - `upgrade/previous/`: the `saved/` of the last upgrade, for a rollback.
 
 use std::fs;
 use std::io::ErrorKind;

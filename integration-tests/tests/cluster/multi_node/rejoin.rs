@@ -1,4 +1,5 @@
-//! A worker joins again: after its certificates expired, after it was purged, and after a restore.
+//! A worker joins again: after its certificates expired, after it was removed or purged, and after
+//! a restore.
 
 use anyhow::{Context as _, ensure};
 use auth::cert_dir::write_pair;
@@ -44,6 +45,15 @@ pub(super) async fn worker() -> anyhow::Result<()> {
     worker.ironclad(&join)?;
     disk_full::wait_for_renewal(&pki.join("node.crt")).await?;
     disk_full::wait_for_renewal(&pki.join("node-serving.crt")).await?;
+
+    // A removed worker needs a token too, although its certificate is valid.
+    worker.kill()?;
+    cluster.run_cli(&["node", "delete", "kubernetes", "--force"])?;
+    let node = integration_tests::channel(&format!("https://{}", cluster.address()), &pki, "node")?;
+    let registration = serde_json::from_str(r#"{"metadata": {"name": "kubernetes"}}"#)?;
+    let registered = client::Client::new(node, "test").create::<Node>(&registration).await;
+    expect_error(registered.map(|_| String::new()).map_err(Into::into), "was removed")?;
+    worker.ironclad(&join)?;
 
     // A purged worker has lost its key, so its Node must be deleted before it can rejoin.
     worker.ironclad(&["down", "--purge"])?;

@@ -7,6 +7,7 @@
 use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
+use auth::node_component::REMOVED_NODES;
 use component_helpers::wireguard::{NodeState, STATE_ANNOTATION};
 use tonic::async_trait;
 
@@ -54,8 +55,30 @@ impl MutatingPlugin for NodeRestriction {
 #[async_trait]
 impl ValidatingPlugin for NodeRestriction {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-        if attrs.is_delete() { admit(attrs) } else { validate_node_csr(attrs) }
+        if attrs.is_delete() {
+            return admit(attrs);
+        }
+
+        validate_registration(attrs).await?;
+        validate_node_csr(attrs)
     }
+}
+
+/// A removed node's certificate is still valid, but must not bring the node back.
+async fn validate_registration(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    let Some(node) = attrs.request.user.node().filter(|_| attrs.is_create_of("", "nodes")) else {
+        return Ok(());
+    };
+
+    let config_maps = attrs.storage.resource("", "v1", "configmaps");
+    let removed = attrs.storage.get_consistent(&config_maps, "kube-system", REMOVED_NODES).await?;
+    if removed.is_some_and(|removed| removed.parse()["data"].has(node)) {
+        return Err(attrs.forbidden(
+            "this node was removed from the cluster. To add it again, run the command that \
+             'ironclad token create' prints",
+        ));
+    }
+    Ok(())
 }
 
 /// A node may request certificates only for its own identity.

@@ -3,10 +3,11 @@
 use daemon::outln;
 use std::time::Duration;
 
-use anyhow::bail;
-use client::Client;
+use anyhow::{Context as _, bail};
+use auth::node_component::REMOVED_NODES;
 use client::client::{DeleteOptions, Scope};
-use k8s_openapi::api::core::v1::Node;
+use client::{Client, Patch};
+use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use operations::drain::{self, DrainError, DrainOptions};
 use operations::drain_plan::{Outcome, plan_drain};
 use volume_controller::moves::UnmanagedPods;
@@ -142,6 +143,8 @@ async fn check_removable(session: &Session, names: &[String]) -> anyhow::Result<
 /// Deletes a node and, on a control-plane host, removes its store member.
 async fn remove(client: &Client, name: &str, data_dir: Option<&DataDir>) -> anyhow::Result<()> {
     let node = client.get::<Node>("", name).await?;
+    record_removal(client, name).await.context("cannot keep the node from registering again")?;
+
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     let mut internal = addresses.filter(|address| address.type_ == "InternalIP");
 
@@ -164,6 +167,21 @@ async fn remove(client: &Client, name: &str, data_dir: Option<&DataDir>) -> anyh
     delete_node(client, name).await?;
     outln!("node/{name} removed");
     Ok(())
+}
+
+/// Keeps a node from registering again with the certificate that it has.
+async fn record_removal(client: &Client, name: &str) -> Result<(), client::Error> {
+    let mut removed = ConfigMap::default();
+    removed.metadata.namespace = Some("kube-system".to_owned());
+    removed.metadata.name = Some(REMOVED_NODES.to_owned());
+    if let Err(error) = client.create(&removed).await
+        && !error.is_already_exists()
+    {
+        return Err(error);
+    }
+
+    let patch = Patch::Merge(serde_json::json!({"data": {name: "removed"}}));
+    client.patch::<ConfigMap>("kube-system", REMOVED_NODES, patch).await.map(drop)
 }
 
 /// Deletes a Node. If its member was the store's leader, the others are electing a new one.
