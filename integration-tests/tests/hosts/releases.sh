@@ -27,7 +27,7 @@ trap clean_up EXIT
 
 print_logs() {
     echo "# logs of $(hostname)"
-    ironclad status || true
+    timeout 30 ironclad status || true
     journalctl --no-pager --output=short-precise --lines=60 --unit='ironclad*' --unit=upgrade-ironclad --grep='^(?!time=)'
     tail -n 60 /var/lib/ironclad/ironclad.log 2>/dev/null
 }

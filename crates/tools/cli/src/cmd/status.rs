@@ -88,6 +88,9 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
             )
         }
         None if data_dir.has_cluster() => {
+            if let Some(step) = upgrade::status::of_host(data_dir) {
+                bail!("the daemons are stopped during an upgrade of {}.", step.detail);
+            }
             bail!(
                 "the cluster in {dir} is stopped. Start it with '{}'.",
                 host::layout::start_command(data_dir)
