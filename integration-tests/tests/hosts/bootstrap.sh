@@ -117,6 +117,8 @@ test_cloud_init() {
 }
 
 add_user() {
+    # sudo looks up the hostname, and would wait for the DNS server each time.
+    echo "127.0.1.1 $HOSTNAME" >>/etc/hosts
     useradd --create-home admin
     echo 'admin ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/admin
     install -D /dev/stdin /home/admin/.ssh/authorized_keys
