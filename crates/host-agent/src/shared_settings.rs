@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use client::{Client, Patch};
 use daemon::{Channel, jitter};
-use host::apiserver_endpoints;
 use host::data_dir::DataDir;
 use host::facts::Role;
 use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
+use host::recorded_members;
 use host::settings::shared::{self, SharedSettings};
 use k8s_openapi::api::core::v1::ConfigMap;
+use membership::members;
 use serde_json::json;
 
 use crate::config::Config;
@@ -19,6 +20,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time between the restarts of two control-plane hosts, so that the store keeps its quorum.
 const RESTART_STAGGER: Duration = Duration::from_secs(15);
+
+/// How long a restart waits for a member that is down. The quorum is then lost for a moment.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(300);
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns when the cluster has changed a setting that this host follows.
 pub(crate) async fn wait_for_change(config: &Config, channel: Channel) {
@@ -41,9 +46,8 @@ pub(crate) async fn wait_for_change(config: &Config, channel: Channel) {
         tokio::time::sleep(jitter(POLL_INTERVAL)).await;
     }
 
-    let delay = restart_delay(config, &data_dir);
-    tracing::info!(?delay, "the cluster's settings changed, restarting the daemons soon");
-    tokio::time::sleep(delay).await;
+    tracing::info!("the cluster's settings changed, restarting the daemons soon");
+    wait_for_turn(config, &data_dir).await;
 }
 
 /// Whether the daemons run with the cluster's settings.
@@ -84,13 +88,25 @@ async fn sync(config: &Config, client: &Client, data_dir: &DataDir) -> anyhow::R
     Ok(if is_outdated { Outcome::MustRestart } else { Outcome::Current })
 }
 
-/// Gives each control-plane host its own turn, in the order of the API servers' URLs.
-fn restart_delay(config: &Config, data_dir: &DataDir) -> Duration {
-    if config.host.role == Role::Worker {
-        return Duration::ZERO;
-    }
+/// Waits for this control-plane host's turn, which follows from the order of the store's members,
+/// and then until the others work.
+async fn wait_for_turn(config: &Config, data_dir: &DataDir) {
+    let Some(own) = config.host.member_address.map(|address| address.to_string()) else { return };
+    let mut others = recorded_members::recorded_members(data_dir);
+    others.remove(&own);
 
-    let own = format!("https://{}", config.host.external_api_address(&config.cluster));
-    let earlier = apiserver_endpoints::saved_urls(data_dir).into_iter().filter(|url| *url < own);
-    earlier.map(|_| RESTART_STAGGER).sum()
+    let earlier = others.iter().filter(|address| **address < own);
+    tokio::time::sleep(earlier.map(|_| RESTART_STAGGER).sum()).await;
+
+    let others_work = async {
+        for address in others.iter().filter(|_| config.cluster.store_endpoints.is_empty()) {
+            let probe = || members::probe(data_dir, address.clone());
+            while !probe().await.state.is_ok_and(|state| state.has_leader) {
+                tokio::time::sleep(MEMBER_POLL_INTERVAL).await;
+            }
+        }
+    };
+    if tokio::time::timeout(MEMBER_TIMEOUT, others_work).await.is_err() {
+        tracing::warn!("restarting although another member of the store is down");
+    }
 }

@@ -60,7 +60,7 @@ sign() (
 # FORMAT is deb or tarball. The fastest compression costs less than the copies that it shortens.
 create_release() {
     local dir=$SCRATCH/releases/$1 root=$SCRATCH/package
-    mkdir -p "$dir" "$root"/{DEBIAN,usr/{bin,share/ironclad,libexec/ironclad}}
+    mkdir -p "$dir" "$root"/{DEBIAN,usr/{bin,share/ironclad/proto,libexec/ironclad}}
 
     # Each release needs a binary of another size.
     { cat && printf "\n#%$((10#${1//./}))s\n" ''; } >"$root/usr/bin/ironclad"
@@ -68,7 +68,7 @@ create_release() {
     install -m 755 /dev/stdin "$root/usr/libexec/ironclad/kubectl" <<<'#!/bin/false'
     echo "$1 $(stat -c %s "$root/usr/bin/ironclad")" >"$root/usr/share/ironclad/release"
     openssl pkey -in "$SCRATCH/trusted.key" -pubout -out "$root/usr/share/ironclad/release.pub"
-    touch "$root/usr/share/ironclad/only-in-$1"
+    touch "$root/usr/share/ironclad/proto/only-in-$1"
 
     if [[ " ${*:2} " == *" tarball "* ]]; then
         tar -C "$root" --transform "s/^usr/ironclad-$1-linux-$ARCH/" -c usr | gzip -1 >"$dir/ironclad-$1-linux-$ARCH.tar.gz"
@@ -109,7 +109,7 @@ check_release() {
     [ ! -e /usr/local/bin/ironclad ] || prefix=/usr/local
 
     read -r version size <$prefix/share/ironclad/release
-    test "$version $(echo $prefix/share/ironclad/only-in-*)" = "$1 $prefix/share/ironclad/only-in-$1"
+    test "$version $(echo $prefix/share/ironclad/proto/only-in-*)" = "$1 $prefix/share/ironclad/proto/only-in-$1"
     if [ $prefix = /usr ]; then
         test "$(dpkg-query --show --showformat '${db:Status-Status} ${Version}' ironclad)" = "installed $1"
         test -z "$(dpkg --verify ironclad)"

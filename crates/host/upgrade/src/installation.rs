@@ -33,11 +33,16 @@ const KEYS_DIR: &str = "release-keys";
 /// More keys would not fit into a report.
 const MAX_KEYS: usize = 16;
 
-/// The files and directories of a tarball, apart from the man pages.
-const TARBALL_PATHS: [&str; 7] = [
+/// The files and directories of a tarball, apart from the man pages. `share/ironclad` is not ours
+/// as a whole: with the prefix `~/.local`, it is also the data directory.
+const TARBALL_PATHS: [&str; 11] = [
     BINARY,
+    RELEASE_FILE,
+    PACKAGED_KEY,
     "libexec/ironclad",
-    "share/ironclad",
+    "share/ironclad/gateway-api",
+    "share/ironclad/proto",
+    "share/ironclad/snapshot-api",
     "share/doc/ironclad",
     "share/bash-completion/completions/ironclad",
     "share/fish/vendor_completions.d/ironclad.fish",
@@ -345,7 +350,8 @@ mod tests {
         let [prefix, new, saved] = [(); 3].map(|()| tempfile::tempdir().unwrap());
         write(prefix.path(), &[BINARY, "share/man/man1/ironclad-old.1.gz"], "old");
         write(prefix.path(), &["bin/other", "share/man/man1/other.1.gz"], "foreign");
-        write(new.path(), &[BINARY, "share/ironclad/added"], "new");
+        write(prefix.path(), &["share/ironclad/store/member"], "data");
+        write(new.path(), &[BINARY, "share/ironclad/proto/added"], "new");
         let before = contents(prefix.path());
 
         let installation = Installation::Tarball(prefix.path().to_owned());
@@ -354,7 +360,8 @@ mod tests {
         let expected = [
             "bin/ironclad new",
             "bin/other foreign",
-            "share/ironclad/added new",
+            "share/ironclad/proto/added new",
+            "share/ironclad/store/member data",
             "share/man/man1/other.1.gz foreign",
         ];
         assert_eq!(contents(prefix.path()), expected);

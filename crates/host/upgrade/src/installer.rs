@@ -91,6 +91,8 @@ impl Installer<'_> {
             _ if self.dir.saved().exists() => anyhow!("the installation was interrupted"),
             _ => {
                 if let Err(error) = self.save() {
+                    // The partial copy may have filled the disk, which the report needs too.
+                    let _best_effort = job::remove(&self.dir.saved().with_extension("new"));
                     let message = format!("cannot save its files, and changed nothing: {error:#}");
                     return self.report(Phase::Failed, &message);
                 }

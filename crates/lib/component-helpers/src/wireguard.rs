@@ -136,9 +136,10 @@ impl NodeState {
             let nodes = self.without_key.join(", ");
             problems.push(Problem {
                 cause: format!("no WireGuard key from {nodes}, so pod traffic is {effect}"),
-                advice: "Set cluster.pod_encryption on those nodes and restart them, or delete the \
+                advice:
+                    "Set cluster.pod_encryption on those nodes and restart them, or delete the \
                          nodes that are gone"
-                    .to_owned(),
+                        .to_owned(),
             });
         }
 

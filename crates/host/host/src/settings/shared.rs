@@ -62,6 +62,13 @@ impl SharedSettings {
         write_if_changed(&data_dir.shared_settings_file(), &json).map(drop)
     }
 
+    /// Has the host publish its given values again, because a restored store may have older ones.
+    pub fn forget_publication(&mut self) {
+        if let Some(given) = &mut self.given {
+            given.retain(|key, value| self.followed.get(key) != Some(value));
+        }
+    }
+
     /// Returns the values that replace the defaults of a host.
     pub(super) fn entries(&self, data_dir: &DataDir) -> Vec<Entry> {
         let source = Source::Recorded(data_dir.shared_settings_file());
@@ -83,16 +90,15 @@ impl SharedSettings {
     pub fn to_publish(&self, given: &Values, published: &Values) -> Values {
         let defaults = values_of(&ClusterConfig::default());
         let value_to_publish = |key: &str| {
-            let is_changed = match &self.given {
-                Some(before) => before.get(key) != given.get(key),
-                None => given.contains_key(key) && !JOIN_KEYS.contains(&key),
+            let current = published.get(key);
+            let change = match self.given.as_ref().map(|before| before.get(key)) {
+                // A host that joins does not overrule the cluster.
+                None => given.get(key).filter(|_| current.is_none() && !JOIN_KEYS.contains(&key)),
+                Some(before) if before == given.get(key) => None,
+                // If another host has published a value since, this one now follows it.
+                Some(before) => given.get(key).or(defaults.get(key).filter(|_| before == current)),
             };
-
-            if is_changed {
-                given.get(key).or(defaults.get(key))
-            } else {
-                self.followed.get(key).filter(|_| !published.contains_key(key))
-            }
+            change.or(self.followed.get(key).filter(|_| current.is_none()))
         };
 
         KEYS.into_iter()
@@ -193,6 +199,8 @@ mod tests {
             ("added", Some(""), disable, "", "", disable),
             ("removed", Some(fast), "", fast, fast, default),
             ("changed on another host", Some(fast), fast, default, default, ""),
+            ("removed to follow another host", Some(default), "", fast, fast, ""),
+            ("joins with another value", None, default, fast, fast, ""),
             ("never given here", Some(""), "", fast, default, ""),
             ("lost in a restore", Some(""), "", fast, "", fast),
         ] {
