@@ -121,7 +121,7 @@ add_user() {
     echo "127.0.1.1 $HOSTNAME" >>/etc/hosts
     useradd --create-home admin
     echo 'admin ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/admin
-    install -D /dev/stdin /home/admin/.ssh/authorized_keys
+    install -D /dev/stdin ~admin/.ssh/authorized_keys
 }
 
 # playbook OPTION...: prints the recap, and keeps the most verbose output.

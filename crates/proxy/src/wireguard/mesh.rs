@@ -25,6 +25,10 @@ const HANDSHAKE_VALIDITY: Duration = Duration::from_secs(210);
 /// How long each of a node's endpoints is tried. WireGuard repeats a handshake every five seconds.
 const ENDPOINT_ATTEMPT: Duration = Duration::from_secs(6);
 
+/// How long a node's change of key is awaited, and how soon that wait may begin again.
+const KEY_CHANGE_WAIT: Duration = Duration::from_secs(15);
+const KEY_CHANGE_COOLDOWN: Duration = Duration::from_secs(300);
+
 /// Consecutive missed pings after which a relay is no longer used.
 const RELAY_MISSES_MAX: u8 = 3;
 
@@ -78,8 +82,12 @@ struct History {
     endpoint: Option<SocketAddr>,
     /// The address from which its authenticated packets arrive.
     proven_address: Option<IpAddr>,
-    /// The bytes received at the last observation. `None` if the endpoint was set since.
+    /// The key of the peer that was last observed.
+    key: Option<PublicKey>,
+    /// The bytes that peer had received. `None` if the endpoint was set since.
     received_bytes: Option<u64>,
+    /// When the last wait for a change of its key began.
+    key_change_awaited_at: Option<Duration>,
     published_endpoints: Vec<SocketAddr>,
     attempts: usize,
     next_attempt_at: Duration,
@@ -89,7 +97,12 @@ struct History {
 }
 
 impl History {
-    fn observe(&mut self, peer: &PeerState, now: Now) {
+    fn observe(&mut self, key: PublicKey, peer: &PeerState, now: Now) {
+        // Another peer's counter would pass for packets from the endpoint that this node has set.
+        if self.key.replace(key) != Some(key) {
+            self.received_bytes = None;
+        }
+
         if peer.handshake_s != 0 && peer.handshake_s != self.handshake_s {
             let age = Duration::from_secs((now.unix_s - peer.handshake_s).try_into().unwrap_or(0));
             self.direct_until = now.monotonic + HANDSHAKE_VALIDITY.saturating_sub(age);
@@ -109,6 +122,12 @@ impl History {
 
         self.received_bytes = Some(peer.received_bytes);
         self.endpoint = peer.endpoint.or(self.endpoint);
+    }
+
+    /// Returns whether to poll quickly for the node's next key. A node may announce one forever.
+    fn awaits_key_change(&mut self, now: Now) -> bool {
+        self.key_change_awaited_at.take_if(|since| now.monotonic >= *since + KEY_CHANGE_COOLDOWN);
+        now.monotonic < *self.key_change_awaited_at.get_or_insert(now.monotonic) + KEY_CHANGE_WAIT
     }
 
     fn is_direct(&self, now: Now) -> bool {
@@ -180,8 +199,10 @@ impl Mesh {
                 ..History::default()
             });
 
-            if let Some(peer) = active_key(member, peers).and_then(|key| peers.get(&key)) {
-                history.observe(peer, now);
+            if let Some((key, peer)) =
+                active_key(member, peers).and_then(|it| peers.get_key_value(&it))
+            {
+                history.observe(*key, peer, now);
             }
         }
     }
@@ -241,16 +262,14 @@ impl Mesh {
             // A peer without addresses can only complete the handshake that shows the key in use.
             if let Some(next_key) = member.next_key.filter(|next_key| *next_key != key) {
                 plan.peers.entry(next_key).or_default();
-                plan.awaits_key_change |= is_direct;
+                plan.awaits_key_change |= is_direct && history.awaits_key_change(now);
             }
 
             if has_path || is_enforced {
                 let proven_address = history.proven_address.filter(|_| is_direct);
-                let has_proof =
-                    proven_address.is_some_and(|ip| member.addresses.first() == Some(&ip));
+                let has_proof = |ip: &IpAddr| member.is_relay || proven_address == Some(*ip);
                 let mut addresses = member.addresses.clone();
-                addresses
-                    .retain(|ip| (member.is_relay || has_proof) && !local.addresses.contains(ip));
+                addresses.retain(|ip| has_proof(ip) && !local.addresses.contains(ip));
 
                 plan.add_routes(member, &addresses, relay_key.unwrap_or(key), mtu);
                 plan.encrypted_nodes.insert(name.clone());

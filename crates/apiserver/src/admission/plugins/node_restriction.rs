@@ -340,6 +340,13 @@ fn admit_node(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     }
     check_wireguard_keys(attrs, node)?;
 
+    // With a finalizer, a compromised node would outlast its deletion.
+    let finalizers = &attrs.object["metadata"]["finalizers"];
+    let old_finalizers = attrs.old.map_or(&[][..], |old| old["metadata"]["finalizers"].items());
+    if finalizers.items().iter().any(|finalizer| !old_finalizers.contains(finalizer)) {
+        return Err(Denial(format!("node {node:?} is not allowed to add finalizers")));
+    }
+
     let Some(old) = attrs.old else {
         let forbidden = forbidden_labels(&attrs.object["metadata"]["labels"], &Value::Null);
         if forbidden.is_empty() {

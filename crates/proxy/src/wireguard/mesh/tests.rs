@@ -168,6 +168,7 @@ fn next_key_takes_over_at_its_first_handshake() {
     simulation.handshake(3, "192.0.2.3");
     assert_eq!(simulation.sender_of("10.244.3.0/24"), Some(3));
     assert!(simulation.after(1).awaits_key_change);
+    assert!(!simulation.after(20).awaits_key_change, "a node can make its peers poll forever");
 
     simulation.handshake(33, "192.0.2.3");
     assert_eq!(simulation.sender_of("10.244.3.0/24"), Some(33));

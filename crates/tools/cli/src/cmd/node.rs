@@ -115,6 +115,13 @@ pub(crate) fn main(command: &NodeCommand) -> anyhow::Result<()> {
             }
             NodeCommand::Delete(args) => {
                 check_removable(&session, nodes).await?;
+
+                // A compromised node can hold up its drain, and must then be deleted directly.
+                for node in nodes {
+                    let recorded = record_removal(client, node).await;
+                    recorded.context("cannot keep the node from registering again")?;
+                }
+
                 cordon_all(client, nodes).await?;
                 for node in nodes {
                     drain_node(&session, node, args).await?;
@@ -143,7 +150,6 @@ async fn check_removable(session: &Session, names: &[String]) -> anyhow::Result<
 /// Deletes a node and, on a control-plane host, removes its store member.
 async fn remove(client: &Client, name: &str, data_dir: Option<&DataDir>) -> anyhow::Result<()> {
     let node = client.get::<Node>("", name).await?;
-    record_removal(client, name).await.context("cannot keep the node from registering again")?;
 
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     let mut internal = addresses.filter(|address| address.type_ == "InternalIP");
