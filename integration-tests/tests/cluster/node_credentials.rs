@@ -319,7 +319,7 @@ async fn stop_working_when_the_node_is_deleted(fixture: Fixture) -> anyhow::Resu
 
     // A finalizer must not keep the credentials alive.
     let finalizer = Patch::Merge(json!({"metadata": {"finalizers": ["example.com/stay"]}}));
-    node.patch::<Node>("", "n1", finalizer).await?;
+    fixture.admin.patch::<Node>("", "n1", finalizer).await?;
     fixture.admin.delete::<Node>("", "n1", DeleteOptions::default()).await?;
     fixture.create_pod("later").await?;
 
