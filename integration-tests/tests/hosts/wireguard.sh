@@ -355,9 +355,9 @@ fail_over() {
 }
 
 remove_node() {
-    # The node keeps its pod and its interface, and holds on to its Node.
+    # The node keeps its pod and its interface, and a finalizer keeps its Node.
     is_received "$(pod_net n4)" "${ipv4[n4]}" n1
-    prints patched as_node n4 patch node n4 --type merge --patch '{"metadata": {"finalizers": ["example.com/stay"]}}'
+    kubectl patch node n4 --type merge --patch '{"metadata": {"finalizers": ["example.com/stay"]}}'
     on n4 systemctl stop ironclad
     kubectl delete node n4 --wait=false
 
