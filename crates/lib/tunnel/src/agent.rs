@@ -177,8 +177,16 @@ struct Attempts {
     /// Whether an attempt, or the backoff after it, is in progress.
     is_busy: bool,
     backoff: Backoff,
-    /// The server that the last attempt reached, or its error.
-    last: Option<Result<ServerId, String>>,
+    last: Option<Outcome>,
+}
+
+/// How an attempt ended.
+enum Outcome {
+    Reached(ServerId),
+    /// The message goes into the Node's `TunnelUnavailable` condition.
+    Failed {
+        message: String,
+    },
 }
 
 impl Default for Attempts {
@@ -201,7 +209,7 @@ impl State {
         if self.servers.is_empty() {
             let is_connected = |url: &String| {
                 let last = self.attempts.get(url).and_then(|attempts| attempts.last.as_ref());
-                matches!(last, Some(Ok(server)) if self.connected.contains(server))
+                matches!(last, Some(Outcome::Reached(server)) if self.connected.contains(server))
             };
             return configured.iter().filter(|url| !is_connected(url)).cloned().collect();
         }
@@ -240,8 +248,10 @@ impl State {
         }
 
         let attempts = self.attempts.entry(url.to_owned()).or_default();
-        let outcome = result.map(|it| it.server.clone()).map_err(|error| format!("{error:#}"));
-        attempts.last = Some(outcome);
+        attempts.last = Some(match result {
+            Ok(handshake) => Outcome::Reached(handshake.server.clone()),
+            Err(error) => Outcome::Failed { message: format!("{error:#}") },
+        });
         attempts.backoff.delay()
     }
 
@@ -266,7 +276,7 @@ impl State {
         };
 
         let describe = |url: &String| match self.attempts.get(url).and_then(|it| it.last.as_ref()) {
-            Some(Err(error)) => format!("{url} ({error})"),
+            Some(Outcome::Failed { message }) => format!("{url} ({message})"),
             _ => url.clone(),
         };
         let described: Vec<String> = urls.iter().map(describe).collect();
