@@ -9,12 +9,13 @@ mod integrity;
 mod rewrite;
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io;
 use std::ops::Bound;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use daemon::{Disk as _, SystemDisk};
@@ -51,6 +52,10 @@ const KEY_BYTES: usize = 1 + REVISION_BYTES;
 const CACHE_BYTES: u64 = 16 << 20;
 const STATE_DIR: &str = "state";
 const MARK_FILE: &str = "state.mark";
+
+/// Closing a database waits up to ten seconds for its background tasks.
+const CLOSE_POLLS: u32 = 5000;
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Number of blocks per write batch during a rebuild or compaction.
 const BATCH_BLOCKS: usize = 64;
@@ -159,7 +164,11 @@ impl DiskBackend {
     /// # Errors
     /// Fails on disk errors.
     pub fn recreate(&mut self) -> Result<(), BackendError> {
-        *self.db.get_mut() = None;
+        if let Some(db) = self.db.get_mut().take()
+            && let Err(error) = close_database(db, &self.dir)
+        {
+            tracing::warn!(%error, "failed to close the state before replacing it");
+        }
         *self.rewrite.get_mut() = RewriteState::default();
         self.integrity = Integrity::Unusable;
         if self.dir.is_dir() {
@@ -580,10 +589,10 @@ impl DiskBackend {
             return Ok(());
         }
 
-        // Dropping the database stops its background thread, so the files no longer change.
         db.flush()?;
-        drop(db);
-        self.rewrite.lock().move_into_place(&self.dir)?;
+        let mut rewrite = self.rewrite.lock();
+        close_database(db, rewrite.active_dir().unwrap_or(&self.dir))?;
+        rewrite.move_into_place(&self.dir)?;
         sync_recursive(&self.dir)?;
         Ok(integrity::mark_closed(&self.dir, &self.mark_file, self.integrity)?)
     }
@@ -687,6 +696,28 @@ fn open_database(path: &Path) -> sled::Result<sled::Db> {
         .mode(sled::Mode::HighThroughput)
         .flush_every_ms(Some(1000))
         .open()
+}
+
+/// Closes the database in `path`, and waits until its files no longer change.
+///
+/// sled's thread pool outlives the database, and deletes blobs after it has reported a flush as
+/// complete. Its tasks share the lock on the main file, so they are finished when that is free.
+fn close_database(db: sled::Db, path: &Path) -> io::Result<()> {
+    drop(db);
+
+    let main_file = File::open(path.join("db"))?;
+    for _ in 0..CLOSE_POLLS {
+        match main_file.try_lock() {
+            Ok(()) => return main_file.unlock(),
+            Err(TryLockError::WouldBlock) => std::thread::sleep(CLOSE_POLL_INTERVAL),
+            Err(TryLockError::Error(error)) => return Err(error),
+        }
+    }
+
+    Err(io::Error::new(
+        io::ErrorKind::TimedOut,
+        "the database is still writing after it was closed",
+    ))
 }
 
 fn block_key(family: u8, at: Revision) -> [u8; KEY_BYTES] {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use daemon::{Disk as _, SystemDisk};
 
-use super::{BackendError, DiskBackend, open_database};
+use super::{BackendError, DiskBackend, close_database, open_database};
 
 /// The outcome of a rewrite after which the backend is intact.
 #[derive(Debug)]
@@ -67,6 +67,11 @@ impl PartialCopy {
 }
 
 impl RewriteState {
+    /// Returns the subdirectory with the files in use, once a rewrite has finished.
+    pub(super) fn active_dir(&self) -> Option<&Path> {
+        self.active_dir.as_deref()
+    }
+
     /// Repeats a write in the copy, if there is one.
     pub(super) fn mirror(&mut self, batch: &sled::Batch) {
         if let Some(copy) = self.copy.as_mut().filter(|copy| copy.error.is_none()) {
@@ -77,7 +82,7 @@ impl RewriteState {
     /// Deletes an unfinished copy.
     pub(super) fn discard_copy(&mut self) -> io::Result<()> {
         let Some(PartialCopy { db, dir, .. }) = self.copy.take() else { return Ok(()) };
-        drop(db);
+        close_database(db, &dir)?;
         std::fs::remove_dir_all(dir)
     }
 
@@ -134,9 +139,12 @@ impl DiskBackend {
 
         // Closing the old database flushes it, which readers need not wait for.
         let old = self.db.write().replace(copy.db);
-        drop(old);
+        let old_dir = state.active_dir.replace(copy.dir.clone());
+        if let Some(old) = old {
+            close_database(old, old_dir.as_ref().unwrap_or(&self.dir))?;
+        }
 
-        delete_all_except(&self.dir, state.active_dir.insert(copy.dir))?;
+        delete_all_except(&self.dir, &copy.dir)?;
         Ok(true)
     }
 }
