@@ -40,6 +40,9 @@ pub const RELEASE_HEADER: &str = "ironclad-release";
 /// The etcd API itself limits a range only by key count.
 pub const RANGE_BYTES_HEADER: &str = "ironclad-range-bytes";
 
+/// Request metadata of `KV.Range`: the client does not read `count`, so the range ends with the page.
+pub const SKIP_COUNT_HEADER: &str = "ironclad-skip-count";
+
 /// Names the formats of the files that this release writes. A release with another name may be
 /// unable to read them.
 #[must_use]

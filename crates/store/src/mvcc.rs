@@ -33,7 +33,7 @@ pub use index::{KeyIndex, KeyVersion, LARGE_BYTES, Revision};
 pub use key_range::KeyRange;
 pub use lease::Leases;
 pub use op::Op;
-pub use range::RangeResult;
+pub use range::{PageOptions, RangeResult};
 
 use range::RevisionWindow;
 use txn::WriteTxn;
@@ -246,19 +246,18 @@ impl MvccStore {
         backend: &dyn Backend,
         request: &RangeRequest,
     ) -> Result<RangeResponse, Error> {
-        let mut response = self.find(request, usize::MAX)?.finish(backend)?;
+        let mut response = self.find(request, PageOptions::default())?.finish(backend)?;
         response.header = Some(self.header());
         Ok(response)
     }
 
-    /// Looks up a range without loading evicted values. A result in key order ends with the key
-    /// that reaches `bytes_max`.
+    /// Looks up a range without loading evicted values.
     ///
     /// # Errors
     /// Fails if the revision is compacted or in the future.
-    pub fn find(&self, request: &RangeRequest, bytes_max: usize) -> Result<RangeResult, Error> {
+    pub fn find(&self, request: &RangeRequest, options: PageOptions) -> Result<RangeResult, Error> {
         let window = RevisionWindow { current: self.revision, compacted: self.compacted };
-        range::find_page(&self.index, window, request, bytes_max)
+        range::find_page(&self.index, window, request, options)
     }
 
     /// Serves a read-only transaction.

@@ -35,7 +35,8 @@ use crate::error::RequestError;
 use crate::lessor::Lessor;
 use crate::membership::{Identity, Membership, MembershipChange};
 use crate::mvcc::{
-    Backend as _, Error, MvccStore, Op, RangeResult, Reply, Revision, RevisionEvents, validate,
+    Backend as _, Error, MvccStore, Op, PageOptions, RangeResult, Reply, Revision, RevisionEvents,
+    validate,
 };
 use crate::proposal::Proposer;
 use crate::raft::request::{RaftRequest, ReplySender};
@@ -330,10 +331,10 @@ impl Server {
         proposer: &Proposer,
         request: &RangeRequest,
     ) -> Result<RangeResponse, RequestError> {
-        self.range_page(proposer, request, usize::MAX)
+        self.range_page(proposer, request, PageOptions::default())
     }
 
-    /// Like `range`, but ends a response in key order after about `bytes_max` and sets `more`.
+    /// Like `range`, with Ironclad's `options`.
     ///
     /// # Errors
     /// Fails under the same conditions as `range`.
@@ -341,9 +342,9 @@ impl Server {
         &self,
         proposer: &Proposer,
         request: &RangeRequest,
-        bytes_max: usize,
+        options: PageOptions,
     ) -> Result<RangeResponse, RequestError> {
-        let (result, header) = self.find(proposer, request, bytes_max)?;
+        let (result, header) = self.find(proposer, request, options)?;
         let mut response = if result.is_in_memory() {
             result.finish(&())?
         } else {
@@ -351,7 +352,7 @@ impl Server {
             // from here on, so repeat the lookup under it.
             let _rebuild_guard = self.rebuild_lock.read();
             let _backend_guard = self.backend.read_guard();
-            match self.find(proposer, request, bytes_max)?.0.finish(&*self.backend) {
+            match self.find(proposer, request, options)?.0.finish(&*self.backend) {
                 Err(_) if self.backend.is_closed() => return Err(RequestError::Stopped),
                 finished => finished?,
             }
@@ -365,11 +366,11 @@ impl Server {
         &self,
         proposer: &Proposer,
         request: &RangeRequest,
-        bytes_max: usize,
+        options: PageOptions,
     ) -> Result<(RangeResult, ResponseHeader), RequestError> {
         let applied = self.applied.read();
         applied.auth.authorize_read(proposer, &request.key, &request.range_end)?;
-        Ok((applied.mvcc.find(request, bytes_max)?, applied.mvcc.header()))
+        Ok((applied.mvcc.find(request, options)?, applied.mvcc.header()))
     }
 
     /// Serves a read-only transaction.

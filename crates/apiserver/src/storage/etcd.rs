@@ -46,6 +46,9 @@ pub(super) const MAX_MESSAGE_BYTES: usize = 256 << 20;
 /// Request metadata that asks our store to end a range after this many bytes. etcd ignores it.
 const RANGE_BYTES_HEADER: &str = "ironclad-range-bytes";
 
+/// Request metadata that asks our store not to count the keys after a page. etcd ignores it.
+const SKIP_COUNT_HEADER: &str = "ironclad-skip-count";
+
 /// Request metadata that makes an etcd member end the watch when it loses its leader.
 pub(super) const REQUIRE_LEADER_HEADER: &str = "hasleader";
 
@@ -297,26 +300,32 @@ impl Etcd {
     /// one if that is 0.
     ///
     /// The page may be shorter although more keys follow, so read ranges through `Pager`.
+    /// `known_count` is the number of keys in the range, if an earlier page has reported it.
     pub(super) async fn page(
         &self,
         start: Bytes,
         end: Bytes,
         limit: i64,
         revision: i64,
+        known_count: Option<i64>,
     ) -> Result<Page, StoreError> {
         let request =
             RangeRequest { key: start, range_end: end, limit, revision, ..RangeRequest::default() };
         let mut request = Request::new(request);
         request.metadata_mut().insert(RANGE_BYTES_HEADER, PAGE_BYTES.into());
+        if known_count.is_some() {
+            request.metadata_mut().insert(SKIP_COUNT_HEADER, 1.into());
+        }
 
         let response = self.range(request).await?;
+        let count = known_count.unwrap_or(response.count);
         let returned = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
         let page_revision =
             if revision > 0 { revision } else { response.header.unwrap_or_default().revision };
         Ok(Page {
             revision: page_revision,
             items: response.kvs.into_iter().map(to_stored).collect(),
-            remaining: if response.more { (response.count - returned).max(1) } else { 0 },
+            remaining: if response.more { (count - returned).max(1) } else { 0 },
         })
     }
 

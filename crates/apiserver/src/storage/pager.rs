@@ -70,7 +70,10 @@ impl<'a> Pager<'a> {
             let keys = self.page_keys.min(max_keys);
             let limit = i64::try_from(keys).unwrap_or(i64::MAX);
 
-            match self.etcd.page(self.start.clone(), self.end.clone(), limit, self.revision).await {
+            let start = self.start.clone();
+            let page =
+                self.etcd.page(start, self.end.clone(), limit, self.revision, self.remaining);
+            match page.await {
                 Err(StoreError::TooLarge) if keys > 1 => {}
                 // A small page times out because the store is down, not because of its size.
                 Err(StoreError::Timeout) if keys > FIRST_PAGE_KEYS => {}

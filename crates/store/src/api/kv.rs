@@ -14,7 +14,7 @@ use wire::store::{TxnOutcome, TxnsRequest, TxnsResponse};
 use super::Services;
 use super::errors::{mvcc_status, unexpected_reply};
 use crate::error::RequestError;
-use crate::mvcc::{Error, Op, Reply, validate};
+use crate::mvcc::{Error, Op, PageOptions, Reply, validate};
 
 /// Maximum number of transactions in a batch.
 const BATCH_TXNS_MAX: usize = 128;
@@ -27,7 +27,11 @@ impl Kv for Services {
     ) -> Result<Response<RangeResponse>, Status> {
         let proposer = self.authenticate_request(&request).await?;
         let bytes_max = request.metadata().get(crate::RANGE_BYTES_HEADER);
-        let bytes_max = bytes_max.and_then(|value| value.to_str().ok()?.parse().ok());
+        let options = PageOptions {
+            bytes_max: bytes_max.and_then(|value| value.to_str().ok()?.parse().ok()),
+            skips_count: request.metadata().contains_key(crate::SKIP_COUNT_HEADER),
+        };
+
         let request = request.into_inner();
         validate::validate_range(&request).map_err(mvcc_status)?;
 
@@ -36,8 +40,7 @@ impl Kv for Services {
             self.server.linearizable_read().await?;
         }
 
-        let mut response =
-            self.server.range_page(&proposer, &request, bytes_max.unwrap_or(usize::MAX))?;
+        let mut response = self.server.range_page(&proposer, &request, options)?;
         self.server.fill_header(&mut response.header);
         Ok(Response::new(response))
     }

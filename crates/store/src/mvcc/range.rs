@@ -19,6 +19,16 @@ pub struct RevisionWindow {
     pub compacted: i64,
 }
 
+/// Ironclad's additions to a range request, for clients that read a large range in pages.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PageOptions {
+    /// Ends a result in key order with the key that brings it to this size.
+    pub bytes_max: Option<usize>,
+    /// Leaves the keys after the page out of `count`. Counting them for every page would make a
+    /// whole read quadratic.
+    pub skips_count: bool,
+}
+
 /// The result of a range lookup, before evicted values are loaded.
 #[derive(Debug, Default)]
 pub struct RangeResult {
@@ -69,10 +79,10 @@ pub fn find(
     window: RevisionWindow,
     request: &RangeRequest,
 ) -> Result<RangeResult, Error> {
-    find_page(index, window, request, usize::MAX)
+    find_page(index, window, request, PageOptions::default())
 }
 
-/// Like [`find`], but ends a result in key order with the key that brings it to `bytes_max`.
+/// Like [`find`], with Ironclad's `options`.
 ///
 /// # Errors
 /// When the revision is compacted or in the future.
@@ -80,7 +90,7 @@ pub fn find_page(
     index: &KeyIndex,
     window: RevisionWindow,
     request: &RangeRequest,
-    bytes_max: usize,
+    options: PageOptions,
 ) -> Result<RangeResult, Error> {
     let revision = if request.revision <= 0 { window.current } else { request.revision };
     if revision > window.current {
@@ -110,6 +120,10 @@ pub fn find_page(
     let mut bytes = 0;
 
     for (key, version) in live {
+        if options.skips_count && kvs.len() >= fetch_limit {
+            break;
+        }
+
         total += 1;
         if !matches_revision_filter(request, version) || kvs.len() >= fetch_limit {
             continue;
@@ -125,7 +139,8 @@ pub fn find_page(
 
         bytes += key.len() + if needs_value { version.size as usize } else { 0 };
         // Once the byte budget is reached, lower the limit to end the page here.
-        if bytes >= bytes_max && order.is_none() && kvs.len() < limit {
+        let is_full = options.bytes_max.is_some_and(|bytes_max| bytes >= bytes_max);
+        if is_full && order.is_none() && kvs.len() < limit {
             limit = kvs.len();
             fetch_limit = limit + 1;
         }

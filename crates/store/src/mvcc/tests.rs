@@ -253,8 +253,18 @@ fn range_page_ends_at_the_byte_limit_and_reports_more() {
     {
         let request =
             RangeRequest { key: "a".into(), range_end: "z".into(), limit, ..Default::default() };
-        let page = mvcc.find(&request, max_bytes).unwrap().finish(&()).unwrap();
+        let read = |skips_count| {
+            let options = PageOptions { bytes_max: Some(max_bytes), skips_count };
+            mvcc.find(&request, options).unwrap().finish(&()).unwrap()
+        };
+
+        let page = read(false);
         assert_eq!((page.kvs.len(), page.more, page.count), (keys, more, 4), "{max_bytes} bytes");
+
+        // Without a count, the scan ends one key after the page.
+        let uncounted = read(true);
+        assert_eq!((uncounted.kvs, uncounted.more), (page.kvs, more));
+        assert_eq!(usize::try_from(uncounted.count), Ok(keys + usize::from(more)));
     }
 }
 
