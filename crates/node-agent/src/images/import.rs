@@ -29,8 +29,8 @@ const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 const NAME_ANNOTATION: &str = "io.containerd.image.name";
 const SHORT_NAME_ANNOTATION: &str = "org.opencontainers.image.ref.name";
 
-/// The demo web server's image.
-pub const DEMO_IMAGE: &str = concat!("docker.io/ironclad/demo:", env!("CARGO_PKG_VERSION"));
+/// The demo web server's image. Users' manifests name the tag, so it does not follow the release.
+pub const DEMO_IMAGE: &str = "docker.io/ironclad/demo:0.1.0";
 
 /// An image archive: blobs, and the image names that refer to them.
 #[derive(Debug, Default)]

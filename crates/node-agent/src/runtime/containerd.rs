@@ -16,8 +16,9 @@ use tonic::{Request, Status};
 /// containerd's namespace for Kubernetes.
 pub const NAMESPACE: &str = "k8s.io";
 
-/// The pause image that the embedded containerd is configured with.
-pub const PAUSE_IMAGE: &str = concat!("docker.io/ironclad/pause:", env!("CARGO_PKG_VERSION"));
+/// The pause image that the embedded containerd is configured with. Its tag does not follow the
+/// release, as upstream's does not.
+pub const PAUSE_IMAGE: &str = "docker.io/ironclad/pause:0.1.0";
 
 /// Builds a request in containerd's `k8s.io` namespace, under `lease` if given.
 pub(crate) fn with_namespace<T>(message: T, lease: Option<&str>) -> Request<T> {
