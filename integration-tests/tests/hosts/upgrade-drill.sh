@@ -95,14 +95,14 @@ is_replaced() {
 }
 
 prepare_releases
-create_release 0.0.9 deb tarball <"$SCRATCH/binary"
-create_release 0.1.0 deb tarball <"$SCRATCH/binary"
+create_release 0.1.9 deb tarball <"$SCRATCH/binary"
+create_release 0.2.0 deb tarball <"$SCRATCH/binary"
 # The store and the API server of this one work, but its scheduler does not start.
-LC_ALL=C sed 's|ironclad-scheduler --plan|ironclad-scheduler --oops|' "$SCRATCH/binary" | create_release 0.1.1 deb tarball
+LC_ALL=C sed 's|ironclad-scheduler --plan|ironclad-scheduler --oops|' "$SCRATCH/binary" | create_release 0.2.1 deb tarball
 
 for number in 4 5; do put_behind_nat $number; done
-for host in n1 n2 n4; do install_release $host 0.0.9 deb; done
-for host in n3 n5; do install_release $host 0.0.9 tarball; done
+for host in n1 n2 n4; do install_release $host 0.1.9 deb; done
+for host in n3 n5; do install_release $host 0.1.9 tarball; done
 for host in "${hosts[@]}"; do add_wireguard_go "$host"; done
 
 # Everything on the switch's ports, except the downloads of the releases and the TLS of the API and the store.
@@ -129,19 +129,19 @@ visitor=$!
 writer=$!
 
 echo "# [${SECONDS}s] the upgrade outlives its command"
-on n1 ironclad cluster upgrade $RELEASES/0.1.0 --batch-size 2 >"$SCRATCH/output" 2>&1 &
+on n1 ironclad cluster upgrade $RELEASES/0.2.0 --batch-size 2 >"$SCRATCH/output" 2>&1 &
 WAIT_SECONDS=600 eventually prints 'n1: installing' cat "$SCRATCH/output"
 on n1 pkill -KILL --full '^ironclad cluster upgrade'
 cat "$SCRATCH/output"
-prints 'upgrade .*the upgrade to 0.1.0 is running: at n1' cat < <(on n5 ironclad status || true)
+prints 'upgrade .*the upgrade to 0.2.0 is running: at n1' cat < <(on n5 ironclad status || true)
 run on n2 ironclad cluster upgrade | tee "$SCRATCH/output"
-prints 'The upgrade to 0.1.0 is complete' cat "$SCRATCH/output"
-all_run 0.1.0
+prints 'The upgrade to 0.2.0 is complete' cat "$SCRATCH/output"
+all_run 0.2.0
 
 echo "# [${SECONDS}s] a broken release stops at the first host"
-rejects 'has failed: n1: rolled back to 0.1.0: .*ironclad-scheduler' on n3 ironclad cluster upgrade $RELEASES/0.1.1
-all_run 0.1.0
-rejects 'the upgrade to 0.1.1 has failed' on n2 ironclad status
+rejects 'has failed: n1: rolled back to 0.2.0: .*ironclad-scheduler' on n3 ironclad cluster upgrade $RELEASES/0.2.1
+all_run 0.2.0
+rejects 'the upgrade to 0.2.1 has failed' on n2 ironclad status
 run on n2 ironclad cluster upgrade --abort
 
 kill $visitor

@@ -21,11 +21,11 @@ as_worker() {
 }
 
 prepare_releases
-create_release 0.0.9 $format <"$SCRATCH/binary"
-create_release 0.1.0 $format <"$SCRATCH/binary"
-create_release 0.1.1 $format <<<'not a program'
+create_release 0.1.9 $format <"$SCRATCH/binary"
+create_release 0.2.0 $format <"$SCRATCH/binary"
+create_release 0.2.1 $format <<<'not a program'
 # This one stops the daemons, and then hangs.
-create_release 0.1.2 $format <<'SCRIPT'
+create_release 0.2.2 $format <<'SCRIPT'
 #!/bin/sh
 [ ! -e /usr/bin/ironclad-host ] || ln -f /usr/bin/ironclad /usr/bin/ironclad-host
 pkill -KILL -f '^[^ ]*ironclad(-host)? up'
@@ -33,7 +33,7 @@ touch /hangs
 exec sleep 1000
 SCRIPT
 
-for host in n1 n2; do install_release $host 0.0.9 $format; done
+for host in n1 n2; do install_release $host 0.1.9 $format; done
 [ $format != deb ] || on n2 apt-mark hold ironclad
 run on n1 ironclad "${start[@]}" --no-node
 # shellcheck disable=SC2046
@@ -43,25 +43,25 @@ on n1 wait_until_ready pod/web
 before=$(containers)
 
 echo "# a dry run changes nothing"
-eventually prints 'step 2: n2 \(worker\), 0.0.9 to 0.1.0' upgrade $RELEASES/0.1.0 --dry-run
+eventually prints 'step 2: n2 \(worker\), 0.1.9 to 0.2.0' upgrade $RELEASES/0.2.0 --dry-run
 fails on n1 ironclad get -n kube-public configmap ironclad-upgrade
 
 echo "# releases that are not what the key has signed"
-sign 0.1.1 foreign
-rejects 'n2: the release is not signed with a key that it trusts' upgrade $RELEASES/0.1.1
-sign 0.1.1 trusted
-cp -r "$SCRATCH"/releases/{0.1.1,changed}
+sign 0.2.1 foreign
+rejects 'n2: the release is not signed with a key that it trusts' upgrade $RELEASES/0.2.1
+sign 0.2.1 trusted
+cp -r "$SCRATCH"/releases/{0.2.1,changed}
 echo >>"$(echo "$SCRATCH"/releases/changed/ironclad*)"
 rejects 'does not have the signed checksum' upgrade $RELEASES/changed
 
 echo "# a binary that cannot start"
-rejects 'has failed: n1: rolled back to 0.0.9' upgrade $RELEASES/0.1.1
-all_run 0.0.9
-rejects 'upgrade .*the upgrade to 0.1.1 has failed: n1' on n2 ironclad status
+rejects 'has failed: n1: rolled back to 0.1.9' upgrade $RELEASES/0.2.1
+all_run 0.1.9
+rejects 'upgrade .*the upgrade to 0.2.1 has failed: n1' on n2 ironclad status
 prints '-upgrade.tar.gz' on n1 ironclad backup list
 
 echo "# a host checks the signature itself, whatever the plan says"
-sign 0.1.1 foreign
+sign 0.2.1 foreign
 on n1 ironclad get -n kube-public configmap ironclad-upgrade -o 'jsonpath={.data.plan}' | python3 -c '
 import base64, json, sys
 plan = json.load(sys.stdin)
@@ -69,7 +69,7 @@ plan.update(id="forged", stage={"Turn": {"role": "worker", "hosts": ["n2"]}})
 plan["goal"]["Install"]["release"]["signature"] = base64.b64encode(open(sys.argv[1], "rb").read()).decode()
 metadata = {"namespace": "kube-public", "name": "ironclad-upgrade"}
 json.dump({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"plan": json.dumps(plan)}}, sys.stdout)
-' "$SCRATCH/releases/0.1.1/SHA256SUMS.sig" >"$SCRATCH/plan.json"
+' "$SCRATCH/releases/0.2.1/SHA256SUMS.sig" >"$SCRATCH/plan.json"
 on n1 ironclad delete -n kube-public configmap ironclad-upgrade
 on n1 ironclad apply -f - <"$SCRATCH/plan.json"
 rejects 'has failed: n2: the release is not signed with a key that it trusts' upgrade
@@ -84,36 +84,36 @@ head -c 5 /dev/zero | prints 'grpc-status: 7' on n2 as_worker /ironclad.api.v1.B
     --header 'Content-Type: application/grpc' --data-binary @-
 
 echo "# a release that hangs with the daemons stopped"
-rejects 'n1: rolled back to 0.0.9: ironclad did not finish within 5s' upgrade $RELEASES/0.1.2 --host-timeout 5s
-all_run 0.0.9
+rejects 'n1: rolled back to 0.1.9: ironclad did not finish within 5s' upgrade $RELEASES/0.2.2 --host-timeout 5s
+all_run 0.1.9
 
 if [ "$1" = one-unit ]; then
     echo "# and an installer that is killed meanwhile"
     on n1 rm /hangs
-    rejects 'n1: rolled back to 0.0.9: the installation was interrupted' upgrade $RELEASES/0.1.2 &
+    rejects 'n1: rolled back to 0.1.9: the installation was interrupted' upgrade $RELEASES/0.2.2 &
     command=$!
     eventually on n1 test -e /hangs
     prints enabled on n1 systemctl is-enabled upgrade-ironclad
     old_binary=/var/lib/ironclad/upgrade/installer
-    rejects 'upgrade .*this host: restarting with 0.1.2' on n1 $old_binary status
+    rejects 'upgrade .*this host: restarting with 0.2.2' on n1 $old_binary status
     rejects 'this host is being upgraded' on n1 $old_binary down
     on n1 systemctl kill --signal KILL upgrade-ironclad
     wait $command
-    all_run 0.0.9
+    all_run 0.1.9
 fi
 run upgrade --abort
 eventually on n2 ironclad status
 
 echo "# the upgrade"
-run upgrade $RELEASES/0.1.0
-all_run 0.1.0
-prints 'No host needs the upgrade' upgrade $RELEASES/0.1.0
-rejects 'n1: it runs 0.1.0, which is newer than 0.0.9' upgrade $RELEASES/0.0.9
-prints 'step 1: n2 \(worker\), 0.1.0 to 0.0.9' upgrade $RELEASES/0.0.9 --allow-downgrade --dry-run
+run upgrade $RELEASES/0.2.0
+all_run 0.2.0
+prints 'No host needs the upgrade' upgrade $RELEASES/0.2.0
+rejects 'n1: it runs 0.2.0, which is newer than 0.1.9' upgrade $RELEASES/0.1.9
+prints 'step 1: n2 \(worker\), 0.2.0 to 0.1.9' upgrade $RELEASES/0.1.9 --allow-downgrade --dry-run
 
 echo "# and back"
 run upgrade --rollback
-all_run 0.0.9
+all_run 0.1.9
 [ $format != deb ] || prints ironclad on n2 apt-mark showhold
 
 test "$(containers)" = "$before"

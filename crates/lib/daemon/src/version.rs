@@ -1,6 +1,6 @@
 //! The versions that the daemons report.
 
-/// The Ironclad release, such as `0.1.0`.
+/// The Ironclad release, such as `0.2.0`.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// The minor version of Kubernetes that Ironclad implements.
