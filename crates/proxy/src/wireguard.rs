@@ -27,7 +27,7 @@ use crate::linux::ping::{Ping, SentPing};
 use crate::linux::routes::{RESYNC_INTERVAL, connect_rtnetlink};
 use crate::pod_network::{EncryptedNodes, keep_wireguard_annotations};
 use crate::predicates::notify_on_change;
-use crate::proxier::nftables::encryption::{self, Plaintext};
+use crate::proxier::nftables::encryption::{self, FlushGuard, Plaintext};
 use crate::proxier::nftables::monitor::TableWatch;
 use crate::repairs::{RepairKind, Repairs};
 
@@ -61,6 +61,9 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(3);
 
 /// Changes within this window are batched into one sync.
 const BATCH_WINDOW: Duration = Duration::from_millis(20);
+
+/// How soon loading the `FlushGuard` is tried again. The previous process may still have had it.
+const FLUSH_GUARD_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Limit of the published error message.
 const ERROR_CHARS_MAX: usize = 300;
@@ -192,6 +195,9 @@ struct Controller {
     needs_userspace: bool,
     applied_link: Option<Link>,
     applied_rules: Option<Plaintext>,
+    flush_guard: Option<FlushGuard>,
+    /// When to try again after `flush_guard` has failed to load.
+    flush_guard_retry_at: Option<Duration>,
     applied_routes: Routes,
     next_resync_at: Duration,
     report: Report,
@@ -239,6 +245,8 @@ impl Controller {
             needs_userspace: false,
             applied_link: None,
             applied_rules: None,
+            flush_guard: None,
+            flush_guard_retry_at: None,
             applied_routes: Routes::default(),
             next_resync_at: Duration::ZERO,
             report: Report::default(),
@@ -256,6 +264,8 @@ impl Controller {
 
     /// Runs until encryption is turned off on all nodes.
     async fn run(&mut self, client: Client) {
+        self.load_flush_guard().await;
+
         let nodes =
             InformerSpec::all().project(&members::NODE_FIELDS).trim(keep_wireguard_annotations);
         let cache = Cache::builder(client).kind::<Node>(nodes).start(&self.ctx);
@@ -322,6 +332,7 @@ impl Controller {
         };
         let rules = self.sync_nftables().await;
         let routes = self.sync_routes(link, &plan, now).await;
+        self.load_flush_guard().await;
 
         // The peers learn from a handshake that the key has changed.
         if self.keys.current != old_key {
@@ -435,6 +446,30 @@ impl Controller {
             self.table.set_programmed();
         }
         Ok(())
+    }
+
+    /// Makes the rules against plaintext survive `nft flush ruleset`, if the kernel can.
+    async fn load_flush_guard(&mut self) {
+        let now = self.ctx.clock.monotonic();
+        let is_due = self.flush_guard_retry_at.is_none_or(|at| now >= at);
+        if !self.is_enforced || self.flush_guard.is_some() || !is_due {
+            return;
+        }
+
+        let config = self.config.clone();
+        let loaded = self.ctx.tasks.spawn_blocking(move || FlushGuard::load(&config)).await;
+        match loaded.map_err(anyhow::Error::from).and_then(|result| result) {
+            Ok(guard) => self.flush_guard = Some(guard),
+            Err(error) => {
+                let retry_at = now + FLUSH_GUARD_RETRY_INTERVAL;
+                if self.flush_guard_retry_at.replace(retry_at).is_none() {
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "failed to protect the rules against a flush, which needs Linux 5.12"
+                    );
+                }
+            }
+        }
     }
 
     /// Applies the routes if they have changed or a resync is due.

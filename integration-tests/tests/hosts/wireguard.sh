@@ -213,6 +213,22 @@ switch_over() {
     is_dropped --net=/proc/self/ns/net 10.83.0.254 n1
 }
 
+# The proxy is paused, so that it cannot restore its rules. The probes are plaintext, so this runs before the capture.
+flush_rules() {
+    eventually on n1 nft list table ip ironclad-guard
+    eventually prints "^${ipv4[n1]}\$" from_pod n1 whoami 10.83.0.2
+    on n1 systemctl kill --signal STOP ironclad-proxy
+    on n1 nft flush ruleset
+
+    for source in "${ipv4[n2]}" 10.83.0.254; do is_dropped --net=/proc/self/ns/net "$source" n1; done
+    # n2 would drop this connection if it were plaintext.
+    prints "^${ipv4[n1]}\$" from_pod n1 whoami 10.83.0.2
+    fails on n1 nft list table ip ironclad-encryption
+
+    on n1 systemctl kill --signal CONT ironclad-proxy
+    for table in ironclad ironclad-encryption; do eventually on n1 nft list table ip $table; done
+}
+
 join_workers_behind_nat() {
     for host in n3 n4; do move_behind_nat $host && install_wireguard_go $host; done
     join n3
@@ -382,6 +398,7 @@ switch_back() {
 trap clean_up EXIT
 run start_plaintext_cluster
 run switch_over
+run flush_rules
 
 start_capture
 run join_workers_behind_nat

@@ -507,6 +507,40 @@ unsafe impl NlMsg for InsertedRule<'_> {
     }
 }
 
+/// Creates a table that only the sending socket can change, and that is deleted when the socket
+/// closes. `nft flush ruleset` skips it. Needs Linux 5.12.
+struct OwnedTable<'a>(&'a Table);
+
+// SAFETY: this writes one message, whose size the kernel's limit on names bounds.
+unsafe impl NlMsg for OwnedTable<'_> {
+    unsafe fn write(&self, buffer: *mut c_void, sequence: u32, _: MsgType) {
+        const NFT_MSG_NEWTABLE: u16 = 0;
+        const NFT_TABLE_F_OWNER: u32 = 2;
+
+        let family = self.0.get_family() as u16;
+        let name = self.0.get_name().as_ptr();
+
+        // SAFETY: the buffer is the batch's; libnftnl copies the name; the table is freed here.
+        unsafe {
+            let raw = sys::nftnl_table_alloc();
+            assert!(!raw.is_null(), "out of memory");
+            sys::nftnl_table_set_str(raw, sys::NFTNL_TABLE_NAME as u16, name);
+            sys::nftnl_table_set_u32(raw, sys::NFTNL_TABLE_FLAGS as u16, NFT_TABLE_F_OWNER);
+
+            let flags = netlink_packet_core::NLM_F_ACK;
+            let header = sys::nftnl_nlmsg_build_hdr(
+                buffer.cast(),
+                NFT_MSG_NEWTABLE,
+                family,
+                flags,
+                sequence,
+            );
+            sys::nftnl_table_nlmsg_build_payload(header, raw);
+            sys::nftnl_table_free(raw);
+        }
+    }
+}
+
 /// Encodes a frontend as a map key, with each field padded to whole registers.
 fn frontend_key<A: IpFamily>(frontend: &Frontend<A>) -> Vec<u8> {
     let part = |protocol: Protocol, port: u16| {
@@ -884,18 +918,11 @@ pub(crate) fn commit_batch(batch: &nftnl::FinalizedBatch) -> anyhow::Result<()> 
         static CACHED_SOCKET: std::cell::Cell<Option<netlink_sys::Socket>> = const { std::cell::Cell::new(None) };
     }
 
-    let mut bytes = Vec::new();
-    for page in batch {
-        bytes.extend_from_slice(page);
-    }
-
-    let count = batch.sequence_numbers().len();
     let socket = match CACHED_SOCKET.take() {
         Some(cached) => cached,
         None => netlink::open_with_own_port(netlink::NETLINK_NETFILTER)?,
     };
-    let socket = netlink::send_on(socket, &bytes, count)?;
-    netlink::wait_for_acks(&socket, count)?;
+    let socket = commit_batch_on(socket, batch)?;
 
     // Unread responses would be mistaken for those of the next batch.
     if socket.recv(&mut &mut [0; 1][..], libc::MSG_DONTWAIT).is_err() {
@@ -903,4 +930,20 @@ pub(crate) fn commit_batch(batch: &nftnl::FinalizedBatch) -> anyhow::Result<()> 
     }
 
     Ok(())
+}
+
+/// Like [`commit_batch`], on a given socket, which it returns.
+fn commit_batch_on(
+    socket: netlink_sys::Socket,
+    batch: &nftnl::FinalizedBatch,
+) -> anyhow::Result<netlink_sys::Socket> {
+    let mut bytes = Vec::new();
+    for page in batch {
+        bytes.extend_from_slice(page);
+    }
+
+    let count = batch.sequence_numbers().len();
+    let socket = netlink::send_on(socket, &bytes, count)?;
+    netlink::wait_for_acks(&socket, count)?;
+    Ok(socket)
 }

@@ -14,14 +14,19 @@ use super::expr::{
 use super::network_policy::{NF_ACCEPT, NF_DROP, verdict};
 use super::static_rules::is_pod_egress;
 use super::{
-    Batch, Chain, ChainType, Expr, Hook, IpFamily, MsgType, NFT_SET_EVAL, NFT_SET_TIMEOUT, PORT,
-    ProtoFamily, R0, Set, SetMessage, SetOp, Table, USERSPACE_VETH, add_rule, base_chains,
-    commit_batch, concat_types, dump, match_cidr, register_after_address, sys,
+    Batch, Chain, ChainType, Expr, Hook, IpFamily, MsgType, NFT_SET_EVAL, NFT_SET_TIMEOUT,
+    OwnedTable, PORT, ProtoFamily, R0, Set, SetMessage, SetOp, Table, USERSPACE_VETH, add_rule,
+    base_chains, commit_batch, commit_batch_on, concat_types, dump, match_cidr,
+    register_after_address, sys,
 };
 use crate::config::{Config, DualStackCidrs, first_of_family};
+use crate::linux::netlink::{self, NETLINK_NETFILTER};
 use crate::model::{Cidr, Protocol};
 
 pub(crate) const TABLE: &CStr = c"ironclad-encryption";
+
+/// The table of a [`FlushGuard`].
+const GUARD_TABLE: &CStr = c"ironclad-guard";
 
 /// Packet mark for pod traffic that must go through WireGuard if its destination is a node.
 pub(crate) const TO_NODE_MARK: u32 = 0x10;
@@ -69,6 +74,38 @@ pub(crate) fn remove() -> anyhow::Result<()> {
         batch.add(&table, MsgType::Del);
     }
     commit_batch(&batch.finalize())
+}
+
+/// A copy of the rules that rule out plaintext, which no other program can change or flush. The
+/// kernel deletes it when this is dropped or the process exits, so [`TABLE`] has the rules too.
+pub(crate) struct FlushGuard {
+    _owner: netlink_sys::Socket,
+}
+
+impl FlushGuard {
+    /// Loads the rules. Fails before Linux 5.12, and while another process has them.
+    pub(crate) fn load(config: &Config) -> anyhow::Result<Self> {
+        let cidrs = DualStackCidrs::new(&config.pod_cidr)?;
+        let mut batch = Batch::new();
+        if let Some(pods) = cidrs.ipv4 {
+            add_guard_table(&mut batch, pods);
+        }
+        if let Some(pods) = cidrs.ipv6 {
+            add_guard_table(&mut batch, pods);
+        }
+
+        let socket = netlink::open_with_own_port(NETLINK_NETFILTER)?;
+        Ok(Self { _owner: commit_batch_on(socket, &batch.finalize())? })
+    }
+}
+
+fn add_guard_table<A: IpFamily>(batch: &mut Batch, pods: Cidr<A>) {
+    let table = Table::new(GUARD_TABLE, A::PROTOCOL);
+    batch.add(&OwnedTable(&table), MsgType::Add);
+    add_plaintext_guard(batch, &table, pods);
+
+    // Without the mark, masquerading would take pod traffic for other nodes past those rules.
+    add_routing_mark(batch, &table, pods);
 }
 
 fn rebuild_family<A: IpFamily>(
