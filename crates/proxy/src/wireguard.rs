@@ -290,7 +290,10 @@ impl Controller {
             }
 
             tokio::select! {
-                _ = timer.tick() => self.ping_relays(),
+                _ = timer.tick() => {
+                    self.ping_relays();
+                    self.probe_silent_nodes();
+                }
                 () = tokio::time::sleep(KEY_CHANGE_POLL_INTERVAL), if plan.awaits_key_change => {}
                 () = table.damaged() => {}
                 Ok(()) = changes.changed() => {
@@ -546,6 +549,21 @@ impl Controller {
                 self.pings.extend(ping(address).map(|sent| (relay, sent)));
             } else {
                 self.mesh.record_ping(&relay, true);
+            }
+        }
+    }
+
+    /// Makes the nodes that have sent nothing lately respond, if their direct path works.
+    fn probe_silent_nodes(&mut self) {
+        if !self.config.ping_nodes {
+            return;
+        }
+
+        let now = self.now();
+        for name in self.mesh.silent_nodes(now) {
+            let member = self.members.others.get(&name);
+            if member.and_then(|member| ping(member.tunnel_address())).is_some() {
+                self.mesh.record_probe(&name, now);
             }
         }
     }

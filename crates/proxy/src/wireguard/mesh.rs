@@ -22,6 +22,14 @@ const KEEPALIVE_S: u16 = 20;
 /// keepalive renews it.
 const HANDSHAKE_VALIDITY: Duration = Duration::from_secs(210);
 
+/// How long a node with a direct path may send nothing before it is pinged. Silence alone proves
+/// nothing, because WireGuard sends no keepalives to a peer from which it receives them.
+const PROBE_AFTER_SILENCE: Duration = Duration::from_secs(10);
+
+/// How long after the first such ping the direct path has failed. WireGuard acknowledges any packet
+/// within ten seconds, even if a firewall then drops it, and repeats a handshake after 15.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// How long each of a node's endpoints is tried. WireGuard repeats a handshake every five seconds.
 const ENDPOINT_ATTEMPT: Duration = Duration::from_secs(6);
 
@@ -86,6 +94,11 @@ struct History {
     key: Option<PublicKey>,
     /// The bytes that peer had received. `None` if the endpoint was set since.
     received_bytes: Option<u64>,
+    /// The same counter regardless of the endpoint, and when it last changed.
+    heard_bytes: u64,
+    heard_at: Duration,
+    /// When it was first pinged since then.
+    probed_at: Option<Duration>,
     /// When the last wait for a change of its key began.
     key_change_awaited_at: Option<Duration>,
     published_endpoints: Vec<SocketAddr>,
@@ -107,6 +120,15 @@ impl History {
             let age = Duration::from_secs((now.unix_s - peer.handshake_s).try_into().unwrap_or(0));
             self.direct_until = now.monotonic + HANDSHAKE_VALIDITY.saturating_sub(age);
             self.handshake_s = peer.handshake_s;
+        }
+
+        // Both nodes notice the silence, and both return to the direct path at the next handshake.
+        if peer.received_bytes != self.heard_bytes {
+            self.heard_bytes = peer.received_bytes;
+            self.heard_at = now.monotonic;
+            self.probed_at = None;
+        } else if self.probed_at.is_some_and(|at| now.monotonic >= at + PROBE_TIMEOUT) {
+            self.direct_until = Duration::ZERO;
         }
 
         // Each packet moves the endpoint to its source. The allowed IPs show what was proven before
@@ -178,6 +200,21 @@ impl Mesh {
             history.has_missed_ping = !has_reply;
             history.missed_pings =
                 if has_reply { 0 } else { history.missed_pings.saturating_add(1) };
+        }
+    }
+
+    /// Returns the nodes with a direct path that must be pinged, to show whether it still works.
+    pub(super) fn silent_nodes(&self, now: Now) -> Vec<String> {
+        let silent = self.histories.iter().filter(|(_, history)| {
+            history.is_direct(now) && now.monotonic >= history.heard_at + PROBE_AFTER_SILENCE
+        });
+        silent.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Notes that a ping was sent to one of the [`Self::silent_nodes`].
+    pub(super) fn record_probe(&mut self, name: &str, now: Now) {
+        if let Some(history) = self.histories.get_mut(name) {
+            history.probed_at = history.probed_at.or(Some(now.monotonic));
         }
     }
 

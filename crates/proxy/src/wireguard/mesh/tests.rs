@@ -89,6 +89,19 @@ impl Simulation {
         peer.received_bytes += 148;
     }
 
+    /// Lets time pass, pings the silent nodes, and has the nodes `responding` respond.
+    fn probe_for(&mut self, seconds: u32, responding: &[u8]) {
+        for _ in 0..seconds {
+            self.after(1);
+            for name in self.mesh.silent_nodes(self.now) {
+                self.mesh.record_probe(&name, self.now);
+                for id in responding.iter().filter(|id| name == format!("n{id}")) {
+                    self.peers.get_mut(&key(*id)).unwrap().received_bytes += 32;
+                }
+            }
+        }
+    }
+
     /// Returns the key that may send from `cidr`.
     fn sender_of(&mut self, cidr: &str) -> Option<u8> {
         self.after(1);
@@ -116,6 +129,43 @@ fn node_without_a_handshake_is_reached_through_the_first_relay_that_works() {
     simulation.after(210);
     simulation.handshake(2, "192.0.2.2");
     assert_eq!(simulation.sender_of("10.244.3.0/24"), Some(2));
+}
+
+#[test]
+fn direct_path_that_stays_silent_moves_to_a_relay_until_the_next_handshake() {
+    let mut simulation = Simulation::new(plain(&[1, 3]));
+    simulation.handshake(1, "192.0.2.1");
+    simulation.handshake(3, "192.0.2.3");
+
+    simulation.probe_for(28, &[1]);
+    assert_eq!(simulation.sender_of("10.244.3.0/24"), Some(3));
+    simulation.probe_for(2, &[1]);
+    assert_eq!(simulation.sender_of("10.244.3.0/24"), Some(1));
+
+    // The other node does not know of a packet that arrives, so that must not change the path.
+    simulation.peers.get_mut(&key(3)).unwrap().received_bytes += 32;
+    assert_eq!(simulation.sender_of("10.244.3.0/24"), Some(1));
+
+    simulation.handshake(3, "192.0.2.3");
+    assert_eq!(simulation.sender_of("10.244.3.0/24"), Some(3));
+}
+
+#[test]
+fn direct_path_survives_idleness_and_short_interruptions() {
+    let mut simulation = Simulation::new(plain(&[1, 3]));
+    simulation.handshake(1, "192.0.2.1");
+    simulation.handshake(3, "192.0.2.3");
+
+    // No pings are sent, as with `ping_nodes = false`.
+    simulation.after(1);
+    simulation.after(60);
+    assert_eq!(simulation.sender_of("10.244.3.0/24"), Some(3));
+
+    for _ in 0..4 {
+        simulation.probe_for(15, &[1]);
+        simulation.probe_for(12, &[1, 3]);
+        assert_eq!(simulation.sender_of("10.244.3.0/24"), Some(3));
+    }
 }
 
 #[test]
