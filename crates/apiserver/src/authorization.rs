@@ -112,6 +112,12 @@ impl Authorizer {
             return Decision::new(Verdict::Deny);
         }
 
+        // A removed node may still see that its Node is gone. NodeRestriction rejects a new one.
+        let is_about_nodes = (attributes.group, attributes.resource) == ("", "nodes");
+        if !is_about_nodes && user.node().is_some_and(|name| node::is_removed(&self.cache, name)) {
+            return Decision::new(Verdict::Deny).with_reason(node::REMOVED_MESSAGE);
+        }
+
         // As upstream, no configuration can lock out the superuser group.
         if user.in_group(auth::identity::MASTERS) {
             return Decision::new(Verdict::Allow);

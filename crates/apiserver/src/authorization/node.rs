@@ -7,6 +7,7 @@
 use api::field_selector::FieldSelector;
 use apimachinery::selector::{LabelSelector, Op, Requirement};
 use apimachinery::value::Value;
+use auth::node_component::REMOVED_NODES;
 
 use super::rbac::Attributes;
 use crate::storage::cacher::WatchCache;
@@ -27,6 +28,23 @@ const VOLUME_NODE_LABEL: &str = "ironclad.io/node";
 
 /// The annotation that a node removes from a `local-path` volume once it has created its directory.
 pub(crate) const CREATE_DIRECTORY_ANNOTATION: &str = "ironclad.io/create-directory";
+
+/// Why a removed node's request is rejected.
+pub(crate) const REMOVED_MESSAGE: &str = "this node was removed from the cluster. To add it again, \
+     run the command that 'ironclad token create' prints";
+
+/// Returns whether `ironclad node delete` has removed `node`. Until its Node is deleted, it still
+/// needs its rights for the drain.
+pub(crate) fn is_removed(cache: &WatchCache, node: &str) -> bool {
+    let removed = cache.resource("configmaps").get(&format!("kube-system/{REMOVED_NODES}"));
+    let is_recorded = removed.is_some_and(|entry| entry.parsed()["data"].has(node));
+
+    is_recorded
+        && cache
+            .resource("minions")
+            .get(node)
+            .is_none_or(|entry| apimachinery::meta::deletion_timestamp(&entry.parse()).is_some())
+}
 
 /// Decides a node's request from its pods' references. `None` defers to the `system:node`
 /// ClusterRole. The NodeRestriction admission plugin checks what only the request body shows.

@@ -73,10 +73,7 @@ async fn validate_registration(attrs: &AdmissionAttributes<'_>) -> Result<(), Ap
     let config_maps = attrs.storage.resource("", "v1", "configmaps");
     let removed = attrs.storage.get_consistent(&config_maps, "kube-system", REMOVED_NODES).await?;
     if removed.is_some_and(|removed| removed.parse()["data"].has(node)) {
-        return Err(attrs.forbidden(
-            "this node was removed from the cluster. To add it again, run the command that \
-             'ironclad token create' prints",
-        ));
+        return Err(attrs.forbidden(crate::authorization::node::REMOVED_MESSAGE));
     }
     Ok(())
 }
