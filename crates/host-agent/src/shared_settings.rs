@@ -1,5 +1,6 @@
 //! Publishes and follows the [settings that all hosts share](host::settings::shared).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use client::{Client, Patch};
@@ -95,8 +96,7 @@ async fn wait_for_turn(config: &Config, data_dir: &DataDir) {
     let mut others = recorded_members::recorded_members(data_dir);
     others.remove(&own);
 
-    let earlier = others.iter().filter(|address| **address < own);
-    tokio::time::sleep(earlier.map(|_| RESTART_STAGGER).sum()).await;
+    tokio::time::sleep(restart_delay(&own, &others)).await;
 
     let others_work = async {
         for address in others.iter().filter(|_| config.cluster.store_endpoints.is_empty()) {
@@ -108,5 +108,40 @@ async fn wait_for_turn(config: &Config, data_dir: &DataDir) {
     };
     if tokio::time::timeout(MEMBER_TIMEOUT, others_work).await.is_err() {
         tracing::warn!("restarting although another member of the store is down");
+    }
+}
+
+/// Returns how long the member at the address `own` leaves to the `others` that come before it.
+fn restart_delay(own: &str, others: &BTreeSet<String>) -> Duration {
+    others.iter().filter(|address| address.as_str() < own).map(|_| RESTART_STAGGER).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_store_member_restarts_in_its_own_turn() {
+        let addresses = ["10.0.0.1", "10.0.0.10", "10.0.0.2"];
+        let members = BTreeSet::from(addresses.map(str::to_owned));
+        assert_eq!(addresses.map(|own| restart_delay(own, &members).as_secs()), [0, 15, 30]);
+    }
+
+    #[tokio::test]
+    async fn restart_waits_for_a_store_member_that_is_down() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::new(Some(dir.path()));
+        let file = data_dir.store_members_file();
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+
+        let mut config = Config::default();
+        config.host.member_address = Some([127, 0, 0, 1].into());
+
+        for (members, may_restart) in [("127.0.0.1", true), ("127.0.0.1\n127.0.0.2", false)] {
+            std::fs::write(&file, members).unwrap();
+            let turn = wait_for_turn(&config, &data_dir);
+            let waited = tokio::time::timeout(Duration::from_millis(300), turn).await;
+            assert_eq!(waited.is_ok(), may_restart, "{members}");
+        }
     }
 }
