@@ -228,3 +228,42 @@ impl Installer<'_> {
         job::remove(&self.dir.staging())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::installation::Installation;
+    use crate::report::ReleaseInfo;
+
+    #[test]
+    fn failed_save_frees_its_disk_space_and_changes_nothing() {
+        let root = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::new(Some(root.path()));
+        let dir = JobDir::of(&data_dir);
+        dir.reset().unwrap();
+
+        let installation = Installation::Tarball(root.path().join("prefix"));
+        let binary = installation.binary();
+        fs::create_dir_all(binary.parent().unwrap()).unwrap();
+        fs::write(&binary, "old").unwrap();
+
+        let job = Job {
+            progress: Progress::new("plan", Phase::Installing, ""),
+            installation,
+            package: dir.staging().join("package"),
+            from: ReleaseInfo { version: "0.1.0".parse().unwrap(), store_format: String::new() },
+            to: "0.2.0".parse().unwrap(),
+            timeout_s: 1,
+            awaits_confirmation: false,
+        };
+
+        // The installer's binary is missing, so saving fails after it has copied the files.
+        Installer { data_dir: &data_dir, dir: &dir, job }.install_or_revert().unwrap();
+
+        let progress = dir.read().unwrap().unwrap().progress;
+        assert_eq!(progress.phase, Phase::Failed);
+        assert!(progress.message.contains("changed nothing"), "{}", progress.message);
+        assert_eq!(fs::read_dir(dir.staging()).unwrap().count(), 0);
+        assert_eq!(fs::read_to_string(binary).unwrap(), "old");
+    }
+}
