@@ -211,6 +211,21 @@ mod tests {
     }
 
     #[test]
+    fn restored_host_publishes_again_only_what_the_cluster_followed() {
+        let fast = r#"recovery = "fast""#;
+        let default = r#"recovery = "default""#;
+        let given = values(fast);
+        let restored = values(default);
+
+        for (followed, expected) in [(fast, fast), (default, "")] {
+            let mut shared =
+                SharedSettings { followed: values(followed), given: Some(given.clone()) };
+            shared.forget_publication();
+            assert_eq!(shared.to_publish(&given, &restored), values(expected), "{followed}");
+        }
+    }
+
+    #[test]
     fn invalid_published_values_are_rejected() {
         let read = |text: &str| {
             let data = Some(to_config_map_data(&values(text)));
