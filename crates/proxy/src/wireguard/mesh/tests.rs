@@ -245,6 +245,38 @@ fn workers_address_is_routed_only_while_its_packets_come_from_there() {
 }
 
 #[test]
+fn counter_of_another_key_proves_no_address() {
+    let endpoint: SocketAddr = "192.0.2.3:51871".parse().unwrap();
+    let mut history = History::default();
+
+    for (id, received_bytes, is_proven) in [(3, 0, false), (33, 148, false), (33, 180, true)] {
+        let peer = PeerState { endpoint: Some(endpoint), received_bytes, ..PeerState::default() };
+        history.observe(key(id), &peer, Now::default());
+        assert_eq!(history.proven_address.is_some(), is_proven, "{received_bytes}");
+    }
+}
+
+#[test]
+fn proof_of_one_address_does_not_cover_the_other_ip_family() {
+    let mut worker = node(3, Value::Null);
+    let addresses =
+        ["192.0.2.3", "2001:db8::3"].map(|ip| json!({"type": "InternalIP", "address": ip}));
+    worker.status = Some(serde_json::from_value(json!({"addresses": addresses})).unwrap());
+
+    let nodes = [worker, node(LOCAL, Value::Null)].map(Arc::new);
+    let cidrs: [IpNet; 2] = ["10.244.0.0/16", "fd00:244::/56"].map(|cidr| cidr.parse().unwrap());
+    let mut simulation = Simulation::new(Vec::new());
+    simulation.members = Members::new(&nodes, "n9", &cidrs);
+    assert_eq!(simulation.members.others["n3"].addresses.len(), 2);
+
+    simulation.after(1);
+    simulation.after(1);
+    simulation.handshake(3, "192.0.2.3");
+    assert_eq!(simulation.sender_of("192.0.2.3/32"), Some(3));
+    assert_eq!(simulation.sender_of("2001:db8::3/128"), None);
+}
+
+#[test]
 fn copied_key_address_or_foreign_cidr_is_ignored() {
     let mut thief = node(0, json!({"nextKey": key(3).to_base64()}));
     thief.metadata.labels = None;
