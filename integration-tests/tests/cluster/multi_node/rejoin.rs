@@ -3,10 +3,11 @@
 
 use anyhow::{Context as _, ensure};
 use auth::cert_dir::write_pair;
+use auth::node_component::REMOVED_NODES;
 use auth::pki::Subject;
 use client::client::DeleteOptions;
 use integration_tests::{Cluster, host};
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use testkit::wait::eventually;
 
@@ -46,8 +47,21 @@ pub(super) async fn worker() -> anyhow::Result<()> {
     disk_full::wait_for_renewal(&pki.join("node.crt")).await?;
     disk_full::wait_for_renewal(&pki.join("node-serving.crt")).await?;
 
-    // A removed worker needs a token too, although its certificate is valid.
+    // A removal is recorded even if the drain does not finish.
     worker.kill()?;
+    let unmanaged: Pod = serde_json::from_value(serde_json::json!({
+        "metadata": {"namespace": "default", "name": "unmanaged"},
+        "spec": {"nodeName": "kubernetes", "containers": [{"name": "c", "image": "unused"}]},
+    }))?;
+    admin.create(&unmanaged).await?;
+    expect_error(cluster.run_cli(&["node", "delete", "kubernetes"]), "has no controller")?;
+    let removed = admin.get::<ConfigMap>("kube-system", REMOVED_NODES).await?;
+    ensure!(removed.data.is_some_and(|names| names.contains_key("kubernetes")));
+
+    let immediately = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
+    admin.delete::<Pod>("default", "unmanaged", immediately).await?;
+
+    // A removed worker needs a token too, although its certificate is valid.
     cluster.run_cli(&["node", "delete", "kubernetes", "--force"])?;
     let node = integration_tests::channel(&format!("https://{}", cluster.address()), &pki, "node")?;
     let registration = serde_json::from_str(r#"{"metadata": {"name": "kubernetes"}}"#)?;
@@ -63,7 +77,7 @@ pub(super) async fn worker() -> anyhow::Result<()> {
 }
 
 fn expect_error(result: anyhow::Result<String>, advice: &str) -> anyhow::Result<()> {
-    let error = format!("{:#}", result.err().context("the join succeeded")?);
+    let error = format!("{:#}", result.err().context("it succeeded")?);
     ensure!(error.contains(advice), "{error}");
     Ok(())
 }
