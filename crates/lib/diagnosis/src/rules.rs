@@ -25,6 +25,7 @@ pub(crate) mod service;
 pub(crate) mod sockets;
 mod storage;
 pub(crate) mod template;
+mod upgrade;
 mod workload;
 
 use component_helpers::annotations::WHY_IGNORE;

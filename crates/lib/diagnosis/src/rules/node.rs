@@ -3,7 +3,7 @@
 use component_helpers::wireguard::{NodeState, Phase, STATE_ANNOTATION};
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 
-use super::disruption;
+use super::{disruption, upgrade};
 use crate::cluster::Cluster;
 use crate::command;
 use crate::finding::{Assessment, Finding};
@@ -15,6 +15,7 @@ pub(super) fn assess(cluster: &Cluster, node: &Object) -> Assessment {
     let mut findings = problems(cluster, node);
     findings.extend(encryption_problems(cluster, node));
     findings.extend(missing_tunnel(node));
+    findings.extend(upgrade::of_node(cluster, node));
 
     if is_cordoned(node) {
         summary.push_str(", and cordoned");

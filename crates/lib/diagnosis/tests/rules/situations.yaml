@@ -361,6 +361,20 @@ situations:
 - alarm: "TunnelUnavailable … has no tunnel to an API server … load balancer"
   ask: Node//n1
   objects: {Node//n1: {status: {conditions: [{type: Ready, status: "True"}, {type: TunnelUnavailable, status: "True", message: "no tunnel to https://192.0.2.2:6443"}]}}}
+# Upgrades
+- note: "Upgrading … is being upgraded … ironclad cluster upgrade"
+  ask: Node//n1
+  objects: {ConfigMap/kube-public/ironclad-upgrade: {data: {plan: '{"id": "a", "stage": {"Turn": {"role": "worker", "hosts": ["n1"]}}}'}}}
+- quiet: The turn of another host
+  never: Upgrading
+  ask: Node//n1
+  objects: {ConfigMap/kube-public/ironclad-upgrade: {data: {plan: '{"stage": {"Turn": {"role": "worker", "hosts": ["n2"]}}}'}}}
+- alarm: "UpgradeFailed … has failed: n1: rolled back to 0.1.0 … --rollback"
+  ask: Node//n1
+  objects: {ConfigMap/kube-public/ironclad-upgrade: {data: {plan: '{"stage": {"Failed": {"reason": "n1: rolled back to 0.1.0"}}}'}}}
+- quiet: An upgrade whose failure was dismissed
+  ask: Node//n1
+  objects: {ConfigMap/kube-public/ironclad-upgrade: {data: {plan: '{"stage": "Aborted"}'}}}
 # WireGuard
 - alarm: "PodEncryption … no WireGuard handshake with gone, so pod traffic is not encrypted … UDP 51871"
   ask: Node//n1
