@@ -166,13 +166,15 @@ pub(crate) async fn run(
     let handle = shared.clone();
     let dispatch: Arc<Dispatcher> = Arc::new(move |update| handle.update_state(update));
 
+    // The handlers get the rest of the initial lists, so only what came before them is replayed.
     event_handlers::add_event_handlers(&cache, &dispatch);
+    shared.update_state(|state| event_handlers::replay_informers(&cache, state));
+
     tokio::select! {
         () = leading.cancelled() => return,
         () = cache.wait_for_sync() => {}
     }
 
-    shared.update_state(|state| event_handlers::replay_informers(&cache, state));
     leader_cache.publish(&shared.state);
     tracing::info!("scheduler started");
 
