@@ -31,6 +31,7 @@ use daemon::net::tls_policy::TlsPolicy;
 use daemon::telemetry::LogConfig;
 
 use crate::data_dir::DataDir;
+use crate::data_dir::join_config::JoinConfig;
 pub use backup_config::{BackupConfig, S3Config, parse_recipient};
 pub use cluster_config::{ClusterConfig, Component, Mode, PodEncryption, Recovery};
 use recorded::Recorded;
@@ -134,7 +135,9 @@ impl Settings {
 
         let cluster = build_cluster(data_dir, &entries)?;
         recorded.check_compatible(&cluster, data_dir)?;
-        warnings.extend(shared.overridden(&shared::given_values(&cluster, &entries)));
+        let is_worker =
+            matches!(JoinConfig::read(data_dir), Ok(Some(joined)) if joined.is_worker());
+        warnings.extend(shared.overridden(&shared::given_values(&cluster, &entries), is_worker));
         entries.splice(0..0, links::profile_entries(&cluster));
         entries.extend(links::derived_entries(&cluster)?);
 

@@ -22,6 +22,9 @@ const KEYS: [&str; 5] =
 /// purpose, so the first start of this release does not publish them.
 const JOIN_KEYS: [&str; 3] = ["cluster_domain", "disable", "load_balancer_pools"];
 
+/// The keys that keep their value when they are removed. A lost file must not turn protection off.
+const STICKY_KEYS: [&str; 1] = ["pod_encryption"];
+
 /// What precedes a key in `cluster-info`.
 const PUBLISHED_PREFIX: &str = "cluster.";
 
@@ -88,7 +91,9 @@ impl SharedSettings {
     /// removed, and each that is missing from the `published` ones, as after a restore.
     #[must_use]
     pub fn to_publish(&self, given: &Values, published: &Values) -> Values {
-        let defaults = values_of(&ClusterConfig::default());
+        let mut defaults = values_of(&ClusterConfig::default());
+        defaults.retain(|key, _| !STICKY_KEYS.contains(&key.as_str()));
+
         let value_to_publish = |key: &str| {
             let current = published.get(key);
             let change = match self.given.as_ref().map(|before| before.get(key)) {
@@ -107,10 +112,11 @@ impl SharedSettings {
     }
 
     /// Returns a warning for each value in `given` that keeps this host from following the cluster.
-    pub(super) fn overridden(&self, given: &Values) -> Vec<String> {
+    pub(super) fn overridden(&self, given: &Values, is_worker: bool) -> Vec<String> {
         let warning = |(key, own): (&String, &toml::Value)| {
-            // A value that was just changed has not been published yet.
-            let is_settled = self.given.as_ref()?.get(key) == Some(own);
+            // A control-plane host is about to publish a value that was just changed.
+            let is_settled =
+                is_worker || self.given.as_ref().is_none_or(|before| before.get(key) == Some(own));
             let followed = self.followed.get(key).filter(|it| is_settled && *it != own)?;
             Some(format!(
                 "cluster.{key} is {own} on this host, but {followed} in the cluster. Remove it \
@@ -192,12 +198,16 @@ mod tests {
         let fast = r#"recovery = "fast""#;
         let default = r#"recovery = "default""#;
         let disable = r#"disable = ["dns"]"#;
+        let encrypted = r#"pod_encryption = "wireguard""#;
+        let plaintext = r#"pod_encryption = "none""#;
 
         for (name, before, given, followed, published, expected) in [
             ("first start", None, fast, "", "", fast),
             ("first start after an upgrade", None, disable, "", "", ""),
             ("added", Some(""), disable, "", "", disable),
             ("removed", Some(fast), "", fast, fast, default),
+            ("encryption removed", Some(encrypted), "", encrypted, encrypted, ""),
+            ("encryption turned off", Some(""), plaintext, encrypted, encrypted, plaintext),
             ("changed on another host", Some(fast), fast, default, default, ""),
             ("removed to follow another host", Some(default), "", fast, fast, ""),
             ("joins with another value", None, default, fast, fast, ""),
@@ -222,6 +232,21 @@ mod tests {
                 SharedSettings { followed: values(followed), given: Some(given.clone()) };
             shared.forget_publication();
             assert_eq!(shared.to_publish(&given, &restored), values(expected), "{followed}");
+        }
+    }
+
+    #[test]
+    fn host_warns_of_a_different_value_that_it_will_not_publish() {
+        let given = values(r#"recovery = "default""#);
+
+        for (name, before, is_worker, warns) in [
+            ("just changed", Some(Values::new()), false, false),
+            ("just changed on a worker", Some(Values::new()), true, true),
+            ("joins", None, false, true),
+            ("changed on another host", Some(given.clone()), false, true),
+        ] {
+            let shared = SharedSettings { followed: values(r#"recovery = "fast""#), given: before };
+            assert_eq!(shared.overridden(&given, is_worker).len(), usize::from(warns), "{name}");
         }
     }
 
