@@ -39,6 +39,18 @@ pub struct History {
     pub(super) error: Option<String>,
     /// An encryption key that the last backup needs and lacks. No backup expires meanwhile.
     pub(super) missing_key: Option<String>,
+    /// The last backup before an upgrade.
+    last_upgrade: Option<UpgradeBackup>,
+    /// The last such backup that another build took. It does not expire, because repeated attempts
+    /// would otherwise delete all that the previous release can restore.
+    pub(super) previous_build_backup: Option<PathBuf>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct UpgradeBackup {
+    /// The build that took it.
+    build: String,
+    path: PathBuf,
 }
 
 impl History {
@@ -47,6 +59,14 @@ impl History {
     pub fn read(data_dir: &DataDir) -> Self {
         let json = std::fs::read(data_dir.backup_status_file()).unwrap_or_default();
         serde_json::from_slice(&json).unwrap_or_default()
+    }
+
+    /// Notes that `build` has taken the backup at `path` before an upgrade.
+    pub(super) fn record_upgrade_backup(&mut self, build: &str, path: PathBuf) {
+        let last = self.last_upgrade.replace(UpgradeBackup { build: build.to_owned(), path });
+        if let Some(last) = last.filter(|last| last.build != build) {
+            self.previous_build_backup = Some(last.path);
+        }
     }
 
     /// Changes the file. A failure is only logged, because no backup depends on it.
@@ -119,6 +139,21 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn last_upgrade_backup_of_the_previous_build_stays_pinned() {
+        let mut history = History::default();
+        let mut pinned_after = |build, path: &str| {
+            history.record_upgrade_backup(build, path.into());
+            history.previous_build_backup.clone().unwrap_or_default()
+        };
+
+        assert_eq!(pinned_after("old", "1"), PathBuf::new());
+        assert_eq!(pinned_after("old", "2"), PathBuf::new());
+        assert_eq!(pinned_after("new", "3"), PathBuf::from("2"));
+        assert_eq!(pinned_after("new", "4"), PathBuf::from("2"));
+        assert_eq!(pinned_after("newer", "5"), PathBuf::from("4"));
+    }
 
     #[test]
     fn status_is_degraded_after_a_failure_or_two_missed_backups() {

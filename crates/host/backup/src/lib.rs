@@ -106,9 +106,18 @@ pub fn create(settings: &Settings, options: &CreateOptions) -> anyhow::Result<Cr
     let manifest = write_file(backup, &path, options, reserve_bytes)
         .with_context(|| format!("cannot write {}", path.display()))?;
 
+    if options.trigger == Trigger::Upgrade {
+        let build = upgrade::build_id()?;
+        History::update(data_dir, |history| history.record_upgrade_backup(&build, path.clone()));
+    }
+
     // The older backups may have the last copies of a missing key.
     if options.output.is_none() && missing_key.is_none() {
-        for expired in name::expired(list_local(&settings.backup)?, &name, settings.backup.keep) {
+        let pinned = History::read(data_dir).previous_build_backup;
+        let mut backups = list_local(&settings.backup)?;
+        backups.retain(|backup| Some(Path::new(&backup.location)) != pinned.as_deref());
+
+        for expired in name::expired(backups, &name, settings.backup.keep) {
             std::fs::remove_file(&expired.location)
                 .with_context(|| format!("cannot delete the old backup {}", expired.location))?;
         }

@@ -49,7 +49,7 @@ pub fn back_up_if_upgrading(settings: &Settings) -> anyhow::Result<()> {
 }
 
 /// Identifies this build. The binary's size tells apart builds between two releases.
-fn build_id() -> anyhow::Result<String> {
+pub(super) fn build_id() -> anyhow::Result<String> {
     let binary =
         std::fs::metadata(host::process::THIS_EXECUTABLE).context("cannot inspect this binary")?;
     Ok(format!("{} {}\n", env!("CARGO_PKG_VERSION"), binary.len()))
