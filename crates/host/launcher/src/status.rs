@@ -20,10 +20,10 @@ use host::component_status::{self, ComponentStatus, DaemonReport, NodeProbes, St
 use host::connection::{connection_failure, local_admin_channel};
 use host::data_dir::DataDir;
 use host::facts::HostFacts;
-use host::kubeconfig;
+use host::kubeconfig::{self, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
 use host::layout::{self, Layout};
 use host::settings::Overrides;
-use k8s_openapi::api::core::v1::{Node, NodeCondition};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeCondition};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 pub use manifests::helm::failed_charts;
 use membership::members;
@@ -33,6 +33,7 @@ use wire::apiserver::node_client::NodeClient;
 
 use crate::config::HostConfig;
 use crate::plan::HostPlan;
+use crate::settings_snapshot;
 
 /// Time limit of a request to the API server. It allows for a failover to another one.
 const API_TIMEOUT: Duration = Duration::from_secs(8);
@@ -205,7 +206,16 @@ impl HostStatus {
         let node = match request.await {
             Ok(Ok(node)) => node,
             Ok(Err(error)) if error.is_not_found() => {
-                return self.set(names::NODE, State::Starting, format!("{name} is not registered"));
+                // Any node may read this, unless it was removed.
+                let info = client.get::<ConfigMap>(CLUSTER_INFO_NAMESPACE, CLUSTER_INFO);
+                return match tokio::time::timeout(API_TIMEOUT, info).await {
+                    Ok(Err(error)) if error.is_forbidden() => {
+                        self.record(names::NODE, Err(error.into()))
+                    }
+                    _ => {
+                        self.set(names::NODE, State::Starting, format!("{name} is not registered"))
+                    }
+                };
             }
             Ok(Err(error)) => return self.record(names::NODE, Err(error.into())),
             Err(error) => return self.record(names::NODE, Err(error)),
@@ -512,6 +522,7 @@ async fn daemon_report(data_dir: &DataDir) -> DaemonReport {
 async fn service_report(data_dir: &DataDir) -> anyhow::Result<DaemonReport> {
     // The error may quote a secret from the file, and this report goes into support bundles.
     let config = HostConfig::load(data_dir, &Overrides::default()).ok();
+    let config = config.or_else(|| settings_snapshot::load_applied(data_dir));
     let config = config.context("the configuration is invalid. See 'ironclad config show'")?;
     let plan = HostPlan::new(&config, HostFacts::observe(&config.settings)?, Layout::UnitPerDaemon);
     let installed = layout::installed_services(data_dir);
