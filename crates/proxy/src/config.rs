@@ -13,6 +13,7 @@ use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::model::{Address, Cidr, DNS_PORT, Protocol};
+use crate::pod_network::VXLAN_PORT;
 use crate::protected_ports::{DEFAULT_PORTS, Port};
 
 const DEFAULT_POD_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16);
@@ -258,6 +259,10 @@ impl daemon::Config for Config {
         ensure!(same_families, "pod_cidr and service_cidr must have CIDRs of the same families");
         ensure!(self.dns_port != 0, "dns_port: must be between 1 and 65535");
         ensure!(self.wireguard_port != 0, "wireguard_port: must be between 1 and 65535");
+        ensure!(
+            self.wireguard_port != VXLAN_PORT,
+            "wireguard_port: {VXLAN_PORT} is the VXLAN port"
+        );
         ensure!(
             matches!(self.wireguard_mtu, 0 | 1280..=65_000),
             "wireguard_mtu: must be 0, or between 1280 and 65000"

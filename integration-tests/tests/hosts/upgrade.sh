@@ -54,6 +54,19 @@ cp -r "$SCRATCH"/releases/{0.2.1,changed}
 echo >>"$(echo "$SCRATCH"/releases/changed/ironclad*)"
 rejects 'does not have the signed checksum' upgrade $RELEASES/changed
 
+echo "# a mistake in a host's settings"
+on n2 mkdir -p /etc/ironclad
+on n2 tee /etc/ironclad/ironclad.toml <<<$'[cluster]\nrecovery = "fsat"'
+eventually rejects 'n2: its settings are invalid' upgrade $RELEASES/0.2.0 --dry-run
+on n2 rm /etc/ironclad/ironclad.toml
+eventually upgrade $RELEASES/0.2.0 --dry-run
+
+on n1 mkdir -p /etc/ironclad
+on n1 tee /etc/ironclad/ironclad.toml <<<$'[proxy]\nwireguard_port = 8472'
+rejects 'has failed: n1: its settings are invalid' upgrade $RELEASES/0.2.0
+on n1 rm /etc/ironclad/ironclad.toml
+all_run 0.1.9
+
 echo "# a binary that cannot start"
 rejects 'has failed: n1: rolled back to 0.1.9' upgrade $RELEASES/0.2.1
 all_run 0.1.9
@@ -106,8 +119,10 @@ run upgrade --abort
 eventually on n2 ironclad status
 
 echo "# the upgrade"
+run on n1 ironclad restart --set backup.keep=1
 run upgrade $RELEASES/0.2.0
 all_run 0.2.0
+prints '^2$' grep -c -- -upgrade.tar.gz < <(on n1 ironclad backup list)
 prints 'No host needs the upgrade' upgrade $RELEASES/0.2.0
 rejects 'n1: it runs 0.2.0, which is newer than 0.1.9' upgrade $RELEASES/0.1.9
 prints 'step 1: n2 \(worker\), 0.2.0 to 0.1.9' upgrade $RELEASES/0.1.9 --allow-downgrade --dry-run

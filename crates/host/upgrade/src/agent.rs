@@ -7,12 +7,13 @@ use client::{Cache, Client};
 use daemon::{Channel, Context};
 use host::data_dir::DataDir;
 use host::facts::{HostFacts, Role};
+use host::settings::Settings;
 use membership::members;
 use tokio::time::Instant;
 
 pub use crate::distribution::Sources;
 use crate::installation::Installation;
-use crate::installer::launch;
+use crate::installer::{INVALID_SETTINGS, launch};
 use crate::job::{self, Job, JobDir};
 use crate::plan::{Change, Goal, Plan, Stage};
 use crate::records::{self, PlanRecord};
@@ -191,6 +192,10 @@ impl Agent {
         let job = self.dir.read();
         let errors = [detected.as_ref().err(), keys.as_ref().err(), job.as_ref().err()];
         let obstacle = errors.into_iter().flatten().next().map(|error| format!("{error:#}"));
+
+        // The error may quote a secret from the file.
+        let obstacle = obstacle
+            .or_else(|| Settings::load(&self.data_dir).err().map(|_| INVALID_SETTINGS.to_owned()));
 
         let mut progress = job.ok().flatten().map(|job| job.progress);
         if let Some(progress) = progress.as_mut().filter(|_| is_unfinished) {

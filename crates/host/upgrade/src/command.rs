@@ -16,6 +16,7 @@ use host::connection;
 use host::data_dir::DataDir;
 use host::facts::Role;
 use host::settings::Settings;
+use tokio::time::Instant;
 
 use crate::distribution;
 use crate::plan::{Change, Goal, Plan, Stage};
@@ -30,6 +31,9 @@ use survey::Survey;
 const API_TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long the command prints nothing before it names a host that it waits for.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The most problems that an error lists.
 const MAX_LISTED_PROBLEMS: usize = 20;
@@ -122,8 +126,8 @@ impl Command<'_> {
         self.last.as_ref().map(|record| &record.plan).filter(|plan| plan.is_running())
     }
 
-    async fn survey(&self) -> anyhow::Result<Survey> {
-        Survey::take(&self.settings, &self.client, &self.view, &self.options.skipped).await
+    async fn survey(&self, goal: Option<&Goal>) -> anyhow::Result<Survey> {
+        Survey::take(&self.settings, &self.client, &self.view, &self.options.skipped, goal).await
     }
 
     async fn start(&self, goal: Goal, source: Option<&Source>) -> anyhow::Result<()> {
@@ -137,7 +141,7 @@ impl Command<'_> {
             return self.follow(running).await;
         }
 
-        let survey = self.survey().await?;
+        let survey = self.survey(Some(&goal)).await?;
         let mut plan = self.new_plan(goal, &survey);
         let packages = check_and_describe(&plan, &survey)?;
         if plan.batches(&survey.hosts).is_empty() {
@@ -217,7 +221,9 @@ impl Command<'_> {
     async fn dismiss_failure(&self) -> anyhow::Result<()> {
         match self.last.as_ref().map(|record| &record.plan) {
             Some(plan @ Plan { stage: Stage::Failed { .. }, .. }) => {
-                self.write(&Plan { stage: Stage::Aborted, ..plan.clone() }).await
+                self.write(&Plan { stage: Stage::Aborted, ..plan.clone() }).await?;
+                host::progress!("Dismissed the failure of the {}.", plan.goal);
+                Ok(())
             }
             _ => Ok(()),
         }
@@ -240,7 +246,7 @@ impl Command<'_> {
             return self.follow(plan).await;
         }
 
-        let survey = self.survey().await?;
+        let survey = self.survey(None).await?;
         for Host { name, role, report } in &survey.hosts {
             let previous = report.previous.as_ref().map(|it| format!(", before {}", it.version));
             let version = &report.current.version;
@@ -257,6 +263,7 @@ impl Command<'_> {
     /// Reports what the hosts do, until the plan is over. The view follows a failover.
     async fn follow(&self, started: &Plan) -> anyhow::Result<()> {
         let mut printed = BTreeMap::new();
+        let mut printed_at = Instant::now();
         let mut was_seen = false;
 
         loop {
@@ -265,11 +272,19 @@ impl Command<'_> {
             ensure!(plan.is_some() || !was_seen, "the plan was deleted or replaced");
             was_seen = plan.is_some();
 
-            for Host { name, report, .. } in self.view.hosts(&started.control_plane) {
-                let Some(progress) = report.progress_with(&started.id) else { continue };
-                let message = &progress.message;
-                if printed.insert(name.clone(), message.clone()).as_ref() != Some(message) {
+            for Host { name, role, report } in self.view.hosts(&started.control_plane) {
+                let is_awaited = plan.as_ref().is_some_and(|plan| plan.involves(role, &name));
+                let message = match report.progress_with(&started.id) {
+                    Some(progress) => progress.message.clone(),
+                    None if is_awaited && printed_at.elapsed() > SILENCE_MAX => {
+                        "waiting for it to respond".to_owned()
+                    }
+                    None => continue,
+                };
+
+                if printed.insert(name.clone(), message.clone()).as_ref() != Some(&message) {
                     host::progress!("{name}: {message}");
+                    printed_at = Instant::now();
                 }
             }
 

@@ -27,6 +27,13 @@ use crate::subprocess;
 /// until every component of the host works. Each release must keep it.
 pub const WAIT_ARGUMENT: &str = "--wait-until-ready";
 
+/// Why a host with a mistake in its settings is left alone. It could not go back either.
+pub(crate) const INVALID_SETTINGS: &str =
+    "its settings are invalid. See 'ironclad config show' there";
+
+/// How long the old binary may take to check the settings.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// How long the new daemons run before they are checked again. This catches a crash loop.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
@@ -96,6 +103,10 @@ impl Installer<'_> {
                     let message = format!("cannot save its files, and changed nothing: {error:#}");
                     return self.report(Phase::Failed, &message);
                 }
+                if let Err(error) = self.check_settings() {
+                    tracing::warn!(error = format!("{error:#}"), "failed to check the settings");
+                    return self.report(Phase::Failed, INVALID_SETTINGS);
+                }
                 match self.install() {
                     Ok(()) => return self.report(Phase::Done, &format!("runs {}", self.job.to)),
                     Err(error) => error,
@@ -132,6 +143,13 @@ impl Installer<'_> {
         nix::unistd::syncfs(&staging)?;
         fs::rename(partial, self.dir.saved())?;
         Ok(staging.sync_all()?)
+    }
+
+    /// Has the old binary check the settings of every daemon, which the host agent cannot.
+    fn check_settings(&self) -> anyhow::Result<()> {
+        let mut command = Command::new(self.dir.installer());
+        command.arg0("ironclad").args(["config", "show", "--data-dir"]).arg(self.data_dir.dir());
+        subprocess::run(&mut command, CHECK_TIMEOUT).map(drop)
     }
 
     fn install(&mut self) -> anyhow::Result<()> {

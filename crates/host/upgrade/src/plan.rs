@@ -14,6 +14,9 @@ use crate::report::{Host, HostReport, Phase, ReleaseInfo};
 /// How long a step may take beyond the installation and its reversal: downloads, mostly.
 const STEP_ALLOWANCE: Duration = Duration::from_secs(20 * 60);
 
+/// The least time that a host gets to notice its turn. Its API server may just have restarted.
+const MIN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// An upgrade or a rollback. Other releases read it, so add only optional fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Plan {
@@ -168,6 +171,11 @@ impl Plan {
         2 * Duration::from_secs(self.host_timeout_s.into()) + STEP_ALLOWANCE
     }
 
+    /// Returns how long a host may take to begin its turn.
+    fn response_timeout(&self) -> Duration {
+        Duration::from_secs(self.host_timeout_s.into()).max(MIN_RESPONSE_TIMEOUT)
+    }
+
     /// Returns the hosts that have yet to reach the goal, in the batches in which they will.
     pub(crate) fn batches<'a>(&self, hosts: &'a [Host]) -> Vec<Vec<&'a Host>> {
         let is_pending = |host: &&Host| {
@@ -196,6 +204,15 @@ impl Plan {
         let mut unfinished = Vec::new();
         for host in hosts.iter().filter(|host| self.involves(host.role, &host.name)) {
             let Some(progress) = host.report.progress_with(&self.id) else {
+                if matches!(self.stage, Stage::Turn { .. }) && elapsed > self.response_timeout() {
+                    let reason = format!(
+                        "{} has not responded for {}s. If it is down, leave it out with --skip",
+                        host.name,
+                        self.response_timeout().as_secs()
+                    );
+                    return Some(Stage::Failed { reason });
+                }
+
                 unfinished.push(format!("{} (no response)", host.name));
                 continue;
             };

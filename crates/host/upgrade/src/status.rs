@@ -43,5 +43,5 @@ pub async fn of_cluster(channel: Channel) -> anyhow::Result<Option<ComponentStat
     Ok(Some(ComponentStatus::new(COMPONENT, State::Warning, detail)))
 }
 
-pub(crate) const AFTER_FAILURE: &str = "Repeat 'ironclad cluster upgrade' to try again, or pass \
-     --rollback to return the upgraded hosts, or --abort to leave them as they are";
+pub(crate) const AFTER_FAILURE: &str = "Run 'ironclad cluster upgrade' with the release to try \
+     again, with --rollback to return the upgraded hosts, or with --abort to leave them as they are";

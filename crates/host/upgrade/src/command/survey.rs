@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use membership::members;
 
+use crate::plan::Goal;
 use crate::records::ClusterView;
 use crate::report::Host;
 
@@ -30,11 +31,13 @@ pub(super) struct Survey {
 }
 
 impl Survey {
+    /// A worker that has reached `goal` may be down.
     pub(super) async fn take(
         settings: &Settings,
         client: &Client,
         view: &ClusterView,
         skipped: &BTreeSet<String>,
+        goal: Option<&Goal>,
     ) -> anyhow::Result<Self> {
         let mut survey = Self::default();
         let mut known = survey.find_control_plane(settings, client, view, skipped).await?;
@@ -44,6 +47,11 @@ impl Survey {
             let host = survey.hosts.iter().find(|host| host.name == name && host.report.has_node);
             let problem = match host {
                 None => Some(NO_REPORT),
+                Some(Host { role: Role::Worker, report, .. })
+                    if goal.is_some_and(|goal| goal.is_reached_by(report)) =>
+                {
+                    None
+                }
                 Some(_) => (!is_ready(&node)).then_some("its Node is not Ready"),
             };
             if let Some(problem) = problem.filter(|_| !skipped.contains(&name)) {

@@ -103,6 +103,18 @@ fn host_that_runs_the_new_release_keeps_its_turn_until_it_is_done() {
 }
 
 #[test]
+fn host_that_does_not_begin_its_turn_stops_the_plan() {
+    let (mut plan, hosts) = cluster();
+    assert_eq!(plan.next_stage(&hosts, Duration::from_secs(301)), None, "copying takes longer");
+
+    plan.stage = Stage::Turn { role: Role::Worker, hosts: ["w1".into()].into() };
+    assert_eq!(plan.next_stage(&hosts, Duration::from_secs(299)), None);
+
+    let reason = "w1 has not responded for 300s. If it is down, leave it out with --skip".into();
+    assert_eq!(plan.next_stage(&hosts, Duration::from_secs(301)), Some(Stage::Failed { reason }));
+}
+
+#[test]
 fn only_a_failure_of_this_plan_at_the_hosts_turn_stops_it() {
     let (mut plan, mut hosts) = cluster();
     plan.stage = Stage::Turn { role: Role::ControlPlane, hosts: ["c1".into()].into() };

@@ -110,6 +110,8 @@ fn is_relevant(cluster: &Cluster, finding: &Finding, object: &ObjectRef, change:
                 && field != "spec.replicas"
                 && !field.ends_with("/restartedAt")
         }),
+        // No change of a Node stops its agent.
+        ChangeKind::Updated if finding.reason == "NodeNotReady" => false,
         ChangeKind::Updated => !is_missing(),
     }
 }

@@ -45,8 +45,9 @@ pub(super) fn of_node(cluster: &Cluster, node: &Object) -> Option<Finding> {
             let cause = format!("The cluster's upgrade has failed: {}.", text::clause(&reason));
             let finding = Finding::new("UpgradeFailed", &config_map.reference, cause);
             Some(finding.degraded().advice(
-                "On a control-plane host, repeat 'ironclad cluster upgrade' to try again, or pass \
-                 --rollback to return the upgraded hosts, or --abort to leave them as they are",
+                "On a control-plane host, run 'ironclad cluster upgrade' with the release to try \
+                 again, with --rollback to return the upgraded hosts, or with --abort to leave \
+                 them as they are",
             ))
         }
     }

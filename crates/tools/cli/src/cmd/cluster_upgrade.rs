@@ -1,6 +1,5 @@
 //! `ironclad cluster upgrade`: upgrades all hosts, or rolls them back.
 
-use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -36,7 +35,8 @@ pub(crate) struct Args {
     skip: Vec<String>,
     /// How many workers upgrade at once [default: a tenth of them]
     #[arg(long, value_name = "COUNT", requires = "plan")]
-    batch_size: Option<NonZeroUsize>,
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    batch_size: Option<u16>,
     /// How long a host may take to become ready before it rolls back
     #[arg(long, value_name = "DURATION", default_value = "5m", requires = "plan")]
     #[arg(value_parser = crate::parse_duration)]
@@ -60,7 +60,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     let options = Options {
         dry_run: args.dry_run,
         skipped: args.skip.iter().cloned().collect(),
-        batch_size: args.batch_size.map(NonZeroUsize::get),
+        batch_size: args.batch_size.map(usize::from),
         host_timeout: args.host_timeout,
     };
 
