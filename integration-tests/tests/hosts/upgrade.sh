@@ -71,7 +71,7 @@ echo "# a binary that cannot start"
 rejects 'has failed: n1: rolled back to 0.1.9' upgrade $RELEASES/0.2.1
 all_run 0.1.9
 rejects 'upgrade .*the upgrade to 0.2.1 has failed: n1' on n2 ironclad status
-prints 'upgrade has failed: n1' cat < <(on n1 ironclad why node/n1 2>&1 || true)
+prints 'upgrade has failed: n1' cat < <(on n1 ironclad why node/n2 2>&1 || true)
 prints '-upgrade.tar.gz' on n1 ironclad backup list
 
 echo "# a host checks the signature itself, whatever the plan says"
