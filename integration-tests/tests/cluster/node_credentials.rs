@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use auth::cert_dir::{read_pair, write_pair};
-use auth::node_component::{DNS_USER, PROXY_USER};
+use auth::node_component::{DNS_USER, PROXY_USER, REMOVED_NODES};
 use auth::pki::{CertKeyPair, Subject};
 use client::client::{DeleteOptions, Kind, Scope};
 use client::{Client, Patch};
@@ -42,6 +42,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         do_not_reveal_pod_specs,
         dns_cannot_redirect_services,
         stop_working_when_the_node_is_deleted,
+        watch_ends_when_the_node_is_removed,
         node_cannot_choose_its_pod_cidr,
     ]
 }
@@ -328,6 +329,23 @@ async fn stop_working_when_the_node_is_deleted(fixture: Fixture) -> anyhow::Resu
     for client in [proxy, dns] {
         ensure!(is_forbidden(client.list::<Service>(&Scope::default()).await));
     }
+    Ok(())
+}
+
+async fn watch_ends_when_the_node_is_removed(fixture: Fixture) -> anyhow::Result<()> {
+    let node = fixture.register("elsewhere", &[]).await?;
+    let own_pods = Scope { fields: "spec.nodeName=elsewhere".into(), ..Scope::default() };
+    let (_, revision) = node.list::<Pod>(&own_pods).await?;
+    let mut watch = node.watch_raw(&Kind::of::<Pod>(), &own_pods, revision).await?;
+
+    let metadata = json!({"namespace": "kube-system", "name": REMOVED_NODES});
+    let record = json!({"metadata": metadata, "data": {"elsewhere": "removed"}});
+    create::<ConfigMap>(&fixture.admin, record).await?;
+    fixture.admin.delete::<Node>("", "elsewhere", DeleteOptions::default()).await?;
+    fixture.create_pod("later").await?;
+
+    let event = tokio::time::timeout(WATCH_TIMEOUT, watch.message()).await?;
+    ensure!(event.is_err(), "the watch outlived the node's removal");
     Ok(())
 }
 

@@ -11,6 +11,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::Registry;
 use super::list::{SelectionPredicate, needs_conversion, parse_version, to_served_version};
+use crate::authorization::node::is_removed;
 use crate::authorization::node_component::{NodeBinding, Redaction};
 use crate::egress::node_dialer::NodeDialer;
 use crate::registry::Outcome;
@@ -77,6 +78,8 @@ pub(crate) struct Watcher {
     redaction: Redaction,
     /// The Node that the client's certificate depends on. The watch ends when it is deleted.
     node_binding: Option<NodeBinding>,
+    /// The client, if it is a node. The watch ends when that is removed, unless it shows Nodes.
+    client_node: Option<String>,
     /// The key prefix being watched, or a single key.
     key_scope: String,
     revision: i64,
@@ -159,7 +162,9 @@ impl Watcher {
     }
 
     fn next_changes(&mut self) -> Result<Vec<Arc<CacheEvent>>, ApiError> {
-        if self.node_binding.as_mut().is_some_and(|binding| !binding.is_valid()) {
+        let is_unbound = self.node_binding.as_mut().is_some_and(|binding| !binding.is_valid());
+        if is_unbound || self.client_node.as_ref().is_some_and(|node| is_removed(&self.cache, node))
+        {
             return Err(ApiError::Unauthorized);
         }
 
@@ -342,6 +347,7 @@ impl Registry {
             None => WatchScope::Keys(key_scope.as_str().into()),
         };
 
+        let client_node = request.user.node().filter(|_| resource.storage_prefix != "minions");
         let mut watcher = Watcher {
             resource: resource.clone(),
             convert_version: needs_conversion(resource),
@@ -357,6 +363,7 @@ impl Registry {
                 &request.user,
                 &request.attributes(),
             ),
+            client_node: client_node.map(str::to_owned),
             key_scope,
             revision: 0,
             fill_id: Some(self.storage.cache.fill_id()),
