@@ -12,8 +12,7 @@ use daemon::{ListenAddress, ServerUrls};
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::model::{Address, Cidr, DNS_PORT, Protocol};
-use crate::pod_network::VXLAN_PORT;
+use crate::model::{Address, Cidr, DNS_PORT, Protocol, VXLAN_PORT};
 use crate::protected_ports::{DEFAULT_PORTS, Port};
 
 const DEFAULT_POD_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16);

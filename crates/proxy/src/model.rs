@@ -134,6 +134,9 @@ pub struct ServiceEndpoint<A = Ipv4Addr> {
 /// The port to which clients send DNS queries.
 pub const DNS_PORT: u16 = 53;
 
+/// The UDP port of VXLAN packets between nodes.
+pub(crate) const VXLAN_PORT: u16 = 8472;
+
 /// Where the node's DNS server listens. It avoids port 53, which a DNS server of the host may have
 /// bound on all addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

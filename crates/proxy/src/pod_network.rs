@@ -35,6 +35,7 @@ use crate::linux::routes::{
     RESYNC_INTERVAL, add_host_address, connect_rtnetlink, host_prefix_len, link_index, parse_cidr,
     set_link_up, write_sysctl,
 };
+use crate::model::VXLAN_PORT;
 use crate::predicates::{notify_on_change, same_node};
 use crate::repairs::Repairs;
 
@@ -58,7 +59,6 @@ pub(crate) const WIREGUARD_ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(
 pub(crate) const VXLAN_INTERFACE: &str = "ironclad.vxlan";
 const VXLAN_RP_FILTER: &str = "net/ipv4/conf/ironclad.vxlan/rp_filter";
 pub(crate) const VXLAN_VNI: u32 = 1;
-pub(crate) const VXLAN_PORT: u16 = 8472;
 
 /// A locally administered MAC prefix for VTEPs. The node's address follows it.
 const VTEP_MAC_PREFIX: [u8; 2] = [0x0E, 0x1C];

@@ -16,8 +16,8 @@ use super::{
     syn_retry, update_elements,
 };
 use crate::model::ruleset::{FrontendSet, STATIC_RULE_ENDPOINTS_MAX};
-use crate::model::{Cidr, DNS_PORT, DnsServer, Protocol, ServiceEndpoint};
-use crate::pod_network::{FROM_POD_MARK, VXLAN_INTERFACE, VXLAN_PORT, VXLAN_VNI};
+use crate::model::{Cidr, DNS_PORT, DnsServer, Protocol, ServiceEndpoint, VXLAN_PORT};
+use crate::pod_network::{FROM_POD_MARK, VXLAN_INTERFACE, VXLAN_VNI};
 use crate::proxier::nftables::network_policy;
 
 /// The packet mark that requests masquerading, as in kube-proxy.
