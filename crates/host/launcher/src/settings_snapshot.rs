@@ -51,10 +51,6 @@ pub(crate) fn load_applied(data_dir: &DataDir) -> Option<HostConfig> {
     let dir = data_dir.plan_dir().join("applied");
     daemon::private_files::create_dir(&dir).ok()?;
 
-    // Services that start together would take each other's temporary files.
-    let lock = std::fs::File::open(&dir).ok()?;
-    lock.lock().ok()?;
-
     let mut copies = BTreeMap::new();
     for (index, (file, text)) in applied.into_iter().enumerate() {
         let copy = dir.join(format!("{index}.toml"));

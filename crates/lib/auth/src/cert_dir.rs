@@ -1,7 +1,7 @@
 //! The PKI directory of a cluster. Creates missing certificates and keys, and renews expiring ones.
 
 use std::fs::{self, OpenOptions, Permissions};
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -306,7 +306,7 @@ fn is_shared_with_service(metadata: &fs::Metadata) -> bool {
 }
 
 /// Lets the service that could read the file at `path` also read its `replacement`.
-fn keep_service_access(path: &Path, replacement: &fs::File) -> std::io::Result<()> {
+fn keep_service_access(path: &Path, replacement: &fs::File) -> io::Result<()> {
     let is_readable = |old: &fs::Metadata| is_shared_with_service(old) && old.mode() & 0o040 != 0;
     let Some(old) = fs::metadata(path).ok().filter(is_readable) else { return Ok(()) };
 
@@ -317,29 +317,68 @@ fn keep_service_access(path: &Path, replacement: &fs::File) -> std::io::Result<(
     Ok(())
 }
 
+/// Returns whether `path` still names the open `file`.
+fn is_named(file: &fs::File, path: &Path) -> io::Result<bool> {
+    let inode = file.metadata()?.ino();
+    Ok(fs::symlink_metadata(path).is_ok_and(|named| named.ino() == inode))
+}
+
+/// Waits until the writer of the temporary file at `path` has finished, or deletes the file if that
+/// writer was interrupted. A leftover is not reused, because it may have another file's group.
+fn clear_temporary_file(path: &Path) -> io::Result<()> {
+    let opened = match fs::symlink_metadata(path) {
+        Ok(metadata) if !metadata.is_file() => return fs::remove_file(path),
+        _ => fs::File::open(path),
+    };
+
+    match opened {
+        Ok(file) => {
+            file.lock()?;
+            if is_named(&file, path)? { fs::remove_file(path) } else { Ok(()) }
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(_owned_by_another_user) => fs::remove_file(path),
+    }
+}
+
+/// Creates an empty file with mode 0600. Other writers wait until it is unlocked.
+fn create_temporary_file(path: &Path) -> io::Result<fs::File> {
+    loop {
+        match OpenOptions::new().write(true).create_new(true).mode(0o600).open(path) {
+            Ok(file) => {
+                // Before it is locked, another writer can mistake the file for a leftover.
+                file.lock()?;
+                if is_named(&file, path)? {
+                    return Ok(file);
+                }
+            }
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                clear_temporary_file(path)?;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
 /// Atomically writes a file with mode 0600. A file that root has shared with the group of a service
-/// keeps that group and its read permission.
+/// keeps that group and its read permission. Concurrent writers take turns.
 ///
 /// # Errors
 ///
 /// Fails if the file cannot be written or synced.
 pub fn write_file(path: &Path, text: &str) -> Result<(), CertDirError> {
-    // A leftover of an interrupted write may have the group of another file with the same stem.
     let temporary = path.with_extension("new");
-    let _usually_missing = fs::remove_file(&temporary);
 
-    let result = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temporary)
+    let result = create_temporary_file(&temporary)
         .and_then(|mut file| {
             keep_service_access(path, &file)?;
             file.write_all(text.as_bytes())?;
-            file.sync_all()
+            file.sync_all()?;
+            fs::rename(&temporary, path)?;
+
+            // Closing is not enough: a process that is being spawned has a copy of the descriptor.
+            file.unlock()
         })
-        .and_then(|()| fs::rename(&temporary, path))
         .and_then(|()| {
             // The rename is durable only once the directory is synced.
             let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
@@ -352,6 +391,27 @@ pub fn write_file(path: &Path, text: &str) -> Result<(), CertDirError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn concurrent_writers_never_publish_partial_or_foreign_contents() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("node.new"), "leftover of an interrupted write").unwrap();
+
+        // Both files have the temporary name `node.new`.
+        std::thread::scope(|scope| {
+            for name in ["node.crt", "node.crt", "node.key", "node.key"] {
+                let path = dir.path().join(name);
+                scope.spawn(move || {
+                    for _ in 0..50 {
+                        write_file(&path, name).unwrap();
+                        assert_eq!(fs::read_to_string(&path).unwrap(), name);
+                    }
+                });
+            }
+        });
+
+        assert!(!dir.path().join("node.new").exists());
+    }
 
     #[test]
     fn cert_dir_is_reused_and_certificates_renewed() {
