@@ -59,7 +59,7 @@ enum Access {
     Write,
 }
 
-/// How rsync decides which files to receive.
+/// How rsync decides which files to receive. It always compares the contents of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Comparison {
     /// By size and modification time.
@@ -139,11 +139,15 @@ impl<'a> Tool<'a> {
             "--delete",
         ];
 
-        // A second copy of an image may not fit. Other files may be hard links, which this would break.
-        command.extend(contents.is_image().then_some("--inplace"));
-        if comparison == Comparison::Checksum {
-            // rsync verifies every file that it updates, and an image has nearly always changed.
-            command.push(if contents.is_image() { "--ignore-times" } else { "--checksum" });
+        if contents.is_image() {
+            // A second copy of an image may not fit. Other files may be hard links, which this
+            // would break.
+            command.push("--inplace");
+            // The target's new, empty image has the size of the source's, and may have its
+            // modification time. rsync verifies every file that it updates.
+            command.push("--ignore-times");
+        } else if comparison == Comparison::Checksum {
+            command.push("--checksum");
         }
 
         // Without this, the holes of sparse files would travel as zeros.
