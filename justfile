@@ -150,6 +150,7 @@ bench-apiserver seconds="5" objects="10000":
     cargo build --release --bin ironclad --example load_api
     integration-tests/benchmarks/apiserver.sh "{{target}}/release" {{seconds}} {{objects}}
     integration-tests/benchmarks/security.sh "{{target}}/release" {{seconds}}
+    integration-tests/benchmarks/history.sh "{{target}}/release" {{objects}}
 
 # Compare `ironclad up` with the Kubernetes control plane in KUBERNETES_BIN
 bench-planes:

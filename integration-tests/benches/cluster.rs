@@ -7,6 +7,7 @@
 //! same sandbox and container created directly through CRI; the difference is Ironclad's overhead.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Benchmark code.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -115,13 +116,6 @@ fn run_node_benchmarks(cluster: &BenchCluster, runtime: &Runtime) {
 struct IdleGoals {
     memory: &'static str,
     cpu: &'static str,
-}
-
-/// A long-running process of the cluster.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Process {
-    name: String,
-    pid: u32,
 }
 
 /// An admin client and an informer for the pods in the `default` namespace.
@@ -260,19 +254,21 @@ impl BenchCluster {
         ctx.shutdown.cancel();
     }
 
-    /// Measures the idle memory and CPU use of each process. `goals` apply to `ironclad` only.
+    /// Measures the idle memory and CPU use of Ironclad and of containerd. `goals` apply to
+    /// Ironclad only.
     fn measure_idle(&self, goals: IdleGoals) {
         std::thread::sleep(SETTLE_TIME);
         let processes = self.processes();
-        let cpu_seconds = |process: &Process| integration_tests::cpu_seconds(process.pid).unwrap();
-        let cpu_before: Vec<f64> = processes.iter().map(cpu_seconds).collect();
+        let cpu_seconds = |pids: &Vec<u32>| -> f64 {
+            pids.iter().map(|&pid| integration_tests::cpu_seconds(pid).unwrap()).sum()
+        };
+        let cpu_before: Vec<f64> = processes.values().map(cpu_seconds).collect();
         std::thread::sleep(IDLE_PERIOD);
 
-        for (process, cpu_before) in processes.iter().zip(cpu_before) {
-            let Process { name, pid } = process;
-            let cpu_percent =
-                (cpu_seconds(process) - cpu_before) / IDLE_PERIOD.as_secs_f64() * 100.0;
-            let memory_mib = read_proc_mib(&format!("/proc/{pid}/smaps_rollup"), "Pss:");
+        for ((&name, pids), cpu_before) in processes.iter().zip(cpu_before) {
+            let cpu_percent = (cpu_seconds(pids) - cpu_before) / IDLE_PERIOD.as_secs_f64() * 100.0;
+            let pss_mib = |pid| read_proc_mib(&format!("/proc/{pid}/smaps_rollup"), "Pss:");
+            let memory_mib = pids.iter().map(pss_mib).sum();
             let goals = if name == "ironclad" { goals } else { IdleGoals::default() };
 
             print_memory(&format!("idle memory (PSS), {name}"), memory_mib, goals.memory);
@@ -280,9 +276,10 @@ impl BenchCluster {
         }
     }
 
-    /// Returns the `ironclad` process and its containerd.
-    fn processes(&self) -> Vec<Process> {
-        let mut found = Vec::new();
+    /// Returns the IDs of the cluster's processes by binary. Those of `ironclad` include its
+    /// supervisor, DNS and the Ingress controller. Those of `containerd` exclude the shims.
+    fn processes(&self) -> BTreeMap<&'static str, Vec<u32>> {
+        let mut found = BTreeMap::<_, Vec<u32>>::new();
         for entry in std::fs::read_dir("/proc").unwrap().flatten() {
             let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
                 continue;
@@ -290,18 +287,18 @@ impl BenchCluster {
 
             let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
             let line = String::from_utf8_lossy(&line).replace('\0', " ");
-            let binary =
-                line.split(' ').next().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
-
-            if line.contains(&self.dir.display().to_string())
-                && ["ironclad", "containerd"].contains(&binary)
-            {
-                found.push(Process { name: binary.to_owned(), pid });
+            if !line.contains(&self.dir.display().to_string()) {
+                continue;
             }
+
+            let binary = match line.split(' ').next().and_then(|path| path.rsplit('/').next()) {
+                Some("containerd") => "containerd",
+                Some(name) if name.starts_with("ironclad") => "ironclad",
+                _ => continue,
+            };
+            found.entry(binary).or_default().push(pid);
         }
 
-        found.sort();
-        found.reverse();
         found
     }
 

@@ -9,7 +9,9 @@ export KUBECONFIG=$data_dir/admin.kubeconfig
 
 # start NAME CLASS [CLAIM_FIELDS]: runs a pod with a new claim, and prints the directory that it sees.
 start() {
+  # Without the first line, kubectl takes the input for JSON.
   kubectl apply -f - >/dev/null <<YAML
+---
 {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: $1},
   spec: {storageClassName: $2, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1300Mi}}, ${3:-}}}
 ---

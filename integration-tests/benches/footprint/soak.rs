@@ -21,6 +21,17 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The size of each ConfigMap that an injected leak creates.
 const LEAKED_CONFIG_MAP_BYTES: usize = 256 << 10;
 
+/// By default, Events, the history and the logs of deleted pods accumulate for longer than a soak
+/// lasts, and would look like a leak. With these flags, they reach their limits in its first third.
+const SHORT_RETENTION: [&str; 6] = [
+    "--set",
+    "apiserver.store.event_ttl_s=300",
+    "--set",
+    "apiserver.history.max_size_mb=1",
+    "--set",
+    "node-agent.deleted_pod_logs_retention_s=300",
+];
+
 /// Logs in the data directory. They grow until they are rotated, which takes hours, so their size
 /// is printed but not compared.
 const ROTATED_LOGS: [&str; 4] = [
@@ -33,8 +44,7 @@ const ROTATED_LOGS: [&str; 4] = [
 pub(crate) async fn run(minutes: u32, mut leak: Option<InjectedLeak>) -> anyhow::Result<()> {
     ensure!(minutes >= MIN_MINUTES, "a soak needs at least {MIN_MINUTES} minutes");
 
-    // By default, Events accumulate for an hour, which would hide a leak for the whole run.
-    let cluster = Cluster::with_node()?.with_args(&["--set", "apiserver.store.event_ttl_s=300"]);
+    let cluster = Cluster::with_node()?.with_args(&SHORT_RETENTION);
     cluster.up()?;
     let client = cluster.client()?;
     create_application(&client, "soak", REPLICAS).await?;
