@@ -88,7 +88,7 @@ mod tests {
     const OTHER_FILES: usize = 2;
     const DESCRIPTORS: usize = 3;
 
-    /// Returns an hour that spans the ranges in `docs/benchmarks.md`, which has no single samples.
+    /// Returns an hour that spans the ranges of a measured soak.
     /// `phase` shifts the oscillations by that many minutes.
     fn healthy_hour(phase: u32) -> Vec<Sample> {
         let sample = |minute: u32| {
