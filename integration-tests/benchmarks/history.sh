@@ -6,6 +6,8 @@
 # requests per second and for the CPU time of the API server and the store per request.
 set -eu
 bin=$1 count=${2:-10000} rounds=${3:-3} port=${PORT:-27443} target=ours
+# load_api patches the first 1,000 pods.
+[ "$count" -ge 1000 ] || { echo "error: REQUESTS_EACH must be at least 1000" >&2 && exit 2; }
 data=$(mktemp -d)
 . "$(dirname "$0")/servers.sh"
 trap 'stop; rm -rf "$data"' EXIT
