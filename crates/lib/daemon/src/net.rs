@@ -1,6 +1,6 @@
 //! Networking that all daemons share: TLS, the HTTP and gRPC server, and client channels.
 
-pub(crate) mod authority_fixup;
+pub mod authority_fixup;
 pub mod channel;
 pub mod connection_limit;
 pub(crate) mod connection_pool;

@@ -5,8 +5,6 @@
 //!
 //! Upstream: `pkg/kubelet/cm/devicemanager`.
 
-mod authority;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
@@ -14,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use daemon::Context;
+use daemon::net::authority_fixup::AuthorityFixup;
 use k8s_openapi::api::core::v1::{Pod, ResourceHealth, ResourceStatus};
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
@@ -114,9 +113,8 @@ impl DeviceManager {
         let service =
             RegistrationServer::new(RegistrationService { devices: self, ctx: ctx.clone() });
         let stop = ctx.shutdown.clone().cancelled_owned();
-        let incoming = UnixListenerStream::new(listener).map(move |accepted| {
-            accepted.map(|client| authority::with_valid_authority(client, &ctx))
-        });
+        let incoming =
+            UnixListenerStream::new(listener).map(|accepted| accepted.map(AuthorityFixup::new));
         let serving = Server::builder().add_service(service);
 
         Ok(serving.serve_with_incoming_shutdown(incoming, stop).await?)

@@ -1,9 +1,9 @@
-//! Repairs malformed HTTP/2 `:authority` headers. Used only on the store's client port.
+//! Repairs malformed HTTP/2 `:authority` headers, on the store's client port and `kubelet.sock`.
 //!
 //! Some etcd Go clients send a whole endpoint in this header: `http://host:port` (3.4, for requests
-//! to one member) or `#initially=[…]` (3.5.0, for all requests). Go servers ignore it, but hyper
-//! resets the stream before our code sees it. Nothing here depends on the authority, so illegal
-//! characters are replaced as the bytes are read.
+//! to one member) or `#initially=[…]` (3.5.0, for all requests). Device plugins usually send the
+//! socket's path. Go servers ignore it, but hyper resets the stream before our code sees it. Nothing
+//! here depends on the authority, so illegal characters are replaced as the bytes are read.
 //!
 //! This module parses just enough HTTP/2 and HPACK (RFC 7541) to find the header. The value must
 //! keep its length, because both peers track the size of the HPACK dynamic table.
@@ -14,6 +14,7 @@ use std::task::{Context, Poll};
 
 use http::uri::Authority;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tonic::transport::server::Connected;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
@@ -297,7 +298,7 @@ fn huffman_decode(bytes: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Wraps a connection and repairs `:authority` headers as they are read.
-pub(crate) struct AuthorityFixup<I> {
+pub struct AuthorityFixup<I> {
     io: I,
     rewriter: FrameRewriter,
     /// Rewritten bytes. Those from `consumed` onwards have not been read yet.
@@ -307,7 +308,8 @@ pub(crate) struct AuthorityFixup<I> {
 }
 
 impl<I> AuthorityFixup<I> {
-    pub(crate) fn new(io: I) -> Self {
+    /// Wraps an accepted connection from which nothing has been read yet.
+    pub fn new(io: I) -> Self {
         Self {
             io,
             rewriter: FrameRewriter::new(),
@@ -330,6 +332,14 @@ impl<I> AuthorityFixup<I> {
         }
 
         copied > 0
+    }
+}
+
+impl<I: Connected> Connected for AuthorityFixup<I> {
+    type ConnectInfo = I::ConnectInfo;
+
+    fn connect_info(&self) -> Self::ConnectInfo {
+        self.io.connect_info()
     }
 }
 
@@ -414,7 +424,9 @@ mod tests {
 
     fn client_stream(authority: &[u8]) -> Vec<u8> {
         let settings = frame(4, &[]);
-        let body = frame(0, b"http://");
+
+        // A DATA frame that looks like a header block must pass unchanged.
+        let body = frame(0, b"\x41\x02/a");
         [PREFACE, &settings, &headers(authority), &body, &headers(authority)].concat()
     }
 
@@ -430,11 +442,13 @@ mod tests {
     }
 
     #[test]
-    fn url_authority_is_repaired_with_same_length() {
+    fn url_or_path_authority_is_repaired_with_same_length() {
         let long = format!("http://{}:1", "h".repeat(200));
         for (sent, expected) in [
             ("http://127.0.0.1:2379", "http---127.0.0.1-2379".to_owned()),
             ("#initially=[http://a:1]", "-initially--http---a-1-".to_owned()),
+            ("/run/kubelet.sock", "-run-kubelet.sock".to_owned()),
+            ("%2Frun%2Fkubelet.sock", "-2Frun-2Fkubelet.sock".to_owned()),
             (long.as_str(), format!("http---{}-1", "h".repeat(200))),
         ] {
             for chunk in [1, 7, 10_000] {
@@ -444,6 +458,24 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn repair_skips_other_fields_and_ignores_truncated_blocks() {
+        // A table size update, an indexed field, a path, and `/a` in the Huffman code.
+        let repaired = repair_header_block(b"\x20\x83\x45\x02/a\x41\x82\x60\x7f\x86");
+        assert_eq!(repaired.unwrap(), b"\x20\x83\x45\x02/a\x41\x02-a\x86");
+
+        let repaired = repair_header_block(b"\x40\x0a:authority\x02/a");
+        assert_eq!(repaired.unwrap(), b"\x40\x0a:authority\x02-a");
+
+        let after_long_path =
+            |authority: &[u8]| [b"\x45\x7f\x01".as_slice(), &[b'a'; 128], authority].concat();
+        let repaired = repair_header_block(&after_long_path(b"\x01\x02/a"));
+        assert_eq!(repaired.unwrap(), after_long_path(b"\x01\x02-a"));
+
+        assert_eq!(repair_header_block(b"\x83\x86\xbe"), None);
+        assert_eq!(repair_header_block(b"\x41\x05/a"), None);
     }
 
     #[test]
