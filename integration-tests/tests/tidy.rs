@@ -81,7 +81,6 @@ const CRATES: &[(&str, &[&str])] = &[
     ("proxy", &["apimachinery", "client", "component-helpers", "daemon"]),
     ("dns", &["client", "component-helpers", "daemon"]),
     ("ingress", &["apimachinery", "client", "component-helpers", "daemon"]),
-    ("csi-controller", &["apimachinery", "client", "daemon", "wire"]),
     ("simulator", &["apimachinery", "client", "daemon", "wire"]),
     (
         "cli",
@@ -94,7 +93,6 @@ const CRATES: &[(&str, &[&str])] = &[
             "component-helpers",
             "compose",
             "console",
-            "csi-controller",
             "daemon",
             "host",
             "ingress",

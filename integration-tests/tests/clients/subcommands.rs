@@ -175,7 +175,6 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     tour.fails("upgrade --dry-run --root .", "is not installed")?;
     tour.succeeds("uninstall --dry-run --root .", "--purge")?;
     tour.fails("migrate --from-etcd http://127.0.0.1:1 --pki . --data-dir new", "ca.crt")?;
-    tour.fails("csi-controller", "error")?;
     tour.succeeds("daemon scheduler --help", "Usage: ironclad-scheduler")?;
     tour.succeeds("daemon pki pki", "certificates are in pki")?;
 

@@ -2,8 +2,6 @@
 //! across a node crash.
 #![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
-mod controller;
-
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,8 +25,6 @@ use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
-use wire::csi::controller_server::ControllerServer;
-use wire::csi::identity_server::IdentityServer;
 use wire::csi::node_server::{Node, NodeServer};
 use wire::csi::{self as pb, node_service_capability as ability};
 
@@ -65,8 +61,6 @@ impl FakeCsiDriver {
         let incoming = UnixListenerStream::new(UnixListener::bind(path)?);
         let mut server = tonic::transport::Server::builder();
         let server = server
-            .add_service(IdentityServer::new(self.clone()))
-            .add_service(ControllerServer::new(self.clone()))
             .add_service(NodeServer::new(self.clone()))
             .add_service(Registrar::service("CSIPlugin", DRIVER, "1.0.0", &self.socket));
         Ok(tokio::spawn(server.serve_with_incoming(incoming)))
@@ -478,6 +472,13 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
     })
     .await?;
 
+    watcher
+        .wait_for("the Node has the driver's topology label", |watcher| {
+            let node = watcher.get::<ApiNode>("", "n1")?;
+            (node["metadata"]["labels"]["disks.example.com/rack"] == "r1").then_some(())
+        })
+        .await?;
+
     // Two pods share a volume. It is mounted only after it is attached: staged once and published
     // twice.
     create_pods_sharing_claim(&watcher).await?;
@@ -540,7 +541,6 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
     check_orphan_is_unmounted_on_registration(&cluster, &watcher, &disks)
         .await
         .context("an orphaned pod")?;
-    controller::check_provisioning(&cluster, &watcher, &disks).await.context("controller calls")?;
     registrar.abort();
     driver.abort();
     cluster.check_log(&["not found in the list of registered CSI drivers", "failed to sync pod"])

@@ -334,27 +334,6 @@ impl Controller for CsiService {
         let capabilities = calls.map(capability).to_vec();
         Ok(Response::new(pb::ControllerGetCapabilitiesResponse { capabilities }))
     }
-
-    async fn controller_publish_volume(
-        &self,
-        _: Request<pb::ControllerPublishVolumeRequest>,
-    ) -> Reply<pb::ControllerPublishVolumeResponse> {
-        Err(Status::unimplemented("local volumes are not attached"))
-    }
-
-    async fn controller_unpublish_volume(
-        &self,
-        _: Request<pb::ControllerUnpublishVolumeRequest>,
-    ) -> Reply<pb::ControllerUnpublishVolumeResponse> {
-        Err(Status::unimplemented("local volumes are not attached"))
-    }
-
-    async fn controller_expand_volume(
-        &self,
-        _: Request<pb::ControllerExpandVolumeRequest>,
-    ) -> Reply<pb::ControllerExpandVolumeResponse> {
-        Err(Status::unimplemented("NodeExpandVolume expands a local volume"))
-    }
 }
 
 #[tonic::async_trait]

@@ -9,7 +9,6 @@ mod cluster_upgrade;
 pub(crate) mod completion;
 pub(crate) mod compose;
 pub(crate) mod config;
-pub(crate) mod csi_controller;
 pub(crate) mod daemon;
 pub(crate) mod describe;
 pub(crate) mod doctor;

@@ -38,7 +38,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
         ],
     ),
     ("Other commands", &["sandbox", "migrate", "version", "completion"]),
-    ("Expert commands", &["daemon", "csi-controller", "simulate"]),
+    ("Expert commands", &["daemon", "simulate"]),
 ];
 
 /// The width of the column of command names, in characters.

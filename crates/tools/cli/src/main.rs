@@ -155,8 +155,6 @@ enum Command {
 
     /// Run a single daemon, such as the scheduler
     Daemon(cmd::daemon::Args),
-    /// Run the provisioner, attacher and resizer for a CSI driver
-    CsiController(cmd::csi_controller::Args),
     /// Add simulated nodes for load testing
     #[command(subcommand)]
     Simulate(cmd::simulate::SimulateCommand),
@@ -331,7 +329,6 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Wait(args) => exit_success(cmd::rollout::wait(&args)),
         Command::Image(command) => exit_success(cmd::image::main(&command)),
         Command::Ingress(command) => exit_success(cmd::ingress::main(&command)),
-        Command::CsiController(args) => exit_success(cmd::csi_controller::main(args)),
         Command::Daemon(args) => exit_success(cmd::daemon::main(&args)),
         Command::Sandbox(args) => Ok(cmd::sandbox::main(args)),
         Command::Simulate(command) => exit_success(cmd::simulate::main(command)),

@@ -431,19 +431,6 @@ pub fn with_bearer_token(channel: Channel, token: &str) -> anyhow::Result<Channe
     })))
 }
 
-/// Like `with_bearer_token`, but reads the token from `path` for each request, because projected
-/// service account tokens are rotated.
-pub fn with_bearer_token_file(channel: Channel, path: std::path::PathBuf) -> Channel {
-    BoxCloneSyncService::new(tower::service_fn(move |request: Request<Body>| {
-        let token = std::fs::read_to_string(&path).context("cannot read the token");
-        let bearer = token.and_then(|token| with_bearer_token(channel.clone(), token.trim()));
-        match bearer {
-            Ok(bearer) => Either::Left(bearer.oneshot(request)),
-            Err(error) => Either::Right(std::future::ready(Err(TransportError(error.into())))),
-        }
-    }))
-}
-
 /// Creates an in-process channel that calls `routes` directly and adds `caller` as a request
 /// extension.
 pub fn in_memory<S, E>(routes: S, caller: E) -> Channel
