@@ -4,8 +4,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-# The oldest build from which an upgrade is supported. Move it forward with each release.
-commit=${1:-a82e00610fce37c164ac44f4150afc91ad533cbe}
+# 0.2.0, the oldest release from which an upgrade is supported. See `host::compatibility`.
+commit=${1:-b58e5fa33fd70c2b3264508d77be1bc280c1e684}
 commit=$(git rev-parse --verify --quiet "$commit^{commit}") ||
   { echo "error: commit ${1:-of the old release} is not in this clone. Run 'git fetch --unshallow'." >&2 && exit 1; }
 
@@ -17,8 +17,8 @@ if [ ! -x "$binary" ]; then
   trap 'rm -rf "$source" "$dir/build"' EXIT
   git archive "$commit" | tar -x -C "$source"
 
-  (cd "$source" && env -u RUSTC_WORKSPACE_WRAPPER CARGO_TARGET_DIR=$dir/build CARGO_PROFILE_DEV_DEBUG=false cargo build --locked --bin ironclad >&2)
+  (cd "$source" && env -u RUSTC_WORKSPACE_WRAPPER CARGO_TARGET_DIR=$dir/build cargo build --profile quick --locked --bin ironclad >&2)
   mkdir -p "$dir/$commit"
-  mv "$dir/build/debug/ironclad" "$binary"
+  mv "$dir/build/quick/ironclad" "$binary"
 fi
 echo "$binary"

@@ -1,4 +1,4 @@
-//! A rolling upgrade of a three-member cluster from a real older build, under load.
+//! A rolling upgrade of a three-member cluster from the oldest supported release, under load.
 //!
 //! `IRONCLAD_OLD_BINARY` names the older `ironclad`. `deploy/build-old-release.sh` builds one.
 #![allow(clippy::disallowed_methods)] // Tests use the real clock.
@@ -72,15 +72,14 @@ impl Member {
     /// Installs the binary under test, and restarts the host's process with it.
     fn upgrade(&mut self) -> anyhow::Result<()> {
         self.binary = binary_path("ironclad")?;
-        self.ironclad(&["down"])?;
-        self.ironclad(&[if self.name == "n1" { "up" } else { "join" }, "--detach"])?;
+        self.ironclad(&["restart"])?;
 
         let pid = host::read_pid(&self.dir.path().join("ironclad.pid"))?;
         let running = std::fs::read_link(format!("/proc/{pid}/exe"))?;
         ensure!(running == self.binary.canonicalize()?, "{} runs {}", self.name, running.display());
 
-        let backups = std::fs::read_dir(self.dir.path().join("backups"));
-        ensure!(backups.is_ok_and(|mut files| files.next().is_some()), "no backup was taken");
+        let backups = self.ironclad(&["backup", "list"])?;
+        ensure!(backups.contains("-upgrade."), "no backup was taken: {backups}");
         Ok(())
     }
 }

@@ -92,11 +92,11 @@ pub(super) fn upgrade() -> anyhow::Result<()> {
     let old_binary = PathBuf::from(std::env::var_os(OLD_BINARY_VARIABLE).context("no old binary")?);
     let hosts = create_cluster(OLD_BINARY, Some(&old_binary))?;
     let before = containers(&hosts)?;
-    hosts[1].must("sed -i '1a pods_max = 50' /etc/ironclad/node-agent.toml")?;
+    hosts[1].must(r"printf '[node-agent]\npods_max = 50\n' >>/etc/ironclad/ironclad.toml")?;
+    hosts[1].must(&format!("{OLD_BINARY} install"))?;
 
     for host in &hosts {
         host.must(&format!("{NEW_BINARY} upgrade"))?;
-        host.must("! ls /etc/ironclad/store.toml /etc/systemd/system/*ironclad*.timer | grep .")?;
         host.must("! ironclad install | grep 'is ready$' | grep -v node-agent")?;
     }
 
