@@ -160,7 +160,7 @@ fn backs_up_before_upgrade() -> anyhow::Result<()> {
     ensure!(upgrade_backups()? == 0, "a restart counted as an upgrade");
 
     cluster.run_cli(&["down"])?;
-    fs::write(cluster.dir().join("ironclad.release"), "0.0.1 1\n")?;
+    fs::write(cluster.dir().join("ironclad.release"), "0.2.0 1\n")?;
     let unwritable = cluster.run_cli(&["up", "--detach", "--set", "backup.dir=/proc/backups"]);
     expect_error(unwritable, "cannot take a backup before the upgrade")?;
 

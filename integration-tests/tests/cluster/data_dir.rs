@@ -26,6 +26,9 @@ pub(crate) fn trials() -> Vec<Trial> {
         host::trial("secrets_on_disk_are_private_under_any_umask", secrets_are_private),
         host::trial("up_never_replaces_missing_keys_or_data", missing_state_stops_startup),
         host::trial("up_rejects_the_store_of_another_cluster", foreign_store_stops_startup),
+        host::trial("too_old_data_directory_is_rejected_unchanged", old_data_dir_is_rejected),
+        host::trial("too_old_installation_is_rejected_unchanged", old_installation_is_rejected),
+        host::trial("too_old_backup_is_rejected", old_backup_is_rejected),
     ]);
 
     trials
@@ -212,6 +215,61 @@ fn foreign_store_stops_startup() -> anyhow::Result<()> {
     fs::rename(other.dir().join("store"), ours.dir().join("store"))?;
 
     expect_error(ours.up(), "the store holds the data of cluster")
+}
+
+/// Lists `dir` and everything below it, with the time of each entry's last change.
+fn change_times(dir: &Path) -> anyhow::Result<String> {
+    host::output("find", &[&dir.to_string_lossy(), "-printf", "%p %C@\n"])
+}
+
+fn old_data_dir_is_rejected() -> anyhow::Result<()> {
+    let cluster = Cluster::new()?;
+    create_file(&cluster.dir().join("pki/cluster-id"))?;
+    fs::write(cluster.dir().join("ironclad.release"), "0.1.0 1\n")?;
+    let before = change_times(cluster.dir())?;
+
+    for command in ["up --detach", "join --detach", "restart", "backup restore a", "cluster reset"]
+    {
+        let arguments = Vec::from_iter(command.split(' '));
+        expect_error(cluster.run_cli(&arguments), "to 0.2.0 first").context(command)?;
+        ensure!(change_times(cluster.dir())? == before, "{command} changed the directory");
+    }
+    Ok(())
+}
+
+fn old_installation_is_rejected() -> anyhow::Result<()> {
+    let ironclad = binary_path("ironclad")?.display().to_string();
+
+    for service in ["ironclad.service", "ironclad-node-agent.service"] {
+        let root = tempfile::tempdir()?;
+        create_file(&root.path().join("etc/systemd/system").join(service))?;
+        create_file(&root.path().join("var/lib/ironclad/admin.kubeconfig"))?;
+        fs::write(root.path().join("var/lib/ironclad/ironclad.release"), "0.1.0 1\n")?;
+        let before = change_times(root.path())?;
+
+        for command in ["install", "upgrade", "uninstall"] {
+            let result =
+                host::output(&ironclad, &[command, "--root", &root.path().to_string_lossy()]);
+            expect_error(result, "to 0.2.0 first").context(command)?;
+            ensure!(change_times(root.path())? == before, "{command} changed the host");
+        }
+    }
+    Ok(())
+}
+
+fn old_backup_is_rejected() -> anyhow::Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let dir = scratch.path().to_string_lossy();
+    let backup = format!("{dir}/backup.tar.gz");
+    fs::write(scratch.path().join("manifest.json"), r#"{"format": 1, "release": "0.1.0"}"#)?;
+    host::output("tar", &["-czf", &backup, "-C", &dir, "manifest.json"])?;
+    let cluster = Cluster::new()?;
+
+    let restored = cluster.run_cli(&["backup", "restore", &backup]);
+
+    expect_error(restored, "backup.tar.gz: the backup is from Ironclad 0.1.0")?;
+    ensure!(files_in(cluster.dir())?.is_empty(), "the restore wrote files");
+    Ok(())
 }
 
 /// A package upgrade replaces the binary, and then the cluster restarts to renew its certificates.

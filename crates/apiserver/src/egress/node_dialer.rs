@@ -1,8 +1,8 @@
 //! Opens every connection from the API server to a node agent or a pod. Upstream: the egress
 //! selector's `cluster` dialer.
 //!
-//! A connection goes through the node's tunnel. Control-plane hosts and nodes of older releases
-//! have none, and are dialed directly.
+//! A connection goes through the node's tunnel. Control-plane hosts have none by default, and are
+//! dialed directly.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -13,9 +13,11 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Component, Path};
 
 use anyhow::{Context as _, bail, ensure};
+use daemon::PermanentError;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use host::compatibility::{self, OLDEST_SUPPORTED};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -115,22 +117,21 @@ pub(super) fn write(
 /// Reads a whole backup, and checks every digest and every record of the store.
 ///
 /// # Errors
-/// If the file is not a backup, is damaged or truncated, has a newer format, or cannot be decrypted.
+/// If the file is not a backup, is damaged or truncated, is too old or new, or cannot be decrypted.
 pub fn read(input: File, decryption: &Decryption) -> anyhow::Result<Backup> {
     let plaintext = decryption.open(BufReader::new(input))?;
 
-    read_archive(plaintext).map_err(|error| match error.downcast::<NewerFormat>() {
-        Ok(newer) => newer.into(),
-        Err(error) => error.context("the file is damaged, truncated or not an Ironclad backup"),
+    read_archive(plaintext).map_err(|error| {
+        if error.is::<PermanentError>() {
+            return error;
+        }
+        error.context("the file is damaged, truncated or not an Ironclad backup")
     })
 }
 
-/// The backup is intact as far as this release can tell, but it cannot be read.
-#[derive(Debug, thiserror::Error, Deserialize)]
-#[error(
-    "the backup has format {format}. Use Ironclad {release}, which wrote it, or a later release"
-)]
-struct NewerFormat {
+/// The fields that the manifest of every release has.
+#[derive(Deserialize)]
+struct ManifestVersion {
     format: u32,
     release: String,
 }
@@ -181,10 +182,20 @@ fn read_archive(input: impl Read) -> anyhow::Result<Backup> {
     Ok(Backup { manifest, files, state })
 }
 
+/// Parses a manifest. Returns a [`PermanentError`] if the backup needs another release.
 fn parse_manifest(json: &[u8]) -> anyhow::Result<Manifest> {
-    let version: NewerFormat = serde_json::from_slice(json)?;
-    if version.format > FORMAT {
-        bail!(version);
+    let ManifestVersion { format, release } = serde_json::from_slice(json)?;
+    if format > FORMAT {
+        bail!(PermanentError(format!(
+            "the backup has format {format}. Use Ironclad {release}, which wrote it, or a later \
+             release"
+        )));
+    }
+    if compatibility::is_too_old(&release) {
+        bail!(PermanentError(format!(
+            "the backup is from Ironclad {release}, which is too old. Restore it with \
+             {OLDEST_SUPPORTED} first, start the cluster, and then upgrade to this release"
+        )));
     }
 
     Ok(serde_json::from_slice(json)?)

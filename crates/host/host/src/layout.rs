@@ -26,8 +26,7 @@ pub enum Layout {
 impl Layout {
     /// Returns the layout of the host that uses `data_dir`.
     ///
-    /// The units decide if there is no record: on a host that a legacy build installed, and on one that has
-    /// lost its data directory.
+    /// The units decide if there is no record, as on a host that has lost its data directory.
     #[must_use]
     pub fn of(data_dir: &DataDir) -> Self {
         let Some(config_dir) = data_dir.config_dir() else { return Self::Process };

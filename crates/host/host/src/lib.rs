@@ -3,7 +3,7 @@
 //! - [`data_dir`] names the files on disk, and [`layout`] records how the daemons are run.
 //! - [`settings`] loads the four configuration layers.
 //! - [`facts`] observes the host's role, name and addresses, with [`node_address`] and [`address`].
-//! - [`doctor`] has the preflight checks.
+//! - [`doctor`] has the preflight checks, and [`compatibility`] rejects state that is too old.
 //! - [`connection`], [`kubeconfig`], [`apiserver_endpoints`], [`recorded_members`] and
 //!   [`cluster_info`] say how to reach the cluster.
 //! - [`report`] passes progress and warnings to the CLI, which prints them.
@@ -12,6 +12,7 @@ pub mod address;
 pub mod apiserver_endpoints;
 pub mod cluster_info;
 pub mod commands;
+pub mod compatibility;
 pub mod component_status;
 pub mod connection;
 pub mod data_dir;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::address::{self, join_addresses};
 use crate::data_dir::join_config::JoinConfig;
 use crate::data_dir::{DataDir, write_if_changed};
-use crate::settings::{ClusterConfig, daemon_files};
+use crate::settings::ClusterConfig;
 
 /// The interval between checks of the host's addresses. A change must be seen by two checks in a
 /// row, because a DHCP client or network manager may replace addresses in several steps.
@@ -56,7 +56,6 @@ impl AddressDetector {
     #[must_use]
     pub fn new(cluster: &ClusterConfig, data_dir: &DataDir) -> Self {
         let recorded = std::fs::read_to_string(data_dir.addresses_file()).ok();
-        let recorded = recorded.or_else(|| daemon_files::installed_addresses(data_dir));
         let joined = JoinConfig::read(data_dir).ok().flatten();
         let urls = joined.iter().flat_map(|joined| &joined.servers);
 

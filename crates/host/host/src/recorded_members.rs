@@ -56,8 +56,8 @@ pub fn recorded_members(data_dir: &DataDir) -> BTreeSet<String> {
         return addresses.lines().map(str::to_owned).collect();
     }
 
-    // The file is missing before the first start, and the services of legacy builds did not write it. The API
-    // servers run on the same hosts as the members, and a host that joined knows those of that time.
+    // The file is missing before the first start. The API servers run on the same hosts as the
+    // members, and a host that joined knows those of that time.
     let mut urls = apiserver_endpoints::saved_urls(data_dir);
     let joined = JoinConfig::read(data_dir).ok().flatten();
     let initial_cluster = joined.and_then(|joined| joined.initial_cluster).unwrap_or_default();

@@ -13,7 +13,6 @@
 
 mod backup_config;
 mod cluster_config;
-pub mod daemon_files;
 pub mod links;
 mod portable;
 mod recorded;
@@ -30,6 +29,7 @@ use daemon::net::connection_limit::ConnectionLimits;
 use daemon::net::tls_policy::TlsPolicy;
 use daemon::telemetry::LogConfig;
 
+use crate::compatibility;
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
 pub use backup_config::{BackupConfig, S3Config, parse_recipient};
@@ -111,15 +111,20 @@ impl Settings {
         known_keys: Vec<String>,
         environment: Vec<Variable>,
     ) -> anyhow::Result<Self> {
+        compatibility::check_release(data_dir)?;
+
+        // A stray file must not keep a host from starting with the settings that last worked.
+        if overrides.copies.is_none() {
+            compatibility::check_no_daemon_files(data_dir)?;
+        }
+
         let recorded = Recorded::read(data_dir)?;
         let shared = SharedSettings::read(data_dir)?;
         let mut flags = SavedFlags::read(data_dir)?;
         flags.apply(overrides, &known_keys)?;
-        let mut environment = [service_environment(data_dir), environment].concat();
-        let old_files = daemon_files::read(data_dir, &mut environment)?;
+        let environment = [service_environment(data_dir), environment].concat();
 
-        let mut entries =
-            [recorded.entries.clone(), shared.entries(data_dir), old_files.entries].concat();
+        let mut entries = [recorded.entries.clone(), shared.entries(data_dir)].concat();
         for file in config_files(data_dir, flags.config.as_deref()) {
             let file = overrides.copies.as_ref().map_or(Some(&file), |copies| copies.get(&file));
             if let Some(file) = file {
@@ -131,7 +136,7 @@ impl Settings {
 
         entries.iter().try_for_each(|entry| check_section(entry, &known_keys))?;
         let mut entries = links::resolve(entries)?;
-        let mut warnings = [old_files.warnings, saved_flags::shadowed_settings(&entries)].concat();
+        let mut warnings = saved_flags::shadowed_settings(&entries);
 
         let cluster = build_cluster(data_dir, &entries)?;
         recorded.check_compatible(&cluster, data_dir)?;

@@ -25,6 +25,7 @@ pub fn start(
     flags: &Overrides,
     options: RunOptions,
 ) -> anyhow::Result<()> {
+    host::compatibility::check_release(data_dir)?;
     process::check_layout(data_dir, options)?;
 
     // Clean up after an earlier run, restore or membership.

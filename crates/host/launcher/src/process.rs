@@ -16,7 +16,7 @@ use daemon::Context;
 use futures::FutureExt as _;
 use host::data_dir::{DataDir, write_if_changed};
 use host::layout::Layout;
-use host::settings::{Overrides, daemon_files};
+use host::settings::Overrides;
 use host_agent::{HostAgent, api_vip};
 
 use crate::config::HostConfig;
@@ -180,14 +180,6 @@ async fn prepare(config: &HostConfig, ctx: &Context) -> anyhow::Result<HostPlan>
     node_state::prepare_network(&plan, ctx).await?;
     if plan.apiserver.is_some() {
         pki::issue::reissue_api_certificate(&plan.settings, &plan.host)?;
-    }
-
-    // Under systemd, `install` converts them once it can no longer be taken back. On a full disk, the
-    // old files are simply read again.
-    if plan.layout == Layout::Process
-        && let Err(error) = daemon_files::convert(&plan.settings)
-    {
-        host::warning!("cannot move the daemons' own files into ironclad.toml: {error:#}");
     }
 
     for service in plan.services() {

@@ -24,6 +24,7 @@ use crate::{preflight, readiness, startup, systemd};
 /// If the host is not running, a setting is invalid, or a daemon does not become ready.
 pub fn run(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<()> {
     data_dir.check_visible()?;
+    host::compatibility::check_release(data_dir)?;
     if Layout::of(data_dir).uses_systemd() {
         return systemd::install::restart(flags);
     }

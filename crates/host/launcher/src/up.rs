@@ -19,6 +19,7 @@ pub fn start(data_dir: &DataDir, flags: &Overrides, options: RunOptions) -> anyh
     if !data_dir.is_default() {
         data_dir.check_visible()?;
     }
+    host::compatibility::check_release(data_dir)?;
     recovery::finish_interrupted(data_dir)?;
     reject_joined_host(data_dir)?;
     process::check_layout(data_dir, options)?;

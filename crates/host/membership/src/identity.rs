@@ -74,8 +74,8 @@ pub fn check_local_state(data_dir: &DataDir, store_dir: Option<&Path>) -> anyhow
 
 /// Returns whether a cluster has been served from this data directory.
 fn has_run_before(data_dir: &DataDir) -> bool {
-    // The ID is lost together with the PKI. The `install` of legacy builds wrote the kubeconfig before the
-    // store's first start, so there it proves nothing.
+    // The ID is lost together with the PKI. Before 0.2.0, `install` wrote the kubeconfig before the
+    // store's first start, and an upgrade keeps that file, so there it proves nothing.
     data_dir.cluster_id_file().exists()
         || data_dir.servers_file().exists()
         || (data_dir.kubeconfig().exists() && data_dir.installed_pki().is_none())

@@ -420,7 +420,7 @@ impl<'a> Cluster<'a> {
             return None;
         }
 
-        // A simulated node, or one of an older release, cannot list them.
+        // A simulated node cannot list them.
         let read = || match self.reader.listening_sockets(&pod.reference) {
             Err(ReadError::Failed(_)) => None,
             read => read

@@ -68,9 +68,6 @@ impl From<tonic::Status> for HistoryError {
         match status.code() {
             tonic::Code::FailedPrecondition => Self::Unavailable(status.message().to_owned()),
             tonic::Code::DataLoss => Self::Broken(status.message().to_owned()),
-            tonic::Code::Unimplemented => {
-                Self::Unavailable("the API server keeps no history. Upgrade it".to_owned())
-            }
             _ => Self::Api(status.into()),
         }
     }

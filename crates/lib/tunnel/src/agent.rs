@@ -323,10 +323,9 @@ async fn handshake(
                 Some(Box::new(TokioIo::new(hyper::upgrade::on(response).await?)))
             }
             StatusCode::CONFLICT => None,
-            StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => bail!(
-                "{}: the API server is of an older release, or does not use the Node authorizer",
-                response.status()
-            ),
+            StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => {
+                bail!("{}: the API server does not use the Node authorizer", response.status())
+            }
             status => bail!("{status}"),
         };
         Ok(Handshake { server, servers, tunnel })

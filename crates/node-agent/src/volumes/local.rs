@@ -81,7 +81,7 @@ pub(super) async fn remove_create_annotation(
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let patch = Patch::Merge(json!({"metadata": {"annotations": {CREATE_ANNOTATION: null}}}));
     match client.patch::<PersistentVolume>("", name, patch).await {
-        // The annotation is gone already, or the API server has not been upgraded yet.
+        // The annotation is gone already.
         Err(error) if error.is_forbidden() => Ok(()),
         result => result.map(drop),
     }

@@ -197,8 +197,6 @@ async fn next_output(outputs: &mut Outputs) -> OutputChunk {
 async fn detach(input: mpsc::Sender<ExecInput>, outputs: &mut Outputs) {
     let send = async {
         let _ended = input.send(exec_input(Input::Detach(true))).await;
-
-        // An agent of the previous release ignores `Detach`, and closes stdin when the input ends.
         drop(input);
         std::future::pending::<()>().await;
     };

@@ -25,6 +25,7 @@ pub struct ResetOptions {
 /// If the host is running or has no intact store. Without `force`, also if the quorum is not lost,
 /// or if another survivor has more data.
 pub fn run(data_dir: &DataDir, options: ResetOptions) -> anyhow::Result<Recovered> {
+    host::compatibility::check_release(data_dir)?;
     check_stopped(data_dir)?;
     ensure!(
         data_dir.has_cluster(),

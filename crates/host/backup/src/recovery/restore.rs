@@ -50,8 +50,9 @@ pub struct ReplacedHost {
 /// Checks what can be checked before the backup is downloaded and read.
 ///
 /// # Errors
-/// If Ironclad is running on this host.
+/// If Ironclad is running on this host, or the release that last ran here is too old.
 pub fn check_host(data_dir: &DataDir) -> anyhow::Result<()> {
+    host::compatibility::check_release(data_dir)?;
     check_stopped(data_dir)
 }
 
@@ -126,11 +127,7 @@ pub fn run(
         transaction.remove(&pki.join(SERIAL_FILE));
     }
 
-    // A host that a legacy build installed has the cluster's settings in per-daemon files.
-    let has_legacy_settings =
-        data_dir.config_dir().is_some_and(|dir| dir.join("store.toml").exists());
-    let is_configured = has_legacy_settings
-        || (data_dir.cidrs_file().exists() && data_dir.has_cluster())
+    let is_configured = (data_dir.cidrs_file().exists() && data_dir.has_cluster())
         || (joined.is_some() && !is_worker);
     if !is_configured {
         let node = joined.as_ref().map_or(&manifest.node, |worker| &worker.node);

@@ -50,7 +50,7 @@ const LINKS: [Link; 10] = [
 ];
 
 /// The sections that all daemons of a host share.
-pub(super) const SHARED_SECTIONS: [&str; 4] = ["log", "health", "tls_policy", "connections"];
+const SHARED_SECTIONS: [&str; 4] = ["log", "health", "tls_policy", "connections"];
 
 /// The keys with which every daemon is connected to the API server.
 const CLIENT_KEYS: [&str; 2] = ["server", "tls"];

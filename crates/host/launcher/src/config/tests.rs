@@ -3,7 +3,7 @@
 use host::facts::{HostFacts, Role};
 use host::layout::Layout;
 use host::node_address::NodeAddresses;
-use host::settings::{CONFIG_FILE, Component, FlagSetting, daemon_files};
+use host::settings::{CONFIG_FILE, Component, FlagSetting};
 
 use super::*;
 use crate::plan::{Daemon, HostPlan};
@@ -124,13 +124,12 @@ fn errors_name_file_line_and_nearest_key() {
 
 #[test]
 fn linked_setting_of_one_daemon_reaches_the_others() {
-    let host = Host::with_files(&[("dns.toml", "domain = \"corp.internal\"\nserver = \"x\"")]);
+    let host = Host::with_files(&[(CONFIG_FILE, "[dns]\ndomain = \"corp.internal\"")]);
 
     let config = host.load(&set(&[])).unwrap();
 
     assert_eq!(config.settings.cluster.cluster_domain, "corp.internal");
     assert_eq!(config.node_agent.cluster_domain, "corp.internal");
-    assert!(config.settings.warnings[0].contains("dns.toml:2: dns.server has no effect"));
 }
 
 #[test]
@@ -170,38 +169,26 @@ fn recorded_cidrs_can_only_grow() {
 }
 
 #[test]
-fn conversion_keeps_what_the_user_set_in_legacy_daemon_files() {
-    let host = Host::with_files(&[]);
-    let etc = host.data_dir.config_dir().unwrap();
-    for (name, text) in [
-        (
-            "proxy.toml",
-            "server = \"https://127.0.0.1:6443\"\npod_cidr = \"10.2.0.0/16\"\ndns_port = 10053",
-        ),
-        (
-            "node-agent.toml",
-            "pods_max = 50\n[tls]\nca = \"/etc/ironclad/pki/ca.crt\"\n[log]\nfilter = \"warn\"",
-        ),
-        (
-            "environment",
-            "IRONCLAD_STORE__NAME=192.0.2.1\nIRONCLAD_NODE_AGENT__NODE_NAME=old\nA=b\n",
-        ),
-        (CONFIG_FILE, "# Mine.\n[ingress]\naccess_log = true\n"),
-    ] {
-        std::fs::write(etc.join(name), text).unwrap();
+fn daemon_files_are_rejected_except_with_the_settings_that_last_worked() {
+    for file in ["proxy.toml", "../../../etc/ironclad/store.toml"] {
+        let host = Host::with_files(&[(file, ""), ("ironclad.release", "0.2.0 1\n")]);
+
+        let error = host.error(&set(&[]));
+        assert!(error.contains("to 0.2.0 first"), "{error}");
+
+        host.load(&Overrides { copies: Some([].into()), ..Overrides::default() }).unwrap();
     }
+}
 
-    let before = host.load(&set(&[])).unwrap();
-    assert_eq!(before.settings.cluster.node_name.as_deref(), Some("old"));
-    assert_eq!(before.settings.cluster.pod_cidr.to_string(), "10.2.0.0/16");
-    assert!(daemon_files::convert(&before.settings).unwrap());
+#[test]
+fn files_that_the_upgrade_to_0_2_0_left_are_accepted() {
+    let host = Host::with_files(&[
+        ("ironclad.release", "0.2.0 1\n"),
+        ("node-agent.toml.converted", "pods_max = 40"),
+        (CONFIG_FILE, "[node-agent]\npods_max = 50\nimages_dir = \"/srv/images\""),
+    ]);
 
-    let after = host.load(&set(&[])).unwrap();
-    assert_eq!((after.node_agent.pods_max, after.settings.log.filter.as_str()), (50, "warn"));
-    assert!(source_of(&after, "node-agent.pods_max").contains(CONFIG_FILE));
-    assert!(std::fs::read_to_string(etc.join(CONFIG_FILE)).unwrap().starts_with("# Mine."));
-    assert_eq!(std::fs::read_to_string(etc.join("environment")).unwrap(), "A=b\n");
-    assert!(!daemon_files::convert(&after.settings).unwrap());
+    assert_eq!(host.load(&set(&[])).unwrap().node_agent.pods_max, 50);
 }
 
 fn plan(flags: &[&str], role: Role, layout: Layout) -> HostPlan {

@@ -78,6 +78,7 @@ pub(crate) fn restart(flags: &Overrides) -> anyhow::Result<()> {
 fn apply(options: &InstallOptions, restart: Restart) -> anyhow::Result<()> {
     let target = &options.target;
     let data_dir = target.data_dir();
+    host::compatibility::check_release(&data_dir)?;
     target.check_prerequisites()?;
     daemon::net::tls::install_provider();
     let _lock = target.lock()?;

@@ -58,6 +58,7 @@ fn load(data_dir: &DataDir) -> anyhow::Result<HostConfig> {
         PermanentError("this host has another layout. Run 'ironclad install'".to_owned())
     );
 
+    host::compatibility::check_release(data_dir)?;
     backup::recovery::finish_interrupted(data_dir)?;
     settings_snapshot::load_unattended(data_dir)
 }

@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use host::data_dir::{DataDir, ROOT_DATA_DIR};
 use host::layout::UNIT_DIR;
 
-use super::units::{RETIRED_TIMERS, TARGET_UNIT};
+use super::units::TARGET_UNIT;
 
 /// The directory of `ironclad.toml` and of a new installation's PKI.
 pub(super) const CONFIG_DIR: &str = "/etc/ironclad";
@@ -150,15 +150,6 @@ impl Target {
     pub(super) fn stop(&self, services: &[String]) -> anyhow::Result<()> {
         let target = self.unit_file(TARGET_UNIT).exists().then(|| TARGET_UNIT.to_owned());
         self.systemctl_each("stop", &[services, target.as_slice()].concat())
-    }
-
-    /// Stops the timers of a legacy build. A run that one has started may be waiting for our lock, and
-    /// would undo our changes afterwards, so it is stopped too.
-    pub(super) fn stop_retired_timers(&self) -> anyhow::Result<()> {
-        let names = |suffix| RETIRED_TIMERS.map(|name| format!("{name}.{suffix}"));
-        let mut units = [names("timer"), names("service")].concat();
-        units.retain(|unit| self.unit_file(unit).exists());
-        self.systemctl_each("stop", &units)
     }
 
     /// Restarts a service, or starts it, and waits until it is ready. A daemon that can hand its

@@ -3,22 +3,19 @@
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use daemon::config::DAEMON_SECTIONS;
 use host::data_dir::DataDir;
 use host::data_dir::ownership::Marker;
 use host::layout::{self, CONTAINERD_SERVICE, Layout, UNIT_DIR};
-use host::settings::daemon_files;
 use upgrade::installation::PACKAGE_FILE_LIST;
 
 use super::binaries::PREVIOUS_BINARY;
 use super::target::{CONFIG_DIR, LOG_DIR, Target};
-use super::units::{self, RETIRED_TIMERS, TARGET_UNIT, USERS_FILE};
+use super::units::{self, TARGET_UNIT, USERS_FILE};
 use crate::plan::DNS_RUNTIME_DIR;
 use crate::plan_files::{BIN_DIR, SINGLE_SERVICE_BINARY};
 use crate::process;
 use crate::purge::{self, PurgeOptions};
-
-/// The directory in which legacy builds gave each service its settings.
-const RETIRED_SETTINGS_DIR: &str = "/run/ironclad-services";
 
 /// Stops and removes the services. With `purge`, also leaves the control plane, stops all pods, and
 /// deletes the certificates and data.
@@ -27,6 +24,7 @@ const RETIRED_SETTINGS_DIR: &str = "/run/ironclad-services";
 /// If the host cannot leave the control plane, or a service or file cannot be removed.
 pub fn uninstall(target: &Target, purge: Option<PurgeOptions>) -> anyhow::Result<()> {
     let data_dir = target.data_dir();
+    host::compatibility::check_release(&data_dir)?;
     upgrade::installer::ensure_idle(&data_dir)?;
     let _lock = target.lock()?;
 
@@ -35,7 +33,6 @@ pub fn uninstall(target: &Target, purge: Option<PurgeOptions>) -> anyhow::Result
         membership::leave::leave_control_plane(&data_dir, options.force)?;
     }
 
-    target.stop_retired_timers()?;
     target.stop(&layout::services_in(&target.resolve(UNIT_DIR)))?;
     if target.is_live() {
         process::stop(&data_dir)?;
@@ -97,21 +94,16 @@ pub(super) fn remove_files_except(
         target.systemctl(&["stop", &containerd])?;
     }
 
-    // Legacy builds had additional services and timers, and enabled each one separately.
+    // Before a downgrade, a later release may have installed other services.
     let mut files = units::all_files();
     for service in layout::services_in(&target.resolve(UNIT_DIR)) {
-        files.extend(["", "multi-user.target.wants/"].map(|dir| format!("{dir}{service}.service")));
-    }
-    for name in RETIRED_TIMERS {
-        files.extend(["", "timers.target.wants/"].map(|dir| format!("{dir}{name}.timer")));
-        files.push(format!("{name}.service"));
+        files.push(format!("{service}.service"));
     }
 
     let mut has_changed = false;
     for file in files.iter().filter(|file| !kept_units.contains(file)) {
         has_changed |= target.remove(&target.unit_file(file))?;
     }
-    remove_tree(target, RETIRED_SETTINGS_DIR)?;
 
     if has_changed { target.systemctl(&["daemon-reload"]) } else { Ok(()) }
 }
@@ -129,7 +121,7 @@ fn remove_tree(target: &Target, dir: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Deletes the data directory, the PKI, the logs and legacy settings. The user's `ironclad.toml` stays.
+/// Deletes the data directory, the PKI and the logs. The user's `ironclad.toml` stays.
 fn purge_data(target: &Target, data_dir: &DataDir, options: PurgeOptions) -> anyhow::Result<()> {
     match Marker::read(data_dir.dir())? {
         None => {}
@@ -142,9 +134,11 @@ fn purge_data(target: &Target, data_dir: &DataDir, options: PurgeOptions) -> any
 
     remove_tree(target, LOG_DIR)?;
     remove_tree(target, DNS_RUNTIME_DIR)?;
+
+    // The upgrade to 0.2.0 kept copies of the settings files that it converted.
     let config_dir = target.resolve(CONFIG_DIR);
-    for file in daemon_files::installed_files(&config_dir) {
-        target.remove(&file)?;
+    for section in DAEMON_SECTIONS {
+        target.remove(&config_dir.join(format!("{section}.toml.converted")))?;
     }
 
     if target.dry_run {

@@ -15,10 +15,6 @@ pub(super) const TARGET_UNIT: &str = "ironclad.target";
 pub(super) const USERS_FILE: &str = "/etc/sysusers.d/ironclad.conf";
 pub(super) const USERS: &str = include_str!("../../../../../deploy/systemd/sysusers.conf");
 
-/// The timers of legacy builds (see `host::settings::daemon_files`), whose work the host agent
-/// does. Each has a service of the same name.
-pub(super) const RETIRED_TIMERS: [&str; 2] = ["renew-ironclad", "discover-ironclad"];
-
 /// The drop-in with what a service needs because of the host's settings.
 const SETTINGS_DROP_IN: &str = "settings.conf";
 

@@ -36,10 +36,6 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with = "layout")]
     one_process: bool,
 
-    /// What the timers of a82e0061 pass, until the host is upgraded
-    #[arg(long, alias = "discover", hide = true)]
-    certificates: bool,
-
     /// IP address of this host, or one per IP family. Unlike --node-ip, it is replaced by the
     /// detected address if the host loses it
     #[arg(long, value_name = "IP,…", value_delimiter = ',', conflicts_with_all = ["control_plane", "node_ip"])]
@@ -120,11 +116,6 @@ pub(crate) fn install(args: Args) -> anyhow::Result<()> {
         args.only.is_empty(),
         "a host's daemons are installed together. To leave some out, pass --no-node, --api-only or \
          --disable. Nothing was changed."
-    );
-    ensure!(
-        !args.certificates,
-        "the host agent now renews certificates and finds API servers. Run 'ironclad upgrade' to \
-         install it."
     );
 
     launcher::systemd::install::install(&args.into())

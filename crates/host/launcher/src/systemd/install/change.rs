@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use host::data_dir::DataDir;
 use host::layout::{self, Layout};
-use host::settings::{Settings, daemon_files};
+use host::settings::Settings;
 
-use crate::plan::{Daemon, HostPlan};
+use crate::plan::HostPlan;
 use crate::plan_files::{BIN_DIR, Service};
 use crate::process::children::RestartGuard;
 use crate::settings_snapshot::{self, SettingsSnapshot, explain_revert};
@@ -51,8 +51,7 @@ impl<'a> Change<'a> {
     /// Notes how the host runs now.
     pub(super) fn begin(target: &'a Target, data_dir: &DataDir) -> Self {
         let previous_layout = Layout::of(data_dir);
-        let mut previous_units = layout::installed_services(data_dir);
-        previous_units.extend(units::RETIRED_TIMERS.map(|name| format!("{name}.timer")));
+        let previous_units = layout::installed_services(data_dir);
 
         let state = |unit: &String| property(unit, "ActiveState").unwrap_or_default();
         let states = Vec::from_iter(previous_units.iter().filter(|_| target.is_live()).map(state));
@@ -213,7 +212,6 @@ impl<'a> Change<'a> {
 
         let mut unplanned = self.previous_units.clone();
         unplanned.retain(|unit| services.iter().all(|service| service.name != *unit));
-        self.target.stop_retired_timers()?;
         self.target.systemctl_each("stop", &unplanned)?;
 
         match (self.previous_layout, plan.layout) {
@@ -234,14 +232,6 @@ impl<'a> Change<'a> {
             &Vec::from_iter(rendered.into_keys()),
             &kept_binaries,
         )?;
-
-        // The host agent has inherited the variables that the conversion removes.
-        let agent = plan.services().into_iter().find(|s| s.daemons.contains(&Daemon::HostAgent));
-        if daemon_files::convert(&plan.settings)?
-            && let Some(agent) = agent
-        {
-            target.restart(&agent.name)?;
-        }
 
         settings_snapshot::record_applied(&plan.settings);
         Ok(())
