@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use integration_tests::processes::{DAEMONS, EXAMPLE_CONFIG, repo_path};
-use integration_tests::source::{check_golden_file, sources};
+use integration_tests::source::{check_golden_file, files, sources};
 use integration_tests::{binary_path, host};
+use regex::Regex;
 
 /// The file with the settings common to all daemons, and the files with shared config structs.
 const COMMON: &str = "crates/lib/daemon/src/config.rs";
@@ -235,4 +236,45 @@ fn example_config_is_valid_for_every_daemon() {
         std::fs::write(&plan, &printed).unwrap();
         assert_eq!(print("--plan", &plan), printed, "{daemon}");
     }
+}
+
+/// Returns the commit hashes in the prose of a page. Code blocks show many other hexadecimal IDs.
+fn commit_hashes(markdown: &str) -> Vec<&str> {
+    // A hyphen continues a word, as in the name of a pod.
+    let word = Regex::new(r"[\w-]+").unwrap();
+    let is_hash = |word: &&str| {
+        (7..=40).contains(&word.len())
+            && word.bytes().all(|byte| byte.is_ascii_hexdigit())
+            && word.bytes().any(|byte| byte.is_ascii_digit())
+            && word.bytes().any(|byte| byte.is_ascii_lowercase())
+            && !word.eq_ignore_ascii_case("ed25519")
+    };
+
+    let prose = markdown.split("```").step_by(2);
+    prose
+        .flat_map(|text| word.find_iter(text))
+        .map(|found| found.as_str())
+        .filter(is_hash)
+        .collect()
+}
+
+#[test]
+fn commit_hashes_are_found_only_in_prose() {
+    let page = "At `12ab34cd`: web-54c547c5dd, Ed25519, 67108864\n```\n9a3e10d2\n```\nAt 56ef78a.";
+    assert_eq!(commit_hashes(page), ["12ab34cd", "56ef78a"]);
+}
+
+#[test]
+fn user_documents_name_no_commit_hashes() {
+    let mut pages = files("docs", ".md");
+    pages.retain(|page| !page.starts_with("docs/adr/"));
+    pages.extend(["README.md", "CHANGELOG.md", "SECURITY.md"].map(String::from));
+
+    let mut violations = Vec::new();
+    for page in pages {
+        let text = std::fs::read_to_string(repo_path(&page)).unwrap();
+        violations.extend(commit_hashes(&text).iter().map(|hash| format!("{page}: {hash}")));
+    }
+
+    assert!(violations.is_empty(), "name a version instead of a commit: {violations:#?}");
 }
