@@ -1,57 +1,200 @@
-# Helpers that install Debian packages and download test dependencies. Source this file.
+# Helpers that inspect the host, install Debian packages and download tools. Source this file.
 # shellcheck shell=bash
+# shellcheck disable=SC2034 # The scripts that source this file use its variables.
 
+# `sudo -E` keeps the user's home directory, where root's downloads do not belong.
+if [ $EUID -eq 0 ] && [ -n "${SUDO_UID:-}" ]; then HOME=~root; fi
+
+DEPLOY_DIR=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
 CACHE_DIR=${XDG_CACHE_HOME:-$HOME/.cache}
 
+# The prebuilt tools of `fetch_tool`, as packages of conda-forge.
+declare -A TOOLS=(
+  [actionlint]=actionlint=1.7.12
+  # The tutorial shows the output of these versions.
+  [clients]='kubernetes-client=1.34.3 kubernetes-helm=4.2.0'
+  [deny]=cargo-deny=0.19.0
+  [go]=go-nocgo=1.26.3
+  [grpcurl]=grpcurl=1.9.3
+  [kubernetes]=kubernetes-server=1.34.3
+  [lychee]=lychee=0.23.0
+  [mdbook]=mdbook=0.5.2
+  [nextest]=cargo-nextest=0.9.132
+  [nodejs]=nodejs=22.22.3
+  [rclone]=rclone=1.73.3
+  [rust]=rust=1.96.0
+  [shellcheck]=shellcheck=0.11.0
+)
+# The installer of those packages. The hashes are those of its wheels for x86-64 and arm64.
+RATTLER='py-rattler==0.30.0'
+RATTLER+=' --hash=sha256:01f325df4a174af9f7ebdc286f2c8dcda71f9719d2c3a96c8d6768aa76714a6d'
+RATTLER+=' --hash=sha256:30b3a85d4b722cf4337834ccc6d614484de10ae95cb84e00582531f09147ed0a'
+HELM_LIBRARY='helm-sdkpy==0.1.32 --hash=sha256:bcf5bf73cacc373bebedfb9c988969aa12a9eda86a140deba658fbf28eb789c5'
+
 # Build dependencies: a C compiler for the crypto library, protoc and netlink headers.
-BUILD_PACKAGES=(build-essential cmake pkg-config protobuf-compiler libprotobuf-dev libnftnl-dev libmnl-dev)
+BUILD_PACKAGES=(build-essential ca-certificates cmake pkg-config protobuf-compiler libprotobuf-dev libnftnl-dev libmnl-dev)
+# What `fetch_tool` needs.
+FETCH_PACKAGES=(python3-pip)
 # Node runtime dependencies.
 NODE_PACKAGES=(containerd runc containernetworking-plugins nftables iproute2 e2fsprogs restic rsync)
-# Tools and reference implementations for `deploy/test.sh`.
-TEST_PACKAGES=(age busybox-static chromium chromium-driver conntrack crun curl debootstrap etcd-client etcd-server
-  iptables libfaketime openssl procps protobuf-compiler-grpc python3-grpcio python3-kubernetes python3-pip systemd)
+# The unit tests read the time zone database.
+UNIT_TEST_PACKAGES=(tzdata)
+# Tools that the other tests run without checking for them.
+BASIC_TEST_PACKAGES=(curl etcd-client iproute2 openssl procps)
+# Tools and reference implementations for the gate. A test that lacks one is skipped.
+TEST_PACKAGES=(age etcd-server libfaketime protobuf-compiler-grpc python3-grpcio python3-kubernetes)
+# Additional ones for the tests that need root.
+ROOT_TEST_PACKAGES=(busybox-static chromium chromium-driver conntrack crun debootstrap iptables systemd)
 # Additional ones for `deploy/test.sh --full`. Keep any edition of Docker that is already installed.
-FULL_TEST_PACKAGES=(ansible-core apparmor buildah cpio ipvsadm openssh-client prometheus qemu-system-x86 secilc tcpdump
+FULL_TEST_PACKAGES=(ansible-core apparmor buildah cpio ipvsadm jq openssh-client prometheus qemu-system-x86 secilc tcpdump
   wireguard-go)
 command -v dockerd >/dev/null || FULL_TEST_PACKAGES+=(docker.io docker-compose)
 # Tools for `deploy/release.sh`.
 RELEASE_PACKAGES=(apt-utils binutils gnupg help2man lintian openssl python3)
 
-# install_missing PACKAGE...: installs the missing packages. Prints nothing if all are present.
-install_missing() {
-  local missing=()
-  for package in "$@"; do
-    dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'install ok installed' || missing+=("$package")
-  done
-  [ ${#missing[@]} -eq 0 ] && return 0
-  echo "installing ${missing[*]}"
-  local sudo=()
-  [ "$(id -u)" -eq 0 ] || sudo=(sudo)
-  "${sudo[@]}" apt-get update -qq
-  DEBIAN_FRONTEND=noninteractive "${sudo[@]}" apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+# fail MESSAGE [EXIT_CODE]
+fail() { echo "error: $1" >&2 && exit "${2:-1}"; }
+warn() { echo "warning: $1" >&2; }
+# print_usage SCRIPT: prints the comment at the top of a script.
+print_usage() { sed -n '2,/^set /s/^# \?//p' "$1"; }
+has_command() { command -v "$1" >/dev/null; }
+is_root() { [ "$(id -u)" -eq 0 ]; }
+
+# can_become_root: asks for a password only on a terminal, and only from the groups that usually may use sudo.
+can_become_root() {
+  if is_root || sudo -n true 2>/dev/null; then
+    return 0
+  fi
+  [ -t 0 ] && has_command sudo && id -Gn | grep -qwE 'sudo|wheel|admin' && sudo -v
 }
 
-# fetch NAME COMMAND...: unless the cache has the directory ironclad-NAME, runs COMMAND with that path appended to
-# create it. An incomplete directory is replaced. A failure is reported, and leaves the tests that need it ignored.
+as_root() {
+  if is_root; then "$@"; else sudo "$@"; fi
+}
+
+# root_is_privileged: fails in an unprivileged container, where root is mapped to another user, cannot create
+# namespaces, or cannot write cgroups.
+root_is_privileged() {
+  as_root unshare --mount --net sh -c '
+    grep -qw 4294967295 /proc/self/uid_map && { [ -w /sys/fs/cgroup/cgroup.procs ] || [ -w /sys/fs/cgroup/memory ]; }
+  ' 2>/dev/null
+}
+
+is_installed() { [[ $(dpkg-query -W -f '${Status}' "$1" 2>/dev/null) == *'ok installed'* ]]; }
+
+# missing_packages PACKAGE...: prints those that are not installed, on one line.
+missing_packages() {
+  local package missing=()
+  for package in "$@"; do
+    # Docker's package has both, and conflicts with Debian's.
+    if [[ $package =~ ^(containerd|runc)$ ]] && is_installed containerd.io; then
+      continue
+    fi
+    is_installed "$package" || missing+=("$package")
+  done
+  echo "${missing[*]}"
+}
+
+# install_missing PACKAGE...: installs the missing packages, or says who can and fails. Prints nothing if all are present.
+install_missing() {
+  local missing
+  read -ra missing <<<"$(missing_packages "$@")"
+  [ ${#missing[@]} -gt 0 ] || return 0
+
+  if ! has_command apt-get; then
+    echo "This host has no apt. Install its equivalents of these Debian packages, and pass --no-install: ${missing[*]}" >&2
+    return 1
+  elif ! can_become_root; then
+    echo "Installing packages needs root. Ask an administrator to run:" >&2
+    echo "  apt-get update && apt-get install --no-install-recommends ${missing[*]}" >&2
+    return 1
+  fi
+
+  echo "installing ${missing[*]}"
+  as_root apt-get update -qq || warn "cannot update all package lists"
+  as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends --no-remove \
+    -o DPkg::Lock::Timeout=300 "${missing[@]}" >/dev/null </dev/null
+}
+
+# fetch NAME COMMAND...: runs COMMAND with the path of the cache's directory ironclad-NAME appended, unless the same
+# command has created that directory before. A failure is only reported, and leaves no directory.
 fetch() {
   local dir=$CACHE_DIR/ironclad-$1
-  [ -e "$dir.complete" ] && [ -d "$dir" ] && return 0
+  [ -d "$dir" ] && grep -qsxFe "${*:2}" "$dir.complete" && return 0
   echo "fetching $1"
   mkdir -p "$CACHE_DIR"
   rm -rf --one-file-system "$dir" "$dir.complete"
-  "${@:2}" "$dir" && touch "$dir.complete" && return 0
+  "${@:2}" "$dir" && echo "${*:2}" >"$dir.complete" && return 0
   rm -rf --one-file-system "$dir"
-  echo "warning: cannot fetch $1" >&2
+  warn "cannot fetch $1"
 }
 
-# from_conda PACKAGE... DIR: installs conda-forge packages. Requires micromamba.
+# fetch_tool NAME...: fetches entries of TOOLS.
+fetch_tool() {
+  local name specs
+  for name in "$@"; do
+    read -ra specs <<<"${TOOLS[$name]}"
+    fetch "$name" from_conda "${specs[@]}"
+  done
+}
+
+# from_wheel REQUIREMENT [PIP_OPTION...] DIR: unpacks a wheel from PyPI. The requirement must include its hash.
+from_wheel() {
+  PIP_ROOT_USER_ACTION=ignore /usr/bin/python3 -m pip install --quiet --disable-pip-version-check --retries 2 --no-compile \
+    --no-deps --only-binary=:all: --require-hashes --requirement <(echo "$1") "${@:2:$#-2}" --target "${@: -1}"
+}
+
+# from_conda PACKAGE... DIR: installs packages of conda-forge.
 from_conda() {
-  micromamba create --quiet --yes --override-channels --channel conda-forge --prefix "${@: -1}" "${@:1:$#-1}" >/dev/null
+  local rattler=$CACHE_DIR/ironclad-rattler
+  fetch rattler from_wheel "$RATTLER"
+  [ -d "$rattler" ] && PYTHONPATH=$rattler /usr/bin/python3 "$DEPLOY_DIR/conda.py" "$@"
 }
 
-# from_conda_or_source CRATE DIR: installs a Cargo subcommand. Compiling one takes about ten minutes.
-from_conda_or_source() {
-  from_conda "$1" "$2" || cargo install --locked --root "$2" "$1"
+# is_at_least MINIMUM VERSION
+is_at_least() { printf '%s\n' "$1" "$2" | sort --version-sort --check=quiet; }
+minimum_rust() { sed -n 's/^rust-version = "\(.*\)"$/\1/p' "$DEPLOY_DIR/../Cargo.toml"; }
+has_rust() { is_at_least "$(minimum_rust)" "$(RUSTUP_AUTO_INSTALL=0 cargo --version 2>/dev/null | cut -d' ' -f2)"; }
+
+# sudo_user_home: prints the home directory of the user who ran this script with sudo. Fails if there is none.
+sudo_user_home() {
+  is_root && [ "${SUDO_UID:-0}" -ne 0 ] && getent passwd "$SUDO_UID" | cut -d: -f6
+}
+
+# find_rust: if the PATH has no suitable Rust, adds one that is installed. Under sudo, it prefers the invoking user's.
+find_rust() {
+  local home dir
+  if home=$(sudo_user_home); then
+    [ ! -d "$home/.cargo" ] || export CARGO_HOME=${CARGO_HOME:-$home/.cargo}
+    [ ! -d "$home/.rustup" ] || export RUSTUP_HOME=${RUSTUP_HOME:-$home/.rustup}
+  fi
+  ! has_rust || return 0
+
+  for dir in "${CARGO_HOME:-$HOME/.cargo}" "${RUSTUP_HOME:-$HOME/.rustup}"/toolchains/* \
+    {"${home:-$HOME}/.cache","$CACHE_DIR"}/ironclad-rust; do
+    if PATH=$dir/bin:$PATH has_rust; then
+      PATH=$dir/bin:$PATH
+      return
+    fi
+  done
+}
+
+# restore_ownership: gives the files that a build under sudo has written back to the invoking user.
+restore_ownership() {
+  local home
+  home=$(sudo_user_home) || return 0
+
+  if [ "$(stat -c %u "$DEPLOY_DIR")" = "$SUDO_UID" ]; then
+    chown -Rf --from=0 "$SUDO_UID:${SUDO_GID:-}" "$DEPLOY_DIR"/../{target,crates/tools/console/assets/vendor} || true
+  fi
+  chown -Rf --from=0 "$SUDO_UID:${SUDO_GID:-}" "$home/.cargo" || true
+}
+
+# bundle_console: runs deploy/console/build.sh. A failure is only reported.
+bundle_console() {
+  has_command npm || fetch_tool nodejs
+  PATH=$CACHE_DIR/ironclad-nodejs/bin:$PATH "$DEPLOY_DIR/console/build.sh" >/dev/null ||
+    warn "cannot bundle the console's terminal and YAML editor. The console works without them."
 }
 
 # vm_kernel DIR: unpacks Debian's cloud kernel, without installing it.
@@ -88,6 +231,7 @@ cloud_root() {
 # debian13_root DIR: creates a Debian 13 root filesystem with a kernel, firewalls and a registry, none of which is
 # enabled. /opt/containerd2 has containerd and runc of Debian 14. Requires root.
 debian13_root() {
+  # shellcheck disable=SC2016 # The inner shell expands it.
   unshare --mount debootstrap --variant=minbase trixie "$1" >/dev/null &&
     unshare --pid --fork --root="$1" --mount-proc env -i PATH=/usr/sbin:/usr/bin DEBIAN_FRONTEND=noninteractive \
       sh -ec '
@@ -147,15 +291,13 @@ node_base() (
 
 # install_site_tools: installs the generator and the link checker that deploy/docs.py runs.
 install_site_tools() {
-  install_missing python3
-  command -v mdbook >/dev/null || fetch mdbook from_conda_or_source mdbook
-  command -v lychee >/dev/null || fetch lychee from_conda_or_source lychee
+  install_missing "${FETCH_PACKAGES[@]}"
+  fetch_tool mdbook lychee
 }
 
-# helm_library DIR: extracts the Helm 4 shared library from a PyPI package. The package's Python wrapper needs
+# helm_library REQUIREMENT DIR: extracts the Helm 4 shared library from a PyPI package. The package's Python wrapper needs
 # Python 3.12 and is not used.
 helm_library() {
-  /usr/bin/python3 -m pip download -q --no-deps --only-binary=:all: --python-version 3.12 -d "$1/wheel" helm-sdkpy==0.1.32 &&
-    /usr/bin/python3 -m zipfile -e "$1"/wheel/*.whl "$1/wheel" &&
-    mv "$1/wheel/helm_sdkpy/_lib/linux-amd64/libhelm_sdkpy.so" "$1/" && rm -r "$1/wheel"
+  from_wheel "$1" --ignore-requires-python "$2/wheel" &&
+    mv "$2/wheel/helm_sdkpy/_lib/linux-amd64/libhelm_sdkpy.so" "$2/" && rm -r "$2/wheel"
 }

@@ -23,8 +23,6 @@ source "$repo/deploy/packages.sh"
 
 declare -A machines=([amd64]=x86_64 [arm64]=aarch64) binaries=()
 
-usage() { sed -n '2,/^set /s/^# \?//p' "$0"; }
-fail() { echo "error: $1" >&2 && exit "${2:-1}"; }
 step() { echo "== $*"; }
 triple() { echo "${machines[$1]}-unknown-linux-gnu"; }
 
@@ -45,7 +43,7 @@ parse_arguments() {
 
   while [ $# -gt 0 ]; do
     case $1 in
-    -h | --help) usage && exit ;;
+    -h | --help) print_usage "$0" && exit ;;
     --unsigned) signed=false && shift && continue ;;
     --quick) quick=true && shift && continue ;;
     --url) url=${2-} && url=${url%/} ;;
@@ -99,9 +97,10 @@ check_inputs() {
   for package in "$output"/*/*.deb; do
     dir=$(dirname "$package")
     [ "$dir" != "$output/$version" ] || continue
-    openssl dgst -sha256 -verify "$work/release.pub" -signature "$dir/SHA256SUMS.sig" "$dir/SHA256SUMS" >/dev/null &&
-      grep -qxF "$(cd "$dir" && sha256sum "${package##*/}")" "$dir/SHA256SUMS" ||
+    if ! openssl dgst -sha256 -verify "$work/release.pub" -signature "$dir/SHA256SUMS.sig" "$dir/SHA256SUMS" >/dev/null ||
+      ! grep -qxF "$(cd "$dir" && sha256sum "${package##*/}")" "$dir/SHA256SUMS"; then
       fail "$package was not signed with this key. Remove its directory."
+    fi
   done
 }
 
@@ -115,7 +114,7 @@ compile() {
     target=$(triple "$1")
     dpkg --print-foreign-architectures | grep -qx "$1" || fail "run 'sudo dpkg --add-architecture $1' first."
     install_missing "gcc-${prefix/_/-}" "libc6-dev-$1-cross" "libnftnl-dev:$1" "libmnl-dev:$1"
-    rustup target add "$target"
+    [ -d "$(rustc --print target-libdir --target "$target")" ] || rustup target add "$target"
     # These name the target, because nftnl's build script links against the host's libnftnl.
     variables=("CARGO_TARGET_$(tr a-z- A-Z_ <<<"$target")_LINKER=$prefix-gcc"
       "PKG_CONFIG_ALLOW_CROSS_${target//-/_}=1" "PKG_CONFIG_LIBDIR_${target//-/_}=/usr/lib/$prefix/pkgconfig")
