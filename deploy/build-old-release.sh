@@ -17,7 +17,7 @@ if [ ! -x "$binary" ]; then
   trap 'rm -rf "$source" "$dir/build"' EXIT
   git archive "$commit" | tar -x -C "$source"
 
-  (cd "$source" && env -u RUSTC_WORKSPACE_WRAPPER CARGO_TARGET_DIR=$dir/build cargo build --profile quick --locked --bin ironclad >&2)
+  (cd "$source" && env -u RUSTC_WORKSPACE_WRAPPER CARGO_TARGET_DIR="$dir/build" cargo build --profile quick --locked --bin ironclad >&2)
   mkdir -p "$dir/$commit"
   mv "$dir/build/quick/ironclad" "$binary"
 fi

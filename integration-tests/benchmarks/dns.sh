@@ -28,6 +28,7 @@ awk -v n="$services" 'BEGIN {
         print "s" i ".ns.svc IN A", ip > "'"$data"'/records"
     }
 }' >"$data/queries"
+# shellcheck disable=SC2016 # $TTL is a directive of the zone file.
 printf '$TTL 5\n@ IN SOA ns.dns hostmaster 1 7200 1800 86400 5\n@ IN NS ns.dns\nns.dns IN A 10.96.0.10\n' |
     cat - "$data/records" >"$data/zone"
 cat >"$data/named.conf" <<END

@@ -11,7 +11,7 @@ trap 'stop; rm -rf "$data"' EXIT
 
 # start SERVER MEMBERS: starts or resumes that cluster, and sets urls and pids.
 start() {
-    server=$1 members=$2 pids= urls= cluster=
+    server=$1 members=$2 pids='' urls='' cluster=''
     case $server in etcd) port=24700 ;; *) port=24800 ;; esac
     for i in $(seq "$members"); do
         cluster=$cluster${cluster:+,}m$i=http://127.0.0.1:$((port + 10 + i))
@@ -73,26 +73,26 @@ done
 both 1 watch clients=1000 seconds="$seconds"
 
 echo "with 100,000 keys of 3 KiB: filled, restarted, after a compaction"
-rm -rf "$data"/*
+rm -rf "${data:?}"/*
 for server in etcd ironclad; do
     members=1
-    start $server 1
+    start "$server" 1
     row wait
     row fill keys=100000 bytes=3072
     stop
-    start $server 1
+    start "$server" 1
     row wait
     row overwrite keys=100000 bytes=3072 count=100000
     stop
 done
 
 echo "disk after 1,000,000 overwrites of 10,000 keys, compacted every 50,000"
-rm -rf "$data"/*
+rm -rf "${data:?}"/*
 for server in etcd ironclad; do
-    start $server 1
+    start "$server" 1
     "$bin/examples/load" "$urls" wait >"$data/wait"
     row overwrite keys=10000 bytes=256 count=1000000
     sleep 10
-    printf '| %-8s | %s MiB on disk |\n' $server "$(du -sm "$data/$server-1" | cut -f1)"
+    printf '| %-8s | %s MiB on disk |\n' "$server" "$(du -sm "$data/$server-1" | cut -f1)"
     stop
 done

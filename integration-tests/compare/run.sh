@@ -22,6 +22,7 @@ pids="$pids $!"
 pids="$pids $!"
 "$ironclad" up --api-only --detach --data-dir "$data/ours" --token-file "$data/tokens" --api-listen "127.0.0.1:$((port + 3))"
 until curl -fsk -H 'Authorization: Bearer compared' "https://127.0.0.1:$port/readyz" >"$data/ready"; do
+    # shellcheck disable=SC2086 # A list of PIDs.
     kill -0 $pids
     sleep 1
 done

@@ -20,6 +20,7 @@ SCRATCH=$(mktemp -d)
 # The root filesystem of the next image.
 ROOTFS=$SCRATCH/rootfs
 mkdir "$ROOTFS"
+# shellcheck disable=SC2154 # The trap assigns it.
 trap 'status=$?; [ $status = 0 ] || show_cluster; rm -rf "$SCRATCH"; exit $status' EXIT
 
 step() { echo "== [${SECONDS}s] $*"; }

@@ -120,6 +120,7 @@ crane validate --remote "$registry/shop/app:index"
 
 step "a namespace that was deleted and recreated gets its images back"
 prints '*pushed images: backed up*' ironclad backup create --data-dir "$CLUSTER_DIR"
+# shellcheck disable=SC2012 # find cannot sort, and the names are plain.
 backup=$(ls -t "$CLUSTER_DIR"/backups/*.tar* | head -n 1)
 prints '*pushed images are intact*' ironclad backup verify --data-dir "$CLUSTER_DIR" "$backup"
 prints '*images*on 1 node, backed up*' ironclad status --data-dir "$CLUSTER_DIR"

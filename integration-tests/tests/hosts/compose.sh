@@ -108,7 +108,7 @@ on n2 use_test_internet </dev/null
 on n1 systemctl start docker
 tar -C "$(dirname "$0")" -c shop | on n1 tar -x
 
-run on n1 /release/ironclad install --acme-email me@example.com $layout
+run on n1 /release/ironclad install --acme-email me@example.com ${layout:+"$layout"}
 use_cluster n1
 run on n1 in_project ironclad compose up --host web=shop.example
 visit --request POST
@@ -128,7 +128,7 @@ downloads=$(layer_downloads)
 run_on_n2 redis redis:7 Always
 prints "^$downloads$" layer_downloads
 
-kill $registry
+kill "$registry"
 run run_on_n2 postgres postgres:17 IfNotPresent
 
 echo "# pushed images survive the loss of the first node's copy"

@@ -100,6 +100,7 @@ in_pod db 'dd if=/dev/zero of=/data/more bs=1M count=100'
 check_database db
 
 echo "# a full host disk fails a snapshot and an expansion, and harms no volume"
+# shellcheck disable=SC2016 # The inner shell expands it.
 on n1 sh -c 'fallocate --length $(($(df --output=avail -B1 /mnt/xfs | tail -n 1) - 100000000)) /mnt/xfs/filler'
 request_snapshot no-space db
 eventually prints 'too full' kubectl get volumesnapshot no-space -o 'jsonpath={.status.error.message}'

@@ -60,7 +60,7 @@ create_pod_with() { IMAGE=$1 create_pod "${@:2}"; }
 
 # Checks that a server reaches the right one of the workers.
 check_exec() {
-    for node in n3 n4; do prints "^HOSTNAME=web-$node\$" via "$1" exec web-$node -- /demo env || return; done
+    for node in n3 n4; do prints "^HOSTNAME=web-$node\$" via "$1" exec "web-$node" -- /demo env || return; done
 }
 
 check_streams() {
@@ -158,6 +158,7 @@ check_images() {
     /usr/bin/python3 "$SERVERS" registry "$SCRATCH/registry" 2>"$SCRATCH/registry.log" &
     eventually fetch 10.83.0.254:5000/v2/
     for node in n3 n4; do start_pod pulled-$node $node registry.example/outside:1 "$sleep"; done
+    # shellcheck disable=SC2012 # find cannot sort, and the names are digests.
     blob=$(ls -S "$SCRATCH/registry/v2/outside/blobs" | head -n 1)
     prints '^1$' grep -c "GET /v2/outside/blobs/$blob" "$SCRATCH/registry.log"
 }

@@ -177,6 +177,7 @@ upgrade_containerd() {
 check_volumes() {
     local name source='' volume='volumes: [{name: v, hostPath: {path: /shared}}, {name: d, persistentVolumeClaim: {claimName: NAME}}]'
     local mounts='volumeMounts: [{name: v, mountPath: /shared}, {name: d, mountPath: /data}], securityContext: {runAsUser: 0}'
+    # shellcheck disable=SC2016 # The inner shell expands it.
     local script='cd /data; [ -e one ] && exec sleep 9999; while :; do n=$((n + 1)); echo $n >>one; echo $n >>two; usleep 20000; done'
 
     for name in source clone; do
@@ -200,7 +201,7 @@ check_volumes() {
 
 check_power_off() {
     on_vm systemd-run --quiet --on-active=1 systemctl poweroff
-    eventually fails kill -0 $qemu
+    eventually fails kill -0 "$qemu"
     prints '"exitCode":0' field pod/web '.status.containerStatuses[0].state'
     prints False field pod/web '.status.conditions[?(@.type=="Ready")].status'
 }
@@ -210,7 +211,7 @@ clean_up() {
         ironclad why || true
         on_vm print_journal || tail -n 50 "$work/console" || true
     fi
-    [ -z "${qemu:-}" ] || kill $qemu 2>/dev/null || true
+    [ -z "${qemu:-}" ] || kill "$qemu" 2>/dev/null || true
     rm -f "$work"/{disk,console}
     ironclad down --purge --force --data-dir "$work"
     rm -rf "$work"

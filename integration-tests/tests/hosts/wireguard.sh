@@ -307,6 +307,7 @@ break_things() {
     fails from_host n3 udp "${ipv4[n1]}" 100
 
     # A reboot also loses the rules and routes, and the node agent may start before the proxy.
+    # shellcheck disable=SC2016 # The inner shell expands it.
     on n3 sh -ec 'nft flush ruleset; for family in -4 -6; do ip $family route flush table all proto 29; done'
     on n3 systemctl restart ironclad-node-agent
     for address in "${ipv4[n1]}" "${ipv6[n1]}" 10.83.0.1; do fails from_pod n3 udp "$address" 100; done

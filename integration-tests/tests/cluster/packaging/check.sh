@@ -171,6 +171,7 @@ node_image() {
     trap 'for name in $(docker ps --all --quiet); do docker logs --tail 40 "$name"; done' EXIT
 
     eval "$load"
+    # shellcheck disable=SC2153 # The commands of the page set VERSION.
     fails_with --cap-add docker run --rm "ironclad-node:$VERSION"
     eval "$start"
     eval "$application"
