@@ -14,7 +14,11 @@ default:
 ci:
     deploy/test.sh
 
-# Run the same without installing packages
+# Run the unit and simulation tests, which need no root
+test-unit:
+    deploy/test.sh --unit
+
+# Run the gate without installing packages
 test:
     deploy/test.sh --no-install
 

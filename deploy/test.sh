@@ -1,19 +1,21 @@
 #!/usr/bin/env bash
-# Installs what the tests need, checks formatting, links and lints, and runs one of the two test tiers.
+# Installs what the tests need, checks formatting, links and lints, and runs one of the three test tiers.
 #
+#   deploy/test.sh --unit             Run the unit and simulation tests, which need no root
 #   deploy/test.sh                    Run the gate, as CI does
 #   deploy/test.sh --full [AREA...]   Run all other tests, or those of some areas
 #
 #   --resume       With --full, leave out the tests that have passed since the last run without --resume
 #   --no-install   Install nothing
 #
-# Tests that need root or a missing tool are skipped and listed. .config/nextest.toml assigns tests to the tiers.
+# Tests that need root or a missing tool are skipped and listed. Lints are errors only if the variable CI is set.
+# .config/nextest.toml assigns tests to the tiers.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source deploy/packages.sh
 
-usage() { sed -n '2,/^set /s/^# \?//p' deploy/test.sh; }
-fail() { echo "error: $1" >&2 && exit "${2:-1}"; }
+is_ci() { [ -n "${CI:-}" ]; }
+can_run_root_tests() { is_root && root_is_privileged; }
 step() { printf '\n== [%d:%02d] %s\n' $((SECONDS / 60)) $((SECONDS % 60)) "$*"; }
 
 parse_arguments() {
@@ -23,10 +25,13 @@ parse_arguments() {
   tier=gate install=true resume=false areas=()
   for argument in "$@"; do
     case $argument in
-    --full) tier=full ;;
+    --unit | --full)
+      [ "$tier" = gate ] || fail "choose one of --unit and --full. See '$0 --help'." 2
+      tier=${argument#--}
+      ;;
     --resume) resume=true ;;
     --no-install) install=false ;;
-    -h | --help) usage && echo "Areas: $known_areas" && exit ;;
+    -h | --help) print_usage deploy/test.sh && echo "Areas: $known_areas" && exit ;;
     -*) fail "unknown option $argument. See '$0 --help'." 2 ;;
     *)
       tr ' ' '\n' <<<"$known_areas" | grep -qxFe "$argument" ||
@@ -36,70 +41,137 @@ parse_arguments() {
     esac
   done
 
-  if [ $tier = gate ] && { $resume || [ ${#areas[@]} -gt 0 ]; }; then
+  if [ "$tier" != full ] && { $resume || [ ${#areas[@]} -gt 0 ]; }; then
     fail "--resume and areas need --full. See '$0 --help'." 2
   fi
 }
 
-install_tools() {
-  install_missing "${BUILD_PACKAGES[@]}"
-  command -v cargo-nextest >/dev/null || fetch nextest from_conda_or_source cargo-nextest
-  install_site_tools
-  # The tutorial shows the output of these versions.
-  fetch clients from_conda kubernetes-client=1.34 kubernetes-helm=4.2
-  fetch helm helm_library
-  deploy/console/build.sh >/dev/null || echo "warning: cannot bundle the console's terminal and editor" >&2
+# Installs what must be there before the build starts.
+install_required_tools() {
+  local packages=("${BUILD_PACKAGES[@]}" "${FETCH_PACKAGES[@]}" "${UNIT_TEST_PACKAGES[@]}")
+  [ "$tier" = unit ] || packages+=("${BASIC_TEST_PACKAGES[@]}")
+  install_missing "${packages[@]}" || fail "required packages are missing. Nothing was compiled."
 
-  if [ $tier = full ]; then
-    command -v cargo-deny >/dev/null || fetch deny from_conda_or_source cargo-deny
-    timeout 60 cargo deny fetch db 2>/dev/null || echo "warning: cannot fetch the RustSec database" >&2
-    # The S3 server of the backup tests. Debian's is too old.
-    fetch rclone from_conda 'rclone>=1.68'
-    # The examples of docs/grpc.md.
-    fetch grpcurl from_conda grpcurl=1.9 jq
-    go -C docs/examples/grpc mod download || echo "warning: cannot fetch the Go example's modules" >&2
-    # The cluster that the migration tests start from.
-    fetch kubernetes from_conda kubernetes-server=1.34
-    # The storage drills use PostgreSQL and the VolumeSnapshot CRDs too.
-    [[ ! " ${areas[*]:-ecosystem} " =~ \ (ecosystem|hosts)\  ]] || integration-tests/ecosystem/install.sh
+  fetch_tool nextest
+  # The build embeds the result.
+  bundle_console
+}
+
+install_gate_tools() {
+  local packages=("${TEST_PACKAGES[@]}") had_etcd=false
+  ! can_run_root_tests || packages+=("${NODE_PACKAGES[@]}" "${ROOT_TEST_PACKAGES[@]}")
+  ! is_installed etcd-server || had_etcd=true
+  install_missing "${packages[@]}" || warn "the tests that need these packages will be skipped"
+
+  # The package starts a server on the ports of Ironclad's store. The tests need only its binary.
+  if ! $had_etcd && is_installed etcd-server && [ -d /run/systemd/system ]; then
+    as_root systemctl disable --quiet --now etcd || warn "cannot stop the etcd service"
   fi
 
-  [ "$(id -u)" -eq 0 ] || return 0
-  install_missing "${NODE_PACKAGES[@]}" "${TEST_PACKAGES[@]}"
-  fetch debian debian_root
-  if [ $tier = full ]; then
-    install_missing "${FULL_TEST_PACKAGES[@]}"
-    fetch vm vm_kernel
+  fetch_tool actionlint clients lychee mdbook shellcheck
+  fetch helm helm_library "$HELM_LIBRARY"
+  ! can_run_root_tests || fetch debian debian_root
+}
 
-    # The tests build a release without a network.
-    local arch
-    arch=$(dpkg --print-architecture)
-    install_missing "${RELEASE_PACKAGES[@]}"
-    fetch "node-base-$arch" node_base "$arch"
-    fetch fresh-debian fresh_debian_root
-    deploy/kubectl/build.sh --quick "$arch" "$CACHE_DIR/ironclad-kubectl" || echo "warning: cannot build kubectl" >&2
-    deploy/helm/build.sh --quick "$arch" "$CACHE_DIR/ironclad-packaged-helm" || echo "warning: cannot build Helm" >&2
-    go -C integration-tests/ecosystem/gateway-api mod download sigs.k8s.io/gateway-api &&
-      go -C integration-tests/ecosystem/csi-sanity mod download ||
-      echo "warning: cannot fetch the packaged CRDs" >&2
-    fetch debian13 debian13_root
-    fetch debian-cloud cloud_root
-    if [ -n "${IRONCLAD_ARM64_BINARY:-}" ]; then
-      install_missing qemu-system-arm
-      fetch arm64 node_base arm64 busybox-static liblzma5 linux-image-arm64 linux-image-arm64-16k
-    fi
+has_go() { is_at_least "$(sed -n 's/^go /go/p' deploy/kubectl/go.mod)" "$(go env GOVERSION 2>/dev/null)"; }
+
+install_full_tools() {
+  # rclone is the S3 server of the backup tests, and the migration tests start from Kubernetes.
+  fetch_tool deny grpcurl kubernetes rclone
+  timeout 60 cargo deny fetch db 2>/dev/null || warn "cannot fetch the RustSec database"
+
+  has_go || fetch_tool go
+  go -C docs/examples/grpc mod download || warn "cannot fetch the Go example's modules"
+  # The storage drills use PostgreSQL and the VolumeSnapshot CRDs too.
+  [[ ! " ${areas[*]:-ecosystem} " =~ \ (ecosystem|hosts)\  ]] || integration-tests/ecosystem/install.sh
+
+  can_run_root_tests || return 0
+  install_missing "${FULL_TEST_PACKAGES[@]}"
+  fetch vm vm_kernel
+
+  # The tests build a release without a network.
+  local arch
+  arch=$(dpkg --print-architecture)
+  install_missing "${RELEASE_PACKAGES[@]}"
+  fetch "node-base-$arch" node_base "$arch"
+  fetch fresh-debian fresh_debian_root
+  deploy/kubectl/build.sh --quick "$arch" "$CACHE_DIR/ironclad-kubectl" || warn "cannot build kubectl"
+  deploy/helm/build.sh --quick "$arch" "$CACHE_DIR/ironclad-packaged-helm" || warn "cannot build Helm"
+  go -C integration-tests/ecosystem/gateway-api mod download sigs.k8s.io/gateway-api || warn "cannot fetch the Gateway CRDs"
+  go -C integration-tests/ecosystem/csi-sanity mod download || warn "cannot fetch the VolumeSnapshot CRDs"
+
+  fetch debian13 debian13_root
+  fetch debian-cloud cloud_root
+  if [ -n "${IRONCLAD_ARM64_BINARY:-}" ]; then
+    install_missing qemu-system-arm
+    fetch arm64 node_base arm64 busybox-static liblzma5 linux-image-arm64 linux-image-arm64-16k
   fi
+}
+
+start_installation() {
+  step "install tools"
+  install_required_tools
+  [ "$tier" != unit ] || return 0
+
+  # sudo may ask for a password, so only root installs in the background.
+  if is_root; then
+    echo "The other tools are installed during the build. The log is $results/install-log."
+    (trap 'exit 130' INT && install_gate_tools) >"$results/install-log" 2>&1 &
+    installer=$!
+  else
+    install_gate_tools
+  fi
+}
+
+finish_installation() {
+  [ -n "$installer" ] || return 0
+  step "wait for the installation"
+  wait "$installer" || warn "the installation did not finish"
+  installer=''
+  cat "$results/install-log"
+}
+
+configure_path() {
+  local tool
+  find_rust
+  has_rust || fail "the build needs Rust $(minimum_rust) or later. Install it with rustup, or let deploy/quickstart.sh do so."
+
+  for tool in actionlint clients deny go grpcurl nextest nodejs shellcheck; do
+    PATH=$CACHE_DIR/ironclad-$tool/bin:$PATH
+  done
+  # Debian leaves these out for users.
+  PATH+=:/usr/sbin:/sbin
+  export GOTOOLCHAIN=local
+}
+
+# lint NAME COMMAND...: a failure stops CI. Elsewhere the summary lists it, because a tool may be missing or newer than CI's.
+lint() {
+  "${@:2}" && return 0
+  ! is_ci || fail "the check of $1 did not pass."
+  failed_lints+=("$1")
+}
+
+check_shell_scripts() {
+  git ls-files -z '*.sh' .ci/run deploy/debian/{postinst,prerm} | xargs -0 -n 20 -P "$(nproc)" shellcheck
 }
 
 configure_cargo() {
   # In CI, keep the target directory in the cache so that a fresh checkout reuses the dependencies.
-  if [ -n "${CI:-}" ]; then
+  if is_ci; then
     export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$CACHE_DIR/ironclad-target} CARGO_INCREMENTAL=0
   fi
 
   # Clippy is a complete compiler. Building with it saves the second pass over all crates that `cargo clippy` makes.
-  RUSTC_WORKSPACE_WRAPPER=$(command -v clippy-driver) || fail "Clippy is missing. Run 'rustup component add clippy'."
-  export RUSTC_WORKSPACE_WRAPPER CLIPPY_ARGS=-Dwarnings CARGO_PROFILE_DEV_DEBUG=false
+  if clippy-driver --version &>/dev/null; then
+    RUSTC_WORKSPACE_WRAPPER=$(command -v clippy-driver)
+    # Some of Clippy's lints are errors by default.
+    export RUSTC_WORKSPACE_WRAPPER CLIPPY_ARGS=--cap-lints=warn
+    ! is_ci || CLIPPY_ARGS=-Dwarnings
+  else
+    warn "Clippy is missing. To get its lints, run 'rustup component add clippy'."
+    lint "Clippy's lints" false
+  fi
+  export CARGO_PROFILE_DEV_DEBUG=false
 
   # Use a fixed seed so that failures are reproducible. Set PROPTEST_RNG_SEED to try other inputs.
   export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
@@ -139,7 +211,7 @@ run_tests() {
 remove_leftovers() {
   local isolate=()
   # The purge must not touch the network of this host.
-  [ "$(id -u)" -ne 0 ] || isolate=(unshare --net)
+  ! can_run_root_tests || isolate=(unshare --net)
 
   # Every user can write to the directory, so follow no links and skip the clusters of other users.
   find "${scratch:?}" -xdev -mindepth 1 -maxdepth 1 -type d -user "$(id -u)" -print0 |
@@ -147,11 +219,22 @@ remove_leftovers() {
       [ -f "$data_dir/ironclad.pid" ] || continue
       "${isolate[@]}" "$target_dir/debug/ironclad" down --purge --force --delete-volumes --data-dir "$data_dir" </dev/null || true
     done
-  rm -rf --one-file-system "$scratch"
+  rm -rf --one-file-system "$scratch" || warn "cannot remove $scratch"
+  scratch=''
+}
+
+clean_up() {
+  # Killing apt would leave packages half installed.
+  finish_installation
+  [ -z "$scratch" ] || remove_leftovers
+  restore_ownership
 }
 
 parse_arguments "$@"
-PATH=$CACHE_DIR/ironclad-clients/bin:$PATH:$CACHE_DIR/ironclad-nextest/bin:$CACHE_DIR/ironclad-deny/bin:$CACHE_DIR/ironclad-grpcurl/bin
+installer='' scratch='' failed_lints=()
+trap clean_up EXIT
+
+configure_path
 configure_cargo
 target_dir=${CARGO_TARGET_DIR:-target}
 results=$target_dir/test-results/$tier
@@ -160,37 +243,58 @@ mkdir -p "$results"
 $resume || rm -f "$log"
 touch "$log"
 
-if $install; then
-  step "install tools"
-  install_tools
+if [ "$tier" != unit ] && ! is_root; then
+  echo "The tests that need root will be skipped. To include them, run this script with sudo."
+elif [ "$tier" != unit ] && ! root_is_privileged; then
+  echo "The tests that need root will be skipped: root cannot create namespaces or cgroups, as in an unprivileged container."
+  export IRONCLAD_SKIP_ROOT_TESTS=1
 fi
-command -v cargo-nextest >/dev/null || fail "cargo-nextest is missing. Run without --no-install."
+
+! $install || start_installation
+has_command cargo-nextest ||
+  fail "cargo-nextest is missing. Let this script fetch it from conda-forge, or run 'cargo install --locked cargo-nextest'."
 
 step "check formatting"
-cargo fmt --all --check
-step "check the links of the documentation"
-deploy/docs.py site "$target_dir/site"
+lint formatting cargo fmt --all --check
+# All tiers build the same targets with the same features, so that none recompiles what another has built.
 step "lint and build"
 cargo build --workspace --all-targets --locked
 
+finish_installation
+if $install && [ "$tier" = full ]; then
+  step "install the tools of the full tier"
+  install_full_tools
+fi
+
+if [ "$tier" = unit ]; then
+  export NEXTEST_PROFILE=unit
+else
+  step "check the scripts, the workflows and the links of the documentation"
+  lint "the shell scripts" check_shell_scripts
+  lint "the workflows" actionlint .github/workflows/*.yml
+  lint "the links" deploy/docs.py site "$target_dir/site"
+fi
+
 selected='default()'
-if [ $tier = full ]; then
+if [ "$tier" = full ]; then
   selected='not default()'
   [ ${#areas[@]} -eq 0 ] || selected+=" & test(/^($(IFS='|' && echo "${areas[*]}"))::/)"
 
-  if [ -z "${IRONCLAD_OLD_BINARY:-}" ] && [ "$(id -u)" -eq 0 ] && list_tests "$selected" --run-ignored all | grep rolling_upgrade >/dev/null; then
+  if [ -z "${IRONCLAD_OLD_BINARY:-}" ] && can_run_root_tests && list_tests "$selected" --run-ignored all | grep rolling_upgrade >/dev/null; then
     step "build the release to upgrade from"
     IRONCLAD_OLD_BINARY=$(deploy/build-old-release.sh)
     export IRONCLAD_OLD_BINARY
   fi
 fi
 
+# The unit tier does not list the binary that writes this file.
+: >"$results/prerequisites"
 IRONCLAD_SKIP_REPORT=$(realpath "$results")/prerequisites list_tests "$selected" --run-ignored only >"$results/skipped"
 awk 'FILENAME == ARGV[1] { reason[$1] = $0; next } { print "SKIP", ($2 in reason ? reason[$2] : $2) }' \
   "$results/prerequisites" "$results/skipped" >"$results/skip-reasons"
 
 # CI must not pass because an installation failed.
-if [ -n "${CI:-}" ] && [ "$(id -u)" -eq 0 ] && [ $tier = gate ] && [ -s "$results/skipped" ]; then
+if is_ci && can_run_root_tests && [ "$tier" = gate ] && [ -s "$results/skipped" ]; then
   cat "$results/skip-reasons" >&2
   fail "this host lacks prerequisites of the tests above"
 fi
@@ -201,18 +305,20 @@ earlier=$(sort <(passed_tests) "$results/selected" | uniq -d | wc -l)
 
 # The name is short because of the limit on socket paths. Some tests switch to other users.
 scratch=$(mktemp -d --tmpdir icXXX)
-trap remove_leftovers EXIT
 chmod 1777 "$scratch"
 export TMPDIR=$scratch
+# `ironclad` would act for that user.
+unset SUDO_USER
 
 status=0
-if [ $tier = gate ]; then
+if [ "$tier" = gate ]; then
   step "run the documentation tests"
   cargo test --doc --workspace --locked >"$results/doc-log" 2>&1 || { cat "$results/doc-log" && fail "a documentation test failed"; }
 fi
 
 step "run the tests"
 run_tests "($selected)$(passed_tests | sed -E 's/(.*) (.*)/ - (binary_id(=\1) \& test(=\2))/' | tr -d '\n')"
+remove_leftovers
 
 step summary
 grep -vxFf <(passed_tests) "$results/selected" >"$results/not-passed" || true
@@ -220,13 +326,17 @@ cat "$results/skip-reasons"
 grep -vxFf <(logged_tests '.*') "$results/not-passed" | sed 's/^/NOT RUN /' || true
 grep -xFf <(logged_tests '.*') "$results/not-passed" | sed 's/^/FAIL /' || true
 
-not_passed=$(wc -l <"$results/not-passed")
-passed=$(($(wc -l <"$results/selected") - not_passed))
-[ "$earlier" -eq 0 ] || passed+=" ($earlier in earlier runs)"
-echo "$tier: $passed passed, $not_passed failed or not run, $(wc -l <"$results/skipped") skipped"
+for name in "${failed_lints[@]}"; do
+  echo "WARN the check of $name did not pass, which is an error only in CI"
+done
+[ "$earlier" -eq 0 ] || echo "$earlier of the tests passed in earlier runs."
 
-if [ "$not_passed" -gt 0 ]; then
-  [ $tier = gate ] || echo "To run only these again, add --resume."
-  fail "the output of the failed tests is in $log"
+failed=$(wc -l <"$results/not-passed")
+if [ "$failed" -gt 0 ]; then
+  [ "$tier" != full ] || echo "To run only these again, add --resume."
+  echo "The output of the failed tests is in $log. A test that did not run counts as failed."
+  status=1
 fi
-exit $status
+
+echo "$tier: $(($(wc -l <"$results/selected") - failed)) passed, $failed failed, $(wc -l <"$results/skipped") skipped"
+[ "$status" -eq 0 ] || exit "$status"

@@ -147,9 +147,11 @@ pub fn missing_kubectl() -> Option<&'static str> {
 pub fn missing_prerequisites() -> Vec<&'static str> {
     let paths = std::env::var("PATH").unwrap_or_default();
     let is_on_path = |name: &str| paths.split(':').any(|dir| Path::new(dir).join(name).exists());
+    // `deploy/test.sh` sets this variable in an unprivileged container.
+    let is_privileged = std::env::var_os("IRONCLAD_SKIP_ROOT_TESTS").is_none();
 
     let checks = [
-        (nix::unistd::geteuid().is_root(), "root"),
+        (nix::unistd::geteuid().is_root() && is_privileged, "root"),
         (is_on_path("containerd") && is_on_path("runc"), "containerd and runc"),
         (Path::new("/usr/lib/cni/ptp").exists(), "CNI plugins"),
         (is_on_path("ip") && is_on_path("nft"), "iproute2 and nftables"),

@@ -60,7 +60,9 @@ fn missing_prerequisites() -> Vec<&'static str> {
     let paths = std::env::var("PATH").unwrap_or_default();
     let is_on_path = |name: &str| paths.split(':').any(|dir| Path::new(dir).join(name).exists());
 
-    if !nix::unistd::geteuid().is_root() {
+    // `deploy/test.sh` sets this variable in an unprivileged container.
+    let is_privileged = std::env::var_os("IRONCLAD_SKIP_ROOT_TESTS").is_none();
+    if !nix::unistd::geteuid().is_root() || !is_privileged {
         missing.push("root");
     }
     if !is_on_path("containerd") || !is_on_path("runc") {
