@@ -5,4 +5,5 @@
 mod api;
 mod docs;
 mod fuzz;
+mod scripts;
 mod tidy;
