@@ -51,15 +51,17 @@ fn selects_a_cluster_like_kubectl() -> anyhow::Result<()> {
     let export = red.run_cli(&["kubeconfig", "--name", "red", "--server", "[::ffff:7f00:1]"])?;
     std::fs::write(home.join("red"), export)?;
     std::fs::write(home.join("blue"), blue.run_cli(&["kubeconfig", "--name", "blue"])?)?;
-    ironclad(home, &[], &format!("kubeconfig --merge --data-dir {}", blue.dir().display()))?;
 
+    // A cluster in this host's default data directory would have the default context name.
     let blue_dir = format!("--data-dir {}", blue.dir().display());
+    ironclad(home, &[], &format!("kubeconfig --merge --name merged {blue_dir}"))?;
+
     for (variable, flags, expected) in [
         ("missing:red:blue", "", "red"),
         ("red:blue", "--context blue", "blue"),
         ("red", "--kubeconfig blue", "blue"),
         ("red", &blue_dir, "blue"),
-        ("", "--context ironclad", "blue"),
+        ("", "--context merged", "blue"),
     ] {
         let line = format!("{flags} -n kube-public get configmap {expected}");
         ironclad(home, &[("KUBECONFIG", variable)], &line)?;
