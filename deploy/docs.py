@@ -18,6 +18,7 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parent.parent
 INDEX = Path("docs/README.md")
 PLACEHOLDER_URL = "https://ironclad.example"
+PLACEHOLDER_NOTE = re.compile(r"^> \*\*No release has been published yet.*\n\n", re.MULTILINE)
 
 # Matches the text and the path of a link to a local file.
 LINK = re.compile(r"\[([^\]]*)\]\((?![a-z]+:)([^)#\s]+)[^)]*\)")
@@ -57,7 +58,8 @@ def title(page):
 
 
 def name_release(text):
-    text = text.replace(PLACEHOLDER_URL, os.environ.get("IRONCLAD_RELEASE_URL") or PLACEHOLDER_URL)
+    if url := os.environ.get("IRONCLAD_RELEASE_URL"):
+        text = PLACEHOLDER_NOTE.sub("", text).replace(PLACEHOLDER_URL, url)
     version = os.environ.get("IRONCLAD_RELEASE_VERSION")
     return re.sub(r"\bVERSION=[0-9]\S*", f"VERSION={version}", text) if version else text
 
@@ -133,7 +135,7 @@ def table_of_contents(source):
 
 def run(tool, *arguments):
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    binary = shutil.which(tool) or shutil.which(tool, path=cache / f"ironclad-{tool}/bin")
+    binary = shutil.which(tool, path=cache / f"ironclad-{tool}/bin") or shutil.which(tool)
     if not binary:
         sys.exit(f"error: {tool} is missing. 'just docs' and deploy/test.sh install it.")
     if subprocess.run([binary, *arguments], check=False).returncode != 0:

@@ -15,4 +15,5 @@ workers:
 
 all:
   vars:
+    # A placeholder: replace it by the address of a release.
     ironclad_url: https://ironclad.example

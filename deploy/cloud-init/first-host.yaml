@@ -1,5 +1,6 @@
 #cloud-config
 # Creates a cluster on its first control-plane host. See docs/operations/ansible-and-cloud-init.md.
+# ironclad.example is a placeholder: replace it by the address of a release.
 
 write_files:
   - path: /etc/ironclad/ironclad.toml

@@ -1,5 +1,6 @@
 #cloud-config
 # Joins a host to a cluster. See docs/operations/ansible-and-cloud-init.md.
+# ironclad.example is a placeholder: replace it by the address of a release.
 #
 # Replace JOIN_COMMAND by the line that `ironclad token create` prints, with --control-plane for a control-plane host.
 
