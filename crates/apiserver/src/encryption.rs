@@ -53,7 +53,7 @@ impl LoadedConfig {
     /// Returns a digest that is the same on API servers with the same configuration.
     pub(crate) fn digest(&self) -> String {
         let digest = Sha256::digest(serde_json::to_vec(&self.config).unwrap_or_default());
-        digest.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(digest)
     }
 
     /// Interprets the configuration as managed keys.

@@ -160,7 +160,7 @@ impl StaticPods {
         // The UID is a hash of the node, path and contents, so any edit yields a new pod.
         let seed = format!("{} {}", self.node, path.display());
         let hash = Sha256::new_with_prefix(seed).chain_update(&bytes).finalize();
-        let hash: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+        let hash = hex::encode(&hash[..16]);
         let meta = &mut pod.metadata;
         meta.name = meta.name.take().map(|name| format!("{name}-{}", self.node));
         meta.namespace.get_or_insert_with(|| "default".to_owned());

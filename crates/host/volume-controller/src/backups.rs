@@ -19,7 +19,7 @@ use wire::apiserver::transfer_start::Kind;
 
 use crate::cluster::{CHUNK_BYTES, Cluster, transfer_start};
 use crate::repository::rest_server::{self, Access};
-use crate::repository::{Target, Trigger, VolumeBackup, hex};
+use crate::repository::{Target, Trigger, VolumeBackup};
 use crate::volume::{PROGRESS_ANNOTATION, Volume};
 
 const PASSWORD_NAMESPACE: &str = "kube-system";
@@ -81,7 +81,7 @@ pub(crate) async fn password(cluster: &Cluster, config: &BackupConfig) -> anyhow
 
             let secret = json!({
                 "metadata": {"namespace": PASSWORD_NAMESPACE, "name": PASSWORD_SECRET},
-                "stringData": {PASSWORD_KEY: hex(rand::random::<[u8; 32]>())},
+                "stringData": {PASSWORD_KEY: hex::encode(rand::random::<[u8; 32]>())},
                 "immutable": true,
             });
             match cluster.client.create::<Secret>(&serde_json::from_value(secret)?).await {

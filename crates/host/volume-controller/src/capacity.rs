@@ -13,7 +13,6 @@ use serde_json::json;
 use wire::apiserver::GetVolumeCapacityRequest;
 
 use crate::cluster::{Cluster, node_error};
-use crate::repository::hex;
 
 const NAMESPACE: &str = "kube-system";
 
@@ -67,7 +66,7 @@ async fn apply(cluster: &Cluster, node: &str, class: &str, bytes: i64) -> anyhow
     let uid = cluster.client.get::<Node>("", node).await?.metadata.uid;
     let digest =
         aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, format!("{node}/{class}").as_bytes());
-    let key = Key::new(NAMESPACE, format!("local-{}", &hex(digest)[..16]));
+    let key = Key::new(NAMESPACE, format!("local-{}", &hex::encode(digest)[..16]));
 
     let body = json!({
         "apiVersion": "storage.k8s.io/v1",

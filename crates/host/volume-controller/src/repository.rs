@@ -10,7 +10,6 @@
 
 pub(crate) mod rest_server;
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -235,7 +234,7 @@ impl Repository {
     /// Returns the repository's second password, which a node gets. It opens no other repository.
     pub(crate) fn node_password(&self) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.password.as_bytes());
-        hex(hmac::sign(&key, self.name.as_bytes()))
+        hex::encode(hmac::sign(&key, self.name.as_bytes()))
     }
 
     async fn count(&self, directory: &str) -> anyhow::Result<usize> {
@@ -330,11 +329,4 @@ impl Repository {
         self.remove_stale_locks().await?;
         self.restic(&["check", "--read-data"]).await
     }
-}
-
-pub(crate) fn hex(bytes: impl AsRef<[u8]>) -> String {
-    bytes.as_ref().iter().fold(String::new(), |mut text, byte| {
-        let _infallible = write!(text, "{byte:02x}");
-        text
-    })
 }

@@ -118,8 +118,8 @@ pub(crate) fn replace_prefix(path: &str, prefix: &str, replacement: &str) -> Str
 
 /// Parses the two hexadecimal digits at the start of `digits`.
 fn hex_byte(digits: &[u8]) -> Option<u8> {
-    let digit = |index: usize| char::from(*digits.get(index)?).to_digit(16);
-    u8::try_from(digit(0)? * 16 + digit(1)?).ok()
+    let [byte]: [u8; 1] = hex::FromHex::from_hex(digits.get(..2)?).ok()?;
+    Some(byte)
 }
 
 /// Decodes the escapes of letters, digits and `-._~` (RFC 3986, section 2.3).

@@ -177,7 +177,7 @@ pub fn summarize_body(body: &[u8]) -> String {
     let text = match head {
         [] => "<empty>".to_owned(),
         [b'{', ..] => String::from_utf8_lossy(head).into_owned(),
-        _ => head.iter().map(|byte| format!("{byte:02x}")).collect(),
+        _ => hex::encode(head),
     };
     if head.len() < body.len() { text + " ..." } else { text }
 }

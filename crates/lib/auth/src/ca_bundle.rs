@@ -71,7 +71,7 @@ pub(crate) fn spki_fingerprint(certificate: &[u8]) -> Option<String> {
         &aws_lc_rs::digest::SHA256,
         certificate.tbs_certificate.subject_pki.raw,
     );
-    Some(digest.as_ref().iter().fold("sha256:".to_owned(), |text, b| format!("{text}{b:02x}")))
+    Some(format!("sha256:{}", hex::encode(digest)))
 }
 
 /// Returns whether the key of `signer` signed `message`, with any algorithm that TLS accepts.

@@ -1,6 +1,6 @@
 //! Content digests, which name blobs and manifests.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::str::FromStr;
 
 use aws_lc_rs::digest::{Algorithm, Context, SHA256, SHA512};
@@ -107,11 +107,7 @@ impl Digester {
     /// Returns the digest of all parts.
     #[must_use]
     pub fn finish(self) -> Digest {
-        let mut text = format!("{}:", self.algorithm);
-        for byte in self.context.finish().as_ref() {
-            let _infallible = write!(text, "{byte:02x}");
-        }
-        Digest(text)
+        Digest(format!("{}:{}", self.algorithm, hex::encode(self.context.finish())))
     }
 }
 

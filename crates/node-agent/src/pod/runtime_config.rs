@@ -290,7 +290,7 @@ pub fn pod_log_dir(root: &str, pod: &Pod) -> String {
 pub fn container_spec_hash(container: &Container) -> String {
     let image = container.image.as_deref().unwrap_or_default();
     let hash = Sha256::digest(format!("{}\n{image}", container.name));
-    hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&hash[..8])
 }
 
 /// Returns the pod's termination grace period in seconds.

@@ -8,7 +8,6 @@
 pub mod registry;
 
 use std::collections::{BTreeSet, HashMap};
-use std::fmt::Write as _;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -93,13 +92,7 @@ impl VolumeData {
 }
 
 fn sha256_hex(text: &str) -> String {
-    let mut digits = String::new();
-    for byte in Sha256::digest(text) {
-        // Writing to a String cannot fail.
-        let _infallible = write!(digits, "{byte:02x}");
-    }
-
-    digits
+    hex::encode(Sha256::digest(text))
 }
 
 impl CsiVolume {

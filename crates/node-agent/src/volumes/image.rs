@@ -179,8 +179,7 @@ fn chain_id(parent: &str, diff: &str) -> String {
     }
 
     let hash = Sha256::digest(format!("{parent} {diff}"));
-    let hex: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("sha256:{hex}")
+    format!("sha256:{}", hex::encode(hash))
 }
 
 /// Checks that a layer's contents have the digest that the image declares. All images share

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use component_helpers::wireguard::SOCKET_DIR;
+use hex::FromHex;
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_packet_generic::GenlMessage;
@@ -148,7 +149,7 @@ impl Device {
     ) -> anyhow::Result<()> {
         let mut outcome = Ok(());
         if state.private_key != Some(key) {
-            let line = format!("private_key={}\n", to_hex(&key.0));
+            let line = format!("private_key={}\n", hex::encode(key.0));
             outcome = self.set(WireguardAttribute::PrivateKey(key.0), &line);
         }
         if state.port != port {
@@ -306,9 +307,13 @@ fn parse_lines(lines: &[String]) -> Option<DeviceState> {
 
     for (name, value) in lines.iter().filter_map(|line| line.split_once('=')) {
         match (name, peers.last_mut()) {
-            ("private_key", _) => state.private_key = Some(PrivateKey(from_hex(value)?)),
+            ("private_key", _) => {
+                state.private_key = Some(PrivateKey(FromHex::from_hex(value).ok()?))
+            }
             ("listen_port", _) => state.port = value.parse().ok()?,
-            ("public_key", _) => peers.push((PublicKey(from_hex(value)?), PeerState::default())),
+            ("public_key", _) => {
+                peers.push((PublicKey(FromHex::from_hex(value).ok()?), PeerState::default()))
+            }
             ("endpoint", Some((_, peer))) => peer.endpoint = value.parse().ok(),
             ("allowed_ip", Some((_, peer))) => {
                 peer.allowed_ips.extend([value.parse::<IpNet>().ok()?])
@@ -329,7 +334,7 @@ fn parse_lines(lines: &[String]) -> Option<DeviceState> {
 }
 
 fn peer_lines(key: PublicKey, update: &PeerUpdate) -> String {
-    let mut lines = format!("public_key={}\n", to_hex(&key.0));
+    let mut lines = format!("public_key={}\n", hex::encode(key.0));
     let ips = match update {
         PeerUpdate::Remove => return lines + "remove=true\n",
         PeerUpdate::Set { endpoint, keepalive_s, added_ips } => {
@@ -345,15 +350,6 @@ fn peer_lines(key: PublicKey, update: &PeerUpdate) -> String {
 
     lines.extend(ips.iter().map(|ip| format!("allowed_ip={ip}\n")));
     lines
-}
-
-fn to_hex(key: &[u8; 32]) -> String {
-    key.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn from_hex(text: &str) -> Option<[u8; 32]> {
-    let byte = |start| u8::from_str_radix(text.get(start..start + 2)?, 16).ok();
-    (0..text.len()).step_by(2).map(byte).collect::<Option<Vec<u8>>>()?.try_into().ok()
 }
 
 #[cfg(test)]

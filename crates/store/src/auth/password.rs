@@ -17,7 +17,7 @@ pub fn hash(password: &str, salt: [u8; SALT_BYTES]) -> String {
     let rounds = NonZeroU32::new(ROUNDS).unwrap_or(NonZeroU32::MIN);
     let mut out = [0; HASH_BYTES];
     derive(PBKDF2_HMAC_SHA512, rounds, &salt, password.as_bytes(), &mut out);
-    format!("pbkdf2-sha512:{ROUNDS}:{}:{}", hex(&salt), hex(&out))
+    format!("pbkdf2-sha512:{ROUNDS}:{}:{}", hex::encode(salt), hex::encode(out))
 }
 
 /// Returns whether `password` matches a stored hash.
@@ -26,8 +26,8 @@ pub fn matches(password: &str, stored: &str) -> bool {
     let mut parts = stored.split(':');
     let algorithm = parts.next();
     let rounds = parts.next().and_then(|n| n.parse().ok());
-    let salt = parts.next().and_then(unhex);
-    let hash = parts.next().and_then(unhex);
+    let salt = parts.next().and_then(|digits| hex::decode(digits).ok());
+    let hash = parts.next().and_then(|digits| hex::decode(digits).ok());
     let (Some("pbkdf2-sha512"), Some(rounds), Some(salt), Some(hash)) =
         (algorithm, rounds, salt, hash)
     else {
@@ -35,15 +35,6 @@ pub fn matches(password: &str, stored: &str) -> bool {
     };
 
     verify(PBKDF2_HMAC_SHA512, rounds, &salt, password.as_bytes(), &hash).is_ok()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digits = text.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).ok());
-    digits.map(|pair| u8::from_str_radix(pair?, 16).ok()).collect()
 }
 
 #[cfg(test)]

@@ -80,8 +80,7 @@ fn csi_source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
 /// attachments up by name.
 fn attachment_name(csi: &CSIPersistentVolumeSource, node: &str) -> String {
     let hash = Sha256::digest(format!("{}{}{node}", csi.volume_handle, csi.driver));
-    let digits = hash.iter().map(|byte| format!("{byte:02x}"));
-    format!("csi-{}", digits.collect::<String>())
+    format!("csi-{}", hex::encode(hash))
 }
 
 /// Returns the unique volume name used in node status.

@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
-use super::{Repository, hex};
+use super::Repository;
 
 /// restic aims for files of 16 MiB. The index of one huge directory can be larger.
 pub(crate) const MAX_FILE_BYTES: usize = 128 << 20;
@@ -224,7 +224,7 @@ impl Session {
     ) -> anyhow::Result<Response<Full<Bytes>>> {
         // So a file can only be replaced by itself.
         if let Resource::File { name, .. } = resource
-            && hex(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &data)) != *name
+            && hex::encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &data)) != *name
         {
             return Ok(empty(StatusCode::BAD_REQUEST));
         }

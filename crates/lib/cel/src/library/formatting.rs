@@ -140,7 +140,6 @@ impl Clause {
 
         let integer = value.as_integer().unwrap_or_default();
         let sign = if integer < 0 { "-" } else { "" };
-        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect();
 
         Ok(match (self.verb, value) {
             (Verb::String, Val::List(_) | Val::Map(_)) => to_literal(value)?,
@@ -149,8 +148,8 @@ impl Clause {
             (Verb::Binary, Val::Bool(b)) => u8::from(*b).to_string(),
             (Verb::Binary, _) => format!("{sign}{:b}", integer.abs()),
             (Verb::Octal, _) => format!("{sign}{:o}", integer.abs()),
-            (Verb::LowerHex, Val::String(text)) => hex(text.as_bytes()),
-            (Verb::LowerHex, Val::Bytes(bytes)) => hex(bytes),
+            (Verb::LowerHex, Val::String(text)) => hex::encode(text.as_bytes()),
+            (Verb::LowerHex, Val::Bytes(bytes)) => hex::encode(bytes),
             (Verb::LowerHex, _) => format!("{sign}{:x}", integer.abs()),
             (Verb::UpperHex, _) => {
                 Self { verb: Verb::LowerHex, ..self }.render(value)?.to_ascii_uppercase()
