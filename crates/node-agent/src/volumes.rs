@@ -837,11 +837,9 @@ fn snapshot_key(uid: &str, volume: &str) -> String {
 }
 
 fn is_mounted(dir: &Path) -> io::Result<bool> {
-    let mounts = fs::read_to_string("/proc/self/mounts")?;
-    // Match the kernel's escaping of paths.
+    let mounts = daemon::mounts::MountTable::read()?;
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
-    let dir = dir.to_string_lossy().replace(' ', "\\040");
-    Ok(mounts.lines().any(|line| line.split(' ').nth(1) == Some(&dir)))
+    Ok(mounts.containing(&dir).is_some_and(|mount| mount.mount_point == dir))
 }
 
 /// Returns a container's raw block devices. `volume_paths` comes from `VolumeManager::prepare`.

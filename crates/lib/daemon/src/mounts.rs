@@ -1,4 +1,7 @@
 //! The mount table, and recursive deletion that never crosses a mount point.
+//!
+//! The `procfs` crate is not used here. It leaves paths escaped, and rejects the whole table if one
+//! path is not UTF-8.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -7,14 +10,19 @@ use std::{fs, io};
 
 /// One line of `/proc/self/mountinfo`. See proc_pid_mountinfo(5).
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Mount {
+pub struct Mount {
     id: String,
     parent_id: String,
     /// `major:minor` of the file system.
     device: String,
     /// The directory of that file system which is mounted.
     root: PathBuf,
-    mount_point: PathBuf,
+    /// Where it is mounted.
+    pub mount_point: PathBuf,
+    /// Whether mounts below it propagate to its peers.
+    pub is_shared: bool,
+    /// The type of the file system, such as `ext4`.
+    pub file_system: String,
 }
 
 /// The mounts of this process's mount namespace, at the time it was read.
@@ -32,17 +40,35 @@ impl MountTable {
 
     fn parse(mountinfo: &[u8]) -> Self {
         let mounts = mountinfo.split(|byte| *byte == b'\n').filter_map(|line| {
-            let mut fields = line.split(|byte| *byte == b' ');
-            let mut next_text = || Some(String::from_utf8_lossy(fields.next()?).into_owned());
+            let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+            let [id, parent_id, device, root, mount_point, _options, rest @ ..] = &fields[..]
+            else {
+                return None;
+            };
+
+            // A hyphen ends the optional fields.
+            let separator = rest.iter().position(|field| *field == b"-")?;
+            let text = |field: &[u8]| String::from_utf8_lossy(field).into_owned();
             Some(Mount {
-                id: next_text()?,
-                parent_id: next_text()?,
-                device: next_text()?,
-                root: unescape(fields.next()?),
-                mount_point: unescape(fields.next()?),
+                id: text(id),
+                parent_id: text(parent_id),
+                device: text(device),
+                root: unescape(root),
+                mount_point: unescape(mount_point),
+                is_shared: rest[..separator].iter().any(|field| field.starts_with(b"shared:")),
+                file_system: text(rest.get(separator + 1)?),
             })
         });
         Self(mounts.collect())
+    }
+
+    /// Returns the innermost mount that holds the canonical `path`.
+    #[must_use]
+    pub fn containing(&self, path: &Path) -> Option<&Mount> {
+        let ancestors = self.0.iter().filter(|mount| path.starts_with(&mount.mount_point));
+
+        // Of several mounts at one place, the last is visible.
+        ancestors.max_by_key(|mount| mount.mount_point.as_os_str().len())
     }
 
     /// Returns the mount points at or below the canonical path `dir`, in the order of mounting.
@@ -144,6 +170,8 @@ mod tests {
 22 20 8:1 /srv/nas /data/my\\040disk\\134 rw - ext4 /dev/sda1 rw
 23 20 8:2 /data/store /data/store rw - ext4 /dev/sdb1 rw
 24 20 8:3 / /database rw - ext4 /dev/sdc1 rw
+25 24 8:4 / /database rw master:2 - vfat /dev/sdd1 rw
+26 20 0:9 / /not-utf-8-\xff rw - tmpfs none rw
 ";
 
     #[test]
@@ -153,6 +181,21 @@ mod tests {
         let found: Vec<&Path> = mounts.at_or_below(Path::new("/data")).collect();
 
         assert_eq!(found, ["/data/node", "/data/my disk\\", "/data/store"].map(Path::new));
+    }
+
+    #[test]
+    fn path_belongs_to_the_innermost_visible_mount() {
+        let mounts = MountTable::parse(MOUNTINFO);
+
+        for (path, file_system, is_shared) in [
+            ("/data/node/pods", "ext4", true),
+            ("/data/nodes", "ext4", false),
+            ("/database/a", "vfat", false),
+        ] {
+            let mount = mounts.containing(Path::new(path)).unwrap();
+            assert_eq!(mount.file_system, file_system, "{path}");
+            assert_eq!(mount.is_shared, is_shared, "{path}");
+        }
     }
 
     #[test]

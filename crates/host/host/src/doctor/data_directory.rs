@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use daemon::mounts::MountTable;
 use nix::errno::Errno;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, eaccess};
@@ -45,9 +46,10 @@ pub(super) fn check(requirements: &Requirements) -> Vec<Finding> {
         ));
     }
 
-    let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mounts = MountTable::read().ok();
     let canonical = existing.canonicalize().unwrap_or_else(|_| existing.to_owned());
-    let file_system = file_system_type(&mountinfo, &canonical).unwrap_or("an unknown file system");
+    let mount = mounts.as_ref().and_then(|mounts| mounts.containing(&canonical));
+    let file_system = mount.map_or("an unknown file system", |mount| &mount.file_system);
     findings.extend(check_file_system(dir, file_system, has_own_containerd));
 
     // The field types are narrower on 32-bit hosts.
@@ -81,18 +83,6 @@ fn check_access(dir: &Path, existing: &Path) -> Option<Finding> {
     Some(Finding::failure(CHECK, message, fix))
 }
 
-/// Returns the type of the file system that holds the canonical `path`. See proc_pid_mountinfo(5).
-fn file_system_type<'a>(mountinfo: &'a str, path: &Path) -> Option<&'a str> {
-    let mounts = mountinfo.lines().filter_map(|line| {
-        let mount_point = line.split(' ').nth(4)?.replace("\\040", " ");
-        let file_system = line.split_once(" - ")?.1.split(' ').next()?;
-        path.starts_with(&mount_point).then_some((mount_point.len(), file_system))
-    });
-
-    // Of several mounts at one place, the last is visible.
-    mounts.max_by_key(|(length, _)| *length).map(|(_, file_system)| file_system)
-}
-
 fn check_file_system(dir: &Path, file_system: &str, has_containerd: bool) -> Option<Finding> {
     let message = |effect: &str| format!("{} is on {file_system}, {effect}", dir.display());
 
@@ -122,22 +112,5 @@ fn check_free_space(dir: &Path, free_mib: u64) -> Option<Finding> {
         ..MIN_FREE_MIB => Some(Finding::failure(CHECK, message, fix)),
         MIN_FREE_MIB..LOW_FREE_MIB => Some(Finding::warning(CHECK, message, fix)),
         _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn innermost_visible_mount_determines_the_file_system() {
-        let mountinfo = "\
-1 0 8:1 / / rw shared:1 - ext4 /dev/sda1 rw
-2 1 8:2 / /mnt/my\\040disk rw - xfs /dev/sda2 rw
-3 2 8:3 / /mnt/my\\040disk rw - vfat /dev/sda3 rw
-4 1 0:9 / /var/li rw - tmpfs none rw";
-
-        assert_eq!(file_system_type(mountinfo, Path::new("/var/lib")), Some("ext4"));
-        assert_eq!(file_system_type(mountinfo, Path::new("/mnt/my disk/a")), Some("vfat"));
     }
 }

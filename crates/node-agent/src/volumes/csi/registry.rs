@@ -243,22 +243,17 @@ fn link_kubelet_dir(data_dir: &Path) -> PathBuf {
 /// do not.
 pub(crate) fn make_shared(data_dir: &Path) -> io::Result<()> {
     let data_dir = data_dir.canonicalize()?;
-    let table = fs::read_to_string("/proc/self/mountinfo")?;
-    let mounts = table.lines().filter_map(|line| {
-        let point = line.split(' ').nth(4)?.replace("\\040", " ");
-        Some((PathBuf::from(point), line.contains(" shared:")))
-    });
+    let mounts = daemon::mounts::MountTable::read()?;
 
     // Find the mount that contains the data directory. There is nothing to do if it is already
     // shared.
-    let ancestors = mounts.clone().filter(|(point, _)| data_dir.starts_with(point));
-    let Some((point, false)) = ancestors.max_by_key(|(point, _)| point.as_os_str().len()) else {
+    let Some(containing) = mounts.containing(&data_dir).filter(|mount| !mount.is_shared) else {
         return Ok(());
     };
 
     let none = None::<&str>;
-    if point != data_dir {
-        if mounts.clone().any(|(point, _)| point.starts_with(&data_dir)) {
+    if containing.mount_point != data_dir {
+        if mounts.at_or_below(&data_dir).next().is_some() {
             return Err(io::Error::other("a bind mount would hide the mounts of running pods"));
         }
         mount(Some(&data_dir), &data_dir, none, MsFlags::MS_BIND, none)?;
