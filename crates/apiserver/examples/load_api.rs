@@ -26,6 +26,7 @@ use bytes::Bytes;
 use daemon::Clock;
 use http::Method;
 use http_body_util::BodyExt as _;
+use procfs::process::Process;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
@@ -547,13 +548,11 @@ fn report(
 
 /// Returns the user plus system CPU time of each server so far.
 fn cpu_time(config: &LoadConfig) -> Vec<Duration> {
-    let ticks = |pid: &u32| {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // Skip past the parenthesized command name. The kernel counts in hundredths of a second.
-        let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-        fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum::<u64>()
+    let milliseconds = |pid: &u32| {
+        let stat = Process::new(pid.cast_signed()).and_then(|process| process.stat());
+        stat.map_or(0, |stat| (stat.utime + stat.stime) * 1000 / procfs::ticks_per_second())
     };
-    config.pids.iter().map(|pid| Duration::from_millis(ticks(pid) * 10)).collect()
+    config.pids.iter().map(|pid| Duration::from_millis(milliseconds(pid))).collect()
 }
 
 fn cpu_since(config: &LoadConfig, before: &[Duration]) -> Vec<Duration> {
@@ -561,8 +560,6 @@ fn cpu_since(config: &LoadConfig, before: &[Duration]) -> Vec<Duration> {
 }
 
 fn resident_bytes(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|line| line.split_whitespace().next());
-    kib.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) * 1024
+    let pages = Process::new(pid.cast_signed()).and_then(|process| process.statm());
+    pages.map_or(0, |pages| pages.resident * procfs::page_size())
 }

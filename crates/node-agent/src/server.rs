@@ -29,6 +29,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use nix::sched::{CloneFlags, setns};
 use parking_lot::Mutex;
+use procfs::{Current as _, CurrentSI as _, KernelStats, Meminfo};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
@@ -312,8 +313,10 @@ impl NodeService {
 
     pub(crate) async fn sample(&self) -> Result<StatsSample, Status> {
         let containers = self.runtime.container_stats().await.map_err(runtime_error_to_status)?;
-        let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-        let node = NodeUsage::parse(&read("/proc/stat"), &read("/proc/meminfo"));
+        let node = match (KernelStats::current(), Meminfo::current()) {
+            (Ok(kernel), Ok(memory)) => NodeUsage::new(&kernel, &memory),
+            _ => NodeUsage::default(),
+        };
         Ok(StatsSample { timestamp: self.ctx.clock.now(), node, containers })
     }
 

@@ -9,6 +9,8 @@ use std::fmt::Write as _;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use procfs::net::DeviceStatus;
+use procfs::{KernelStats, Meminfo};
 use serde_json::{Value, json};
 
 use crate::host::cgroup::usage::{CgroupUsage, DeviceIo};
@@ -37,31 +39,21 @@ pub struct NodeUsage {
 }
 
 impl NodeUsage {
-    /// Parses the contents of `/proc/stat` and `/proc/meminfo`.
+    /// Computes the usage from `/proc/stat` and `/proc/meminfo`.
     #[must_use]
-    pub fn parse(stat: &str, meminfo: &str) -> Self {
-        let cpu = stat.lines().find_map(|line| line.strip_prefix("cpu "));
-        let fields: Vec<u64> =
-            cpu.unwrap_or_default().split_whitespace().filter_map(|n| n.parse().ok()).collect();
+    pub fn new(kernel: &KernelStats, memory: &Meminfo) -> Self {
+        let cpu = &kernel.total;
+        let interrupted: u64 = [cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum();
+        let busy = cpu.user + cpu.nice + cpu.system + interrupted;
+        let available = memory.mem_available.unwrap_or(0);
 
-        // The columns are user, nice, system, idle, iowait, irq, softirq and steal.
-        let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|i| fields.get(*i)).sum();
-        let field_bytes = |name: &str| {
-            let line = meminfo.lines().find_map(|line| line.strip_prefix(name));
-            let number = line.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
-            number.unwrap_or(0) * 1024
-        };
-
-        let boot_seconds = stat.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok());
-        let total = field_bytes("MemTotal:");
-        let available = field_bytes("MemAvailable:");
         Self {
             cpu_ns: busy * (1_000_000_000 / TICKS_PER_SECOND),
-            working_set_bytes: total.saturating_sub(available),
+            working_set_bytes: memory.mem_total.saturating_sub(available),
             available_bytes: available,
-            memory_bytes: total.saturating_sub(field_bytes("MemFree:")),
-            rss_bytes: field_bytes("AnonPages:"),
-            boot_time: boot_seconds.and_then(|seconds| Timestamp::from_second(seconds).ok()),
+            memory_bytes: memory.mem_total.saturating_sub(memory.mem_free),
+            rss_bytes: memory.anon_pages.unwrap_or(0),
+            boot_time: Timestamp::from_second(kernel.btime.cast_signed()).ok(),
         }
     }
 }
@@ -183,7 +175,7 @@ pub fn resource_metrics(sample: &StatsSample) -> String {
 }
 
 /// The network statistics of one pod.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct PodNetworkStats {
     /// The pod name.
     pub pod: String,
@@ -191,33 +183,31 @@ pub struct PodNetworkStats {
     pub namespace: String,
     /// The sandbox ID.
     pub sandbox: String,
-    /// Each interface's name and counters, in the column order of `/proc/net/dev`.
-    pub interfaces: Vec<(String, Vec<u64>)>,
+    /// The counters of each interface, by name.
+    pub interfaces: BTreeMap<String, DeviceStatus>,
 }
 
-/// Parses `/proc/net/dev`, omitting the loopback interface.
-#[must_use]
-pub fn parse_net_dev(text: &str) -> Vec<(String, Vec<u64>)> {
-    let rows = text.lines().filter_map(|line| line.split_once(':'));
-    let numbers = |rest: &str| rest.split_whitespace().filter_map(|n| n.parse().ok()).collect();
-    let rows = rows.map(|(name, rest)| (name.trim().to_owned(), numbers(rest)));
-    rows.filter(|(name, _)| name != "lo").collect()
-}
+/// Selects one counter of an interface.
+type NetworkCounter = fn(&DeviceStatus) -> u64;
 
-/// Returns the metric rows for one column of `/proc/net/dev`, for all pods.
-fn network_rows(network_stats: &[PodNetworkStats], column: usize) -> Vec<(String, String)> {
+/// Returns the metric rows of one counter for all pods, omitting their loopback interfaces.
+fn network_rows(
+    network_stats: &[PodNetworkStats],
+    counter: NetworkCounter,
+) -> Vec<(String, String)> {
     let rows = network_stats.iter().flat_map(|pod_stats| {
         let id = &pod_stats.sandbox;
         let namespace = &pod_stats.namespace;
         let pod = &pod_stats.pod;
 
-        pod_stats.interfaces.iter().filter_map(move |(interface, numbers)| {
+        let interfaces = pod_stats.interfaces.iter().filter(|(name, _)| *name != "lo");
+        interfaces.map(move |(interface, device)| {
             let labels = format!(
                 "{{container=\"\",id={:?},image=\"\",interface={interface:?},\
                  name={id:?},namespace={namespace:?},pod={pod:?}}}",
                 format!("/{id}"),
             );
-            Some((labels, numbers.get(column)?.to_string()))
+            (labels, counter(device).to_string())
         })
     });
 
@@ -347,20 +337,25 @@ pub fn cadvisor_metrics(
         write(name, "gauge", help, container_rows("", value));
     }
 
-    // Columns of `/proc/net/dev`.
-    for (column, name, description) in [
-        (0, "receive_bytes", "bytes received"),
-        (1, "receive_packets", "packets received"),
-        (2, "receive_errors", "errors encountered while receiving"),
-        (3, "receive_packets_dropped", "packets dropped while receiving"),
-        (8, "transmit_bytes", "bytes transmitted"),
-        (9, "transmit_packets", "packets transmitted"),
-        (10, "transmit_errors", "errors encountered while transmitting"),
-        (11, "transmit_packets_dropped", "packets dropped while transmitting"),
-    ] {
+    let network_counters: [(NetworkCounter, &str, &str); 8] = [
+        (|device| device.recv_bytes, "receive_bytes", "bytes received"),
+        (|device| device.recv_packets, "receive_packets", "packets received"),
+        (|device| device.recv_errs, "receive_errors", "errors encountered while receiving"),
+        (|device| device.recv_drop, "receive_packets_dropped", "packets dropped while receiving"),
+        (|device| device.sent_bytes, "transmit_bytes", "bytes transmitted"),
+        (|device| device.sent_packets, "transmit_packets", "packets transmitted"),
+        (|device| device.sent_errs, "transmit_errors", "errors encountered while transmitting"),
+        (
+            |device| device.sent_drop,
+            "transmit_packets_dropped",
+            "packets dropped while transmitting",
+        ),
+    ];
+
+    for (counter, name, description) in network_counters {
         let name = format!("container_network_{name}_total");
         let help = format!("Cumulative count of {description}");
-        write(&name, "counter", &help, network_rows(network_stats, column));
+        write(&name, "counter", &help, network_rows(network_stats, counter));
     }
 
     let cores = std::thread::available_parallelism().map_or(1, usize::from).to_string();
@@ -443,15 +438,15 @@ pub fn summary(
             .iter()
             .filter(|stats| stats.pod == first.pod && stats.namespace == first.namespace)
             .flat_map(|stats| &stats.interfaces)
-            .find(|(name, _)| name == "eth0");
+            .find(|(name, _)| *name == "eth0");
         if let Some((name, counters)) = eth0 {
             entry["network"] = json!({
                 "time": time,
                 "name": name,
-                "rxBytes": counters.first(),
-                "rxErrors": counters.get(2),
-                "txBytes": counters.get(8),
-                "txErrors": counters.get(10),
+                "rxBytes": counters.recv_bytes,
+                "rxErrors": counters.recv_errs,
+                "txBytes": counters.sent_bytes,
+                "txErrors": counters.sent_errs,
             });
         }
 
@@ -501,7 +496,20 @@ pub(crate) fn add_start_times(entry: &mut Value, pod: &Pod) {
 
 #[cfg(test)]
 mod tests {
+    use procfs::net::InterfaceDeviceStatus;
+    use procfs::{Current as _, FromRead as _, FromReadSI as _, current_system_info};
+
     use super::*;
+
+    fn node_usage() -> NodeUsage {
+        let stat = "cpu  100 0 50 900 10 0 0 0 0 0\nctxt 1\nbtime 1600000000\nprocesses 1\n";
+        let kernel = KernelStats::from_read(stat.as_bytes(), current_system_info()).unwrap();
+
+        let mut memory = Meminfo::current().unwrap();
+        memory.mem_total = 100 << 10;
+        memory.mem_available = Some(60 << 10);
+        NodeUsage::new(&kernel, &memory)
+    }
 
     fn sample(second: i64, cpu_ns: u64) -> StatsSample {
         let usage = |container: &str| ContainerStats {
@@ -516,10 +524,7 @@ mod tests {
 
         StatsSample {
             timestamp: Timestamp::from_second(1_700_000_000 + second).unwrap(),
-            node: NodeUsage::parse(
-                "cpu  100 0 50 900 10 0 0 0 0 0\n",
-                "MemTotal: 100 kB\nMemAvailable: 60 kB\n",
-            ),
+            node: node_usage(),
             containers: vec![usage("a"), usage("b")],
         }
     }
@@ -544,11 +549,12 @@ mod tests {
     fn cadvisor_metrics_include_images_and_network() {
         let text = "Inter-| Receive\n face |bytes\n  lo: 9 9 9 9 0 0 0 0 9 9 9 9 0 0 0 0\n\
                     eth0: 10 1 2 3 0 0 0 0 20 4 5 6 0 0 0 0\n";
+        let interfaces = InterfaceDeviceStatus::from_read(text.as_bytes()).unwrap();
         let network_stats = PodNetworkStats {
             pod: "web".into(),
             namespace: "d".into(),
             sandbox: "s".into(),
-            interfaces: parse_net_dev(text),
+            interfaces: interfaces.0.into_iter().collect(),
         };
 
         let mut sample = sample(0, 1_500_000_000);

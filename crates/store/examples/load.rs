@@ -19,6 +19,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use daemon::Clock;
+use procfs::process::Process;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
@@ -381,18 +382,14 @@ fn report(config: &BenchConfig, latencies: &mut [Duration], elapsed: Duration, c
 
 /// User and system time of the servers so far.
 fn cpu_time(config: &BenchConfig) -> Duration {
-    let ticks = |pid: &u32| {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // The fields follow the parenthesized command name. Times are in units of 10 ms.
-        let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-        fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum::<u64>()
+    let milliseconds = |pid: &u32| {
+        let stat = Process::new(pid.cast_signed()).and_then(|process| process.stat());
+        stat.map_or(0, |stat| (stat.utime + stat.stime) * 1000 / procfs::ticks_per_second())
     };
-    Duration::from_millis(config.pids.iter().map(ticks).sum::<u64>() * 10)
+    Duration::from_millis(config.pids.iter().map(milliseconds).sum())
 }
 
 fn resident_bytes(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|line| line.split_whitespace().next());
-    kib.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) * 1024
+    let pages = Process::new(pid.cast_signed()).and_then(|process| process.statm());
+    pages.map_or(0, |pages| pages.resident * procfs::page_size())
 }

@@ -234,9 +234,8 @@ fn check_privileges(requirements: &Requirements) -> Vec<Finding> {
         )];
     }
 
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let effective = effective.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
+    let status = procfs::process::Process::myself().and_then(|process| process.status());
+    let effective = status.ok().map(|status| status.capeff);
     let missing: Vec<&str> = NODE_CAPABILITIES
         .iter()
         .filter(|(_, bit)| effective.is_some_and(|set| set & (1 << bit) == 0))

@@ -65,10 +65,12 @@ pub fn run(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<()> {
 
 /// Names the settings that the process `pid` has from its environment, and its successor will lack.
 fn warn_of_lost_variables(pid: Pid) {
-    let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    let process = procfs::process::Process::new(pid.as_raw());
+    let environment = process.and_then(|process| process.environ()).unwrap_or_default();
+    let mut names: Vec<&str> = environment.keys().filter_map(|name| name.to_str()).collect();
+    names.sort_unstable();
 
-    for variable in String::from_utf8_lossy(&environment).split('\0') {
-        let name = variable.split('=').next().unwrap_or_default();
+    for name in names {
         if name.starts_with("IRONCLAD_") && name.contains("__") && std::env::var_os(name).is_none()
         {
             host::warning!(

@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use procfs::sys::kernel::{pid_max, threads_max};
+use procfs::{Current as _, LoadAverage, Meminfo};
+
 /// A snapshot of the host's capacity, usage and identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MachineInfo {
@@ -51,35 +54,33 @@ impl MachineInfo {
     pub fn read(data_dir: &Path) -> Self {
         let read_file = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let read_trimmed = |path: &str| read_file(path).trim().to_owned();
-        let meminfo = read_file("/proc/meminfo");
+        let meminfo = Meminfo::current().ok();
+        let memory = |field: fn(&Meminfo) -> u64| meminfo.as_ref().map_or(0, field).cast_signed();
 
         // If the directory does not exist yet, use its nearest existing ancestor.
         let existing_dir = data_dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("/"));
         let disk = nix::sys::statvfs::statvfs(existing_dir).ok();
         let bytes = |blocks: u64, size: u64| i64::try_from(blocks * size).unwrap_or(i64::MAX);
-        let number = |read_file: String| read_file.parse::<i64>().unwrap_or(0);
         let inodes = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
-        let pid_limits = ["pid_max", "threads-max"]
-            .map(|name| number(read_trimmed(&format!("/proc/sys/kernel/{name}"))));
-        let pids = pid_limits[0].min(pid_limits[1]);
 
-        // In `0.20 0.18 0.12 1/80 11206`, `1/80` is the number of runnable and total threads.
-        let load = read_trimmed("/proc/loadavg");
-        let threads = load.split(['/', ' ']).nth(4).unwrap_or_default().to_owned();
+        let pids = pid_max().map_or(0, i64::from).min(threads_max().map_or(0, i64::from));
+        // Despite its name, `max` is the number of threads that exist.
+        let threads = LoadAverage::current().map_or(0, |load| i64::from(load.max));
+
         let uuid = read_trimmed("/sys/class/dmi/id/product_uuid");
         let machine_id = read_trimmed("/etc/machine-id");
 
         Self {
             cpus: std::thread::available_parallelism().map_or(1, |n| n.get() as i64),
-            memory_bytes: meminfo_bytes(&meminfo, "MemTotal:"),
-            swap_bytes: meminfo_bytes(&meminfo, "SwapTotal:"),
-            available_bytes: meminfo_bytes(&meminfo, "MemAvailable:"),
+            memory_bytes: memory(|meminfo| meminfo.mem_total),
+            swap_bytes: memory(|meminfo| meminfo.swap_total),
+            available_bytes: memory(|meminfo| meminfo.mem_available.unwrap_or(0)),
             disk_bytes: disk.map_or(0, |d| bytes(d.blocks(), d.fragment_size())),
             disk_free_bytes: disk.map_or(0, |d| bytes(d.blocks_available(), d.fragment_size())),
             inodes: disk.map_or(0, |d| inodes(d.files())),
             inodes_free: disk.map_or(0, |d| inodes(d.files_available())),
             pids,
-            pids_free: pids - number(threads),
+            pids_free: pids - threads,
             huge_pages: read_huge_pages(Path::new("/sys/kernel/mm/hugepages")),
             apparmor: read_trimmed("/sys/module/apparmor/parameters/enabled") == "Y"
                 && Path::new("/sys/kernel/security/apparmor").exists(),
@@ -123,7 +124,7 @@ pub(crate) fn read_huge_pages(dir: &Path) -> BTreeMap<i64, i64> {
     entries.filter_map(read).collect()
 }
 
-/// Returns the value of a `meminfo` field in bytes, or 0 if it is missing.
+/// Returns a field of a NUMA node's `meminfo` in bytes, or 0 if it is missing.
 pub(crate) fn meminfo_bytes(meminfo: &str, name: &str) -> i64 {
     let line = meminfo.lines().find_map(|line| line.strip_prefix(name));
     let number = line.and_then(|rest| rest.split_whitespace().next()?.parse::<i64>().ok());
@@ -192,6 +193,14 @@ impl DnsSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn memory_and_pids_of_this_host_are_read() {
+        let host = MachineInfo::read(Path::new("/"));
+
+        assert!((1..=host.memory_bytes).contains(&host.available_bytes), "{host:?}");
+        assert!((1..host.pids).contains(&host.pids_free), "{host:?}");
+    }
 
     #[test]
     fn huge_pages_are_counted() {

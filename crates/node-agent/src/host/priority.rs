@@ -21,9 +21,6 @@ const RAISED_NICE: &str = "-5";
 /// The same as the kubelet's. Guaranteed pods have -997.
 const OOM_SCORE_ADJ: &str = "-999";
 
-/// The position of the nice value among the fields that follow the name in `/proc/PID/stat`.
-const NICE_FIELD_INDEX: usize = 16;
-
 /// Gives this thread, and the threads that it starts, three times the default CPU weight. Keeps a
 /// nice value that the operator has chosen.
 ///
@@ -71,11 +68,9 @@ pub(crate) fn spawn_with_normal_priority(command: &mut Command) -> io::Result<Ch
     })
 }
 
-fn current_nice() -> io::Result<i8> {
-    let stat = std::fs::read_to_string("/proc/thread-self/stat")?;
-    let fields = stat.rsplit(')').next().unwrap_or_default();
-    let nice = fields.split_whitespace().nth(NICE_FIELD_INDEX).unwrap_or_default();
-    nice.parse().map_err(io::Error::other)
+/// Returns the nice value of the calling thread.
+fn current_nice() -> io::Result<i32> {
+    Ok(rustix::process::getpriority_process(None)?)
 }
 
 fn set_priority(priority: u8) -> io::Result<()> {

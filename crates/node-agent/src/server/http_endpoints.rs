@@ -209,12 +209,13 @@ impl NodeService {
 
             // The sandbox may have exited in the meantime.
             let Ok(pid) = self.runtime.sandbox_pid(&sandbox.id).await else { continue };
-            let text = std::fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default();
+            let process = procfs::process::Process::new(pid.cast_signed());
+            let interfaces = process.and_then(|process| process.dev_status()).unwrap_or_default();
             pod_traffic.push(PodNetworkStats {
                 pod: pod.name,
                 namespace: pod.namespace,
                 sandbox: sandbox.id.clone(),
-                interfaces: stats::parse_net_dev(&text),
+                interfaces: interfaces.into_iter().collect(),
             });
         }
 

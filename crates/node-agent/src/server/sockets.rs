@@ -2,30 +2,24 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
 
-/// The `st` column of a listening socket.
-const LISTEN_STATE: &str = "0A";
+use procfs::net::{TcpNetEntries, TcpState};
+use procfs::{FromReadSI as _, current_system_info};
 
 const MAX_SOCKETS: usize = 1000;
 
-/// Parses a line such as `0: 0100007F:1F90 00000000:0000 0A`. Each 32 bits of an address are in
-/// the host's byte order.
-fn parse_listener(line: &str) -> Option<SocketAddr> {
-    let [_, local, _, LISTEN_STATE, ..] = Vec::from_iter(line.split_whitespace())[..] else {
-        return None;
-    };
-    let (address, port) = local.split_once(':')?;
+/// Returns the listening sockets of a table in the format of `/proc/net/tcp`.
+fn read_listeners(table: impl io::Read) -> io::Result<Vec<SocketAddr>> {
+    // The kernel prints a header and then the listeners, so a pod's many connections are not read.
+    let lines = BufReader::new(table).lines().take(1 + MAX_SOCKETS);
+    let head = lines.collect::<io::Result<Vec<_>>>()?.join("\n");
+    let TcpNetEntries(sockets) = TcpNetEntries::from_read(head.as_bytes(), current_system_info())
+        .map_err(io::Error::other)?;
 
-    let mut octets = Vec::new();
-    for start in (0..address.len()).step_by(8) {
-        octets.extend(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let ip = <[u8; 4]>::try_from(&*octets)
-        .map(IpAddr::from)
-        .or(<[u8; 16]>::try_from(&*octets).map(IpAddr::from));
-    Some(SocketAddr::new(ip.ok()?, u16::from_str_radix(port, 16).ok()?))
+    let listeners = sockets.iter().filter(|socket| socket.state == TcpState::Listen);
+    Ok(listeners.map(|socket| socket.local_address).collect())
 }
 
 /// Returns the listening sockets in the network namespace of a process, unless that is the node's.
@@ -43,9 +37,7 @@ pub(super) fn listening(pid: u32) -> io::Result<Vec<SocketAddr>> {
             file => file?,
         };
 
-        // The kernel prints the listeners first, so a pod's many connections are not read.
-        let lines = BufReader::new(file).lines().skip(1).map_while(Result::ok);
-        sockets.extend(lines.map_while(|line| parse_listener(&line)).take(MAX_SOCKETS));
+        sockets.extend(read_listeners(file)?);
     }
     Ok(sockets)
 }
@@ -58,13 +50,12 @@ mod tests {
     fn listeners_of_both_families_are_parsed() {
         for (columns, expected) in [
             ("0100007F:1F90 00000000:0000 0A", Some("127.0.0.1:8080")),
-            ("00000000000000000000000001000000:0050 0:0000 0A", Some("[::1]:80")),
+            ("00000000000000000000000001000000:0050 00000000:0000 0A", Some("[::1]:80")),
             ("0100007F:1F90 0100007F:9000 01", None),
         ] {
-            assert_eq!(
-                parse_listener(&format!(" 0: {columns} 0:0")),
-                expected.map(|it| it.parse().unwrap())
-            );
+            let table = format!("header\n 0: {columns} 0:0 0:0 0 0 0 1\n");
+            let listener = read_listeners(table.as_bytes()).unwrap().pop();
+            assert_eq!(listener, expected.map(|address| address.parse().unwrap()));
         }
     }
 }

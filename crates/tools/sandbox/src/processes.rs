@@ -5,8 +5,8 @@
 //! the sandbox's environment variable, or descends from such a process.
 
 use std::collections::BTreeSet;
-use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use daemon::Clock;
@@ -41,25 +41,21 @@ pub(crate) struct Process {
 impl Process {
     /// Reads `/proc/PID/stat`; see proc_pid_stat(5). Returns `None` if the process has exited.
     pub(crate) fn read(pid: i32) -> Option<Self> {
-        let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-
-        let is_zombie = fields.next()? == "Z";
-        let parent = fields.next()?.parse().ok()?;
-        let start_ticks = fields.nth(17)?.parse().ok()?;
-        (!is_zombie).then_some(Self { id: ProcessId { start_ticks, pid }, parent })
+        let stat = procfs::process::Process::new(pid).ok()?.stat().ok()?;
+        let id = ProcessId { start_ticks: stat.starttime, pid };
+        let is_zombie = stat.state == 'Z';
+        (!is_zombie).then_some(Self { id, parent: stat.ppid })
     }
 
-    fn has_variable(&self, assignment: &[u8]) -> bool {
-        std::fs::read(format!("/proc/{}/environ", self.id.pid))
-            .is_ok_and(|all| all.split(|byte| *byte == 0).any(|entry| entry == assignment))
+    /// Returns the sandbox directory that the process's environment names.
+    fn sandbox_dir(&self) -> Option<PathBuf> {
+        let mut environment = procfs::process::Process::new(self.id.pid).ok()?.environ().ok()?;
+        environment.remove(OsStr::new(SANDBOX_VARIABLE)).map(PathBuf::from)
     }
 }
 
 /// Stops the processes of the sandbox in `dir`, and waits until they have exited.
 pub(crate) fn stop(dir: &Path, command: Option<ProcessId>) {
-    let marker = [SANDBOX_VARIABLE.as_bytes(), b"=", dir.as_os_str().as_bytes()].concat();
     let clock = Clock::system();
     let mut members = BTreeSet::from_iter(command);
 
@@ -68,7 +64,7 @@ pub(crate) fn stop(dir: &Path, command: Option<ProcessId>) {
         let mut signalled = BTreeSet::new();
 
         while clock.monotonic() < deadline {
-            members = find_members(&marker, &members);
+            members = find_members(dir, &members);
             if members.is_empty() {
                 return;
             }
@@ -81,12 +77,13 @@ pub(crate) fn stop(dir: &Path, command: Option<ProcessId>) {
     }
 }
 
-/// Returns the running processes that are `known` or have the `marker`, and their descendants.
-fn find_members(marker: &[u8], known: &BTreeSet<ProcessId>) -> BTreeSet<ProcessId> {
+/// Returns the running processes that are `known` or whose environment names the sandbox `dir`,
+/// and their descendants.
+fn find_members(dir: &Path, known: &BTreeSet<ProcessId>) -> BTreeSet<ProcessId> {
     let Some(own) = Process::read(Pid::this().as_raw()) else { return BTreeSet::new() };
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let entries = procfs::process::all_processes().into_iter().flatten().flatten();
     let mut candidates: Vec<Process> = entries
-        .filter_map(|entry| Process::read(entry.file_name().to_str()?.parse().ok()?))
+        .filter_map(|entry| Process::read(entry.pid))
         .filter(|process| process.id.start_ticks >= own.id.start_ticks)
         .collect();
 
@@ -97,7 +94,7 @@ fn find_members(marker: &[u8], known: &BTreeSet<ProcessId>) -> BTreeSet<ProcessI
     for process in candidates {
         if known.contains(&process.id)
             || pids.contains(&process.parent)
-            || process.has_variable(marker)
+            || process.sandbox_dir().as_deref() == Some(dir)
         {
             pids.insert(process.id.pid);
             members.insert(process.id);

@@ -107,9 +107,10 @@ fn read_live_pid(path: &Path) -> Option<Pid> {
 /// while blocked on disk I/O.
 fn wait_for_threads(pid: i32) {
     let is_dying = || {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        status.starts_with("Name:\tironclad")
-            && !(status.contains("State:\tZ") && status.contains("Threads:\t1\n"))
+        let stat = procfs::process::Process::new(pid).and_then(|process| process.stat());
+        stat.is_ok_and(|stat| {
+            stat.comm.starts_with("ironclad") && !(stat.state == 'Z' && stat.num_threads == 1)
+        })
     };
 
     for _ in (0..THREAD_POLL_ATTEMPTS).take_while(|_| is_dying()) {

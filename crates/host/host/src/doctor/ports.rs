@@ -4,19 +4,19 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::net::TcpListener;
 
+use procfs::net::{TcpNetEntries, TcpState, UdpNetEntries, UdpState};
+use procfs::process::{FDTarget, all_processes};
+use procfs::{FromReadSI, current_system_info};
+
 use super::{Finding, Listener, Phase, Requirements};
 
 const CHECK: &str = "ports";
 const DNS_PORT: u16 = 53;
 
-/// The socket states in `/proc/net/tcp` and `/proc/net/udp` of a server.
-const TCP_LISTEN: &str = "0A";
-const UDP_UNCONNECTED: &str = "07";
-
 /// The process that has a socket open.
 struct Owner {
     name: String,
-    pid: u32,
+    pid: i32,
 }
 
 impl fmt::Display for Owner {
@@ -43,7 +43,7 @@ pub fn check(requirements: &Requirements) -> Vec<Finding> {
     }
 
     if requirements.node.as_ref().is_some_and(|node| node.has_dns)
-        && let Some(owner) = find_owner("udp", UDP_UNCONNECTED, DNS_PORT)
+        && let Some(owner) = find_owner(&udp_server_inodes(DNS_PORT))
         && !owner.name.starts_with("ironclad")
     {
         let message = format!("{owner} uses port {DNS_PORT}; cluster DNS works beside it");
@@ -59,7 +59,7 @@ fn check_listener(listener: &Listener, phase: Phase) -> Option<Finding> {
     let port = address.port();
 
     let (cause, fix) = match error.kind() {
-        ErrorKind::AddrInUse => match find_owner("tcp", TCP_LISTEN, port) {
+        ErrorKind::AddrInUse => match find_owner(&tcp_listener_inodes(port)) {
             Some(owner) if phase == Phase::Running && owner.name.starts_with("ironclad") => {
                 return None;
             }
@@ -86,33 +86,44 @@ fn check_listener(listener: &Listener, phase: Phase) -> Option<Finding> {
     })
 }
 
-/// Finds a process with a socket of `protocol` in `state` on `port`. Only root sees the sockets of
-/// other users.
-fn find_owner(protocol: &str, state: &str, port: u16) -> Option<Owner> {
-    let read =
-        |suffix| std::fs::read_to_string(format!("/proc/thread-self/net/{protocol}{suffix}"));
-    let table = ["", "6"].map(|suffix| read(suffix).unwrap_or_default()).concat();
+/// Reads a socket table of this thread's network namespace.
+fn socket_table<T: FromReadSI>(name: &str) -> Option<T> {
+    T::from_file(format!("/proc/thread-self/net/{name}"), current_system_info()).ok()
+}
 
-    // The columns are described in proc_net(5).
-    let local_port = format!(":{port:04X}");
-    let socket_link = |line: &str| {
-        let columns: Vec<&str> = line.split_whitespace().collect();
-        let is_match = columns.get(1)?.ends_with(&local_port) && *columns.get(3)? == state;
-        is_match.then_some(format!("socket:[{}]", columns.get(9)?))
-    };
-    let links: Vec<String> = table.lines().filter_map(socket_link).collect();
-    if links.is_empty() {
+fn tcp_listener_inodes(port: u16) -> Vec<u64> {
+    ["tcp", "tcp6"]
+        .into_iter()
+        .filter_map(socket_table)
+        .flat_map(|TcpNetEntries(sockets)| sockets)
+        .filter(|socket| socket.local_address.port() == port && socket.state == TcpState::Listen)
+        .map(|socket| socket.inode)
+        .collect()
+}
+
+fn udp_server_inodes(port: u16) -> Vec<u64> {
+    // The kernel reports an unconnected socket as closed.
+    ["udp", "udp6"]
+        .into_iter()
+        .filter_map(socket_table)
+        .flat_map(|UdpNetEntries(sockets)| sockets)
+        .filter(|socket| socket.local_address.port() == port && socket.state == UdpState::Close)
+        .map(|socket| socket.inode)
+        .collect()
+}
+
+/// Finds a process that has one of these sockets open. Only root sees the sockets of other users.
+fn find_owner(inodes: &[u64]) -> Option<Owner> {
+    if inodes.is_empty() {
         return None;
     }
 
-    std::fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
-        let pid = process.file_name().to_str()?.parse().ok()?;
-        let descriptors = std::fs::read_dir(process.path().join("fd")).ok()?.flatten();
-        let mut targets = descriptors.filter_map(|entry| entry.path().read_link().ok());
-        targets.find(|target| links.iter().any(|link| target.as_os_str() == link.as_str()))?;
+    all_processes().ok()?.flatten().find_map(|process| {
+        let mut targets = process.fd().ok()?.flatten().map(|descriptor| descriptor.target);
+        targets
+            .find(|target| matches!(target, FDTarget::Socket(inode) if inodes.contains(inode)))?;
 
-        let name = std::fs::read_to_string(process.path().join("comm")).ok()?;
-        Some(Owner { name: name.trim().to_owned(), pid })
+        Some(Owner { name: process.stat().ok()?.comm, pid: process.pid })
     })
 }
 

@@ -156,8 +156,9 @@ impl Target {
     /// sockets over is replaced without a gap.
     pub(super) fn restart(&self, service: &str) -> anyhow::Result<()> {
         let pid = property(service, "MainPID").filter(|_| self.is_live()).unwrap_or_default();
-        let command_line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        let hands_over = command_line.split(|byte| *byte == 0).any(|word| word == b"--handover")
+        let process = pid.parse().ok().and_then(|pid| procfs::process::Process::new(pid).ok());
+        let command_line = process.and_then(|process| process.cmdline().ok()).unwrap_or_default();
+        let hands_over = command_line.iter().any(|word| word == "--handover")
             && property(service, "ActiveState").is_some_and(|state| state == "active");
 
         self.start_with(if hands_over { "reload-or-restart" } else { "restart" }, service)

@@ -80,9 +80,8 @@ pub(super) fn trusted_peer(stream: &UnixStream) -> Option<Pid> {
 
 /// Returns the number of PID namespaces that contain `pid`, or `None` if it does not exist.
 fn pid_namespace_depth(pid: Pid) -> Option<usize> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let pids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
-    Some(pids.unwrap_or_default().split_whitespace().count())
+    let status = procfs::process::Process::new(pid.as_raw()).ok()?.status().ok()?;
+    Some(status.nspid.unwrap_or_default().len())
 }
 
 /// Requests an offer from the instance that serves `name`. It waits for a decision until the returned

@@ -634,9 +634,8 @@ fn release_leaked_networks(
 fn netns_has_processes(path: &Path) -> bool {
     let inode = |path: PathBuf| path.metadata().ok().map(|metadata| metadata.ino());
     let Some(target_inode) = inode(path.to_owned()) else { return false };
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes
-        .filter_map(|entry| inode(entry.path().join("ns/net")))
+    all_pids()
+        .filter_map(|pid| inode(format!("/proc/{pid}/ns/net").into()))
         .any(|netns_inode| netns_inode == target_inode)
 }
 
@@ -659,12 +658,9 @@ fn reap(pid: i32) {
 }
 
 fn all_pids() -> impl Iterator<Item = i32> {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+    procfs::process::all_processes().into_iter().flatten().flatten().map(|process| process.pid)
 }
 
 fn command_line(pid: i32) -> Vec<String> {
-    let text = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let args = text.split(|byte| *byte == 0).filter(|arg| !arg.is_empty());
-    args.map(|arg| String::from_utf8_lossy(arg).into_owned()).collect()
+    procfs::process::Process::new(pid).and_then(|process| process.cmdline()).unwrap_or_default()
 }
