@@ -178,7 +178,8 @@ impl HostStatus {
         let name = format!("kubernetes.default.svc.{}", node.cluster_domain);
         let dns = async {
             let address = node.dns_address?;
-            let result = with_timeout(NETWORK_TIMEOUT, dns_query::resolve(address, &name)).await;
+            let server = SocketAddr::new(address, dns_query::DNS_PORT);
+            let result = with_timeout(NETWORK_TIMEOUT, dns_query::resolve(server, &name)).await;
             let result = result.with_context(|| format!("{address} does not resolve {name}"));
             Some(result.map(|()| format!("{address} resolves {name}")))
         };
