@@ -1,7 +1,7 @@
 //! Progress output of `ironclad up`: one line per component during startup, then a one-line cluster
 //! summary.
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use daemon::{Clock, Context};
 use host::component_status::{ComponentStatus, DaemonReport, NodeProbes, State, names};
 use host::connection::local_admin_channel;
 use host::data_dir::DataDir;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use tokio::sync::watch;
 
@@ -186,8 +187,8 @@ impl Progress {
         pending: watch::Receiver<Option<String>>,
         ctx: Context,
     ) {
-        let is_terminal = std::io::stdout().is_terminal();
-        let mut screen = Screen::default();
+        let screen = live_message();
+        let is_terminal = !screen.is_hidden();
         let mut log = PlainOutput::default();
         let mut components = self.components.subscribe();
         let mut cache = None;
@@ -207,14 +208,17 @@ impl Progress {
                 if !was_ready {
                     let mut lines = component_lines(&snapshot, now);
                     lines.push(pending.unwrap_or_default());
-                    screen.draw(&lines);
+                    screen.set_message(lines.join("\n"));
                 }
                 if is_up && !was_ready {
-                    screen.commit(&[ready_message(now, &data_dir)]);
+                    // Make the component lines permanent.
+                    let startup = screen.message();
+                    screen.set_message("");
+                    screen.println(format!("{startup}\n{}", ready_message(now, &data_dir)));
                 }
                 if let Some(cache) = &cache {
                     let (nodes, pods) = cluster_summary(cache);
-                    screen.draw(&[status_line(&nodes, &pods, &snapshot)]);
+                    screen.set_message(status_line(&nodes, &pods, &snapshot));
                 }
             } else {
                 log.print_changes(&snapshot);
@@ -380,43 +384,12 @@ fn print(text: &str) {
     let _ignored = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
-/// Terminal lines that are redrawn in place.
-#[derive(Debug, Default)]
-struct Screen {
-    /// The number of lines that the next redraw moves up and overwrites.
-    drawn_lines: usize,
-    last_lines: Vec<String>,
-}
-
-impl Screen {
-    fn draw(&mut self, lines: &[String]) {
-        if self.drawn_lines > 0 && self.last_lines == lines {
-            return;
-        }
-
-        self.last_lines = lines.to_vec();
-        let mut text = String::new();
-        if self.drawn_lines > 0 {
-            text = format!("\x1b[{}A", self.drawn_lines);
-        }
-
-        for line in lines {
-            // Disable wrapping and clear the line, so that the next redraw covers it.
-            text.push_str("\x1b[?7l\x1b[2K");
-            text.push_str(line);
-            text.push_str("\x1b[?7h\n");
-        }
-
-        self.drawn_lines = lines.len().max(self.drawn_lines);
-        print(&text);
-    }
-
-    /// Appends `lines` and makes everything drawn so far permanent.
-    fn commit(&mut self, lines: &[String]) {
-        self.drawn_lines = 0;
-        self.draw(lines);
-        self.drawn_lines = 0;
-    }
+/// Returns a message on standard output that is redrawn in place. It is hidden without a terminal.
+fn live_message() -> ProgressBar {
+    let style = ProgressStyle::with_template("{msg}").expect("the template is valid");
+    ProgressBar::with_draw_target(None, ProgressDrawTarget::stdout())
+        .with_style(style)
+        .with_finish(ProgressFinish::Abandon)
 }
 
 /// Prints state changes line by line when the output is not a terminal.

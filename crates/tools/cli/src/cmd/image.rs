@@ -9,7 +9,7 @@ pub(crate) mod registry;
 
 use daemon::outln;
 use std::collections::BTreeMap;
-use std::io::{IsTerminal as _, Read, Seek as _, SeekFrom};
+use std::io::{Read, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
@@ -19,6 +19,7 @@ use client::client::Scope;
 use daemon::Channel;
 use flate2::read::GzDecoder;
 use futures::{StreamExt as _, TryStreamExt as _};
+use indicatif::{ProgressBar, ProgressStyle};
 use k8s_openapi::api::core::v1::Node;
 use node_agent::images::credentials::{RegistryCredentials, credentials_from_auth_file};
 use oci::registry::PushedImage;
@@ -369,32 +370,31 @@ async fn pull_on_nodes(
     let mut replies = futures::stream::select_all(nodes.names.iter().enumerate().map(request));
     let mut progress = vec![(0, 0); nodes.names.len()];
     let mut errors = Vec::new();
-    let is_terminal = std::io::stderr().is_terminal();
-    let clear = if is_terminal { "\r\x1b[K" } else { "" };
+    let bar = transfer_bar(image);
 
     while let Some((index, reply)) = replies.next().await {
         let node = &nodes.names[index];
         match reply {
             Ok(reply) if reply.id.is_empty() => {
                 progress[index] = (reply.bytes_done, reply.bytes_total);
-                let done = format_size(progress.iter().map(|layer| layer.0).sum());
-                let total = format_size(progress.iter().map(|layer| layer.1).sum());
-
-                if is_terminal {
-                    eprint!("{clear}{image}: {done} of {total}");
-                }
+                bar.set_length(progress.iter().map(|layer| layer.1).sum());
+                bar.set_position(progress.iter().map(|layer| layer.0).sum());
             }
-            Ok(_) => {
-                eprint!("{clear}");
-                outln!("{image} pulled into node {node}");
-            }
+            Ok(_) => bar.suspend(|| outln!("{image} pulled into node {node}")),
             Err(status) => errors.push(format!("node {node}: {}", client::Error::from(status))),
         }
     }
 
-    eprint!("{clear}");
+    bar.finish_and_clear();
     ensure!(errors.is_empty(), "cannot pull {image}: {}", errors.join("\n"));
     Ok(())
+}
+
+/// Returns a byte counter on standard error. It is hidden without a terminal, and cleared on drop.
+fn transfer_bar(label: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template("{msg}: {decimal_bytes} of {decimal_total_bytes}")
+        .expect("the template is valid");
+    ProgressBar::no_length().with_style(style).with_message(label.to_owned())
 }
 
 async fn remove_images(args: &DeleteArgs) -> anyhow::Result<()> {

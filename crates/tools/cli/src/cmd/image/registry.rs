@@ -1,6 +1,6 @@
 //! A client of the cluster's registry. It uses the session's connection, so it needs no login.
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -19,7 +19,7 @@ use oci::{Descriptor, Digest, Manifest};
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
-use super::format_size;
+use super::{format_size, transfer_bar};
 
 /// One repository in the registry.
 pub(crate) struct RepositoryClient {
@@ -79,7 +79,9 @@ fn find_manifest(archive: &Archive, descriptor: &Descriptor) -> Option<LocalMani
 /// Returns the data of a blob for an upload. Counts it in `sent_bytes`, and shows progress on a terminal.
 fn upload_body(blob: &Blob, compress: bool, sent_bytes: Arc<AtomicU64>) -> Body {
     let total = blob.size();
-    let is_terminal = std::io::stderr().is_terminal();
+    let bar = transfer_bar("Pushing a layer");
+    bar.set_length(total);
+
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     let mut done = 0;
 
@@ -95,10 +97,9 @@ fn upload_body(blob: &Blob, compress: bool, sent_bytes: Arc<AtomicU64>) -> Body 
             data = std::mem::take(encoder.get_mut());
         }
 
-        if is_terminal {
-            let progress =
-                format!("Pushing a layer: {} of {}", format_size(done), format_size(total));
-            eprint!("\r\x1b[K{}", if done == total { "" } else { &progress });
+        bar.set_position(done);
+        if done == total {
+            bar.finish_and_clear();
         }
         sent_bytes.fetch_add(data.len() as u64, Relaxed);
         Ok::<_, std::io::Error>(Frame::data(Bytes::from(data)))
