@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use daemon::net::http_client::HttpEndpoint;
+use daemon::net::http_client::{ServerVerification, client_tls_config};
 use daemon::net::tls::ClientTls;
 use futures::future::BoxFuture;
-use http::{Request, Response, Uri, header};
+use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper_util::rt::TokioIo;
 use instant_acme::{BodyWrapper, BytesResponse, HttpClient};
 
 use crate::routing::ACME_CHALLENGE_PATH;
@@ -21,45 +20,45 @@ const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Sends one request over a connection of its own. `ca` is a PEM bundle, or empty for the host's.
 /// Without it, any certificate is accepted.
 async fn fetch(
-    mut request: Request<Full<Bytes>>,
+    request: Request<Bytes>,
     ca: Option<&str>,
     timeout: Duration,
 ) -> anyhow::Result<Response<Bytes>> {
-    let uri = request.uri().clone();
-    request
-        .headers_mut()
-        .insert(header::HOST, uri.authority().context("the URL has no host")?.as_str().parse()?);
-    request
-        .headers_mut()
-        .insert(header::USER_AGENT, concat!("ironclad/", env!("CARGO_PKG_VERSION")).parse()?);
-    *request.uri_mut() = uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
-
     let tls =
         ClientTls { ca: ca.unwrap_or_default().to_owned(), identity: None, server_name: None };
-    let endpoint = HttpEndpoint {
-        url: &uri.to_string(),
-        dialer: None,
-        tls: Some(&tls),
-        insecure_skip_verify: ca.is_none(),
+    let verification = match ca {
+        Some(_) => ServerVerification::Verify,
+        None => ServerVerification::InsecureSkip,
     };
+
+    // A tenant chooses the host of a self-check, so its redirects must not be followed.
+    let client = reqwest::Client::builder()
+        .tls_backend_preconfigured(client_tls_config(&tls, verification)?)
+        .user_agent(concat!("ironclad/", env!("CARGO_PKG_VERSION")))
+        .redirect(reqwest::redirect::Policy::none())
+        .no_proxy()
+        .build()?;
+
     let exchange = async {
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(endpoint.connect().await?)).await?;
-        let response = async move {
-            let (head, body) = sender.send_request(request).await?.into_parts();
-            let body = Limited::new(body, RESPONSE_BYTES_MAX)
-                .collect()
-                .await
-                .map_err(anyhow::Error::from_boxed)?;
-            Ok(Response::from_parts(head, body.to_bytes()))
-        };
-        tokio::join!(response, connection).0
+        let response = client.execute(request.try_into()?).await.map_err(root_cause)?;
+        let (head, body) = Response::from(response).into_parts();
+        let body = Limited::new(body, RESPONSE_BYTES_MAX)
+            .collect()
+            .await
+            .map_err(anyhow::Error::from_boxed)?;
+        Ok(Response::from_parts(head, body.to_bytes()))
     };
     tokio::time::timeout(timeout, exchange).await.ok().context("no response")?
 }
 
+/// Returns only the cause, such as "connection refused". The outer message has the URL, whose random
+/// token would make each failure look new.
+fn root_cause(error: reqwest::Error) -> anyhow::Error {
+    anyhow::anyhow!("{}", anyhow::Error::new(error).root_cause())
+}
+
 async fn get(url: &str, ca: Option<&str>, timeout: Duration) -> anyhow::Result<Response<Bytes>> {
-    fetch(Request::get(url).body(Full::default())?, ca, timeout).await
+    fetch(Request::get(url).body(Bytes::new())?, ca, timeout).await
 }
 
 /// Checks that `host` answers a challenge as this cluster does. An order that fails counts against the
@@ -121,13 +120,7 @@ impl HttpClient for AcmeHttpClient {
         Box::pin(async move {
             let (head, body) = request.into_parts();
             let Ok(body) = body.collect().await;
-            match fetch(
-                Request::from_parts(head, Full::new(body.to_bytes())),
-                Some(&ca),
-                CA_TIMEOUT,
-            )
-            .await
-            {
+            match fetch(Request::from_parts(head, body.to_bytes()), Some(&ca), CA_TIMEOUT).await {
                 Ok(response) => Ok(response.map(Full::new).into()),
                 Err(error) => Err(instant_acme::Error::Other(
                     format!("cannot reach the CA: {error:#}").into(),
