@@ -1,5 +1,6 @@
 //! The operator's side: starts, follows and aborts a plan. The plan does not need the command.
 
+mod download;
 mod source;
 mod survey;
 
@@ -91,7 +92,7 @@ pub async fn run(
     match request {
         Request::Install { location, allow_downgrade } => {
             let source = Source::new(location)?;
-            let release = source.release()?;
+            let release = source.release().await?;
             let goal = Goal::Install {
                 version: release.version()?,
                 release,
@@ -152,7 +153,7 @@ impl Command<'_> {
         let mut paths = Vec::new();
         if let (Some(source), Goal::Install { files, .. }) = (source, &mut plan.goal) {
             for package in &packages {
-                paths.push(source.package(package)?);
+                paths.push(source.package(package).await?);
                 files.insert(package.digest.clone());
             }
         }

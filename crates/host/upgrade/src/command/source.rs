@@ -2,20 +2,16 @@
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use oci::blob_store::CHUNK_BYTES;
 use tempfile::TempDir;
 
+use super::download::{client_builder, download};
 use crate::release::{Package, Release};
-use crate::subprocess;
 
 /// The checksums become part of the plan, which every host watches.
 const MAX_CHECKSUMS_BYTES: u64 = 64 << 10;
-
-const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The files of one release.
 pub(super) enum Source {
@@ -35,36 +31,34 @@ impl Source {
     }
 
     /// Returns the path of a file, after downloading it if necessary.
-    fn fetch(&self, name: &str) -> anyhow::Result<PathBuf> {
+    async fn fetch(&self, name: &str) -> anyhow::Result<PathBuf> {
         let (url, path) = match self {
             Self::Directory(dir) => return Ok(dir.join(name)),
             Self::Url { url, downloads } => (format!("{url}/{name}"), downloads.path().join(name)),
         };
 
-        // curl knows the host's proxies and CAs.
-        let mut curl = Command::new("curl");
-        curl.args(["--fail", "--silent", "--show-error", "--location", "--retry", "3", "--output"]);
-        let fetched = subprocess::run(curl.arg(&path).arg(&url), DOWNLOAD_TIMEOUT);
-        fetched.with_context(|| format!("cannot download {url}"))?;
+        let client = client_builder()?.build()?;
+        download(&client, &url, &path).await.with_context(|| format!("cannot download {url}"))?;
         Ok(path)
     }
 
-    pub(super) fn release(&self) -> anyhow::Result<Release> {
-        let read = |name| {
-            let path = self.fetch(name)?;
+    pub(super) async fn release(&self) -> anyhow::Result<Release> {
+        let read = async |name| {
+            let path = self.fetch(name).await?;
             let bytes = read_small(&path);
             bytes.with_context(|| {
                 format!("cannot read {}, which a signed release has", path.display())
             })
         };
 
-        let checksums = String::from_utf8(read("SHA256SUMS")?).context("SHA256SUMS is not text")?;
-        Ok(Release::new(checksums, &read("SHA256SUMS.sig")?))
+        let checksums =
+            String::from_utf8(read("SHA256SUMS").await?).context("SHA256SUMS is not text")?;
+        Ok(Release::new(checksums, &read("SHA256SUMS.sig").await?))
     }
 
     /// Returns the path of a package that has the signed checksum.
-    pub(super) fn package(&self, package: &Package) -> anyhow::Result<PathBuf> {
-        let path = self.fetch(&package.name)?;
+    pub(super) async fn package(&self, package: &Package) -> anyhow::Result<PathBuf> {
+        let path = self.fetch(&package.name).await?;
         let context = || format!("cannot read {}", path.display());
         let mut file = std::fs::File::open(&path).with_context(context)?;
 
