@@ -3,22 +3,17 @@
 //!
 //! Upstream: `pkg/probe` and `pkg/kubelet/lifecycle`.
 
-use std::sync::Arc;
+use std::io::{self, ErrorKind};
+use std::sync::LazyLock;
 use std::time::Duration;
 
-use bytes::Bytes;
 use daemon::net::http_client::{self, ServerVerification};
 use daemon::net::tls::ClientTls;
-use futures::FutureExt as _;
-use http_body_util::{BodyExt as _, Empty};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
+use reqwest::Url;
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
@@ -34,11 +29,32 @@ const MAX_OUTPUT_BYTES: usize = 10 << 10;
 const MAX_RESPONSE_BYTES: usize = 10 << 10;
 const MAX_REDIRECTS: usize = 10;
 
+/// Maximum number of custom headers. The HTTP client panics when its header map is full.
+const MAX_REQUEST_HEADERS: usize = 1000;
+
 /// Hooks have no timeout of their own; only the pod's termination bounds them.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
-const PATH_ENCODE_SET: &percent_encoding::AsciiSet =
-    &percent_encoding::CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 const USER_AGENT: &str = "kube-probe/1.36";
+
+/// The client of all HTTP probes and hooks. It opens a direct connection for each request.
+static HTTP_CLIENT: LazyLock<anyhow::Result<reqwest::Client>> = LazyLock::new(|| {
+    // As upstream, skip certificate verification: a probe only checks that the server responds.
+    let tls =
+        http_client::client_tls_config(&ClientTls::default(), ServerVerification::InsecureSkip)?;
+
+    let builder = reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .no_proxy()
+        .redirect(reqwest::redirect::Policy::none())
+        .pool_max_idle_per_host(0)
+        .tcp_keepalive(None)
+        .tcp_user_timeout(None)
+        .user_agent(USER_AGENT)
+        .http1_title_case_headers()
+        .http1_allow_spaces_after_header_name_in_responses(true)
+        .http1_allow_obsolete_multiline_headers_in_responses(true);
+    Ok(builder.build()?)
+});
 
 /// Why a probe attempt did not succeed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,7 +111,7 @@ pub enum HandlerError {
         address: String,
 
         /// The socket error.
-        error: std::io::Error,
+        error: io::Error,
     },
     /// An HTTP request got no final response.
     #[error("Get {url:?}: {error}")]
@@ -144,6 +160,29 @@ pub enum HandlerError {
 impl HandlerError {
     fn protocol(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         Self::Protocol(error.into())
+    }
+
+    fn dial(address: String, error: io::Error) -> Self {
+        match error.kind() {
+            ErrorKind::ConnectionRefused => Self::ConnectionRefused(address),
+            _ => Self::Dial { address, error },
+        }
+    }
+
+    /// Words a failed request to `url` as the kubelet does.
+    fn request(url: &Url, error: &reqwest::Error) -> Self {
+        let cause = anyhow::Chain::new(error).next_back().unwrap_or(error);
+        if cause.downcast_ref().is_some_and(hyper::Error::is_incomplete_message) {
+            return Self::Eof;
+        }
+
+        match cause.downcast_ref().map(io::Error::kind) {
+            // A failed TLS handshake has the kind `Other`.
+            Some(kind) if error.is_connect() && kind != ErrorKind::Other => {
+                Self::dial(host_and_port(url), io::Error::new(kind, cause.to_string()))
+            }
+            _ => Self::protocol(cause.to_string()),
+        }
     }
 }
 
@@ -287,62 +326,17 @@ fn join_host_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
+/// Returns `host:port`, even if the port is the scheme's default.
+fn host_and_port(url: &Url) -> String {
+    let host = url.host_str().unwrap_or_default();
+    format!("{host}:{}", url.port_or_known_default().unwrap_or_default())
+}
+
 async fn dial(host: &str, port: u16, timeout: Duration) -> Result<TcpStream, HandlerError> {
     let address = join_host_port(host, port);
     match tokio::time::timeout(timeout, TcpStream::connect(&address)).await {
-        Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
-            Err(HandlerError::ConnectionRefused(address))
-        }
-        Ok(Err(error)) => Err(HandlerError::Dial { address, error }),
+        Ok(result) => result.map_err(|error| HandlerError::dial(address, error)),
         Err(_) => Err(HandlerError::DialTimeout(address)),
-    }
-}
-
-/// The target of an HTTP probe request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Target {
-    tls: bool,
-    host: String,
-    port: u16,
-    path: String,
-}
-
-impl Target {
-    fn url(&self) -> String {
-        let scheme = if self.tls { "https" } else { "http" };
-        format!("{scheme}://{}{}", join_host_port(&self.host, self.port), self.path)
-    }
-
-    /// Resolves a `Location` header against this target.
-    fn resolve_redirect(&self, location: &str) -> Option<Self> {
-        let (tls, rest) = if let Some(rest) = location.strip_prefix("http://") {
-            (false, rest)
-        } else if let Some(rest) = location.strip_prefix("https://") {
-            (true, rest)
-        } else {
-            let path = if location.starts_with('/') {
-                location.to_owned()
-            } else {
-                let path = self.path.split('?').next()?;
-                let (dir, _) = path.rsplit_once('/')?;
-                format!("{dir}/{location}")
-            };
-            return Some(Self { path, ..self.clone() });
-        };
-
-        let path_start = rest.find(['/', '?']).unwrap_or(rest.len());
-        let (authority, path) = rest.split_at(path_start);
-        let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
-        let default_port = if tls { 443 } else { 80 };
-
-        let (host, port) = match authority.rsplit_once(':') {
-            Some((host, port)) if !port.ends_with(']') => (host, port.parse().ok()?),
-            _ => (authority, default_port),
-        };
-
-        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        Some(Self { tls, host, port, path })
     }
 }
 
@@ -356,22 +350,22 @@ async fn http_get(
     success_codes: std::ops::Range<u16>,
 ) -> Result<Option<String>, HandlerError> {
     let host = action.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(ip);
-    let path = action.path.as_deref().filter(|p| !p.is_empty()).unwrap_or("/");
-    let first = Target {
-        tls: action.scheme.as_deref() == Some("HTTPS"),
-        host: host.to_owned(),
-        port: resolve_port(&action.port, container)?,
-        path: if path.starts_with('/') { path.to_owned() } else { format!("/{path}") },
-    };
+    let scheme = if action.scheme.as_deref() == Some("HTTPS") { "https" } else { "http" };
+    let authority = join_host_port(host, resolve_port(&action.port, container)?);
+    let path = action.path.as_deref().unwrap_or_default();
+    let url = format!("{scheme}://{authority}/{}", path.strip_prefix('/').unwrap_or(path));
 
-    let url = first.url();
     let exchange = async {
-        let mut target = first.clone();
+        // With one of these, the URL would name another host or port.
+        if host.contains(['/', '\\', '?', '#', '@']) {
+            return Err(HandlerError::protocol("invalid host"));
+        }
+
+        let mut target = Url::parse(&url).map_err(HandlerError::protocol)?;
         for _ in 0..MAX_REDIRECTS {
-            let response = get_once(action, &target, timeout).await?;
-            let next = response.location.as_deref().and_then(|to| target.resolve_redirect(to));
-            match next {
-                Some(next) if next.host == first.host => target = next,
+            let response = get_once(action, &target).await?;
+            match response.location {
+                Some(next) if next.host() == target.host() => target = next,
                 // Another host's response says nothing about this container, so do not follow.
                 Some(_) => return Ok((response.code, Some(response.body))),
                 None => return Ok((response.code, None)),
@@ -393,113 +387,54 @@ async fn http_get(
 }
 
 /// Sends one GET request without following redirects.
-async fn get_once(
-    action: &HTTPGetAction,
-    target: &Target,
-    timeout: Duration,
-) -> Result<ProbeResponse, HandlerError> {
-    let Target { tls, host, port, path } = target;
-    let request = build_request(action, path, &join_host_port(host, *port))
-        .map_err(HandlerError::protocol)?;
-    let stream = dial(host, *port, timeout).await?;
-
-    if !tls {
-        return send_request(stream, request).await;
+async fn get_once(action: &HTTPGetAction, url: &Url) -> Result<ProbeResponse, HandlerError> {
+    let client = HTTP_CLIENT.as_ref().map_err(|error| HandlerError::protocol(error.to_string()))?;
+    if action.http_headers.as_ref().is_some_and(|headers| headers.len() > MAX_REQUEST_HEADERS) {
+        return Err(HandlerError::protocol("too many headers"));
     }
 
-    let name = ServerName::try_from(host.clone()).map_err(HandlerError::protocol)?;
+    let headers = request_headers(action, url).map_err(HandlerError::protocol)?;
+    let response = client.get(url.clone()).headers(headers).send().await;
+    let mut response = response.map_err(|error| HandlerError::request(url, &error))?;
 
-    // As upstream, skip certificate verification: a probe only checks that the server responds.
-    let config =
-        http_client::client_tls_config(&ClientTls::default(), ServerVerification::InsecureSkip)
-            .map_err(HandlerError::protocol)?;
-    let connector = TlsConnector::from(Arc::new(config));
-    let stream = connector.connect(name, stream).await.map_err(HandlerError::protocol)?;
+    // A probe or hook completes only after the body has arrived. Ignore body errors, because many
+    // servers do not close the connection cleanly.
+    let mut body = Vec::new();
+    while body.len() < MAX_RESPONSE_BYTES
+        && let Ok(Some(chunk)) = response.chunk().await
+    {
+        body.extend_from_slice(&chunk);
+    }
 
-    send_request(stream, request).await
+    let code = response.status().as_u16();
+    let location = match (code, response.headers().get(header::LOCATION)) {
+        (301..=303 | 307 | 308, Some(to)) => url.join(&String::from_utf8_lossy(to.as_bytes())).ok(),
+        _ => None,
+    };
+
+    Ok(ProbeResponse { code, location, body: String::from_utf8_lossy(&body).trim_end().to_owned() })
 }
 
-type Request = http::Request<Empty<Bytes>>;
-
-fn build_request(action: &HTTPGetAction, path: &str, authority: &str) -> http::Result<Request> {
-    let custom_headers = || action.http_headers.iter().flatten();
-    let path = percent_encoding::utf8_percent_encode(path, PATH_ENCODE_SET);
-    let mut request = http::Request::get(path.to_string());
-
-    let default_headers = [
-        ("Host", authority),
-        ("User-Agent", USER_AGENT),
-        ("Accept", "*/*"),
-        ("Connection", "close"),
-    ];
-
-    for (name, value) in default_headers {
-        if !custom_headers().any(|header| header.name.eq_ignore_ascii_case(name)) {
-            request = request.header(name, value);
-        }
+/// Returns the request's headers. The client adds `User-Agent` and `Accept` if they are missing.
+fn request_headers(action: &HTTPGetAction, url: &Url) -> http::Result<HeaderMap> {
+    let mut headers = HeaderMap::new();
+    for custom in action.http_headers.iter().flatten() {
+        let value = HeaderValue::try_from(custom.value.replace(['\r', '\n'], ""))?;
+        headers.try_append(HeaderName::try_from(&custom.name)?, value)?;
     }
 
-    for header in custom_headers() {
-        request = request.header(&header.name, header.value.replace(['\r', '\n'], ""));
-    }
-
-    request.body(Empty::new())
+    headers.entry(header::HOST).or_insert(host_and_port(url).try_into()?);
+    headers.entry(header::CONNECTION).or_insert(HeaderValue::from_static("close"));
+    Ok(headers)
 }
 
 /// The parts of an HTTP response that a probe uses.
 struct ProbeResponse {
     code: u16,
     /// The redirect target, if this is a redirect.
-    location: Option<String>,
+    location: Option<Url>,
     /// The start of the body.
     body: String,
-}
-
-/// Sends a request and reads the response. A probe or hook completes only after the body has
-/// arrived.
-async fn send_request(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: Request,
-) -> Result<ProbeResponse, HandlerError> {
-    let convert_error = |error: hyper::Error| match error.is_incomplete_message() {
-        true => HandlerError::Eof,
-        false => HandlerError::protocol(error),
-    };
-
-    let handshake = http1::Builder::new()
-        .title_case_headers(true)
-        .allow_spaces_after_header_name_in_responses(true)
-        .allow_obsolete_multiline_headers_in_responses(true)
-        .handshake(TokioIo::new(stream));
-
-    let (mut sender, connection) = handshake.await.map_err(convert_error)?;
-    let exchange = async {
-        let (head, mut body) =
-            sender.send_request(request).await.map_err(convert_error)?.into_parts();
-        let mut body_bytes = Vec::new();
-
-        // Ignore body errors, because many servers do not close the connection cleanly.
-        while body_bytes.len() < MAX_RESPONSE_BYTES
-            && let Some(Ok(frame)) = body.frame().await
-        {
-            body_bytes.extend(frame.data_ref().into_iter().flatten());
-        }
-
-        let code = head.status.as_u16();
-        let location = head.headers.get(http::header::LOCATION);
-        let location = location.filter(|_| matches!(code, 301..=303 | 307 | 308));
-        let location = location.map(|to| String::from_utf8_lossy(to.as_bytes()).into_owned());
-
-        Ok(ProbeResponse {
-            code,
-            location,
-            body: String::from_utf8_lossy(&body_bytes).trim_end().to_owned(),
-        })
-    };
-
-    // Drive the connection. Its errors surface through the request.
-    let drive_connection = connection.then(|_| std::future::pending());
-    tokio::select! { response = exchange => response, never = drive_connection => never }
 }
 
 async fn grpc_probe(
@@ -678,14 +613,76 @@ mod tests {
         assert!(error.starts_with("Get \"http://127.0.0.1:") && error.ends_with(want), "{error}");
     }
 
+    #[tokio::test]
+    async fn http_probe_errors_name_their_cause() {
+        for (scheme, response, expected) in [
+            ("HTTP", "", "/ready\": EOF"),
+            ("HTTPS", "HTTP/1.1 400 Bad Request\r\n\r\n", "/ready\": received corrupt message"),
+        ] {
+            let (port, serve) = serve_once(response).await;
+            let get = HTTPGetAction { scheme: Some(scheme.to_owned()), ..action(port) };
+            let container = container();
+            let probe = http_get(&get, &container, "127.0.0.1", Duration::from_secs(5), 200..400);
+
+            let error = tokio::join!(serve, probe).1.unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn http_probe_resolves_relative_redirects() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let get = HTTPGetAction { path: Some("/a/b?c=/d".to_owned()), ..action(port) };
+        let container = container();
+
+        let respond = async |head: &str| {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                assert!(stream.read_buf(&mut request).await.unwrap() > 0);
+            }
+
+            stream.write_all(format!("HTTP/1.1 {head}\r\n\r\n").as_bytes()).await.unwrap();
+            String::from_utf8(request).unwrap()
+        };
+
+        for (location, next_path) in [
+            ("/login", Some("/login")),
+            ("login", Some("/a/login")),
+            ("./login", Some("/a/login")),
+            ("../login", Some("/login")),
+            ("?x=1", Some("/a/b?x=1")),
+            ("//sso.example/login", None),
+        ] {
+            let serve = async {
+                respond(&format!("302 Found\r\nLocation: {location}")).await;
+                if let Some(path) = next_path {
+                    let request = respond("200 OK").await;
+                    assert!(request.starts_with(&format!("GET {path} ")), "{location}: {request}");
+                }
+            };
+            let probe = async {
+                let timeout = Duration::from_secs(5);
+                let warning = http_get(&get, &container, "127.0.0.1", timeout, 200..400).await;
+                assert_eq!(warning.unwrap().is_some(), next_path.is_none(), "{location}");
+            };
+            tokio::join!(serve, probe);
+        }
+    }
+
     #[test]
-    fn redirect_location_is_resolved() {
-        let from = Target { tls: false, host: "h".into(), port: 80, path: "/a/b?c=/d".into() };
-        let to = |location: &str| from.resolve_redirect(location).unwrap().url();
-        assert_eq!(to("/x"), "http://h:80/x");
-        assert_eq!(to("x"), "http://h:80/a/x");
-        assert_eq!(to("https://o.example/y?z"), "https://o.example:443/y?z");
-        assert_eq!(to("http://[::1]:81"), "http://[::1]:81/");
+    fn http_probe_ignores_proxy_variables() {
+        // Only another process can be given an environment safely.
+        let output = std::process::Command::new(std::env::current_exe().unwrap())
+            .arg("http_probe_resolves_relative_redirects")
+            .env("HTTP_PROXY", "http://127.0.0.1:1")
+            .env_remove("NO_PROXY")
+            .env_remove("no_proxy")
+            .output()
+            .unwrap();
+
+        assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
     }
 
     #[test]
