@@ -17,6 +17,7 @@ const STRUCTS: &[&str] = &[
     "crates/lib/daemon/src/net/tls.rs",
     "crates/lib/daemon/src/net/tls_policy.rs",
     "crates/lib/daemon/src/telemetry.rs",
+    "crates/lib/storage-format/src/config.rs",
     COMMON,
 ];
 const GENERATED_NOTICE: &str = "Written by a test from the code (`just bless`).";

@@ -18,6 +18,8 @@ const CRATES: &[(&str, &[&str])] = &[
     ("auth", &[]),
     ("daemon", &["auth"]),
     ("client", &["apimachinery", "component-helpers", "wire", "daemon"]),
+    ("config-file", &["daemon"]),
+    ("storage-format", &["api", "apimachinery", "auth", "config-file", "daemon", "wire"]),
     ("tunnel", &["daemon"]),
     ("oci", &["daemon", "wire"]),
     ("compose", &["apimachinery", "component-helpers", "oci"]),
@@ -44,6 +46,8 @@ const CRATES: &[(&str, &[&str])] = &[
             "diagnosis",
             "oci",
             "tunnel",
+            "config-file",
+            "storage-format",
         ],
     ),
     (
@@ -114,12 +118,11 @@ const CRATES: &[(&str, &[&str])] = &[
     ("host", &["apimachinery", "auth", "client", "component-helpers", "daemon", "wire"]),
     ("membership", &["auth", "daemon", "host", "store", "wire"]),
     ("manifests", &["apimachinery", "auth", "client", "daemon", "host", "oci", "wire"]),
-    ("pki", &["apiserver", "auth", "client", "daemon", "host", "membership", "store"]),
+    ("pki", &["auth", "client", "daemon", "host", "membership", "store", "storage-format"]),
     (
         "backup",
         &[
             "apimachinery",
-            "apiserver",
             "auth",
             "daemon",
             "host",
@@ -127,10 +130,11 @@ const CRATES: &[(&str, &[&str])] = &[
             "pki",
             "store",
             "wire",
+            "storage-format",
         ],
     ),
     ("upgrade", &["backup", "client", "daemon", "host", "membership", "oci", "store"]),
-    ("migrate", &["apimachinery", "apiserver", "auth", "daemon", "host", "store", "wire"]),
+    ("migrate", &["apimachinery", "auth", "daemon", "host", "store", "wire", "storage-format"]),
     (
         "host-agent",
         &[

@@ -20,13 +20,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use auth::User;
+use config_file::{ConfigFile, ConfigFileError};
 use daemon::metrics::CounterVec;
 use daemon::{Clock, Context, PermanentError};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::config::{AuditConfig, AuditLogMode};
-use crate::config_file::{ConfigFile, ConfigFileError};
 use crate::egress::kubeconfig_webhook::KubeconfigWebhook;
 use event::Event;
 use log_file::LogFile;

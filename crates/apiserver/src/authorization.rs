@@ -16,10 +16,10 @@ use apimachinery::error::{ApiError, ResourceName};
 use apimachinery::value::Value;
 use arc_swap::ArcSwap;
 use auth::User;
+use config_file::{ConfigFile, ConfigFileError};
 use daemon::{Clock, Context};
 
 use crate::config::AuthorizationConfig;
-use crate::config_file::{ConfigFile, ConfigFileError};
 use crate::config_reload::load_and_watch;
 use crate::storage::cacher::WatchCache;
 use configuration::Mode;

@@ -8,6 +8,7 @@ use daemon::config::value::{Cidrs, optional};
 use daemon::net::tls::TlsFiles;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
+use storage_format::config::EncryptionConfig;
 
 mod admission;
 mod audit;
@@ -212,20 +213,6 @@ pub struct AuthorizationConfig {
     /// without a restart. kube-apiserver: `--authorization-config`.
     #[serde(with = "optional")]
     pub config_file: Option<PathBuf>,
-}
-
-/// Settings for encryption at rest.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct EncryptionConfig {
-    /// Path to an `EncryptionConfiguration`, which replaces the keys that Ironclad manages. It is
-    /// reloaded when it changes. kube-apiserver: `--encryption-provider-config`.
-    #[serde(with = "optional")]
-    pub provider_config: Option<PathBuf>,
-    /// Path to the keys that `ironclad secrets-encrypt` manages. The API server creates the file
-    /// for a new cluster, and needs write access to its directory.
-    #[serde(with = "optional")]
-    pub key_file: Option<PathBuf>,
 }
 
 /// Settings for service account tokens and static tokens.

@@ -6,9 +6,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use config_file::{ConfigFile, ConfigFileError};
 use daemon::Context;
-
-use crate::config_file::{ConfigFile, ConfigFileError};
 
 /// How often the file is read. Polling also notices replaced symbolic links.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -4,8 +4,7 @@ use std::collections::HashSet;
 
 use cel::admission::{object_type, user_info_type};
 use cel::{Env, Program, Type, Val};
-
-use crate::config_file::{ConfigFile, ConfigFileError};
+use config_file::{ConfigFile, ConfigFileError};
 
 /// A mistake in a configuration file, before its line is known. Upstream: `field.Error`.
 #[derive(Debug)]

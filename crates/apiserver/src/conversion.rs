@@ -98,7 +98,7 @@ fn is_latest_generation(
     conversion: &CustomConversion,
 ) -> bool {
     let name = format!("{}.{}", resource.plural, resource.group);
-    let crd_entry = cache.resource(crate::storage::keys::CRDS_PREFIX).get(&name);
+    let crd_entry = cache.resource(storage_format::keys::CRDS_PREFIX).get(&name);
 
     // Comparing revisions first avoids keeping the whole CRD parsed.
     crd_entry.is_some_and(|crd| {

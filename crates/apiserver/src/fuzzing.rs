@@ -4,6 +4,7 @@
 use std::io::Cursor;
 
 use bytes::Bytes;
+use config_file::ConfigFile;
 use futures::StreamExt as _;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::Role;
@@ -11,7 +12,6 @@ use tokio_tungstenite::tungstenite::protocol::Role;
 use crate::admission::configuration::PluginConfigurations;
 use crate::authentication::configuration::{CompiledConfiguration, ServerSettings};
 use crate::authentication::jwt;
-use crate::config_file::ConfigFile;
 use crate::endpoints::filters::grpc_outline::CallOutline;
 use crate::endpoints::request_info;
 use crate::endpoints::rest::query::Query;
@@ -57,7 +57,7 @@ pub fn request(data: &[u8]) {
 pub fn authentication_config(data: &[u8]) {
     let mut parts = data.splitn(3, |byte| *byte == 0);
     let mut next = || parts.next().unwrap_or_default();
-    let file = crate::config_file::ConfigFile::from_text("", "", String::from_utf8_lossy(next()));
+    let file = config_file::ConfigFile::from_text("", "", String::from_utf8_lossy(next()));
     let keys = jwt::key_set::parse_key_set(next()).unwrap_or_default();
     let payload = next();
 
@@ -79,7 +79,7 @@ pub fn authentication_config(data: &[u8]) {
 
 /// Fuzzes the AuthorizationConfiguration parser.
 pub fn authorization_config(data: &[u8]) {
-    let file = crate::config_file::ConfigFile::from_text("", "", String::from_utf8_lossy(data));
+    let file = config_file::ConfigFile::from_text("", "", String::from_utf8_lossy(data));
     let _chain = crate::authorization::configuration::parse(&file);
 }
 
@@ -126,7 +126,7 @@ pub fn websocket(data: &[u8]) {
 /// Fuzzes encryption at rest. The input is an `EncryptionConfiguration`, a zero byte and a stored
 /// value.
 pub fn encryption(data: &[u8]) {
-    block_on(crate::encryption::fuzz(data));
+    block_on(storage_format::encryption::fuzz(data));
 }
 
 /// Fuzzes SPDY framing.

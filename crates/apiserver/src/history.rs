@@ -26,6 +26,7 @@ use auth::User;
 use daemon::Context;
 use parking_lot::Mutex;
 use prost::Message as _;
+use storage_format::keys;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, Gap, ListChangesRequest, ObjectKey};
@@ -36,8 +37,8 @@ pub(crate) use versions::Versions;
 use crate::config::HistoryConfig;
 use crate::flow_control::flow_schema::owner;
 use crate::request::Request;
+use crate::storage::Storage;
 use crate::storage::etcd::{TxnResult, Write, store_error};
-use crate::storage::{Storage, keys};
 use journal::{Journal, JournalError, Scan};
 use recorder::{Command, MARKER_KEY, PURGED_PREFIX, Recorder, State};
 

@@ -18,10 +18,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 use api::catalog::Catalog;
 use auth::token::{TokenSigner, parse_static_tokens};
+use config_file::ConfigFileError;
 use daemon::net::connection_limit::UnauthenticatedLimit;
 use daemon::net::server::{ListenerOptions, Transport};
 use daemon::{Channel, Context, DaemonFuture};
 use hyper::body::Incoming;
+use storage_format::encryption::{self, Encryption};
 use tokio::sync::oneshot;
 use tonic::body::Body;
 use tower::ServiceExt as _;
@@ -33,13 +35,11 @@ mod authentication;
 mod authorization;
 mod blocking;
 mod config;
-mod config_file;
 mod config_reload;
 mod config_validation;
 mod controllers;
 mod conversion;
 mod egress;
-pub mod encryption;
 mod endpoints;
 mod flow_control;
 #[doc(hidden)]
@@ -55,12 +55,11 @@ mod virtual_ip;
 pub use admission::plugins::node_restriction::node_may_set_label;
 pub use config::{
     AdmissionConfig, AdvertiseAddress, AuditConfig, AuditLogConfig, AuditLogMode,
-    AuditWebhookConfig, AuthenticationConfig, AuthorizationConfig, Config, EncryptionConfig,
-    FlowControlConfig, HistoryConfig, PortRange, RequestHeaderConfig, StoreConfig, TokenConfig,
-    TokenReviewVersion, TokenWebhookConfig,
+    AuditWebhookConfig, AuthenticationConfig, AuthorizationConfig, Config, FlowControlConfig,
+    HistoryConfig, PortRange, RequestHeaderConfig, StoreConfig, TokenConfig, TokenReviewVersion,
+    TokenWebhookConfig,
 };
 pub use egress::node_client::LocalAgents;
-pub use storage::codec::{DecodeFailure, StoredObject, UndecodableValue, decode_stored_object};
 
 use admission::plugins::Plugins;
 use audit::Auditor;
@@ -68,13 +67,11 @@ use authentication::Authenticator;
 use authentication::external::ExternalAuthenticators;
 use authentication::legacy_token::LegacyTokenTracker;
 use authorization::Authorizer;
-use config_file::ConfigFileError;
 use controllers::{
     bootstrap, crd, endpoint_reconciler, flow_schema_status, legacy_token_tracking, serving_names,
 };
 use egress::node_client::NodeConnections;
 use egress::node_dialer::NodeDialer;
-use encryption::Encryption;
 use endpoints::aggregator::{self, Aggregator};
 use endpoints::discovery::Discovery;
 use endpoints::filters::{FilterChain, Handler};
@@ -468,6 +465,22 @@ mod tests {
     use daemon::config::{Args, load};
 
     use super::*;
+
+    #[test]
+    fn offline_config_reads_the_same_keys_as_the_server() {
+        use daemon::config::entry::known_keys;
+        use storage_format::config::OfflineConfig;
+
+        let server_keys = known_keys::<Config>(None);
+        for key in known_keys::<OfflineConfig>(None) {
+            assert!(server_keys.contains(&key), "{key}");
+        }
+
+        let set = [("store.skip_undecodable", "true"), ("store.event_ttl_s", "60")];
+        let set = set.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+        let config = load::<OfflineConfig>("test", &Args { set, ..Args::default() }).unwrap();
+        assert!(config.daemon.store.skip_undecodable);
+    }
 
     #[test]
     fn check_rejects_each_invalid_file_and_skips_unset_paths() {

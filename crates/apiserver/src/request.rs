@@ -10,9 +10,9 @@ use apimachinery::error::ApiError;
 use auth::User;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use storage_format::keys::cache_key;
 
 use crate::authorization::rbac::Attributes;
-use crate::storage::keys::cache_key;
 
 /// The user of the API server's own requests. A client can have the same name, so
 /// [`Request::is_internal`] compares addresses.

@@ -10,15 +10,14 @@ use api::catalog::Catalog;
 use api::resource::Resource;
 use apimachinery::error::ApiError;
 use arc_swap::ArcSwap;
+use storage_format::keys::{self, CRDS_PREFIX, cache_key};
 use tokio::sync::watch;
 
 mod batch;
 pub(crate) mod cacher;
-pub(crate) mod codec;
 pub(crate) mod compact;
 pub(crate) mod etcd;
 pub(crate) mod key_rotation;
-pub(crate) mod keys;
 pub(crate) mod pager;
 pub(crate) mod selectable;
 pub(crate) mod txn;
@@ -27,7 +26,6 @@ use cacher::entry::Entry;
 use cacher::reflector::ProgressRequester;
 use cacher::{ResourceCache, WatchCache};
 use etcd::{Etcd, store_error};
-use keys::{CRDS_PREFIX, cache_key};
 
 /// Maximum time a request waits for the catalog to catch up with the CRDs.
 const CATALOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);

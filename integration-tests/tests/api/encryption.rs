@@ -4,13 +4,13 @@
 mod kms_plugin;
 
 use anyhow::ensure;
-use apiserver::encryption::protocol::Command;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use hyper::Method;
 use integration_tests::apiservers::{ApiServers, RestClient};
 use integration_tests::clients;
 use serde_json::{Value, json};
+use storage_format::encryption::protocol::Command;
 use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::{PutRequest, RangeRequest};
 
@@ -22,8 +22,9 @@ const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const IDENTITY: &str = "identity: {}";
 
 /// Values that kube-apiserver 1.34 wrote. The KMS plugin of that run wrapped seeds like ours.
-const GOLDEN_VALUES: &str =
-    include_str!("../../../crates/apiserver/src/encryption/transformers/kube-apiserver-1.34.txt");
+const GOLDEN_VALUES: &str = include_str!(
+    "../../../crates/lib/storage-format/src/encryption/transformers/kube-apiserver-1.34.txt"
+);
 
 fn provider(kind: &str, name: &str) -> String {
     let secret = BASE64_STANDARD.encode(format!("{name:32}"));
@@ -286,7 +287,7 @@ async fn encryption_commands_need_system_masters() {
 
     // A key that a Secret still uses cannot be retired.
     assert_eq!(create(&rest, SECRETS, "a").await, 201);
-    let key = apiserver::encryption::Key::generate(Some("key-000001-0")).unwrap();
+    let key = storage_format::encryption::Key::generate(Some("key-000001-0")).unwrap();
     let name = key.name.clone();
     assert_eq!(send(&rest, Command::AddKey { key }).await.0, 200);
     assert_eq!(send(&rest, Command::PromoteKey { name: name.clone() }).await.0, 200);
@@ -313,7 +314,7 @@ async fn encryption_server_restarts_after_a_late_promotion_of_an_older_key() {
     // Two concurrent rotations generate keys of the same generation.
     let mut names = Vec::new();
     for _ in 0..2 {
-        let key = apiserver::encryption::Key::generate(Some("key-000001-0")).unwrap();
+        let key = storage_format::encryption::Key::generate(Some("key-000001-0")).unwrap();
         for rest in [&first, &second] {
             assert_eq!(send(rest, Command::AddKey { key: key.clone() }).await.0, 200);
         }

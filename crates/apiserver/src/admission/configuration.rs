@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 
+use config_file::{ConfigFile, ConfigFileError};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::plugins::event_rate_limit::{self, Limit};
 use super::plugins::pod_node_selector::PodNodeSelector;
 use super::plugins::pod_security::{Defaults, Exemptions, PodSecurity};
-use crate::config_file::{ConfigFile, ConfigFileError};
 use crate::config_validation::{InvalidField, check_type, check_unique};
 
 /// The setting that names the file.

@@ -13,13 +13,13 @@ use std::sync::Arc;
 
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
+use config_file::{ConfigFile, ConfigFileError};
 use daemon::Clock;
 use tonic::async_trait;
 
 use super::AdmissionAttributes;
 use super::configuration::{PluginConfigurations, SETTING};
 use crate::config::AdmissionConfig;
-use crate::config_file::{ConfigFile, ConfigFileError};
 
 mod always_pull_images;
 mod certificate_approval;

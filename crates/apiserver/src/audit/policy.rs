@@ -3,10 +3,10 @@
 //! Upstream: `k8s.io/apiserver/pkg/audit/policy`.
 
 use auth::User;
+use config_file::{ConfigFile, ConfigFileError, null_as_default};
 use serde::Deserialize;
 
 use super::event::Operation;
-use crate::config_file::{ConfigFile, ConfigFileError, null_as_default};
 
 /// How much is recorded. Each level includes the ones before it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]

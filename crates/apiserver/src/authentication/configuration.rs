@@ -3,6 +3,7 @@
 //! Upstream: `k8s.io/apiserver/pkg/apis/apiserver`. See
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authentication/#using-authentication-configuration>.
 
+use config_file::{ConfigFile, ConfigFileError, null_as_default};
 use rustls::RootCertStore;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
@@ -11,7 +12,6 @@ use serde::Deserialize;
 use super::jwt::JwtIssuer;
 use super::jwt::claims::{ClaimMapper, ClaimMappings, ClaimValidationRule, UserValidationRule};
 use super::jwt::key_set::KeySource;
-use crate::config_file::{ConfigFile, ConfigFileError, null_as_default};
 use crate::config_validation::{InvalidField, check_type, check_unique};
 
 /// Maximum number of issuers, as upstream.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use auth::User;
+use config_file::ConfigFile;
 use daemon::{Clock, Context};
 
 use super::configuration::{AnonymousAccess, CompiledConfiguration, ServerSettings};
@@ -13,7 +14,6 @@ use super::jwt::{self, JwtAuthenticator, JwtError, JwtIssuer};
 use super::request_header::RequestHeaderAuthenticator;
 use super::token_webhook::TokenWebhook;
 use crate::config::Config;
-use crate::config_file::ConfigFile;
 use crate::config_reload::load_and_watch;
 
 const SETTING: &str = "authentication.config_file";

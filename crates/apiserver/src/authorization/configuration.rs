@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
+use config_file::{ConfigFile, ConfigFileError, null_as_default};
 use serde::Deserialize;
 
 use super::Verdict;
 use super::webhook::{ReviewVersion, WebhookSettings};
-use crate::config_file::{ConfigFile, ConfigFileError, null_as_default};
 use crate::config_validation::{
     Expression, InvalidField, ResultType, Variable, check_type, check_unique,
 };

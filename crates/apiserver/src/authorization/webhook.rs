@@ -9,13 +9,13 @@ use api::field_selector::FieldSelector;
 use apimachinery::selector::{LabelSelector, Op};
 use auth::User;
 use cel::Val;
+use config_file::ConfigFileError;
 use daemon::Clock;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::decision::{Decision, Verdict};
 use super::rbac::Attributes;
-use crate::config_file::ConfigFileError;
 use crate::config_validation::Expression;
 use crate::egress::kubeconfig_webhook::KubeconfigWebhook;
 use crate::egress::review_client::{ReviewClient, ReviewError};

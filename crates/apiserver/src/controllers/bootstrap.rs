@@ -12,6 +12,7 @@ use anyhow::Context as _;
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
 use daemon::{Backoff, Context};
+use storage_format::codec::is_storage_read_error;
 
 use crate::controllers::endpoint_reconciler;
 use crate::registry::Registry;
@@ -19,7 +20,6 @@ use crate::registry::create::FieldTracking;
 use crate::registry::resources::service::repair_allocations;
 use crate::registry::update::UpdatedObject;
 use crate::request::{Action, MANAGER, Request, WriteOptions};
-use crate::storage::codec::is_storage_read_error;
 use crate::storage::etcd::StoreError;
 
 const MANIFESTS: [&str; 3] = [

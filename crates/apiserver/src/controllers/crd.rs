@@ -14,6 +14,7 @@ use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use daemon::Context;
+use storage_format::keys::CRDS_PREFIX;
 
 use crate::metrics::Metrics;
 use crate::registry::Registry;
@@ -23,7 +24,6 @@ use crate::request::{
 use crate::storage::cacher::KeyedEntries;
 use crate::storage::cacher::Snapshot;
 use crate::storage::cacher::entry::Entry;
-use crate::storage::keys::CRDS_PREFIX;
 
 const QUEUE: &str = "crdEstablishing";
 

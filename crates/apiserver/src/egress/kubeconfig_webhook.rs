@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
+use config_file::{ConfigFile, ConfigFileError, null_as_default};
 use daemon::net::http_client::{HttpEndpoint, ServerVerification, client_tls_config};
 use daemon::net::tls::{ClientIdentity, ClientTls};
 use http::{Method, StatusCode};
 use serde::Deserialize;
-
-use crate::config_file::{ConfigFile, ConfigFileError, null_as_default};
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]

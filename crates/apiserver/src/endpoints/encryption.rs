@@ -1,4 +1,4 @@
-//! Serves the commands of `ironclad secrets-encrypt`. See [`crate::encryption::protocol`].
+//! Serves the commands of `ironclad secrets-encrypt`. See [`storage_format::encryption::protocol`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use http::{Method, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use storage_format::encryption::protocol::{Command, KeySource, ServerStatus};
 use tonic::body::Body;
 
 use super::rest::{HttpResponse, full_response};
 use crate::controllers::endpoint_reconciler::MASTER_LEASES_PREFIX;
-use crate::encryption::protocol::{Command, KeySource, ServerStatus};
 use crate::history::History;
 use crate::storage::Storage;
 use crate::storage::key_rotation::{self, OnStale};

@@ -10,11 +10,11 @@ use std::time::Duration;
 use daemon::Context;
 use daemon::metrics::{CounterVec, GaugeVec};
 use http::StatusCode;
+use storage_format::encryption::KmsError;
 use tokio::sync::{Mutex, watch};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::encryption::KmsError;
 use crate::endpoints::rest::query::Query;
 use crate::endpoints::rest::{HttpResponse, full_response};
 use crate::storage::Storage;

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, Response, StatusCode, header};
 use http_body_util::Full;
+use storage_format::encryption;
 use tonic::body::Body as HttpBody;
 
 use super::aggregator::Aggregator;
@@ -21,7 +22,6 @@ use super::filters::{self, BufferedBody, HttpRequest, request_user};
 use super::node_tunnel::TunnelHandler;
 use super::request_info::{RequestTarget, ResourcePath, RestRequestInfo, Verb};
 use super::streaming::StreamingHandler;
-use crate::encryption;
 use crate::endpoints::discovery::cache::revalidate;
 use crate::endpoints::encryption::EncryptionHandler;
 use crate::flow_control::FlowController;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use daemon::{Backoff, Context};
 use futures::future::OptionFuture;
 use prost::Message as _;
+use storage_format::keys::prefix_range_end;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, sleep_until};
@@ -21,7 +22,6 @@ use super::versions::{self, Versions};
 use crate::config::HistoryConfig;
 use crate::storage::cacher::reflector::is_kms_outage;
 use crate::storage::etcd::{Etcd, StoreError};
-use crate::storage::keys::prefix_range_end;
 use crate::storage::pager::Pager;
 
 /// The key that every recorded write overwrites with its [`Record`], in the same transaction.

@@ -8,12 +8,12 @@ use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use storage_format::keys;
 
 use super::Registry;
 use crate::history::{self, Record};
 use crate::storage::cacher::entry::Entry;
 use crate::storage::etcd::{Precondition, StoreError, TxnResult, Write, store_error};
-use crate::storage::keys;
 use crate::storage::txn::{TxnExtras, encode_for_storage_version};
 
 /// The result of a commit.

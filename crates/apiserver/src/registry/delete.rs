@@ -7,6 +7,7 @@ use api::resource::{GarbageCollectionPolicy, Resource};
 use apimachinery::error::{ApiError, FieldErrors, ResourceName};
 use apimachinery::value::{Map, Value};
 use futures::{StreamExt as _, TryStreamExt as _};
+use storage_format::keys;
 
 use super::commit::CommitResult;
 use super::{Registry, list};
@@ -18,7 +19,6 @@ use crate::request::{Action, DeleteOptions, List, ListOptions, Request};
 use crate::storage::cacher::entry::Entry;
 use crate::storage::cacher::reflector::is_kms_outage;
 use crate::storage::etcd::{Precondition, TxnResult, Write, store_error};
-use crate::storage::keys;
 
 const ORPHAN_FINALIZER: &str = "orphan";
 const FOREGROUND_FINALIZER: &str = "foregroundDeletion";

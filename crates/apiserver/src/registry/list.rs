@@ -12,6 +12,8 @@ use apimachinery::value::Value;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use storage_format::keys;
+use storage_format::keys::cache_key;
 
 use super::Registry;
 use crate::authorization::node_component::Redaction;
@@ -20,8 +22,6 @@ use crate::request::{List, ListOptions, Request};
 use crate::storage::cacher::entry::Entry;
 use crate::storage::cacher::{KeyedEntries, Page};
 use crate::storage::etcd::{StoreError, store_error};
-use crate::storage::keys;
-use crate::storage::keys::cache_key;
 use crate::storage::pager::Pager;
 use crate::storage::selectable::{SelectableAttrs, selectable_projection};
 

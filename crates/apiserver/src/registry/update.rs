@@ -858,7 +858,7 @@ pub(super) fn precondition_conflict(
     actual: &str,
 ) -> ApiError {
     let key =
-        crate::storage::keys::object_key(&request.resource, &request.namespace, &request.name);
+        storage_format::keys::object_key(&request.resource, &request.namespace, &request.name);
     ApiError::Conflict {
         resource: request.resource.resource_name(),
         name: request.name.clone(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
+use storage_format::keys::cache_key;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::Registry;
@@ -21,7 +22,6 @@ use crate::storage::cacher::entry::Entry;
 use crate::storage::cacher::watcher_index::{Wakeup, WatchScope};
 use crate::storage::cacher::{CacheEvent, HistoryRead, ResourceCache, WatchCache};
 use crate::storage::etcd::store_unavailable;
-use crate::storage::keys::cache_key;
 
 /// Maximum number of changes read from the history at once.
 const MAX_CHANGES_PER_BATCH: usize = 256;

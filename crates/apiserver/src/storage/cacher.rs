@@ -21,12 +21,12 @@ use std::time::Duration;
 use apimachinery::compressed_json::Compressor;
 use compact_str::CompactString;
 use parking_lot::{Mutex, RwLock};
+use storage_format::keys;
 use tokio::sync::watch;
 
 use super::cacher::entry::{Entry, MIN_COMPRESSED_BYTES};
 use super::cacher::undecodable::UndecodableKeys;
 use super::cacher::watcher_index::{Wakeup, WatchScope, WatcherIndex, node_names};
-use super::keys;
 
 /// Maximum number of changes kept per resource, for watches that start or resume at an earlier
 /// revision.

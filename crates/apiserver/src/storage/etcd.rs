@@ -10,6 +10,10 @@ use bytes::Bytes;
 use daemon::net::channel::FirstServerOnly;
 use daemon::{Channel, Context};
 use futures::future::BoxFuture;
+use storage_format::codec::{self, DecodeFailure, UndecodableValue};
+use storage_format::encryption::Encryption;
+use storage_format::encryption::transformers::{Decrypted, EncryptError};
+use storage_format::keys::is_system_lease;
 use tokio_stream::StreamExt as _;
 use tokio_util::task::TaskTracker;
 use tonic::metadata::MetadataValue;
@@ -28,11 +32,7 @@ use wire::etcdserverpb::{
 };
 
 use super::batch::TxnBatcher;
-use super::codec::{self, DecodeFailure, UndecodableValue};
-use super::keys::is_system_lease;
 use super::pager::PAGE_BYTES;
-use crate::encryption::Encryption;
-use crate::encryption::transformers::{Decrypted, EncryptError};
 
 /// The timeout of each store request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -519,9 +519,11 @@ fn to_stored(kv: wire::mvccpb::KeyValue) -> StoredValue {
 
 fn to_compare(Precondition { key, revision }: &Precondition) -> Compare {
     let (result, revision, range_end) = match str::from_utf8(key) {
-        Ok(prefix) if prefix.ends_with('/') => {
-            (compare::CompareResult::Less, revision + 1, super::keys::prefix_range_end(prefix))
-        }
+        Ok(prefix) if prefix.ends_with('/') => (
+            compare::CompareResult::Less,
+            revision + 1,
+            storage_format::keys::prefix_range_end(prefix),
+        ),
         _ => (compare::CompareResult::Equal, *revision, Bytes::new()),
     };
 
@@ -610,7 +612,7 @@ mod tests {
     async fn lease_renewal_overtakes_queued_writes() {
         let ctx = Context::new(CancellationToken::new());
         let catalog = api::catalog::Catalog::builtin();
-        let settings = crate::config::EncryptionConfig::default();
+        let settings = storage_format::config::EncryptionConfig::default();
         let encryption = Encryption::load(&settings, &catalog, ctx.clock.clone()).await.unwrap();
 
         // The store never finishes a batch, and rejects single transactions at once.

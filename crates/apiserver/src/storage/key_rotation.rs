@@ -6,13 +6,13 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use daemon::{Backoff, Context, PermanentError};
 use futures::{StreamExt as _, TryStreamExt as _};
+use storage_format::encryption::keyring::Keyring;
+use storage_format::encryption::protocol::{KeySource, ScanPage};
+use storage_format::encryption::transformers::{describe_key, is_encrypted};
+use storage_format::keys;
 
 use super::etcd::{Etcd, Precondition, StoreError, StoredValue, TxnResult, Write};
-use super::keys;
 use super::pager::Pager;
-use crate::encryption::keyring::Keyring;
-use crate::encryption::protocol::{KeySource, ScanPage};
-use crate::encryption::transformers::{describe_key, is_encrypted};
 
 /// The store key that holds the name of the managed key that encrypts. It reveals a missing or
 /// outdated key file, even while there are no Secrets.

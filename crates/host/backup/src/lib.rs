@@ -22,11 +22,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use apiserver::encryption::offline::find_missing_key;
 use host::data_dir::DataDir;
 use host::recorded_members::recorded_members;
 use host::settings::{BackupConfig, Settings};
 use membership::members;
+use storage_format::encryption::offline::find_missing_key;
 use store::offline::StoreState;
 use wire::etcdserverpb::MemberListRequest;
 use wire::etcdserverpb::cluster_client::ClusterClient;
@@ -205,7 +205,7 @@ fn find_missing_encryption_key(
     settings: &Settings,
 ) -> anyhow::Result<Option<String>> {
     // The administrator has accepted that some values are lost.
-    let apiserver: apiserver::Config = settings.daemon("apiserver")?;
+    let apiserver: storage_format::config::OfflineConfig = settings.daemon("apiserver")?;
     if apiserver.store.skip_undecodable {
         return Ok(None);
     }

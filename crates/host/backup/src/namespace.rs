@@ -1,9 +1,9 @@
 //! Reads the objects of one namespace from a backup.
 
 use anyhow::{Context as _, ensure};
-use apiserver::encryption::offline::OfflineEncryption;
 use host::data_dir::ENCRYPTION_KEY_FILE;
 use serde_json::Value;
+use storage_format::encryption::offline::OfflineEncryption;
 use wire::mvccpb::KeyValue;
 
 use crate::archive::Backup;
@@ -37,7 +37,9 @@ pub async fn read_objects(backup: &Backup, name: &str) -> anyhow::Result<Vec<Val
                 .with_context(|| format!("cannot decrypt {path}"))?;
         }
 
-        let Some(stored) = apiserver::decode_stored_object(key, &record.value)? else { continue };
+        let Some(stored) = storage_format::codec::decode_stored_object(key, &record.value)? else {
+            continue;
+        };
         let object: Value = serde_json::from_slice(&stored.json)?;
         if is_namespace || object["metadata"]["namespace"] == name {
             objects.push(object);

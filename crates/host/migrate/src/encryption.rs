@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use anyhow::Context as _;
-use apiserver::encryption::offline::{OfflineEncryption, create_key_file};
 use host::data_dir::DataDir;
 use host::settings::Settings;
+use storage_format::encryption::offline::{OfflineEncryption, create_key_file};
 use wire::mvccpb::KeyValue;
 
 use super::report::{Report, Section};
@@ -41,7 +41,10 @@ pub(super) fn decrypt(
 
 /// Returns the new cluster's own `EncryptionConfiguration`, if it has one.
 pub(super) fn provider_config(settings: &Settings) -> anyhow::Result<Option<std::path::PathBuf>> {
-    Ok(settings.daemon::<apiserver::Config>("apiserver")?.encryption.provider_config)
+    Ok(settings
+        .daemon::<storage_format::config::OfflineConfig>("apiserver")?
+        .encryption
+        .provider_config)
 }
 
 /// Encrypts `records` with the configured providers, or else with a new managed key.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::ensure;
 use apimachinery::codec::{json, protobuf};
 use apimachinery::value::Value;
-use apiserver::DecodeFailure;
+use storage_format::codec::DecodeFailure;
 use wire::mvccpb::KeyValue;
 
 use super::report::{Report, Section};
@@ -69,7 +69,7 @@ impl Objects {
             return report.add(Section::Warnings, finding);
         }
 
-        match apiserver::decode_stored_object(&record.key, &record.value) {
+        match storage_format::codec::decode_stored_object(&record.key, &record.value) {
             Ok(Some(object)) => {
                 for field in object.unknown_fields {
                     report.add_key(Section::NotCopied, format!("Unknown field: {field}"), &key);

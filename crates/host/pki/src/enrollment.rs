@@ -190,7 +190,7 @@ pub fn enroll(invitation: &Invitation, settings: &Settings) -> anyhow::Result<()
         }
         let keys = download_shared_keys(&client, token, key).await?;
         keys.write(data_dir, &ca)?;
-        let apiserver: apiserver::Config = settings.daemon("apiserver")?;
+        let apiserver: storage_format::config::OfflineConfig = settings.daemon("apiserver")?;
         let provider_config = apiserver.encryption.provider_config.as_deref();
         crate::secrets_encrypt::check_provider_config(data_dir, &url, provider_config).await?;
 

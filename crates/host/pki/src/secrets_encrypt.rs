@@ -9,12 +9,12 @@ mod servers;
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, bail, ensure};
-use apiserver::encryption::offline::OfflineEncryption;
-use apiserver::encryption::protocol::{Command, KeySource, ScanPage, ServerStatus};
-use apiserver::encryption::{Key, write_key_file};
 use host::data_dir::DataDir;
 pub use servers::ServerReport;
 use servers::{ApiServer, ControlPlane};
+use storage_format::encryption::offline::OfflineEncryption;
+use storage_format::encryption::protocol::{Command, KeySource, ScanPage, ServerStatus};
+use storage_format::encryption::{Key, write_key_file};
 
 /// A progress line is printed after this many values.
 const VALUES_PER_PROGRESS_LINE: u64 = 5000;

@@ -6,13 +6,13 @@
 
 use api::resource::Resource;
 use apimachinery::error::ApiError;
+use storage_format::keys;
 use tonic::async_trait;
 
 use super::{MutatingPlugin, ValidatingPlugin};
 use crate::admission::AdmissionAttributes;
 use crate::storage::cacher::entry::Entry;
 use crate::storage::etcd::Precondition;
-use crate::storage::keys;
 
 /// Namespaces that cannot be deleted.
 const IMMORTAL_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"];

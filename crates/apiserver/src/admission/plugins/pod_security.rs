@@ -14,6 +14,7 @@ use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::meta::label;
 use apimachinery::names::{validate_dns_label, validate_dns_subdomain};
 use apimachinery::value::Value;
+use config_file::null_as_default;
 use serde::Deserialize;
 use tonic::async_trait;
 
@@ -21,7 +22,6 @@ use super::ValidatingPlugin;
 use crate::admission::AdmissionAttributes;
 use crate::admission::matching::request_namespace;
 use crate::audit;
-use crate::config_file::null_as_default;
 use crate::config_validation::{InvalidField, check_unique};
 use crate::request::Action;
 

@@ -14,11 +14,12 @@ use apimachinery::quantity::Quantity;
 use apimachinery::time::Timestamp;
 use apimachinery::value::Value;
 use component_helpers::quota::{Usage, matches_scopes, missing_requirements, object_usage};
+use storage_format::keys;
 
 use crate::request::MANAGER;
+use crate::storage::Storage;
 use crate::storage::etcd::{Precondition, Write};
 use crate::storage::txn::{TxnExtras, encode_for_storage_version};
-use crate::storage::{Storage, keys};
 
 /// Counting the usage of more objects than this may stall other requests.
 const MAX_INLINE_OBJECTS: usize = 100;

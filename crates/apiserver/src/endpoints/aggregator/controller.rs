@@ -16,6 +16,7 @@ use auth::pki::{CertKeyPair, CertificateAuthority};
 use daemon::Context;
 use http::Method;
 use parking_lot::Mutex;
+use storage_format::keys::CRDS_PREFIX;
 use tokio::sync::watch;
 
 use crate::controllers::bootstrap::{create_or_replace, ensure_exists, new_object};
@@ -27,7 +28,6 @@ use crate::endpoints::aggregator::{
 use crate::registry::Registry;
 use crate::registry::resources::resource_metrics::METRICS_GROUP;
 use crate::storage::etcd::{Precondition, TxnResult, Write};
-use crate::storage::keys::CRDS_PREFIX;
 
 const GROUP: &str = "apiregistration.k8s.io";
 

@@ -7,10 +7,10 @@ use apimachinery::error::ApiError;
 use apimachinery::raw_json::{FieldFilter, members};
 use apimachinery::value::Value;
 use bytes::Bytes;
+use storage_format::codec::metadata_brace;
 use wire::apiserver as pb;
 
 use super::json_struct;
-use crate::storage::codec::metadata_brace;
 
 /// Maximum number of field paths in a projection.
 const MAX_PROJECTION_FIELDS: usize = 100;

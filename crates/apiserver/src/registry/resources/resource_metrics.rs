@@ -15,6 +15,7 @@ use apimachinery::value::{Map, Value};
 use daemon::Clock;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
+use storage_format::keys::cache_key;
 use wire::apiserver::StatsRequest;
 
 use crate::egress::node_client::NodeConnections;
@@ -23,7 +24,6 @@ use crate::registry::list::SelectionPredicate;
 use crate::request::{Action, List, Request};
 use crate::storage::Storage;
 use crate::storage::cacher::entry::Entry;
-use crate::storage::keys::cache_key;
 
 pub(crate) const METRICS_GROUP: &str = "metrics.k8s.io";
 

@@ -598,7 +598,7 @@ pub(crate) async fn repair_allocations(registry: &Registry) -> anyhow::Result<()
         for (record_key, value) in missing {
             let namespace = apimachinery::meta::namespace(&service);
             let name = apimachinery::meta::name(&service);
-            let key = crate::storage::keys::object_key(&services, namespace, name);
+            let key = storage_format::keys::object_key(&services, namespace, name);
 
             let expect = [
                 Precondition { key, revision: entry.revision },

@@ -9,8 +9,8 @@ use apimachinery::compressed_json::{CompressedJson, Compressor};
 use apimachinery::value::Value;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
+use storage_format::codec::{UndecodableValue, metadata_brace};
 
-use crate::storage::codec::{UndecodableValue, metadata_brace};
 use crate::storage::etcd::{Etcd, StoredValue};
 use crate::storage::selectable::SelectableAttrs;
 

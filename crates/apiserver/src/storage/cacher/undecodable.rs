@@ -8,9 +8,9 @@ use std::ops::Bound;
 
 use parking_lot::RwLock;
 use rand::seq::IndexedRandom as _;
+use storage_format::codec::{DecodeFailure, UndecodableValue};
 
 use super::StoreEvent;
-use crate::storage::codec::{DecodeFailure, UndecodableValue};
 
 /// Maximum number of values that one report names or one retry reads.
 const MAX_SAMPLE_VALUES: usize = 10;

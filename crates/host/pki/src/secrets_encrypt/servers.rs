@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use apiserver::encryption::protocol::{Command, ServerStatus};
 use auth::pki::{CertificateAuthority, Subject};
 use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::{ClientIdentity, ClientTls};
@@ -16,6 +15,7 @@ use host::recorded_members;
 use host::settings::Settings;
 use http::{Method, StatusCode};
 use serde::de::DeserializeOwned;
+use storage_format::encryption::protocol::{Command, ServerStatus};
 
 /// The user that the audit log shows.
 const USER_NAME: &str = "ironclad:secrets-encrypt";

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use api::catalog::Catalog;
+use config_file::ConfigFile;
 use daemon::Clock;
 use wire::mvccpb::KeyValue;
 
@@ -11,7 +12,6 @@ use super::keyring::Keyring;
 use super::transformers::{describe_key, is_encrypted};
 use super::{DecryptError, Encryption, write_key_file};
 use crate::config::EncryptionConfig;
-use crate::config_file::ConfigFile;
 
 /// The providers of one `EncryptionConfiguration` file.
 #[derive(Debug)]

@@ -7,11 +7,11 @@
 
 mod cipher;
 mod config;
-pub(crate) mod keyring;
+pub mod keyring;
 mod kms;
 pub mod offline;
 pub mod protocol;
-pub(crate) mod transformers;
+pub mod transformers;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use api::catalog::Catalog;
 use arc_swap::ArcSwap;
+use config_file::{ConfigFile, ConfigFileError};
 use daemon::{Clock, Context};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -32,7 +33,6 @@ pub use kms::KmsError;
 pub use transformers::{DecryptError, PLAINTEXT};
 
 use crate::config::EncryptionConfig;
-use crate::config_file::{ConfigFile, ConfigFileError};
 use config::EncryptionConfiguration;
 use keyring::Keyring;
 use protocol::KeySource;
@@ -43,29 +43,32 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The configuration that is in effect.
 #[derive(Default)]
-pub(crate) struct LoadedConfig {
+pub struct LoadedConfig {
     /// `None` if there is no file.
     config: Option<EncryptionConfiguration>,
-    pub(crate) transformers: Transformers,
+    /// The providers that encrypt and decrypt values.
+    pub transformers: Transformers,
 }
 
 impl LoadedConfig {
     /// Returns a digest that is the same on API servers with the same configuration.
-    pub(crate) fn digest(&self) -> String {
+    pub fn digest(&self) -> String {
         let digest = Sha256::digest(serde_json::to_vec(&self.config).unwrap_or_default());
         hex::encode(digest)
     }
 
     /// Interprets the configuration as managed keys.
-    pub(crate) fn keyring(&self) -> Result<Keyring, KeyringError> {
+    pub fn keyring(&self) -> Result<Keyring, KeyringError> {
         self.config.as_ref().map_or_else(|| Ok(Keyring::unencrypted()), Keyring::from_config)
     }
 }
 
 /// The encryption settings of one API server.
-pub(crate) struct Encryption {
-    pub(crate) source: KeySource,
-    pub(crate) path: PathBuf,
+pub struct Encryption {
+    /// Where the keys come from.
+    pub source: KeySource,
+    /// The file that holds the keys, unless `source` is `None`.
+    pub path: PathBuf,
     current: ArcSwap<LoadedConfig>,
     /// Held while the file is changed or reloaded.
     update_lock: Mutex<()>,
@@ -83,7 +86,7 @@ impl std::fmt::Debug for Encryption {
 
 impl Encryption {
     /// Loads the file that `settings` name. Only the managed key file may be absent.
-    pub(crate) async fn load(
+    pub async fn load(
         settings: &EncryptionConfig,
         catalog: &Catalog,
         clock: Clock,
@@ -108,7 +111,7 @@ impl Encryption {
     }
 
     /// Checks what [`Self::load`] reads, without contacting a KMS plugin.
-    pub(crate) fn check_files(settings: &EncryptionConfig) -> Result<(), ConfigFileError> {
+    pub fn check_files(settings: &EncryptionConfig) -> Result<(), ConfigFileError> {
         let (source, path) = key_source(settings);
         let Some(file) = read_file(source, &path, AbsentKeys::Allowed)? else { return Ok(()) };
 
@@ -116,23 +119,24 @@ impl Encryption {
         config.validate().map_err(|invalid| file.invalid(&invalid.field, invalid.reason))
     }
 
-    pub(crate) fn current(&self) -> Arc<LoadedConfig> {
+    /// Returns the configuration that is in effect.
+    pub fn current(&self) -> Arc<LoadedConfig> {
         self.current.load_full()
     }
 
     /// Returns whether a file has been loaded.
-    pub(crate) fn is_configured(&self) -> bool {
+    pub fn is_configured(&self) -> bool {
         self.current.load().config.is_some()
     }
 
     /// Returns whether the configuration has providers for the object at `storage_key`.
-    pub(crate) fn covers(&self, storage_key: &[u8]) -> bool {
+    pub fn covers(&self, storage_key: &[u8]) -> bool {
         self.current.load().transformers.covers(storage_key)
     }
 
     /// Delays the completion of a key change until the guard is dropped. After that completion, no
     /// value with the previous key is still on its way to the store.
-    pub(crate) async fn begin_write(&self) -> RwLockReadGuard<'_, ()> {
+    pub async fn begin_write(&self) -> RwLockReadGuard<'_, ()> {
         self.writes.read().await
     }
 
@@ -167,7 +171,7 @@ impl Encryption {
     }
 
     /// Reloads the file and polls the KMS plugins now. On failure, the old keys stay in effect.
-    pub(crate) async fn refresh(&self) -> anyhow::Result<()> {
+    pub async fn refresh(&self) -> anyhow::Result<()> {
         let _update = self.update_lock.lock().await;
         self.reload().await?;
 
@@ -179,7 +183,7 @@ impl Encryption {
     }
 
     /// Changes the managed keys. They are durable before any value is encrypted with them.
-    pub(crate) async fn update_keyring(
+    pub async fn update_keyring(
         &self,
         change: impl FnOnce(&mut Keyring) -> Result<(), KeyringError>,
     ) -> anyhow::Result<()> {
@@ -205,7 +209,7 @@ impl Encryption {
 
     /// Waits until all KMS plugins are healthy, because startup writes objects. Call it after
     /// [`Self::start`], which polls them.
-    pub(crate) async fn wait_for_kms(&self) {
+    pub async fn wait_for_kms(&self) {
         let health = || self.current().transformers.kms_health();
         let Err(error) = health() else { return };
         tracing::warn!(%error, "waiting for the KMS plugin");
@@ -216,7 +220,7 @@ impl Encryption {
     }
 
     /// Reloads the file and polls the KMS plugins until shutdown.
-    pub(crate) fn start(self: &Arc<Self>, ctx: &Context) {
+    pub fn start(self: &Arc<Self>, ctx: &Context) {
         if self.source == KeySource::None {
             return;
         }
@@ -304,8 +308,9 @@ pub fn write_key_file(path: &Path, contents: &str) -> anyhow::Result<()> {
     Ok(auth::cert_dir::write_file(path, contents)?)
 }
 
-/// Implements `fuzzing::encryption`.
-pub(crate) async fn fuzz(data: &[u8]) {
+/// Implements the API server's `fuzzing::encryption`.
+#[doc(hidden)]
+pub async fn fuzz(data: &[u8]) {
     let (text, value) = match memchr::memchr(0, data) {
         Some(end) => (&data[..end], &data[end + 1..]),
         None => (data, &[][..]),

@@ -70,7 +70,7 @@ impl Command {
     }
 
     /// Parses the request for the command `name`. The parser's errors could quote a key.
-    pub(crate) fn decode(name: &str, body: &[u8]) -> Option<Self> {
+    pub fn decode(name: &str, body: &[u8]) -> Option<Self> {
         let body: Value = serde_json::from_slice(body).ok()?;
         serde_json::from_value(json!({ name: body })).ok()
     }

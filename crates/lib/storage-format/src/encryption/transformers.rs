@@ -45,7 +45,7 @@ pub enum DecryptError {
 
 /// Why a value cannot be encrypted.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum EncryptError {
+pub enum EncryptError {
     /// The plugin has not confirmed its key for too long.
     #[error(transparent)]
     Kms(#[from] KmsError),
@@ -56,10 +56,11 @@ pub(crate) enum EncryptError {
 
 /// A decrypted value.
 #[derive(Debug)]
-pub(crate) struct Decrypted {
-    pub(crate) value: Bytes,
+pub struct Decrypted {
+    /// The plaintext.
+    pub value: Bytes,
     /// Whether a write would use another key. Rewriting the value then migrates it.
-    pub(crate) is_stale: bool,
+    pub is_stale: bool,
 }
 
 /// The API group and name of each built-in resource, by its storage prefix.
@@ -123,7 +124,7 @@ struct Rule {
 
 /// An `EncryptionConfiguration` that is ready for use. The default encrypts nothing.
 #[derive(Default)]
-pub(crate) struct Transformers {
+pub struct Transformers {
     /// The first matching rule applies. Validation has put wildcards after what they overlap.
     rules: Vec<Rule>,
     kms: Vec<Arc<KmsProvider>>,
@@ -211,12 +212,12 @@ impl Transformers {
     }
 
     /// Returns whether the configuration has providers for the object at `storage_key`.
-    pub(crate) fn covers(&self, storage_key: &[u8]) -> bool {
+    pub fn covers(&self, storage_key: &[u8]) -> bool {
         self.providers(storage_key).is_some()
     }
 
     /// Returns `value` as it is stored under `storage_key`.
-    pub(crate) fn encrypt(&self, storage_key: &[u8], value: Bytes) -> Result<Bytes, EncryptError> {
+    pub fn encrypt(&self, storage_key: &[u8], value: Bytes) -> Result<Bytes, EncryptError> {
         let Some([provider, ..]) = self.providers(storage_key) else { return Ok(value) };
         let data = match &provider.kind {
             ProviderKind::Identity => return Ok(value),
@@ -230,7 +231,7 @@ impl Transformers {
     }
 
     /// Decrypts the stored value of `storage_key`.
-    pub(crate) async fn decrypt(
+    pub async fn decrypt(
         &self,
         storage_key: &[u8],
         value: Bytes,
@@ -276,7 +277,7 @@ impl Transformers {
     }
 
     /// Describes the key that encrypts new values, for each resource pattern.
-    pub(crate) fn write_keys(&self) -> Vec<String> {
+    pub fn write_keys(&self) -> Vec<String> {
         let describe = |rule: &Rule| {
             let provider = rule.providers.first()?;
             let key = describe_key(provider.prefix.as_bytes());
@@ -290,17 +291,18 @@ impl Transformers {
         self.rules.iter().filter_map(describe).collect()
     }
 
-    pub(crate) fn has_kms(&self) -> bool {
+    /// Returns whether any provider is a KMS plugin.
+    pub fn has_kms(&self) -> bool {
         !self.kms.is_empty()
     }
 
     /// Returns the first failure of the KMS plugins' last status polls.
-    pub(crate) fn kms_health(&self) -> Result<(), KmsError> {
+    pub fn kms_health(&self) -> Result<(), KmsError> {
         self.kms.iter().try_for_each(|kms| kms.health())
     }
 
     /// Polls the status of all KMS plugins now.
-    pub(crate) async fn poll_kms(&self) {
+    pub async fn poll_kms(&self) {
         futures::future::join_all(self.kms.iter().map(|kms| kms.poll())).await;
     }
 
@@ -311,12 +313,13 @@ impl Transformers {
     }
 }
 
-pub(crate) fn is_encrypted(value: &[u8]) -> bool {
+/// Returns whether a stored value has the prefix of an encryption provider.
+pub fn is_encrypted(value: &[u8]) -> bool {
     value.starts_with(ENCRYPTED_PREFIX.as_bytes())
 }
 
 /// Names the provider and key of a stored value, such as `aescbc:key1`, or [`PLAINTEXT`].
-pub(crate) fn describe_key(value: &[u8]) -> String {
+pub fn describe_key(value: &[u8]) -> String {
     let Some(rest) = value.strip_prefix(ENCRYPTED_PREFIX.as_bytes()) else {
         return PLAINTEXT.to_owned();
     };

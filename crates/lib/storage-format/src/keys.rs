@@ -4,17 +4,17 @@ use api::resource::Resource;
 use bytes::Bytes;
 
 /// The prefix of all Kubernetes keys.
-pub(crate) const ROOT: &str = "/registry/";
+pub const ROOT: &str = "/registry/";
 
 /// Returns the storage key of an object.
-pub(crate) fn object_key(resource: &Resource, namespace: &str, name: &str) -> Bytes {
+pub fn object_key(resource: &Resource, namespace: &str, name: &str) -> Bytes {
     let mut key = prefix(resource, namespace);
     key.push_str(name);
     key.into()
 }
 
 /// Returns the key prefix of a resource, within `namespace` if that is not empty.
-pub(crate) fn prefix(resource: &Resource, namespace: &str) -> String {
+pub fn prefix(resource: &Resource, namespace: &str) -> String {
     let mut key = String::with_capacity(64);
     key.push_str(ROOT);
     key.push_str(&resource.storage_prefix);
@@ -29,7 +29,7 @@ pub(crate) fn prefix(resource: &Resource, namespace: &str) -> String {
 }
 
 /// Returns the exclusive range end for all keys that start with `prefix`.
-pub(crate) fn prefix_range_end(prefix: &str) -> Bytes {
+pub fn prefix_range_end(prefix: &str) -> Bytes {
     let mut end = prefix.as_bytes().to_vec();
 
     // Prefixes end in '/', so the increment cannot overflow.
@@ -41,18 +41,18 @@ pub(crate) fn prefix_range_end(prefix: &str) -> Bytes {
 
 /// Returns an object's key in its resource cache: `namespace/name`, or `name` if it is
 /// cluster-scoped.
-pub(crate) fn cache_key(resource: &Resource, namespace: &str, name: &str) -> String {
+pub fn cache_key(resource: &Resource, namespace: &str, name: &str) -> String {
     if resource.namespaced { format!("{namespace}/{name}") } else { name.to_owned() }
 }
 
 /// Returns whether a key belongs to the Leases of node heartbeats or of leader election.
-pub(crate) fn is_system_lease(key: &[u8]) -> bool {
+pub fn is_system_lease(key: &[u8]) -> bool {
     key.starts_with(b"/registry/leases/kube-node-lease/")
         || key.starts_with(b"/registry/leases/kube-system/")
 }
 
 /// The storage prefix of CustomResourceDefinitions.
-pub(crate) const CRDS_PREFIX: &str = "apiextensions.k8s.io/customresourcedefinitions";
+pub const CRDS_PREFIX: &str = "apiextensions.k8s.io/customresourcedefinitions";
 
 #[cfg(test)]
 mod tests {

@@ -17,9 +17,9 @@ use apimachinery::raw_json::string_end;
 use apimachinery::value::Value;
 use bytes::Bytes;
 
-use super::keys;
 use crate::encryption::DecryptError;
 use crate::encryption::transformers::{describe_key, is_encrypted};
+use crate::keys;
 
 /// The keys below this prefix hold Ironclad's own records, which are not API objects.
 const RECORDS_PREFIX: &str = "/registry/ironclad/";
@@ -100,7 +100,7 @@ impl From<UndecodableValue> for ApiError {
 }
 
 /// Returns whether a request failed because of an [`UndecodableValue`].
-pub(crate) fn is_storage_read_error(error: &ApiError) -> bool {
+pub fn is_storage_read_error(error: &ApiError) -> bool {
     matches!(error, ApiError::Status(status) if status["reason"].text() == STORAGE_READ_ERROR)
 }
 
@@ -137,7 +137,7 @@ pub fn decode_stored_object(
 }
 
 /// Returns a value as the watch cache holds it. Values that are not API objects stay as they are.
-pub(crate) fn decode(key: &[u8], value: Bytes) -> Result<Bytes, UndecodableValue> {
+pub fn decode(key: &[u8], value: Bytes) -> Result<Bytes, UndecodableValue> {
     if key.starts_with(RECORDS_PREFIX.as_bytes()) {
         return Ok(value);
     }
@@ -160,7 +160,7 @@ fn is_canonical(value: &[u8]) -> bool {
 }
 
 /// Returns the position of the `{` that opens the top-level `metadata`.
-pub(crate) fn metadata_brace(json: &[u8]) -> Option<usize> {
+pub fn metadata_brace(json: &[u8]) -> Option<usize> {
     let mut offset = 0;
     let mut depth = 0_usize;
     while offset < json.len() {

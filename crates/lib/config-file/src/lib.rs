@@ -10,23 +10,41 @@ use serde_saphyr::{MessageFormatter as _, UserMessageFormatter};
 
 /// Why a configuration file cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ConfigFileError {
+pub enum ConfigFileError {
+    /// The file is missing or cannot be read.
     #[error("cannot read {path}: {error}. Check the setting apiserver.{setting}.")]
-    Unreadable { setting: &'static str, path: PathBuf, error: std::io::Error },
+    Unreadable {
+        /// The setting that names the file, without its section.
+        setting: &'static str,
+        /// The path of the file.
+        path: PathBuf,
+        /// The I/O error.
+        error: std::io::Error,
+    },
+    /// The file has a syntax error or an invalid value.
     #[error("{path}:{line}: {reason}. Correct the file, which apiserver.{setting} names.")]
-    Invalid { setting: &'static str, path: String, line: usize, reason: String },
+    Invalid {
+        /// The setting that names the file, without its section.
+        setting: &'static str,
+        /// The path of the file.
+        path: String,
+        /// The line of the mistake, counting from 1.
+        line: usize,
+        /// What is wrong there.
+        reason: String,
+    },
 }
 
 impl ConfigFileError {
     /// Converts the error into one that stops startup without being retried.
-    pub(crate) fn into_permanent(self) -> daemon::PermanentError {
+    pub fn into_permanent(self) -> daemon::PermanentError {
         daemon::PermanentError(self.to_string())
     }
 }
 
 /// The text of a YAML or JSON configuration file.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct ConfigFile {
+pub struct ConfigFile {
     setting: &'static str,
     path: String,
     text: String,
@@ -46,7 +64,7 @@ impl ConfigFile {
     /// # Errors
     ///
     /// Fails if the file cannot be read.
-    pub(crate) fn read(setting: &'static str, path: &Path) -> Result<Self, ConfigFileError> {
+    pub fn read(setting: &'static str, path: &Path) -> Result<Self, ConfigFileError> {
         match std::fs::read_to_string(path) {
             Ok(text) => Ok(Self::from_text(setting, &path.to_string_lossy(), text)),
             Err(error) => Err(ConfigFileError::Unreadable { setting, path: path.into(), error }),
@@ -54,13 +72,13 @@ impl ConfigFile {
     }
 
     /// Wraps text that is already in memory. Errors name it `path`.
-    pub(crate) fn from_text(setting: &'static str, path: &str, text: impl Into<String>) -> Self {
+    pub fn from_text(setting: &'static str, path: &str, text: impl Into<String>) -> Self {
         Self { setting, path: path.to_owned(), text: text.into() }
     }
 
     /// Returns the path of a file that this file refers to. A relative path starts at this file's
     /// directory.
-    pub(crate) fn resolve(&self, path: &str) -> PathBuf {
+    pub fn resolve(&self, path: &str) -> PathBuf {
         Path::new(&self.path).with_file_name(path)
     }
 
@@ -69,7 +87,7 @@ impl ConfigFile {
     /// # Errors
     ///
     /// Fails on invalid syntax, a duplicate key or a mismatch with `T`.
-    pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, ConfigFileError> {
+    pub fn parse<T: DeserializeOwned>(&self) -> Result<T, ConfigFileError> {
         serde_saphyr::from_str(&self.text).map_err(|error| {
             // A snippet of the file could reveal a key.
             let error = error.without_snippet();
@@ -80,7 +98,7 @@ impl ConfigFile {
 
     /// Returns the error for an invalid value. `field` has the form `rules[0].level`. If the file
     /// does not have that field, the error points to its nearest parent.
-    pub(crate) fn invalid(&self, field: &str, reason: impl Display) -> ConfigFileError {
+    pub fn invalid(&self, field: &str, reason: impl Display) -> ConfigFileError {
         self.error_at(find_line(&self.text, field), format!("{field}: {reason}"))
     }
 
@@ -90,7 +108,7 @@ impl ConfigFile {
 }
 
 /// Deserializes a field that may be `null` or left empty, as Go allows for any list.
-pub(crate) fn null_as_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+pub fn null_as_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: serde::Deserializer<'de>,
     T: serde::Deserialize<'de> + Default,

@@ -76,22 +76,22 @@ fn generation(name: &str) -> Option<u32> {
 
 /// The managed keys of one API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Keyring {
+pub struct Keyring {
     keys: BTreeMap<String, Key>,
     /// The key that encrypts. `None` while Secrets are written as plaintext.
-    pub(crate) write_key: Option<String>,
+    pub write_key: Option<String>,
     /// Whether Secrets without encryption can be read.
-    pub(crate) accepts_plaintext: bool,
+    pub accepts_plaintext: bool,
 }
 
 impl Keyring {
     /// Returns the state of a cluster without encryption.
-    pub(crate) fn unencrypted() -> Self {
+    pub fn unencrypted() -> Self {
         Self { keys: BTreeMap::new(), write_key: None, accepts_plaintext: true }
     }
 
     /// Returns the keyring of a new cluster.
-    pub(crate) fn generate() -> Result<Self, KeyringError> {
+    pub fn generate() -> Result<Self, KeyringError> {
         let key = Key::generate(None)?;
         let write_key = Some(key.name.clone());
         Ok(Self { keys: [(key.name.clone(), key)].into(), write_key, accepts_plaintext: false })
@@ -121,7 +121,7 @@ impl Keyring {
     }
 
     /// Renders the keyring as an `EncryptionConfiguration`, which kube-apiserver can read too.
-    pub(crate) fn to_yaml(&self) -> String {
+    pub fn to_yaml(&self) -> String {
         let mut keys = Vec::from_iter(self.keys.values().rev());
         keys.sort_by_key(|key| Some(&key.name) != self.write_key.as_ref());
 
@@ -146,18 +146,18 @@ impl Keyring {
     }
 
     /// Returns the names of all keys, oldest first.
-    pub(crate) fn names(&self) -> Vec<String> {
+    pub fn names(&self) -> Vec<String> {
         self.keys.keys().cloned().collect()
     }
 
     /// Returns whether the keyring has the key `name`, or has replaced it with a later generation.
-    pub(crate) fn is_at_least(&self, name: &str) -> bool {
+    pub fn is_at_least(&self, name: &str) -> bool {
         self.keys.contains_key(name)
             || self.write_key.as_deref().is_some_and(|own| generation(own) > generation(name))
     }
 
     /// Step 1: makes a key available for reading.
-    pub(crate) fn add(&mut self, key: Key) -> Result<(), KeyringError> {
+    pub fn add(&mut self, key: Key) -> Result<(), KeyringError> {
         match self.keys.get(&key.name) {
             Some(existing) if *existing == key => return Ok(()),
             None if key.is_managed() => {}
@@ -178,7 +178,7 @@ impl Keyring {
     }
 
     /// Step 2, once every server has the key: writes with it, unless a newer one is in use.
-    pub(crate) fn promote(&mut self, name: &str) -> Result<(), KeyringError> {
+    pub fn promote(&mut self, name: &str) -> Result<(), KeyringError> {
         if self.write_key.as_deref() >= Some(name) {
             return Ok(());
         }
@@ -191,7 +191,7 @@ impl Keyring {
     }
 
     /// Step 3, once all Secrets are rewritten: drops the older keys, and rejects plaintext.
-    pub(crate) fn retire_before(&mut self, name: &str) -> Result<(), KeyringError> {
+    pub fn retire_before(&mut self, name: &str) -> Result<(), KeyringError> {
         if self.write_key.as_deref() < Some(name) {
             return Err(KeyringError::MissedStep(name.to_owned()));
         }

@@ -7,9 +7,8 @@ use std::fmt;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use config_file::null_as_default;
 use serde::{Deserialize, Serialize};
-
-use crate::config_file::null_as_default;
 
 pub(super) const API_VERSION: &str = "apiserver.config.k8s.io/v1";
 pub(super) const KIND: &str = "EncryptionConfiguration";
