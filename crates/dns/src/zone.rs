@@ -7,10 +7,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use component_helpers::annotations::DNS_ALIASES;
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use serde::{Deserialize, Serialize};
+use well_known::annotations::DNS_ALIASES;
 
 /// The version of the specification, as `dns-version.<domain>` states it.
 const SPEC_VERSION: &str = "1.1.0";

@@ -7,13 +7,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use client::{Cache, Key};
-use component_helpers::ingress_nodes;
 use daemon::net::tls::ClientIdentity;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use regex::{Regex, RegexBuilder};
 use sha2::{Digest as _, Sha256};
+use well_known::ingress_nodes;
 
 pub(crate) mod dependencies;
 pub(crate) mod memo;

@@ -8,13 +8,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use component_helpers::wireguard::PodEncryption;
 use daemon::config::value::{IpAddresses, optional};
 use daemon::net::tls::TlsFiles;
 use daemon::{HostPort, ListenAddress, ServerUrls, ensure_in_range};
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Taint;
 use serde::{Deserialize, Serialize};
+use well_known::wireguard::PodEncryption;
 
 use crate::cm::allocatable::{AllocatableSettings, NodeAllocatableConfig};
 use crate::cm::topology_manager::{ResourceTopology, TopologyPolicy};

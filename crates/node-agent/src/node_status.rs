@@ -14,7 +14,6 @@ use std::time::Duration;
 use apimachinery::quantity::Quantity;
 use client::client::Patch;
 use client::{Cache, Client, Error, peer_report};
-use component_helpers::wireguard::PodEncryption;
 use daemon::{Backoff, Context, jitter};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -30,6 +29,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
 use tunnel::agent::TunnelHealth;
+use well_known::wireguard::PodEncryption;
 
 use crate::cm::allocatable::NodeAllocatableConfig;
 use crate::cm::device_manager::{DeviceCount, DeviceManager};

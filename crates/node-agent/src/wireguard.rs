@@ -14,14 +14,14 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use client::client::Patch;
 use client::{Cache, Client};
-use component_helpers::wireguard::{
-    INTERFACE_PREFIX, PodEncryption, REPORT_FILE, Report, SOCKET_DIR, STATE_ANNOTATION,
-    STATE_BYTES_MAX,
-};
 use daemon::Backoff;
 use k8s_openapi::api::core::v1::Node;
 use nix::fcntl::OFlag;
 use serde_json::json;
+use well_known::wireguard::{
+    INTERFACE_PREFIX, PodEncryption, REPORT_FILE, Report, SOCKET_DIR, STATE_ANNOTATION,
+    STATE_BYTES_MAX,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(10);

@@ -5,12 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
-use component_helpers::wireguard::PodEncryption;
 use daemon::config::value::{Cidrs, IpAddresses, optional};
 use daemon::net::tls::TlsFiles;
 use daemon::{ListenAddress, ServerUrls};
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Deserializer, Serialize};
+use well_known::wireguard::PodEncryption;
 
 use crate::model::{Address, Cidr, DNS_PORT, Protocol, VXLAN_PORT};
 use crate::protected_ports::{DEFAULT_PORTS, Port};

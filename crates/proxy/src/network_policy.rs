@@ -13,11 +13,11 @@ use std::sync::Arc;
 use apimachinery::selector::LabelSelector;
 use client::Key;
 use client::plan::object_reference;
-use component_helpers::ingress_nodes;
 use k8s_openapi::api::core::v1::{Namespace, ObjectReference, Pod, PodIP, PodSpec, PodStatus};
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use well_known::ingress_nodes;
 
 use crate::model::{Address, Cidr, Protocol, parse_family_cidr};
 

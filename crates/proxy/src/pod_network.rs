@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use client::{Cache, Client, InformerSpec};
-use component_helpers::wireguard::{NodeState, ROTATE_ANNOTATION, STATE_ANNOTATION};
 use daemon::{Backoff, Context};
 use futures::TryStreamExt as _;
 use ipnet::{IpAdd as _, IpNet};
@@ -28,6 +27,7 @@ use rtnetlink::packet_route::route::RouteProtocol;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{Handle, LinkVxlan, RouteMessageBuilder, RuleAddRequest};
 use tokio::sync::watch;
+use well_known::wireguard::{NodeState, ROTATE_ANNOTATION, STATE_ANNOTATION};
 
 use crate::config::{Config, PodNetworkBackend};
 use crate::linux::network_state::{NetworkState, Route, list_interfaces, list_routes};

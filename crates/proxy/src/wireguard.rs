@@ -14,13 +14,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use aws_lc_rs::digest;
 use client::{Cache, Client, InformerSpec};
-use component_helpers::wireguard::{INTERFACE_PREFIX, OVERHEAD_BYTES};
-pub use component_helpers::wireguard::{NodeState, Phase, PodEncryption, Report};
 use daemon::{Context, jitter};
 use k8s_openapi::api::core::v1::Node;
 use rtnetlink::Handle;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
+use well_known::wireguard::{INTERFACE_PREFIX, OVERHEAD_BYTES};
+pub use well_known::wireguard::{NodeState, Phase, PodEncryption, Report};
 
 use crate::Config;
 use crate::linux::ping::{Ping, SentPing};

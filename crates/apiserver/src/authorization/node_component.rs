@@ -14,7 +14,7 @@ use apimachinery::raw_json::FieldFilter;
 use apimachinery::value::Value;
 use auth::User;
 use auth::node_component::{PROXY_USER, bound_node, is_node_component};
-use component_helpers::ingress_nodes;
+use well_known::ingress_nodes;
 
 use super::rbac::Attributes;
 use crate::storage::cacher::entry::Entry;

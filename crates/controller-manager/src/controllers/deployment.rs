@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use client::plan::controller_ref;
 use client::{Action, Cache, Controller, Error, EventType, Key, Patch, Plan, Trigger};
-use component_helpers::annotations;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, ReplicaSet};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
+use well_known::annotations;
 
 use crate::pod_control::{
     POD_TEMPLATE_HASH_LABEL, RollingUpdateLimits, claim_objects, is_terminal, potential_adopters,

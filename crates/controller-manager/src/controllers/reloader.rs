@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use client::client::Object;
 use client::{Action, Cache, Client, EventType, Executor, InformerSpec, Plan};
-use component_helpers::annotations::CONFIG_HASHES;
 use daemon::Context;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, PodSpec, Secret};
@@ -18,6 +17,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Notify;
+use well_known::annotations::CONFIG_HASHES;
 
 const DOMAIN: &str = "reloader.stakater.com/";
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use client::Client;
-use component_helpers::ingress_nodes::NAMESPACE;
 use daemon::Clock;
 use instant_acme::{
     Account, AccountBuilder, AuthorizationStatus, CertificateIdentifier, ChallengeType,
@@ -15,6 +14,7 @@ use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Mutex;
+use well_known::ingress_nodes::NAMESPACE;
 
 use super::dns01::{DnsUpdater, TxtRecord};
 use super::http::AcmeHttpClient;

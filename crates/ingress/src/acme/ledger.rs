@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::Client;
-use component_helpers::ingress_nodes::NAMESPACE;
 use daemon::Clock;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use well_known::ingress_nodes::NAMESPACE;
 
 use crate::config::AcmeConfig;
 

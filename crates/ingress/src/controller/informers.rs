@@ -6,13 +6,13 @@ use std::sync::Arc;
 use client::client::Object;
 use client::informer::{CacheBuilder, service_key_index};
 use client::{Cache, Client, InformerSpec, Key, ingress_ports};
-use component_helpers::ingress_nodes;
 use daemon::Context;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
+use well_known::ingress_nodes;
 
 use super::compiler::{ClusterView, owned_ingresses};
 use crate::config::{Config, Role};

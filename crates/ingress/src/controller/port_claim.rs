@@ -281,9 +281,9 @@ fn pod_usage(pod: &Pod, port: u16, hosts: &Hosts) -> Option<Usage> {
 #[cfg(test)]
 mod tests {
     use client::InformerSpec;
-    use component_helpers::ingress_nodes::CONTROL_PLANE_LABEL;
     use serde_json::Value;
     use testkit::fake_api::FakeApi;
+    use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
     use super::*;
 

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use client::{Cache, Key};
-use component_helpers::ingress_nodes::{NAMESPACE, SECRET_COPY_TYPE};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use well_known::ingress_nodes::{NAMESPACE, SECRET_COPY_TYPE};
 
 use crate::config::RoutingSettings;
 use crate::inputs::secrets::{DataRef, is_for_workers};

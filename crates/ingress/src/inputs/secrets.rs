@@ -3,9 +3,9 @@
 
 use anyhow::Context as _;
 use client::Key;
-use component_helpers::ingress_nodes;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use sha2::{Digest as _, Sha256};
+use well_known::ingress_nodes;
 
 use crate::routing::tls::Certificate;
 

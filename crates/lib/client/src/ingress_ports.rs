@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use component_helpers::ingress_nodes::{CONTROL_PLANE_LABEL, WORKER_LABEL};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use well_known::ingress_nodes::{CONTROL_PLANE_LABEL, WORKER_LABEL};
 
 use crate::informer::Cache;
 

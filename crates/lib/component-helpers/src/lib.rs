@@ -6,23 +6,17 @@
 //! - [`pod_defaults`] applies the defaults of pods, including static pods.
 //! - [`node_affinity`] validates node affinities and node selectors.
 //! - [`rollout`] decides whether a rollout is complete.
-//! - [`annotations`] names Ironclad's own annotations of Services and workloads.
 //! - [`cron`] parses CronJob schedules.
-//! - [`ingress_annotations`] classifies the annotations of other Ingress controllers, and
-//!   [`ingress_nodes`] names the nodes that run the built-in one.
-//! - [`wireguard`] defines what nodes publish to encrypt pod traffic.
+//! - [`ingress_annotations`] classifies the annotations of other Ingress controllers.
 //!
 //! This crate has no clock or randomness, and reads only the time zone database.
 //! Upstream: `k8s.io/component-helpers`.
 
-pub mod annotations;
 pub mod cron;
 pub mod ingress_annotations;
-pub mod ingress_nodes;
 pub mod node_affinity;
 pub mod pod_defaults;
 pub mod pod_resources;
 pub mod qos;
 pub mod quota;
 pub mod rollout;
-pub mod wireguard;

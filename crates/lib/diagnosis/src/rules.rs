@@ -28,7 +28,7 @@ pub(crate) mod template;
 mod upgrade;
 mod workload;
 
-use component_helpers::annotations::WHY_IGNORE;
+use well_known::annotations::WHY_IGNORE;
 
 use crate::cluster::{Cluster, Rule};
 use crate::finding::{Assessment, Finding, Health};

@@ -7,12 +7,12 @@ use apimachinery::selector::LabelSelector;
 use apimachinery::value::Value;
 use client::client::Scope;
 use client::{Client, Key, Kind, Patch};
-use component_helpers::annotations;
 use daemon::Clock;
 use k8s_openapi::api::apps::v1::{
     ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
 };
 use serde_json::json;
+use well_known::annotations;
 
 /// The field manager of rollbacks. `ironclad apply` takes over its fields.
 pub const UNDO_FIELD_MANAGER: &str = "ironclad-rollout-undo";

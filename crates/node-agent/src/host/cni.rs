@@ -5,9 +5,9 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
-use component_helpers::wireguard::{self, PodEncryption};
 use nix::sys::socket::SockaddrStorage;
 use serde_json::json;
+use well_known::wireguard::{self, PodEncryption};
 
 const CONFLIST_FILE: &str = "10-ironclad.conflist";
 const CNI_VERSION: &str = "1.0.0";

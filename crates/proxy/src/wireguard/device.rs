@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use component_helpers::wireguard::SOCKET_DIR;
 use hex::FromHex;
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
@@ -21,6 +20,7 @@ use netlink_packet_wireguard::{
     WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr, WireguardAttribute,
     WireguardCmd, WireguardMessage, WireguardPeer, WireguardPeerAttribute, WireguardPeerFlags,
 };
+use well_known::wireguard::SOCKET_DIR;
 
 use super::keys::{PrivateKey, PublicKey};
 use crate::linux::netlink::{self, NETLINK_GENERIC};

@@ -9,9 +9,9 @@ use anyhow::{Context as _, anyhow};
 use aws_lc_rs::agreement;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use component_helpers::wireguard::{REPORT_FILE, Report};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use well_known::wireguard::{REPORT_FILE, Report};
 
 const KEY_FILE: &str = "keys.json";
 

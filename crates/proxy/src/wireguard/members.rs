@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use component_helpers::wireguard::{NodeState, Phase, RELAY_LABEL, ROTATE_ANNOTATION};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
+use well_known::wireguard::{NodeState, Phase, RELAY_LABEL, ROTATE_ANNOTATION};
 
 use super::keys::PublicKey;
 use crate::pod_network::{internal_ips, pod_cidrs, wireguard_state};

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::Context as _;
-use component_helpers::wireguard::INTERFACE_PREFIX;
 use futures::TryStreamExt as _;
 use ipnet::IpNet;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{Handle, LinkUnspec, LinkWireguard, RouteMessageBuilder, RuleAddRequest};
+use well_known::wireguard::INTERFACE_PREFIX;
 
 use crate::linux::network_state::{MAIN_TABLE, Route, list_interfaces, list_routes};
 use crate::linux::routes::{read_sysctl, write_sysctl};

@@ -5,9 +5,9 @@ use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::meta;
 use apimachinery::value::Value;
-use component_helpers::annotations::PROTECTED;
 use memchr::memmem;
 use tonic::async_trait;
+use well_known::annotations::PROTECTED;
 
 use super::ValidatingPlugin;
 use crate::admission::AdmissionAttributes;

@@ -8,8 +8,8 @@ use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use auth::node_component::REMOVED_NODES;
-use component_helpers::wireguard::{NodeState, STATE_ANNOTATION};
 use tonic::async_trait;
+use well_known::wireguard::{NodeState, STATE_ANNOTATION};
 
 use super::certificate_signer::{new_certificate_request, signer_name};
 use super::{MutatingPlugin, ValidatingPlugin};

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use client::client::Object;
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
-use component_helpers::annotations::{AUTO_ROLLBACK, ROLLED_BACK, ROLLED_OUT};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
+use well_known::annotations::{AUTO_ROLLBACK, ROLLED_BACK, ROLLED_OUT};
 
 use super::{available, find_new_replica_set, revision, without_hash_label};
 

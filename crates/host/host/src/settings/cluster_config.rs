@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
 use apimachinery::names::validate_dns_subdomain;
-pub use component_helpers::wireguard::PodEncryption;
 use daemon::config::value::{Cidrs, IpAddresses, optional};
 use daemon::net::channel::ServerUrls;
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
+pub use well_known::wireguard::PodEncryption;
 
 use crate::address::{self, API_PORT};
 use crate::data_dir::DataDir;

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::rc::Rc;
 
-use component_helpers::annotations::ALL_PORTS;
 use k8s_openapi::api::core::v1::{Pod, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
+use well_known::annotations::ALL_PORTS;
 
 use crate::cluster::Cluster;
 use crate::command;

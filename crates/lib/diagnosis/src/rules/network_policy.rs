@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::rc::Rc;
 
-use component_helpers::ingress_nodes;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Namespace, Pod, PodIP, PodSpec, ServicePort};
 use k8s_openapi::api::networking::v1::{
@@ -18,6 +17,7 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
+use well_known::ingress_nodes;
 
 use crate::cluster::Cluster;
 use crate::command;

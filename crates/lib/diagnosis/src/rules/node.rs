@@ -1,7 +1,7 @@
 //! Assesses nodes: readiness, pressure, and drains that cannot finish.
 
-use component_helpers::wireguard::{NodeState, Phase, STATE_ANNOTATION};
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
+use well_known::wireguard::{NodeState, Phase, STATE_ANNOTATION};
 
 use super::{disruption, upgrade};
 use crate::cluster::Cluster;

@@ -3,7 +3,7 @@
 
 use std::ffi::CStr;
 
-use component_helpers::wireguard::INTERFACE_PREFIX;
+use well_known::wireguard::INTERFACE_PREFIX;
 
 use super::expr::{
     Cmp, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, NFTA_FIB_F_SADDR, add_mark,

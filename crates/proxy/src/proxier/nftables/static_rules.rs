@@ -1,6 +1,6 @@
 //! The static nftables rules, which are independent of Services and work by set and map lookups.
 
-use component_helpers::wireguard::INTERFACE_PREFIX;
+use well_known::wireguard::INTERFACE_PREFIX;
 
 use super::expr::{
     Cmp, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, NFTA_FIB_F_DADDR,

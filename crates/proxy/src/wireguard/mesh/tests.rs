@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use component_helpers::wireguard::{RELAY_LABEL, STATE_ANNOTATION};
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
+use well_known::wireguard::{RELAY_LABEL, STATE_ANNOTATION};
 
 use super::*;
 

@@ -10,9 +10,9 @@ use api::managedfields::fieldpath::FieldSet;
 use apimachinery::value::Value;
 use client::client::DeleteOptions as How;
 use client::{Client, Key, Kind, Patch};
-use component_helpers::annotations::ROLLED_BACK;
 use operations::rollout::UNDO_FIELD_MANAGER;
 use serde_json::json;
+use well_known::annotations::ROLLED_BACK;
 use wire::apiserver::ResourceKind;
 
 use crate::context::{ClusterFlags, Session, kind_of, qualified_singular};

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::item::{Fields, Item};
 use crate::problem::Severity::{Error, Warning};
-use component_helpers::ingress_nodes::CONTROL_PLANE_LABEL;
+use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
 pub(super) const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 const ARCHITECTURE_LABEL: &str = "kubernetes.io/arch";

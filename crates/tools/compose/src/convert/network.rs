@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::names::validate_dns1035_label;
-use component_helpers::annotations::{ALL_PORTS, DNS_ALIASES};
 use serde_json::{Value, json};
+use well_known::annotations::{ALL_PORTS, DNS_ALIASES};
 
 use super::Scope;
 use super::definitions::Network;

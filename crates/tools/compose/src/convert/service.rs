@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::names;
-use component_helpers::annotations::USER_NAME;
 use serde_json::{Value, json};
+use well_known::annotations::USER_NAME;
 
 use super::build::BuildModel;
 use super::definitions::Network;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use component_helpers::annotations::AUTO_ROLLBACK;
+use well_known::annotations::AUTO_ROLLBACK;
 
 use serde_json::{Value, json};
 

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 
-use component_helpers::annotations::DNS_ALIASES;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, PodSpec, Service, ServiceSpec};
 use serde_json::json;
+use well_known::annotations::DNS_ALIASES;
 
 use crate::cluster::{Cluster, Lookup};
 use crate::command;

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use client::Key;
-use component_helpers::annotations::ROLLED_BACK;
 use component_helpers::rollout::rollout_status;
 use compose::{Application, Condition, Dependency, Service};
 use daemon::outln;
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use well_known::annotations::ROLLED_BACK;
 
 use tokio::time::{Instant, sleep};
 

@@ -1,0 +1,12 @@
+//! The labels and annotations that Ironclad's components agree on. Upstream has its own in files
+//! named `well_known_labels.go`.
+//!
+//! - [`annotations`] names Ironclad's own annotations of Services and workloads.
+//! - [`ingress_nodes`] names the nodes that run the built-in Ingress controller.
+//! - [`wireguard`] defines what nodes publish to encrypt pod traffic.
+//!
+//! Almost every crate depends on this one. Rules about objects belong in `component_helpers`.
+
+pub mod annotations;
+pub mod ingress_nodes;
+pub mod wireguard;
