@@ -15,10 +15,11 @@ const CRATES: &[(&str, &[&str])] = &[
     // Only the API server may depend on `api`, so that a change to it rebuilds no other daemon.
     ("api", &["apimachinery", "cel", "component-helpers"]),
     ("well-known", &[]),
+    ("typed-objects", &[]),
     ("wire", &[]),
     ("auth", &[]),
     ("daemon", &["auth"]),
-    ("client", &["apimachinery", "wire", "daemon", "well-known"]),
+    ("client", &["apimachinery", "wire", "daemon", "well-known", "typed-objects"]),
     ("config-file", &["daemon"]),
     ("storage-format", &["api", "apimachinery", "auth", "config-file", "daemon", "wire"]),
     ("tunnel", &["daemon"]),
@@ -31,7 +32,7 @@ const CRATES: &[(&str, &[&str])] = &[
         &["apimachinery", "backup", "client", "daemon", "host", "local-storage", "oci", "wire"],
     ),
     ("store", &["wire", "daemon"]),
-    ("diagnosis", &["apimachinery", "component-helpers", "well-known"]),
+    ("diagnosis", &["apimachinery", "component-helpers", "well-known", "typed-objects"]),
     ("operations", &["apimachinery", "client", "daemon", "wire", "well-known"]),
     ("console", &["apimachinery", "client", "component-helpers", "daemon", "operations", "wire"]),
     (
@@ -50,6 +51,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "config-file",
             "storage-format",
             "well-known",
+            "typed-objects",
         ],
     ),
     (

@@ -81,7 +81,7 @@ fn spec_of(entry: &Entry) -> Option<ImageSpec> {
     struct Image {
         spec: ImageSpec,
     }
-    serde_json::from_slice::<Image>(&entry.json()).ok().map(|image| image.spec)
+    typed_objects::json::from_slice::<Image>(&entry.json()).ok().map(|image| image.spec)
 }
 
 impl ImageRegistry {
@@ -126,7 +126,8 @@ impl ImageRegistry {
 
         if cached.1.len() <= MAX_NODES_WITHOUT_CACHE || now > cached.0 + NODE_CACHE_LIFETIME {
             let entries = nodes.list("", "").into_iter();
-            let nodes = entries.filter_map(|(_, entry)| serde_json::from_slice(&entry.json()).ok());
+            let nodes = entries
+                .filter_map(|(_, entry)| typed_objects::json::from_slice(&entry.json()).ok());
             *cached = (now, oci::registry::storage_nodes(nodes.collect()).into());
         }
         cached.1.clone()
@@ -139,7 +140,8 @@ impl ImageRegistry {
         storage.wait_for_catalog().await;
 
         let entry = storage.cache.resource("namespaces").get(namespace);
-        let object = entry.and_then(|it| serde_json::from_slice::<Namespace>(&it.json()).ok());
+        let object =
+            entry.and_then(|it| typed_objects::json::from_slice::<Namespace>(&it.json()).ok());
         let metadata = object.map(|it| it.metadata).ok_or_else(|| {
             ErrorCode::NameUnknown.with(format!(
                 "namespace {namespace:?} was not found. A repository is named NAMESPACE/NAME"

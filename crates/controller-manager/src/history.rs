@@ -42,7 +42,7 @@ fn template_patch(template: &PodTemplateSpec) -> Value {
 pub fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     let mut template = revision.data.as_ref()?.0.get("spec")?.get("template")?.clone();
     template.as_object_mut()?.remove("$patch");
-    serde_json::from_value(template).ok()
+    client::json::from_value(template).ok()
 }
 
 /// Returns a revision's hash label.

@@ -12,6 +12,6 @@ struct PartialObjectMetadata {
 /// Decodes the `metadata` of a JSON object and ignores its other fields.
 pub(crate) fn decode_metadata(json: &[u8]) -> Result<ObjectMeta, client::Error> {
     let object: PartialObjectMetadata =
-        serde_json::from_slice(json).map_err(|error| client::Error::Codec(error.to_string()))?;
+        client::json::from_slice(json).map_err(|error| client::Error::Codec(error.to_string()))?;
     Ok(object.metadata)
 }

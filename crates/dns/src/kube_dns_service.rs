@@ -41,8 +41,9 @@ pub(crate) fn plan(address: SocketAddr) -> Plan {
         ],
     });
 
-    let service: Service = serde_json::from_value(service).expect("the literal is a valid Service");
+    let service: Service =
+        client::json::from_value(service).expect("the literal is a valid Service");
     let slice: EndpointSlice =
-        serde_json::from_value(slice).expect("the literal is a valid EndpointSlice");
+        client::json::from_value(slice).expect("the literal is a valid EndpointSlice");
     Plan::new().push(Action::apply(&service)).push(Action::apply(&slice))
 }

@@ -257,7 +257,7 @@ pub enum ContainerType {
 #[must_use]
 pub fn ephemeral_containers(spec: &PodSpec) -> Vec<ContainerSpec> {
     // The two types have the same fields, except for `targetContainerName`.
-    let convert = |c| serde_json::to_value(c).and_then(serde_json::from_value).ok();
+    let convert = |c| serde_json::to_value(c).and_then(client::json::from_value).ok();
     spec.ephemeral_containers.iter().flatten().filter_map(convert).collect()
 }
 

@@ -153,7 +153,7 @@ impl StaticPods {
         let mut json = Vec::new();
         value.write_to(&mut json);
 
-        let mut pod: Pod = serde_json::from_slice(&json)?;
+        let mut pod: Pod = client::json::from_slice(&json)?;
         anyhow::ensure!(!name(&pod).is_empty(), "metadata.name is required");
         anyhow::ensure!(pod.spec.is_some(), "spec is required");
 

@@ -177,7 +177,7 @@ impl Extender {
             return Err(ExtenderError::Status { verb: verb.to_owned(), url, code });
         }
 
-        Ok(serde_json::from_slice(&body)?)
+        Ok(client::json::from_slice(&body)?)
     }
 
     /// Builds the `ExtenderArgs` for a filter or prioritize call.

@@ -523,7 +523,7 @@ async fn schedule_with_extenders(
 /// needs.
 async fn get_full_pod(client: &Client, key: &Key) -> Result<Value, CycleError> {
     let full_pod = client.get_raw(&Kind::of::<Pod>(), &key.namespace, &key.name).await?;
-    Ok(serde_json::from_slice(&full_pod.json)?)
+    Ok(client::json::from_slice(&full_pod.json)?)
 }
 
 /// Runs one scheduling cycle, including the extenders' filter, prioritize and preempt calls.

@@ -70,7 +70,7 @@ where
     B: AsRef<[u8]>,
 {
     let parse = |json: &[u8]| {
-        let object: T = serde_json::from_slice(json).ok()?;
+        let object: T = typed_objects::json::from_slice(json).ok()?;
         Some((object.metadata().name.clone()?, object))
     };
 

@@ -410,8 +410,8 @@ async fn is_authorized(
 
     let kind = Kind::of::<SubjectAccessReview>();
     let response = client.create_raw(&kind, "", review.to_string().into()).await?;
-    let response: SubjectAccessReview =
-        serde_json::from_slice(&response.json).map_err(|error| Error::Codec(error.to_string()))?;
+    let response: SubjectAccessReview = client::json::from_slice(&response.json)
+        .map_err(|error| Error::Codec(error.to_string()))?;
 
     Ok(response.status.is_some_and(|status| status.allowed))
 }

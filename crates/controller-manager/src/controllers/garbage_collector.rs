@@ -101,7 +101,7 @@ struct GraphNode {
 impl GraphNode {
     fn from_object(kind: &Arc<Kind>, object: &pb::Object) -> Self {
         let PartialObject { mut metadata } =
-            serde_json::from_slice(&object.json).unwrap_or_default();
+            client::json::from_slice(&object.json).unwrap_or_default();
         metadata.owner_references.shrink_to_fit();
 
         Self {

@@ -359,7 +359,7 @@ impl HorizontalController<'_> {
         })?;
 
         let scale = self.client.get_scale(kind, target).await?;
-        let scale: ApiScale = serde_json::from_slice(&scale.json)?;
+        let scale: ApiScale = client::json::from_slice(&scale.json)?;
         let status = scale.status.unwrap_or_default();
 
         Ok(Scale {

@@ -259,7 +259,7 @@ fn has_condition(migration: &Migration, condition: &str) -> bool {
 }
 
 fn decode<T: DeserializeOwned>(object: &pb::Object) -> Result<T, Error> {
-    serde_json::from_slice(&object.json).map_err(|error| Error::Codec(error.to_string()))
+    client::json::from_slice(&object.json).map_err(|error| Error::Codec(error.to_string()))
 }
 
 fn migration_resource() -> Kind {

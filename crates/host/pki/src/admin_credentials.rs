@@ -184,7 +184,7 @@ async fn ensure_binding(client: &Client) -> anyhow::Result<ClusterRoleBinding> {
     let mut result = client.get::<ClusterRoleBinding>("", BINDING).await;
 
     if result.as_ref().is_err_and(client::Error::is_not_found) {
-        let binding = serde_json::from_value(json!({
+        let binding = client::json::from_value(json!({
             "metadata": {"name": BINDING},
             "roleRef": {"apiGroup": RBAC_GROUP, "kind": "ClusterRole", "name": "cluster-admin"},
             "subjects": [new_admin_group()],

@@ -561,7 +561,7 @@ async fn request_certificate(
         previous.and_then(|pair| previous_certificate::prove(pair, request.as_bytes()).ok());
     let usage = if subject.hosts.is_empty() { "client auth" } else { "server auth" };
 
-    let request: CertificateSigningRequest = serde_json::from_value(json!({
+    let request: CertificateSigningRequest = client::json::from_value(json!({
         "metadata": {"generateName": "ironclad-", "annotations": proof},
         "spec": {
             "request": ByteString(request.into_bytes()), "signerName": signer,

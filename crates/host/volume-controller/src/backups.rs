@@ -84,7 +84,7 @@ pub(crate) async fn password(cluster: &Cluster, config: &BackupConfig) -> anyhow
                 "stringData": {PASSWORD_KEY: hex::encode(rand::random::<[u8; 32]>())},
                 "immutable": true,
             });
-            match cluster.client.create::<Secret>(&serde_json::from_value(secret)?).await {
+            match cluster.client.create::<Secret>(&client::json::from_value(secret)?).await {
                 Err(error) if error.is_already_exists() => {
                     cluster.client.get(PASSWORD_NAMESPACE, PASSWORD_SECRET).await?
                 }
@@ -120,7 +120,7 @@ pub async fn password_in(backup: &backup::archive::Backup) -> anyhow::Result<Str
         .find(|it| it["kind"] == "Secret" && it["metadata"]["name"] == PASSWORD_SECRET);
     let secret = secret
         .context("this backup is older than the password of the volume backups. Use a later one")?;
-    read_password(serde_json::from_value(secret)?)
+    read_password(client::json::from_value(secret)?)
 }
 
 fn read_password(secret: Secret) -> anyhow::Result<String> {

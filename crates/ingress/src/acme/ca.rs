@@ -146,7 +146,7 @@ impl AcmeServer {
             let metadata = json!({"namespace": NAMESPACE, "name": self.account_secret(), "annotations": {secrets::ACME_ANNOTATION: self.directory}});
             anyhow::Ok(
                 self.client
-                    .create(&serde_json::from_value(json!({"metadata": metadata, "data": data}))?)
+                    .create(&client::json::from_value(json!({"metadata": metadata, "data": data}))?)
                     .await?,
             )
         };

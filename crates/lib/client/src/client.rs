@@ -34,13 +34,13 @@ use k8s_openapi::Resource;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+pub use typed_objects::Object;
 use wire::apiserver as pb;
 use wire::apiserver::objects_client::ObjectsClient;
 
 use crate::batch::send_in_chunks;
 pub use crate::error::{Error, Result, STATUS_KEY};
 use crate::metrics::{RequestMetrics, RequestTimer};
-pub use crate::object::Object;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -425,7 +425,7 @@ impl Client {
     /// `AlreadyExists`, `Invalid`, or any other API or transport error.
     pub async fn create<T: Object>(&self, object: &T) -> Result<T> {
         let key = Key::from_meta(object.metadata());
-        parse(&self.create_raw(&Kind::of::<T>(), &key.namespace, to_json(object)?).await?)
+        parse(&self.create_raw(&Kind::of::<T>(), &key.namespace, to_json(&object.body())?).await?)
     }
 
     /// Creates an object of any kind. `body` is the object as JSON.
@@ -476,7 +476,7 @@ impl Client {
         let kind = Kind::of::<T>();
         let body = to_json(body)?;
         let reply = self.post_raw(&kind, key, subresource, body).await?;
-        serde_json::from_slice(&reply.json).map_err(|e| Error::Codec(e.to_string()))
+        typed_objects::json::from_slice(&reply.json).map_err(|e| Error::Codec(e.to_string()))
     }
 
     /// Like `post`, for any kind and without decoding. `body` is JSON.
@@ -529,7 +529,7 @@ impl Client {
         let request = pb::UpdateRequest {
             key: Kind::of::<T>().key(&key.namespace, &key.name),
             subresource: Subresource::name_or_empty(subresource).to_owned(),
-            json: to_json(object)?,
+            json: to_json(&object.body())?,
             options: self.write_options(),
         };
         parse(&call!(self, update, request)?)

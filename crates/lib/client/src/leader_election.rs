@@ -437,7 +437,7 @@ async fn update_lease(client: &Client, lease: Lease, change: &Value) -> Result<(
     }
 
     let lease: Lease =
-        serde_json::from_value(object).map_err(|error| Error::Codec(error.to_string()))?;
+        typed_objects::json::from_value(object).map_err(|error| Error::Codec(error.to_string()))?;
     client.update(&lease).await.map(drop)
 }
 

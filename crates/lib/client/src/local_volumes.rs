@@ -294,5 +294,5 @@ pub fn build_volume(
         },
     });
 
-    Ok(serde_json::from_value(volume).expect("the PersistentVolume literal is valid"))
+    Ok(typed_objects::json::from_value(volume).expect("the PersistentVolume literal is valid"))
 }

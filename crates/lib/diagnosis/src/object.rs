@@ -208,7 +208,7 @@ fn parse_field<T: DeserializeOwned>(json: &[u8], path: &[&str]) -> Option<T> {
         let (_, range) = members(parent).find(|(key, _)| *key == name.as_bytes())?;
         parent.get(range)
     })?;
-    serde_json::from_slice(value).ok()
+    typed_objects::json::from_slice(value).ok()
 }
 
 /// Returns whether `labels` has every key and value of `required`.

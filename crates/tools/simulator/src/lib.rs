@@ -295,7 +295,7 @@ impl NodeSimulator {
             },
         });
 
-        serde_json::from_value(node).expect("the Node literal is valid")
+        client::json::from_value(node).expect("the Node literal is valid")
     }
 
     fn lease(&self, index: usize, node: &Node, now: Timestamp) -> Lease {
@@ -306,7 +306,7 @@ impl NodeSimulator {
             ]},
             "spec": {"holderIdentity": name, "leaseDurationSeconds": LEASE_DURATION_SECONDS, "renewTime": MicroTime(now)},
         });
-        serde_json::from_value(lease).expect("the Lease literal is valid")
+        client::json::from_value(lease).expect("the Lease literal is valid")
     }
 
     /// Renews every Lease once per period, spread evenly over the period.

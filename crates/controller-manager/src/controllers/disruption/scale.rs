@@ -92,7 +92,7 @@ async fn fetch_pending_scales(client: &Client, scales: &ScaleCache) -> Result<()
                     resource: api_resource.resource,
                 };
                 match client.get_scale(&kind, &key).await {
-                    Ok(object) => serde_json::from_slice::<Scale>(&object.json)
+                    Ok(object) => client::json::from_slice::<Scale>(&object.json)
                         .ok()
                         .map(|scale| scale.spec.and_then(|spec| spec.replicas).unwrap_or(0)),
                     Err(client::Error::Api { .. }) => None,

@@ -74,7 +74,8 @@ pub async fn ensure_local_classes(client: Client, cache: Cache) {
         "metadata": {"name": DRIVER},
         "spec": {"attachRequired": false, "fsGroupPolicy": "File", "storageCapacity": true},
     });
-    let driver: CSIDriver = serde_json::from_value(driver).expect("the CSIDriver literal is valid");
+    let driver: CSIDriver =
+        client::json::from_value(driver).expect("the CSIDriver literal is valid");
     create_if_missing(&client, &driver).await;
 
     if cache.extension_or_default::<LocalClassesEnabled>().0 {
@@ -107,7 +108,7 @@ fn missing_classes(classes: &[Arc<StorageClass>]) -> Vec<StorageClass> {
             "volumeBindingMode": "WaitForFirstConsumer",
             "allowVolumeExpansion": true,
         });
-        serde_json::from_value(class).expect("the StorageClass literal is valid")
+        client::json::from_value(class).expect("the StorageClass literal is valid")
     };
     built_in.into_iter().filter(|(_, provisioner)| is_missing(provisioner)).map(build).collect()
 }

@@ -313,7 +313,7 @@ impl Coordinator<'_> {
         let now = self.ctx.clock.now().as_millisecond();
         let serial = now.max(applied_serial(&self.data_dir.pki()) + 1);
         let rotation = Rotation { keys, step: Step::Trust, serial, hosts };
-        let config_map: ConfigMap = serde_json::from_value(json!({
+        let config_map: ConfigMap = client::json::from_value(json!({
             "metadata": {"namespace": NAMESPACE, "name": RECORD},
             "data": rotation.seal(&read_pki_file(&self.data_dir.pki(), "ca.key")?)?,
         }))?;

@@ -201,7 +201,7 @@ impl CsiDriverRegistry {
         let csi_node =
             json!({"metadata": {"name": node, "ownerReferences": [owner]}, "spec": spec});
         let csi_node: CSINode =
-            serde_json::from_value(csi_node).map_err(|error| Error::Codec(error.to_string()))?;
+            client::json::from_value(csi_node).map_err(|error| Error::Codec(error.to_string()))?;
 
         client.create(&csi_node).await.map(drop)
     }

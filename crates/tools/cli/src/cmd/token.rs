@@ -125,7 +125,7 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
         data["expiration"] = json!(expiry.strftime("%Y-%m-%dT%H:%M:%SZ").to_string());
     }
 
-    let object: Secret = serde_json::from_value(json!({
+    let object: Secret = client::json::from_value(json!({
         "metadata": {"namespace": NAMESPACE, "name": format!("{SECRET_PREFIX}{id}")},
         "type": SECRET_TYPE, "stringData": data,
     }))?;
@@ -188,13 +188,13 @@ async fn upload_keys(
         "apiVersion": "v1", "kind": "Secret", "name": token.metadata.name, "uid": token.metadata.uid,
     }]);
     let metadata = json!({"namespace": NAMESPACE, "name": name, "ownerReferences": owner});
-    let secret: Secret = serde_json::from_value(json!({"metadata": metadata, "data": sealed}))?;
+    let secret: Secret = client::json::from_value(json!({"metadata": metadata, "data": sealed}))?;
     let rules = json!([{"apiGroups": [""], "resources": ["secrets"], "resourceNames": [name], "verbs": ["get"]}]);
-    let role: Role = serde_json::from_value(json!({"metadata": metadata, "rules": rules}))?;
+    let role: Role = client::json::from_value(json!({"metadata": metadata, "rules": rules}))?;
     let group = "rbac.authorization.k8s.io";
     let user = json!({"apiGroup": group, "kind": "User", "name": format!("system:bootstrap:{id}")});
 
-    let binding: RoleBinding = serde_json::from_value(json!({
+    let binding: RoleBinding = client::json::from_value(json!({
         "metadata": metadata, "subjects": [user],
         "roleRef": {"apiGroup": group, "kind": "Role", "name": name},
     }))?;

@@ -166,7 +166,7 @@ pub(super) fn restore(
         );
 
         let former = objects.iter().find(|it| it["kind"] == "Namespace");
-        let former = former.and_then(|it| serde_json::from_value(it["metadata"].clone()).ok());
+        let former = former.and_then(|it| client::json::from_value(it["metadata"].clone()).ok());
         let former_store = former.as_ref().map(oci::registry::store_name);
 
         let mut volumes = Vec::new();

@@ -26,12 +26,13 @@ const FINAL_REASONS: [&str; 4] =
 
 /// Returns the URLs of an Ingress, or the public addresses of a Service.
 fn addresses(object: &LiveObject) -> Vec<String> {
-    if let Ok(ingress) = serde_json::from_value::<Ingress>(object.json.clone()) {
+    if let Ok(ingress) = client::json::from_value::<Ingress>(object.json.clone()) {
         let rules = ingress.spec.into_iter().flat_map(|it| it.rules).flatten();
         return rules.filter_map(|rule| Some(format!("https://{}", rule.host?))).collect();
     }
 
-    let Ok(Service { spec: Some(spec), status, .. }) = serde_json::from_value(object.json.clone())
+    let Ok(Service { spec: Some(spec), status, .. }) =
+        client::json::from_value(object.json.clone())
     else {
         return Vec::new();
     };

@@ -1,4 +1,9 @@
 //! The `Object` trait, implemented for the API kinds that components use.
+//!
+//! serde compiles a type's deserializer again for each kind of input, and that of a Pod is half a
+//! megabyte. Decode `k8s-openapi` types with [`json`], which reuses the copy in this crate.
+
+pub mod json;
 
 use k8s_openapi::api::admissionregistration::v1 as admissionregistration;
 use k8s_openapi::api::apps::v1 as apps;
@@ -34,7 +39,7 @@ pub trait Object:
     /// # Errors
     /// If the JSON does not match the type.
     fn read(json: &[u8]) -> serde_json::Result<Self> {
-        serde_json::from_str(as_utf8(json)?)
+        json::from_slice(json)
     }
 
     /// Serializes the object to a JSON value.
@@ -43,18 +48,13 @@ pub trait Object:
     }
 }
 
-/// Validates UTF-8 for the whole input at once, which is faster than per string.
-fn as_utf8(json: &[u8]) -> serde_json::Result<&str> {
-    str::from_utf8(json).map_err(serde::de::Error::custom)
-}
-
 // The deserializer of a type like Pod is large. Explicit impls are compiled once, here; default
 // trait methods would be compiled again in every crate that uses them.
 macro_rules! objects {
     ($($group:ident: $($kind:ident)*;)*) => {
         $($(impl Object for $group::$kind {
             fn read(json: &[u8]) -> serde_json::Result<Self> {
-                serde_json::from_str(as_utf8(json)?)
+                json::from_slice(json)
             }
 
             fn body(&self) -> Value {
