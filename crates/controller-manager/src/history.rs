@@ -156,7 +156,7 @@ mod tests {
     fn a_revision_holds_its_template_as_go_writes_it() {
         let template = json!({"spec": {"containers": [{"name": "c", "image": "i"}]}});
         assert_eq!(
-            template_patch(&serde_json::from_value(template).unwrap()).to_string(),
+            template_patch(&client::json::from_value(template).unwrap()).to_string(),
             r#"{"spec":{"template":{"$patch":"replace","spec":{"containers":[{"image":"i","name":"c"}]}}}}"#
         );
     }

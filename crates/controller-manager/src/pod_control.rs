@@ -384,7 +384,7 @@ mod tests {
         let pod = |namespace: &str, app: &str| -> Pod {
             let labels = json!({"all": "yes", "app": app});
             let metadata = json!({"namespace": namespace, "name": app, "labels": labels});
-            serde_json::from_value(json!({"metadata": metadata})).unwrap()
+            client::json::from_value(json!({"metadata": metadata})).unwrap()
         };
 
         let select = client::InformerSpec::<Pod>::all()
@@ -399,7 +399,7 @@ mod tests {
             (json!({"all": "yes", "app": "web"}), 1),
             (json!({"app": "other"}), 0),
         ] {
-            let required: BTreeMap<String, String> = serde_json::from_value(required).unwrap();
+            let required: BTreeMap<String, String> = client::json::from_value(required).unwrap();
             assert_eq!(candidate_pods(&cache, "a", required.iter()).len(), count, "{required:?}");
         }
     }

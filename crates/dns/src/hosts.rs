@@ -82,7 +82,7 @@ mod tests {
         let names = |name: &str| {
             let addresses = json!([{"type": "InternalIP", "address": "192.0.2.1"}]);
             let node = json!({"metadata": {"name": name}, "status": {"addresses": addresses}});
-            let hosts = node_hosts(&serde_json::from_value(node).unwrap(), "cluster.local");
+            let hosts = node_hosts(&client::json::from_value(node).unwrap(), "cluster.local");
             Vec::from_iter(hosts.into_iter().map(|(name, _)| name))
         };
 

@@ -629,11 +629,11 @@ mod tests {
     use serde_json::{Value, json};
 
     fn service(spec: Value) -> Service {
-        serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap()
+        client::json::from_value(json!({"metadata": {}, "spec": spec})).unwrap()
     }
 
     fn slice(kind: &str, endpoints: Value) -> EndpointSlice {
-        serde_json::from_value(json!({
+        client::json::from_value(json!({
             "metadata": {}, "addressType": kind,
             "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}], "endpoints": endpoints
         }))
@@ -809,7 +809,7 @@ mod tests {
         let mut slice = slice("IPv4", (1..=100).map(endpoint).collect());
         let ports: Value =
             (1..=1000).map(|n| json!({"name": format!("p{n}"), "port": n})).collect();
-        slice.ports = serde_json::from_value(ports).unwrap();
+        slice.ports = client::json::from_value(ports).unwrap();
 
         let records = endpoint_records("web", &[&slice], ServiceKind::Headless);
 

@@ -90,7 +90,7 @@ mod tests {
             {"type": "DiskPressure", "status": "", "reason": "KubeletHasNoDiskPressure"},
             {"type": "Ready", "status": "", "reason": ready_reason},
         ]);
-        serde_json::from_value(json!({"status": {"conditions": conditions}})).unwrap()
+        client::json::from_value(json!({"status": {"conditions": conditions}})).unwrap()
     }
 
     #[test]

@@ -327,7 +327,7 @@ mod tests {
         let resources = serde_json::json!({"limits": {"ephemeral-storage": "1Mi"}});
         let pod =
             serde_json::json!({"spec": {"containers": [{"name": "c", "resources": resources}]}});
-        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pod: Pod = client::json::from_value(pod).unwrap();
 
         for (file, is_counted) in [("etc-hosts", true), ("containers/c/0", true), ("other", false)]
         {

@@ -977,7 +977,7 @@ mod tests {
     use super::*;
 
     fn pod(volumes: Value, mounts: Value) -> Pod {
-        serde_json::from_value(json!({
+        client::json::from_value(json!({
             "metadata": {"name": "web", "namespace": "d", "uid": "u1"},
             "spec": {"volumes": volumes, "containers": [{"name": "c", "volumeMounts": mounts}]},
         }))
@@ -993,13 +993,13 @@ mod tests {
     }
 
     fn sources() -> EnvSources {
-        let map = serde_json::from_value(json!({"data": {"k": "v"}})).unwrap();
+        let map = client::json::from_value(json!({"data": {"k": "v"}})).unwrap();
         EnvSources { config_maps: [("cm".to_owned(), map)].into(), ..EnvSources::default() }
     }
 
     /// Returns sources in which the ConfigMap `cm` has a key `k` of this size.
     fn sources_with_key_of(bytes: usize) -> EnvSources {
-        let map = serde_json::from_value(json!({"data": {"k": "x".repeat(bytes)}})).unwrap();
+        let map = client::json::from_value(json!({"data": {"k": "x".repeat(bytes)}})).unwrap();
         let config_maps = [("cm".to_owned(), map)].into();
         EnvSources { config_maps, referenced_bytes: bytes, ..EnvSources::default() }
     }

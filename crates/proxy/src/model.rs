@@ -712,8 +712,8 @@ mod tests {
         });
 
         ServiceModel::new(
-            &[Arc::new(serde_json::from_value(service).unwrap())],
-            &[Arc::new(serde_json::from_value(slice).unwrap())],
+            &[Arc::new(client::json::from_value(service).unwrap())],
+            &[Arc::new(client::json::from_value(slice).unwrap())],
             LocalNode { node: "n1", zone: Some("z1"), unreachable: &["lost".to_owned()] },
         )
     }
@@ -772,14 +772,14 @@ mod tests {
         });
 
         let slice = |family: &str, address: &str| {
-            Arc::new(serde_json::from_value(json!({
+            Arc::new(client::json::from_value(json!({
                 "metadata": {"name": family, "namespace": "ns", "labels": {"kubernetes.io/service-name": "web"}},
                 "addressType": family, "ports": [{"name": "", "port": 8080}], "endpoints": [{"addresses": [address]}],
             })).unwrap())
         };
 
         let slices = [slice("IPv4", "10.244.0.5"), slice("IPv6", "fd00:244::5")];
-        let service = [Arc::new(serde_json::from_value(service).unwrap())];
+        let service = [Arc::new(client::json::from_value(service).unwrap())];
         let ipv6 = ServiceModel::<Ipv6Addr>::new(&service, &slices, LocalNode::default());
         let own = "fd00:96::9".parse().unwrap();
         let outside = "2001:db8::7".parse().unwrap();
@@ -809,8 +809,8 @@ mod tests {
                 "endpoints": [{"addresses": ["10.0.0.1"], "nodeName": "n1"}],
             });
 
-            let service = Arc::new(serde_json::from_value(service).unwrap());
-            let slice = Arc::new(serde_json::from_value(slice).unwrap());
+            let service = Arc::new(client::json::from_value(service).unwrap());
+            let slice = Arc::new(client::json::from_value(slice).unwrap());
             let local_node = LocalNode { node, ..LocalNode::default() };
             ServiceModel::<Ipv4Addr>::new(&[service], &[slice], local_node).load_balancer_ips.len()
         };
@@ -832,7 +832,7 @@ mod tests {
         });
 
         let model = ServiceModel::new(
-            &[Arc::new(serde_json::from_value(service).unwrap())],
+            &[Arc::new(client::json::from_value(service).unwrap())],
             &[],
             LocalNode::default(),
         );

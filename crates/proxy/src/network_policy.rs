@@ -622,7 +622,7 @@ mod tests {
             let ports =
                 json!([{"name": "web", "containerPort": if name == "a" { 80 } else { 81 }}]);
             pods.push(Arc::new(
-                serde_json::from_value(json!({
+                client::json::from_value(json!({
                     "metadata": {"namespace": namespace, "name": name, "labels": {"pod": name}},
                     "spec": {"nodeName": "n", "containers": [{"name": "c", "ports": ports}]},
                     "status": {"phase": "Running", "podIP": address::<Ipv4Addr>(i + 1), "podIPs": [
@@ -635,12 +635,12 @@ mod tests {
 
         let space = |name: &str| {
             let space = json!({"metadata": {"name": name, "labels": {"ns": name}}});
-            Arc::new(serde_json::from_value(space).unwrap())
+            Arc::new(client::json::from_value(space).unwrap())
         };
 
         let policy = |spec: &Value| {
             let policy = json!({"metadata": {"namespace": "x", "name": "p"}, "spec": spec});
-            Arc::new(serde_json::from_value(policy).unwrap())
+            Arc::new(client::json::from_value(policy).unwrap())
         };
 
         let specs: Vec<_> = specs.iter().map(policy).collect();
@@ -795,7 +795,7 @@ mod tests {
     fn label_index_skips_irrelevant_policies() {
         let metadata = json!({"namespace": "x", "labels": {"a": "1", "b": "2"}});
         let pod = json!({"metadata": metadata, "spec": {"nodeName": "n", "containers": []}});
-        let pods = [Arc::new(serde_json::from_value::<Pod>(pod).unwrap())];
+        let pods = [Arc::new(client::json::from_value::<Pod>(pod).unwrap())];
 
         for (namespace, selector, found) in [
             ("x", json!({}), true),
@@ -806,7 +806,7 @@ mod tests {
         ] {
             let policy =
                 json!({"metadata": {"namespace": namespace}, "spec": {"podSelector": selector}});
-            let under = required_label(&serde_json::from_value(policy).unwrap());
+            let under = required_label(&client::json::from_value(policy).unwrap());
             assert_eq!(index_keys_for_node("n", &pods).contains(&under[0]), found, "{under:?}");
         }
 

@@ -721,7 +721,7 @@ mod tests {
             "spec": {"podCIDR": cidrs.first(), "podCIDRs": cidrs},
             "status": {"addresses": addresses},
         });
-        Arc::new(serde_json::from_value(node).unwrap())
+        Arc::new(client::json::from_value(node).unwrap())
     }
 
     fn link(text: &str) -> IpNet {

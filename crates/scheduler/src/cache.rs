@@ -646,7 +646,7 @@ mod tests {
     fn cache_with_nodes(nodes: usize) -> SchedulerCache {
         let mut cache = SchedulerCache::new(Profiles::default(), Backoff::default());
         for i in 0..nodes {
-            let node: Node = serde_json::from_value(json!({
+            let node: Node = client::json::from_value(json!({
                 "metadata": {"name": format!("n{i}"), "labels": {pod_info::LABEL_HOSTNAME: format!("n{i}")}},
                 "status": {"allocatable": {"cpu": "1", "memory": "1Gi", "pods": "10"}}
             }))
@@ -662,7 +662,7 @@ mod tests {
             "metadata": {"name": name, "namespace": "ns", "labels": {POD_GROUP_LABEL: "g", pod_info::POD_GROUP_MIN_AVAILABLE_LABEL: min_available}},
             "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "1"}}}]}
         });
-        Arc::new(serde_json::from_value(pod).unwrap())
+        Arc::new(client::json::from_value(pod).unwrap())
     }
 
     fn count_scheduled(results: &[ScheduledPod]) -> usize {
@@ -682,7 +682,7 @@ mod tests {
         (spec["priority"], spec["containers"]) = (priority.into(), json!([{"name": "c"}]));
         let pod =
             json!({"metadata": {"name": name, "namespace": "ns", "labels": labels}, "spec": spec});
-        Arc::new(serde_json::from_value(pod).unwrap())
+        Arc::new(client::json::from_value(pod).unwrap())
     }
 
     fn anti_affine_pod(name: &str, priority: i32) -> Arc<Pod> {
@@ -772,7 +772,7 @@ mod tests {
     #[test]
     fn gated_and_foreign_pods_are_not_scheduled() {
         let cache = cache_with_nodes(0);
-        let pod = |spec| serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
+        let pod = |spec| client::json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
         assert!(cache.should_schedule(&pod(json!({"containers": []}))));
 
         let gates = json!({"containers": [], "schedulingGates": [{"name": "g"}]});
@@ -794,7 +794,7 @@ mod tests {
             let mut cache = cache_with_nodes(0);
             for (i, (priority, gated)) in pods.iter().enumerate() {
                 let gates = if *gated { json!([{"name": "g"}]) } else { json!([]) };
-                let pod: Pod = serde_json::from_value(json!({"spec": {"priority": priority, "schedulingGates": gates}})).unwrap();
+                let pod: Pod = client::json::from_value(json!({"spec": {"priority": priority, "schedulingGates": gates}})).unwrap();
                 cache.pod_changed(&Key::new("ns", i.to_string()), None, Some(&Arc::new(pod)));
             }
             let popped = cache.queue.pop_batch(Duration::from_secs(1), pods.len());

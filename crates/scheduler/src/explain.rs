@@ -457,7 +457,7 @@ mod tests {
             ("node-2", "200m", json!({})),
             ("node-3", "4", json!({"taints": taint})),
         ] {
-            let node: Node = serde_json::from_value(json!({
+            let node: Node = client::json::from_value(json!({
                 "metadata": {"name": name},
                 "spec": spec,
                 "status": {"allocatable": {"cpu": cpu, "memory": "1Gi", "pods": "10"}}
@@ -472,7 +472,7 @@ mod tests {
     fn pod(cpu: &str) -> Pod {
         let spec: Value =
             json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]});
-        serde_json::from_value(
+        client::json::from_value(
             json!({"metadata": {"name": "web", "namespace": "ns"}, "spec": spec}),
         )
         .unwrap()
@@ -506,7 +506,7 @@ mod tests {
                 "Last scheduling attempt: too few",
             ),
         ] {
-            let explanation = explain_pod(&serde_json::from_value(pod).unwrap(), &mut snapshot());
+            let explanation = explain_pod(&client::json::from_value(pod).unwrap(), &mut snapshot());
             assert!(
                 explanation.message.contains(expected)
                     && explanation.to_string().contains(expected),

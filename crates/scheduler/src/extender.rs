@@ -433,7 +433,7 @@ mod tests {
         let response = json!({"NodeNameToMetaVictims": {
             "a": {"Pods": [{"UID": "2"}], "NumPDBViolations": 2}, "b": {"Pods": [{"UID": "3"}]},
         }});
-        serde_json::from_value::<ExtenderPreemptionResult>(response)
+        client::json::from_value::<ExtenderPreemptionResult>(response)
             .unwrap()
             .apply(&mut candidates);
         assert_eq!(candidates, [candidate("b", &["3"], 0), candidate("a", &["2"], 2)]);

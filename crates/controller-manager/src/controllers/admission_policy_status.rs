@@ -219,7 +219,7 @@ mod tests {
             ],
         });
 
-        let spec = serde_json::from_value(spec).unwrap();
+        let spec = client::json::from_value(spec).unwrap();
         let served = |names: [&str; 4]| {
             let [group, version, kind, plural] = names.map(str::to_owned);
             ServedKind { group, version, kind, plural }

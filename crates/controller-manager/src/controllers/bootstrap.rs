@@ -273,7 +273,7 @@ mod tests {
                     data[format!("{SIGNATURE_PREFIX}{id}")] = json!("stale");
                 }
             }
-            let mut cluster_info: ConfigMap = serde_json::from_value(json!({"data": data})).unwrap();
+            let mut cluster_info: ConfigMap = client::json::from_value(json!({"data": data})).unwrap();
             let plan = |cluster_info: &ConfigMap| BootstrapSigner::reconcile(&(Arc::new(cluster_info.clone()), tokens.clone()), now());
             for action in plan(&cluster_info).actions {
                 let client::plan::Op::Patch { patch: client::Patch::Merge(data_patch), .. } = action.op else { panic!("a merge") };

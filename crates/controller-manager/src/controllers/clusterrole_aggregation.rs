@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     fn role(value: serde_json::Value) -> Arc<ClusterRole> {
-        Arc::new(serde_json::from_value(value).unwrap())
+        Arc::new(client::json::from_value(value).unwrap())
     }
 
     #[test]

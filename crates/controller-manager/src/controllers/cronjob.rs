@@ -380,7 +380,7 @@ mod tests {
         }
 
         let now = "2026-01-01T00:00:30Z".parse().unwrap();
-        Cluster { cron_job: serde_json::from_value(cron_job).unwrap(), jobs: Vec::new(), now }
+        Cluster { cron_job: client::json::from_value(cron_job).unwrap(), jobs: Vec::new(), now }
     }
 
     impl Cluster {
@@ -402,7 +402,7 @@ mod tests {
             for action in plan.actions {
                 match action.op {
                     Op::Create { body, .. } => {
-                        let mut job: Job = serde_json::from_value(body.as_ref().clone()).unwrap();
+                        let mut job: Job = client::json::from_value(body.as_ref().clone()).unwrap();
                         job.metadata.uid.clone_from(&job.metadata.name);
                         self.jobs.push(Arc::new(job));
                     }
@@ -411,7 +411,7 @@ mod tests {
                     }
                     Op::Status { patch, .. } => {
                         self.cron_job.status =
-                            serde_json::from_value(patch["status"].clone()).unwrap();
+                            client::json::from_value(patch["status"].clone()).unwrap();
                     }
                     _ => {}
                 }
@@ -422,7 +422,7 @@ mod tests {
 
         fn finish(&mut self) {
             for job in &mut self.jobs {
-                Arc::make_mut(job).status = serde_json::from_value(json!({
+                Arc::make_mut(job).status = client::json::from_value(json!({
                     "completionTime": "2026-01-01T00:01:05Z",
                     "conditions": [{"type": "Complete", "status": "True"}]
                 }))
@@ -472,7 +472,7 @@ mod tests {
     fn manual_job_does_not_block_schedule() {
         let mut cluster = cluster(json!({"concurrencyPolicy": "Forbid"}));
         let job = json!({"metadata": {"name": "by-hand", "namespace": "ns", "uid": "h"}});
-        cluster.jobs.push(Arc::new(serde_json::from_value(job).unwrap()));
+        cluster.jobs.push(Arc::new(client::json::from_value(job).unwrap()));
         let (actions, jobs) = cluster.advance(30);
         assert_eq!((actions[0].as_str(), jobs), ("event c UnexpectedJob", 2));
     }

@@ -455,7 +455,7 @@ mod tests {
                 "username": "system:node:node1"},
             "status": {"conditions": conditions},
         });
-        Arc::new(serde_json::from_value(request).unwrap())
+        Arc::new(client::json::from_value(request).unwrap())
     }
 
     fn planned(request: Arc<CertificateSigningRequest>, at: &str) -> Plan {

@@ -200,7 +200,7 @@ mod tests {
                 "tolerations": tolerations}]}}}});
 
         let slice = |generation: i64, taints: &Value| -> ResourceSlice {
-            serde_json::from_value(
+            client::json::from_value(
                 json!({"metadata": {"name": format!("s{generation}")}, "spec": {"driver": "d",
                 "pool": {"name": "n", "generation": generation, "resourceSliceCount": 1},
                 "devices": [{"name": "gpu-0", "taints": taints}]}}),
@@ -210,10 +210,10 @@ mod tests {
 
         let old = json!([{"key": "old", "effect": "NoExecute"}]);
         let cache = Cache::fake()
-            .with_objects::<Pod>(InformerSpec::all(), vec![serde_json::from_value(pod).unwrap()])
+            .with_objects::<Pod>(InformerSpec::all(), vec![client::json::from_value(pod).unwrap()])
             .with_objects::<ResourceClaim>(
                 InformerSpec::all(),
-                vec![serde_json::from_value(claim).unwrap()],
+                vec![client::json::from_value(claim).unwrap()],
             )
             .with_objects(
                 InformerSpec::all().index("pool", index_by_pool),

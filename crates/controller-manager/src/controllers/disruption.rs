@@ -353,7 +353,7 @@ mod tests {
     fn pod(name: &str, ready: bool) -> Arc<Pod> {
         let ready = if ready { "True" } else { "False" };
         Arc::new(
-            serde_json::from_value(json!({
+            client::json::from_value(json!({
                 "metadata": {"name": name, "namespace": "ns", "labels": {"app": "web"}},
                 "status": {"conditions": [{"type": "Ready", "status": ready}]}
             }))
@@ -363,7 +363,7 @@ mod tests {
 
     fn new_pdb(spec: Value, status: Value) -> Arc<PodDisruptionBudget> {
         let pdb = json!({"metadata": {"name": "b", "namespace": "ns", "generation": 1}, "spec": spec, "status": status});
-        Arc::new(serde_json::from_value(pdb).unwrap())
+        Arc::new(client::json::from_value(pdb).unwrap())
     }
 
     /// Returns the expected, desired, healthy and allowed counts.

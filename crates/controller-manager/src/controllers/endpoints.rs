@@ -412,8 +412,8 @@ mod tests {
 
         let pods: Vec<Value> = (0..pods).map(pod).collect();
         let state = EndpointsState {
-            service: serde_json::from_value(service).unwrap(),
-            pods: serde_json::from_value(json!(pods)).unwrap(),
+            service: client::json::from_value(service).unwrap(),
+            pods: client::json::from_value(json!(pods)).unwrap(),
             endpoints: None,
         };
         EndpointController::reconcile(&state, Timestamp::UNIX_EPOCH)
@@ -422,7 +422,7 @@ mod tests {
     fn created_endpoints(plan: &Plan) -> Endpoints {
         match &plan.actions[0].op {
             client::plan::Op::Create { body, .. } => {
-                serde_json::from_value(body.as_ref().clone()).unwrap()
+                client::json::from_value(body.as_ref().clone()).unwrap()
             }
             other => panic!("{other:?}"),
         }
@@ -441,13 +441,13 @@ mod tests {
     fn trigger_time_is_earliest_unpublished_change() {
         let time = |s: i64| format!("2026-01-01T00:00:{s:02}Z");
         let pod = |name: &str, ready: &str, since: i64| -> Pod {
-            serde_json::from_value(json!({"metadata": {"uid": name}, "status": {"conditions": [
+            client::json::from_value(json!({"metadata": {"uid": name}, "status": {"conditions": [
                 {"type": "Ready", "status": ready, "lastTransitionTime": time(since)}]}}))
             .unwrap()
         };
 
         let service = json!({"metadata": {"creationTimestamp": time(5)}});
-        let service: Service = serde_json::from_value(service).unwrap();
+        let service: Service = client::json::from_value(service).unwrap();
         let pods = [pod("a", "True", 10), pod("b", "True", 30), pod("c", "False", 20)];
         let readiness = || pods.iter().map(|pod| (pod, is_ready(pod)));
         assert_eq!(last_change_trigger_time(&service, None, readiness()), Some(time(5)));
@@ -476,8 +476,8 @@ mod tests {
         };
 
         let observe = |manager: &str, services: usize| {
-            let endpoints: Endpoints = serde_json::from_value(object(manager)).unwrap();
-            let service: Service = serde_json::from_value(object("")).unwrap();
+            let endpoints: Endpoints = client::json::from_value(object(manager)).unwrap();
+            let service: Service = client::json::from_value(object("")).unwrap();
             let cache = Cache::fake()
                 .with_objects::<Endpoints>(client::InformerSpec::all(), vec![endpoints])
                 .with_objects::<Service>(client::InformerSpec::all(), vec![service; services]);

@@ -605,7 +605,7 @@ mod tests {
             "spec": {"taints": taints},
             "status": {"conditions": [{"type": "Ready", "status": ready}]}
         });
-        Arc::new(serde_json::from_value(node).unwrap())
+        Arc::new(client::json::from_value(node).unwrap())
     }
 
     fn zones(nodes: &[Arc<Node>]) -> ZoneStates {

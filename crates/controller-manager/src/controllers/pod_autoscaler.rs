@@ -694,7 +694,7 @@ mod tests {
     #[test]
     fn tolerance_is_configurable_per_direction() {
         let behavior = serde_json::json!({"scaleUp": {"tolerance": "500m"}});
-        let behavior = serde_json::from_value(behavior).unwrap();
+        let behavior = client::json::from_value(behavior).unwrap();
         let tolerance = tolerance(&HorizontalPodAutoscalerSpec { behavior, ..Default::default() });
         let proposed = [80, 95, 140, 160].map(|value| {
             replica_calculator::replicas_for_average_value(value, 1, 100, tolerance).replicas

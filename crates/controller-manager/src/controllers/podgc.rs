@@ -221,7 +221,7 @@ mod tests {
         rows.as_array()
             .unwrap()
             .iter()
-            .map(|row| serde_json::from_value(pod(row)).unwrap())
+            .map(|row| client::json::from_value(pod(row)).unwrap())
             .collect()
     }
 
@@ -256,7 +256,7 @@ mod tests {
         let node = json!({"metadata": {"name": "out"},
             "spec": {"taints": [{"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"}]},
             "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
-        let nodes: Vec<Arc<Node>> = vec![serde_json::from_value(node).unwrap()];
+        let nodes: Vec<Arc<Node>> = vec![client::json::from_value(node).unwrap()];
 
         let pods = pods(json!([
             ["a", "lost", "Running", T, null],

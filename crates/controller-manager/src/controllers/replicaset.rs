@@ -350,7 +350,7 @@ mod tests {
     use super::*;
 
     fn set(replicas: i32) -> ReplicaSet {
-        serde_json::from_value(json!({
+        client::json::from_value(json!({
             "metadata": {"name": "web", "namespace": "ns", "uid": "u"},
             "spec": {
                 "replicas": replicas,
@@ -363,7 +363,7 @@ mod tests {
 
     fn pod(name: &str, phase: &str) -> Arc<Pod> {
         Arc::new(
-            serde_json::from_value(json!({
+            client::json::from_value(json!({
                 "metadata": {"name": name, "namespace": "ns", "uid": name, "labels": {"app": "web"}},
                 "status": {"phase": phase}
             }))
@@ -452,7 +452,7 @@ mod tests {
             (&json!("exceeded quota"), &json!(1))
         );
 
-        set.status = serde_json::from_value(reported).unwrap();
+        set.status = client::json::from_value(reported).unwrap();
         assert!(fail(&set, one()).is_empty(), "the condition should be written only once");
         assert!(fail(&set, vec![pod("a", "Running"), pod("b", "Running")]).is_empty());
 
@@ -469,7 +469,7 @@ mod tests {
             "spec": {"replicas": 2, "selector": {"app": "web"}, "template": {"metadata": {"labels": {"app": "web"}}}}
         });
 
-        let controller = Arc::new(serde_json::from_value(rc).unwrap());
+        let controller = Arc::new(client::json::from_value(rc).unwrap());
         let owned = vec![pod("a", "Running")];
         let state = ReplicationControllerState { controller, owned, orphans: Vec::new() };
         let plan = ReplicationManager::reconcile(&state, Timestamp::UNIX_EPOCH);

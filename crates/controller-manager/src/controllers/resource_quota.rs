@@ -218,7 +218,7 @@ mod tests {
         #[test]
         fn one_write_corrects_any_status(pods in 0..9_usize, reported in 0..9_usize) {
             let quota = serde_json::json!({"spec": {"hard": {"pods": "5"}}, "status": {"used": {"pods": reported.to_string()}}});
-            let mut quota: ResourceQuota = serde_json::from_value(quota).unwrap();
+            let mut quota: ResourceQuota = client::json::from_value(quota).unwrap();
             let listed = [("", "pods", vec![Object { json: "{}".into(), ..Object::default() }; pods])];
             quota.status = calculate_status(&quota, &listed);
             assert_eq!(serde_json::json!(quota.status)["used"]["pods"], pods.to_string());

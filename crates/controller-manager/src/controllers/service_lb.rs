@@ -497,7 +497,7 @@ mod tests {
         for (key, value) in more.as_object().into_iter().flatten() {
             service["spec"][key] = value.clone();
         }
-        Arc::new(serde_json::from_value(service).unwrap())
+        Arc::new(client::json::from_value(service).unwrap())
     }
 
     fn node(name: &str, ready: &str, labels: Value) -> Arc<Node> {
@@ -507,7 +507,7 @@ mod tests {
                 "addresses": [{"type": "InternalIP", "address": format!("10.0.0.{name}")},
                     {"type": "InternalIP", "address": format!("2001:db8::{name}")}]},
         });
-        Arc::new(serde_json::from_value(node).unwrap())
+        Arc::new(client::json::from_value(node).unwrap())
     }
 
     #[test]
@@ -539,7 +539,7 @@ mod tests {
 
         let mut previous = (*b).clone();
         let status = json!({"loadBalancer": {"ingress": [{"ip": "1.2.3.4"}]}});
-        previous.status = serde_json::from_value(status).unwrap();
+        previous.status = client::json::from_value(status).unwrap();
 
         let all = [a.clone(), Arc::new(previous)];
         assert_eq!([&all[0], &all[1]].map(|s| has_port_conflict(s, &all)), [true, false]);
@@ -559,7 +559,7 @@ mod tests {
         let cache = Cache::fake()
             .with_objects::<EndpointSlice>(
                 client::InformerSpec::all(),
-                serde_json::from_value(slices).unwrap(),
+                client::json::from_value(slices).unwrap(),
             )
             .with_objects::<Node>(client::InformerSpec::all(), nodes.into())
             .with_objects::<Service>(
@@ -581,7 +581,7 @@ mod tests {
         let node_names = |uid: &str, more: Value, ip: Option<&str>| {
             let mut service = (*service(uid, more)).clone();
             let status = json!({"loadBalancer": {"ingress": ip.map(|ip| vec![json!({"ip": ip})])}});
-            service.status = serde_json::from_value(status).unwrap();
+            service.status = client::json::from_value(status).unwrap();
             Arc::new(service)
         };
 
@@ -635,7 +635,7 @@ mod tests {
         };
         let mut first = with_key(service("a", json!({})), "ns", "dns");
         first.status =
-            serde_json::from_value(json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.12"}]}}))
+            client::json::from_value(json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.12"}]}}))
                 .unwrap();
 
         for (namespace, key, protocol, requested, is_shared) in [
@@ -714,7 +714,7 @@ mod tests {
 
         let mut previous = (*service("a", json!({"type": "ClusterIP"}))).clone();
         previous.status =
-            serde_json::from_value(json!({"loadBalancer": {"ingress": [{"ip": "1.2.3.4"}]}}))
+            client::json::from_value(json!({"loadBalancer": {"ingress": [{"ip": "1.2.3.4"}]}}))
                 .unwrap();
         assert!(state(Arc::new(previous), &[]).contains("Null"));
     }

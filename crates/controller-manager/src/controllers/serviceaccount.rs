@@ -134,7 +134,7 @@ mod tests {
         let plan = |existing: Option<&str>| {
             let config_map = existing.map(|ca| json!({"metadata": {"namespace": "ns", "name": ROOT_CA_CONFIG_MAP}, "data": {"ca.crt": ca}}));
             let config_map = config_map.map(|config_map| {
-                Arc::new(serde_json::from_value::<ConfigMap>(config_map).unwrap())
+                Arc::new(client::json::from_value::<ConfigMap>(config_map).unwrap())
             });
             actions(RootCaPublisher::reconcile(
                 &RootCaState {

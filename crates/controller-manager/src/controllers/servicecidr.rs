@@ -167,7 +167,7 @@ mod tests {
         for (key, value) in more.as_object().into_iter().flatten() {
             service_cidrs[key] = value.clone();
         }
-        Arc::new(serde_json::from_value(service_cidrs).unwrap())
+        Arc::new(client::json::from_value(service_cidrs).unwrap())
     }
 
     fn plan(cidr: &Arc<ServiceCIDR>, in_use: bool) -> String {

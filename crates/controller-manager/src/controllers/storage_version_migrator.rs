@@ -304,7 +304,7 @@ mod tests {
         let versions = json!([{"name": "v1", "storage": false}, {"name": "v2", "storage": true}]);
         let crd = json!({"metadata": {"resourceVersion": "7"}, "spec": {"versions": versions}});
         let migrations =
-            patches(&json!({}), &Progress::Rewritten(serde_json::from_value(crd).unwrap()));
+            patches(&json!({}), &Progress::Rewritten(client::json::from_value(crd).unwrap()));
 
         assert_eq!(
             migrations[0],

@@ -168,10 +168,10 @@ mod tests {
         let toleration = json!({"key": "gone", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300});
         let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"},
             "spec": {"nodeName": "n", "containers": [], "tolerations": [toleration]}});
-        let node: Arc<Node> = serde_json::from_value(node).unwrap();
+        let node: Arc<Node> = client::json::from_value(node).unwrap();
         let taints = timed_no_execute_taints(&Cache::fake(), &node);
 
-        TaintEvictionState { pod: serde_json::from_value(pod).unwrap(), node, taints }
+        TaintEvictionState { pod: client::json::from_value(pod).unwrap(), node, taints }
     }
 
     #[test]
@@ -195,10 +195,10 @@ mod tests {
             let pod = json!({"metadata": {"ownerReferences": [reference]},
                 "spec": {"containers": [], "volumes": volumes, "tolerations": [toleration]}});
 
-            let node: Arc<Node> = serde_json::from_value(node).unwrap();
+            let node: Arc<Node> = client::json::from_value(node).unwrap();
             let taints = timed_no_execute_taints(&Cache::fake(), &node);
             let state =
-                TaintEvictionState { pod: serde_json::from_value(pod).unwrap(), node, taints };
+                TaintEvictionState { pod: client::json::from_value(pod).unwrap(), node, taints };
 
             let plan = TaintEvictionController::reconcile(&state, Timestamp::UNIX_EPOCH);
             assert_eq!(!plan.actions.is_empty(), is_evicted, "{reason} {owner} {seconds:?}");

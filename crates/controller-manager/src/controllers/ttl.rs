@@ -109,7 +109,7 @@ mod tests {
     fn node_is_annotated_once() {
         let plan = |annotations: serde_json::Value| {
             let node = json!({"metadata": {"name": "n", "annotations": annotations}});
-            let node = Arc::new(serde_json::from_value(node).unwrap());
+            let node = Arc::new(client::json::from_value(node).unwrap());
             let plan =
                 TtlController::reconcile(&NodeTtlState { node, ttl_s: 15 }, Timestamp::UNIX_EPOCH);
             plan.actions.iter().map(ToString::to_string).collect::<Vec<_>>()
@@ -121,7 +121,7 @@ mod tests {
         // A new node is not annotated yet.
         let node = json!({"metadata": {"name": "n", "creationTimestamp": "1970-01-01T00:00:00Z"}});
         let state =
-            NodeTtlState { node: Arc::new(serde_json::from_value(node).unwrap()), ttl_s: 15 };
+            NodeTtlState { node: Arc::new(client::json::from_value(node).unwrap()), ttl_s: 15 };
         let plan =
             |second| TtlController::reconcile(&state, Timestamp::from_second(second).unwrap());
 

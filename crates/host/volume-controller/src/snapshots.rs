@@ -496,9 +496,9 @@ mod tests {
             (deleted_content.clone(), "Delete", "u", None, Some(DeleteData)),
         ] {
             let content = json!({"metadata": metadata, "spec": {"deletionPolicy": policy, "volumeSnapshotRef": {"uid": uid}}});
-            let parsed = serde_json::from_value(content.clone()).unwrap();
+            let parsed = client::json::from_value(content.clone()).unwrap();
             let snapshot =
-                snapshot.map(|it| serde_json::from_value(json!({"metadata": it})).unwrap());
+                snapshot.map(|it| client::json::from_value(json!({"metadata": it})).unwrap());
             assert_eq!(next_step(&parsed, snapshot.as_ref()), expected, "{content} {snapshot:?}");
         }
     }

@@ -143,7 +143,7 @@ mod tests {
                 },
                 "spec": {"local": {"path": "/v/pvc-1"}, "claimRef": {"namespace": "shop", "name": "db"}},
             });
-            let volume = Volume::new(&serde_json::from_value(volume).unwrap()).unwrap();
+            let volume = Volume::new(&client::json::from_value(volume).unwrap()).unwrap();
             let mut config = BackupConfig::default();
             config.s3.url = bucket.to_owned();
 

@@ -105,7 +105,9 @@ mod tests {
                 "annotations": {DEFAULT_ANNOTATION: is_default},
                 "labels": {MANAGED_BY_LABEL: manager},
             });
-            Arc::new(serde_json::from_value::<IngressClass>(json!({"metadata": metadata})).unwrap())
+            Arc::new(
+                client::json::from_value::<IngressClass>(json!({"metadata": metadata})).unwrap(),
+            )
         };
         let nginx = |is_default| class("nginx", is_default, "Helm");
 

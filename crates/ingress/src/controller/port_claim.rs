@@ -304,9 +304,9 @@ mod tests {
         let api = FakeApi::new();
         api.put("discovery.k8s.io", "endpointslices", claim.clone());
         pods.iter().for_each(|pod| api.put("", "pods", pod.clone()));
-        let slices = serde_json::from_value(json!([claim, api_servers])).unwrap();
-        let services = serde_json::from_value(json!(services)).unwrap();
-        let nodes = serde_json::from_value(json!([
+        let slices = client::json::from_value(json!([claim, api_servers])).unwrap();
+        let services = client::json::from_value(json!(services)).unwrap();
+        let nodes = client::json::from_value(json!([
             {"metadata": {"name": "restarting", "labels": {CONTROL_PLANE_LABEL: ""}},
              "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.2"}]}},
             {"metadata": {"name": "worker"},

@@ -66,7 +66,7 @@ mod tests {
 
         let class = |name: &str, controller: &str| {
             let class = json!({"metadata": {"name": name}, "spec": {"controller": controller}});
-            Arc::new(serde_json::from_value::<IngressClass>(class).unwrap())
+            Arc::new(client::json::from_value::<IngressClass>(class).unwrap())
         };
 
         let classes = [class("mine", CONTROLLER), class("internal", NGINX_CONTROLLER)];
@@ -79,7 +79,7 @@ mod tests {
             (json!({CLASS_ANNOTATION: CLASS}), json!({}), BuiltIn),
         ] {
             let ingress = json!({"metadata": {"annotations": annotations}, "spec": spec});
-            let parsed: Ingress = serde_json::from_value(ingress.clone()).unwrap();
+            let parsed: Ingress = client::json::from_value(ingress.clone()).unwrap();
             assert_eq!(RequestedController::of(&parsed, &classes), requested, "{ingress}");
         }
     }

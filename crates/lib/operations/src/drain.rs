@@ -300,7 +300,7 @@ mod tests {
     fn pod(metadata: serde_json::Value, phase: &str) -> Pod {
         let spec = json!({"containers": [], "volumes": [{"name": "v", "emptyDir": {}}]});
         let pod = json!({"metadata": metadata, "spec": spec, "status": {"phase": phase}});
-        serde_json::from_value(pod).unwrap()
+        client::json::from_value(pod).unwrap()
     }
 
     fn owned_by(kind: &str) -> Pod {

@@ -322,7 +322,7 @@ mod tests {
             "status": {"currentHealthy": healthy, "desiredHealthy": desired,
                 "disruptionsAllowed": (healthy - desired).max(0)},
         });
-        SimulatedPdb::new(serde_json::from_value(pdb).unwrap()).unwrap()
+        SimulatedPdb::new(client::json::from_value(pdb).unwrap()).unwrap()
     }
 
     /// Plans the eviction of one pod per word of `pods`, and returns one word per pod.
@@ -340,7 +340,7 @@ mod tests {
                 _ => Outcome::Moved { node: "other".to_owned(), victims: Vec::new() },
             };
 
-            let plan = plan_pod(&serde_json::from_value(pod).unwrap(), outcome, pdbs, &options);
+            let plan = plan_pod(&client::json::from_value(pod).unwrap(), outcome, pdbs, &options);
             match (plan.blockers.as_slice(), plan.delayed_by) {
                 ([], None) => "evicted",
                 ([], Some(_)) => "delayed",

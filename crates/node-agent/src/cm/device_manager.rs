@@ -463,7 +463,7 @@ mod tests {
             json!({"containerName": "c", "requestName": "r", "resourceName": "example.com/toy"});
         let claim = json!({"resourceClaimName": "claim", "requestMappings": [mapping]});
         let pod = json!({"status": {"extendedResourceClaimStatus": claim}});
-        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pod: Pod = client::json::from_value(pod).unwrap();
 
         assert!(devices.devices_for_pod(&pod).is_empty());
         assert_eq!(devices.devices_for_pod(&Pod::default()).len(), 1);
@@ -487,7 +487,7 @@ mod tests {
             json!({"c": {"devices": {"example.com/toy": ["a", "lost"]}}, "d": {"cpus": [1]}});
         let health = || {
             let status = devices
-                .allocated_resources_status(serde_json::from_value(assigned.clone()).unwrap());
+                .allocated_resources_status(client::json::from_value(assigned.clone()).unwrap());
             assert_eq!(status.keys().collect::<Vec<_>>(), ["c"]);
 
             let each = status["c"][0].resources.iter().flatten();

@@ -487,7 +487,7 @@ mod tests {
             memory: [(0, memory.clone()), (1, memory)].into(),
             static_cpu_policy: true,
             static_memory_policy: true,
-            policy: serde_json::from_value(policy.into()).unwrap(),
+            policy: client::json::from_value(policy.into()).unwrap(),
             ..ResourceTopology::default()
         }
     }
@@ -504,7 +504,7 @@ mod tests {
 
         let spec =
             json!({"initContainers": containers("i", init), "containers": containers("a", apps)});
-        serde_json::from_value(json!({"metadata": {"uid": "u"}, "spec": spec})).unwrap()
+        client::json::from_value(json!({"metadata": {"uid": "u"}, "spec": spec})).unwrap()
     }
 
     /// Allocates a pod and formats the result as `name=cpus@memory nodes:devices`.

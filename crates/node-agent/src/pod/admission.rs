@@ -475,7 +475,7 @@ mod tests {
 
     fn pod(name: &str, spec: Value) -> Pod {
         let metadata = json!({"name": name, "uid": name});
-        serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+        client::json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
     }
 
     fn pod_requesting(name: &str, cpu: &str) -> Pod {
@@ -498,7 +498,7 @@ mod tests {
                 "containerStatuses": [{"name": "c", "resources": {"requests": {"cpu": "100m"}}}],
                 "conditions": [{"type": "PodResizePending", "lastTransitionTime": since}],
             });
-            Arc::new(Pod { status: serde_json::from_value(status).unwrap(), ..pod })
+            Arc::new(Pod { status: client::json::from_value(status).unwrap(), ..pod })
         };
 
         for (pods, expected) in [
@@ -574,7 +574,7 @@ mod tests {
         assert_eq!(reason(&with_port("b", "10.0.0.1", "UDP"), None), None);
 
         let node_object = |taints: Value| -> Node {
-            serde_json::from_value(json!({"metadata": {"name": "n"}, "spec": {"taints": taints}}))
+            client::json::from_value(json!({"metadata": {"name": "n"}, "spec": {"taints": taints}}))
                 .unwrap()
         };
 
@@ -647,7 +647,7 @@ mod tests {
             json!({"containerStatuses": [{"name": "c", "image": "", "imageID": "", "ready": true,
                 "restartCount": 0, "state": state, "resources": resources}]})
         };
-        pod.status = serde_json::from_value(status("1")).unwrap();
+        pod.status = client::json::from_value(status("1")).unwrap();
 
         assert_eq!(
             with_allocated_resources(&pod),
@@ -655,7 +655,7 @@ mod tests {
             "equal quantities in different notation are not a resize"
         );
 
-        pod.status = serde_json::from_value(status("2")).unwrap();
+        pod.status = client::json::from_value(status("2")).unwrap();
         assert_eq!(standard_requests(&with_allocated_resources(&pod).unwrap())[0], 2000);
     }
 }

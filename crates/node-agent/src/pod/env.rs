@@ -490,7 +490,7 @@ mod tests {
     use super::*;
 
     fn pod(container: Value) -> Pod {
-        serde_json::from_value(json!({
+        client::json::from_value(json!({
             "metadata": {"name": "web", "namespace": "shop", "uid": "u",
                 "labels": {"app": "web", "a": "b"}},
             "spec": {"nodeName": "n1", "containers": [container]},
@@ -520,18 +520,18 @@ mod tests {
     }
 
     fn sources() -> EnvSources {
-        let map: ConfigMap = serde_json::from_value(json!({
+        let map: ConfigMap = client::json::from_value(json!({
             "metadata": {"name": "cm"}, "data": {"greeting": "hi", "b=c": "bad name"}}))
         .unwrap();
         let secret: Secret =
-            serde_json::from_value(json!({"metadata": {"name": "s"}, "data": {"k": "cHc="}}))
+            client::json::from_value(json!({"metadata": {"name": "s"}, "data": {"k": "cHc="}}))
                 .unwrap();
 
         let service = |ns: &str, name: &str, ip: &str| -> Arc<Service> {
             let ports = json!([{"name": "web-port", "port": 80}, {"port": 53, "protocol": "UDP"}]);
             let spec = json!({"clusterIP": ip, "ports": ports});
             let meta = json!({"name": name, "namespace": ns});
-            Arc::new(serde_json::from_value(json!({"metadata": meta, "spec": spec})).unwrap())
+            Arc::new(client::json::from_value(json!({"metadata": meta, "spec": spec})).unwrap())
         };
 
         EnvSources {
@@ -656,7 +656,7 @@ mod tests {
         resource_field_value(
             pod,
             current_container,
-            &serde_json::from_value(selector).unwrap(),
+            &client::json::from_value(selector).unwrap(),
             &node(),
         )
         .unwrap()
@@ -670,7 +670,7 @@ mod tests {
         spec.containers = vec![container.clone(); copies];
 
         let mut sources = sources();
-        let big = serde_json::from_value(json!({"data": {"k": "x".repeat(100_000)}})).unwrap();
+        let big = client::json::from_value(json!({"data": {"k": "x".repeat(100_000)}})).unwrap();
         sources.config_maps.insert("big".to_owned(), big);
         sources.files.insert(("v".to_owned(), "f".to_owned()), "#\n".repeat(500_000));
 

@@ -259,7 +259,7 @@ mod tests {
 
     fn pod(name: &str, spec: Value) -> Pod {
         let metadata = json!({"name": name, "uid": name});
-        serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+        client::json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
     }
 
     fn usage_of(memory: i64, disk: i64, volume: i64) -> PodUsage {
@@ -275,7 +275,7 @@ mod tests {
         let with_uid = |uid: &str| -> Pod {
             let annotations = json!({"kubernetes.io/config.source": "file"});
             let pod = json!({"metadata": {"uid": uid, "annotations": annotations}});
-            serde_json::from_value(pod).unwrap()
+            client::json::from_value(pod).unwrap()
         };
 
         assert!(!is_critical(&with_uid("0b5c3f0e-6f0e-4d0a-9d55-3c1f6a7e8b90")));

@@ -241,7 +241,7 @@ mod tests {
 
     fn check(containers: Value, volumes: Value) -> Result<(), String> {
         let spec = json!({"containers": containers, "volumes": volumes});
-        check_spec(&serde_json::from_value(spec).unwrap()).map_err(|error| error.to_string())
+        check_spec(&client::json::from_value(spec).unwrap()).map_err(|error| error.to_string())
     }
 
     #[test]

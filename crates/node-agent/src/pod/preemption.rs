@@ -141,7 +141,7 @@ mod tests {
         let containers = json!([{"name": "c", "resources": resources}]);
         let metadata = json!({"name": name, "uid": name});
         let spec = json!({"containers": containers, "priority": priority});
-        Arc::new(serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
+        Arc::new(client::json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
     }
 
     #[test]

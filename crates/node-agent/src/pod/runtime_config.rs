@@ -790,7 +790,7 @@ mod tests {
             (json!({"containers": [], "shareProcessNamespace": true}), true),
             (json!({"containers": [], "hostPID": true}), true),
         ] {
-            let pod = pod(serde_json::from_value(spec.clone()).unwrap());
+            let pod = pod(client::json::from_value(spec.clone()).unwrap());
             let profile = sandbox_config(&pod, &NodeInfo::default(), 0).security.seccomp;
             assert_eq!(profile == ConfinementProfile::RuntimeDefault, want, "{spec}");
         }
@@ -810,7 +810,7 @@ mod tests {
         ] {
             let containers = json!([{"name": "c", "securityContext": container_context}]);
             let spec = json!({"securityContext": pod_context, "containers": containers});
-            let spec: PodSpec = serde_json::from_value(spec).unwrap();
+            let spec: PodSpec = client::json::from_value(spec).unwrap();
             let pod = pod(spec.clone());
             let node = NodeInfo { seccomp_default, ..node() };
 
@@ -830,7 +830,7 @@ mod tests {
             }}],
         });
 
-        let spec: PodSpec = serde_json::from_value(spec).unwrap();
+        let spec: PodSpec = client::json::from_value(spec).unwrap();
         let security_at = |at: usize| {
             effective_security(
                 &pod(spec.clone()),

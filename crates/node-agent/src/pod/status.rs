@@ -364,7 +364,7 @@ mod tests {
     }
 
     fn pod(spec: Value) -> Pod {
-        serde_json::from_value(json!({
+        client::json::from_value(json!({
             "metadata": {"name": "web", "namespace": "d", "uid": "u", "generation": 3},
             "spec": spec,
         }))
@@ -764,7 +764,7 @@ mod tests {
     fn container_user_is_reported() {
         let mut run = instance("c", 0, RuntimeState::Running, 0);
         let user = json!({"uid": 7, "gid": 8});
-        run.user = serde_json::from_value(user.clone()).unwrap();
+        run.user = client::json::from_value(user.clone()).unwrap();
 
         let status = json!(status_of(
             &single_container_pod("Always"),

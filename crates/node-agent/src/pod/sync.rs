@@ -853,7 +853,7 @@ mod tests {
         let mut pod = pod(&[], &["x", "y"], "Never");
         let codes = serde_json::json!([{"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}}]);
         let x = &mut pod.spec.as_mut().unwrap().containers[0];
-        x.restart_policy_rules = serde_json::from_value(codes).unwrap();
+        x.restart_policy_rules = client::json::from_value(codes).unwrap();
 
         let pod_state = PodState::default();
         let ended = |code| {
@@ -873,7 +873,7 @@ mod tests {
         let mut pod = pod(&[], &["x"], "Always");
         let resources = serde_json::json!({"limits": {"cpu": "1"}});
         let x = &mut pod.spec.as_mut().unwrap().containers[0];
-        x.resources = serde_json::from_value(resources).unwrap();
+        x.resources = client::json::from_value(resources).unwrap();
 
         let mut x = new_instance("x", RuntimeState::Running, 0, 0);
         x.limits = container_limits(pod.spec.as_ref().unwrap(), &spec("x"), 0).resize_key();
@@ -885,7 +885,7 @@ mod tests {
         let policy =
             serde_json::json!([{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]);
         let x = &mut pod.spec.as_mut().unwrap().containers[0];
-        x.resize_policy = serde_json::from_value(policy).unwrap();
+        x.resize_policy = client::json::from_value(policy).unwrap();
         assert_eq!(steps(&pod, &instances, &pod_state), "stop x-0 30s Resized");
     }
 
@@ -955,7 +955,7 @@ mod tests {
         let mut pod = pod(&["a", "side"], &["x"], "Never");
         let rules = serde_json::json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "NotIn", "values": [0]}}]);
         let init = pod.spec.as_mut().unwrap().init_containers.as_mut().unwrap();
-        init[1].restart_policy_rules = serde_json::from_value(rules).unwrap();
+        init[1].restart_policy_rules = client::json::from_value(rules).unwrap();
 
         let mut instances = runtime_pod_with(Vec::new());
 

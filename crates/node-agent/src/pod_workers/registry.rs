@@ -291,7 +291,7 @@ mod tests {
 
     fn pod(phase: &str, deleted_at: Option<&str>) -> Arc<Pod> {
         let metadata = json!({"resourceVersion": "7", "deletionTimestamp": deleted_at});
-        serde_json::from_value(json!({"metadata": metadata, "status": {"phase": phase}})).unwrap()
+        client::json::from_value(json!({"metadata": metadata, "status": {"phase": phase}})).unwrap()
     }
 
     #[test]

@@ -479,13 +479,13 @@ mod tests {
 
     fn container() -> Container {
         let ports = json!([{"name": "web", "containerPort": 8080}]);
-        serde_json::from_value(json!({"name": "c", "ports": ports})).unwrap()
+        client::json::from_value(json!({"name": "c", "ports": ports})).unwrap()
     }
 
     fn action(port: u16) -> HTTPGetAction {
         let headers =
             json!([{"name": "X-A", "value": "b\r\nEvil: 1"}, {"name": "host", "value": "h"}]);
-        serde_json::from_value(json!({"port": port, "path": "ready", "httpHeaders": headers}))
+        client::json::from_value(json!({"port": port, "path": "ready", "httpHeaders": headers}))
             .unwrap()
     }
 

@@ -341,7 +341,7 @@ mod tests {
     #[test]
     fn probe_metrics_are_removed_with_pod() {
         let metadata = json!({"name": "p", "namespace": "ns", "uid": "u"});
-        let pod: Pod = serde_json::from_value(json!({"metadata": metadata})).unwrap();
+        let pod: Pod = client::json::from_value(json!({"metadata": metadata})).unwrap();
         let metrics = ProbeMetrics::default();
 
         for succeeded in [true, false, true] {

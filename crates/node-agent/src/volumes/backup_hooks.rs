@@ -132,7 +132,7 @@ mod tests {
 
     fn parse(annotations: Value, phase: Phase) -> anyhow::Result<Option<Hook>> {
         let pod = json!({"metadata": {"annotations": annotations}, "spec": {"containers": [{"name": "db"}]}});
-        Hook::parse(&serde_json::from_value(pod).unwrap(), phase)
+        Hook::parse(&client::json::from_value(pod).unwrap(), phase)
     }
 
     #[test]

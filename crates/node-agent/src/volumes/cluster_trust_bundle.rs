@@ -82,11 +82,11 @@ mod tests {
         let bundle = |signer: &str, text: &str| -> ClusterTrustBundle {
             let metadata = json!({"name": "b", "labels": {"live": "yes"}});
             let spec = json!({"signerName": signer, "trustBundle": text});
-            serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+            client::json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
         };
         let projection_with = |selector| -> ClusterTrustBundleProjection {
             let projection = json!({"signerName": "a/b", "labelSelector": selector, "path": "ca"});
-            serde_json::from_value(projection).unwrap()
+            client::json::from_value(projection).unwrap()
         };
         let signed_bundle = bundle("a/b", "");
         assert!(matches_projection(&projection_with(json!({})), &signed_bundle));

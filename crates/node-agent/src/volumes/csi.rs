@@ -576,13 +576,13 @@ mod tests {
             "metadata": {"name": "pv"},
             "spec": {"accessModes": ["ReadWriteOnce"], "mountOptions": ["noatime"], "csi": csi},
         });
-        serde_json::from_value(volume).unwrap()
+        client::json::from_value(volume).unwrap()
     }
 
     #[test]
     fn fs_group_follows_driver_policy() {
         let pod = json!({"spec": {"containers": [], "securityContext": {"fsGroup": 7}}});
-        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pod: Pod = client::json::from_value(pod).unwrap();
         let source = |fs: &str| {
             let csi = json!({"driver": "d", "volumeHandle": "h", "fsType": fs});
             CsiVolume::from_pv(&volume(csi), false).unwrap()

@@ -236,7 +236,7 @@ mod tests {
         let conditions = json!([{"type": "Resizing", "status": "True"},
             {"type": "NodeResizeError", "status": "True"}, {"type": "Other", "status": "True"}]);
 
-        serde_json::from_value(json!({
+        client::json::from_value(json!({
             "spec": {"accessModes": [mode]},
             "status": {"capacity": {"storage": capacity}, "allocatedResourceStatuses": states,
                 "conditions": conditions},
@@ -247,7 +247,7 @@ mod tests {
     #[test]
     fn expansion_action_follows_pvc_status() {
         let volume = json!({"spec": {"capacity": {"storage": "2Gi"}}});
-        let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
+        let volume: PersistentVolume = client::json::from_value(volume).unwrap();
         for (mode, state, capacity, last_size_bytes, want) in [
             (
                 "ReadWriteOnce",

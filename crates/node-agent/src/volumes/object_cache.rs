@@ -68,7 +68,7 @@ mod tests {
     fn pods_share_one_copy_of_each_version() {
         let version = |version: &str| -> ConfigMap {
             let metadata = json!({"uid": "u", "resourceVersion": version});
-            serde_json::from_value(json!({"metadata": metadata})).unwrap()
+            client::json::from_value(json!({"metadata": metadata})).unwrap()
         };
         let interner = Interner::default();
 
@@ -82,7 +82,7 @@ mod tests {
     fn reused_resource_version_does_not_hide_new_data() {
         let with_value = |value: &str| -> ConfigMap {
             let metadata = json!({"uid": "u", "resourceVersion": "7"});
-            serde_json::from_value(json!({"metadata": metadata, "data": {"key": value}})).unwrap()
+            client::json::from_value(json!({"metadata": metadata, "data": {"key": value}})).unwrap()
         };
         let interner = Interner::default();
 

@@ -451,7 +451,7 @@ mod tests {
     use super::*;
 
     fn resolve(volume: Value) -> Result<VolumeContent<'static>, String> {
-        let pod: Pod = serde_json::from_value(json!({
+        let pod: Pod = client::json::from_value(json!({
             "metadata": {"name": "web", "namespace": "d", "labels": {"a": "b"}},
             "spec": {"containers": [{"name": "c"}], "securityContext": {"runAsUser": 7}},
         }))
@@ -459,11 +459,11 @@ mod tests {
 
         let map = json!({"data": {"k": "v", "l": "w"}, "binaryData": {"b": "AAE="}});
         let sources = EnvSources {
-            config_maps: [("cm".to_owned(), serde_json::from_value(map).unwrap())].into(),
+            config_maps: [("cm".to_owned(), client::json::from_value(map).unwrap())].into(),
             ..EnvSources::default()
         };
 
-        let volume: Volume = serde_json::from_value(volume).unwrap();
+        let volume: Volume = client::json::from_value(volume).unwrap();
         let tokens = [("token".to_owned(), b"t".to_vec())].into();
         let sources = Box::leak(Box::new(sources));
 
@@ -532,7 +532,7 @@ mod tests {
         let size = |requests: Value, medium: &str| {
             let container = json!({"name": "c", "resources": {"requests": requests}});
             let pod = json!({"spec": {"containers": [container]}});
-            page_size(&serde_json::from_value(pod).unwrap(), medium)
+            page_size(&client::json::from_value(pod).unwrap(), medium)
                 .map_err(|error| error.to_string())
         };
 

@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn local_and_host_path_volumes_resolve_to_paths() {
         let volume =
-            |spec| -> PersistentVolume { serde_json::from_value(json!({"spec": spec})).unwrap() };
+            |spec| -> PersistentVolume { client::json::from_value(json!({"spec": spec})).unwrap() };
 
         let local = local_source(&volume(json!({"local": {"path": "/x"}})));
         assert_eq!(local.unwrap(), VolumeContent::Local { path: "/x".into() });
@@ -224,7 +224,7 @@ mod tests {
         let container = json!({"name": "c", "volumeMounts": [{"name": "files", "mountPath": "/f"}],
             "volumeDevices": [{"name": "disk", "devicePath": "/dev/x"}]});
         let pod: Pod =
-            serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap();
+            client::json::from_value(json!({"spec": {"containers": [container]}})).unwrap();
         let volume = |name: &str| Volume { name: name.to_owned(), ..Volume::default() };
 
         check_volume_mode(&pod, &volume("files"), false).unwrap();
@@ -251,7 +251,8 @@ mod tests {
             let context = json!({"fsGroup": group, "fsGroupChangePolicy": policy});
             let pod = json!({"spec": {"containers": [], "securityContext": context}});
             fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
-            set_volume_ownership(dir.path(), group, &serde_json::from_value(pod).unwrap()).unwrap();
+            set_volume_ownership(dir.path(), group, &client::json::from_value(pod).unwrap())
+                .unwrap();
             fs::metadata(&file).unwrap().mode() & 0o777 == 0o660
         };
         assert!(was_applied("OnRootMismatch"));

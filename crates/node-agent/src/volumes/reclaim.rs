@@ -137,7 +137,7 @@ mod tests {
             "metadata": {"name": "pvc-1", "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [FINALIZER]},
             "status": {"phase": "Released"},
         });
-        let mut volume: PersistentVolume = serde_json::from_value(volume).unwrap();
+        let mut volume: PersistentVolume = client::json::from_value(volume).unwrap();
         assert!(needs_reclaim(&volume));
 
         volume.status.as_mut().unwrap().phase = Some("Bound".into());

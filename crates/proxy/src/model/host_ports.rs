@@ -94,7 +94,7 @@ mod tests {
             "status": {"phase": phase, "podIPs": [{"ip": "10.244.0.5"}, {"ip": "fd00::5"}]},
         });
 
-        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pod: Pod = client::json::from_value(pod).unwrap();
         let line = |(frontend, backend): (Frontend<A>, Backend<A>)| match (
             frontend,
             &backend.endpoints[0],

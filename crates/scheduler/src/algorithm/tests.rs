@@ -23,7 +23,7 @@ fn node(name: &str, overrides: &Value) -> Arc<Node> {
     });
     merge(&mut node, overrides);
 
-    Arc::new(serde_json::from_value(node).unwrap())
+    Arc::new(client::json::from_value(node).unwrap())
 }
 
 /// Recursively overwrites the fields of `to` with those of `from`.
@@ -48,7 +48,7 @@ fn pod(name: &str, cpu: &str, overrides: &Value) -> Pod {
     });
     merge(&mut pod, overrides);
 
-    serde_json::from_value(pod).unwrap()
+    client::json::from_value(pod).unwrap()
 }
 
 /// Schedules and assumes a pod. Returns the node's name, or the failure message.
@@ -278,7 +278,7 @@ fn preemption_avoids_pdb_violations_when_possible() {
     add_pod(&mut snapshot, &pod("a1", "2", &labelled(json!({}), "x")), "a");
     add_pod(&mut snapshot, &pod("b1", "2", &json!({"spec": {"priority": 4}})), "b");
 
-    let selector = serde_json::from_value(json!({"matchLabels": {"app": "x"}})).unwrap();
+    let selector = client::json::from_value(json!({"matchLabels": {"app": "x"}})).unwrap();
     let pdb = PdbInfo {
         namespace: "ns".into(),
         selector: crate::framework::pod_info::convert_selector(Some(&selector)),
@@ -305,8 +305,8 @@ fn read_write_once_pod_claim_is_exclusive() {
         "spec": {"volumeName": "v", "accessModes": ["ReadWriteOncePod"]}});
     let volume = json!({"metadata": {"name": "v"}, "spec": {"accessModes": ["ReadWriteOncePod"]}});
     let key = Key::new("ns", "c");
-    snapshot.storage.update_claim(&key, serde_json::from_value(claim).ok().as_ref());
-    snapshot.storage.update_volume("v", serde_json::from_value(volume).ok().as_ref());
+    snapshot.storage.update_claim(&key, client::json::from_value(claim).ok().as_ref());
+    snapshot.storage.update_volume("v", client::json::from_value(volume).ok().as_ref());
     let with_claim =
         json!({"spec": {"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "c"}}]}});
     // While one pod uses the claim, a second is rejected on every node.
@@ -620,8 +620,8 @@ proptest! {
         let claim = json!({"metadata": {"annotations": {"pv.kubernetes.io/bind-completed": "yes"}}, "spec": {"volumeName": "v"}});
         let terms = json!([{"matchExpressions": [{"key": LABEL_ZONE, "operator": "In", "values": [affinity]}]}]);
         let volume = json!({"metadata": {"labels": {LABEL_ZONE: label}}, "spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}});
-        snapshot.storage.update_claim(&Key::new("ns", "c"), serde_json::from_value(claim).ok().as_ref());
-        snapshot.storage.update_volume("v", serde_json::from_value(volume).ok().as_ref());
+        snapshot.storage.update_claim(&Key::new("ns", "c"), client::json::from_value(claim).ok().as_ref());
+        snapshot.storage.update_volume("v", client::json::from_value(volume).ok().as_ref());
         let with_claim = json!({"spec": {"volumes": [{"persistentVolumeClaim": {"claimName": "c"}}]}});
         prop_assert_eq!(schedule(&mut snapshot, &pod("p", "0", &with_claim)).is_ok(), node_zone == label && node_zone == affinity);
     }

@@ -199,7 +199,7 @@ mod tests {
             "metadata": {"name": name, "labels": {"host": name}},
             "status": {"allocatable": {"cpu": "4", "memory": "4Gi", "pods": "10"}},
         });
-        serde_json::from_value(node).unwrap()
+        client::json::from_value(node).unwrap()
     }
 
     /// Returns a pod whose `app` label is the first letter of its name.
@@ -208,7 +208,7 @@ mod tests {
         spec["containers"] = json!([{"name": "c", "resources": {"requests": {"cpu": cpu}}}]);
         let metadata =
             json!({"namespace": "ns", "name": name, "uid": name, "labels": {"app": &name[..1]}});
-        serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+        client::json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
     }
 
     fn affinity(kind: &str, app: &str) -> Value {

@@ -670,7 +670,7 @@ mod tests {
     use serde_json::json;
 
     fn pod_info(pod: serde_json::Value) -> PodInfo {
-        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pod: Pod = client::json::from_value(pod).unwrap();
         PodInfo::from_pod(&pod, &Arc::default(), None, &mut |_| 0)
     }
 
@@ -725,7 +725,7 @@ mod tests {
         let [own, other, other_namespace] =
             [("ns", "web"), ("ns", "db"), ("far", "web")].map(|(ns, app)| {
                 let pod = json!({"metadata": {"namespace": ns, "labels": {"app": app}}});
-                snapshot.pod_info(&serde_json::from_value::<Pod>(pod).unwrap())
+                snapshot.pod_info(&client::json::from_value::<Pod>(pod).unwrap())
             });
         assert!(
             other.spread_constraints.is_empty() && other_namespace.spread_constraints.is_empty()
@@ -746,7 +746,7 @@ mod tests {
         let pod_infos = pods.map(|(kind, app)| {
             let owner = json!({"apiVersion": "apps/v1", "kind": kind, "name": "o", "uid": kind, "controller": true});
             let pod = json!({"metadata": {"namespace": "ns", "labels": {"app": app}, "ownerReferences": [owner]}});
-            snapshot.pod_info(&serde_json::from_value::<Pod>(pod).unwrap())
+            snapshot.pod_info(&client::json::from_value::<Pod>(pod).unwrap())
         });
 
         let counted = |own: &PodInfo| {

@@ -684,13 +684,13 @@ mod tests {
         let images = json!([{"names": ["a:1"], "sizeBytes": 7}]);
         let node =
             json!({"metadata": {"name": "n", "labels": labels}, "status": {"images": images}});
-        Arc::new(serde_json::from_value(node).unwrap())
+        Arc::new(client::json::from_value(node).unwrap())
     }
 
     #[test]
     fn removing_pod_and_node_releases_all_state() {
         let mut snapshot = Snapshot::default();
-        let pod: Pod = serde_json::from_value(json!({
+        let pod: Pod = client::json::from_value(json!({
             "metadata": {"name": "p", "namespace": "ns"},
             "spec": {"containers": [{"name": "a", "ports": [{"hostPort": 80, "containerPort": 80}],
                 "resources": {"requests": {"cpu": "1"}}}]}

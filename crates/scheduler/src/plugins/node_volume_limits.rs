@@ -87,11 +87,11 @@ mod tests {
     fn snapshot(limit: usize) -> Snapshot {
         let mut snapshot = Snapshot::default();
         let node = json!({"metadata": {"name": "n"}, "status": {"allocatable": {"cpu": "9", "pods": "99"}}});
-        snapshot.upsert_node(Arc::new(serde_json::from_value(node).unwrap()));
+        snapshot.upsert_node(Arc::new(client::json::from_value(node).unwrap()));
 
         let limits = json!({"metadata": {"name": "n"}, "spec": {"drivers": [
             {"name": "d", "nodeID": "n", "allocatable": {"count": limit}}, {"name": "other", "nodeID": "n"}]}});
-        let limits = serde_json::from_value(limits).unwrap();
+        let limits = client::json::from_value(limits).unwrap();
         snapshot.storage.update_csi_node("n", Some(&limits));
 
         for i in 0..8 {
@@ -102,11 +102,11 @@ mod tests {
                 "spec": {"volumeName": volume}
             });
 
-            let object: PersistentVolumeClaim = serde_json::from_value(object).unwrap();
+            let object: PersistentVolumeClaim = client::json::from_value(object).unwrap();
             snapshot.storage.update_claim(&Key::new("ns", claim), Some(&object));
 
             let object = json!({"spec": {"csi": {"driver": "d", "volumeHandle": volume}}});
-            let object: PersistentVolume = serde_json::from_value(object).unwrap();
+            let object: PersistentVolume = client::json::from_value(object).unwrap();
             snapshot.storage.update_volume(&volume, Some(&object));
         }
 
@@ -117,7 +117,7 @@ mod tests {
         let volume = |claim: &usize| json!({"name": format!("v{claim}"), "persistentVolumeClaim": {"claimName": format!("c{claim}")}});
         let volumes: Vec<Value> = claims.iter().map(volume).collect();
         let pod = json!({"metadata": {"name": name, "namespace": "ns"}, "spec": {"containers": [], "volumes": volumes}});
-        serde_json::from_value(pod).unwrap()
+        client::json::from_value(pod).unwrap()
     }
 
     fn schedule(snapshot: &mut Snapshot, pod: &Pod) -> Result<(), String> {
@@ -137,7 +137,7 @@ mod tests {
         schedule(&mut snapshot, &pod("a", &[0])).unwrap();
 
         let attachment = json!({"spec": {"attacher": "d", "nodeName": "n", "source": {"persistentVolumeName": "v1"}}});
-        let attachment: VolumeAttachment = serde_json::from_value(attachment).unwrap();
+        let attachment: VolumeAttachment = client::json::from_value(attachment).unwrap();
         snapshot.storage.update_attachment("x", Some(&attachment));
 
         let message = schedule(&mut snapshot, &pod("b", &[2])).unwrap_err();

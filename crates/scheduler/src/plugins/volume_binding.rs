@@ -301,22 +301,22 @@ mod tests {
 
     fn node(name: &str) -> Node {
         let labels = json!({"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": format!("z-{name}")});
-        serde_json::from_value(json!({"metadata": {"name": name, "labels": labels}})).unwrap()
+        client::json::from_value(json!({"metadata": {"name": name, "labels": labels}})).unwrap()
     }
 
     fn storage(mode: &str, claim: &Value, volumes: &[Value]) -> (StorageCache, PodInfo) {
         let mut storage = StorageCache::default();
         let class =
             json!({"metadata": {"name": "fast"}, "provisioner": "x/y", "volumeBindingMode": mode});
-        storage.update_class("fast", serde_json::from_value(class).ok().as_ref());
+        storage.update_class("fast", client::json::from_value(class).ok().as_ref());
 
         let claim = json!({"metadata": claim["metadata"], "spec": {"storageClassName": "fast",
             "volumeName": claim["volume"], "resources": {"requests": {"storage": "1Gi"}}}});
         let key = Key::new("ns", "c");
-        storage.update_claim(&key, serde_json::from_value(claim).ok().as_ref());
+        storage.update_claim(&key, client::json::from_value(claim).ok().as_ref());
 
         for volume in volumes {
-            let volume: PersistentVolume = serde_json::from_value(volume.clone()).unwrap();
+            let volume: PersistentVolume = client::json::from_value(volume.clone()).unwrap();
             storage.update_volume(&volume.metadata.name.clone().unwrap(), Some(&volume));
         }
 
@@ -416,7 +416,7 @@ mod tests {
         let (mut storage, pod_info) = storage(WAIT_FOR_FIRST_CONSUMER, &json!({}), &[]);
         storage.update_driver(
             "x/y",
-            serde_json::from_value(json!({"spec": {"storageCapacity": true}})).ok().as_ref(),
+            client::json::from_value(json!({"spec": {"storageCapacity": true}})).ok().as_ref(),
         );
 
         for (name, capacity) in [("a", "1Gi"), ("b", "1023Mi")] {
@@ -426,7 +426,7 @@ mod tests {
 
             storage.update_capacity(
                 &Key::new("ns", name),
-                serde_json::from_value(entry).ok().as_ref(),
+                client::json::from_value(entry).ok().as_ref(),
             );
         }
 

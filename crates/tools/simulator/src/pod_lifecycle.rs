@@ -253,7 +253,7 @@ mod tests {
             "spec": {"nodeName": "n", "restartPolicy": policy, "containers": [{"name": "c", "image": "i"}]},
             "status": {"phase": "Pending", "conditions": [{"type": "PodScheduled", "status": "True"}]},
         });
-        serde_json::from_value(pod).unwrap()
+        client::json::from_value(pod).unwrap()
     }
 
     /// Applies transitions until none is due, up to `limit`.
@@ -268,7 +268,7 @@ mod tests {
                 break;
             };
 
-            pod.status = serde_json::from_value(patch["status"].clone()).unwrap();
+            pod.status = client::json::from_value(patch["status"].clone()).unwrap();
         }
 
         transitions

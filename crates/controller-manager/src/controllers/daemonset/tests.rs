@@ -16,7 +16,7 @@ struct Cluster {
 }
 
 fn daemon_set(image: &str, rolling_update: serde_json::Value) -> DaemonSet {
-    serde_json::from_value(json!({
+    client::json::from_value(json!({
         "metadata": {"name": "ds", "namespace": "ns", "uid": "d", "generation": 1},
         "spec": {
             "selector": {"matchLabels": {"app": "ds"}},
@@ -32,7 +32,7 @@ fn daemon_set(image: &str, rolling_update: serde_json::Value) -> DaemonSet {
 
 fn node(name: &str, taints: serde_json::Value) -> Arc<Node> {
     let node = json!({"metadata": {"name": name}, "spec": {"taints": taints}});
-    Arc::new(serde_json::from_value(node).unwrap())
+    Arc::new(client::json::from_value(node).unwrap())
 }
 
 impl Cluster {
@@ -68,10 +68,10 @@ impl Cluster {
             match action.op {
                 Op::Create { kind, body, .. } if kind.resource == "controllerrevisions" => {
                     self.revisions
-                        .push(Arc::new(serde_json::from_value(body.as_ref().clone()).unwrap()));
+                        .push(Arc::new(client::json::from_value(body.as_ref().clone()).unwrap()));
                 }
                 Op::Create { body, .. } => {
-                    self.create_pod(serde_json::from_value(body.as_ref().clone()).unwrap())
+                    self.create_pod(client::json::from_value(body.as_ref().clone()).unwrap())
                 }
                 Op::Delete { kind, key, .. } if kind.resource == "controllerrevisions" => {
                     self.revisions.retain(|r| r.metadata.name.as_deref() != Some(&key.name));
@@ -109,7 +109,7 @@ impl Cluster {
         pod.spec.as_mut().unwrap().node_name = Some(node);
 
         let ready = if self.pods_become_ready { "True" } else { "False" };
-        pod.status = serde_json::from_value(
+        pod.status = client::json::from_value(
             json!({"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]}),
         )
         .unwrap();
@@ -200,7 +200,7 @@ fn a_surge_does_not_replace_a_failed_pod_at_once() {
     cluster.step();
 
     let surge_pod = Arc::make_mut(cluster.pods.last_mut().unwrap());
-    surge_pod.status = serde_json::from_value(json!({"phase": "Failed"})).unwrap();
+    surge_pod.status = client::json::from_value(json!({"phase": "Failed"})).unwrap();
     surge_pod.metadata.creation_timestamp = None;
     assert_eq!(cluster.step(), (1, 1));
 }

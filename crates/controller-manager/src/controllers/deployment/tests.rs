@@ -3,7 +3,7 @@
 use super::*;
 
 fn deployment(replicas: i32, image: &str) -> Deployment {
-    serde_json::from_value(json!({
+    client::json::from_value(json!({
         "metadata": {"name": "web", "namespace": "ns", "uid": "d", "generation": 1},
         "spec": {
             "replicas": replicas,
@@ -24,7 +24,7 @@ fn apply_plan(plan: &Plan, sets: &mut Vec<Arc<ReplicaSet>>) {
     for action in &plan.actions {
         match &action.op {
             client::plan::Op::Create { body, .. } => {
-                let mut set: ReplicaSet = serde_json::from_value(body.as_ref().clone()).unwrap();
+                let mut set: ReplicaSet = client::json::from_value(body.as_ref().clone()).unwrap();
                 set.metadata.uid = set.metadata.name.clone();
                 sets.push(Arc::new(set));
             }
@@ -242,7 +242,7 @@ fn reconcile_conditions(
     let plan = DeploymentController::reconcile(&state, Timestamp::from_second(now).unwrap());
     for action in plan.actions {
         if let client::plan::Op::Status { patch, .. } = action.op {
-            deployment.status = serde_json::from_value(patch["status"].clone()).unwrap();
+            deployment.status = client::json::from_value(patch["status"].clone()).unwrap();
         }
     }
 
@@ -265,7 +265,7 @@ fn conditions_track_rollout_progress() {
 
     // The ReplicaSet cannot create its pods, and its failure is copied to the Deployment.
     let mut unready = sets.clone();
-    Arc::make_mut(&mut unready[0]).status = serde_json::from_value(json!({"replicas": 2,
+    Arc::make_mut(&mut unready[0]).status = client::json::from_value(json!({"replicas": 2,
         "conditions": [{"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate"}]}))
     .unwrap();
 
@@ -303,7 +303,7 @@ fn conditions_track_rollout_progress() {
 fn equal_quantities_give_equal_templates() {
     let [binary, unsuffixed, decimal] = ["1Ki", "1024", "1k"].map(|memory| {
 let template = json!({"spec": {"containers": [{"name": "c", "resources": {"limits": {"memory": memory}}}]}});
-normalized_template(Some(&serde_json::from_value::<PodTemplateSpec>(template).unwrap()))
+normalized_template(Some(&client::json::from_value::<PodTemplateSpec>(template).unwrap()))
 });
     assert_eq!(binary, unsuffixed);
     assert_ne!(binary, decimal);

@@ -75,7 +75,7 @@ mod tests {
                 "lastTransitionTime": "1970-01-01T00:00:00Z"});
             let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"},
                 "status": {"phase": phase, "conditions": [targeted]}});
-            let pods = vec![serde_json::from_value(pod).unwrap()];
+            let pods = vec![client::json::from_value(pod).unwrap()];
             let cache = Cache::fake().with_objects::<Pod>(InformerSpec::all(), pods);
 
             StalePodDisruptionController::observe(&cache, &Key::new("ns", "p"))

@@ -260,7 +260,7 @@ mod tests {
         let nodes = nodes.iter().enumerate().map(|(i, (zone, cpu, ready))| {
             let node = json!({"metadata": {"name": i.to_string(), "labels": {ZONE_LABEL: zone}},
                 "status": {"allocatable": {"cpu": cpu}, "conditions": [{"type": "Ready", "status": ready}]}});
-            serde_json::from_value(node).unwrap()
+            client::json::from_value(node).unwrap()
         });
 
         let cache = Cache::fake().with_objects::<Node>(

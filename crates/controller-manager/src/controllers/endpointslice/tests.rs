@@ -8,12 +8,12 @@ fn new_state(pods: Value, slices: Vec<EndpointSlice>) -> EndpointSliceState {
         "spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": "http"}]}
     });
 
-    let pods: Vec<Arc<Pod>> = serde_json::from_value(pods).unwrap();
+    let pods: Vec<Arc<Pod>> = client::json::from_value(pods).unwrap();
     let node = json!({"metadata": {"name": "n", "labels": {ZONE_LABEL: "z"}}});
-    let node: Arc<Node> = serde_json::from_value(node).unwrap();
+    let node: Arc<Node> = client::json::from_value(node).unwrap();
 
     EndpointSliceState {
-        service: serde_json::from_value(service).unwrap(),
+        service: client::json::from_value(service).unwrap(),
         pods: pods.into_iter().map(|pod| SelectedPod { pod, node: Some(node.clone()) }).collect(),
         slices: slices.into_iter().map(Arc::new).collect(),
         zones: BTreeMap::new(),
@@ -46,7 +46,7 @@ fn created_slices(plan: &Plan) -> Vec<EndpointSlice> {
     });
 
     let named = bodies.enumerate().map(|(nth, body)| {
-        let mut slice: EndpointSlice = serde_json::from_value(body).unwrap();
+        let mut slice: EndpointSlice = client::json::from_value(body).unwrap();
         slice.metadata.name = Some(format!("web-{nth}"));
         slice
     });
@@ -167,7 +167,7 @@ fn user_managed_endpoints_are_mirrored() {
     });
 
     let state = |slices| MirroringState {
-        endpoints: Some(serde_json::from_value(endpoints.clone()).unwrap()),
+        endpoints: Some(client::json::from_value(endpoints.clone()).unwrap()),
         slices,
     };
 
@@ -202,7 +202,7 @@ fn service_with_thousands_of_ports_publishes_fewer_pods() {
     let mut state = new_state(ready_pods(50), vec![]);
     let ports: Value = (1..=5000).map(|n| json!({"name": format!("p{n}"), "port": n})).collect();
     Arc::make_mut(&mut state.service).spec.as_mut().unwrap().ports =
-        serde_json::from_value(ports).unwrap();
+        client::json::from_value(ports).unwrap();
 
     let plan = plan(&state);
 
@@ -218,7 +218,7 @@ fn mirroring_does_not_copy_large_annotations_into_thousands_of_slices() {
         "subsets": (1..=500).map(subset).collect::<Value>(),
     });
     let state = mirroring::MirroringState {
-        endpoints: serde_json::from_value(endpoints).unwrap(),
+        endpoints: client::json::from_value(endpoints).unwrap(),
         slices: Vec::new(),
     };
 

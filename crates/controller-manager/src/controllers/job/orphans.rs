@@ -112,8 +112,8 @@ mod tests {
     fn plan(owner: Option<Value>, jobs: Vec<Value>) -> Vec<String> {
         let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "p",
             "finalizers": [crate::controllers::job::JOB_TRACKING_FINALIZER], "ownerReferences": owner.map(|o| vec![o])}});
-        let jobs = jobs.into_iter().map(|job| serde_json::from_value::<Job>(job).unwrap());
-        let pods = vec![serde_json::from_value::<Pod>(pod).unwrap()];
+        let jobs = jobs.into_iter().map(|job| client::json::from_value::<Job>(job).unwrap());
+        let pods = vec![client::json::from_value::<Pod>(pod).unwrap()];
         let cache = Cache::fake()
             .with_objects::<Job>(InformerSpec::all(), jobs.collect())
             .with_objects::<Pod>(InformerSpec::all().index("owner", owner_uids), pods);

@@ -33,7 +33,7 @@ fn cluster(spec_overrides: Value) -> Cluster {
         job["spec"][key] = value.clone();
     }
 
-    let job = serde_json::from_value(job).unwrap();
+    let job = client::json::from_value(job).unwrap();
     Cluster { job, pods: Vec::new(), now: 1000, created: 0, events: Vec::new() }
 }
 
@@ -71,7 +71,7 @@ impl Cluster {
         let has_name = |pod: &Arc<Pod>, key: &Key| pod.metadata.name.as_deref() == Some(&key.name);
         match op {
             Op::Create { body, .. } => {
-                let mut pod: Pod = serde_json::from_value(body.as_ref().clone()).unwrap();
+                let mut pod: Pod = client::json::from_value(body.as_ref().clone()).unwrap();
                 self.created += 1;
                 pod.metadata.name = Some(format!("p{}", self.created));
                 pod.metadata.uid.clone_from(&pod.metadata.name);
@@ -79,12 +79,12 @@ impl Cluster {
                 let timestamp = Timestamp::from_second(self.now).unwrap();
                 pod.metadata.creation_timestamp =
                     Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(timestamp));
-                pod.status = serde_json::from_value(json!({"phase": "Running"})).unwrap();
+                pod.status = client::json::from_value(json!({"phase": "Running"})).unwrap();
                 self.pods.push(Arc::new(pod));
             }
             Op::Patch { patch: client::Patch::Merge(change), .. } => {
                 let annotations = change["metadata"]["annotations"].clone();
-                self.job.metadata.annotations = serde_json::from_value(annotations).ok();
+                self.job.metadata.annotations = client::json::from_value(annotations).ok();
             }
             // The only other patch removes a pod's tracking finalizer.
             Op::Patch { key, .. } => {
@@ -107,7 +107,7 @@ impl Cluster {
                 for (key, value) in patch["status"].as_object().unwrap() {
                     status[key] = value.clone();
                 }
-                self.job.status = serde_json::from_value(status).unwrap();
+                self.job.status = client::json::from_value(status).unwrap();
             }
             Op::Event { reason, .. } => self.events.push(reason),
             Op::Delete { .. } => self.events.push("deleted".into()),
@@ -128,7 +128,7 @@ impl Cluster {
         let phase = if code == 0 { "Succeeded" } else { "Failed" };
         let timestamp = Timestamp::from_second(self.now).unwrap().to_string();
         for pod in self.pods.iter_mut().filter(|p| p.metadata.name.as_deref() == Some(name)) {
-            Arc::make_mut(pod).status = serde_json::from_value(json!({
+            Arc::make_mut(pod).status = client::json::from_value(json!({
                 "phase": phase,
                 "containerStatuses": [{"name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0,
                     "state": {"terminated": {"exitCode": code, "finishedAt": timestamp}}}]
@@ -363,7 +363,7 @@ fn externally_managed_job_only_gets_ttl_cleanup() {
     let mut cluster =
         cluster(json!({"managedBy": "example.com/queue", "ttlSecondsAfterFinished": 5}));
     assert!(cluster.plan().is_empty());
-    cluster.job.status = serde_json::from_value(json!({"conditions": [{"type": "Complete",
+    cluster.job.status = client::json::from_value(json!({"conditions": [{"type": "Complete",
         "status": "True", "lastTransitionTime": "1970-01-01T00:16:40Z"}]}))
     .unwrap();
     assert_eq!(cluster.plan().requeue_after, Some(Duration::from_secs(5)));

@@ -278,7 +278,7 @@ mod tests {
     fn spec(behavior: Value) -> HorizontalPodAutoscalerSpec {
         let spec = json!({"scaleTargetRef": {"kind": "Deployment", "name": "d"}, "minReplicas": 2, "maxReplicas": 20,
             "behavior": behavior});
-        serde_json::from_value(spec).unwrap()
+        client::json::from_value(spec).unwrap()
     }
 
     fn s(seconds: u64) -> Duration {

@@ -386,7 +386,7 @@ mod tests {
                         "lastTransitionTime": at(since).to_string()}
                 ]}
             });
-            Arc::new(serde_json::from_value(pod).unwrap())
+            Arc::new(client::json::from_value(pod).unwrap())
         };
 
         let window = SignedDuration::from_secs(10);
@@ -466,7 +466,7 @@ mod tests {
         let pod = |phase: &str| -> Arc<Pod> {
             let status =
                 json!({"phase": phase, "conditions": [{"type": "Ready", "status": "True"}]});
-            Arc::new(serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap())
+            Arc::new(client::json::from_value(json!({"metadata": {}, "status": status})).unwrap())
         };
 
         let pods = [pod(RUNNING), pod(RUNNING), pod("Pending")];

@@ -15,14 +15,14 @@ struct Cluster {
 fn cluster() -> Cluster {
     let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "p"}, "spec": {"containers": [],
         "resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "t"}]}});
-    Cluster { pod: serde_json::from_value(pod).unwrap(), claims: Vec::new(), pod_exists: true }
+    Cluster { pod: client::json::from_value(pod).unwrap(), claims: Vec::new(), pod_exists: true }
 }
 
 impl Cluster {
     fn cache(&self) -> Cache {
         let template = json!({"metadata": {"name": "t", "namespace": "ns"}, "spec": {"metadata": {"labels": {"a": "b"}},
             "spec": {"devices": {"requests": [{"name": "r"}]}}}});
-        let template: ResourceClaimTemplate = serde_json::from_value(template).unwrap();
+        let template: ResourceClaimTemplate = client::json::from_value(template).unwrap();
         let pods = if self.pod_exists { vec![self.pod.clone()] } else { Vec::new() };
 
         Cache::fake()
@@ -64,23 +64,23 @@ impl Cluster {
         match op {
             Op::Create { body, .. } => {
                 let mut claim: ResourceClaim =
-                    serde_json::from_value(body.as_ref().clone()).unwrap();
+                    client::json::from_value(body.as_ref().clone()).unwrap();
                 claim.metadata.name = Some("p-gpu-x".into());
                 self.claims.push(claim);
             }
             Op::Patch { kind, patch: Patch::Strategic(change), .. } if kind.resource == "pods" => {
-                self.pod.status = serde_json::from_value(change["status"].clone()).unwrap();
+                self.pod.status = client::json::from_value(change["status"].clone()).unwrap();
             }
             Op::Patch { patch: Patch::Merge(change), .. } => {
                 let finalizers = change["metadata"]["finalizers"].clone();
-                self.claims[0].metadata.finalizers = serde_json::from_value(finalizers).unwrap();
+                self.claims[0].metadata.finalizers = client::json::from_value(finalizers).unwrap();
             }
             Op::Status { patch, .. } => {
                 let mut status = json!(self.claims[0].status);
                 for (key, value) in patch["status"].as_object().unwrap() {
                     status[key] = value.clone();
                 }
-                self.claims[0].status = serde_json::from_value(status).unwrap();
+                self.claims[0].status = client::json::from_value(status).unwrap();
             }
             Op::Delete { .. } => self.claims.clear(),
             other => panic!("{other:?}"),
@@ -90,7 +90,7 @@ impl Cluster {
     /// Allocates the claim and reserves it for the pod, as the scheduler would.
     fn allocate(&mut self) {
         let status = json!({"allocation": {}, "reservedFor": [{"resource": "pods", "name": "p", "uid": "p"}]});
-        self.claims[0].status = serde_json::from_value(status).unwrap();
+        self.claims[0].status = client::json::from_value(status).unwrap();
         self.claims[0].metadata.finalizers = Some(vec![FINALIZER.to_owned()]);
     }
 }
@@ -129,10 +129,10 @@ fn shared_claim_is_deallocated_after_last_pod() {
     let mut cluster = cluster();
     let claim_refs = json!([{"name": "gpu", "resourceClaimName": "c"}]);
     cluster.pod.spec.as_mut().unwrap().resource_claims =
-        serde_json::from_value(claim_refs).unwrap();
+        client::json::from_value(claim_refs).unwrap();
 
     let claim = json!({"metadata": {"name": "c", "namespace": "ns"}, "spec": {}});
-    cluster.claims.push(serde_json::from_value(claim).unwrap());
+    cluster.claims.push(client::json::from_value(claim).unwrap());
     assert_eq!(cluster.step(), NO_ACTIONS);
     cluster.allocate();
     cluster.pod_exists = false;
@@ -174,9 +174,9 @@ fn pod_cannot_copy_a_large_template_into_thousands_of_claims() {
     let metadata = json!({"annotations": {"a": "x".repeat(250_000)}});
     let template = json!({"metadata": {"name": "t"}, "spec": {"metadata": metadata, "spec": {}}});
     let state = PodClaimsState {
-        pod: serde_json::from_value(pod).unwrap(),
+        pod: client::json::from_value(pod).unwrap(),
         claims: Vec::new(),
-        templates: vec![serde_json::from_value(template).unwrap(); 200],
+        templates: vec![client::json::from_value(template).unwrap(); 200],
     };
 
     let plan = ResourceClaimController::reconcile(&state, Timestamp::UNIX_EPOCH);

@@ -269,11 +269,11 @@ mod tests {
     fn secret_is_populated_once_and_deleted_with_account() {
         let secret = |uid: Value, data: Value| -> Secret {
             let meta = json!({"name": "s", "namespace": "ns", "annotations": {NAME_ANNOTATION: "a", UID_ANNOTATION: uid}});
-            serde_json::from_value(json!({"metadata": meta, "data": data})).unwrap()
+            client::json::from_value(json!({"metadata": meta, "data": data})).unwrap()
         };
 
         let account = json!({"metadata": {"name": "a", "namespace": "ns", "uid": "1"}});
-        let account: ServiceAccount = serde_json::from_value(account).unwrap();
+        let account: ServiceAccount = client::json::from_value(account).unwrap();
         let full = || json!({"token": "eA==", "namespace": "eA==", "ca.crt": "eA=="});
 
         for (uid, data, account_exists, wanted) in [
@@ -307,8 +307,8 @@ mod tests {
             ("s", old, json!({INVALID_SINCE: old}), TokenAction::Purge),
         ] {
             let meta = json!({"name": "s", "labels": labels, "creationTimestamp": format!("{created}T00:00:00Z")});
-            let secret = serde_json::from_value(json!({"metadata": meta})).unwrap();
-            let account = serde_json::from_value(json!({"secrets": [{"name": listed}]})).unwrap();
+            let secret = client::json::from_value(json!({"metadata": meta})).unwrap();
+            let account = client::json::from_value(json!({"secrets": [{"name": listed}]})).unwrap();
             let now = "2030-01-01T12:00:00Z".parse().unwrap();
             assert_eq!(decide_cleanup(&secret, &account, now), wanted, "{listed} {meta}");
         }
@@ -320,8 +320,8 @@ mod tests {
             let uid = if issued { "1" } else { "" };
             let created = old.then_some("2020-01-01T00:00:00Z");
             let meta = json!({"name": "s", "namespace": "ns", "annotations": {UID_ANNOTATION: uid}, "creationTimestamp": created});
-            let mut secret: Secret = serde_json::from_value(json!({"metadata": meta, "data": {"token": "eA=="}})).unwrap();
-            let account: ServiceAccount = serde_json::from_value(json!({"metadata": {"uid": "1"}, "secrets": [{"name": "s"}]})).unwrap();
+            let mut secret: Secret = client::json::from_value(json!({"metadata": meta, "data": {"token": "eA=="}})).unwrap();
+            let account: ServiceAccount = client::json::from_value(json!({"metadata": {"uid": "1"}, "secrets": [{"name": "s"}]})).unwrap();
             let now: Timestamp = "2030-01-01T00:00:00Z".parse().unwrap();
             for _ in 0..2 {
                 let patch = match decide(&secret, Some(&account), "x", now) {
@@ -340,8 +340,8 @@ mod tests {
             let day = |year: i32| format!("{year}-06-01");
             let labels = json!({LAST_USED: day(used), INVALID_SINCE: day(invalid)});
             let meta = json!({"name": "s", "labels": labels, "creationTimestamp": "2020-01-01T00:00:00Z"});
-            let secret: Secret = serde_json::from_value(json!({"metadata": meta})).unwrap();
-            let account: ServiceAccount = serde_json::from_value(json!({"secrets": [{"name": "s"}]})).unwrap();
+            let secret: Secret = client::json::from_value(json!({"metadata": meta})).unwrap();
+            let account: ServiceAccount = client::json::from_value(json!({"secrets": [{"name": "s"}]})).unwrap();
             let step = decide_cleanup(&secret, &account, "2030-01-01T00:00:00Z".parse().unwrap());
             assert_eq!(step == TokenAction::Purge, used < 2029 && invalid < 2029);
         }

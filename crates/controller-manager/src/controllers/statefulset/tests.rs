@@ -32,7 +32,7 @@ fn cluster(replicas: i32, spec_overrides: Value) -> Cluster {
         set["spec"][key] = value.clone();
     }
 
-    let set = serde_json::from_value(set).unwrap();
+    let set = client::json::from_value(set).unwrap();
     let pods = Vec::new();
     let claims = Vec::new();
     let revisions = Vec::new();
@@ -78,24 +78,24 @@ impl Cluster {
         match op {
             Op::Create { kind, body, .. } => match kind.resource.as_str() {
                 "pods" => {
-                    let mut pod: Pod = serde_json::from_value(body.as_ref().clone()).unwrap();
+                    let mut pod: Pod = client::json::from_value(body.as_ref().clone()).unwrap();
                     pod.metadata.uid.clone_from(&pod.metadata.name);
 
                     let image = pod.spec.as_ref().unwrap().containers[0].image.clone();
                     let ready =
                         if image.as_deref() == Some(self.broken_image) { "False" } else { "True" };
-                    pod.status = serde_json::from_value(json!({"phase": "Running",
+                    pod.status = client::json::from_value(json!({"phase": "Running",
                         "conditions": [{"type": "Ready", "status": ready}]}))
                     .unwrap();
                     self.pods.push(Arc::new(pod));
                 }
                 "persistentvolumeclaims" => {
                     self.claims
-                        .push(Arc::new(serde_json::from_value(body.as_ref().clone()).unwrap()));
+                        .push(Arc::new(client::json::from_value(body.as_ref().clone()).unwrap()));
                 }
                 _ => self
                     .revisions
-                    .push(Arc::new(serde_json::from_value(body.as_ref().clone()).unwrap())),
+                    .push(Arc::new(client::json::from_value(body.as_ref().clone()).unwrap())),
             },
             Op::Delete { key, .. } => {
                 self.pods.retain(|p| p.metadata.name.as_deref() != Some(&key.name));
@@ -105,7 +105,7 @@ impl Cluster {
                 for (key, value) in patch["status"].as_object().unwrap() {
                     status[key] = value.clone();
                 }
-                self.set.status = serde_json::from_value(status).unwrap();
+                self.set.status = client::json::from_value(status).unwrap();
             }
             Op::Patch { kind, key, patch: client::Patch::Merge(change), .. } => {
                 if kind.resource == "controllerrevisions" {
@@ -119,7 +119,7 @@ impl Cluster {
                 for claim in &mut self.claims {
                     if claim.metadata.name.as_deref() == Some(&key.name) {
                         let owners = change["metadata"]["ownerReferences"].clone();
-                        let owners = serde_json::from_value(owners).unwrap();
+                        let owners = client::json::from_value(owners).unwrap();
                         Arc::make_mut(claim).metadata_mut().owner_references = owners;
                     }
                 }
@@ -209,7 +209,7 @@ fn failed_pods_do_not_block_scale_down() {
     cluster.steps(4);
 
     for pod in &mut cluster.pods[1..] {
-        Arc::make_mut(pod).status = serde_json::from_value(json!({"phase": "Failed"})).unwrap();
+        Arc::make_mut(pod).status = client::json::from_value(json!({"phase": "Failed"})).unwrap();
     }
 
     cluster.set.spec.as_mut().unwrap().replicas = Some(1);

@@ -361,7 +361,7 @@ mod tests {
             attach_required: true,
             pods: vec![pod("a")],
             attachments: Vec::new(),
-            node: serde_json::from_value(node).unwrap(),
+            node: client::json::from_value(node).unwrap(),
         }
     }
 
@@ -376,7 +376,7 @@ mod tests {
                 "status": {"phase": "Bound"}});
             let driver = json!({"metadata": {"name": "d.example.com"},
                 "spec": {"attachRequired": self.attach_required}});
-            let pods = self.pods.iter().map(|pod| serde_json::from_value(pod.clone()).unwrap());
+            let pods = self.pods.iter().map(|pod| client::json::from_value(pod.clone()).unwrap());
 
             Cache::fake()
                 .with_objects(InformerSpec::all(), vec![self.node.clone()])
@@ -388,15 +388,15 @@ mod tests {
                 )
                 .with_objects(
                     InformerSpec::all(),
-                    vec![serde_json::from_value::<PersistentVolume>(volume).unwrap()],
+                    vec![client::json::from_value::<PersistentVolume>(volume).unwrap()],
                 )
                 .with_objects(
                     InformerSpec::all().index("namespace", namespace_index),
-                    vec![serde_json::from_value::<PersistentVolumeClaim>(claim).unwrap()],
+                    vec![client::json::from_value::<PersistentVolumeClaim>(claim).unwrap()],
                 )
                 .with_objects(
                     InformerSpec::all(),
-                    vec![serde_json::from_value::<CSIDriver>(driver).unwrap()],
+                    vec![client::json::from_value::<CSIDriver>(driver).unwrap()],
                 )
                 .with_objects(
                     InformerSpec::all()
@@ -421,13 +421,13 @@ mod tests {
                 match action.op {
                     client::plan::Op::Create { body, .. } => {
                         self.attachments
-                            .push(serde_json::from_value(body.as_ref().clone()).unwrap());
+                            .push(client::json::from_value(body.as_ref().clone()).unwrap());
                     }
                     client::plan::Op::Delete { .. } => self.attachments.clear(),
                     client::plan::Op::Status { patch, .. } => {
                         let mut status = json!(self.node.status);
                         status["volumesAttached"] = patch["status"]["volumesAttached"].clone();
-                        self.node.status = serde_json::from_value(status).unwrap();
+                        self.node.status = client::json::from_value(status).unwrap();
                     }
                     _ => {}
                 }
@@ -437,7 +437,8 @@ mod tests {
         }
 
         fn driver_attaches(&mut self) {
-            self.attachments[0].status = serde_json::from_value(json!({"attached": true})).unwrap();
+            self.attachments[0].status =
+                client::json::from_value(json!({"attached": true})).unwrap();
         }
     }
 
@@ -487,7 +488,7 @@ mod tests {
         cluster.node.status.as_mut().unwrap().volumes_in_use = Some(vec![UNIQUE.to_owned()]);
 
         let taints = json!([{"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"}]);
-        cluster.node.spec = serde_json::from_value(json!({"taints": taints})).unwrap();
+        cluster.node.spec = client::json::from_value(json!({"taints": taints})).unwrap();
         assert_eq!(cluster.step("a").len(), 2);
     }
 

@@ -117,7 +117,7 @@ mod tests {
             json!({"metadata": {"labels": {"a": "b"}}, "spec": {"accessModes": ["ReadWriteOnce"]}});
         let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}, "spec": {"containers": [],
             "volumes": [{"name": "v", "ephemeral": {"volumeClaimTemplate": template}}]}});
-        Arc::new(serde_json::from_value(pod).unwrap())
+        Arc::new(client::json::from_value(pod).unwrap())
     }
 
     #[test]
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(body["metadata"]["ownerReferences"][0]["uid"], "u");
 
         let created: Arc<PersistentVolumeClaim> =
-            serde_json::from_value(body.as_ref().clone()).unwrap();
+            client::json::from_value(body.as_ref().clone()).unwrap();
         let again = EphemeralVolumeState { pod: pod(), claims: vec![created.clone()] };
         assert!(EphemeralVolumeController::reconcile(&again, Timestamp::UNIX_EPOCH).is_empty());
 

@@ -117,8 +117,8 @@ mod tests {
         let volume = json!({"metadata": {"name": "v"}, "spec": {"capacity": {"storage": capacity}, "csi": csi}});
 
         let state = (
-            Arc::new(serde_json::from_value(claim).unwrap()),
-            Arc::new(serde_json::from_value(volume).unwrap()),
+            Arc::new(client::json::from_value(claim).unwrap()),
+            Arc::new(client::json::from_value(volume).unwrap()),
         );
 
         let plan = ExpandController::reconcile(&state, Timestamp::UNIX_EPOCH);

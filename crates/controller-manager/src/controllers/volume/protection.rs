@@ -209,7 +209,7 @@ mod tests {
             if deleting {
                 value["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
             }
-            Arc::new(serde_json::from_value(value).unwrap())
+            Arc::new(client::json::from_value(value).unwrap())
         };
 
         for (deleting, usage, after, wanted) in [
@@ -231,7 +231,7 @@ mod tests {
         let volume = |phase: &str| -> Arc<PersistentVolume> {
             let value = json!({"metadata": {"name": "v", "finalizers": [PV_PROTECTION_FINALIZER],
                 "deletionTimestamp": "2026-01-01T00:00:00Z"}, "status": {"phase": phase}});
-            Arc::new(serde_json::from_value(value).unwrap())
+            Arc::new(client::json::from_value(value).unwrap())
         };
 
         let plan = |phase| PvProtectionController::reconcile(&volume(phase), Timestamp::UNIX_EPOCH);
@@ -242,7 +242,7 @@ mod tests {
     #[test]
     fn terminal_pod_uses_no_pvcs() {
         let pod = |phase: &str| -> Pod {
-            serde_json::from_value(json!({
+            client::json::from_value(json!({
                 "metadata": {"name": "p", "namespace": "ns"},
                 "spec": {"containers": [], "volumes": [
                     {"name": "a", "persistentVolumeClaim": {"claimName": "c"}}, {"name": "e", "ephemeral": {}}]},
@@ -263,11 +263,11 @@ mod tests {
             let cache = Cache::fake()
                 .with_objects::<VolumeAttributesClass>(
                     InformerSpec::all(),
-                    vec![serde_json::from_value(class.clone()).unwrap()],
+                    vec![client::json::from_value(class.clone()).unwrap()],
                 )
                 .with_objects::<PersistentVolumeClaim>(
                     InformerSpec::all(),
-                    vec![serde_json::from_value(claim).unwrap()],
+                    vec![client::json::from_value(claim).unwrap()],
                 )
                 .with_objects::<PersistentVolume>(InformerSpec::all(), Vec::new());
 

@@ -139,7 +139,7 @@ mod tests {
             let token = lifetime.map(|seconds| json!({"path": "t", "expirationSeconds": seconds}));
             let volume =
                 json!({"name": "v", "projected": {"sources": [{"serviceAccountToken": token}]}});
-            let pod = serde_json::from_value(json!({
+            let pod = client::json::from_value(json!({
                 "metadata": {"creationTimestamp": Timestamp::from_second(created_at).unwrap().to_string()},
                 "spec": {"containers": [], "volumes": [volume]},
                 "status": {"phase": phase},

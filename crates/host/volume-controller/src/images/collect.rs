@@ -169,7 +169,7 @@ mod tests {
             spec["manifest"] = json!({"digest": digest(name), "size": 0});
             spec["pushedAt"] =
                 if name == "new" { "2026-01-03T00:00:00Z" } else { "2026-01-01T00:00:00Z" }.into();
-            (Key::new("shop", name), serde_json::from_value(spec).unwrap())
+            (Key::new("shop", name), client::json::from_value(spec).unwrap())
         };
 
         let images = [

@@ -314,14 +314,14 @@ mod tests {
         let metadata = json!({"name": "p", "namespace": "ns", "uid": uid});
         let status = json!({"resourceClaimStatuses": generated});
 
-        serde_json::from_value(json!({"metadata": metadata, "spec": spec, "status": status}))
+        client::json::from_value(json!({"metadata": metadata, "spec": spec, "status": status}))
             .unwrap()
     }
 
     fn claim(owner: &str, user: &str) -> ResourceClaim {
         let owner = json!([{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": owner, "controller": true}]);
         let results = json!([{"request": "r", "driver": "d", "pool": "n", "device": "a"}]);
-        serde_json::from_value(json!({
+        client::json::from_value(json!({
             "metadata": {"name": "c", "namespace": "ns", "uid": "c1", "ownerReferences": owner},
             "spec": {},
             "status": {"reservedFor": [{"resource": "pods", "name": "p", "uid": user}],
@@ -433,7 +433,7 @@ mod tests {
         let cache = ClaimInfoCache::from([("ns/toys".to_owned(), shared_claim)]);
         let devices_for = |claims: Value| {
             let container = json!({"name": "c", "resources": {"claims": claims}});
-            let container: Container = serde_json::from_value(container).unwrap();
+            let container: Container = client::json::from_value(container).unwrap();
             container_cdi_devices(&cache, &pod, &container).map(|device_ids| device_ids.join(" "))
         };
         assert_eq!(devices_for(json!([])).unwrap(), "");
@@ -442,7 +442,7 @@ mod tests {
 
         let cache = ClaimInfoCache::new();
         let container = json!({"name": "c", "resources": {"claims": [{"name": "shared"}]}});
-        let container: Container = serde_json::from_value(container).unwrap();
+        let container: Container = client::json::from_value(container).unwrap();
 
         assert!(
             container_cdi_devices(&cache, &pod, &container)
@@ -460,13 +460,13 @@ mod tests {
 
         let pod = Pod {
             spec: None,
-            status: serde_json::from_value(status).unwrap(),
+            status: client::json::from_value(status).unwrap(),
             ..pod("u", json!([]))
         };
         assert_eq!(claim_names(&pod).unwrap(), [("c".to_owned(), ClaimOrigin::Generated)].into());
 
         let prepared = ["r", "s"].map(|request| json!({"requests": [request], "cdi": [request]}));
-        let cache = serde_json::from_value(
+        let cache = client::json::from_value(
             json!({"ns/c": {"uid": "c", "pods": ["u"], "drivers": {"d": prepared}}}),
         )
         .unwrap();

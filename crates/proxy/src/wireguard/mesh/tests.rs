@@ -32,7 +32,7 @@ fn node(id: u8, state: Value) -> Node {
         "spec": {"podCIDR": format!("10.244.{id}.0/24")},
         "status": {"addresses": [{"type": "InternalIP", "address": format!("192.0.2.{id}")}]},
     });
-    serde_json::from_value(node).unwrap()
+    client::json::from_value(node).unwrap()
 }
 
 fn plain(ids: &[u8]) -> Vec<Node> {
@@ -261,7 +261,7 @@ fn proof_of_one_address_does_not_cover_the_other_ip_family() {
     let mut worker = node(3, Value::Null);
     let addresses =
         ["192.0.2.3", "2001:db8::3"].map(|ip| json!({"type": "InternalIP", "address": ip}));
-    worker.status = Some(serde_json::from_value(json!({"addresses": addresses})).unwrap());
+    worker.status = Some(client::json::from_value(json!({"addresses": addresses})).unwrap());
 
     let nodes = [worker, node(LOCAL, Value::Null)].map(Arc::new);
     let cidrs: [IpNet; 2] = ["10.244.0.0/16", "fd00:244::/56"].map(|cidr| cidr.parse().unwrap());

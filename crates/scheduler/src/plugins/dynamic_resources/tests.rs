@@ -11,7 +11,7 @@ use crate::framework::slim_pod::Pod;
 use std::collections::BTreeSet;
 
 fn from_json<T: serde::de::DeserializeOwned>(value: Value) -> T {
-    serde_json::from_value(value).unwrap()
+    client::json::from_value(value).unwrap()
 }
 
 /// Builds nodes `n0`, `n1` and so on, each with a pool of the given devices, and a class `gpu` that

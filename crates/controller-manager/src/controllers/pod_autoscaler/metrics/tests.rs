@@ -13,7 +13,7 @@ fn pods() -> Vec<Arc<Pod>> {
         let status =
             json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
         let pod = json!({"metadata": {"name": name, "namespace": "ns"}, "status": status});
-        Arc::new(serde_json::from_value(pod).unwrap())
+        Arc::new(client::json::from_value(pod).unwrap())
     };
     vec![pod("a"), pod("b")]
 }
@@ -26,7 +26,7 @@ async fn evaluate(
 ) -> Result<MetricResult, MetricError> {
     let services = services.iter().map(|group| {
         let spec = json!({"group": group, "version": "v1beta1", "groupPriorityMinimum": 1, "versionPriority": 1});
-        serde_json::from_value(json!({"metadata": {"name": group}, "spec": spec})).unwrap()
+        client::json::from_value(json!({"metadata": {"name": group}, "spec": spec})).unwrap()
     });
 
     let target = ScaleTarget {
@@ -44,7 +44,7 @@ async fn evaluate(
         },
     };
 
-    target.evaluate(&serde_json::from_value(metric).unwrap()).await
+    target.evaluate(&client::json::from_value(metric).unwrap()).await
 }
 
 fn pods_metric() -> Value {

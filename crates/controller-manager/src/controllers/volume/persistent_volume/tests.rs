@@ -30,7 +30,7 @@ fn claim(overrides: &Value) -> Arc<PersistentVolumeClaim> {
     });
     overlay(&mut claim, overrides);
 
-    Arc::new(serde_json::from_value(claim).unwrap())
+    Arc::new(client::json::from_value(claim).unwrap())
 }
 
 fn volume(name: &str, size: &str, overrides: &Value) -> Arc<PersistentVolume> {
@@ -42,7 +42,7 @@ fn volume(name: &str, size: &str, overrides: &Value) -> Arc<PersistentVolume> {
     });
     overlay(&mut volume, overrides);
 
-    Arc::new(serde_json::from_value(volume).unwrap())
+    Arc::new(client::json::from_value(volume).unwrap())
 }
 
 /// Recursively merges `from` into `into`. Unlike a merge patch, it keeps `null` values.
@@ -59,7 +59,7 @@ fn overlay(into: &mut Value, from: &Value) {
 
 fn class(provisioner: &str, mode: &str) -> Option<Arc<StorageClass>> {
     let class = json!({"metadata": {"name": "fast"}, "provisioner": provisioner, "volumeBindingMode": mode});
-    Some(Arc::new(serde_json::from_value(class).unwrap()))
+    Some(Arc::new(client::json::from_value(class).unwrap()))
 }
 
 fn claim_state(
@@ -81,7 +81,9 @@ fn claim_state(
 }
 
 fn namespace(uid: &str) -> Option<Arc<Namespace>> {
-    Some(Arc::new(serde_json::from_value(json!({"metadata": {"name": "ns", "uid": uid}})).unwrap()))
+    Some(Arc::new(
+        client::json::from_value(json!({"metadata": {"name": "ns", "uid": uid}})).unwrap(),
+    ))
 }
 
 fn reconcile_claim(state: &ClaimBindingState) -> Plan {
@@ -154,7 +156,7 @@ fn local_path_volume_is_provisioned_on_selected_node() {
 
     let scheduled_claim = claim(&json!({"metadata": {"annotations": {SELECTED_NODE: "n1"}}}));
     let plan = reconcile_claim(&claim_state(scheduled_claim.clone(), vec![], local_class()));
-    let created: Arc<PersistentVolume> = serde_json::from_value(action_body(&plan, 0)).unwrap();
+    let created: Arc<PersistentVolume> = client::json::from_value(action_body(&plan, 0)).unwrap();
     assert_eq!(created.metadata.name.as_deref(), Some("pvc-u"));
     assert_eq!(action_body(&plan, 0)["spec"]["csi"]["volumeAttributes"]["directory"], "pvc-u_ns_c");
 
