@@ -101,12 +101,12 @@ down:
 
 # Start two or three nodes in network namespaces; `just lab-netns down` removes them (needs root)
 lab-netns what="up" machines="2":
-    cargo build --profile quick --bin ironclad
+    cargo build --profile quick --package ironclad --no-default-features
     deploy/lab-netns.sh {{what}} {{machines}} "{{target}}/quick/ironclad"
 
 # Start six nodes in Docker (docs/lab.md); `just lab-compose down` removes them
 lab-compose what="up":
-    [ {{what}} = down ] || cargo build --profile quick --bin ironclad
+    [ {{what}} = down ] || cargo build --profile quick --package ironclad --no-default-features
     deploy/lab-compose.sh {{what}} "{{target}}/quick/ironclad"
 
 # Regenerate the reference pages and golden files

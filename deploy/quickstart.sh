@@ -146,7 +146,7 @@ install_dependencies() {
 }
 
 build() {
-  local cores minutes
+  local cores minutes features=()
 
   heading "Building"
   if [ -e "$built" ]; then
@@ -160,7 +160,9 @@ build() {
     echo "The first optimized build takes about an hour of CPU time."
   fi
 
-  cargo build --profile $profile --locked --bin ironclad
+  # jemalloc takes two minutes to compile, and matters only for memory use under load.
+  [ $profile = release ] || features=(--no-default-features)
+  cargo build --profile $profile --locked --package ironclad "${features[@]}"
   install_binary "$built" "$ironclad"
 }
 

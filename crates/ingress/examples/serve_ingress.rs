@@ -8,6 +8,7 @@ use testkit::fake_api::FakeApi;
 use tokio_util::sync::CancellationToken;
 
 /// The same allocator as the daemon's.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
