@@ -1,20 +1,25 @@
-//! Builds the static binaries of the pause and demo images, which `images::builtin` embeds.
+//! Builds and compresses the static binaries of the pause and demo images, for `images::builtin`.
 //!
 //! They need other compiler flags than the rest of the workspace, and Cargo's artifact dependencies
 //! are unstable. This script therefore runs a second Cargo, with its own target directory. That
 //! Cargo reuses the AWS-LC that the outer one has compiled.
 
-use std::env;
 use std::error::Error;
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::Command;
+use std::{env, fs};
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
 
 const IMAGES: [&str; 2] = ["pause", "demo"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let workspace = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?).join("../..");
     let target = env::var("TARGET")?;
-    let target_dir = PathBuf::from(env::var("OUT_DIR")?).join("target");
+    let out_dir = PathBuf::from(env::var("OUT_DIR")?);
+    let target_dir = out_dir.join("target");
 
     // The images contain no C library.
     let mut flags = vec!["-Ctarget-feature=+crt-static".to_owned()];
@@ -44,7 +49,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
 
     let binaries = target_dir.join(target).join("image");
-    println!("cargo::rustc-env=IMAGE_BINARIES_DIR={}", binaries.display());
+    for image in IMAGES {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+        encoder.write_all(&fs::read(binaries.join(format!("ironclad-{image}")))?)?;
+        fs::write(out_dir.join(format!("{image}.gz")), encoder.finish()?)?;
+    }
+
     println!("cargo::rerun-if-changed=../../deploy/images");
     Ok(())
 }

@@ -118,7 +118,7 @@ impl Terminal {
         cluster.up()?;
 
         let terminal = Self { cluster };
-        let demo = node_agent::images::builtin::DEMO.binary;
+        let demo = &node_agent::images::builtin::DEMO.binary()?;
         let archive = node_agent::images::import::pack("mine:1", demo, "demo")?;
         let tar = terminal.path("mine.tar");
         let yaml = terminal.path("pods.yaml");

@@ -51,7 +51,7 @@ fn cluster_with_pod() -> anyhow::Result<Cluster> {
 
 fn exec_survives_paused_reader() -> anyhow::Result<()> {
     let cluster = cluster_with_pod()?;
-    let file = node_agent::images::builtin::DEMO.binary;
+    let file = &node_agent::images::builtin::DEMO.binary()?;
 
     // One copy fits into the socket buffers, so the session ends during the pause. Ten do not.
     let mut sessions = Vec::new();

@@ -209,7 +209,7 @@ fn token_commands(tour: &mut Tour) -> anyhow::Result<()> {
 }
 
 fn image_commands(tour: &mut Tour) -> anyhow::Result<()> {
-    let binary = node_agent::images::builtin::DEMO.binary;
+    let binary = &node_agent::images::builtin::DEMO.binary()?;
     let archive = std::fs::File::create(tour.scratch.path().join("mine.tar"))?;
     node_agent::images::import::pack("mine:1", binary, "mine")?.write(archive)?;
 

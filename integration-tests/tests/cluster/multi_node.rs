@@ -429,7 +429,7 @@ fn check_node_image_access(near: &JoinedHost, cluster: &Cluster) -> anyhow::Resu
     ensure!(images.contains("docker.io/ironclad/demo   0.1.0"), "{images}");
 
     let archive = near.dir.path().join("mine.tar");
-    let demo = node_agent::images::builtin::DEMO.binary;
+    let demo = &node_agent::images::builtin::DEMO.binary()?;
     node_agent::images::import::pack("mine:1", demo, "demo")?
         .write(std::fs::File::create(&archive)?)?;
 

@@ -231,7 +231,7 @@ async fn adopt_slow_containerd(containerd: &EmbeddedContainerd) -> anyhow::Resul
 
 /// Checks that a loaded image can be named by the digest of its manifest.
 async fn check_image_by_digest(runtime: &Runtime, id: &str) -> anyhow::Result<()> {
-    let archive = import::pack(import::DEMO_IMAGE, builtin::DEMO.binary, "demo")?;
+    let archive = import::pack(import::DEMO_IMAGE, &builtin::DEMO.binary()?, "demo")?;
     let digest = &archive.roots[0].1.digest;
 
     for (name, expected) in [

@@ -19,7 +19,7 @@ use node_agent::images::import::{Archive, pack};
 pub(crate) fn serve(user: &str, password: &str) -> anyhow::Result<String> {
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
     let name = format!("{}/web:1", listener.local_addr()?);
-    let archive = Arc::new(pack(&name, DEMO.binary, "web")?);
+    let archive = Arc::new(pack(&name, &DEMO.binary()?, "web")?);
     let expected_authorization = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
 
     std::thread::Builder::new().name("registry".to_owned()).spawn(move || {
