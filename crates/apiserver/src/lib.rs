@@ -134,6 +134,12 @@ impl std::fmt::Debug for Server {
     }
 }
 
+/// The `main` function of `ironclad-apiserver`.
+#[must_use]
+pub fn main() -> std::process::ExitCode {
+    daemon::start("apiserver", run)
+}
+
 /// Runs the API server until shutdown.
 ///
 /// # Errors

@@ -112,6 +112,12 @@ pub const CONTROLLERS: &[ControllerDescriptor] = &[
     register::<device_taint_eviction::DeviceTaintEvictionController>(COMPONENT),
 ];
 
+/// The `main` function of `ironclad-controller-manager`.
+#[must_use]
+pub fn main() -> std::process::ExitCode {
+    daemon::start("controller-manager", run)
+}
+
 /// Connects to the API server over TLS and runs the controllers until shutdown.
 ///
 /// # Errors

@@ -43,6 +43,12 @@ const RESOLV_CONF_INTERVAL: Duration = Duration::from_secs(2);
 /// saved zone.
 const API_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The `main` function of `ironclad-dns`.
+#[must_use]
+pub fn main() -> std::process::ExitCode {
+    daemon::start("dns", run)
+}
+
 /// Connects to the API server and runs the DNS server.
 ///
 /// # Errors

@@ -1,5 +1,5 @@
 //! The `ironclad-dns` daemon.
 
 fn main() -> std::process::ExitCode {
-    daemon::start("dns", dns::run)
+    dns::main()
 }

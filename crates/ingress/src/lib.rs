@@ -26,6 +26,12 @@ pub use controller::nginx_check::check_nginx;
 pub use routing::builder::Problem;
 pub use routing::path;
 
+/// The `main` function of `ironclad-ingress`.
+#[must_use]
+pub fn main() -> std::process::ExitCode {
+    daemon::start("ingress", run)
+}
+
 /// Connects to the API server and runs the controller.
 ///
 /// # Errors

@@ -80,6 +80,12 @@ use volumes::csi::registry;
 /// How often the agent looks for a serving certificate while it has none.
 const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The `main` function of `ironclad-node-agent`.
+#[must_use]
+pub fn main() -> std::process::ExitCode {
+    daemon::start("node-agent", run)
+}
+
 /// Runs the agent as a standalone daemon that talks to the API server over the network.
 ///
 /// # Errors

@@ -1,5 +1,5 @@
 //! The `ironclad-node-agent` daemon.
 
 fn main() -> std::process::ExitCode {
-    daemon::start("node-agent", node_agent::run)
+    node_agent::main()
 }

@@ -100,6 +100,12 @@ const PENDING_RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// Changes within this window are batched into one sync.
 const BATCH_WINDOW: Duration = Duration::from_millis(5);
 
+/// The `main` function of `ironclad-proxy`.
+#[must_use]
+pub fn main() -> std::process::ExitCode {
+    daemon::start("proxy", run)
+}
+
 /// Connects to the API server and runs the proxy.
 ///
 /// # Errors

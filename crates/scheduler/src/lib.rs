@@ -39,6 +39,12 @@ pub use config::Config;
 use config::kube_scheduler::SchedulerConfiguration;
 use explain::server;
 
+/// The `main` function of `ironclad-scheduler`.
+#[must_use]
+pub fn main() -> std::process::ExitCode {
+    daemon::start("scheduler", run)
+}
+
 /// Connects to the API server and runs the scheduler until shutdown.
 ///
 /// # Errors

@@ -15,22 +15,19 @@ struct EntryPoint {
     main: fn() -> ExitCode,
 }
 
-macro_rules! daemon {
-    ($name:literal, $run:path) => {
-        EntryPoint { name: $name, main: || daemon::start($name, $run) }
-    };
-}
-
 const ENTRY_POINTS: &[EntryPoint] = &[
     EntryPoint { name: "store", main: store::cmd::main },
-    daemon!("apiserver", apiserver::run),
-    daemon!("scheduler", scheduler::run),
-    daemon!("controller-manager", controller_manager::run),
-    daemon!("proxy", proxy::run),
-    daemon!("dns", dns::run),
-    daemon!("node-agent", node_agent::run),
-    daemon!("ingress", ingress::run),
-    daemon!("host-agent", crate::systemd::host_agent::run),
+    EntryPoint { name: "apiserver", main: apiserver::main },
+    EntryPoint { name: "scheduler", main: scheduler::main },
+    EntryPoint { name: "controller-manager", main: controller_manager::main },
+    EntryPoint { name: "proxy", main: proxy::main },
+    EntryPoint { name: "dns", main: dns::main },
+    EntryPoint { name: "node-agent", main: node_agent::main },
+    EntryPoint { name: "ingress", main: ingress::main },
+    EntryPoint {
+        name: "host-agent",
+        main: || daemon::start("host-agent", crate::systemd::host_agent::run),
+    },
     EntryPoint { name: "prepare", main: crate::systemd::prepare::main },
     EntryPoint { name: "installer", main: crate::installer::main },
     EntryPoint { name: "pki", main: auth::pki_command::main },
