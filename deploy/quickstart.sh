@@ -77,6 +77,21 @@ plan() {
   kubeconfig=$(sudo_user_home || echo "$HOME")/.kube/config
 }
 
+# Only root can read the data directory.
+has_data_file() { as_root test -e "$data_dir/$1"; }
+
+# `ironclad up` would reject these hosts too, but only after the build has replaced their binary.
+check_existing_host() {
+  local remedy="Run 'deploy/quickstart.sh --no-start' to build a new binary"
+  [ $mode = cluster ] && $start || return 0
+
+  if has_data_file layout; then
+    fail "systemd runs the cluster in $data_dir. $remedy, and then 'ironclad install' as root to use it."
+  elif has_data_file member.json; then
+    fail "this host has joined a cluster. $remedy, and then 'ironclad restart' as root to use it."
+  fi
+}
+
 print_plan() {
   local missing
   [ $mode = cluster ] || echo "You will see the sandbox instead of a cluster: a real control plane with SIMULATED nodes."
@@ -90,9 +105,15 @@ print_plan() {
     [ -x "$kubectl" ] || echo "- Installs $kubectl"
   fi
   echo "- Builds in ${built%/*}, and installs $ironclad"
+  [ ! -e "$ironclad" ] || echo "- Replaces the $ironclad that is there now"
 
   if [ $mode = cluster ] && $start; then
-    echo "- Starts a cluster as root, with its data in $data_dir. It does not start at boot."
+    if has_data_file admin.kubeconfig; then
+      echo "- Uses the EXISTING cluster in $data_dir, and starts it with the new binary if it is stopped"
+    else
+      echo "- Starts a cluster as root, with its data in $data_dir. It does not start at boot."
+    fi
+    echo "- Applies $EXAMPLE, in the namespace hello"
     echo "- Turns on IP forwarding, and adds nftables rules, routes, network interfaces and cgroups for pods"
     echo "- Listens on port 6443 for the API, 30080 for the example, and the other ports of docs/requirements.md"
     echo "- Adds the context $CONTEXT to $kubeconfig"
@@ -242,7 +263,7 @@ print_next_steps() {
     echo "A running cluster keeps its binary. After another build, run '$admin restart$flags'."
   fi
 
-  [ $profile = release ] || echo "This binary is not optimized. For real use, run this script again with --release."
+  [ $profile = release ] || echo "This binary is not optimized. For real use, see docs/operations/install.md."
 }
 
 parse_arguments "$@"
@@ -250,6 +271,7 @@ cd "$DEPLOY_DIR/.."
 find_rust
 choose_mode
 plan
+check_existing_host
 print_plan
 ! $dry_run || exit 0
 

@@ -29,6 +29,7 @@ shell_tests! {
     scripts_reject_bad_options,
     scripts_name_packages_for_an_administrator_before_compiling,
     quickstart_dry_run_changes_nothing,
+    quickstart_looks_at_an_existing_host_before_compiling,
     quickstart_keeps_the_containerd_of_docker,
     quickstart_uses_sudo_for_the_cluster_but_not_the_build,
     quickstart_under_sudo_uses_the_rust_of_the_user,

@@ -60,7 +60,7 @@ not() { ! "$@"; }
 ends_with() { [ "$(tail -n 1 output)" = "$1" ]; }
 become_user() { stub bin/id 'echo 1000'; }
 
-QUICKSTART=(deploy/quickstart.sh --bin-dir bin)
+QUICKSTART=(deploy/quickstart.sh --bin-dir bin --data-dir data)
 
 scripts_reject_bad_options() {
   run 2 deploy/quickstart.sh --unknown
@@ -85,6 +85,24 @@ quickstart_dry_run_changes_nothing() {
   printed 'with apt: cmake$'
   printed 'nftables rules'
   not called '\(apt-get\|cargo build\|ironclad\)'
+}
+
+quickstart_looks_at_an_existing_host_before_compiling() {
+  mkdir data
+  touch data/admin.kubeconfig bin/ironclad
+  run 0 "${QUICKSTART[@]}" --dry-run
+  printed 'EXISTING cluster'
+  printed 'Replaces the'
+
+  for file in data/{layout,member.json}; do
+    touch "$file"
+    run 1 "${QUICKSTART[@]}"
+    printed --no-start
+    not called 'cargo build'
+
+    run 0 "${QUICKSTART[@]}" --no-start
+    rm "$file"
+  done
 }
 
 quickstart_keeps_the_containerd_of_docker() {
