@@ -181,13 +181,17 @@ find_rust() {
 
 # restore_ownership: gives the files that a build under sudo has written back to the invoking user.
 restore_ownership() {
-  local home
+  local home dir
   home=$(sudo_user_home) || return 0
 
-  if [ "$(stat -c %u "$DEPLOY_DIR")" = "$SUDO_UID" ]; then
-    chown -Rf --from=0 "$SUDO_UID:${SUDO_GID:-}" "$DEPLOY_DIR"/../{target,crates/tools/console/assets/vendor} || true
-  fi
-  chown -Rf --from=0 "$SUDO_UID:${SUDO_GID:-}" "$home/.cargo" || true
+  for dir in "${CARGO_TARGET_DIR:-$DEPLOY_DIR/../target}" "$DEPLOY_DIR/../crates/tools/console/assets/vendor" \
+    "${CARGO_HOME:-$home/.cargo}"; do
+    # Root may have created the directory itself, so the owner of its parent counts too.
+    dir=$(realpath -m "$dir")
+    if [[ " $(stat -c %u "$dir" "${dir%/*}" 2>/dev/null | xargs) " == *" $SUDO_UID "* ]]; then
+      chown -Rf --from=0 "$SUDO_UID:${SUDO_GID:-}" "$dir" || true
+    fi
+  done
 }
 
 # bundle_console: runs deploy/console/build.sh. A failure is only reported.

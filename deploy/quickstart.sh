@@ -252,7 +252,7 @@ print_next_steps() {
     echo "and 'ironclad install' runs it as systemd services."
   else
     # Otherwise the commands below would act on another cluster.
-    [ "${KUBECONFIG:-$kubeconfig}" = "$kubeconfig" ] || echo "  export KUBECONFIG=${kubeconfig@Q}"
+    [ "${KUBECONFIG:-$HOME/.kube/config}" = "$kubeconfig" ] || echo "  export KUBECONFIG=${kubeconfig@Q}"
     grep -qs "current-context.*$CONTEXT" "$kubeconfig" || echo "  kubectl config use-context $CONTEXT"
 
     suggest "$client scale -n hello deployment hello --replicas=5" "change the example"

@@ -130,6 +130,16 @@ quickstart_under_sudo_uses_the_rust_of_the_user() {
   run 0 SUDO_UID=1000 SUDO_GID=1000 "${QUICKSTART[@]}" --no-install
   called 'chown .* 1000:1000 .*/target'
   called "kubectl --kubeconfig $work/user/.kube/config"
+  # After `sudo -i`, kubectl would read root's kubeconfig.
+  printed 'export KUBECONFIG=.*/user/.kube/config'
+
+  mv target elsewhere
+  run 0 SUDO_UID=1000 SUDO_GID=1000 CARGO_TARGET_DIR=elsewhere "${QUICKSTART[@]}" --no-install
+  called 'chown .* 1000:1000 .*/elsewhere'
+
+  stub bin/stat 'echo 0'
+  run 0 SUDO_UID=1000 SUDO_GID=1000 CARGO_TARGET_DIR=elsewhere "${QUICKSTART[@]}" --no-install
+  not called chown
 }
 
 quickstart_shows_the_sandbox_in_an_unprivileged_container() {
