@@ -294,7 +294,7 @@ awk 'FILENAME == ARGV[1] { reason[$1] = $0; next } { print "SKIP", ($2 in reason
   "$results/prerequisites" "$results/skipped" >"$results/skip-reasons"
 
 # CI must not pass because an installation failed.
-if is_ci && can_run_root_tests && [ "$tier" = gate ] && [ -s "$results/skipped" ]; then
+if is_ci && is_root && [ "$tier" = gate ] && [ -s "$results/skipped" ]; then
   cat "$results/skip-reasons" >&2
   fail "this host lacks prerequisites of the tests above"
 fi

@@ -38,6 +38,7 @@ shell_tests! {
     quickstart_fails_unless_the_page_and_kubectl_work,
     quickstart_installs_rust_only_if_needed_and_allowed,
     gate_fails_on_lints_only_in_ci,
+    gate_fails_in_ci_if_root_lacks_its_privileges,
     gate_ends_with_its_counts,
     fetch_repeats_only_when_the_pin_changes,
 }

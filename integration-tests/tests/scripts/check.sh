@@ -40,7 +40,7 @@ create_host() {
     --version) echo "cargo ${RUST:-1.999.0}" ;;
     fmt*) exit "${FMT_STATUS:-0}" ;;
     build*) echo "built with lints: ${CLIPPY_ARGS:-none}" ;;
-    *"--run-ignored only") ;;
+    *"--run-ignored only") [ -z "$IRONCLAD_SKIP_ROOT_TESTS" ] || echo crate root_three ;;
     "nextest list"*) printf "crate %s\n" one two ;;
     "nextest run"*) printf "%s [ 0.1s] (1/2) crate %s\n" PASS one "${RESULT:-PASS}" two ;;
     esac'
@@ -198,6 +198,15 @@ gate_fails_on_lints_only_in_ci() {
     run 1 CI=true deploy/test.sh --no-install
     stub bin/$tool true
   done
+}
+
+gate_fails_in_ci_if_root_lacks_its_privileges() {
+  stub bin/unshare false
+  run 0 deploy/test.sh
+  ends_with 'gate: 2 passed, 0 failed, 1 skipped'
+
+  run 1 CI=true deploy/test.sh
+  printed 'lacks prerequisites'
 }
 
 gate_ends_with_its_counts() {
