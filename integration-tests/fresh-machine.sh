@@ -3,6 +3,7 @@
 #
 # Runs COMMAND in a clone of this checkout's HEAD, on a Debian 12 that has only git and this host's Rust. Needs root.
 # The first run creates that system in DIR, and later ones continue with it. All processes and mounts end with COMMAND.
+# It is not a security boundary: run only code that you would run as root.
 #
 #   --as root        Run as root (the default)
 #   --as user        Run as a user who cannot become root
@@ -136,6 +137,12 @@ parse_arguments "$@"
 is_root || fail "creating namespaces needs root. Run this script with sudo."
 
 if [ -z "${FRESH_MACHINE_HAS_NAMESPACES:-}" ]; then
+  # The guest shares this host's cgroups, so its node would take these pods for its own leftovers.
+  if find /sys/fs/cgroup -maxdepth 2 -name kubepods | grep -q .; then
+    pods=$(find /sys/fs/cgroup -path '*/kubepods/*' -name cgroup.procs -exec cat {} +)
+    [ -z "$pods" ] || fail "this host runs pods in the cgroup kubepods. Stop its node first."
+  fi
+
   [ -e "$root/etc/fresh-machine" ] || create_root
   update_clone
 
