@@ -200,7 +200,7 @@ pub fn processes(path: &str) -> io::Result<Vec<i32>> {
     fn collect_pids(dir: &Path, pids: &mut Vec<i32>) {
         // A cgroup may be removed concurrently, in which case it has no processes.
         let text = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-        pids.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()));
+        pids.extend(parse_pids(&text));
 
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -215,6 +215,12 @@ pub fn processes(path: &str) -> io::Result<Vec<i32>> {
     pids.dedup();
 
     Ok(pids)
+}
+
+/// Parses `cgroup.procs`. cgroup v2 lists a process of another PID namespace as 0, which `kill`
+/// would take for the caller's own process group.
+fn parse_pids(text: &str) -> Vec<i32> {
+    text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0).collect()
 }
 
 /// Returns the bytes available below the cgroup's memory limit, counting inactive file cache as
@@ -351,4 +357,14 @@ fn inherit_cpuset(root: &Path, dir: &Path) -> io::Result<()> {
     }
 
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn processes_of_other_pid_namespaces_are_left_out() {
+        assert_eq!(parse_pids("17\n0\n4\n"), [17, 4]);
+    }
 }
