@@ -352,8 +352,9 @@ async fn http_get(
     let host = action.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(ip);
     let scheme = if action.scheme.as_deref() == Some("HTTPS") { "https" } else { "http" };
     let authority = join_host_port(host, resolve_port(&action.port, container)?);
-    let path = action.path.as_deref().unwrap_or_default();
-    let url = format!("{scheme}://{authority}/{}", path.strip_prefix('/').unwrap_or(path));
+    // The URL parser would take a backslash for a slash. Go escapes it.
+    let path = action.path.as_deref().unwrap_or_default().replace('\\', "%5C");
+    let url = format!("{scheme}://{authority}/{}", path.strip_prefix('/').unwrap_or(&path));
 
     let exchange = async {
         // With one of these, the URL would name another host or port.
@@ -627,6 +628,17 @@ mod tests {
             let error = tokio::join!(serve, probe).1.unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
+    }
+
+    #[tokio::test]
+    async fn http_probe_escapes_a_backslash_in_its_path() {
+        let (port, serve) = serve_once("").await;
+        let get = HTTPGetAction { path: Some(r"/a\b".to_owned()), ..action(port) };
+        let container = container();
+        let probe = http_get(&get, &container, "127.0.0.1", Duration::from_secs(5), 200..400);
+
+        let error = tokio::join!(serve, probe).1.unwrap_err().to_string();
+        assert!(error.contains("/a%5Cb"), "{error}");
     }
 
     #[tokio::test]
