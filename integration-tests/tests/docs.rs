@@ -170,7 +170,11 @@ fn metrics_reference_is_up_to_date() {
 
             let help = help.unwrap_or_default();
             let crate_dir = source.path.split("/src/").next().unwrap_or_default();
-            let daemon = crate_dir.rsplit('/').next().unwrap_or_default();
+            let daemon = match crate_dir.rsplit('/').next().unwrap_or_default() {
+                // Only the API server registers this library's metrics.
+                "storage-format" => "apiserver",
+                name => name,
+            };
             rows.push(format!("| {daemon} | `{name}` | {help} |"));
         }
     }
