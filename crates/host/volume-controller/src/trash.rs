@@ -43,8 +43,14 @@ pub struct TrashEntry {
 
 impl TrashEntry {
     fn former_claim(&self) -> FormerClaim {
-        let TrashedVolume { namespace, claim, claim_uid, namespace_uid, .. } = self.volume.clone();
-        FormerClaim { key: Key::new(namespace, claim), uid: claim_uid, namespace_uid }
+        let TrashedVolume { namespace, claim, claim_uid, namespace_uid, storage_class, .. } =
+            self.volume.clone();
+        FormerClaim {
+            key: Key::new(namespace, claim),
+            uid: claim_uid,
+            namespace_uid,
+            storage_class,
+        }
     }
 }
 
@@ -227,6 +233,14 @@ fn build_volume(
     class: &StorageClass,
     TrashEntry { node, volume: trashed }: &TrashEntry,
 ) -> anyhow::Result<PersistentVolume> {
+    // Each class has its own quota, and may be on its own disk.
+    let former_class = &trashed.storage_class;
+    ensure!(
+        former_class.is_empty() || class.metadata.name.as_ref() == Some(former_class),
+        "the deleted volume has the StorageClass {former_class:?}. Recreate the claim with that \
+         storageClassName"
+    );
+
     let mut volume = local_volumes::build_volume(&trashed.id, claim, class, node, None)?;
     let annotations = volume.metadata.annotations.get_or_insert_default();
     annotations.remove(CREATE_ANNOTATION);
@@ -283,5 +297,29 @@ mod tests {
 
         assert!(build("1Gi", VolumeFormat::Ext4).is_err(), "it would evade the quota");
         assert!(build("2Gi", VolumeFormat::Block).is_err());
+    }
+
+    #[test]
+    fn volume_returns_only_to_its_own_storage_class() {
+        let claim = json!({
+            "metadata": {"namespace": "shop", "name": "db", "uid": "new"},
+            "spec": {"resources": {"requests": {"storage": "1Gi"}}},
+        });
+        let claim = from_value(claim).unwrap();
+        let class = json!({"metadata": {"name": "slow"}, "provisioner": DRIVER});
+        let class = from_value(class).unwrap();
+
+        // 0.2.0 recorded no class.
+        for (former_class, is_restored) in [("slow", true), ("fast", false), ("", true)] {
+            let volume = TrashedVolume {
+                id: "pvc-old".into(),
+                format: VolumeFormat::Ext4.into(),
+                capacity_bytes: 1 << 30,
+                storage_class: former_class.into(),
+                ..TrashedVolume::default()
+            };
+            let entry = TrashEntry { node: "n2".into(), volume };
+            assert_eq!(build_volume(&claim, &class, &entry).is_ok(), is_restored, "{former_class}");
+        }
     }
 }

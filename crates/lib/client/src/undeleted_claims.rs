@@ -27,6 +27,8 @@ pub struct FormerClaim {
     pub uid: String,
     /// The UID that its namespace had.
     pub namespace_uid: String,
+    /// The name of its StorageClass. Empty if it had none, or if that was not recorded.
+    pub storage_class: String,
 }
 
 impl FormerClaim {
@@ -37,6 +39,7 @@ impl FormerClaim {
             key: claim_key(volume)?,
             uid: volume.spec.as_ref()?.claim_ref.as_ref()?.uid.clone()?,
             namespace_uid: annotation(&volume.metadata, NAMESPACE_UID_ANNOTATION)?.to_owned(),
+            storage_class: volume.spec.as_ref()?.storage_class_name.clone().unwrap_or_default(),
         })
     }
 
@@ -93,6 +96,7 @@ mod tests {
             key: Key::new("shop", "db"),
             uid: "claim-1".into(),
             namespace_uid: "shop-1".into(),
+            storage_class: String::new(),
         };
 
         for (name, claim_from, namespace_uid, namespace_from, expected) in [

@@ -119,6 +119,9 @@ pub(crate) struct Deletion {
     pub(crate) namespace_uid: String,
     pub(crate) claim: String,
     pub(crate) claim_uid: String,
+    /// Empty in the records of 0.2.0.
+    #[serde(default)]
+    pub(crate) storage_class: String,
     /// In Unix milliseconds.
     pub(crate) deleted_millis: i64,
     /// The disk space that the volume occupies.

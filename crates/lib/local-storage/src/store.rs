@@ -453,7 +453,7 @@ impl VolumeStore {
         }
 
         let (mut record, _) = self.locate(volume)?;
-        if let Some(FormerClaim { key, uid, namespace_uid }) = claim
+        if let Some(FormerClaim { key, uid, namespace_uid, storage_class }) = claim
             && record.is_provisioned()
             && record.state != State::Filling
             && self.find_problem(&mut record)?.is_none()
@@ -468,6 +468,7 @@ impl VolumeStore {
                 namespace_uid,
                 claim: key.name,
                 claim_uid: uid,
+                storage_class,
                 ..Deletion::default()
             };
             let is_full = |dir| host::check_free_space(dir, 0).is_err();

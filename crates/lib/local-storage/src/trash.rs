@@ -82,6 +82,7 @@ impl Trash {
             namespace_uid: deletion.namespace_uid,
             claim: deletion.claim,
             claim_uid: deletion.claim_uid,
+            storage_class: deletion.storage_class,
             deleted_seconds,
             expires_seconds: deleted_seconds.saturating_add_unsigned(self.retention.as_secs()),
         }

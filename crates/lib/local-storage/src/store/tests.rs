@@ -27,7 +27,12 @@ fn volume(id: &str) -> LocalVolume {
 
 fn claim() -> Option<FormerClaim> {
     let key = client::Key::new("shop", "db");
-    Some(FormerClaim { key, uid: "claim-1".into(), namespace_uid: "shop-1".into() })
+    Some(FormerClaim {
+        key,
+        uid: "claim-1".into(),
+        namespace_uid: "shop-1".into(),
+        storage_class: "local-path".into(),
+    })
 }
 
 impl Node {
@@ -203,6 +208,7 @@ fn deleted_volume_returns_from_the_trash_after_a_restart() {
 
     let store = open_store(node.dir.path());
     assert_eq!(store.trash.list()[0].namespace_uid, "shop-1");
+    assert_eq!(store.trash.list()[0].storage_class, "local-path");
     store.undelete("pvc-1").unwrap();
     store.trash.empty(|_| true).unwrap();
 
