@@ -76,8 +76,11 @@ pub(crate) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
 /// Adds the checks that read Secrets or logs even if nothing has failed. They are done only for the
 /// object that the user asked about.
 pub(crate) fn look_closer(cluster: &Cluster, object: &Object, known: Assessment) -> Assessment {
+    // An object is also progressing until its controller has seen it, which explains nothing.
+    let is_unexplained = known.health == Health::Progressing && known.findings.is_empty();
+
     let mut findings = Vec::new();
-    if known.health == Health::Healthy {
+    if known.health == Health::Healthy || is_unexplained {
         findings.extend(pod::check_next_start(cluster, object));
     }
 

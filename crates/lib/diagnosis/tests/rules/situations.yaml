@@ -136,6 +136,15 @@ situations:
 - {alarm: "PortInUse … hostNetwork", log: "bind: address already in use", pod: {spec: {hostNetwork: true}}}
 - {alarm: 'TokenNotMounted … ServiceAccount "default"', log: "open /var/run/secrets/kubernetes.io/serviceaccount/token: no such file"}
 
+# A workload that its controller has not seen yet
+- alarm: ConfigMapNotFound
+  ask: Deployment.apps/a/new
+  objects:
+    Deployment.apps/a/new:
+      metadata: {generation: 2}
+      spec: {replicas: 0, selector: {}, template: {spec: {containers: [{name: c, envFrom: [{configMapRef: {name: m}}]}]}}}
+      status: {observedGeneration: 1}
+
 # RBAC
 - {alarm: "no Role or ClusterRole grants that … RoleBinding", log: &denial 'User "system:serviceaccount:a:default" cannot list resource "pods" in API group "" in the namespace "a"'}
 - {alarm: PermissionDenied, never: apply, log: 'User "system:serviceaccount:a:default" cannot bind resource "clusterroles" in API group "" in the namespace "a"'}
