@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use integration_tests::imports;
 use integration_tests::processes::repo_path;
 use integration_tests::source::{Source, files, sources};
+use regex::Regex;
 
 /// Each crate, and the workspace crates that it may depend on.
 const CRATES: &[(&str, &[&str])] = &[
@@ -16,6 +17,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("api", &["apimachinery", "cel", "component-helpers"]),
     ("well-known", &[]),
     ("typed-objects", &[]),
+    ("shell", &[]),
     ("wire", &[]),
     ("auth", &[]),
     ("daemon", &["auth"]),
@@ -201,6 +203,9 @@ const CRATES: &[(&str, &[&str])] = &[
     ("testkit", &["wire", "daemon", "client"]),
 ];
 
+/// The crate that every other one may depend on. It quotes the commands in messages.
+const SHELL_CRATE: &str = "shell";
+
 /// Third-party types, and the only files that may use them.
 const CONFINED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("raft::", &["crates/store/src/raft/node.rs"]),
@@ -261,7 +266,9 @@ fn crate_dependencies_are_allowed() {
                 line.contains("workspace = true") && known(dependency).is_some();
             let production = section == "[dependencies]" || section == "[build-dependencies]";
 
-            if is_workspace_crate && production && !allowed.contains(&dependency) {
+            let is_allowed = dependency == SHELL_CRATE || allowed.contains(&dependency);
+
+            if is_workspace_crate && production && !is_allowed {
                 violations.push(format!("{name} depends on {dependency}"));
             }
         }
@@ -353,6 +360,32 @@ fn third_party_types_stay_in_their_module() {
     }
 
     assert_no_violations("third-party types used outside their module", &violations);
+}
+
+#[test]
+fn printed_commands_quote_their_values() {
+    let literal = Regex::new(r#"(?s)(command!\(\s*)?"((?:[^"\\]|\\.)*)""#).unwrap();
+    let continuation = Regex::new(r"\\\n\s*").unwrap();
+    // A value starts a word or a part of one. `DataDir::flag`, which quotes, follows a letter.
+    let command_with_value = Regex::new(
+        r"(^|'|: |  )(sudo )?(kubectl|ironclad|helm) [a-z][^',.\n]*[ /=][{][a-z_A-Z0-9]*[}]",
+    )
+    .unwrap();
+
+    let mut violations = Vec::new();
+    for source in sources().iter().filter(|source| source.is_production()) {
+        let code = source.lines().filter(|line| !line.trim_start().starts_with("//"));
+        let code = Vec::from_iter(code).join("\n").replace(r#"'"'"#, "");
+
+        for captures in literal.captures_iter(&code) {
+            let text = continuation.replace_all(&captures[2], "");
+            if captures.get(1).is_none() && command_with_value.is_match(&text) {
+                violations.push(format!("{}: {text}", source.path));
+            }
+        }
+    }
+
+    assert_no_violations("commands that are not built with shell::command!", &violations);
 }
 
 #[test]

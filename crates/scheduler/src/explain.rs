@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use shell::command;
+
 use crate::algorithm::{ScheduleResult, schedule_pod, select_host};
 use crate::framework::interface::{NodeScore, Rejection};
 use crate::framework::plugin_names::{Plugin, SCORE_PLUGINS};
@@ -248,7 +250,7 @@ fn suggest_change(
             let value = value.map_or_else(String::new, |v| format!("={v}"));
             (1.0, format!("tolerate the taint {}{value}:{}", taint.key, taint.effect))
         }
-        Plugin::NodeUnschedulable => (0.6, format!("kubectl uncordon {name}")),
+        Plugin::NodeUnschedulable => (0.6, command!("kubectl uncordon {}", name).to_string()),
         Plugin::NodeAffinity => {
             let missing_labels = pod_info.node_selector.iter();
             let mut missing_labels =
@@ -256,7 +258,8 @@ fn suggest_change(
 
             match (missing_labels.next(), missing_labels.next()) {
                 (Some((key, value)), None) => {
-                    (1.1, format!("label the node: kubectl label node {name} {key}={value}"))
+                    let label = command!("kubectl label node {} {}={}", name, key, value);
+                    (1.1, format!("label the node: {label}"))
                 }
                 _ => (1.5, "change the pod's node selector or affinity".into()),
             }

@@ -12,6 +12,7 @@ use anyhow::{anyhow, bail};
 use apimachinery::meta;
 use apimachinery::value::Value;
 use daemon::net::dialer::{Dialer, Duplex};
+use shell::command;
 use tunnel::server::{OpenError, Tunnels};
 use tunnel::{PodTarget, Target, UNAVAILABLE_CONDITION};
 
@@ -109,7 +110,8 @@ impl NodeDialer {
 
         bail!(
             "node {node:?} has no tunnel to this API server, and a direct connection failed: \
-             {error:#}. Run 'ironclad why node/{node}'"
+             {error:#}. Run '{}'",
+            command!("ironclad why node/{}", node)
         )
     }
 

@@ -7,6 +7,7 @@ mod pid_file;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use shell::command;
 
 use ownership::Marker;
 pub use pid_file::PidFile;
@@ -109,7 +110,7 @@ impl DataDir {
         if !selects_another && (self.is_default() || self.0 == Path::new(ROOT_DATA_DIR)) {
             return String::new();
         }
-        format!(" --data-dir {}", self.0.display())
+        command!(" --data-dir {}", self.0.display().to_string()).to_string()
     }
 
     /// Fails if the cluster that the user probably means belongs to root, so that it cannot be told

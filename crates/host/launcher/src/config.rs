@@ -8,6 +8,7 @@ use daemon::{Config as _, PermanentError};
 use host::data_dir::DataDir;
 use host::settings::{Overrides, PodEncryption, Settings};
 use node_agent::host::cni::CniProvider;
+use shell::command;
 
 pub use rows::SettingRow;
 
@@ -181,7 +182,8 @@ fn check_node_labels(config: &node_agent::Config) -> anyhow::Result<()> {
         if !apiserver::node_may_set_label(key) {
             bail!(PermanentError(format!(
                 "a node may not give itself the label {key}. Start it without this label, then run \
-                 'kubectl label node NAME {key}={value}'"
+                 {}",
+                command!("kubectl label node NAME {}={}", key, value).in_sentence()
             )));
         }
     }

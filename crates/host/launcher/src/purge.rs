@@ -13,6 +13,7 @@ use host::data_dir::ownership::{
     self, MANAGED_DIRECTORIES, MANAGED_FILES, MARKER_FILE, Marker, Origin,
 };
 use host::data_dir::{BACKUP_DIRECTORY, DataDir, OLD_DATA_PREFIX, RECOVERY_STAGING_DIR};
+use shell::command;
 
 /// How the names of the directories of local volumes and their snapshots begin.
 const VOLUME_PREFIXES: [&str; 3] = ["pvc-", "snapshot-", "trash-"];
@@ -100,7 +101,8 @@ pub(crate) fn delete_files(
     }
     if kept.iter().any(|kept| kept.reason == Reason::Volume) {
         host::progress!(
-            "To delete the volumes too: ironclad down --purge --delete-volumes --data-dir {dir}"
+            "To delete the volumes too: {}",
+            command!("ironclad down --purge --delete-volumes --data-dir {}", dir.to_string())
         );
     }
     Ok(())

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::ensure;
 use apimachinery::codec::{json, protobuf};
 use apimachinery::value::Value;
+use shell::command;
 use storage_format::codec::DecodeFailure;
 use wire::mvccpb::KeyValue;
 
@@ -176,7 +177,7 @@ fn resource_name(path: &str) -> String {
 
 /// Says what is wrong with a value of `resource`, and how to fix it in the source.
 fn describe_decode_failure(failure: &DecodeFailure, resource: &str) -> String {
-    let rewrite = format!("kubectl get {resource} -A -o json | kubectl replace -f -");
+    let rewrite = command!("kubectl get {} -A -o json | kubectl replace -f -", resource);
     match failure {
         DecodeFailure::Encrypted(_) => format!(
             "The {resource} are encrypted at rest. Pass the source's EncryptionConfiguration with \

@@ -23,6 +23,7 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::Node;
 use prometheus_client::metrics::gauge::Gauge;
 use serde_json::json;
+use shell::command;
 
 /// File name of the node's client certificate.
 pub const NODE_CERT: &str = "node";
@@ -604,7 +605,8 @@ async fn request_certificate(
     let Ok(cert) = signed else {
         bail!(
             "CertificateSigningRequest {name} was not approved within \
-                 {CERTIFICATE_TIMEOUT:?}. Approve it with 'kubectl certificate approve {name}'"
+                 {CERTIFICATE_TIMEOUT:?}. Approve it with '{}'",
+            command!("kubectl certificate approve {}", name)
         );
     };
 

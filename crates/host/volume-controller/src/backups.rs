@@ -14,6 +14,7 @@ use host::settings::BackupConfig;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
 use serde_json::json;
+use shell::command;
 use wire::apiserver::TransferStart;
 use wire::apiserver::transfer_start::Kind;
 
@@ -74,9 +75,13 @@ pub(crate) async fn password(cluster: &Cluster, config: &BackupConfig) -> anyhow
         None => {
             ensure!(
                 !has_backups(cluster, config).await?,
-                "the password of the volume backups is missing. Run 'kubectl create secret generic \
-                 -n {PASSWORD_NAMESPACE} {PASSWORD_SECRET} --from-file {PASSWORD_KEY}=FILE' with \
-                 your copy of it"
+                "the password of the volume backups is missing. Run '{}' with your copy of it",
+                command!(
+                    "kubectl create secret generic -n {} {} --from-file {}=FILE",
+                    PASSWORD_NAMESPACE,
+                    PASSWORD_SECRET,
+                    PASSWORD_KEY
+                )
             );
 
             let secret = json!({

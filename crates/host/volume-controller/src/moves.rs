@@ -17,6 +17,7 @@ use client::scheduling_helpers::{matches_node_selector_and_affinity, tolerates};
 use client::{Key, Subresource};
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use serde_json::{Value, json};
+use shell::command;
 use wire::apiserver::transfer_start::Kind;
 
 use crate::cluster::{Cluster, is_ready, node_error, transfer_start};
@@ -127,7 +128,8 @@ pub async fn check_target(
     ensure!(is_ready(&node), "node {target} is not Ready");
     ensure!(
         node_spec.unschedulable != Some(true),
-        "node {target} is cordoned. Run 'ironclad node uncordon {target}'"
+        "node {target} is cordoned. Run '{}'",
+        command!("ironclad node uncordon {}", target)
     );
 
     for pod in cluster.pods_using(&volume.claim).await? {

@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use oci::registry::STORE_ANNOTATION;
 use serde_json::{Value, json};
+use shell::command;
 
 use crate::cluster::{Cluster, is_ready};
 use crate::config::Config;
@@ -105,10 +106,9 @@ pub async fn restore_claim(
 
     ensure!(
         cluster.is_node_ready(&volume.node).await?,
-        "claim {key} is on node {}, which is not Ready. If that is lost, run 'ironclad volume move -n {} {} --from-backup --to NODE'",
+        "claim {key} is on node {}, which is not Ready. If that is lost, run '{}'",
         volume.node,
-        key.namespace,
-        key.name
+        command!("ironclad volume move -n {} {} --from-backup --to NODE", key.namespace, key.name)
     );
     ensure!(
         !cluster.inspect(&volume, &volume.node).await?.has_data,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use indexmap::IndexMap;
+use shell::Command;
 
 use crate::object::ObjectRef;
 use crate::reader::ContainerLog;
@@ -145,13 +146,14 @@ impl EvidenceSource {
 /// A suggested change.
 ///
 /// Users run these commands without reading further. A command may change only the object that it
-/// names, and if it can lose data or remove a protection, the description must say so.
+/// names, and if it can lose data or remove a protection, the description must say so. A tenant
+/// controls its own objects and logs, so no command may give it a right that it lacks.
 #[derive(Debug, Clone)]
 pub struct Fix {
     /// An instruction, without a final period.
     pub description: String,
-    /// A shell command. Words in capitals are placeholders.
-    pub command: Option<String>,
+    /// The command that makes the change.
+    pub command: Option<Command>,
 }
 
 impl Finding {
@@ -245,7 +247,7 @@ impl Finding {
         Self { log: Some(log), ..self }
     }
 
-    pub(crate) fn fix(self, description: impl Display, command: String) -> Self {
+    pub(crate) fn fix(self, description: impl Display, command: Command) -> Self {
         self.fixes([Fix::new(description, command)])
     }
 
@@ -268,7 +270,7 @@ impl Finding {
 }
 
 impl Fix {
-    pub(crate) fn new(description: impl Display, command: String) -> Self {
+    pub(crate) fn new(description: impl Display, command: Command) -> Self {
         Self { description: text::truncate(description), command: Some(command) }
     }
 

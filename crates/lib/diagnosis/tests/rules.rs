@@ -187,7 +187,8 @@ fn thousand_failing_replicas_are_one_finding_and_one_log_read() {
 /// Returns the commands of all fixes for `object`.
 fn fix_commands(cluster: &FakeCluster, object: &ObjectRef) -> Vec<String> {
     let findings = diagnosis::diagnose(cluster, object, NOW).result.findings;
-    findings.into_iter().flat_map(|finding| finding.fixes).filter_map(|fix| fix.command).collect()
+    let fixes = findings.into_iter().flat_map(|finding| finding.fixes);
+    fixes.filter_map(|fix| Some(fix.command?.to_string())).collect()
 }
 
 #[test]
@@ -208,6 +209,48 @@ fn fix_for_an_immutable_pod_deletes_at_most_that_pod() {
         let mut commands = fix_commands(&cluster, &pod);
         commands.retain(|command| !command.starts_with("ironclad logs"));
         assert_eq!(commands, Vec::from_iter(expected));
+    }
+}
+
+#[test]
+fn pod_security_violation_is_not_fixed_by_lowering_the_level() {
+    let mut cluster = FakeCluster::default();
+    let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
+    cluster.add("Namespace//shop", json!({"metadata": {"labels": labels}}));
+
+    let message =
+        r#"pods "a" is forbidden: violates PodSecurity "baseline:latest": privileged (c)"#;
+    let failure = json!({"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": message});
+    let set = json!({"spec": {"replicas": 1}, "status": {"conditions": [failure]}});
+    let set = cluster.add("ReplicaSet.apps/shop/web", set);
+
+    assert_eq!(fix_commands(&cluster, &set), ["kubectl edit -n shop replicaset/web"]);
+}
+
+#[test]
+fn helm_rollback_is_suggested_only_for_the_own_namespace() {
+    for (release_namespace, is_suggested) in [("shop", true), ("other", false)] {
+        let mut cluster = FakeCluster::with_node();
+        let annotations = json!({
+            "meta.helm.sh/release-name": "db", "meta.helm.sh/release-namespace": release_namespace,
+        });
+        let deployment = json!({"metadata": {"annotations": annotations}, "spec": {"selector": {}, "template": {}}});
+        let deployment = cluster.add("Deployment.apps/shop/web", deployment);
+
+        for (revision, available) in [("1", 1), ("2", 0)] {
+            let mut metadata = owned_by("apps/v1", "Deployment", "web");
+            metadata["annotations"] = json!({"deployment.kubernetes.io/revision": revision});
+            let status = json!({"replicas": 1, "availableReplicas": available});
+            let set = json!({"metadata": metadata, "spec": {"replicas": 1}, "status": status});
+            cluster.add(&format!("ReplicaSet.apps/shop/web-{revision}"), set);
+        }
+        let mut pod = crashed_pod();
+        pod["metadata"] = owned_by("apps/v1", "ReplicaSet", "web-2");
+        cluster.add("Pod/shop/a", pod);
+
+        let commands = fix_commands(&cluster, &deployment);
+        let has_rollback = commands.iter().any(|command| command.starts_with("helm rollback"));
+        assert_eq!(has_rollback, is_suggested, "{commands:?}");
     }
 }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use client::local_volumes::{ACCEPT_DATA_LOSS, CREATE_ANNOTATION};
+use shell::command;
 use tonic::{Code, Status};
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
@@ -19,8 +20,9 @@ pub enum Error {
     #[error(
         "the data of PersistentVolume {volume:?} is missing: {} {problem}. Mount its disk, or \
          restore the data with 'ironclad volume restore'. To start with an empty volume instead, \
-         run 'kubectl annotate --overwrite pv {volume} {CREATE_ANNOTATION}={ACCEPT_DATA_LOSS}'",
-        .path.display()
+         run '{}'",
+        .path.display(),
+        command!("kubectl annotate --overwrite pv {} {}={}", .volume, CREATE_ANNOTATION, ACCEPT_DATA_LOSS)
     )]
     DataMissing {
         /// The name of the PersistentVolume.

@@ -10,6 +10,7 @@ use client::{Client, Key, Kind, Patch, Subresource};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde_json::json;
+use shell::command;
 
 /// Delay before retrying an eviction that a PodDisruptionBudget rejected. kubectl uses the same.
 const EVICTION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -80,8 +81,9 @@ pub enum DrainError {
     /// Pods remained when the timeout expired.
     #[error(
         "timed out draining node {node} after {}s. It stays cordoned. See what blocks the \
-         remaining pods with 'ironclad node drain --dry-run {node}'",
-        .timeout.as_secs_f64()
+         remaining pods with '{}'",
+        .timeout.as_secs_f64(),
+        command!("ironclad node drain --dry-run {}", .node)
     )]
     Timeout {
         /// The node's name.

@@ -12,6 +12,7 @@ use apimachinery::value::Value;
 use client::client::DeleteOptions;
 use client::{Client, Key, Kind, Patch};
 use daemon::Channel;
+use shell::command;
 use wire::apiserver::change::Operation;
 use wire::apiserver::history_client::HistoryClient;
 use wire::apiserver::list_changes_reply::Item;
@@ -222,8 +223,8 @@ impl History {
         if change.former_namespace && !undelete::is_namespace_deletion(change) {
             let namespace = if namespace.is_empty() { object_of(change).name } else { namespace };
             let reason = format!(
-                "it belongs to a namespace that was deleted. To bring that back, run 'ironclad \
-                 undelete namespace {namespace}'"
+                "it belongs to a namespace that was deleted. To bring that back, run '{}'",
+                command!("ironclad undelete namespace {}", namespace)
             );
             return Err(irreversible(change, reason));
         }

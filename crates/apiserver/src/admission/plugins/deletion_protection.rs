@@ -6,6 +6,7 @@ use apimachinery::error::ApiError;
 use apimachinery::meta;
 use apimachinery::value::Value;
 use memchr::memmem;
+use shell::{Command, command};
 use tonic::async_trait;
 use well_known::annotations::PROTECTED;
 
@@ -30,11 +31,11 @@ fn is_protected(object: &Value) -> bool {
 }
 
 /// Returns the arguments of kubectl that select an object.
-fn describe(resource: &Resource, object: &Value) -> String {
+fn describe(resource: &Resource, object: &Value) -> Command {
     let name = format!("{}/{}", resource.kind.to_lowercase(), meta::name(object));
     match meta::namespace(object) {
-        "" => name,
-        namespace => format!("-n {namespace} {name}"),
+        "" => command!("{}", name),
+        namespace => command!("-n {} {}", namespace, name),
     }
 }
 
@@ -42,7 +43,7 @@ fn describe(resource: &Resource, object: &Value) -> String {
 async fn find_in_contents(
     attrs: &AdmissionAttributes<'_>,
     name: &str,
-) -> Result<Option<String>, ApiError> {
+) -> Result<Option<Command>, ApiError> {
     let is_namespace = attrs.is_resource("", "namespaces");
     if !is_namespace && !attrs.is_resource("apiextensions.k8s.io", "customresourcedefinitions") {
         return Ok(None);
@@ -89,8 +90,8 @@ impl ValidatingPlugin for DeletionProtection {
         } else {
             return Ok(());
         };
-        Err(attrs.forbidden(format!(
-            "{reason}. To delete it, first run 'kubectl annotate {target} {PROTECTED}-'"
-        )))
+
+        let unprotect = command!("kubectl annotate {} {}-", target, PROTECTED).in_sentence();
+        Err(attrs.forbidden(format!("{reason}. To delete it, first run {unprotect}")))
     }
 }

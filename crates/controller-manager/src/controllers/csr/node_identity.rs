@@ -8,6 +8,7 @@ use client::{Cache, Client, Error};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Node, Service};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
+use shell::command;
 
 use super::Verdict;
 use super::serving_policy::ClusterHosts;
@@ -39,8 +40,9 @@ pub(super) async fn decide_join(
     };
     Ok(Verdict::Deny(format!(
         "node {node:?} already exists and is Ready, and {detail}. Join with another --node-name. \
-         If this host replaces that node, run 'kubectl delete node {node}' or wait until it is \
-         NotReady, then join again"
+         If this host replaces that node, run '{}' or wait until it is \
+         NotReady, then join again",
+        command!("kubectl delete node {}", node)
     )))
 }
 

@@ -10,6 +10,7 @@ use auth::cert_dir::API_HOSTS;
 use auth::serving_names::{CONFIG_MAP_NAME, CONFIG_MAP_NAMESPACE};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Service};
+use shell::command;
 
 use super::Verdict;
 use crate::controllers::service_lb::AddressPools;
@@ -69,7 +70,8 @@ enum Violation {
     #[error("it is in a Service CIDR")]
     ServiceAddress,
     #[error(
-        "it belongs to node {0:?}. If that node no longer exists, run 'kubectl delete node {0}'"
+        "it belongs to node {0:?}. If that node no longer exists, run '{delete}'",
+        delete = command!("kubectl delete node {}", .0)
     )]
     OtherNode(String),
 }

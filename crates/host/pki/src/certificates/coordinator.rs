@@ -67,8 +67,13 @@ impl KeyKind {
     }
 
     fn command(self, data_dir: &DataDir) -> String {
-        let name = if self == Self::Ca { "rotate-ca" } else { "rotate-service-account-key" };
-        format!("ironclad certificate {name}{}", data_dir.flag())
+        let flag = data_dir.flag();
+        match self {
+            Self::Ca => format!("ironclad certificate rotate-ca{flag}"),
+            Self::ServiceAccount => {
+                format!("ironclad certificate rotate-service-account-key{flag}")
+            }
+        }
     }
 }
 

@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::node::v1::RuntimeClass;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use serde_json::{Value, json};
+use shell::command;
 
 use super::missing;
 use super::template::TemplateOwner;
@@ -41,7 +42,14 @@ pub(super) fn create_failure(cluster: &Cluster, workload: &Object) -> Vec<Findin
         return Vec::new();
     };
 
-    let findings = rejection(cluster, workload, &event.message);
+    let mut findings = rejection(cluster, workload, &event.message);
+
+    // A tenant can write Events, so one is no reason to change anything outside its namespace.
+    for finding in &mut findings {
+        if finding.root.namespace != workload.namespace() {
+            finding.fixes.retain(|fix| fix.command.is_none());
+        }
+    }
     findings.into_iter().map(|finding| finding.events([&event])).collect()
 }
 
@@ -69,7 +77,7 @@ fn rejection(cluster: &Cluster, workload: &Object, message: &str) -> Vec<Finding
             format!("{policy} denies new pods: {reason}."),
         )
         .fixes([owner.edit("Change the pod template as the policy requires")])
-        .fix("Read the policy", command::ironclad("get -o yaml", &policy))
+        .fix("Read the policy", command!("ironclad get -o yaml {}", command::target(&policy)))
     } else if let Some(webhook) = between(message, "failed calling webhook \"", "\"") {
         return webhook_failure(cluster, &owner, webhook);
     } else if let Some(name) = between(message, "exceeded quota: ", ",") {
@@ -102,9 +110,9 @@ fn missing_resources(owner: &TemplateOwner, quota: &ObjectRef, demand: &str) -> 
     let containers: BTreeSet<&str> = names.collect();
 
     let fixes = containers.iter().map(|name| {
-        let amounts = "--requests=cpu=CPU,memory=MEMORY --limits=cpu=CPU,memory=MEMORY";
-        let arguments = format!("-c {} {amounts}", command::quote(name));
-        owner.set(format!("Set the requests and limits of {name:?}"), "resources", &arguments)
+        let flags =
+            command!("-c {} --requests=cpu=CPU,memory=MEMORY --limits=cpu=CPU,memory=MEMORY", name);
+        owner.set_resources(format!("Set the requests and limits of {name:?}"), flags)
     });
 
     let lacking = text::list(containers.iter().map(|name| format!("{name:?}")));
@@ -230,17 +238,16 @@ fn pod_security(workload: &Object, owner: &TemplateOwner, level: &str, message: 
     );
     let finding = Finding::new("PodSecurityViolated", &owner.reference, cause);
 
-    let (fix, lower_level) = if level == "restricted" {
+    let fix = if level == "restricted" {
         let patch = restricted_patch(&workload.field(&["spec", "template", "spec"]));
-        (owner.patch("Set the security context that this level requires", &patch), "baseline")
+        owner.patch("Set the security context that this level requires", &patch)
     } else {
-        (owner.edit("Remove the listed settings"), "privileged")
+        owner.edit("Remove the listed settings")
     };
 
-    let label = format!("pod-security.kubernetes.io/enforce={lower_level} --overwrite");
-    finding.fixes([fix]).fix(
-        "If you trust every workload in the namespace, lower its level",
-        format!("{} {label}", command::kubectl("label", &namespace)),
+    finding.fixes([fix]).advice(
+        "If the pod needs these settings, ask an administrator to run it in a namespace that \
+         allows them",
     )
 }
 
@@ -296,7 +303,7 @@ fn unavailable(configuration: &Object, webhook: &str, detail: &str) -> Finding {
         .advice("If it blocks its own pods, exclude their namespace with a namespaceSelector")
         .fix(
             "If it was uninstalled, delete its configuration, which ends all of its checks",
-            command::ironclad("delete", this),
+            command::delete(this),
         )
 }
 

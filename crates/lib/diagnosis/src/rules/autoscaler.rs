@@ -7,6 +7,7 @@ use k8s_openapi::api::autoscaling::v2::{
 use k8s_openapi::api::core::v1::{PodSpec, ResourceRequirements};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use serde_json::json;
+use shell::command;
 
 use super::missing;
 use crate::cluster::{Cluster, Lookup};
@@ -80,14 +81,14 @@ fn inactive(
         Lookup::Found(workload) => workload,
         Lookup::Unreadable => return Vec::new(),
         Lookup::Missing => {
-            let edit = command::kubectl("edit", autoscaler);
+            let edit = command::edit(autoscaler);
             return vec![missing::not_found(cluster, target).fix("Correct scaleTargetRef", edit)];
         }
     };
 
     if workload.field::<Option<i32>>(&["spec", "replicas"]) == Some(0) {
         let finding = Finding::new("ScaledToZero", target, format!("{target} is scaled to zero."));
-        let scale = command::ironclad("scale", target) + " --replicas=1";
+        let scale = command::scale(target, 1);
         return vec![finding.intended().fix("If it is not stopped on purpose, scale it up", scale)];
     }
 
@@ -132,9 +133,13 @@ fn missing_request(target: &ObjectRef, template: &PodSpec, metric: &MetricSpec) 
     let cause = format!(
         "Container {name:?} of {target} has no {resource} request, so its utilization is undefined."
     );
-    let request = if resource == "cpu" { "cpu=100m" } else { "memory=128Mi" };
-    let set = command::kubectl("set resources", target);
-    let command = format!("{set} -c {} --requests={request}", command::quote(name));
+    let request = if resource == "cpu" { command!("cpu=100m") } else { command!("memory=128Mi") };
+    let command = command!(
+        "kubectl set resources {} -c {} --requests={}",
+        command::target(target),
+        name,
+        request
+    );
     Some(
         Finding::new("MissingResourceRequest", target, cause)
             .fix("Set a request, for example", command),
@@ -151,7 +156,7 @@ fn check_api(cluster: &Cluster, autoscaler: &ObjectRef, group: &str) -> Vec<Find
     let cause = format!("No metrics adapter serves the API {group}.");
     let finding = Finding::new("MetricsAPINotInstalled", autoscaler, cause)
         .advice("Install an adapter, such as prometheus-adapter or KEDA")
-        .fix("Scale on CPU or memory, which are built in", command::kubectl("edit", autoscaler));
+        .fix("Scale on CPU or memory, which are built in", command::edit(autoscaler));
     vec![finding]
 }
 
@@ -163,5 +168,5 @@ fn unexplained(cluster: &Cluster, autoscaler: &Object, failure: &Condition) -> F
 
     Finding::new("ScalingInactive", this, format!("{this} cannot scale: {}.", text::clause(detail)))
         .progressing_if(is_warming_up)
-        .fix("Check its target and metrics", command::ironclad("describe", this))
+        .fix("Check its target and metrics", command::describe(this))
 }

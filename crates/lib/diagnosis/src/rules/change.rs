@@ -1,6 +1,7 @@
 //! Names the change that a failure followed, and how to undo it.
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use shell::command;
 
 use super::{pod, template};
 use crate::cluster::Cluster;
@@ -34,7 +35,7 @@ pub(crate) fn attribute(cluster: &Cluster, findings: &mut [Finding]) {
                 ChangeKind::Updated => "Undo that change",
                 ChangeKind::Deleted => "Bring the deleted object back",
             };
-            Fix::new(format!("{effect}{condition}"), format!("ironclad undo {}", change.id))
+            Fix::new(format!("{effect}{condition}"), command!("ironclad undo {}", change.id))
         };
 
         if follows(cluster, finding, &object, &change) {

@@ -57,7 +57,7 @@ pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
         let cause = format!("{this} reports {}.", text::clause(&condition.to_string()));
         let finding = Finding::new("ConditionFailed", this, cause)
             .events(cluster.last_warning(object))
-            .fix("Inspect it, and the log of its controller", command::ironclad("describe", this));
+            .fix("Inspect it, and the log of its controller", command::describe(this));
         findings.push(finding);
     }
 
@@ -83,7 +83,7 @@ pub(super) fn assess_api_service(cluster: &Cluster, api: &Object) -> Assessment 
     let finding = Finding::new("APIServiceUnavailable", this, cause)
         .evidence(EvidenceSource::Status, available)
         .advice("Start the extension API server")
-        .fix("If it was uninstalled, delete the APIService", command::ironclad("delete", this));
+        .fix("If it was uninstalled, delete the APIService", command::delete(this));
 
     let mut findings = cluster.follow(&ObjectRef::new::<Service>(&namespace, &name));
     findings.push(finding);

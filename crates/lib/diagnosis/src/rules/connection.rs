@@ -188,11 +188,7 @@ fn select_port(service: &Object, connection: &Connection, trace: &mut Trace) -> 
         finding = finding
             .advice(format!("Did you mean {}/{protocol}? If so, connect to that", port.port));
     }
-    trace.fail(
-        "Service",
-        "no such port",
-        [finding.fix("Add the port", command::kubectl("edit", this))],
-    )
+    trace.fail("Service", "no such port", [finding.fix("Add the port", command::edit(this))])
 }
 
 /// Returns a flow to each endpoint that the proxy may choose.

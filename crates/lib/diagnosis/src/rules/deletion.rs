@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use serde_json::json;
+use shell::command;
 
 use super::{node, storage};
 use crate::cluster::Cluster;
@@ -127,10 +128,7 @@ fn in_use(
         format!("{object} is not deleted while {user} uses it."),
     )
     .spec(format!("It has the finalizer {finalizer}"))
-    .fix(
-        "If the volume's data is no longer needed, delete its user",
-        command::ironclad("delete", user),
-    );
+    .fix("If the volume's data is no longer needed, delete its user", command::delete(user));
     vec![finding]
 }
 
@@ -150,7 +148,7 @@ fn terminating_pod(cluster: &Cluster, pod: &Object, is_recent: bool) -> Vec<Find
             format!("Node {node_name:?} has not confirmed that {} has stopped.", pod.reference);
         let finding = Finding::new("TerminationStalled", &pod.reference, cause)
             .events(cluster.last_warning(pod))
-            .fix("Check the node's components, on its host", "sudo ironclad status".to_owned());
+            .fix("Check the node's components, on its host", command!("sudo ironclad status"));
         findings.push(finding);
     }
 
@@ -176,10 +174,7 @@ fn terminating_namespace(cluster: &Cluster, namespace: &Object) -> Vec<Finding> 
             .advice("Start or repair the controller that handles this finalizer")
             .fix(
                 "If it is gone for good, save the Namespace as JSON without it, and send that",
-                format!(
-                    "kubectl replace --raw /api/v1/namespaces/{}/finalize -f FILE",
-                    command::quote(&this.name)
-                ),
+                command!("kubectl replace --raw /api/v1/namespaces/{}/finalize -f FILE", this.name),
             );
         findings.push(finding);
     }

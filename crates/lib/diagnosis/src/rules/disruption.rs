@@ -60,7 +60,7 @@ fn overlap(cluster: &Cluster, pod: &Object) -> Option<Finding> {
         "The PodDisruptionBudgets {names} select the same pods, which blocks their eviction."
     );
     let finding = Finding::new("DisruptionBlocked", surplus, cause).degraded();
-    Some(finding.fix("Keep only one of them", command::ironclad("delete", surplus)))
+    Some(finding.fix("Keep only one of them", command::delete(surplus)))
 }
 
 fn exhausted(cluster: &Cluster, budget: &Object, pod: &Object) -> Finding {
@@ -93,7 +93,7 @@ fn exhausted(cluster: &Cluster, budget: &Object, pod: &Object) -> Finding {
         let is_scalable = (owner.is::<Deployment>() && !has_claim) || owner.is::<StatefulSet>();
         if is_scalable && !minimum.ends_with('%') && status.expected_pods.unwrap_or(0) <= required {
             let replicas = required.saturating_add(1);
-            let scale = format!("{} --replicas={replicas}", command::ironclad("scale", &owner));
+            let scale = command::scale(&owner, replicas.into());
             finding = finding.fix("If the application supports it, run a spare replica", scale);
         }
     }

@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::Service;
 use serde::Deserialize;
+use shell::command;
 
 use super::{ingress, missing};
 use crate::cluster::Cluster;
@@ -62,7 +63,7 @@ fn condition_finding(this: &ObjectRef, subject: &str, condition: &Condition) -> 
     let cause = format!("{subject} does not work: {}.", text::clause(&condition.message));
     Finding::new(&condition.reason, this, cause)
         .evidence(EvidenceSource::Status, [condition])
-        .fix("Correct it, or the object that it names", command::kubectl("edit", this))
+        .fix("Correct it, or the object that it names", command::edit(this))
 }
 
 /// Assesses a Gateway or a ListenerSet.
@@ -155,6 +156,6 @@ fn without_status(cluster: &Cluster, object: &Object) -> Assessment {
     let this = &object.reference;
     let finding =
         Finding::new("RouteNotServed", this, format!("No controller has accepted {this}."))
-            .fix("Check the built-in controller, on a node", "sudo ironclad status".into());
+            .fix("Check the built-in controller, on a node", command!("sudo ironclad status"));
     Assessment::new("has no status", [finding])
 }

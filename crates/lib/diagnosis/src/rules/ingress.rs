@@ -11,6 +11,7 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use serde::de::IgnoredAny;
 use serde_json::json;
+use shell::command;
 use x509_parser::extensions::GeneralName;
 
 use super::sockets::{self, PortState};
@@ -205,12 +206,7 @@ fn unmatched_tls_host(ingress: &ObjectRef, spec: &IngressSpec) -> Option<Finding
         "{ingress} has a TLS certificate for the host {unused}, but its rule is for {host}."
     );
     let finding = Finding::new("TLSHostMismatch", ingress, cause).degraded();
-    Some(
-        finding.fix(
-            "Use the same name in tls.hosts and in the rule",
-            command::kubectl("edit", ingress),
-        ),
-    )
+    Some(finding.fix("Use the same name in tls.hosts and in the rule", command::edit(ingress)))
 }
 
 /// Finds a path that matches fewer requests than its author probably expects.
@@ -224,7 +220,7 @@ fn literal_path(
     let paths = Vec::from_iter(
         spec.rules.iter().flatten().flat_map(|it| &it.http).flat_map(|it| &it.paths),
     );
-    let edit = command::kubectl("edit", ingress);
+    let edit = command::edit(ingress);
 
     let mut patterns =
         paths.iter().filter_map(|it| it.path.as_ref()).filter(|it| it.contains(['*', '(']));
@@ -274,7 +270,7 @@ fn ignored_annotations(ingress: &ObjectRef, keys: &[&str]) -> Option<Finding> {
         Finding::new("AnnotationsIgnored", ingress, cause)
             .degraded()
             .advice("If the application needs them, use the class of a controller that has them")
-            .fix("Otherwise remove them", command::kubectl("edit", ingress))
+            .fix("Otherwise remove them", command::edit(ingress))
     })
 }
 
@@ -378,7 +374,7 @@ fn assess_route(cluster: &Cluster, ingress: &Object, route: &Route) -> Assessmen
                 json!({"number": number}),
             ),
         ),
-        None => finding.fix("Add the port to the Service", command::kubectl("edit", &reference)),
+        None => finding.fix("Add the port to the Service", command::edit(&reference)),
     };
     Assessment::new("wrong port", [finding.spec(usage)])
 }
@@ -411,7 +407,7 @@ fn controller_warning(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -
     (still_applies && is_unchanged(ingress)).then(|| {
         Finding::new(&event.reason, this, format!("{}.", text::clause(&event.message)))
             .events([&event])
-            .fix("Correct the Ingress, or the object that it names", command::kubectl("edit", this))
+            .fix("Correct the Ingress, or the object that it names", command::edit(this))
     })
 }
 
@@ -447,7 +443,10 @@ fn check_secret(cluster: &Cluster, secret: &ObjectRef) -> Option<Finding> {
         Lookup::Unreadable => return None,
         Lookup::Missing => (
             missing::not_found(cluster, secret),
-            command::create("secret tls", secret) + " --cert=CERT_FILE --key=KEY_FILE",
+            command!(
+                "kubectl create secret tls {} --cert=CERT_FILE --key=KEY_FILE",
+                command::new_name(secret)
+            ),
         ),
         Lookup::Found(object) => {
             let keys: BTreeMap<String, IgnoredAny> = object.field(&["data"]);
@@ -455,9 +454,12 @@ fn check_secret(cluster: &Cluster, secret: &ObjectRef) -> Option<Finding> {
             let cause = format!("{secret} has no key {key:?}.");
 
             // The Secret exists, and its other keys must stay.
-            let add_keys = command::create("secret generic", secret)
-                + " --from-file=tls.crt=CERT_FILE --from-file=tls.key=KEY_FILE --dry-run=client \
-                   -o yaml | kubectl apply --server-side --field-manager=tls -f -";
+            let add_keys = command!(
+                "kubectl create secret generic {} --from-file=tls.crt=CERT_FILE \
+                 --from-file=tls.key=KEY_FILE --dry-run=client -o yaml | \
+                 kubectl apply --server-side --field-manager=tls -f -",
+                command::new_name(secret)
+            );
             let finding = Finding::new("SecretKeyNotFound", secret, cause);
             (finding.spec(format!("Its keys: {}", text::list(keys.keys()))), add_keys)
         }
@@ -517,6 +519,8 @@ fn check_controller(
                 }
                 _ => format!("Install the controller for {class}"),
             }),
-        _ => finding.fix("Check the ingress controller, on a node", "sudo ironclad status".into()),
+        _ => {
+            finding.fix("Check the ingress controller, on a node", command!("sudo ironclad status"))
+        }
     })
 }

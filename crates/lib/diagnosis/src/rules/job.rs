@@ -152,12 +152,12 @@ pub(super) fn assess_cron_job(cluster: &Cluster, cron_job: &Object) -> Assessmen
         let finding = Finding::new("JobAlreadyActive", this, cause)
             .degraded()
             .events([event])
-            .fix("If the Job is stuck, delete it", command::ironclad("delete", &job.reference))
+            .fix("If the Job is stuck, delete it", command::delete(&job.reference))
             .advice("Set activeDeadlineSeconds in the Job template");
         findings.push(finding);
     }
 
-    let edit = command::kubectl("edit", this);
+    let edit = command::edit(this);
     if is_impossible_date(&spec.schedule) {
         let cause = format!("The schedule {:?} names a date that never occurs.", spec.schedule);
         findings
@@ -180,7 +180,7 @@ pub(super) fn assess_cron_job(cluster: &Cluster, cron_job: &Object) -> Assessmen
         );
         let fix = "To run once in each of those hours, write 0 for the minute";
         let finding = Finding::new("InvalidSchedule", this, cause).intended();
-        findings.push(finding.fix(fix, command::kubectl("edit", this)));
+        findings.push(finding.fix(fix, command::edit(this)));
     }
 
     let history =

@@ -1,5 +1,7 @@
 //! Reports references to objects that do not exist.
 
+use shell::command;
+
 use crate::cluster::Cluster;
 use crate::command;
 use crate::finding::{Finding, Fix};
@@ -63,17 +65,21 @@ pub(super) fn finding(missing: &ObjectRef) -> Finding {
 /// Returns the fix that creates an object.
 pub(super) fn create(missing: &ObjectRef) -> Fix {
     let kind = missing.kind.kind.as_str();
-    let name = command::quote(&missing.name);
+    let name = &missing.name;
+    let new_name = command::new_name(missing);
 
     let command = match kind {
-        "ConfigMap" => command::create("configmap", missing) + " --from-literal=KEY=VALUE",
-        "Secret" => command::create("secret generic", missing) + " --from-literal=KEY=VALUE",
-        "ServiceAccount" => command::create("serviceaccount", missing),
+        "ConfigMap" => command!("kubectl create configmap {} --from-literal=KEY=VALUE", new_name),
+        "Secret" => command!("kubectl create secret generic {} --from-literal=KEY=VALUE", new_name),
+        "ServiceAccount" => command!("kubectl create serviceaccount {}", new_name),
         "Service" => {
-            let namespace = command::quote(&missing.namespace);
-            format!("kubectl expose -n {namespace} deployment/NAME --name={name} --port=PORT")
+            command!(
+                "kubectl expose -n {} deployment/NAME --name={} --port=PORT",
+                missing.namespace,
+                name
+            )
         }
-        "PriorityClass" => format!("kubectl create priorityclass {name} --value=PRIORITY"),
+        "PriorityClass" => command!("kubectl create priorityclass {} --value=PRIORITY", name),
         "PersistentVolumeClaim" => {
             let claim = serde_json::json!({
                 "apiVersion": "v1", "kind": kind,
@@ -84,7 +90,7 @@ pub(super) fn create(missing: &ObjectRef) -> Fix {
                 "If there is no data to bring back, create a claim for an empty volume";
             return Fix::new(description, command::apply(&claim));
         }
-        _ => "ironclad apply -f FILE".to_owned(),
+        _ => command!("ironclad apply -f FILE"),
     };
 
     Fix::new(format!("Create the {kind}"), command)

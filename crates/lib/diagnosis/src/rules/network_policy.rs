@@ -246,10 +246,7 @@ pub(super) fn excludes_other_nodes(cluster: &Cluster, pod: &Object) -> Option<Fi
         .spec(format!(
             "The built-in controller counts as a pod in kube-system with the label {key}={value}"
         ))
-        .fix(
-            "Allow the backend's port from that namespace and label",
-            command::kubectl("edit", policy),
-        );
+        .fix("Allow the backend's port from that namespace and label", command::edit(policy));
     Some(finding)
 }
 
@@ -327,7 +324,7 @@ pub(super) fn closes_port(
     let this = &service.reference;
     let root = &policies.first()?.reference;
     let names = text::list(policies.iter().map(|policy| &policy.reference));
-    let edit = command::kubectl("edit", root);
+    let edit = command::edit(root);
     let finding = |cause: String| Finding::new("BlockedByNetworkPolicy", root, cause);
 
     Some(if is_open(port.port) {
@@ -531,7 +528,7 @@ fn blocked(
             flow.port, flow.protocol
         ))
         .fixes(allow(cluster, direction, flow, subject))
-        .fix(hint, command::kubectl("edit", edited))
+        .fix(hint, command::edit(edited))
 }
 
 fn describe_rule(rule: &Rule, preposition: &str) -> String {

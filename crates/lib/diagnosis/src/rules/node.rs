@@ -1,11 +1,11 @@
 //! Assesses nodes: readiness, pressure, and drains that cannot finish.
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
+use shell::command;
 use well_known::wireguard::{NodeState, Phase, STATE_ANNOTATION};
 
 use super::{disruption, upgrade};
 use crate::cluster::Cluster;
-use crate::command;
 use crate::finding::{Assessment, Finding};
 use crate::object::{Object, ObjectRef};
 use crate::text;
@@ -120,9 +120,9 @@ fn not_ready(cluster: &Cluster, node: &Object) -> Finding {
                 .map(|time| format!("Became NotReady {}", cluster.ago(time.0)))
                 .unwrap_or_default(),
         )
-        .fix("Check the node's components, on its host", "sudo ironclad status".to_owned())
+        .fix("Check the node's components, on its host", command!("sudo ironclad status"))
         .fix(
             "If the host and the local volumes on it are lost for good, remove the node",
-            format!("sudo ironclad node delete {}", command::quote(node.name())),
+            command!("sudo ironclad node delete {}", node.name()),
         )
 }

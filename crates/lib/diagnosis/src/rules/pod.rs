@@ -15,6 +15,7 @@ mod scheduling;
 
 use k8s_openapi::api::core::v1::{Node, Pod, PodStatus};
 use serde_json::{Value, json};
+use shell::command;
 
 use super::{missing, node};
 use crate::cluster::{Cluster, Lookup};
@@ -182,7 +183,7 @@ fn failure(pod: &PodContext) -> Vec<Finding> {
             findings if !findings.is_empty() => return findings,
             _ => pod
                 .finding("PodFailed", "The pod failed without reporting a reason.")
-                .fix("Inspect the pod", command::ironclad("describe", &pod.object.reference)),
+                .fix("Inspect the pod", command::describe(&pod.object.reference)),
         },
     };
 
@@ -329,7 +330,7 @@ fn stalled(pod: &PodContext) -> Vec<Finding> {
         .degraded()
         .progressing_if(pod.age_seconds() < START_TIMEOUT_SECONDS)
         .events(last_event)
-        .fix("Inspect the pod", command::ironclad("describe", &pod.object.reference))
-        .fix("Check the node's components, on its host", "sudo ironclad status".to_owned());
+        .fix("Inspect the pod", command::describe(&pod.object.reference))
+        .fix("Check the node's components, on its host", command!("sudo ironclad status"));
     vec![finding]
 }

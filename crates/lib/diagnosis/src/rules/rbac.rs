@@ -7,6 +7,7 @@ use k8s_openapi::api::rbac::v1::{
     ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, RoleRef, Subject,
 };
 use serde_json::json;
+use shell::command;
 
 use super::missing;
 use super::template::TemplateOwner;
@@ -16,11 +17,9 @@ use crate::finding::{Assessment, Finding, Fix};
 use crate::object::{GroupKind, Object, ObjectRef};
 use crate::text;
 
-/// The verbs that a suggested Role may have. Others, such as `escalate`, lead to further rights.
-const SUGGESTED_VERBS: [&str; 7] = ["get", "list", "watch", "create", "update", "patch", "delete"];
-
-/// The subresources that it may have. Others, such as `exec` and `token`, lead to further rights.
-const SUGGESTED_SUBRESOURCES: [&str; 4] = ["status", "scale", "log", "finalizers"];
+/// The ClusterRole whose rights may be suggested. Kubernetes keeps everything out of it that leads
+/// to further rights, such as Secrets and all writes.
+const VIEW_ROLE: &str = "view";
 
 /// Maximum number of bindings, and of one binding's subjects, that are examined.
 const MAX_EXAMINED: usize = 200;
@@ -165,7 +164,7 @@ pub(super) fn explain_denial(
     };
 
     let mut meant = others.iter().filter(grants).filter(|it| it.covers(request));
-    let finding = if let Some(binding) = own.iter().find(grants) {
+    let mut finding = if let Some(binding) = own.iter().find(grants) {
         let this = &binding.object.reference;
         finding(&format!("{this} applies only in namespace {:?}", this.namespace)).advice(
             "Limit the application to that namespace, or bind a ClusterRole where it is needed",
@@ -188,7 +187,16 @@ pub(super) fn explain_denial(
         finding("no Role or ClusterRole grants that")
     };
 
-    Some(finding.fixes([grant(account, request)]))
+    if is_harmless(cluster, account, request) {
+        return Some(finding.fixes([grant(account, request)]));
+    }
+
+    // A container can write any line to its log, so the line must not choose what is granted.
+    finding.fixes.retain(|fix| fix.command.is_none());
+    Some(finding.advice(
+        "The request is quoted from the container's own log, which can be forged. Compare its \
+         rights with the Role or ClusterRole that the application comes with",
+    ))
 }
 
 /// Describes a role that has the resource, but not for this request.
@@ -207,7 +215,7 @@ fn insufficient_role(cluster: &Cluster, binding: &Binding, request: &Request) ->
             text::list(rule.resource_names.iter().flatten())
         )
     };
-    let fix = Fix::new("Extend the role, for all of its subjects", command::kubectl("edit", role));
+    let fix = Fix::new("Extend the role, for all of its subjects", command::edit(role));
     Some(Gap { problem, fix })
 }
 
@@ -219,10 +227,7 @@ fn other_subject(
     account: &ObjectRef,
 ) -> Option<Gap> {
     let this = &binding.object.reference;
-    let fix = Fix::new(
-        "If it is meant for this pod, correct its subject",
-        command::kubectl("edit", this),
-    );
+    let fix = Fix::new("If it is meant for this pod, correct its subject", command::edit(this));
 
     if let Some(other) = binding.accounts.iter().find(|it| it.name == account.name) {
         let problem = format!("the subject of {this} is in namespace {:?}", other.namespace);
@@ -240,21 +245,26 @@ fn other_subject(
     (account.name == "default").then_some(Gap { problem, fix })
 }
 
-/// Suggests a Role for exactly this request, unless that would lead to further rights.
+/// Returns whether granting a request would only let the account view its own namespace.
+fn is_harmless(cluster: &Cluster, account: &ObjectRef, request: &Request) -> bool {
+    let is_read = ["get", "list", "watch"].contains(&request.verb.as_str());
+    if !is_read || request.namespace.as_ref() != Some(&account.namespace) {
+        return false;
+    }
+
+    let roles = cluster.list_if_allowed(&GroupKind::of::<ClusterRole>(), "");
+    let view = roles.iter().find(|role| role.name() == VIEW_ROLE);
+    let rules: Vec<PolicyRule> = view.map(|role| role.field(&["rules"])).unwrap_or_default();
+    rules.iter().any(|rule| request.is_allowed_by(rule))
+}
+
+/// Suggests a Role for exactly this request.
 fn grant(account: &ObjectRef, request: &Request) -> Fix {
     let Request { verb, resource, group, .. } = request;
     let ObjectRef { namespace, name, .. } = account;
 
-    let subresource = resource.split_once('/').map(|(_, subresource)| subresource);
-    let is_harmless = SUGGESTED_VERBS.contains(&verb.as_str())
-        && subresource.is_none_or(|it| SUGGESTED_SUBRESOURCES.contains(&it))
-        && !group.starts_with("rbac");
-    if request.namespace.as_ref() != Some(namespace) || !is_harmless {
-        return Fix::advice("Install the ClusterRole or Role that the application comes with");
-    }
-
-    let is_read = ["list", "watch"].contains(&verb.as_str());
-    let verbs = if is_read { vec!["get", "list", "watch"] } else { vec![verb.as_str()] };
+    // An informer needs all three.
+    let verbs = if verb == "get" { vec!["get"] } else { vec!["get", "list", "watch"] };
     let role_name = format!("{name}-{verb}-{}", resource.replace('/', "-"));
     let metadata = json!({"namespace": namespace, "name": role_name});
 
@@ -273,7 +283,7 @@ fn grant(account: &ObjectRef, request: &Request) -> Fix {
         "The request is quoted from the container's own log. Only if every pod of this \
          ServiceAccount should be able to {verb} {resource}, grant it with a Role"
     );
-    Fix::new(description, format!("{} && {}", command::apply(&role), command::apply(&binding)))
+    Fix::new(description, command!("{} && {}", command::apply(&role), command::apply(&binding)))
 }
 
 pub(super) fn assess_binding(cluster: &Cluster, object: &Object) -> Assessment {
@@ -291,7 +301,7 @@ pub(super) fn assess_binding(cluster: &Cluster, object: &Object) -> Assessment {
     if let Some(account) =
         binding.accounts.first().filter(|_| binding.accounts.iter().all(is_missing))
     {
-        let edit = command::kubectl("edit", &object.reference);
+        let edit = command::edit(&object.reference);
         findings
             .push(missing::not_found(cluster, account).degraded().fix("Correct the subject", edit));
     }

@@ -94,7 +94,7 @@ pub(super) fn unmatched(
         text::selector(selector)
     );
     let finding = Finding::new("SelectorMatchesNoPods", this, cause);
-    let edit = command::kubectl("edit", this);
+    let edit = command::edit(this);
 
     let pods = cluster.list::<Pod>(&this.namespace)?;
     let corrections = pods.iter().filter_map(|pod| correct(wanted, &template::stable_labels(pod)));

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
+use shell::command;
 
 use super::connection::dns;
 use super::selector::{self, MISMATCH_DISTANCE, correct};
@@ -136,8 +137,7 @@ fn surprises(
             format!("The selector of {this} spreads its requests over {}.", text::list(owners));
         let fix = "If only one of them is meant, select a label that only its pods have";
         notes.push(
-            Finding::new("SelectorMatchesOtherPods", this, cause)
-                .fix(fix, command::kubectl("edit", this)),
+            Finding::new("SelectorMatchesOtherPods", this, cause).fix(fix, command::edit(this)),
         );
     }
 
@@ -181,7 +181,7 @@ pub(crate) fn unmatched_slice_port(cluster: &Cluster, service: &Object) -> Optio
     );
     Some(
         Finding::new("TargetPortNotFound", this, cause)
-            .fix("Use the same name", command::kubectl("edit", this)),
+            .fix("Use the same name", command::edit(this)),
     )
 }
 
@@ -299,10 +299,11 @@ pub(crate) fn backend_findings(cluster: &Cluster, service: &Object) -> Vec<Findi
         Some(workload) if workload.field::<Option<i32>>(&["spec", "replicas"]) == Some(0) => {
             let root = &workload.reference;
             let finding = Finding::new("ScaledToZero", root, format!("{root} is scaled to zero."));
-            vec![finding.intended().fix(
-                "If it is not stopped on purpose, scale it up",
-                command::ironclad("scale", root) + " --replicas=1",
-            )]
+            vec![
+                finding
+                    .intended()
+                    .fix("If it is not stopped on purpose, scale it up", command::scale(root, 1)),
+            ]
         }
         Some(workload) if workload.reference.kind.group == "batch" => {
             let root = &workload.reference;
@@ -325,7 +326,7 @@ fn unmatched_selector(cluster: &Cluster, service: &Object, selector: &Labels) ->
     if let Some(pod) = pods.iter().find(|pod| has_labels(&pod.metadata.labels, selector)) {
         return finding
             .status(format!("{} matches, but has exited or is being deleted", pod.reference))
-            .fix("Find out why", command::ironclad("why", &pod.reference));
+            .fix("Find out why", command!("ironclad why {}", command::target(&pod.reference)));
     }
 
     let distinct: BTreeMap<Labels, _> =
@@ -346,8 +347,7 @@ fn unmatched_selector(cluster: &Cluster, service: &Object, selector: &Labels) ->
         }
 
         let corrected = text::labels(&correction.selector);
-        let command =
-            format!("{} {}", command::kubectl("set selector", this), command::quote(&corrected));
+        let command = command!("kubectl set selector {} {}", command::target(this), corrected);
         return finding
             .spec(format!("{} has the labels {}", pod.reference, text::labels(labels)))
             .fix(format!("Did you mean {corrected}? If so, change the selector"), command);
@@ -365,7 +365,10 @@ fn unmatched_selector(cluster: &Cluster, service: &Object, selector: &Labels) ->
     let in_use = distinct.keys().filter(|labels| !labels.is_empty()).map(text::labels);
     finding
         .spec(format!("Pod labels in this namespace: {}", text::list(in_use)))
-        .fix("Select existing pods", command::kubectl("set selector", this) + " KEY=VALUE")
+        .fix(
+            "Select existing pods",
+            command!("kubectl set selector {} KEY=VALUE", command::target(this)),
+        )
         .advice("Deploy the workload that the Service is for")
 }
 
@@ -460,7 +463,7 @@ pub(crate) fn check_target_port(
         text::list(known.iter().map(describe_port))
     ));
     let Some(suggestion) = suggestion else {
-        return Some(finding.fix("Set targetPort to a number", command::kubectl("edit", this)));
+        return Some(finding.fix("Set targetPort to a number", command::edit(this)));
     };
 
     let (field, value) = match (protocol(suggestion.protocol.as_ref()), &suggestion.name) {

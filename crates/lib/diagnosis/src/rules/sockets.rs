@@ -6,6 +6,7 @@ use std::rc::Rc;
 use k8s_openapi::api::core::v1::{PodSpec, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
+use shell::command;
 
 use super::service::container_ports;
 use super::template::{TemplateOwner, stable_labels};
@@ -148,7 +149,7 @@ pub(crate) fn check_port(
                 text::labels(&stable_labels(serving))
             ))
             .spec(format!("{} has the labels {}", pod.reference, text::labels(&stable_labels(pod))))
-            .fix("Select a label that only the servers have", command::kubectl("edit", this))
+            .fix("Select a label that only the servers have", command::edit(this))
     } else if container_ports(&spec)
         .any(|it| it.container_port == *target && it.protocol.as_deref() == Some("UDP"))
         && !serves_another
@@ -171,8 +172,10 @@ pub(crate) fn check_port(
             .fix(format!("Did you mean {actual}? If so, change targetPort"), patch)
     } else {
         let cause = format!("{this} targets port {target}, on which {owner} does not listen.");
-        Finding::new("NotListening", &owner, cause)
-            .fix("Check that the server has started", command::ironclad("logs", &pod.reference))
+        Finding::new("NotListening", &owner, cause).fix(
+            "Check that the server has started",
+            command!("ironclad logs {}", command::target(&pod.reference)),
+        )
     };
 
     let is_starting = listeners.public.is_empty()

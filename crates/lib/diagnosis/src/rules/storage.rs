@@ -7,12 +7,13 @@ use apimachinery::history::UNDELETED_FROM_ANNOTATION;
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{
-    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeSpec,
-    PersistentVolumeStatus, Pod, Volume,
+    Namespace, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
+    PersistentVolumeSpec, PersistentVolumeStatus, Pod, Volume,
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
 use serde_json::json;
+use shell::command;
 
 use super::{missing, pod, template};
 use crate::cluster::{Cluster, Lookup};
@@ -182,7 +183,10 @@ fn unprovisioned(
     let cause = format!("The provisioner {provisioner:?} of {class} has not created a volume.");
     let finding = Finding::new("ProvisionerNotRunning", &class, cause)
         .progressing_if(cluster.age_seconds(claim) < PROVISIONING_GRACE_SECONDS)
-        .fix("Check that its CSI driver is installed and running", "ironclad get csidrivers".into())
+        .fix(
+            "Check that its CSI driver is installed and running",
+            command!("ironclad get csidrivers"),
+        )
         .fixes([recreate_claim(cluster, claim, "Use another StorageClass")]);
     Some(finding)
 }
@@ -201,17 +205,19 @@ fn recreate_claim(cluster: &Cluster, claim: &Object, description: &str) -> Fix {
     });
     let Some((set, pod)) = origin else { return template::recreate(this, description) };
 
-    let steps = [
-        command::kubectl("delete --cascade=orphan", set),
-        command::kubectl("delete --ignore-not-found", &pod),
-        command::kubectl("delete", this),
-        format!("kubectl apply -n {} -f FILE", command::quote(&this.namespace)),
-    ];
+    let steps = command!(
+        "kubectl delete --cascade=orphan {} && kubectl delete --ignore-not-found {} && \
+         kubectl delete {} && kubectl apply -n {} -f FILE",
+        command::target(set),
+        command::target(&pod),
+        command::target(this),
+        this.namespace
+    );
     let description = format!(
         "{description}, in the volumeClaimTemplates of {set}. Then recreate it with this claim \
          and its pod. Its other pods and claims stay"
     );
-    Fix::new(description, steps.join(" && "))
+    Fix::new(description, steps)
 }
 
 /// Explains a claim that needs an existing volume. Returns `None` if one fits.
@@ -252,7 +258,7 @@ fn no_matching_volume(
     };
     let finding = Finding::new("NoMatchingVolume", this, cause)
         .evidence(EvidenceSource::Spec, mismatches.iter().take(3))
-        .fixes(meant.and_then(|volume| reuse_released(claim, volume)))
+        .fixes(meant.and_then(|volume| reuse_released(cluster, claim, volume)))
         .advice("Create a PersistentVolume with the claim's class, size and access modes");
 
     // A volume that the claim names may have data, and be deleted with the claim.
@@ -261,9 +267,16 @@ fn no_matching_volume(
 }
 
 /// Suggests giving a claim the data that an earlier claim of the same namespace has left.
-fn reuse_released(claim: &Object, volume: &Object) -> Option<Fix> {
+fn reuse_released(cluster: &Cluster, claim: &Object, volume: &Object) -> Option<Fix> {
     let former = volume.spec::<PersistentVolumeSpec>().claim_ref?;
     if volume.phase() != "Released" || former.namespace.as_deref() != Some(claim.namespace()) {
+        return None;
+    }
+
+    // A volume that was released before this namespace existed has an earlier tenant's data.
+    let released = volume.status::<PersistentVolumeStatus>().last_phase_transition_time?;
+    let namespace = cluster.get(&ObjectRef::new::<Namespace>("", claim.namespace())).found()?;
+    if released.0 < namespace.metadata.creation_timestamp {
         return None;
     }
 
@@ -324,7 +337,7 @@ pub(super) fn assess_volume(cluster: &Cluster, volume: &Object) -> Assessment {
             .status(status.message.unwrap_or_default())
             .fix(
                 "If its data is no longer needed, clean up its storage by hand, then delete it",
-                command::ironclad("delete", this),
+                command::delete(this),
             );
             Assessment::new("failed", [finding])
         }

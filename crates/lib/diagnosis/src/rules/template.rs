@@ -7,6 +7,7 @@ use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet}
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController};
 use serde_json::{Value, json};
+use shell::{Command, command};
 
 use crate::cluster::Cluster;
 use crate::command;
@@ -78,19 +79,25 @@ impl TemplateOwner {
 
     /// Returns a fix that needs the user's judgment.
     pub(crate) fn edit(&self, description: impl Display) -> Fix {
-        self.change(description, command::kubectl("edit", &self.reference))
+        self.change(description, command::edit(&self.reference))
     }
 
-    /// Returns a fix that runs `kubectl set SUBCOMMAND`.
-    pub(crate) fn set(&self, description: impl Display, subcommand: &str, arguments: &str) -> Fix {
-        let command = command::kubectl(&format!("set {subcommand}"), &self.reference);
-        let command = format!("{command} {arguments}");
+    /// Returns a fix that runs `kubectl set image`.
+    pub(crate) fn set_image(&self, description: impl Display, container: &str, image: &str) -> Fix {
+        let target = command::target(&self.reference);
+        let command = command!("kubectl set image {} {}={}", target, container, image);
 
         // The image is the one field of this kind that a running pod accepts.
-        if subcommand == "image" && self.reference.is::<Pod>() {
+        if self.reference.is::<Pod>() {
             return Fix::new(description, command);
         }
         self.change(description, command)
+    }
+
+    /// Returns a fix that runs `kubectl set resources`.
+    pub(crate) fn set_resources(&self, description: impl Display, flags: Command) -> Fix {
+        let target = command::target(&self.reference);
+        self.change(description, command!("kubectl set resources {} {}", target, flags))
     }
 
     /// Returns a fix that applies a strategic merge patch to the pod spec.
@@ -107,7 +114,12 @@ impl TemplateOwner {
         let this = &self.reference;
         let can_restart =
             this.is::<Deployment>() || this.is::<StatefulSet>() || this.is::<DaemonSet>();
-        can_restart.then(|| Fix::new("Restart the pods", command::kubectl("rollout restart", this)))
+        can_restart.then(|| {
+            Fix::new(
+                "Restart the pods",
+                command!("kubectl rollout restart {}", command::target(this)),
+            )
+        })
     }
 
     pub(crate) fn raise_size_limit(&self, volume: &str) -> Fix {
@@ -115,7 +127,7 @@ impl TemplateOwner {
         self.patch("Raise the emptyDir's sizeLimit", &patch)
     }
 
-    fn change(&self, description: impl Display, command: String) -> Fix {
+    fn change(&self, description: impl Display, command: Command) -> Fix {
         let is_immutable = self.reference.is::<Pod>() || self.reference.is::<Job>();
         match &self.manager {
             _ if !is_immutable => Fix::new(description, command),
@@ -125,7 +137,7 @@ impl TemplateOwner {
             }
             Some(manager) => Fix::new(
                 format!("{description}, through {manager}, which manages it"),
-                command::kubectl("edit", manager),
+                command::edit(manager),
             ),
         }
     }
@@ -141,11 +153,10 @@ pub(super) fn recreate(object: &ObjectRef, description: impl Display) -> Fix {
         _ => "which gives it a new, empty volume",
     };
 
-    let delete = command::kubectl("delete", object);
-    let namespace = command::quote(&object.namespace);
+    let target = command::target(object);
     Fix::new(
         format!("{description}. Then recreate the {kind} from its manifest, {consequence}"),
-        format!("{delete} && kubectl apply -n {namespace} -f FILE"),
+        command!("kubectl delete {} && kubectl apply -n {} -f FILE", target, object.namespace),
     )
 }
 

@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::Deserialize;
+use shell::command;
 
 use crate::cluster::Cluster;
 use crate::finding::{Finding, Health};
@@ -37,7 +38,7 @@ pub(super) fn of_node(cluster: &Cluster, node: &Object) -> Option<Finding> {
             let finding = Finding::new("Upgrading", &node.reference, cause);
             Some(finding.severity(Health::Progressing).fix(
                 "Follow the upgrade, on a control-plane host",
-                "sudo ironclad cluster upgrade".to_owned(),
+                command!("sudo ironclad cluster upgrade"),
             ))
         }
         Stage::Turn { .. } => None,

@@ -6,6 +6,7 @@ use k8s_openapi::api::apps::v1::{
 };
 use k8s_openapi::api::core::v1::{Node, Pod, Service, ServiceSpec};
 use serde_json::json;
+use shell::command;
 
 use super::template::TemplateOwner;
 use super::{admission, selector};
@@ -50,7 +51,7 @@ impl Replicas {
             let cause = format!("No controller has acted on {}.", workload.reference);
             let finding = Finding::new("ControllerNotRunning", &workload.reference, cause);
             findings.push(
-                finding.fix("Check the controller manager", "ironclad cluster status".into()),
+                finding.fix("Check the controller manager", command!("ironclad cluster status")),
             );
         }
 
@@ -171,7 +172,7 @@ pub(super) fn assess_deployment(cluster: &Cluster, deployment: &Object) -> Asses
             Finding::new("RolloutPaused", this, format!("The rollout of {this} is paused."));
         findings.push(finding.degraded().fix(
             "If it is not paused on purpose, resume it",
-            command::kubectl("rollout resume", this),
+            command!("kubectl rollout resume {}", command::target(this)),
         ));
     }
 
@@ -181,7 +182,7 @@ pub(super) fn assess_deployment(cluster: &Cluster, deployment: &Object) -> Asses
     if let Some(stall) = stall.filter(|_| !findings.iter().any(Finding::needs_attention)) {
         let cause = format!("The rollout has stalled: {}.", text::clause(&stall.message));
         let finding = Finding::new("RolloutStalled", this, cause).status(stall);
-        findings.push(finding.fix("Inspect the Deployment", command::ironclad("describe", this)));
+        findings.push(finding.fix("Inspect the Deployment", command::describe(this)));
     }
 
     let assessment = replicas.assess(cluster, deployment, findings);
@@ -218,17 +219,22 @@ fn rollback(deployment: &Object, revision: i64) -> Fix {
     let Some(release) = deployment.annotation("meta.helm.sh/release-name") else {
         return Fix::new(
             "Roll back to the revision that is still serving",
-            format!("{} --to-revision={revision}", command::ironclad("rollout undo", this)),
+            command!("ironclad rollout undo {} --to-revision={}", command::target(this), revision),
         );
     };
 
-    // Helm numbers its revisions differently, and the previous one need not be the one that serves.
+    // The annotations are the tenant's, and must not point a command at another namespace.
     let namespace = deployment.annotation("meta.helm.sh/release-namespace");
-    let namespace = command::quote(namespace.as_deref().unwrap_or(&this.namespace));
+    if namespace.is_some_and(|namespace| namespace != this.namespace) {
+        return Fix::advice("Roll back the Helm release that installed this Deployment");
+    }
+
+    // Helm numbers its revisions differently, and the previous one need not be the one that serves.
     Fix::new(
         "Roll back to the last good revision in 'helm history'. This deletes the objects that \
-         later revisions added, including claims",
-        format!("helm rollback -n {namespace} {} REVISION", command::quote(&release)),
+         later revisions added, including claims. Helm applies whatever the release's Secret says, \
+         so use credentials that are limited to this namespace",
+        command!("helm rollback -n {} {} REVISION", this.namespace, release),
     )
 }
 
@@ -262,10 +268,7 @@ pub(super) fn assess_stateful_set(cluster: &Cluster, set: &Object) -> Assessment
 
         let finding = Finding::new("OutdatedPodBlocksRollout", this, cause)
             .evidence(EvidenceSource::Status, superseded.map(|finding| finding.cause))
-            .fix(
-                "Delete the pod to apply the current template",
-                command::ironclad("delete", &pod.reference),
-            );
+            .fix("Delete the pod to apply the current template", command::delete(&pod.reference));
         findings.push(finding);
     }
 
@@ -365,7 +368,7 @@ pub(super) fn assess_daemon_set(cluster: &Cluster, set: &Object) -> Assessment {
             )
             .fix(
                 "Compare them with the nodes' labels and taints",
-                "ironclad describe nodes".into(),
+                command!("ironclad describe nodes"),
             );
         return Assessment::new("runs on no node", [finding]);
     }

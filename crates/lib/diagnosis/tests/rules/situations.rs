@@ -80,6 +80,10 @@ impl Situation {
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
         let mut objects = BTreeMap::from([
             ("Node//n1".to_owned(), json!({"status": ready})),
+            (
+                "ClusterRole.rbac.authorization.k8s.io//view".to_owned(),
+                json!({"rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": ["list"]}]}),
+            ),
             ("Pod/a/p".to_owned(), self.pod()),
             (
                 "Pod/a/db-0".to_owned(),
@@ -147,7 +151,8 @@ impl Situation {
         let is_alarm = findings.iter().any(|finding| finding.severity >= Health::Degraded);
         let texts = findings.iter().map(|finding| {
             let fixes = finding.fixes.iter().map(|fix| {
-                format!(" | {} | {}", fix.description, fix.command.as_deref().unwrap_or_default())
+                let command = fix.command.as_ref().map_or("", |command| command.as_str());
+                format!(" | {} | {command}", fix.description)
             });
             format!("{}: {}{}", finding.reason, finding.cause, String::from_iter(fixes))
         });

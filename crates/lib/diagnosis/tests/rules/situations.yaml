@@ -150,6 +150,13 @@ situations:
 - {alarm: PermissionDenied, never: apply, log: 'User "system:serviceaccount:a:default" cannot bind resource "clusterroles" in API group "" in the namespace "a"'}
 - {alarm: PermissionDenied, never: apply, log: 'User "system:serviceaccount:a:default" cannot create resource "pods/exec" in API group "" in the namespace "a"'}
 - {alarm: PermissionDenied, never: apply, log: 'User "system:serviceaccount:a:default" cannot list resource "secrets" in API group "" at the cluster scope'}
+- {alarm: PermissionDenied, never: apply, log: 'User "system:serviceaccount:a:default" cannot list resource "secrets" in API group "" in the namespace "a"'}
+- {alarm: PermissionDenied, never: apply, log: 'User "system:serviceaccount:a:default" cannot patch resource "namespaces" in API group "" in the namespace "a"'}
+- {alarm: PermissionDenied, never: apply, log: 'User "system:serviceaccount:a:default" cannot delete resource "resourcequotas" in API group "" in the namespace "a"'}
+- alarm: "has only the verbs list … can be forged"
+  never: kubectl edit
+  log: 'User "system:serviceaccount:a:default" cannot create resource "pods" in API group "" in the namespace "a"'
+  objects: {RoleBinding.rbac.authorization.k8s.io/a/b: {roleRef: {kind: ClusterRole, name: view}, subjects: [{kind: ServiceAccount, name: default}]}}
 - {alarm: CrashLoop, never: apply, log: 'User "system:serviceaccount:b:admin" cannot list resource "pods" in API group "" in the namespace "a"'}
 - alarm: has only the verbs get
   log: *denial
@@ -174,7 +181,31 @@ situations:
   objects: &granted {Role.rbac.authorization.k8s.io/a/r: *role, RoleBinding.rbac.authorization.k8s.io/a/b: *binding}
 - {quiet: A denial that has been fixed, never: PermissionDenied, state: ready, log: *denial, objects: *granted}
 
+# An Event that a tenant has forged
+- alarm: WebhookUnavailable
+  never: ironclad delete
+  ask: StatefulSet.apps/a/s
+  objects:
+    StatefulSet.apps/a/s: {spec: {replicas: 1, selector: {}, template: {}}}
+    Event/a/e: {involvedObject: {uid: s}, reason: FailedCreate, message: 'failed calling webhook "policy.example"'}
+    ValidatingWebhookConfiguration.admissionregistration.k8s.io//w: {webhooks: [{name: policy.example}]}
+
 # Dependencies
+- alarm: 'BlockedByNetworkPolicy … Ask the owner of namespace "b"'
+  never: apply
+  log: "dial tcp db.b:5432: i/o timeout"
+  objects:
+    Pod/b/db-0: {metadata: {labels: {app: db}}, status: {phase: Running, podIP: 10.1.0.4, conditions: [{type: Ready, status: "True"}]}}
+    Service/b/db: {spec: {clusterIP: 10.96.0.8, selector: {app: db}, ports: [{port: 5432}]}}
+    EndpointSlice.discovery.k8s.io/b/db:
+      metadata: {labels: {kubernetes.io/service-name: db}}
+      ports: [{port: 5432}]
+      endpoints: [{addresses: [10.1.0.4], targetRef: {kind: Pod, name: db-0}}]
+    NetworkPolicy.networking.k8s.io/b/closed: {spec: {podSelector: {}, policyTypes: [Ingress]}}
+- alarm: 'Ask the owner of namespace "b"'
+  never: kubectl create rolebinding
+  container: {image: ironclad.internal/b/app:1}
+  status: {state: {terminated: null, waiting: {reason: ErrImagePull, message: "403 Forbidden"}}}
 - {alarm: 'NameInOtherNamespace … cache.b', log: "lookup cache on 10.96.0.10:53: no such host\nbye", objects: {Service/b/cache: {}}}
 - {alarm: 'the Service is called "cache-svc"', log: "nc: bad address 'cache'", objects: {Service/a/cache-svc: {}, Service/b/cache: {}}}
 - {alarm: ServiceNotFound, log: "getaddrinfo ENOTFOUND cache", objects: {Deployment.apps/a/cache: {}, Service/b/cache: {}}}
@@ -278,7 +309,17 @@ situations:
   objects: {PersistentVolumeClaim/a/data: {status: {phase: Bound, conditions: [{type: NodeResizeError, status: "True", message: no room}]}}}
 - alarm: "is Released … reset the claimRef"
   ask: PersistentVolumeClaim/a/data
-  objects: {PersistentVolumeClaim/a/data: {}, PersistentVolume//v: {spec: {claimRef: {namespace: a, name: data, uid: old}}, status: {phase: Released}}}
+  objects:
+    Namespace//a: {metadata: {creationTimestamp: "2026-01-01T00:00:00Z"}}
+    PersistentVolumeClaim/a/data: {}
+    PersistentVolume//v: &released {spec: {claimRef: {namespace: a, name: data, uid: old}}, status: {phase: Released, lastPhaseTransitionTime: "2026-02-01T00:00:00Z"}}
+- alarm: is Released
+  never: claimRef
+  ask: PersistentVolumeClaim/a/data
+  objects:
+    Namespace//a: {metadata: {creationTimestamp: "2026-03-01T00:00:00Z"}}
+    PersistentVolumeClaim/a/data: {}
+    PersistentVolume//v: *released
 - alarm: is Released
   never: claimRef
   ask: PersistentVolumeClaim/a/data

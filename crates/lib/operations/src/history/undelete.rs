@@ -15,6 +15,7 @@ use apimachinery::value::Value;
 use client::{Client, Key, Kind, Patch};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::json;
+use shell::command;
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, ListChangesRequest, ObjectKey, gap};
 
@@ -299,8 +300,8 @@ pub(super) async fn check_claims(
         if is_gone {
             let reason = format!(
                 "a pod would start on a new, empty volume, because its claim was deleted. First \
-                 run 'ironclad undelete -n {} pvc/{}', or add --force",
-                key.namespace, key.name
+                 run {}, or add --force",
+                command!("ironclad undelete -n {} pvc/{}", key.namespace, key.name).in_sentence()
             );
             return Err(irreversible(change, reason));
         }

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
 use rustix::termios::{OptionalActions, Termios, isatty, tcgetattr, tcgetwinsize, tcsetattr};
+use shell::command;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -105,9 +106,12 @@ async fn run(args: &StreamArgs, command: Option<&Vec<String>>) -> anyhow::Result
         let action = if command.is_some() { "exec into" } else { "attach to" };
         bail!(
             "cannot {action} a container in a completed pod; current phase is {phase}. Read its \
-             output with 'ironclad logs -n {} {}'.",
-            apimachinery::meta::namespace(&pod),
-            apimachinery::meta::name(&pod)
+             output with '{}'.",
+            command!(
+                "ironclad logs -n {} {}",
+                apimachinery::meta::namespace(&pod),
+                apimachinery::meta::name(&pod)
+            )
         );
     }
 

@@ -11,6 +11,7 @@ use operations::history::{
     display_name, object_of,
 };
 use serde_json::json;
+use shell::command;
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, Gap, ListChangesRequest, ObjectKey, gap};
 
@@ -379,9 +380,9 @@ pub(crate) fn undo(args: &UndoArgs) -> anyhow::Result<()> {
         // Deleting needs more intent than naming the object.
         if change.operation() == Operation::Create {
             bail!(
-                "{} has not changed since it was created. To delete it, run 'ironclad undo {}'",
+                "{} has not changed since it was created. To delete it, run '{}'",
                 display_name(&change),
-                change.id
+                command!("ironclad undo {}", change.id)
             );
         }
         run_undo(&history, &change, &args.confirm).await
@@ -391,7 +392,10 @@ pub(crate) fn undo(args: &UndoArgs) -> anyhow::Result<()> {
 /// Runs `undelete`.
 pub(crate) fn undelete(args: &UndeleteArgs) -> anyhow::Result<()> {
     if let Some(id) = as_id(&args.objects) {
-        bail!("'undelete' takes an object, such as deploy/web. Run 'ironclad undo {id}'");
+        bail!(
+            "'undelete' takes an object, such as deploy/web. Run '{}'",
+            command!("ironclad undo {}", id)
+        );
     }
 
     block_on(async {
@@ -416,7 +420,8 @@ pub(crate) fn undelete(args: &UndeleteArgs) -> anyhow::Result<()> {
         for Change { id, time_millis, .. } in earlier {
             let time = local_time(*time_millis);
             eprintln!(
-                "note: it was also deleted at {time}. For that one, run 'ironclad undo {id}'"
+                "note: it was also deleted at {time}. For that one, run '{}'",
+                command!("ironclad undo {}", id)
             );
         }
         run_undo(&history, newest, &args.confirm).await

@@ -8,6 +8,7 @@ pub(crate) mod push;
 pub(crate) mod registry;
 
 use daemon::outln;
+use shell::command;
 use std::collections::BTreeMap;
 use std::io::{Read, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -408,8 +409,8 @@ async fn remove_images(args: &DeleteArgs) -> anyhow::Result<()> {
             } else {
                 let namespace = &pushed.repository.namespace;
                 errors.push(format!(
-                    "no such image: {pushed}. List the images with 'ironclad get images -n \
-                     {namespace}'"
+                    "no such image: {pushed}. List the images with '{}'",
+                    command!("ironclad get images -n {}", namespace)
                 ));
             }
             continue;

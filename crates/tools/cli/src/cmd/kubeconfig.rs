@@ -11,6 +11,7 @@ use host::data_dir::DataDir;
 use host::kubeconfig::export::{AdminExport, OnConflict};
 use host::settings::Settings;
 use nix::unistd::{self, User};
+use shell::command;
 
 /// Arguments of `kubeconfig`.
 #[derive(Debug, clap::Args)]
@@ -90,7 +91,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     outln!("Merged the context {:?} into {}.", args.name, path.display());
     if current_context != args.name {
         outln!("The current context is still {current_context:?}. To switch:");
-        outln!("  kubectl config use-context {}", args.name);
+        outln!("  {}", command!("kubectl config use-context {}", args.name));
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! `ironclad token`: manages the bootstrap tokens with which hosts join.
 
 use daemon::outln;
+use shell::command;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -158,7 +159,9 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     let hash = auth::ca_bundle::fingerprints(&ca).join(",");
     let role_flag = if args.control_plane { " --control-plane" } else { "" };
 
-    outln!("ironclad join --server {server} --token {join_token} --ca-hash {hash}{role_flag}");
+    // Only the address is text from the cluster.
+    let join = command!("ironclad join --server {}", server);
+    outln!("{join} --token {join_token} --ca-hash {hash}{role_flag}");
     Ok(())
 }
 

@@ -12,6 +12,7 @@ use client::Key;
 use client::local_volumes::{VolumeFormat, fs_type};
 use daemon::{Clock, block_on, outln};
 use host::settings::Settings;
+use shell::command;
 use volume_controller::moves::{self, Phase, UnmanagedPods};
 use volume_controller::repository::{Target, VolumeBackup};
 use volume_controller::restore::{self, Destination};
@@ -417,10 +418,16 @@ pub(crate) async fn move_volumes(
             })?;
             bail!(
                 "node {} is not Ready. The last backup of {} is {} old. To give up everything written since, \
-                 make sure that the node is off, and run 'ironclad volume move -n {namespace} {name} --to {to} --from-backup'",
+                 make sure that the node is off, and run '{}'",
                 volume.node,
                 volume.claim,
-                age(last)
+                age(last),
+                command!(
+                    "ironclad volume move -n {} {} --to {} --from-backup",
+                    namespace,
+                    name,
+                    to
+                )
             );
         }
         moves::check_target(cluster, volume, to, unmanaged).await?;
@@ -449,17 +456,16 @@ pub(crate) async fn move_volumes(
             None if volume.node == to => outln!("{claim}: is on {to}"),
             None => bail!("the move of {claim} was cancelled"),
             Some(Phase::CleaningUp(node)) => bail!(
-                "{claim} has moved to {to}, but {node} still has its copy: {}. See 'ironclad why -n {}'",
+                "{claim} has moved to {to}, but {node} still has its copy: {}. See '{}'",
                 escape_terminal(volume.error().unwrap_or("no pod is ready yet")),
-                claim.namespace
+                command!("ironclad why -n {}", claim.namespace)
             ),
             Some(_) => bail!(
                 "cannot move {claim}: {}. Nothing on {} was changed. Ironclad keeps trying, until you run \
-                 'ironclad volume move -n {} {} --cancel'",
+                 '{}'",
                 escape_terminal(volume.error().unwrap_or_default()),
                 volume.node,
-                claim.namespace,
-                claim.name
+                command!("ironclad volume move -n {} {} --cancel", claim.namespace, claim.name)
             ),
         }
     }

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
+use shell::command;
 
 use super::manifest::{MAX_DATA_BYTES, Owner, data_key, name_of};
 use crate::item::{Fields, Item};
@@ -162,10 +163,19 @@ impl<'a> Definitions<'a> {
             file.object_name = name_of(&object).to_owned();
             self.mark_used(object, key, user);
         } else {
-            let resource = if kind == FileKind::Secret { "secret generic" } else { "configmap" };
+            let resource = if kind == FileKind::Secret {
+                command!("secret generic")
+            } else {
+                command!("configmap")
+            };
             fields.item.warn(format_args!(
-                "must exist: kubectl create {resource} -n NAMESPACE {} --from-file {}=FILE",
-                file.object_name, file.key
+                "must exist: {}",
+                command!(
+                    "kubectl create {} -n NAMESPACE {} --from-file {}=FILE",
+                    resource,
+                    file.object_name,
+                    file.key
+                )
             ));
         }
         Some(file)

@@ -69,7 +69,7 @@ fn finding(finding: Finding) -> pb::Finding {
     });
     let fixes = finding.fixes.into_iter().map(|fix| pb::finding::Fix {
         description: fix.description,
-        command: fix.command.unwrap_or_default(),
+        command: fix.command.map(|command| command.to_string()).unwrap_or_default(),
     });
 
     pb::Finding {

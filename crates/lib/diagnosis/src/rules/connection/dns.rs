@@ -228,7 +228,7 @@ fn check_pod_record(
         finding(this, "it is not headless".to_owned()).advice("Recreate it with clusterIP: None")
     } else if !spec.selector.is_some_and(|it| has_labels(&pod.metadata.labels, &it)) {
         finding(this, "its selector does not match them".to_owned())
-            .fix("Correct the selector", command::kubectl("edit", this))
+            .fix("Correct the selector", command::edit(this))
     } else if pod.is_ready() || spec.publish_not_ready_addresses == Some(true) {
         return Vec::new();
     } else if TemplateOwner::of(cluster, client).reference == owner {

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{
     Container, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus, PodSpec, PodStatus,
 };
 use serde_json::{Value, json};
+use shell::{Command, command};
 
 use super::environment::Environment;
 use crate::cluster::{Cluster, Event, LogKey};
@@ -220,10 +221,9 @@ impl Display for ContainerContext<'_> {
 }
 
 /// Returns the command that prints a whole log.
-pub(super) fn logs_command(log: &ContainerLog) -> String {
-    let previous = if log.previous { " --previous" } else { "" };
-    let container = command::quote(&log.container);
-    format!("{} -c {container}{previous}", command::ironclad("logs", &log.pod))
+pub(super) fn logs_command(log: &ContainerLog) -> Command {
+    let logs = command!("ironclad logs {} -c {}", command::target(&log.pod), log.container);
+    if log.previous { command!("{} --previous", logs) } else { logs }
 }
 
 /// Returns whether an Event about killing a container can account for this exit.

@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::{ContainerImage, Node, Secret};
 use serde_json::json;
+use shell::{Command, command};
 
 use super::context::ContainerContext;
 use crate::command;
@@ -118,7 +119,7 @@ pub(super) fn pull_failure(container: &ContainerContext) -> Finding {
 fn fixes(container: &ContainerContext, error: PullError) -> Vec<Fix> {
     let pod = container.pod;
     let rename = rename(container);
-    let load = Fix::new("Load the image from an archive", "ironclad image load FILE".to_owned());
+    let load = Fix::new("Load the image from an archive", command!("ironclad image load FILE"));
 
     let image = container.spec.image.as_deref().unwrap_or_default();
     let pushed_to = image.strip_prefix("ironclad.internal/").and_then(|path| path.split_once('/'));
@@ -158,22 +159,20 @@ fn pushed_image_fix(
     namespace: &str,
     name: &str,
 ) -> Fix {
-    let pod = container.pod;
-    let owner = command::quote(namespace);
     if error != PullError::Denied {
-        let name = command::quote(name.split('@').next().unwrap_or(name));
-        return Fix::new("Push the image", format!("ironclad image push -n {owner} {name}"));
+        let name = name.split('@').next().unwrap_or(name);
+        return Fix::new(
+            "Push the image",
+            command!("ironclad image push -n {} {}", namespace, name),
+        );
     }
 
-    let own_namespace = &pod.object.reference.namespace;
-    let account = pod.spec.service_account_name.as_deref().unwrap_or("default");
-    Fix::new(
-        "Allow the pod's ServiceAccount to pull from that namespace",
-        format!(
-            "kubectl create rolebinding -n {owner} pull-{own_namespace}-{account} --clusterrole \
-             ironclad:image-puller --serviceaccount {own_namespace}:{account}"
-        ),
-    )
+    // The pod's author chose that namespace, so the decision is its owner's.
+    let account = container.pod.spec.service_account_name.as_deref().unwrap_or("default");
+    Fix::advice(format!(
+        "Ask the owner of namespace {namespace:?} to bind the ClusterRole ironclad:image-puller \
+         to the ServiceAccount {account:?} of this namespace, which then can read all its images"
+    ))
 }
 
 /// Returns the images that the pod's node has, by their full and their short names.
@@ -206,15 +205,13 @@ fn rename(container: &ContainerContext) -> Fix {
         Some(name) => format!("Did you mean {name}, which the node has? If so, change the image"),
         None => "Correct the image's name or tag".to_owned(),
     };
-    let image = command::quote(similar.unwrap_or("IMAGE"));
-    pod.owner.set(
-        description,
-        "image",
-        &format!("{}={image}", command::quote(&container.spec.name)),
-    )
+    pod.owner.set_image(description, &container.spec.name, similar.unwrap_or("IMAGE"))
 }
 
-fn create_pull_secret(secret: &ObjectRef) -> String {
-    command::create("secret docker-registry", secret)
-        + " --docker-server=REGISTRY --docker-username=USER --docker-password=PASSWORD"
+fn create_pull_secret(secret: &ObjectRef) -> Command {
+    command!(
+        "kubectl create secret docker-registry {} --docker-server=REGISTRY --docker-username=USER \
+         --docker-password=PASSWORD",
+        command::new_name(secret)
+    )
 }

@@ -130,7 +130,7 @@ pub(super) fn windows_script(container: &ContainerContext) -> Option<Finding> {
     })?;
 
     let cause = format!("The script {path}, from {}, has Windows line ends (CRLF).", file.key);
-    let edit = command::kubectl("edit", &file.key.object);
+    let edit = command::edit(&file.key.object);
     let finding = Finding::new("InterpreterNotFound", &file.key.object, cause).degraded();
     Some(finding.fix("Remove the carriage returns", edit))
 }

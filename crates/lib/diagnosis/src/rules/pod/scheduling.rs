@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{
     ResourceRequirements, Taint,
 };
 use serde_json::json;
+use shell::command;
 
 use super::context::PodContext;
 use super::references;
@@ -89,7 +90,7 @@ fn not_attempted(pod: &PodContext) -> Option<Finding> {
         .status("The pod has no PodScheduled condition");
 
     if name == "default-scheduler" {
-        let command = "ironclad cluster status".to_owned();
+        let command = command!("ironclad cluster status");
         return (!is_recent).then(|| finding.fix("Check that the scheduler is running", command));
     }
 
@@ -214,7 +215,7 @@ fn unschedulable(pod: &PodContext, condition: &Condition) -> Finding {
     if finding.fixes.is_empty() && !message.contains("no nodes available") {
         return finding.fixes([pod.owner.edit("Relax the pod's requests or constraints")]);
     }
-    finding.fix("Add a node that can run the pod", "sudo ironclad token create".to_owned())
+    finding.fix("Add a node that can run the pod", command!("sudo ironclad token create"))
 }
 
 /// Returns a finding for the most telling reason in a `FailedScheduling` message.
@@ -225,7 +226,7 @@ fn main_obstacle(pod: &PodContext, message: &str) -> Finding {
         let constraints = pod.spec.topology_spread_constraints.iter().flatten();
         let keys = text::list(constraints.map(|constraint| &constraint.topology_key));
         return finding(&format!("nodes lack a label that it must be spread over ({keys})"))
-            .fix("Label the nodes", "kubectl label node NODE KEY=VALUE".to_owned())
+            .fix("Label the nodes", command!("kubectl label node NODE KEY=VALUE"))
             .fixes([pod.owner.edit("Set whenUnsatisfiable to ScheduleAnyway")]);
     }
     if let Some((fragment, meaning)) = FILTER_REASONS.iter().find(|(it, _)| message.contains(it)) {
@@ -365,29 +366,35 @@ fn request(pod: &PodContext, resource: &str) -> Quantity {
     largest.unwrap_or(Quantity::ZERO)
 }
 
+/// Returns whether a node label gives the node rights, or states a fact on which others rely.
+fn is_reserved_label(key: &str) -> bool {
+    match key.strip_prefix("node-role.kubernetes.io/") {
+        Some(role) => ["control-plane", "master"].contains(&role),
+        None => key.contains("kubernetes.io/") || key.contains("ironclad.io/"),
+    }
+}
+
 /// Turns one of the scheduler's hints into a fix with a command.
 fn hint_fix(pod: &PodContext, hint: &SchedulingHint) -> Fix {
     let SchedulingHint { change, node } = hint;
     let description = format!("To use {node}, {change}");
 
     if change.starts_with("kubectl uncordon") {
-        let command = format!("ironclad node uncordon {}", command::quote(node));
+        let command = command!("ironclad node uncordon {}", node);
         Fix::new(format!("Uncordon {node}"), command)
-    } else if let Some(command) = change.strip_prefix("label the node: ") {
-        // These labels state facts on which volumes and other pods rely.
-        if command.contains("kubernetes.io/") && !command.contains("node-role.") {
+    } else if change.starts_with("label the node: ")
+        && let Some((key, value)) =
+            change.rsplit(' ').next().and_then(|label| label.split_once('='))
+    {
+        if is_reserved_label(key) {
             return pod.owner.edit(format!("To use {node}, change the nodeSelector"));
         }
         Fix::new(
             format!("If {node} qualifies, and no pod needs the label's current value, label it"),
-            format!("{command} --overwrite"),
+            command!("kubectl label node {} {}={} --overwrite", node, key, value),
         )
     } else if let Some(resource) = text::between(change, "reduce the ", " request") {
-        pod.owner.set(
-            description,
-            "resources",
-            &format!("--requests={}=AMOUNT", command::quote(resource)),
-        )
+        pod.owner.set_resources(description, command!("--requests={}=AMOUNT", resource))
     } else {
         pod.owner.edit(description)
     }

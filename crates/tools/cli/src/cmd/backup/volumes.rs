@@ -7,6 +7,7 @@ use backup::archive::Backup;
 use daemon::{block_on, outln};
 use host::data_dir::DataDir;
 use host::settings::BackupConfig;
+use shell::command;
 use volume_controller::repository::{Target, Trigger, VolumeBackup, is_off_host};
 use volume_controller::restore::{Outcome, restore_namespace};
 use volume_controller::{Cluster, backups, images, summary};
@@ -181,7 +182,9 @@ pub(super) fn restore(
             }
             Outcome::NoBackup => {
                 outln!(
-                    "{object} has no backup, so its pods wait. For an empty volume, run 'kubectl delete -n {namespace} {object}' and apply its manifest"
+                    "{object} has no backup, so its pods wait. For an empty volume, run {} and apply its manifest",
+                    command!("kubectl delete -n {} {}", namespace, object.to_string())
+                        .in_sentence()
                 );
                 failures += 1;
             }

@@ -11,6 +11,7 @@ use compose::{Application, Condition, Dependency, Service};
 use daemon::outln;
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use shell::command;
 use well_known::annotations::ROLLED_BACK;
 
 use tokio::time::{Instant, sleep};
@@ -301,8 +302,8 @@ impl<'a> Startup<'a> {
             }
             ensure!(
                 restarts <= tolerated_restarts,
-                "it keeps exiting. See 'ironclad compose logs {}'",
-                service.name
+                "it keeps exiting. See {}",
+                command!("ironclad compose logs {}", service.name).in_sentence()
             );
 
             self.record(service, &containers);

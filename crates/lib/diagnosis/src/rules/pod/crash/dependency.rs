@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::destination::{self, Destination};
 use crate::command;
-use crate::finding::{Finding, Health};
+use crate::finding::{Finding, Fix, Health};
 use crate::object::{GroupKind, Object, has_labels};
 use crate::rules::connection::{self, Connection, Trace};
 use crate::rules::network_policy;
@@ -169,11 +169,18 @@ fn service_failure(container: &ContainerContext, destination: &Destination) -> O
     // A workload that is scaled to zero is no longer just a note if something needs it.
     let is_cause = |it: &&Finding| it.needs_attention() || it.reason == "ScaledToZero";
     let cause = trace.findings.iter().find(is_cause).cloned();
-    let cause = cause.or_else(|| waits_for_itself(container, &trace));
+    let mut cause = cause.or_else(|| waits_for_itself(container, &trace))?;
+
+    // The container chose this destination, and must not get a way into another namespace by it.
+    let owner = &cause.root.namespace;
+    if cause.reason == "BlockedByNetworkPolicy" && owner != container.pod.object.namespace() {
+        let advice = format!("Ask the owner of namespace {owner:?} to allow this traffic");
+        cause.fixes = vec![Fix::advice(advice)];
+    }
 
     let usage =
         format!("{container} of {} connects to {destination}", container.pod.owner.reference);
-    cause.map(|finding| finding.severity(Health::Failing).spec(usage))
+    Some(cause.severity(Health::Failing).spec(usage))
 }
 
 /// Finds a pod that needs a Service which has no endpoints until that pod is ready.
@@ -280,7 +287,7 @@ fn outside_failure(
                  traffic."
             );
             let finding = Finding::new("EgressRestricted", &policy, cause);
-            return Some(finding.fix("Allow the destination", command::kubectl("edit", &policy)));
+            return Some(finding.fix("Allow the destination", command::edit(&policy)));
         }
     }
 

@@ -292,5 +292,5 @@ fn misplaced_volume(container: &ContainerContext, path: &str) -> Option<String> 
 pub(super) fn named_configuration(container: &ContainerContext, line: &Line) -> Option<Fix> {
     let (path, file) = container.files().into_iter().find(|(it, _)| line.names(file_name(it)))?;
     let description = format!("Correct {path}, which is {}", file.key);
-    Some(Fix::new(description, command::kubectl("edit", &file.key.object)))
+    Some(Fix::new(description, command::edit(&file.key.object)))
 }

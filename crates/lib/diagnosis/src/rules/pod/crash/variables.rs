@@ -84,7 +84,7 @@ pub(super) fn missing(container: &ContainerContext, line: &Line) -> Option<Findi
 /// Returns the fix that opens the object with a variable's value.
 fn edit(container: &ContainerContext, variable: &Variable, description: &str) -> Fix {
     match &variable.source {
-        Some(key) => Fix::new(description, command::kubectl("edit", &key.object)),
+        Some(key) => Fix::new(description, command::edit(&key.object)),
         None => container.pod.owner.edit(description),
     }
 }
