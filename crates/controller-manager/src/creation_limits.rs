@@ -5,12 +5,10 @@
 //! the cluster cannot run them.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use client::client::Object;
 use client::plan::Op;
 use client::{Action, EventType};
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 use serde_json::Value;
@@ -35,40 +33,12 @@ const PENDING_PODS_MAX: usize = 10_000;
 /// Maximum total size, as JSON, of the pending pods of one workload.
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
-/// A failed pod counts as rejected for this long after its creation.
-const REJECTION_WINDOW: Duration = Duration::from_secs(1800);
-/// The number of rejected attempts per missing pod from which on a workload backs off.
-const IMMEDIATE_ATTEMPTS: usize = 3;
-const REJECTION_BACKOFF_MAX: Duration = Duration::from_secs(120);
-
 /// Returns how many pods a workload that has `existing` pods may create in one reconcile.
 ///
 /// The batch doubles as long as creations succeed, so a workload whose pods are all rejected costs
 /// little. Upstream: `slowStartBatch`.
 pub(crate) fn slow_start_pods(existing: usize) -> usize {
     existing.clamp(SLOW_START_PODS_MIN, SLOW_START_PODS_MAX)
-}
-
-/// Returns how long a workload must wait before it creates `missing` pods, because nodes have
-/// rejected their recent predecessors among the `owned` pods.
-///
-/// A node rejects a pod with a forbidden sysctl at once, and its replacement too. Upstream has no
-/// such backoff, and creates failed pods as fast as it can .
-pub(crate) fn rejection_backoff(
-    owned: &[Arc<Pod>],
-    missing: usize,
-    now: Timestamp,
-) -> Option<Duration> {
-    let failed = owned.iter().filter(|pod| missing > 0 && phase(pod) == "Failed");
-    let ages = failed.filter_map(|pod| {
-        let created = pod.metadata.creation_timestamp.as_ref()?.0;
-        Some(Duration::try_from(now.duration_since(created)).unwrap_or_default())
-    });
-    let recent: Vec<Duration> = ages.filter(|age| *age < REJECTION_WINDOW).collect();
-
-    let delayed_attempts = recent.len().checked_div(missing)?.checked_sub(IMMEDIATE_ATTEMPTS)?;
-    let backoff = Duration::from_secs(2 << delayed_attempts.min(8)).min(REJECTION_BACKOFF_MAX);
-    backoff.checked_sub(recent.into_iter().min()?).filter(|wait| !wait.is_zero())
 }
 
 /// Returns the size of `value` as JSON.

@@ -32,6 +32,7 @@ pub mod history;
 mod informers;
 mod partial_object;
 pub mod pod_control;
+mod replacement_backoff;
 mod selector_index;
 mod settings;
 mod transform;

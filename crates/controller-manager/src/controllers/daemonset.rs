@@ -29,13 +29,10 @@ use crate::pod_control::{
     metadata_from_template, phase, potential_adopters, scaled_int_or_percent,
     seconds_until_available, selects_object,
 };
+use crate::replacement_backoff::{self, Backoff};
 
 /// Maximum number of pods created, and of pods deleted, per reconcile.
 const BURST_REPLICAS: usize = 250;
-
-/// Minimum age in seconds of a terminal pod before it is deleted. Prevents a hot loop when pods
-/// always fail.
-const FAILED_POD_BACKOFF_SECONDS: i64 = 5;
 
 /// Tolerations (key, effect) that are added to every daemon pod.
 const DEFAULT_TOLERATIONS: [(&str, &str); 6] = [
@@ -108,6 +105,8 @@ pub struct DaemonSetState {
     orphaned_revisions: Vec<Arc<ControllerRevision>>,
     /// Names of the namespace's other revisions, for detecting hash collisions.
     other_revision_names: BTreeSet<String>,
+    /// For each node on which its pods have failed.
+    backoffs: BTreeMap<String, Backoff>,
 }
 
 /// Reconciles DaemonSets.
@@ -123,6 +122,7 @@ impl Controller for DaemonSetController {
     type State = DaemonSetState;
     const TRIGGERS: &'static [Trigger] = &[
         Trigger::own("DaemonSet"),
+        Trigger::keys("Pod", replacement_backoff::record_failure::<DaemonSet>),
         Trigger::owner_of("Pod"),
         Trigger::owner_of("ControllerRevision"),
         Trigger::keys("Pod", |cache, changed| {
@@ -149,6 +149,7 @@ impl Controller for DaemonSetController {
     ];
 
     fn observe(cache: &Cache, key: &Key) -> Option<DaemonSetState> {
+        let backoffs = replacement_backoff::observe::<DaemonSet>(cache, key).by_node;
         let Some(set) = cache.get_by_key::<DaemonSet>(key) else {
             let eligibility = cache.extension_or_default::<EligibilityCache>();
             eligibility.0.lock().retain(|_, entry| Key::from_meta(&entry.set.metadata) != *key);
@@ -175,6 +176,7 @@ impl Controller for DaemonSetController {
             other_revision_names: others.filter_map(|r| r.metadata.name.clone()).collect(),
             revisions,
             set,
+            backoffs,
         })
     }
 
@@ -222,9 +224,15 @@ impl Controller for DaemonSetController {
             return relabelled;
         }
 
-        let sync =
-            DaemonSetSync { set, hash: &newest.hash, by_node: &by_node, nodes: &state.nodes, now };
-        let PodChanges { mut create, mut delete, requeue_seconds } = sync.plan_pod_changes();
+        let sync = DaemonSetSync {
+            set,
+            hash: &newest.hash,
+            by_node: &by_node,
+            nodes: &state.nodes,
+            backoffs: &state.backoffs,
+            now,
+        };
+        let PodChanges { mut create, mut delete, requeue_after } = sync.plan_pod_changes();
         let strategy = spec.update_strategy.as_ref().and_then(|s| s.type_.as_deref());
 
         if strategy != Some("OnDelete") {
@@ -249,8 +257,8 @@ impl Controller for DaemonSetController {
         });
         plan.actions.extend(CreationBatch::default().fill(creations));
 
-        if let Some(wait) = requeue_seconds {
-            plan = plan.requeue_after(Duration::from_secs(wait.unsigned_abs()));
+        if let Some(wait) = requeue_after {
+            plan = plan.requeue_after(wait);
         }
 
         let live_hashes =
@@ -394,7 +402,7 @@ struct PodChanges<'a> {
     create: Vec<&'a str>,
     delete: Vec<&'a Pod>,
     /// When a failed pod's backoff expires or a ready pod becomes available.
-    requeue_seconds: Option<i64>,
+    requeue_after: Option<Duration>,
 }
 
 /// The inputs for deciding which daemon pods to create and delete.
@@ -404,6 +412,7 @@ struct DaemonSetSync<'a> {
     hash: &'a str,
     by_node: &'a PodsByNode<'a>,
     nodes: &'a [NodeEligibility],
+    backoffs: &'a BTreeMap<String, Backoff>,
     now: Timestamp,
 }
 
@@ -437,7 +446,7 @@ impl<'a> DaemonSetSync<'a> {
     fn plan_pod_changes(&self) -> PodChanges<'a> {
         let mut create = Vec::new();
         let mut delete = Vec::new();
-        let mut wait = None::<i64>;
+        let mut wait = None::<Duration>;
         let surging = self.rolling_update_limits().max_surge > 0;
         let mut existing_nodes = BTreeSet::new();
 
@@ -451,7 +460,10 @@ impl<'a> DaemonSetSync<'a> {
                 continue;
             }
 
-            if eligibility.should_run && pods.is_empty() {
+            let backoff = self.backoffs.get(name).and_then(|backoff| backoff.remaining(self.now));
+            if let Some(remaining) = backoff {
+                wait = Some(wait.map_or(remaining, |w| w.min(remaining)));
+            } else if eligibility.should_run && pods.is_empty() {
                 create.push(name);
             }
 
@@ -462,14 +474,9 @@ impl<'a> DaemonSetSync<'a> {
                     continue;
                 }
 
-                let created = pod.metadata.creation_timestamp.as_ref().map_or(self.now, |t| t.0);
-                let age = self.now.as_second() - created.as_second();
-                if age >= FAILED_POD_BACKOFF_SECONDS {
+                // The pod stays until it can be replaced, because its status has the cause.
+                if backoff.is_none() {
                     delete.push(pod);
-                } else {
-                    wait = Some(wait.map_or(FAILED_POD_BACKOFF_SECONDS - age, |w| {
-                        w.min(FAILED_POD_BACKOFF_SECONDS - age)
-                    }));
                 }
             }
 
@@ -504,11 +511,12 @@ impl<'a> DaemonSetSync<'a> {
                 seconds_until_available(pod, min_ready_s.unwrap_or(0), self.now).unwrap_or(0);
 
             if until_available > 0 {
+                let until_available = Duration::from_secs(until_available.unsigned_abs());
                 wait = Some(wait.map_or(until_available, |w| w.min(until_available)));
             }
         }
 
-        PodChanges { create, delete, requeue_seconds: wait }
+        PodChanges { create, delete, requeue_after: wait }
     }
 
     /// Adds the creations and deletions for the next step of a rolling update.

@@ -18,12 +18,13 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use serde_json::{Value, json};
 
-use crate::creation_limits::{PendingPodLimit, rejection_backoff};
+use crate::creation_limits::PendingPodLimit;
 use crate::pod_control::{
     ClaimedObjects, adoptable_pods, claim_objects, is_active, is_ready, is_terminal,
     metadata_from_template, potential_adopters, rank_for_deletion, seconds_until_available,
     selects_object,
 };
+use crate::replacement_backoff::{self, Backoff};
 
 /// Maximum number of pods created per reconcile, about one second of work. Each reconcile rereads
 /// all pods, so small batches are slow.
@@ -43,6 +44,8 @@ pub struct ReplicaSetState {
     owned: Vec<Arc<Pod>>,
     /// Matching pods without a controller.
     orphans: Vec<Arc<Pod>>,
+    /// Set if its pods have failed.
+    backoff: Option<Backoff>,
 }
 
 /// Reconciles ReplicaSets.
@@ -54,6 +57,7 @@ impl Controller for ReplicaSetController {
     type State = ReplicaSetState;
     const TRIGGERS: &'static [Trigger] = &[
         Trigger::own("ReplicaSet"),
+        Trigger::keys("Pod", replacement_backoff::record_failure::<ReplicaSet>),
         Trigger::owner_of("Pod"),
         Trigger::keys("Pod", |cache, changed| {
             potential_adopters::<ReplicaSet, Pod>(cache, changed, |set, pod| {
@@ -63,10 +67,11 @@ impl Controller for ReplicaSetController {
     ];
 
     fn observe(cache: &Cache, key: &Key) -> Option<ReplicaSetState> {
+        let backoff = replacement_backoff::observe::<ReplicaSet>(cache, key).overall;
         let set = cache.get_by_key::<ReplicaSet>(key)?;
         let owned = cache.by_index::<Pod>("owner", set.metadata.uid.as_deref().unwrap_or_default());
         let orphans = adoptable_pods(cache, &key.namespace, selector(&set));
-        Some(ReplicaSetState { set, owned, orphans })
+        Some(ReplicaSetState { set, owned, orphans, backoff })
     }
 
     fn reconcile(state: &ReplicaSetState, now: Timestamp) -> Plan {
@@ -93,6 +98,7 @@ impl ReplicaSetState {
             selector: Cow::Borrowed(&spec.selector),
             template: spec.template.as_ref(),
             min_ready_s: spec.min_ready_seconds.unwrap_or(0),
+            backoff: self.backoff,
             conditions: status.and_then(|s| s.conditions.clone()).unwrap_or_default(),
         })
     }
@@ -104,6 +110,8 @@ pub struct ReplicationControllerState {
     controller: Arc<ReplicationController>,
     owned: Vec<Arc<Pod>>,
     orphans: Vec<Arc<Pod>>,
+    /// Set if its pods have failed.
+    backoff: Option<Backoff>,
 }
 
 /// Reconciles ReplicationControllers.
@@ -115,6 +123,7 @@ impl Controller for ReplicationManager {
     type State = ReplicationControllerState;
     const TRIGGERS: &'static [Trigger] = &[
         Trigger::own("ReplicationController"),
+        Trigger::keys("Pod", replacement_backoff::record_failure::<ReplicationController>),
         Trigger::owner_of("Pod"),
         Trigger::keys("Pod", |cache, changed| {
             potential_adopters::<ReplicationController, Pod>(cache, changed, |rc, pod| {
@@ -124,11 +133,12 @@ impl Controller for ReplicationManager {
     ];
 
     fn observe(cache: &Cache, key: &Key) -> Option<ReplicationControllerState> {
+        let backoff = replacement_backoff::observe::<ReplicationController>(cache, key).overall;
         let controller = cache.get_by_key::<ReplicationController>(key)?;
         let uid = controller.metadata.uid.as_deref().unwrap_or_default();
         let owned = cache.by_index::<Pod>("owner", uid);
         let orphans = adoptable_pods(cache, &key.namespace, map_selector(&controller).as_ref());
-        Some(ReplicationControllerState { controller, owned, orphans })
+        Some(ReplicationControllerState { controller, owned, orphans, backoff })
     }
 
     fn reconcile(state: &ReplicationControllerState, now: Timestamp) -> Plan {
@@ -157,6 +167,7 @@ impl ReplicationControllerState {
             selector: Cow::Owned(map_selector(&self.controller)?),
             template: spec.template.as_ref(),
             min_ready_s: spec.min_ready_seconds.unwrap_or(0),
+            backoff: self.backoff,
             conditions: conditions.map(convert_condition).collect(),
         })
     }
@@ -185,6 +196,7 @@ struct ReplicaSpec<'a> {
     selector: Cow<'a, LabelSelector>,
     template: Option<&'a PodTemplateSpec>,
     min_ready_s: i32,
+    backoff: Option<Backoff>,
     /// The current `status.conditions`.
     conditions: Vec<ReplicaSetCondition>,
 }
@@ -205,9 +217,12 @@ impl ReplicaSpec<'_> {
         if owner.metadata().deletion_timestamp.is_none() {
             let current = active.len() + orphans.len();
             let mut missing = desired.saturating_sub(current).min(CREATIONS_MAX);
-            if let Some(wait) = rejection_backoff(&owned, missing, now) {
+            if missing > 0
+                && let Some(backoff) = self.backoff
+                && backoff.remaining(now).is_some()
+            {
                 missing = 0;
-                plan = plan.requeue_after(wait);
+                plan = backoff.retry_later(plan, owner, now);
             }
             if missing > 0 {
                 let limit = PendingPodLimit::new(&owned, &self.template);
@@ -372,26 +387,14 @@ mod tests {
     }
 
     fn plan(replicas: i32, owned: Vec<Arc<Pod>>) -> Vec<String> {
-        let state = ReplicaSetState { set: Arc::new(set(replicas)), owned, orphans: Vec::new() };
+        let state = ReplicaSetState {
+            set: Arc::new(set(replicas)),
+            owned,
+            orphans: Vec::new(),
+            backoff: None,
+        };
         let plan = ReplicaSetController::reconcile(&state, Timestamp::UNIX_EPOCH);
         plan.actions.iter().map(ToString::to_string).collect()
-    }
-
-    #[test]
-    fn replacement_backs_off_while_nodes_keep_rejecting_pods() {
-        let creates = |replicas: i32, rejected: usize| {
-            let rejected_pod = |index: usize| {
-                let mut pod = Arc::unwrap_or_clone(pod(&index.to_string(), "Failed"));
-                pod.metadata.creation_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
-                Arc::new(pod)
-            };
-            let actions = plan(replicas, (0..rejected).map(rejected_pod).collect());
-            actions.iter().any(|action| action.starts_with("create"))
-        };
-
-        assert!(creates(1, 2));
-        assert!(!creates(1, 3));
-        assert!(creates(20, 20), "one failure of every replica should not delay them");
     }
 
     #[test]
@@ -432,7 +435,12 @@ mod tests {
         };
 
         let fail = |set: &ReplicaSet, owned: Vec<Arc<Pod>>| {
-            let state = ReplicaSetState { set: Arc::new(set.clone()), owned, orphans: Vec::new() };
+            let state = ReplicaSetState {
+                set: Arc::new(set.clone()),
+                owned,
+                orphans: Vec::new(),
+                backoff: None,
+            };
             ReplicaSetController::on_error(&state, &error, Timestamp::UNIX_EPOCH)
         };
 
@@ -457,7 +465,8 @@ mod tests {
         assert!(fail(&set, vec![pod("a", "Running"), pod("b", "Running")]).is_empty());
 
         let owned = vec![pod("a", "Running"), pod("b", "Running")];
-        let state = ReplicaSetState { set: Arc::new(set), owned, orphans: Vec::new() };
+        let state =
+            ReplicaSetState { set: Arc::new(set), owned, orphans: Vec::new(), backoff: None };
         let recovered = ReplicaSetController::reconcile(&state, Timestamp::UNIX_EPOCH);
         assert_eq!(status(&recovered)["conditions"], json!([]));
     }
@@ -471,7 +480,8 @@ mod tests {
 
         let controller = Arc::new(client::json::from_value(rc).unwrap());
         let owned = vec![pod("a", "Running")];
-        let state = ReplicationControllerState { controller, owned, orphans: Vec::new() };
+        let state =
+            ReplicationControllerState { controller, owned, orphans: Vec::new(), backoff: None };
         let plan = ReplicationManager::reconcile(&state, Timestamp::UNIX_EPOCH);
         let actions: Vec<String> = plan.actions.iter().map(ToString::to_string).collect();
         assert_eq!(actions, ["create pods ns/web-*", "status replicationcontrollers ns/web"]);

@@ -27,6 +27,7 @@ use crate::pod_control::{
     ClaimedObjects, claim_objects, is_controlled, is_ready, is_terminal, metadata_from_template,
     potential_adopters, scaled_int_or_percent, seconds_until_available, selects_object,
 };
+use crate::replacement_backoff::{self, Backoff};
 
 const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
@@ -50,6 +51,8 @@ pub struct StatefulSetState {
     orphaned_revisions: Vec<Arc<ControllerRevision>>,
     /// Names of the namespace's other revisions, for detecting hash collisions.
     other_revision_names: BTreeSet<String>,
+    /// Set if its pods have failed.
+    backoff: Option<Backoff>,
 }
 
 /// Reconciles StatefulSets.
@@ -82,6 +85,7 @@ impl Controller for StatefulSetController {
     type State = StatefulSetState;
     const TRIGGERS: &'static [Trigger] = &[
         Trigger::own("StatefulSet"),
+        Trigger::keys("Pod", replacement_backoff::record_failure::<StatefulSet>),
         Trigger::owner_of("Pod"),
         Trigger::owner_of("ControllerRevision"),
         Trigger::keys("Pod", |cache, changed| {
@@ -92,6 +96,7 @@ impl Controller for StatefulSetController {
     ];
 
     fn observe(cache: &Cache, key: &Key) -> Option<StatefulSetState> {
+        let backoff = replacement_backoff::observe::<StatefulSet>(cache, key).overall;
         let set = cache.get_by_key::<StatefulSet>(key)?;
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         let revisions = cache.by_index::<ControllerRevision>("owner", uid);
@@ -130,6 +135,7 @@ impl Controller for StatefulSetController {
             other_revision_names: others.filter_map(|r| r.metadata.name.clone()).collect(),
             revisions,
             set,
+            backoff,
         })
     }
 
@@ -196,6 +202,7 @@ impl Controller for StatefulSetController {
             claim_names: state.claims.iter().filter_map(|c| c.metadata.name.as_deref()).collect(),
             current: Revision { name: &current, template: &template },
             update: Revision { name: &update.name, template: &spec.template },
+            backoff: state.backoff.filter(|backoff| backoff.remaining(now).is_some()),
             now,
         };
 
@@ -245,6 +252,8 @@ struct StatefulSetSync<'a> {
     claim_names: BTreeSet<&'a str>,
     current: Revision<'a>,
     update: Revision<'a>,
+    /// Set while new pods must wait.
+    backoff: Option<Backoff>,
     now: Timestamp,
 }
 
@@ -361,6 +370,13 @@ impl<'a> StatefulSetSync<'a> {
             let limit = PendingPodLimit::new(self.pods, self.spec);
             missing.truncate(limit.available());
             plan = plan.push_optional(limit.warning(self.set));
+        }
+
+        // A failed pod stays until it can be replaced, because its status has the cause.
+        if let Some(backoff) = self.backoff
+            && (!missing.is_empty() || self.desired_pods().any(|(_, pod)| is_terminal(pod)))
+        {
+            return ControlFlow::Break(backoff.retry_later(plan, self.set, self.now));
         }
 
         let mut batch = CreationBatch::default();

@@ -80,7 +80,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 0..80)
 }
 
-fn settings() -> ControllerSettings {
+pub(crate) fn settings() -> ControllerSettings {
     ControllerSettings {
         cluster_cidrs: ClusterCidrs::new(&["10.244.0.0/16".parse().unwrap()]).unwrap(),
         load_balancer_pools: AddressPools::parse(&["192.0.2.8-192.0.2.9".into()]).unwrap(),

@@ -182,6 +182,60 @@ fn daemon_set_has_one_pod_per_eligible_node() {
     .check();
 }
 
+/// Why no pod stays on the only node.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum NodeFault {
+    RejectsPods,
+    NoExecuteTaint,
+}
+
+/// Returns how many pods a workload with one replica on that node creates in 45 seconds.
+fn pods_created_despite(fault: NodeFault, resource: &str) -> usize {
+    let mut cluster = SimulatedCluster::new(&settings(), false);
+    cluster.write("nodes", "a", &node("True"));
+    if fault == NodeFault::NoExecuteTaint {
+        let taints = json!([{"key": "k", "effect": "NoExecute"}]);
+        cluster.write("nodes", "a", &json!({"spec": {"taints": taints}}));
+    }
+
+    let mut object = workload(json!({"template": with_spec(pod("one"), json!({"nodeName": "a"}))}));
+    if resource == "replicationcontrollers" {
+        object["spec"]["selector"] = json!({"app": "x"});
+    }
+    cluster.write(resource, "x", &object);
+
+    let mut created = BTreeSet::new();
+    for _second in 0..45 {
+        // A hot loop never empties the queue.
+        for turn in 0..100 {
+            let Some(work) = cluster.dequeue(turn) else { break };
+            cluster.execute_plan(&work, cluster.plan(&work), usize::MAX);
+
+            for pod in Vec::from_iter(cluster.list("pods").into_iter().cloned()) {
+                created.insert(text(&pod["metadata"]["uid"]).to_owned());
+                if fault == NodeFault::RejectsPods {
+                    cluster.write("pods", name(&pod), &json!({"status": {"phase": "Failed"}}));
+                }
+            }
+        }
+        cluster.advance(1);
+    }
+    created.len()
+}
+
+#[test]
+fn workloads_back_off_while_their_pods_cannot_stay_on_the_node() {
+    let pinned = ["deployments", "replicationcontrollers", "statefulsets"];
+    let evicted = pinned.map(|resource| (NodeFault::NoExecuteTaint, resource));
+    let rejected = pinned.map(|resource| (NodeFault::RejectsPods, resource));
+
+    let cases = evicted.into_iter().chain(rejected).chain([(NodeFault::RejectsPods, "daemonsets")]);
+    for (fault, resource) in cases {
+        // At 0, 1, 3, 7, 15 and 31 seconds.
+        assert_eq!(pods_created_despite(fault, resource), 6, "{resource}, {fault:?}");
+    }
+}
+
 fn job_template() -> Value {
     with_spec(pod("one"), json!({"restartPolicy": "Never"}))
 }

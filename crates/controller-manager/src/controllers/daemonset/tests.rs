@@ -11,6 +11,7 @@ struct Cluster {
     revisions: Vec<Arc<ControllerRevision>>,
     /// Whether new pods become ready.
     pods_become_ready: bool,
+    backoffs: BTreeMap<String, Backoff>,
     /// The number of pods created so far, used to name the next one.
     created: usize,
 }
@@ -45,6 +46,7 @@ impl Cluster {
             pods: Vec::new(),
             revisions: Vec::new(),
             pods_become_ready: true,
+            backoffs: BTreeMap::new(),
             created: 0,
         }
     }
@@ -58,6 +60,7 @@ impl Cluster {
             orphans: Vec::new(),
             revisions: self.revisions.clone(),
             other_revision_names: BTreeSet::new(),
+            backoffs: self.backoffs.clone(),
         };
         DaemonSetController::reconcile(&state, Timestamp::UNIX_EPOCH)
     }
@@ -201,8 +204,17 @@ fn a_surge_does_not_replace_a_failed_pod_at_once() {
 
     let surge_pod = Arc::make_mut(cluster.pods.last_mut().unwrap());
     surge_pod.status = client::json::from_value(json!({"phase": "Failed"})).unwrap();
-    surge_pod.metadata.creation_timestamp = None;
+    cluster.backoffs.insert("a".to_owned(), Backoff::new(Timestamp::UNIX_EPOCH));
     assert_eq!(cluster.step(), (1, 1));
+}
+
+#[test]
+fn backoff_on_one_node_does_not_delay_the_others() {
+    let mut cluster = Cluster::new(&["a", "b"], json!({}));
+    cluster.backoffs.insert("a".to_owned(), Backoff::new(Timestamp::UNIX_EPOCH));
+
+    assert_eq!(cluster.step(), (1, 0));
+    assert_eq!(target_node(&cluster.pods[0]), Some("b"));
 }
 
 #[test]

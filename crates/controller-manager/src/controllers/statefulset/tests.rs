@@ -43,6 +43,7 @@ fn cluster(replicas: i32, spec_overrides: Value) -> Cluster {
 impl Cluster {
     fn plan(&self) -> Plan {
         let state = StatefulSetState {
+            backoff: None,
             orphaned_revisions: Vec::new(),
             set: Arc::new(self.set.clone()),
             owned: self.pods.clone(),

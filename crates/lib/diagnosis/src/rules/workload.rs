@@ -26,6 +26,9 @@ const CONTROLLER_GRACE_SECONDS: i64 = 30;
 /// too.
 const EVICTION_MEMORY_SECONDS: i64 = 3600;
 
+/// The longest time for which a controller delays the replacement of a failed pod.
+const MAX_BACKOFF_SECONDS: i64 = 120;
+
 /// The replica counts of a workload.
 struct Replicas {
     desired: i32,
@@ -103,6 +106,12 @@ fn pod_findings(cluster: &Cluster, workload: &Object, desired: i32) -> Vec<Findi
     if !findings.is_empty() || desired == 0 {
         return findings;
     }
+    if last_failed.is_none()
+        && running.clone().count() < desired
+        && let Some(finding) = evicted_at_once(cluster, workload)
+    {
+        return vec![finding];
+    }
     if running.filter(|pod| pod.is_ready()).count() < desired {
         return cluster.follow_all(last_failed);
     }
@@ -118,6 +127,20 @@ fn pod_findings(cluster: &Cluster, workload: &Object, desired: i32) -> Vec<Findi
         .into_iter()
         .map(|it| if evictions > 1 { it.degraded() } else { it.intended() })
         .collect()
+}
+
+/// Explains a controller that delays new pods, although none of those that failed is left.
+fn evicted_at_once(cluster: &Cluster, workload: &Object) -> Option<Finding> {
+    let event = cluster.last_event(workload, &["BackOff"])?;
+    if cluster.seconds_since(event.last_seen) > MAX_BACKOFF_SECONDS {
+        return None;
+    }
+
+    let owner = TemplateOwner::of(cluster, workload);
+    let cause = format!("Each new pod of {} is evicted from its node at once.", owner.reference);
+    let fix =
+        owner.edit("If it sets nodeName, remove that, or tolerate the node's NoExecute taint");
+    Some(Finding::new("PodsEvicted", &owner.reference, cause).events([&event]).fixes([fix]))
 }
 
 /// Also assesses ReplicationControllers, whose replica fields have the same names.

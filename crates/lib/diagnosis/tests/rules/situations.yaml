@@ -181,6 +181,13 @@ situations:
   objects: &granted {Role.rbac.authorization.k8s.io/a/r: *role, RoleBinding.rbac.authorization.k8s.io/a/b: *binding}
 - {quiet: A denial that has been fixed, never: PermissionDenied, state: ready, log: *denial, objects: *granted}
 
+# Pods that do not stay
+- alarm: "PodsEvicted … NoExecute"
+  ask: StatefulSet.apps/a/s
+  objects:
+    StatefulSet.apps/a/s: {spec: {replicas: 1, selector: {}, template: {}}}
+    Event/a/e: {involvedObject: {uid: s}, reason: BackOff, lastTimestamp: "2027-01-15T07:59:50Z"}
+
 # An Event that a tenant has forged
 - alarm: WebhookUnavailable
   never: ironclad delete
