@@ -1,8 +1,8 @@
 //! The built-in admission plugins, and the order in which they run.
 //!
-//! Each plugin is one module under its upstream name. `ClusterDns`, `DeletionProtection`,
-//! `DynamicResourceAllocation`, `NamespaceUndelete` and `RbacEscalation` are checks that upstream
-//! lacks or makes elsewhere, so they always run.
+//! Each plugin is one module under its upstream name. `BackupHooks`, `ClusterDns`,
+//! `DeletionProtection`, `DynamicResourceAllocation`, `NamespaceUndelete` and `RbacEscalation` are
+//! checks that upstream lacks or makes elsewhere, so they always run.
 //! ResourceQuota is in no list, because the registry runs it as part of the write's transaction.
 //! `config::admission` says which plugins are on by default.
 //!
@@ -22,6 +22,7 @@ use super::configuration::{PluginConfigurations, SETTING};
 use crate::config::AdmissionConfig;
 
 mod always_pull_images;
+mod backup_hooks;
 mod certificate_approval;
 mod certificate_signer;
 mod certificate_signing;
@@ -195,6 +196,7 @@ impl Plugins {
                 ),
             ],
         );
+        validating.push(Arc::new(backup_hooks::BackupHooks));
         validating.push(Arc::new(cluster_dns::ClusterDns));
         validating.push(Arc::new(deletion_protection::DeletionProtection));
         validating.push(Arc::new(dra::DynamicResourceAllocation));
