@@ -261,7 +261,8 @@ impl History {
 
         let wanted = record.clone();
         let sealed = self.ctx.tasks.spawn_blocking(move || journal.versions(&wanted)).await??;
-        let sealed = sealed.context("the earlier version was not recorded")?;
+        let sealed = sealed
+            .context("the earlier version was not recorded, or the history needed its space")?;
         let opened = Versions::open(&self.storage.etcd, &record.storage_key, sealed).await;
         opened.context("the earlier version cannot be read")
     }

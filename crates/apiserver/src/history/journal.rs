@@ -1,8 +1,9 @@
 //! The journal's file: a redb database of changes, bounded by age and size.
 //!
 //! Changes are kept in partitions, two for each namespace. When the journal is full, the largest
-//! partition loses its oldest changes, so neither a busy tenant nor a busy controller displaces the
-//! history of another. All methods block.
+//! partition shrinks, so neither a busy tenant nor a busy controller displaces the history of
+//! another. It loses old versions of objects before the records of who did what, so that a tenant
+//! does not erase those by writing large objects. All methods block.
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use redb::backends::InMemoryBackend;
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, Table, TableDefinition};
+use wire::apiserver::change::Operation;
 use wire::apiserver::{Gap, gap};
 
 use super::record::Record;
@@ -29,6 +31,10 @@ const CACHE_BYTES: usize = 2 << 20;
 
 /// A full journal is trimmed by this fraction of its limit, so that not every append has to.
 const TRIM_DIVISOR: u64 = 32;
+
+/// Each kind of [`Content`] keeps this fraction of a full partition. Otherwise old records would
+/// leave no room for the versions that undo the newest changes.
+const RESERVE_DIVISOR: u64 = 8;
 
 /// The namespace, whether the change is routine, and its ID.
 type ChangeKey<'a> = (&'a str, bool, i64);
@@ -131,8 +137,61 @@ impl Partition {
     }
 }
 
-/// The size in bytes of each partition that has changes.
-type Usage = BTreeMap<Partition, u64>;
+/// What a partition holds, in the order in which a full journal drops it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Content {
+    /// The objects before and after the changes.
+    Versions,
+    /// The records of creations and updates.
+    Edits,
+    /// The records of deletions, of which no object is left to tell.
+    Deletions,
+}
+
+impl Content {
+    const ALL: [Self; 3] = [Self::Versions, Self::Edits, Self::Deletions];
+
+    /// Returns how many bytes of a change are of this kind.
+    fn bytes_of(self, record: &Record) -> u64 {
+        match (self, record.change.operation() == Operation::Delete) {
+            (Self::Versions, _) => record.versions_bytes,
+            (Self::Edits, false) | (Self::Deletions, true) => record.encoded_len() as u64,
+            (Self::Edits, true) | (Self::Deletions, false) => 0,
+        }
+    }
+}
+
+/// The bytes of each [`Content`] of a partition.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct PartitionSize([u64; Content::ALL.len()]);
+
+impl PartitionSize {
+    fn total(&self) -> u64 {
+        self.0.iter().sum()
+    }
+
+    fn add(&mut self, record: &Record) {
+        for (bytes, content) in self.0.iter_mut().zip(Content::ALL) {
+            *bytes += content.bytes_of(record);
+        }
+    }
+
+    fn subtract(&mut self, record: &Record) {
+        for (bytes, content) in self.0.iter_mut().zip(Content::ALL) {
+            *bytes = bytes.saturating_sub(content.bytes_of(record));
+        }
+    }
+
+    /// Returns the first kind of content that exceeds its reserve.
+    fn least_valuable(&self) -> Content {
+        let reserve = self.total() / RESERVE_DIVISOR;
+        let mut sizes = Content::ALL.into_iter().zip(self.0);
+        sizes.find(|(_, bytes)| *bytes > reserve).map_or(Content::Deletions, |(content, _)| content)
+    }
+}
+
+/// The size of each partition that has changes.
+type Usage = BTreeMap<Partition, PartitionSize>;
 
 /// An open journal. One task writes to it, and any number read.
 #[derive(Debug)]
@@ -184,7 +243,7 @@ impl Journal {
         let transaction = database.begin_write()?;
         for entry in Tables::open(&transaction, &mut Usage::new())?.records.iter()? {
             let record = Record::decode(entry?.1.value())?;
-            *usage.entry(Partition::of(&record)).or_default() += size_of_change(&record);
+            usage.entry(Partition::of(&record)).or_default().add(&record);
         }
         transaction.commit()?;
 
@@ -401,7 +460,7 @@ impl<'a> Tables<'a> {
             self.versions.insert(key, versions)?;
         }
 
-        *self.usage.entry(partition).or_default() += size_of_change(&record);
+        self.usage.entry(partition).or_default().add(&record);
         Ok(())
     }
 
@@ -412,38 +471,70 @@ impl<'a> Tables<'a> {
             self.versions.remove(partition.key(record.change.id))?;
         }
 
-        let used = self.usage.remove(&partition).unwrap_or_default();
-        if let remaining @ 1.. = used.saturating_sub(size_of_change(record)) {
-            self.usage.insert(partition, remaining);
+        let mut size = self.usage.remove(&partition).unwrap_or_default();
+        size.subtract(record);
+        if size.total() > 0 {
+            self.usage.insert(partition, size);
         }
         Ok(())
     }
 
-    /// Drops the oldest changes of the largest partitions, if all exceed `max_bytes`.
+    /// Drops the least valuable contents of the largest partitions, if all exceed `max_bytes`.
     fn trim(&mut self, max_bytes: u64) -> Result<()> {
-        let mut total: u64 = self.usage.values().sum();
+        let mut total: u64 = self.usage.values().map(PartitionSize::total).sum();
         if total <= max_bytes {
             return Ok(());
         }
 
-        let sizes = self.usage.iter().map(|(partition, bytes)| (*bytes, partition.clone()));
+        let sizes = self.usage.iter().map(|(partition, size)| (size.total(), partition.clone()));
         let mut largest: BinaryHeap<_> = sizes.collect();
-        let mut trimmed = BTreeMap::new();
+        let mut cursors = BTreeMap::new();
         while total > max_bytes - max_bytes / TRIM_DIVISOR
-            && let Some((bytes, partition)) = largest.pop()
+            && let Some((bytes_before, partition)) = largest.pop()
         {
-            let Some(record) = oldest(&self.records, &partition)? else { continue };
-            self.remove(&record)?;
-            if !partition.is_routine {
-                trimmed.insert(partition.namespace.clone(), record.change.time_millis);
-            }
+            let Some(size) = self.usage.get(&partition) else { continue };
+            let content = (!partition.is_routine).then(|| size.least_valuable());
 
-            total = total.saturating_sub(size_of_change(&record));
-            largest.push((bytes.saturating_sub(size_of_change(&record)), partition));
+            // The cursor saves reading again the older records that have been passed over.
+            let cursor = cursors.entry((partition.clone(), content)).or_insert(0);
+            let Some(record) = self.oldest_with(&partition, content, *cursor)? else { continue };
+            *cursor = record.change.id;
+            self.drop_content(record, content)?;
+
+            let bytes = self.usage.get(&partition).map_or(0, PartitionSize::total);
+            total = total.saturating_sub(bytes_before.saturating_sub(bytes));
+            largest.push((bytes, partition));
         }
+        Ok(())
+    }
 
-        for (namespace, time_millis) in trimmed {
-            self.trimmed.insert(namespace.as_str(), time_millis)?;
+    /// Returns the oldest record from `first_id` on that has `content`. `None` selects any record.
+    fn oldest_with(
+        &self,
+        partition: &Partition,
+        content: Option<Content>,
+        first_id: i64,
+    ) -> Result<Option<Record>> {
+        for entry in self.records.range(partition.key(first_id)..partition.key(i64::MAX))? {
+            let record = Record::decode(entry?.1.value())?;
+            if content.is_none_or(|content| content.bytes_of(&record) > 0) {
+                return Ok(Some(record));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Drops a record's versions, or all of it. The loss of a routine change is no gap.
+    fn drop_content(&mut self, record: Record, content: Option<Content>) -> Result<()> {
+        self.remove(&record)?;
+
+        match content {
+            None => {}
+            Some(Content::Versions) => self.insert(record, &[])?,
+            Some(Content::Edits | Content::Deletions) => {
+                let earlier = self.trimmed.get(record.scope())?.map_or(0, |time| time.value());
+                self.trimmed.insert(record.scope(), earlier.max(record.change.time_millis))?;
+            }
         }
         Ok(())
     }
@@ -468,10 +559,6 @@ fn copy_table<K: redb::Key + 'static, V: redb::Value + 'static>(
         target.insert(key.value(), value.value())?;
     }
     Ok(())
-}
-
-fn size_of_change(record: &Record) -> u64 {
-    record.encoded_len() as u64 + record.versions_bytes
 }
 
 fn remove_file(path: &Path) -> io::Result<()> {
@@ -509,7 +596,7 @@ mod tests {
     #[test]
     fn busy_namespace_displaces_only_its_own_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let max_bytes = 1 << 20;
+        let max_bytes = 1 << 16;
         let journal = Journal::open(Some(dir.path())).unwrap();
 
         journal.append(batch("quiet", 1..4, &[0; 1000]), max_bytes).unwrap();
@@ -522,7 +609,7 @@ mod tests {
         assert_eq!(ids(&journal, &scan(None, 2)), [4999, 4998]);
 
         let kept = ids(&journal, &scan(Some("busy"), 10_000));
-        assert!((900..1040).contains(&kept.len()), "{}", kept.len());
+        assert!((2000..4900).contains(&kept.len()), "{}", kept.len());
         let gaps = journal.gaps(&scan(Some("busy"), 10)).unwrap();
         assert_eq!(gaps[0].until_millis, kept.last().unwrap() - 1);
 
@@ -530,6 +617,35 @@ mod tests {
         let usage = journal.usage.lock().clone();
         drop(journal);
         assert_eq!(*Journal::open(Some(dir.path())).unwrap().usage.lock(), usage);
+    }
+
+    #[test]
+    fn flood_of_updates_leaves_the_record_of_a_deletion() {
+        static LARGE: [u8; 20_000] = [0; 20_000];
+        let max_bytes = 1 << 16;
+
+        // Large updates displace only versions. Small ones displace each other too.
+        for (versions, count, keeps_all_records) in [(&LARGE[..], 20, true), (b"x", 9000, false)] {
+            let journal = Journal::open(None).unwrap();
+            let mut deletion = batch("a", 1..2, b"precious");
+            deletion.changes[0].0.change.set_operation(Operation::Delete);
+            journal.append(deletion, max_bytes).unwrap();
+            for start in (10..count + 10).step_by(10) {
+                journal.append(batch("a", start..start + 10, versions), max_bytes).unwrap();
+            }
+
+            let all = scan(Some("a"), usize::MAX);
+            let records = journal.scan(&all, |_| true).unwrap();
+            assert_eq!(records.last().unwrap().change.id, 1);
+            assert_eq!(records.len() > count as usize, keeps_all_records);
+            assert_eq!(journal.gaps(&all).unwrap().is_empty(), keeps_all_records);
+
+            let newest = journal.versions(&records[0]).unwrap();
+            assert_eq!(newest.as_deref(), Some(versions), "the newest change can still be undone");
+            assert!(
+                journal.usage.lock().values().map(PartitionSize::total).sum::<u64>() <= max_bytes
+            );
+        }
     }
 
     #[test]
