@@ -707,7 +707,7 @@ fn clear_incomplete(record: &Record) -> Result<()> {
     Ok(())
 }
 
-fn storage_of(record: &Record) -> Contents {
+pub(crate) fn storage_of(record: &Record) -> Contents {
     let path = record.path.clone();
     Contents(if record.format == Format::Directory {
         Location::Files(path)

@@ -360,3 +360,35 @@ fn confine(dir: &Path, volume: &Path, access: Access) -> Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+    use crate::record::{Format, Record};
+    use crate::store::storage_of;
+
+    #[test]
+    fn first_copy_of_an_image_is_not_skipped_for_its_size_and_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let create_image = |volume: &str, contents: &str| {
+            let image = dir.path().join(volume).join("image");
+            fs::create_dir(dir.path().join(volume)).unwrap();
+            fs::write(&image, contents).unwrap();
+            fs::File::open(&image).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+            image
+        };
+        create_image("source", "rows");
+        let target_image = create_image("target", "\0\0\0\0");
+
+        // The receiver's options, with two local directories in place of the peer and the mount.
+        let target = storage_of(&Record::new("pvc-1", dir.path().join("target"), Format::Block, 4));
+        let command = Tool::rsync_receiver(&target, Comparison::Quick).command;
+        let mut rsync = std::process::Command::new("rsync");
+        rsync.args(&command[1..command.len() - 2]).args(["source/", "target"]);
+
+        assert!(rsync.current_dir(&dir).status().unwrap().success());
+        assert_eq!(fs::read(target_image).unwrap(), b"rows");
+    }
+}
