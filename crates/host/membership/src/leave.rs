@@ -1,8 +1,10 @@
-//! Removes this host from the store's Raft membership before its data is purged.
+//! Removes a host from the store's Raft membership: a lost one, or this one before its data is
+//! purged.
 //!
 //! A member whose data is deleted still counts toward the quorum. Purging one of two members
 //! without this step, or one of three while another is down, would stop the whole control plane.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -30,7 +32,12 @@ pub fn leave_control_plane(data_dir: &DataDir, force: bool) -> anyhow::Result<()
     daemon::net::tls::install_provider();
 
     let result = match recorded_members::own_address(data_dir) {
-        Some(own_address) => daemon::block_on(leave(data_dir, &own_address)),
+        Some(own_address) => daemon::block_on(async {
+            if leave(data_dir, &own_address, &own_address).await? {
+                host::progress!("Removed this host ({own_address}) from the control plane.");
+            }
+            Ok(())
+        }),
         None if store::has_data(&data_dir.store_dir()) && recorded_members(data_dir).len() > 1 => {
             Err(anyhow!(
                 "its certificates in {} are missing; restore them, or run 'ironclad node delete \
@@ -56,17 +63,27 @@ pub fn leave_control_plane(data_dir: &DataDir, force: bool) -> anyhow::Result<()
     }
 }
 
-/// Removes the member at `own_address` through any member that responds. Does nothing if it is the
-/// only one.
-async fn leave(data_dir: &DataDir, own_address: &str) -> anyhow::Result<()> {
+/// Removes the member at `address`, unless it is the only one or has been removed already.
+///
+/// # Errors
+/// If the remaining members would have no quorum, or the removal cannot be committed.
+pub async fn remove_member(data_dir: &DataDir, address: IpAddr) -> anyhow::Result<()> {
+    let own_address = recorded_members::own_address(data_dir);
+    let own_address = own_address.context("this host has no member of the store")?;
+    leave(data_dir, &own_address, &address.to_string()).await.map(drop)
+}
+
+/// Removes the member at `departing` through any member that responds. Returns `false` if it is the
+/// only one, or no member.
+async fn leave(data_dir: &DataDir, own_address: &str, departing: &str) -> anyhow::Result<bool> {
     // A running store knows the membership even without a quorum.
     let mut others = match list_members(data_dir, own_address, Consistency::Local).await {
         Ok(members) => members.iter().map(|member| member_host(member).to_owned()).collect(),
         Err(_) => recorded_members(data_dir),
     };
-    others.remove(own_address);
+    others.remove(departing);
     if others.is_empty() {
-        return Ok(());
+        return Ok(false);
     }
 
     let mut last_error = None;
@@ -75,11 +92,12 @@ async fn leave(data_dir: &DataDir, own_address: &str) -> anyhow::Result<()> {
             tokio::time::sleep(RETRY_DELAY).await;
         }
 
-        // This host is asked last: it exits as soon as it is removed, perhaps before it responds.
-        for member_address in others.iter().map(String::as_str).chain([own_address]) {
-            match remove_via(data_dir, member_address, own_address).await {
-                Ok(()) => return Ok(()),
-                Err(error) if member_address == own_address => drop(error),
+        // The departing member is asked last: it exits as soon as it is removed, perhaps before it
+        // responds.
+        for member_address in others.iter().map(String::as_str).chain([departing]) {
+            match remove_via(data_dir, member_address, departing).await {
+                Ok(is_removed) => return Ok(is_removed),
+                Err(error) if member_address == departing => drop(error),
                 Err(error) => {
                     last_error = Some(anyhow!("{member_address}: {}", error.root_cause()))
                 }
@@ -90,21 +108,22 @@ async fn leave(data_dir: &DataDir, own_address: &str) -> anyhow::Result<()> {
     Err(last_error.unwrap_or_else(|| anyhow!("no member responded")))
 }
 
-/// Asks the member at `via` to remove the member at `own_address`, if it has not been removed yet.
+/// Asks the member at `member_address` to remove the one at `departing`. Returns `false` if there
+/// is nothing to do.
 async fn remove_via(
     data_dir: &DataDir,
     member_address: &str,
-    own_address: &str,
-) -> anyhow::Result<()> {
+    departing: &str,
+) -> anyhow::Result<bool> {
     let members = list_members(data_dir, member_address, Consistency::Quorum).await?;
 
-    let Some(own_member) = members.iter().find(|member| member_host(member) == own_address) else {
-        return Ok(());
+    let Some(departing) = members.iter().find(|member| member_host(member) == departing) else {
+        return Ok(false);
     };
     let remaining_voters: Vec<&Member> =
-        members.iter().filter(|member| member.id != own_member.id && !member.is_learner).collect();
+        members.iter().filter(|member| member.id != departing.id && !member.is_learner).collect();
     if remaining_voters.is_empty() {
-        return Ok(());
+        return Ok(false);
     }
 
     // The leader checks this too, but takes several seconds to notice that a member has stopped.
@@ -119,9 +138,8 @@ async fn remove_via(
     );
 
     let mut client = connect(data_dir, member_address)?;
-    with_timeout(client.member_remove(MemberRemoveRequest { id: own_member.id })).await?;
-    host::progress!("Removed this host ({own_address}) from the control plane.");
-    Ok(())
+    with_timeout(client.member_remove(MemberRemoveRequest { id: departing.id })).await?;
+    Ok(true)
 }
 
 /// Whether a member list must be confirmed by a quorum.

@@ -1,7 +1,7 @@
 //! A control-plane host's place in the store.
 //!
-//! - [`members`] adds, promotes, inspects and removes members of the store's Raft cluster.
-//! - [`leave`] removes this host's own member before its data is deleted.
+//! - [`members`] adds, promotes and inspects members of the store's Raft cluster.
+//! - [`leave`] removes a member, such as this host's own before its data is deleted.
 //! - [`identity`] stops a host that has lost state from becoming a new cluster.
 
 pub mod identity;

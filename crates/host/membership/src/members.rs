@@ -386,36 +386,6 @@ fn reachable_member(data_dir: &DataDir) -> anyhow::Result<String> {
     Ok(host(&urls[0]).to_owned())
 }
 
-/// Removes the member at `address`. Returns `false` if there is none.
-///
-/// # Errors
-/// If no member is reachable, or the store rejects the removal.
-pub async fn remove(data_dir: &DataDir, address: IpAddr) -> anyhow::Result<bool> {
-    if own_address(data_dir).is_none() {
-        return Ok(false);
-    }
-
-    let mut client = cluster_client(data_dir, &reachable_member(data_dir)?)?;
-    let request = MemberListRequest { linearizable: true };
-    let all_members = client
-        .member_list(request)
-        .await
-        .context("cannot list the store members")?
-        .into_inner()
-        .members;
-    let url = peer_url(address);
-    let Some(departing) = all_members.iter().find(|member| member.peer_ur_ls.contains(&url)) else {
-        return Ok(false);
-    };
-
-    client
-        .member_remove(MemberRemoveRequest { id: departing.id })
-        .await
-        .context("cannot remove the member")?;
-
-    Ok(true)
-}
-
 /// Updates the local member's peer URL if it changed. A store that ran alone has none.
 pub async fn sync_peer_url(store: Channel, own_ip: IpAddr) {
     let mut client = ClusterClient::new(store);

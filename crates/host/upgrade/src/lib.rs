@@ -21,3 +21,5 @@ mod release;
 mod report;
 pub mod status;
 mod subprocess;
+
+pub use records::{ControlPlaneHost, control_plane_hosts};

@@ -5,6 +5,7 @@
 //! keeps it from writing any other.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -121,6 +122,37 @@ pub(crate) async fn publish(client: &Client, host: &Host) -> Result<(), client::
 fn control_plane_reports(config_map: &ConfigMap) -> BTreeMap<String, HostReport> {
     let entries = config_map.data.iter().flatten();
     entries.filter_map(|(name, json)| Some((name.clone(), HostReport::parse(json)?))).collect()
+}
+
+/// What a control-plane host has reported about itself.
+#[derive(Debug, Clone)]
+pub struct ControlPlaneHost {
+    /// The address of its store member, if other hosts can reach that.
+    pub member_address: Option<IpAddr>,
+    /// Whether it runs a node.
+    pub has_node: bool,
+}
+
+/// Returns all hosts that have ever been in the control plane, by name. Unlike a Node, this record
+/// outlasts `kubectl delete node`, and no worker can write it.
+///
+/// # Errors
+/// If the request fails.
+pub async fn control_plane_hosts(
+    client: &Client,
+) -> Result<BTreeMap<String, ControlPlaneHost>, client::Error> {
+    let stored = match client.get::<ConfigMap>(NAMESPACE, CONTROL_PLANE_REPORTS).await {
+        Err(error) if error.is_not_found() => return Ok(BTreeMap::new()),
+        found => found?,
+    };
+
+    let hosts = control_plane_reports(&stored).into_iter().map(|(name, report)| {
+        (
+            name,
+            ControlPlaneHost { member_address: report.member_address, has_node: report.has_node },
+        )
+    });
+    Ok(hosts.collect())
 }
 
 /// Follows the plan and all reports, until it is dropped.

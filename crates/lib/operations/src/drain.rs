@@ -5,16 +5,20 @@
 use std::fmt;
 use std::time::Duration;
 
-use client::client::Scope;
+use client::client::{DeleteOptions, Scope};
 use client::{Client, Key, Kind, Patch, Subresource};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde_json::json;
 use shell::command;
+use tokio::time::Instant;
 
 /// Delay before retrying an eviction that a PodDisruptionBudget rejected. kubectl uses the same.
 const EVICTION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long a drain waits before it names the pods that are still terminating.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 const MIRROR_POD_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
@@ -41,6 +45,8 @@ pub enum DrainEvent {
         /// The API server's message, which names the PodDisruptionBudget.
         reason: String,
     },
+    /// A pod was evicted, and takes a while to terminate.
+    Terminating(Key),
     /// A pod was evicted and has been deleted.
     Evicted(Key),
 }
@@ -51,6 +57,7 @@ impl fmt::Display for DrainEvent {
             Self::Blocked { pod, reason } => {
                 write!(f, "cannot evict pod {pod} yet, will retry: {reason}")
             }
+            Self::Terminating(pod) => write!(f, "waiting for pod {pod} to terminate"),
             Self::Evicted(pod) => write!(f, "pod/{} evicted", pod.name),
         }
     }
@@ -91,6 +98,12 @@ pub enum DrainError {
         /// The timeout that expired.
         timeout: Duration,
     },
+    /// Pods remain on the named node, which has stopped reporting or was deleted.
+    #[error(
+        "node {0} is not reporting, so it cannot confirm that its pods have stopped. It stays \
+         cordoned. Start it, or if it is lost for good, run 'ironclad node delete {0}'"
+    )]
+    Unreachable(String),
     /// The scheduler did not simulate the drain.
     #[error("cannot simulate the drain: {0}")]
     Simulation(client::Error),
@@ -153,8 +166,8 @@ async fn set_unschedulable(
 ///
 /// # Errors
 ///
-/// Fails if a pod needs an option that is not set, a request is rejected, or the timeout expires.
-/// The node then stays cordoned.
+/// Fails if a pod needs an option that is not set, a request is rejected, the node is
+/// unreachable, or the timeout expires. The node then stays cordoned.
 pub async fn drain(
     client: &Client,
     node: &str,
@@ -175,7 +188,7 @@ pub async fn drain(
         return Err(DrainError::ProtectedPods { node: node.to_owned(), reasons });
     }
 
-    let evicting = evict_all(client, &pods, options, progress);
+    let evicting = evict_all(client, node, &pods, options, progress);
     let Some(timeout) = options.timeout else { return evicting.await };
     tokio::time::timeout(timeout, evicting)
         .await
@@ -185,12 +198,14 @@ pub async fn drain(
 /// Evicts pods in rounds, so that a PodDisruptionBudget delays only the pods that it covers.
 async fn evict_all(
     client: &Client,
+    node: &str,
     pods: &[Pod],
     options: &DrainOptions,
     mut progress: impl FnMut(DrainEvent) + Send,
 ) -> Result<(), DrainError> {
     let mut remaining: Vec<&Pod> = pods.iter().collect();
     let mut terminating = Vec::new();
+    let mut report_at = Some(Instant::now() + SILENCE_MAX);
 
     while !remaining.is_empty() || !terminating.is_empty() {
         for pod in std::mem::take(&mut remaining) {
@@ -216,6 +231,51 @@ async fn evict_all(
             } else {
                 terminating.push(pod);
             }
+        }
+
+        let has_pods = !remaining.is_empty() || !terminating.is_empty();
+        if has_pods && is_unreachable(client, node).await {
+            return Err(DrainError::Unreachable(node.to_owned()));
+        }
+
+        if report_at.take_if(|time| Instant::now() >= *time).is_some() {
+            for pod in &terminating {
+                progress(DrainEvent::Terminating(Key::from_meta(&pod.metadata)));
+            }
+        }
+    }
+
+    Ok(())
+}
+
+/// Returns whether the node is known to have stopped reporting, or to be deleted.
+async fn is_unreachable(client: &Client, name: &str) -> bool {
+    match client.get::<Node>("", name).await {
+        Ok(node) => {
+            let conditions = node.status.and_then(|status| status.conditions).unwrap_or_default();
+            conditions.iter().any(|ready| ready.type_ == "Ready" && ready.status == "Unknown")
+        }
+        Err(error) => error.is_not_found(),
+    }
+}
+
+/// Deletes the pods that a drain has left on a removed node, without waiting for them to stop.
+///
+/// # Errors
+///
+/// Fails if a request is rejected.
+pub async fn delete_remaining_pods(client: &Client, node: &str) -> Result<(), client::Error> {
+    for pod in list_pods(client, node).await? {
+        let key = Key::from_meta(&pod.metadata);
+        let options = DeleteOptions {
+            uid: pod.metadata.uid.unwrap_or_default(),
+            grace_period_seconds: Some(0),
+            ..DeleteOptions::default()
+        };
+
+        match client.delete::<Pod>(&key.namespace, &key.name, options).await {
+            Err(error) if error.is_not_found() || error.is_conflict() => {}
+            result => result?,
         }
     }
 

@@ -1,28 +1,18 @@
 //! `ironclad node`: cordons, uncordons, drains and deletes nodes.
 
-use daemon::outln;
+mod delete;
+
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
-use auth::node_component::REMOVED_NODES;
-use client::client::{DeleteOptions, Scope};
-use client::{Client, Patch};
-use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use anyhow::bail;
+use client::Client;
+use daemon::{block_on, outln};
 use operations::drain::{self, DrainError, DrainOptions};
 use operations::drain_plan::{Outcome, plan_drain};
 use volume_controller::moves::UnmanagedPods;
 
 use crate::context::{ClusterFlags, Session};
 use crate::printers::Table;
-use daemon::block_on;
-use host::data_dir::DataDir;
-use membership::members;
-
-const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
-
-/// How long to wait for the store to elect a leader after a member has left.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
-const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The `node` commands.
 #[derive(Debug, clap::Subcommand)]
@@ -41,7 +31,7 @@ pub(crate) enum NodeCommand {
     },
     /// Drain and delete nodes; run `ironclad down --purge` on each host afterwards
     #[command(aliases = ["remove", "rm"])]
-    Delete(DrainArgs),
+    Delete(DeleteArgs),
 }
 
 /// Arguments of `node cordon` and `node uncordon`.
@@ -76,6 +66,20 @@ pub(crate) struct DrainArgs {
     timeout: Duration,
 }
 
+/// Arguments of `node delete`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "NODE can also be the address of a store member, to remove only that.")]
+pub(crate) struct DeleteArgs {
+    #[command(flatten)]
+    drain: DrainArgs,
+    /// Delete the node's pods without evicting them or waiting until they have stopped
+    #[arg(long, conflicts_with = "move_volumes")]
+    skip_drain: bool,
+    /// Delete the node even if it has the only copy of a volume
+    #[arg(long)]
+    abandon_volumes: bool,
+}
+
 impl DrainArgs {
     fn options(&self) -> DrainOptions {
         DrainOptions {
@@ -91,7 +95,8 @@ impl DrainArgs {
 pub(crate) fn main(command: &NodeCommand) -> anyhow::Result<()> {
     let NodeArgs { target, nodes } = match command {
         NodeCommand::Cordon(named) | NodeCommand::Uncordon(named) => named,
-        NodeCommand::Drain { args, .. } | NodeCommand::Delete(args) => &args.named,
+        NodeCommand::Drain { args, .. } => &args.named,
+        NodeCommand::Delete(args) => &args.drain.named,
     };
 
     block_on(async {
@@ -113,96 +118,11 @@ pub(crate) fn main(command: &NodeCommand) -> anyhow::Result<()> {
                     drain_node(&session, node, args).await?;
                 }
             }
-            NodeCommand::Delete(args) => {
-                check_removable(&session, nodes).await?;
-
-                // A compromised node can hold up its drain, and must then be deleted directly.
-                for node in nodes {
-                    let recorded = record_removal(client, node).await;
-                    recorded.context("cannot keep the node from registering again")?;
-                }
-
-                cordon_all(client, nodes).await?;
-                for node in nodes {
-                    drain_node(&session, node, args).await?;
-                    remove(client, node, session.local.as_ref()).await?;
-                }
-            }
+            NodeCommand::Delete(args) => delete::run(&session, args).await?,
         }
 
         Ok(())
     })
-}
-
-/// Rejects the removal of a control-plane node from another host, which cannot reach the store and
-/// would leave the node's member in the quorum.
-async fn check_removable(session: &Session, names: &[String]) -> anyhow::Result<()> {
-    for name in names {
-        let node = session.client.get::<Node>("", name).await?;
-        if node.metadata.labels.is_some_and(|labels| labels.contains_key(CONTROL_PLANE_LABEL)) {
-            session.require_local(&format!("removing the control-plane node {name}"))?;
-        }
-    }
-
-    Ok(())
-}
-
-/// Deletes a node and, on a control-plane host, removes its store member.
-async fn remove(client: &Client, name: &str, data_dir: Option<&DataDir>) -> anyhow::Result<()> {
-    let node = client.get::<Node>("", name).await?;
-
-    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    let mut internal = addresses.filter(|address| address.type_ == "InternalIP");
-
-    // Nodes report their own addresses, so ignore one that another node also reports.
-    let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
-    let others = nodes.iter().filter(|other| other.metadata.name != node.metadata.name);
-    let other_addresses: Vec<_> =
-        others.filter_map(|other| other.status.as_ref()?.addresses.as_ref()).flatten().collect();
-
-    if let Some(address) = internal
-        .next()
-        .filter(|internal_ip| !other_addresses.contains(internal_ip))
-        .and_then(|internal_ip| internal_ip.address.parse().ok())
-        && let Some(data_dir) = data_dir
-        && members::remove(data_dir, address).await?
-    {
-        outln!("node/{name} left the control plane");
-    }
-
-    delete_node(client, name).await?;
-    outln!("node/{name} removed");
-    Ok(())
-}
-
-/// Keeps a node from registering again with the certificate that it has.
-async fn record_removal(client: &Client, name: &str) -> Result<(), client::Error> {
-    let mut removed = ConfigMap::default();
-    removed.metadata.namespace = Some("kube-system".to_owned());
-    removed.metadata.name = Some(REMOVED_NODES.to_owned());
-    if let Err(error) = client.create(&removed).await
-        && !error.is_already_exists()
-    {
-        return Err(error);
-    }
-
-    let patch = Patch::Merge(serde_json::json!({"data": {name: "removed"}}));
-    client.patch::<ConfigMap>("kube-system", REMOVED_NODES, patch).await.map(drop)
-}
-
-/// Deletes a Node. If its member was the store's leader, the others are electing a new one.
-async fn delete_node(client: &Client, name: &str) -> Result<(), client::Error> {
-    let deadline = tokio::time::Instant::now() + ELECTION_TIMEOUT;
-    loop {
-        match client.delete::<Node>("", name, DeleteOptions::default()).await {
-            Err(error) if error.is_unavailable() && tokio::time::Instant::now() < deadline => {
-                tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
-            }
-            // An attempt that seemed to fail may have succeeded.
-            Err(error) if error.is_not_found() => return Ok(()),
-            result => return result.map(drop),
-        }
-    }
 }
 
 async fn cordon_all(client: &Client, nodes: &[String]) -> anyhow::Result<()> {

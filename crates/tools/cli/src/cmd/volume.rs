@@ -9,9 +9,11 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use apimachinery::time::human_duration;
 use client::Key;
+use client::client::Scope;
 use client::local_volumes::{VolumeFormat, fs_type};
 use daemon::{Clock, block_on, outln};
 use host::settings::Settings;
+use k8s_openapi::api::core::v1::Node;
 use shell::command;
 use volume_controller::moves::{self, Phase, UnmanagedPods};
 use volume_controller::repository::{Target, VolumeBackup};
@@ -203,6 +205,13 @@ async fn list(session: &Session, target: &ClusterFlags) -> anyhow::Result<()> {
         return Ok(());
     }
 
+    let scope = Scope { projection: vec!["metadata.name".to_owned()], ..Scope::default() };
+    let nodes = session.client.list::<Node>(&scope).await.ok();
+    let is_removed = |name: &String| {
+        let is_named = |node: &Node| node.metadata.name.as_ref() == Some(name);
+        nodes.as_ref().is_some_and(|(nodes, _)| !nodes.iter().any(is_named))
+    };
+
     let now = Clock::system().now();
     let row = |bound: &BoundVolume| {
         let volume = &bound.volume;
@@ -217,7 +226,11 @@ async fn list(session: &Session, target: &ClusterFlags) -> anyhow::Result<()> {
             format_name(volume.local.format()).to_owned(),
             capacity.0,
             bound.backup_age(now),
-            state(volume),
+            if is_removed(&volume.node) {
+                "its node was removed".to_owned()
+            } else {
+                state(volume)
+            },
         ]
     };
 
