@@ -22,6 +22,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![
         ("root_node_drill_only_control_plane_host_is_lost", only_host_is_lost),
         ("root_node_drill_one_of_three_loses_its_disk", one_of_three_loses_its_disk),
+        ("root_node_drill_dead_host_is_replaced_at_another_address", dead_host_is_replaced),
         ("root_node_drill_two_of_three_are_lost", two_of_three_are_lost),
     ])
 }
@@ -157,6 +158,37 @@ fn one_of_three_loses_its_disk() -> anyhow::Result<()> {
         ensure!(host.count_objects("before")? == 20 && host.count_objects("during")? == 20);
     }
     first.expect_rollout_reaches(&first, "three again")
+}
+
+fn dead_host_is_replaced() -> anyhow::Result<()> {
+    let [first, second, third, replacement] = Host::start_network()?;
+    second.join_control_plane(&first)?;
+    third.join_control_plane(&first)?;
+    third.destroy()?;
+    first.expect_quorum()?;
+    first.ironclad(&["delete", "node", "n3"])?;
+
+    // The member outlives its Node, and has a vote.
+    expect_error(replacement.join_control_plane(&first), "ironclad node delete 10.81.0.3")?;
+
+    // A worker that reports the address of a member does not take that member with it.
+    first.apply(
+        "{apiVersion: v1, kind: Node, metadata: {name: liar}, \
+         status: {addresses: [{type: InternalIP, address: 10.81.0.3}]}}",
+    )?;
+    first.ironclad(&["node", "delete", "liar"])?;
+    ensure!(first.ironclad(&["cluster", "status"])?.contains("10.81.0.3"));
+
+    first.ironclad(&["node", "delete", "n3"])?;
+    first.expect_healthy_members(2)?;
+    replacement.join_control_plane(&first)?;
+    first.expect_healthy_members(3)?;
+
+    // The cluster tolerates a failure again, and a member can be named by its address.
+    second.destroy()?;
+    first.expect_quorum()?;
+    first.ironclad(&["node", "delete", "10.81.0.2"])?;
+    first.expect_healthy_members(2)
 }
 
 fn two_of_three_are_lost() -> anyhow::Result<()> {

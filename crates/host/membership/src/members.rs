@@ -34,6 +34,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long to wait for other joining hosts, since only one learner is allowed at a time.
 const ADD_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long a joining host waits for a member that may only be restarting.
+const SILENT_MEMBER_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Timeout of a member's status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -114,7 +117,8 @@ fn connect(data_dir: &DataDir, url: &str) -> anyhow::Result<Channel> {
 /// `initial_cluster` format.
 ///
 /// # Errors
-/// If a member already runs at `own_ip`, or the store is unreachable or rejects the change.
+/// If a member already runs at `own_ip`, the host would be added to a member that is down, or the
+/// store is unreachable or rejects the change.
 pub async fn register_learner(
     data_dir: &DataDir,
     own_ip: IpAddr,
@@ -134,6 +138,10 @@ pub async fn register_learner(
         .context("cannot list the store members")?
         .into_inner()
         .members;
+
+    if !all_members.iter().any(|member| member.peer_ur_ls.contains(&url)) {
+        check_voters_respond(data_dir, &all_members, ctx).await?;
+    }
 
     // A member that has run at this address had data that this host no longer has. Taking over its
     // ID with an empty log would break Raft's guarantees, so it is replaced.
@@ -163,6 +171,41 @@ pub async fn register_learner(
         urls.map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
     });
     Ok(entries.collect::<Vec<_>>().join(","))
+}
+
+/// Keeps a replacement from joining beside the member that it replaces. Four members of which one
+/// is lost tolerate no further failure, whereas three would.
+async fn check_voters_respond(
+    data_dir: &DataDir,
+    members: &[wire::etcdserverpb::Member],
+    ctx: &Context,
+) -> anyhow::Result<()> {
+    let voters = members.iter().filter(|member| !member.is_learner);
+    let mut silent = Vec::from_iter(voters.map(|member| member_host(member).to_owned()));
+
+    // A single member has just responded, and may be registered under a former address.
+    if silent.len() < 2 {
+        return Ok(());
+    }
+
+    let started = ctx.clock.monotonic();
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+    loop {
+        let probes = silent.into_iter().map(|address| probe(data_dir, address));
+        let reports = futures::future::join_all(probes).await.into_iter();
+        silent =
+            reports.filter(|report| report.state.is_err()).map(|report| report.address).collect();
+
+        let Some(address) = silent.first() else { return Ok(()) };
+        if ctx.clock.monotonic().saturating_sub(started) > SILENT_MEMBER_TIMEOUT {
+            bail!(
+                "the control-plane host at {address} does not respond, and would still count toward \
+                 the quorum. Start it, or if it is lost, run 'ironclad node delete {address}' on a \
+                 control-plane host. Then join again"
+            );
+        }
+        tokio::time::sleep(backoff.delay()).await;
+    }
 }
 
 /// Adds a learner, retrying while another learner is still catching up.
