@@ -29,7 +29,7 @@ const KUBELET_LABELS: [&str; 11] = [
     "failure-domain.beta.kubernetes.io/region",
     "failure-domain.beta.kubernetes.io/zone",
     "kubernetes.io/arch",
-    "kubernetes.io/hostname",
+    HOSTNAME_LABEL,
     "kubernetes.io/os",
     "node.kubernetes.io/instance-type",
     "topology.kubernetes.io/region",
@@ -37,6 +37,16 @@ const KUBELET_LABELS: [&str; 11] = [
 ];
 const KUBELET_LABEL_NAMESPACES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 const RESTRICTED_LABEL_NAMESPACE: &str = "node-restriction.kubernetes.io";
+
+/// Ties a local volume, and so its pods and their Secrets, to a node.
+const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
+
+/// Marks a simulated node, which upgrades, WireGuard and `ironclad status` leave out.
+const SIMULATED_NODE_LABEL: &str = "ironclad.io/fleet";
+
+/// The annotations in which a node reports on itself. Ironclad's others are an administrator's.
+const REPORT_ANNOTATIONS: [&str; 3] =
+    ["ironclad.io/ca-bundle", "ironclad.io/host", STATE_ANNOTATION];
 
 /// The signers of node certificates.
 const NODE_SIGNERS: [&str; 2] =
@@ -336,6 +346,7 @@ fn admit_node(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
         return Err(Denial(format!("node {node:?} is not allowed to set its own podCIDR")));
     }
     check_wireguard_keys(attrs, node)?;
+    check_self_description(attrs.object, attrs.old.unwrap_or(&Value::Null), node)?;
 
     // With a finalizer, a compromised node would outlast its deletion.
     let finalizers = &attrs.object["metadata"]["finalizers"];
@@ -367,6 +378,34 @@ fn admit_node(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
         return Ok(());
     }
     Err(Denial(format!("is not allowed to modify labels: {}", forbidden.join(", "))))
+}
+
+/// Keeps a node from passing for another, and from overruling an administrator. Kubernetes allows
+/// all of this.
+fn check_self_description(new: &Value, old: &Value, node: &str) -> Decision {
+    let hostname = apimachinery::meta::label(new, HOSTNAME_LABEL);
+    if hostname.is_some_and(|hostname| hostname != node)
+        && hostname != apimachinery::meta::label(old, HOSTNAME_LABEL)
+    {
+        return Err(Denial(format!(
+            "node {node:?} can only set the label {HOSTNAME_LABEL} to its own name"
+        )));
+    }
+
+    if !old["spec"]["unschedulable"].is_empty() && new["spec"]["unschedulable"].is_empty() {
+        return Err(Denial(format!("node {node:?} is not allowed to uncordon itself")));
+    }
+
+    let is_reserved =
+        |key: &&str| key.starts_with("ironclad.io/") && !REPORT_ANNOTATIONS.contains(key);
+    match changed_keys(&new["metadata"]["annotations"], &old["metadata"]["annotations"])
+        .find(is_reserved)
+    {
+        Some(key) => {
+            Err(Denial(format!("node {node:?} is not allowed to modify the annotation {key}")))
+        }
+        None => Ok(()),
+    }
 }
 
 /// A node may not publish another's WireGuard key, because peers know each key only once.
@@ -407,16 +446,20 @@ pub fn node_may_set_label(key: &str) -> bool {
     let is_reserved = is_within("kubernetes.io") || is_within("k8s.io");
     let is_kubelet_label =
         KUBELET_LABELS.contains(&key) || KUBELET_LABEL_NAMESPACES.into_iter().any(is_within);
-    !is_within(RESTRICTED_LABEL_NAMESPACE) && (!is_reserved || is_kubelet_label)
+    let is_restricted = is_within(RESTRICTED_LABEL_NAMESPACE) || key == SIMULATED_NODE_LABEL;
+    !is_restricted && (!is_reserved || is_kubelet_label)
+}
+
+/// Returns the keys whose values differ between two maps. A key may occur twice.
+fn changed_keys<'a>(new: &'a Value, old: &'a Value) -> impl Iterator<Item = &'a str> {
+    let keys = new.members().chain(old.members()).map(|(key, _)| key);
+    keys.filter(|key| new.get(key) != old.get(key))
 }
 
 /// Returns the changed labels that a node may not set, sorted.
 fn forbidden_labels(new: &Value, old: &Value) -> Vec<String> {
-    let keys = new.members().chain(old.members()).map(|(key, _)| key);
-    let changed = keys.filter(|key| new.get(key) != old.get(key));
-
     let mut forbidden: Vec<String> =
-        changed.filter(|key| !node_may_set_label(key)).map(str::to_owned).collect();
+        changed_keys(new, old).filter(|key| !node_may_set_label(key)).map(str::to_owned).collect();
     forbidden.sort_unstable();
     forbidden.dedup();
 
