@@ -163,12 +163,20 @@ impl Members {
 
     /// Returns whether the switch-over has finished. That is so once every node reaches all the
     /// others, and each node then says so, which tells those that join later.
+    ///
+    /// One worker's word is not enough, because the nodes without a key would be cut off. A cluster
+    /// may have no relay, so most of the other nodes together are believed too.
     pub(super) fn is_switched_over(&self, reaches_all: bool) -> bool {
-        let mut all = self.others.values().chain(&self.local);
-        let are_others_ready = self.others.values().all(|it| it.phase() == Some(Phase::Ready));
+        let is_enforced = |member: &&Member| member.phase() == Some(Phase::Enforced);
+        let is_ready =
+            |member: &Member| matches!(member.phase(), Some(Phase::Ready | Phase::Enforced));
 
-        all.any(|member| member.phase() == Some(Phase::Enforced))
-            || (self.local.is_some() && reaches_all && are_others_ready)
+        let mut trusted = self.others.values().filter(|member| member.is_relay).chain(&self.local);
+        let enforcing = self.others.values().filter(is_enforced).count();
+
+        trusted.any(|member| is_enforced(&member))
+            || enforcing > (self.others.len() / 2).max(1)
+            || (self.local.is_some() && reaches_all && self.others.values().all(is_ready))
     }
 
     /// Returns whether encryption is turned on for any other node.

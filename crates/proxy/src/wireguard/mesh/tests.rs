@@ -198,17 +198,25 @@ fn node_without_a_path_keeps_plaintext_only_during_the_switch_over() {
 }
 
 #[test]
-fn switch_over_finishes_when_all_nodes_are_ready_or_one_says_so() {
-    for (phases, reaches_all, is_finished) in [
-        (["Ready", "Ready"], true, true),
-        (["Ready", "Ready"], false, false),
-        (["Ready", "Pending"], true, false),
-        (["Ready", "Leaving"], true, false),
-        (["Pending", "Enforced"], false, true),
+fn switch_over_finishes_when_all_nodes_are_ready_but_not_on_one_workers_word() {
+    let relay = 2;
+    let worker = 3;
+
+    for (first_id, phases, reaches_all, is_finished) in [
+        (worker, &["Ready", "Ready"][..], true, true),
+        (worker, &["Ready", "Ready"], false, false),
+        (worker, &["Ready", "Pending"], true, false),
+        (worker, &["Ready", "Leaving"], true, false),
+        (worker, &["Enforced", "Ready"], true, true),
+        (worker, &["Enforced"], false, false),
+        (worker, &["Enforced", "Pending"], true, false),
+        (worker, &["Enforced", "Enforced", "Pending", "Pending"], false, false),
+        (worker, &["Enforced", "Enforced", "Pending"], false, true),
+        (relay, &["Enforced", "Pending"], false, true),
     ] {
-        let others = (3..).zip(phases).map(|(id, phase)| node(id, json!({"phase": phase})));
+        let others = (first_id..).zip(phases).map(|(id, phase)| node(id, json!({"phase": phase})));
         let members = members(others.collect());
-        assert_eq!(members.is_switched_over(reaches_all), is_finished, "{phases:?}");
+        assert_eq!(members.is_switched_over(reaches_all), is_finished, "{first_id} {phases:?}");
     }
 }
 
