@@ -168,7 +168,10 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     let mut last_zone = None;
     let (node_notifier, mut node_changes) = watch::channel(());
 
-    predicates::notify_on_change(&cache, &node_notifier, predicates::same_node);
+    predicates::notify_on_change(&cache, &node_notifier, |old, new| {
+        predicates::same_node(old, new)
+            && port_protector::is_control_plane(old) == port_protector::is_control_plane(new)
+    });
     let mut last_blocked = BTreeSet::new();
     let mut nodes = NodeAddresses::new(&cache, config, &protector, &last_blocked)?;
     let mut reachability = failure_detector::start(&cache, config, &ctx);

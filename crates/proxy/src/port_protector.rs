@@ -9,6 +9,7 @@ use client::{Cache, EventType, Key, Recorder, ingress_ports};
 use daemon::{Clock, ServerUrls};
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
 use crate::config::Config;
 use crate::linux::routes::{RESYNC_INTERVAL, local_addresses};
@@ -199,12 +200,8 @@ impl PortProtector {
             let addresses = status.addresses.iter().flatten();
             let addresses: Vec<IpAddr> =
                 addresses.filter_map(|entry| entry.address.parse().ok()).collect();
-            let agent = status
-                .daemon_endpoints
-                .as_ref()
-                .and_then(|endpoints| endpoints.kubelet_endpoint.as_ref());
 
-            if let Some(port) = agent.and_then(|agent| u16::try_from(agent.port).ok()) {
+            if let Some(port) = trusted_agent_port(node, &self.node_name) {
                 protected.listeners.extend(addresses.iter().map(|ip| SocketAddr::new(*ip, port)));
             }
             if node.metadata.name.as_ref() == Some(&self.node_name) {
@@ -227,6 +224,22 @@ impl PortProtector {
         protected.hosts.extend(&protected.local);
         protected
     }
+}
+
+/// Returns the port of a node's agent, unless it is another worker's. That could report any address
+/// and port, and so take any Service off its address. API servers reach it through its tunnel.
+fn trusted_agent_port(node: &Node, local_name: &str) -> Option<u16> {
+    if node.metadata.name.as_deref() != Some(local_name) && !is_control_plane(node) {
+        return None;
+    }
+
+    let agent = node.status.as_ref()?.daemon_endpoints.as_ref()?.kubelet_endpoint.as_ref()?;
+    agent.port.try_into().ok()
+}
+
+/// Returns whether a node has the role's label, which it cannot give itself.
+pub(crate) fn is_control_plane(node: &Node) -> bool {
+    node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(CONTROL_PLANE_LABEL))
 }
 
 /// How the protected ports changed in a refresh.
@@ -269,6 +282,29 @@ async fn resolve(url: &str) -> BTreeSet<SocketAddr> {
                 "failed to resolve the API server's name; its address is not protected"
             );
             BTreeSet::new()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn another_worker_cannot_reserve_a_port() {
+        for (name, label, expected) in [
+            ("local", "worker", Some(443)),
+            ("other", CONTROL_PLANE_LABEL, Some(443)),
+            ("other", "worker", None),
+        ] {
+            let node = json!({
+                "metadata": {"name": name, "labels": {label: ""}},
+                "status": {"daemonEndpoints": {"kubeletEndpoint": {"Port": 443}}},
+            });
+            let node = client::json::from_value(node).unwrap();
+            assert_eq!(trusted_agent_port(&node, "local"), expected, "{name} {label}");
         }
     }
 }
