@@ -17,6 +17,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::{ByteString, Resource};
 use serde_json::{Value, json};
 use testkit::wait::eventually;
+use wire::apiserver as pb;
+use wire::apiserver::history_client::HistoryClient;
 
 use crate::chaos::disk_full;
 
@@ -40,6 +42,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         serving_certificate_is_denied_for_reserved_hosts,
         join_token_cannot_take_over_a_ready_node,
         do_not_reveal_pod_specs,
+        mirror_pod_does_not_reveal_an_earlier_pod_of_its_name,
         dns_cannot_redirect_services,
         stop_working_when_the_node_is_deleted,
         watch_ends_when_the_node_is_removed,
@@ -147,6 +150,10 @@ async fn create<T: Resource>(client: &Client, object: Value) -> Result<(), clien
 
 fn is_forbidden<T>(result: Result<T, client::Error>) -> bool {
     result.is_err_and(|error| error.is_forbidden())
+}
+
+fn is_denied<T>(result: tonic::Result<T>) -> bool {
+    result.is_err_and(|status| status.code() == tonic::Code::PermissionDenied)
 }
 
 /// Submits a CSR and waits for the decision. Returns `None` if it is denied.
@@ -306,6 +313,54 @@ async fn dns_cannot_redirect_services(fixture: Fixture) -> anyhow::Result<()> {
         });
         let apply = Patch::Apply { body, force: true };
         ensure!(is_forbidden(dns.patch::<EndpointSlice>("kube-system", name, apply).await));
+    }
+    Ok(())
+}
+
+async fn mirror_pod_does_not_reveal_an_earlier_pod_of_its_name(
+    fixture: Fixture,
+) -> anyhow::Result<()> {
+    fixture.create_pod("db").await?;
+    let (_, revision) = fixture.admin.list::<Pod>(&Scope::default()).await?;
+    let immediately = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
+    fixture.admin.delete::<Pod>("default", "db", immediately).await?;
+
+    let node = fixture.register("n1", &[]).await?;
+    let uid = fixture.admin.get::<Node>("", "n1").await?.metadata.uid;
+    let mirror = json!({
+        "metadata": {
+            "namespace": "default", "name": "db",
+            "annotations": {"kubernetes.io/config.mirror": "x"},
+            "ownerReferences":
+                [{"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": uid, "controller": true}],
+        },
+        "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "i"}]},
+    });
+    create::<Pod>(&node, mirror).await?;
+    let read_mirror = async || Ok(node.get::<Pod>("default", "db").await?);
+    eventually("the node reads its mirror pod", read_mirror).await?;
+
+    let identity = fixture.node_certificate("n1", 0)?;
+    let earlier = format!("resourceVersion={revision}");
+    for query in ["resourceVersionMatch=Exact", "watch=1&timeoutSeconds=1"] {
+        for (node_selector, expected) in [("", "Forbidden"), (",spec.nodeName=n1", "")] {
+            let pods = "/api/v1/namespaces/default/pods?fieldSelector=metadata.name=db";
+            let body =
+                fixture.rest_get(&identity, &format!("{pods}{node_selector}&{earlier}&{query}"))?;
+            ensure!(body.contains(expected) && !body.contains(SECRET), "{query}: {body}");
+        }
+    }
+
+    let mut history = HistoryClient::new(fixture.channel(Some(&identity))?);
+    for (resource, name) in [("pods", "db"), ("", "")] {
+        let object = pb::ObjectKey {
+            resource: resource.to_owned(),
+            namespace: "default".to_owned(),
+            name: name.to_owned(),
+            ..pb::ObjectKey::default()
+        };
+        let request = pb::ListChangesRequest { object: Some(object), ..Default::default() };
+        ensure!(is_denied(history.list_changes(request).await), "a node has read the history");
     }
     Ok(())
 }

@@ -94,9 +94,10 @@ pub(crate) fn authorize_node(
         ("", "secrets") => (is_get || is_list) && (is_used_by_pod() || is_used_by_volume()),
         ("", "configmaps") => (is_get || is_list) && is_used_by_pod(),
         ("", "nodes") if is_get || is_list => name == node,
-        ("", "pods") if is_get || is_list => {
-            (is_list && selects_own_node()) || is_on_own_node(&format!("{namespace}/{name}"))
-        }
+        ("", "pods") if is_get => is_on_own_node(&format!("{namespace}/{name}")),
+        // Unlike upstream, a name is not enough. A node can take any free name with a mirror pod, and
+        // a list or watch also shows the pods that had or will have that name.
+        ("", "pods") if is_list => selects_own_node(),
         ("", "persistentvolumeclaims") => {
             let updates_status = subresource == "status" && matches!(verb, "update" | "patch");
             (is_get || updates_status) && is_used_by_pod()

@@ -216,6 +216,11 @@ fn validate_mirror_pod(pod: &Value, node: &str, node_uid: Option<&str>) -> Decis
         )));
     }
 
+    // With a finalizer, a mirror pod would hold its name after the node is removed.
+    if apimachinery::meta::finalizers(pod).next().is_some() {
+        return Err(Denial(format!("node {node:?} can not create pods with finalizers")));
+    }
+
     let reference_prefix = format!("node {node:?} can not create pods that reference");
     let spec = &pod["spec"];
     if !spec["serviceAccountName"].text().is_empty() {
@@ -311,6 +316,16 @@ fn admit_pod_status(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     let labels = |pod: &Value| pod["metadata"]["labels"].clone();
     if labels(old) != labels(attrs.object) {
         return Err(Denial(format!("node {node:?} cannot update labels through pod status")));
+    }
+
+    // Annotations mark a mirror pod, and tell backups and controllers what to do.
+    let annotations =
+        changed_keys(&attrs.object["metadata"]["annotations"], &old["metadata"]["annotations"]);
+    let finalizers = apimachinery::meta::finalizers;
+    if annotations.count() > 0 || !finalizers(old).eq(finalizers(attrs.object)) {
+        return Err(Denial(format!(
+            "node {node:?} cannot update annotations or finalizers through pod status"
+        )));
     }
 
     let claims = |pod: &Value| {

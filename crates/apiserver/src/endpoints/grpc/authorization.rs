@@ -12,6 +12,7 @@ use apimachinery::Subresource;
 use apimachinery::error::{ApiError, ResourceName};
 use apimachinery::value::Value;
 use auth::User;
+use auth::node_component::is_node_component;
 use daemon::Clock;
 use wire::apiserver as pb;
 
@@ -180,6 +181,12 @@ impl CallAuthorizer {
             &Attributes { subresource: "history", ..*selected },
             None,
         )?;
+
+        // A node's rights follow from what is on it now, and say nothing about earlier objects and
+        // values of the same name.
+        if user.node().is_some() || is_node_component(&user.name) {
+            return Err(ApiError::ForbiddenPath("a node cannot read the history".to_owned()));
+        }
 
         match selected.resource {
             "" if user.in_group(auth::identity::AUTHENTICATED) => Ok(()),
