@@ -1,5 +1,6 @@
 //! What an attacker can do with a join token, or with the files of one node.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -8,6 +9,7 @@ use auth::node_component::{DNS_USER, PROXY_USER, REMOVED_NODES};
 use auth::pki::{CertKeyPair, Subject};
 use client::client::{DeleteOptions, Kind, Scope};
 use client::{Client, Patch};
+use daemon::net::http_client::{ServerVerification, client_tls_config};
 use daemon::net::tls::{ClientIdentity, ClientTls};
 use integration_tests::host::Trial;
 use integration_tests::{Cluster, host};
@@ -17,8 +19,11 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::{ByteString, Resource};
 use serde_json::{Value, json};
 use testkit::wait::eventually;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use wire::apiserver as pb;
+use wire::apiserver::blobs_client::BlobsClient;
 use wire::apiserver::history_client::HistoryClient;
+use wire::apiserver::image_sources_client::ImageSourcesClient;
 
 use crate::chaos::disk_full;
 
@@ -46,6 +51,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         dns_cannot_redirect_services,
         stop_working_when_the_node_is_deleted,
         watch_ends_when_the_node_is_removed,
+        removed_node_loses_its_tunnel_and_its_downloads,
         node_cannot_choose_its_pod_cidr,
     ]
 }
@@ -401,6 +407,50 @@ async fn watch_ends_when_the_node_is_removed(fixture: Fixture) -> anyhow::Result
 
     let event = tokio::time::timeout(WATCH_TIMEOUT, watch.message()).await?;
     ensure!(event.is_err(), "the watch outlived the node's removal");
+    Ok(())
+}
+
+async fn removed_node_loses_its_tunnel_and_its_downloads(fixture: Fixture) -> anyhow::Result<()> {
+    fixture.register("elsewhere", &[]).await?;
+    fixture.create_pod("db").await?;
+    let pair = fixture.node_certificate("elsewhere", 0)?;
+    let channel = fixture.channel(Some(&pair))?;
+
+    let denied_downloads = async || {
+        let key = pb::BlobKey { store: "cluster_upgrade".to_owned(), ..Default::default() };
+        let release = pb::ReadBlobRequest { key: Some(key), ..Default::default() };
+        let image =
+            pb::PodImage { namespace: "default".into(), pod: "db".into(), image: "i".into() };
+        [
+            is_denied(BlobsClient::new(channel.clone()).read(release).await),
+            is_denied(ImageSourcesClient::new(channel.clone()).locate(image).await),
+        ]
+    };
+    ensure!(denied_downloads().await == [false, false]);
+
+    let identity = Some(ClientIdentity { cert: pair.cert, key: pair.key });
+    let tls = ClientTls { ca: fixture.ca()?.cert, identity, server_name: None };
+    let tls = Arc::new(client_tls_config(&tls, ServerVerification::Verify)?);
+    let socket = tokio::net::TcpStream::connect(fixture.cluster.address().to_string()).await?;
+    let stream = tokio_rustls::TlsConnector::from(tls).connect("127.0.0.1".try_into()?, socket);
+    let mut tunnel = BufReader::new(stream.await?);
+
+    let request = "GET /tunnel HTTP/1.1\r\nHost: api\r\nConnection: Upgrade\r\n\
+                   Upgrade: ironclad-tunnel/1\r\n\r\n";
+    tunnel.write_all(request.as_bytes()).await?;
+    let mut status = String::new();
+    tunnel.read_line(&mut status).await?;
+    ensure!(status.contains("101"), "{status}");
+
+    // The pod stays, as it does after `kubectl delete node`.
+    let metadata = json!({"namespace": "kube-system", "name": REMOVED_NODES});
+    let record = json!({"metadata": metadata, "data": {"elsewhere": "removed"}});
+    create::<ConfigMap>(&fixture.admin, record).await?;
+    fixture.admin.delete::<Node>("", "elsewhere", DeleteOptions::default()).await?;
+
+    let closed = tokio::time::timeout(WATCH_TIMEOUT, tunnel.read_to_end(&mut Vec::new())).await;
+    ensure!(closed.is_ok(), "the tunnel outlived the node's removal");
+    ensure!(denied_downloads().await == [true, true]);
     Ok(())
 }
 

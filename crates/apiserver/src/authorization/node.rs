@@ -11,6 +11,7 @@ use auth::node_component::REMOVED_NODES;
 
 use super::rbac::Attributes;
 use crate::storage::cacher::WatchCache;
+use crate::storage::cacher::watcher_index::WatchScope;
 
 /// The places where a pod spec names a Secret, as (parent key, name field).
 const SECRET_REFERENCES: &[(&str, &str)] = &[
@@ -44,6 +45,26 @@ pub(crate) fn is_removed(cache: &WatchCache, node: &str) -> bool {
             .resource("minions")
             .get(node)
             .is_none_or(|entry| apimachinery::meta::deletion_timestamp(&entry.parse()).is_some())
+}
+
+/// Returns once [`is_removed`] holds for `node`.
+pub(crate) async fn wait_until_removed(cache: &WatchCache, node: &str) {
+    let next_change = |resource: &str, key: &str| {
+        let objects = cache.resource(resource);
+        objects.register_idle(i64::MAX, &WatchScope::Keys(key.into()))
+    };
+
+    loop {
+        // Registering first leaves no gap in which a change is missed.
+        let changes = [
+            next_change("minions", node),
+            next_change("configmaps", &format!("kube-system/{REMOVED_NODES}")),
+        ];
+        if is_removed(cache, node) {
+            return;
+        }
+        let _changed_or_relisted = futures::future::select_all(changes.into_iter().flatten()).await;
+    }
 }
 
 /// Decides a node's request from its pods' references. `None` defers to the `system:node`

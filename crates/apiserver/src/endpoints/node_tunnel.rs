@@ -13,6 +13,7 @@ use prometheus_client::metrics::gauge::Gauge;
 
 use super::rest::HttpResponse;
 use super::streaming::upgrade;
+use crate::authorization::node::wait_until_removed;
 use crate::egress::node_dialer::NodeDialer;
 
 /// Accepts the tunnels of nodes.
@@ -31,7 +32,8 @@ impl TunnelHandler {
         Self { dialer, open_tunnels }
     }
 
-    /// Upgrades an authorized request to the tunnel of the node whose certificate it presents.
+    /// Upgrades an authorized request to the tunnel of the node whose certificate it presents. The
+    /// tunnel closes when that expires, or the node is removed.
     ///
     /// # Errors
     ///
@@ -71,7 +73,10 @@ impl TunnelHandler {
             let serving = dialer.tunnels.serve(&node, Box::new(io));
 
             open_tunnels.inc();
-            let result = tokio::time::timeout(lifetime, serving).await;
+            let result = tokio::select! {
+                result = tokio::time::timeout(lifetime, serving) => Some(result),
+                () = wait_until_removed(&dialer.cache, &node) => None,
+            };
             open_tunnels.dec();
             tracing::debug!(node, ?result, "the tunnel of a node has closed");
         });

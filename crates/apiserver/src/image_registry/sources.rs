@@ -20,6 +20,7 @@ use wire::apiserver::{FindImageRequest, ImageLocation, PodImage, ReadImageReques
 
 use super::error::{ErrorCode, RegistryError};
 use super::{ImageRegistry, attributes};
+use crate::authorization::node::{REMOVED_MESSAGE, is_removed};
 
 /// How many pods of the namespace, and how many nodes, are searched for an image's name.
 const MAX_SEARCHED_OBJECTS: usize = 1000;
@@ -47,6 +48,10 @@ impl ImageRegistry {
     /// Returns the pod of a request, if it is on the user's node and uses the image.
     async fn own_pod(&self, user: &User, request: &PodImage) -> Result<Value, RegistryError> {
         let storage = &self.objects.storage;
+        if user.node().is_some_and(|node| is_removed(&storage.cache, node)) {
+            return Err(ErrorCode::Denied.with(REMOVED_MESSAGE));
+        }
+
         let pods = storage.resource("", "v1", "pods");
         let pod = storage.get_consistent(&pods, &request.namespace, &request.pod).await?;
 

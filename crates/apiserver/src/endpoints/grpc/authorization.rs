@@ -257,6 +257,20 @@ impl CallAuthorizer {
         }
     }
 
+    /// Authorizes a node's download of a release, which goes with reading the plan of the upgrade.
+    pub(super) async fn authorize_release_download(&self, user: &User) -> Result<(), ApiError> {
+        let attributes = Attributes {
+            verb: "get",
+            version: "v1",
+            resource: "configmaps",
+            namespace: "kube-public",
+            name: "ironclad-upgrade",
+            ..Attributes::default()
+        };
+        audit_details::record_grpc_operation(&attributes, None)?;
+        self.authorizer.check(user, &attributes).await
+    }
+
     /// Authorizes an operation on a node's images or volumes, which needs `nodes/proxy`.
     pub(super) async fn authorize_node_proxy(
         &self,

@@ -91,11 +91,13 @@ impl Blobs for GrpcService {
         let user = authenticated_user(&call)?;
         let key = call.get_ref().key.as_ref();
 
-        // Every node may download a release.
         let is_release = key.is_some_and(|key| key.node.is_empty());
-        let mut agent = match is_release && user.node().is_some() {
-            true => self.releases_client()?,
-            false => self.blobs_client(&user, key).await?,
+        let mut agent = if is_release && user.node().is_some() {
+            let authorized = self.authorizer.authorize_release_download(&user).await;
+            authorized.map_err(|error| to_grpc_status(&error))?;
+            self.releases_client()?
+        } else {
+            self.blobs_client(&user, key).await?
         };
         agent.read(call.into_inner()).await.map(forward).map_err(from_agent)
     }
