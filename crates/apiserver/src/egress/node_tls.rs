@@ -11,10 +11,10 @@ use daemon::net::dialer::Duplex;
 use daemon::net::http_client::{ServerVerification, client_tls_config};
 use daemon::net::tls::ClientTls;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, WebPkiServerVerifier};
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-};
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::server::ParsedCertificate;
+use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::TlsConnector;
@@ -23,7 +23,7 @@ use tokio_rustls::TlsConnector;
 #[derive(Debug)]
 pub(crate) struct NodeTls {
     config: ClientConfig,
-    webpki: Arc<WebPkiServerVerifier>,
+    roots: Arc<RootCertStore>,
 }
 
 impl NodeTls {
@@ -42,7 +42,15 @@ impl NodeTls {
         }
         ensure!(!roots.is_empty(), "CA certificate: no CERTIFICATE block");
 
-        Ok(Self { config, webpki: WebPkiServerVerifier::builder(Arc::new(roots)).build()? })
+        Ok(Self { config, roots: Arc::new(roots) })
+    }
+
+    fn verifier(&self, node: &str) -> NodeVerifier {
+        NodeVerifier {
+            node: node.to_owned(),
+            roots: self.roots.clone(),
+            algorithms: self.config.crypto_provider().signature_verification_algorithms,
+        }
     }
 
     /// Performs the handshake with the agent of `node`, whose IP address is `host`.
@@ -52,9 +60,8 @@ impl NodeTls {
         host: &str,
         stream: Box<dyn Duplex>,
     ) -> anyhow::Result<Box<dyn Duplex>> {
-        let verifier = NodeVerifier { node: node.to_owned(), webpki: self.webpki.clone() };
         let mut config = self.config.clone();
-        config.dangerous().set_certificate_verifier(Arc::new(verifier));
+        config.dangerous().set_certificate_verifier(Arc::new(self.verifier(node)));
 
         let name = ServerName::try_from(host.to_owned())?;
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
@@ -67,7 +74,8 @@ impl NodeTls {
 #[derive(Debug)]
 struct NodeVerifier {
     node: String,
-    webpki: Arc<WebPkiServerVerifier>,
+    roots: Arc<RootCertStore>,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ServerCertVerifier for NodeVerifier {
@@ -76,26 +84,29 @@ impl ServerCertVerifier for NodeVerifier {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
+        _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let user = User::from_certificate(end_entity);
-        match user.as_ref().and_then(User::node) {
-            None => self.webpki.verify_server_cert(end_entity, intermediates, name, ocsp, now),
-            Some(node) if node != self.node => Err(rustls::Error::General(format!(
-                "the certificate belongs to node {node:?}, which has the same address"
-            ))),
-            Some(_) => {
-                match self.webpki.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
-                    // The name is checked last, after the chain, the validity and the key usage.
-                    Err(rustls::Error::InvalidCertificate(
-                        CertificateError::NotValidForName
-                        | CertificateError::NotValidForNameContext { .. },
-                    )) => Ok(ServerCertVerified::assertion()),
-                    result => result,
-                }
+        // This checks the chain, the validity and the key usage, but no name.
+        let certificate = ParsedCertificate::try_from(end_entity)?;
+        verify_server_cert_signed_by_trust_anchor(
+            &certificate,
+            &self.roots,
+            intermediates,
+            now,
+            self.algorithms.all,
+        )?;
+
+        match User::from_certificate(end_entity).as_ref().and_then(User::node) {
+            None => verify_server_name(&certificate, name)?,
+            Some(node) if node == self.node => {}
+            Some(node) => {
+                return Err(rustls::Error::General(format!(
+                    "the certificate belongs to node {node:?}, which has the same address"
+                )));
             }
         }
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -104,7 +115,7 @@ impl ServerCertVerifier for NodeVerifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.webpki.verify_tls12_signature(message, cert, signature)
+        verify_tls12_signature(message, cert, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -113,11 +124,11 @@ impl ServerCertVerifier for NodeVerifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.webpki.verify_tls13_signature(message, cert, signature)
+        verify_tls13_signature(message, cert, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.webpki.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 
@@ -135,8 +146,7 @@ mod tests {
         let ca = CertificateAuthority::generate("ca", now.into()).unwrap();
         let other_ca = CertificateAuthority::generate("ca", now.into()).unwrap();
         let tls = ClientTls { ca: ca.certificate().to_owned(), ..ClientTls::default() };
-        let webpki = NodeTls::new(&tls).unwrap().webpki;
-        let verifier = NodeVerifier { node: "n1".to_owned(), webpki };
+        let verifier = NodeTls::new(&tls).unwrap().verifier("n1");
 
         let node = |name| Subject::client(&format!("system:node:{name}"), Some("system:nodes"));
         let plain = || Subject::client("agent", None);
@@ -148,6 +158,7 @@ mod tests {
             (&ca, node("n2").serving(["10.0.0.1"]), false),
             (&ca, node("n1"), false),
             (&other_ca, node("n1").serving(["n1"]), false),
+            (&other_ca, node("n2").serving(["n2"]), false),
         ] {
             let pair = issuer.issue(&subject, now.into(), LEAF_VALIDITY).unwrap();
             let certificate = auth::pki::der(&pair.cert).unwrap();
@@ -156,6 +167,14 @@ mod tests {
 
             let result = verifier.verify_server_cert(&certificate, &[], &name, &[], time);
             assert_eq!(result.is_ok(), is_valid, "{subject:?}: {result:?}");
+
+            // Nothing in a certificate is believed before its chain is verified, even for a message.
+            if std::ptr::eq(issuer, &other_ca) {
+                assert!(matches!(result, Err(rustls::Error::InvalidCertificate(_))), "{result:?}");
+            }
+
+            let expired = UnixTime::since_unix_epoch(Duration::from_secs(u32::MAX.into()));
+            assert!(verifier.verify_server_cert(&certificate, &[], &name, &[], expired).is_err());
         }
     }
 }
