@@ -17,6 +17,7 @@ use host::data_dir::{DataDir, write_if_changed};
 use host::recorded_members::{
     self, ADDRESS_FILE, PEER_PORT, client_url, host, member_host, own_address, recorded_members,
 };
+use shell::command;
 use tonic::Code;
 use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -200,8 +201,9 @@ async fn check_voters_respond(
         if ctx.clock.monotonic().saturating_sub(started) > SILENT_MEMBER_TIMEOUT {
             bail!(
                 "the control-plane host at {address} does not respond, and would still count toward \
-                 the quorum. Start it, or if it is lost, run 'ironclad node delete {address}' on a \
-                 control-plane host. Then join again"
+                 the quorum. Start it, or if it is lost, run '{}' on a control-plane host. \
+                 Then join again",
+                command!("ironclad node delete {}", address)
             );
         }
         tokio::time::sleep(backoff.delay()).await;

@@ -101,7 +101,8 @@ pub enum DrainError {
     /// Pods remain on the named node, which has stopped reporting or was deleted.
     #[error(
         "node {0} is not reporting, so it cannot confirm that its pods have stopped. It stays \
-         cordoned. Start it, or if it is lost for good, run 'ironclad node delete {0}'"
+         cordoned. Start it, or if it is lost for good, run '{delete}'",
+        delete = command!("ironclad node delete {}", .0)
     )]
     Unreachable(String),
     /// The scheduler did not simulate the drain.

@@ -16,6 +16,7 @@ use daemon::{Clock, outln};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeSelectorTerm, PersistentVolume};
 use membership::{leave, members};
 use operations::drain::{self, DrainError};
+use shell::command;
 use upgrade::{ControlPlaneHost, control_plane_hosts};
 use volume_controller::{Volume, summary};
 use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
@@ -134,7 +135,8 @@ pub(super) async fn run(session: &Session, args: &DeleteArgs) -> anyhow::Result<
     for address in control_plane.silent_members {
         host::warning!(
             "the store member at {address} does not respond, but still counts toward the quorum. \
-             If it is lost, run 'ironclad node delete {address}'"
+             If it is lost, run '{}'",
+            command!("ironclad node delete {}", address.to_string())
         );
     }
     Ok(())
