@@ -7,6 +7,7 @@ pub(crate) mod containerd_settings;
 pub(crate) mod dra;
 pub(crate) mod external_cri_cni;
 pub(crate) mod pods;
+pub(crate) mod pushed_images;
 pub(crate) mod runtimes;
 pub(crate) mod tenant_limits;
 
@@ -22,6 +23,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         dra::trials(),
         external_cri_cni::trials(),
         pods::trials(),
+        pushed_images::trials(),
         runtimes::trials(),
         tenant_limits::trials(),
     ]

@@ -1,5 +1,5 @@
-//! Container images: pulling, registry credentials, import and garbage collection, and the
-//! blobs that the node keeps for the cluster's registry.
+//! Container images: pulling, registry credentials, import, unpacking and garbage collection,
+//! and the blobs that the node keeps for the cluster's registry.
 //!
 //! Upstream: `pkg/kubelet/images`.
 
@@ -10,3 +10,4 @@ pub(crate) mod gc;
 pub mod import;
 pub(crate) mod puller;
 pub(crate) mod transfer;
+pub(crate) mod unpack;

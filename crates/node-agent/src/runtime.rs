@@ -30,6 +30,7 @@ use crate::pod::resources::LinuxResources;
 use crate::pod::runtime_config::{ContainerRunSpec, ImageUser, SandboxSpec};
 use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState, Sandbox};
 pub use containerd::events::RuntimeEvent;
+use containerd::snapshots::Snapshots;
 use convert::{
     POD_NAME, POD_NAMESPACE, POD_UID, container_from_cri, image_from_cri, state_from_cri,
     stats_from_cri, timestamp_from_nanos, to_cri_container_config, to_cri_resources,
@@ -213,6 +214,8 @@ pub struct Runtime {
     runtime: RuntimeServiceClient<InstrumentedChannel>,
     images: ImageServiceClient<InstrumentedChannel>,
     is_containerd: bool,
+    /// Read-locked by each running pull.
+    pulls: Arc<tokio::sync::RwLock<()>>,
 }
 
 /// Wraps a message in a request with a timeout.
@@ -263,6 +266,7 @@ impl Runtime {
             images: images.max_decoding_message_size(MAX_RESPONSE_BYTES),
             channel,
             is_containerd: true,
+            pulls: Arc::default(),
         }
     }
 
@@ -762,7 +766,8 @@ impl Runtime {
         Some(reply.into_inner().image_filesystems.into_iter().next()?.fs_id?.mountpoint.into())
     }
 
-    /// Pulls an image, with an optional user name and password, and returns its ID.
+    /// Pulls an image, with an optional user name and password, and returns its ID. With
+    /// containerd, its layers are then on the disk.
     ///
     /// # Errors
     /// If the pull fails.
@@ -780,7 +785,17 @@ impl Runtime {
         let spec = cri::ImageSpec { image: name.to_owned(), ..Default::default() };
         let request = cri::PullImageRequest { image: Some(spec), auth, sandbox_config: None };
         let request = with_timeout(request, PULL_TIMEOUT);
-        Ok(self.images.clone().pull_image(request).await?.into_inner().image_ref)
+        let mut images = self.images.clone();
+        let pull = images.pull_image(request);
+
+        let reply = if self.is_containerd {
+            let synced =
+                async { Snapshots::open(&self.channel).await?.sync_pull(&self.pulls, pull).await };
+            synced.await.map_err(|error| Error::other(format!("{error:#}")))?
+        } else {
+            pull.await
+        };
+        Ok(reply?.into_inner().image_ref)
     }
 
     /// Removes an image.

@@ -25,7 +25,7 @@ use crate::eviction::EvictionManager;
 use crate::host::cni::CniProvider;
 use crate::host::machine_info::{DnsSettings, MachineInfo};
 use crate::host::{cgroup, cni};
-use crate::images::{builtin, content, gc, puller};
+use crate::images::{builtin, content, gc, puller, unpack};
 use crate::logs::deleted_pods::{DeletedPodLogs, RetentionPolicy};
 use crate::logs::rotation;
 use crate::node_status::{NodeSettings, NodeStatusUpdater, build_node_info};
@@ -40,6 +40,7 @@ use crate::prober::manager::{ProbeMetrics, Prober};
 use crate::retention::RetainedData;
 use crate::runtime;
 use crate::runtime::Runtime;
+use crate::runtime::containerd::snapshots::Snapshots;
 use crate::runtime::containerd::{cgroup_driver, snapshotter};
 use crate::server::tunnel_targets::TunnelTargets;
 use crate::server::{BlobService, NodeService};
@@ -116,9 +117,6 @@ pub(crate) async fn start_agent(
     let local_volumes = local_volumes.await?;
     volumes.local = Some(local_volumes.clone());
     volumes.events = Some(events.clone());
-    if config.containerd_address.is_none() {
-        volumes.snapshotter = snapshotter::in_use(&embedded_containerd(config).dir);
-    }
 
     let assignments = state::AssignmentState::open(
         &config.data_dir,
@@ -523,11 +521,14 @@ async fn init_runtime(config: &Config) -> anyhow::Result<ReadyRuntime> {
         return Ok(ReadyRuntime { runtime, cni_conf_dir });
     }
 
+    let snapshots = Snapshots::open(&channel).await?;
+    snapshots.discard_interrupted_pulls().await.context("cannot clean up after a pull")?;
     for image in [builtin::PAUSE, builtin::DEMO] {
         image.import(&channel).await?;
     }
 
     if config.containerd_address.is_none() {
+        unpack_sandbox_image(&runtime, &snapshots, builtin::PAUSE.name).await;
         return Ok(ReadyRuntime { runtime, cni_conf_dir: containerd.cni_dir });
     }
 
@@ -537,7 +538,20 @@ async fn init_runtime(config: &Config) -> anyhow::Result<ReadyRuntime> {
     if !pause.is_empty() && runtime.image(&pause).await?.is_none() {
         builtin::BuiltinImage { name: &pause, ..builtin::PAUSE }.import(&channel).await?;
     }
+    unpack_sandbox_image(&runtime, &snapshots, &pause).await;
 
     let cni_conf_dir = cni_dir(config, &runtime).await?;
     Ok(ReadyRuntime { runtime, cni_conf_dir })
+}
+
+/// Unpacks the sandbox image durably, as is needed after a change of the snapshotter. A failure is
+/// only logged, because a node with a full disk must still start.
+async fn unpack_sandbox_image(runtime: &Runtime, snapshots: &Snapshots, name: &str) {
+    // CRI may not know an image yet that was just imported, but the import has unpacked that.
+    let Ok(Some(image)) = runtime.image(name).await else { return };
+    let unpacked = async { unpack::ensure_unpacked(snapshots, &image.id.parse()?).await };
+
+    if let Err(error) = unpacked.await {
+        tracing::info!(error = format!("{error:#}"), "failed to unpack the sandbox image");
+    }
 }

@@ -52,7 +52,6 @@ use crate::pod::runtime_config::{
     Device, Mount, NodeInfo, Propagation, resolve_recursive_read_only,
 };
 use crate::pod::{WaitingReason, is_projected, name, namespace, uid};
-use crate::runtime::containerd::snapshotter::Snapshotter;
 use csi::registry::CsiDriverRegistry;
 use error::VolumeError;
 use projected::{FetchedProjections, Medium, VolumeContent, fs_group};
@@ -125,8 +124,6 @@ pub struct VolumeManager {
     stats_lock: Arc<tokio::sync::Mutex<()>>,
     /// Records events about volumes, such as expansion.
     pub(crate) events: Option<Recorder>,
-    /// The containerd snapshotter that holds image volumes.
-    pub(crate) snapshotter: Snapshotter,
     /// The volumes of the built-in driver.
     pub(crate) local: Option<Arc<VolumeStore>>,
 }
@@ -219,7 +216,6 @@ impl VolumeManager {
             token_requests: Arc::new(tokio::sync::Semaphore::new(MAX_CONCURRENT_TOKEN_REQUESTS)),
             stats_lock: Arc::default(),
             events: None,
-            snapshotter: Snapshotter::Overlayfs,
             local: None,
         }
     }
@@ -412,7 +408,6 @@ impl VolumeManager {
             if !is_mounted(&dir)? {
                 image::mount_image_view(
                     &self.channel,
-                    self.snapshotter,
                     image,
                     &snapshot_key(uid(pod), volume),
                     &dir,
@@ -741,7 +736,7 @@ impl VolumeManager {
         // Remove the snapshots before the directory, which is the only record of them.
         for volume in fs::read_dir(dir.join(IMAGE_VOLUMES_DIR)).into_iter().flatten().flatten() {
             let key = snapshot_key(uid, &volume.file_name().to_string_lossy());
-            let removed = image::remove_image_view(&self.channel, self.snapshotter, &key).await;
+            let removed = image::remove_image_view(&self.channel, &key).await;
             removed.map_err(|error| io::Error::other(format!("{error:#}")))?;
         }
 

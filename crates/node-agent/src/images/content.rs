@@ -18,6 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use crate::runtime::containerd::snapshots::allow;
 use crate::runtime::containerd::with_namespace;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,7 +70,9 @@ pub(crate) async fn with_lease<T>(
     leases.create(with_namespace_and_timeout(create, None)).await.context("cannot create lease")?;
 
     let result = work(&id).await;
-    let delete = pb::DeleteRequest { id, sync: false };
+
+    // After a failure, wait until containerd has deleted what only the lease has kept.
+    let delete = pb::DeleteRequest { id, sync: result.is_err() };
     if let Err(status) = leases.delete(with_namespace_and_timeout(delete, None)).await {
         tracing::warn!(%status, "failed to delete containerd lease");
     }
@@ -92,6 +95,17 @@ pub(crate) async fn image_target(
     Ok(Some(Descriptor::new(&target.media_type, target.digest.parse()?, target.size.try_into()?)))
 }
 
+pub(super) fn to_containerd(
+    descriptor: &Descriptor,
+) -> anyhow::Result<containerd_client::types::Descriptor> {
+    Ok(containerd_client::types::Descriptor {
+        media_type: descriptor.media_type.clone(),
+        digest: descriptor.digest.to_string(),
+        size: descriptor.size.try_into()?,
+        ..Default::default()
+    })
+}
+
 /// Makes the image `name` refer to a manifest or index in the content store.
 pub(super) async fn name_image(
     channel: &Channel,
@@ -99,12 +113,7 @@ pub(super) async fn name_image(
     name: &str,
     target: &Descriptor,
 ) -> anyhow::Result<()> {
-    let target = containerd_client::types::Descriptor {
-        media_type: target.media_type.clone(),
-        digest: target.digest.to_string(),
-        size: target.size.try_into()?,
-        ..Default::default()
-    };
+    let target = to_containerd(target)?;
     let image =
         Some(pb::Image { name: name.to_owned(), target: Some(target), ..Default::default() });
 
@@ -118,6 +127,44 @@ pub(super) async fn name_image(
         }
         created => created.map(drop).context("cannot create image"),
     }
+}
+
+/// Deletes one name of an image, if it exists.
+pub(super) async fn delete_name(channel: &Channel, name: &str) -> anyhow::Result<()> {
+    let delete = pb::DeleteImageRequest { name: name.to_owned(), ..Default::default() };
+    let delete = with_namespace_and_timeout(delete, None);
+    Ok(allow(Code::NotFound, ImagesClient::new(channel.clone()).delete(delete).await)?)
+}
+
+/// Returns the labels of a blob.
+pub(super) async fn labels(
+    channel: &Channel,
+    digest: &Digest,
+) -> anyhow::Result<HashMap<String, String>> {
+    let request = with_namespace_and_timeout(pb::InfoRequest { digest: digest.to_string() }, None);
+    let reply = ContentClient::new(channel.clone()).info(request).await;
+    let reply = reply.map_err(|status| anyhow::anyhow!("{}", status.message()))?;
+    Ok(reply.into_inner().info.unwrap_or_default().labels)
+}
+
+/// Sets labels of a blob, and keeps its other ones.
+pub(super) async fn add_labels(
+    channel: &Channel,
+    digest: &Digest,
+    labels: HashMap<String, String>,
+) -> anyhow::Result<()> {
+    // An empty mask would replace all labels.
+    if labels.is_empty() {
+        return Ok(());
+    }
+
+    let paths = labels.keys().map(|key| format!("labels.{key}")).collect();
+    let update = pb::UpdateRequest {
+        info: Some(pb::Info { digest: digest.to_string(), labels, ..Default::default() }),
+        update_mask: Some(prost_types::FieldMask { paths }),
+    };
+    let update = with_namespace_and_timeout(update, None);
+    ContentClient::new(channel.clone()).update(update).await.map(drop).context("cannot label blob")
 }
 
 /// Streams a blob out of the content store.
@@ -163,7 +210,11 @@ pub(super) async fn write(
         Ok::<_, Status>(replies)
     };
     let mut replies = match opened.await {
-        Err(status) if status.code() == Code::AlreadyExists => return Ok(Written::AlreadyPresent),
+        // Another image may have brought a manifest as a layer, and so without its labels.
+        Err(status) if status.code() == Code::AlreadyExists => {
+            add_labels(channel, &blob.digest, labels).await?;
+            return Ok(Written::AlreadyPresent);
+        }
         opened => opened.context("cannot write blob")?,
     };
 

@@ -2,7 +2,7 @@
 //! into containerd.
 //!
 //! Blobs are written under a containerd lease, so that they are not garbage collected before their
-//! image exists. The first container that uses an image unpacks it.
+//! image exists. An image is unpacked before it gets its name.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -21,6 +21,9 @@ use serde_json::{Value, json};
 use tonic::transport::Channel;
 
 use crate::images::content::{self, with_lease};
+use crate::images::transfer::{ImageContents, Source};
+use crate::images::unpack;
+use crate::runtime::containerd::snapshots::Snapshots;
 
 /// Kept small, because the allocator retains its peak memory.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -419,7 +422,7 @@ pub(super) async fn import_if_changed(channel: &Channel, archive: &Archive) -> a
 /// Imports an archive and returns the names of its images.
 ///
 /// # Errors
-/// If containerd returns an error.
+/// If an image is damaged or for another platform, or containerd returns an error.
 pub async fn import(channel: &Channel, archive: &Archive) -> anyhow::Result<Vec<String>> {
     with_lease(channel, async |lease| write_images(channel, archive, lease).await).await?;
     Ok(archive.roots.iter().map(|(name, _)| name.clone()).collect())
@@ -442,6 +445,18 @@ async fn write_images(channel: &Channel, archive: &Archive, lease: &str) -> anyh
         content::write(channel, lease, &descriptor, archive.gc_labels(digest), data).await?;
     }
 
+    let snapshots = Snapshots::open(channel).await?;
+    let source = Source::Local(channel.clone());
+    for (name, root) in &archive.roots {
+        let unpacked = async {
+            let contents = ImageContents::read(&source, &archive.descriptor(root)?).await?;
+            unpack::verify(&snapshots, &contents, lease).await
+        };
+        unpacked.await.with_context(|| format!("cannot unpack {name}"))?;
+    }
+
+    // If all layers were unpacked already, nothing has synced the names of the new blobs.
+    snapshots.sync_files().await?;
     for (name, root) in &archive.roots {
         content::name_image(channel, lease, name, &archive.descriptor(root)?).await?;
     }

@@ -29,6 +29,8 @@ use wire::apiserver::{ImageLocation, PodImage, ReadImageRequest};
 use crate::images::content::{self, with_lease};
 use crate::images::credentials::RegistryCredentials;
 use crate::images::transfer::{ImageContents, Source};
+use crate::images::unpack;
+use crate::runtime::containerd::snapshots::Snapshots;
 use crate::runtime::{Image, Runtime};
 
 /// How long the API server may take to resolve a pushed image.
@@ -182,6 +184,15 @@ impl ImagePuller {
         pod_record(pod_dir, &image.id).exists()
     }
 
+    /// Makes sure that a container of `image` gets layers that survive a power cut.
+    pub(crate) async fn ensure_unpacked(&self, image: &Image) -> anyhow::Result<()> {
+        if self.runtime.is_containerd() {
+            let snapshots = Snapshots::open(self.runtime.channel()).await?;
+            unpack::ensure_unpacked(&snapshots, &image.id.parse()?).await?;
+        }
+        Ok(())
+    }
+
     /// Makes an image available, and returns the name under which the runtime has it.
     ///
     /// # Errors
@@ -268,6 +279,7 @@ impl ImagePuller {
             let Some(copy) = copy.ok().filter(|_| may_use_copy) else { return Err(error) };
 
             tracing::info!(image, peer, %error, "registry is unavailable, using the peer's image");
+            self.verify(&copy.contents, lease).await?;
             let id = copy.contents.id.as_str();
             if image.contains('@') {
                 write_record(&self.record_path(id, copy.credential))?;
@@ -352,10 +364,23 @@ impl ImagePuller {
         let root = root_of(&location)?;
         let by_digest = format!("{}@{}", repository_of(name), root.digest);
         let id = match cached.filter(|image| image.names.contains(&by_digest)) {
-            Some(image) => image.id,
-            None => self.fetch_pushed(pull, &root, &by_digest).await?,
+            Some(image) if self.is_intact(&by_digest).await => image.id,
+            _ => self.fetch_pushed(pull, &root, &by_digest).await?,
         };
         Ok(write_record(&pod_record(&pull.pod_dir, &id))?)
+    }
+
+    /// Returns whether a fetched image passes verification. Release 0.2.0 named them without it.
+    async fn is_intact(&self, name: &str) -> bool {
+        let channel = self.runtime.channel();
+        let verified = with_lease(channel, async |lease| {
+            self.verify(&ImageContents::read_named(channel, name).await?, lease).await
+        });
+        verified.await.is_ok()
+    }
+
+    async fn verify(&self, contents: &ImageContents, lease: &str) -> anyhow::Result<()> {
+        unpack::verify(&Snapshots::open(self.runtime.channel()).await?, contents, lease).await
     }
 
     /// Returns the image's ID.
@@ -369,11 +394,12 @@ impl ImagePuller {
         let name = canonical_reference(&pull.pod_image.image);
         let source = self.remote(pull, "", String::new());
         let contents = ImageContents::read(&source, root).await?;
-        self.restrict(contents.id.as_str()).await?;
 
         with_lease(self.runtime.channel(), async |lease| {
             let bytes = contents.copy(&source, self.runtime.channel(), lease).await?;
+            self.verify(&contents, lease).await?;
             tracing::info!(image = name, bytes, "fetched pushed image");
+            self.restrict(contents.id.as_str()).await?;
 
             // The digest is first, because a tag alone would look like a loaded image.
             self.name_image(&[by_digest, &name], &contents, lease).await
@@ -393,7 +419,7 @@ impl ImagePuller {
         })?)
     }
 
-    /// Names a copied image, and waits until CRI knows it.
+    /// Names a verified image, and waits until CRI knows it. A name that CRI rejects is removed.
     async fn name_image(
         &self,
         names: &[&str],
@@ -406,10 +432,10 @@ impl ImagePuller {
             content::name_image(self.runtime.channel(), lease, name, &contents.manifest()).await?;
 
             while self.runtime.image(name).await?.is_none_or(|it| it.id != contents.id.as_str()) {
-                ensure!(
-                    Instant::now() < deadline,
-                    "containerd does not accept it as a container image"
-                );
+                if Instant::now() > deadline {
+                    content::delete_name(self.runtime.channel(), name).await?;
+                    bail!("containerd does not accept it as a container image");
+                }
                 sleep(POLL_INTERVAL).await;
             }
         }

@@ -9,7 +9,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use oci::blob_store::BlobStream;
-use oci::manifest::{MANIFEST_TYPE, MAX_MANIFEST_BYTES, host_architecture};
+use oci::manifest::{MANIFEST_TYPE, host_architecture};
 use oci::{Descriptor, Digest, Manifest};
 use tonic::Status;
 use tonic::transport::Channel;
@@ -20,6 +20,9 @@ use crate::images::content::{self, Written};
 
 /// How long a source may send nothing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The largest manifest or configuration.
+const MAX_JSON_BYTES: usize = 8 << 20;
 
 /// How deeply indexes may be nested.
 const MAX_INDEX_DEPTH: usize = 4;
@@ -56,15 +59,16 @@ impl Source {
         Ok(chunks.map(move |chunk| Ok(chunk.map_err(stalled)??.data)).boxed())
     }
 
-    async fn read_manifest(&self, digest: &Digest) -> anyhow::Result<Bytes> {
+    /// Reads a manifest or a configuration.
+    pub(super) async fn read_json(&self, digest: &Digest) -> anyhow::Result<Bytes> {
         let mut chunks = self.open(digest, false).await?;
         let mut json = Vec::new();
         while let Some(chunk) = chunks.try_next().await.map_err(status_error)? {
             json.extend(chunk);
-            ensure!(json.len() <= MAX_MANIFEST_BYTES, "the manifest {digest} is too large");
+            ensure!(json.len() <= MAX_JSON_BYTES, "{digest} is too large for an image's metadata");
         }
 
-        ensure!(digest.matches(&json), "the manifest {digest} does not match its digest");
+        ensure!(digest.matches(&json), "the content of {digest} has another digest");
         Ok(json.into())
     }
 }
@@ -86,7 +90,7 @@ impl ImageContents {
         let mut next = root.clone();
 
         for _ in 0..=MAX_INDEX_DEPTH {
-            let json = source.read_manifest(&next.digest).await?;
+            let json = source.read_json(&next.digest).await?;
             let manifest = Manifest::parse(&json).context("invalid manifest")?;
             manifests.push((next, json));
 
@@ -98,6 +102,24 @@ impl ImageContents {
             next = manifest.child_for_host().with_context(no_match)?.clone();
         }
         Err(anyhow!("the image has more than {MAX_INDEX_DEPTH} levels of indexes"))
+    }
+
+    /// Reads the manifests of an image that containerd has under `name`.
+    pub(super) async fn read_named(channel: &Channel, name: &str) -> anyhow::Result<Self> {
+        let root = content::image_target(channel, name).await?;
+        let root = root.with_context(|| format!("containerd has no image {name}"))?;
+        Self::read(&Source::Local(channel.clone()), &root).await
+    }
+
+    /// Returns the layers. It fails if one has a URL, since no source has vouched for that blob.
+    pub(super) fn layers(&self) -> anyhow::Result<&[Descriptor]> {
+        let (_, json) = &self.manifests[self.manifests.len() - 1];
+        let manifest: serde_json::Value = serde_json::from_slice(json)?;
+        let layers = &self.blobs[1..];
+
+        let declared = manifest["layers"].as_array().map_or(0, Vec::len);
+        ensure!(declared == layers.len(), "the image has a layer that its registry does not hold");
+        Ok(layers)
     }
 
     /// Returns this platform's manifest. Given an index, containerd might choose another entry.

@@ -802,7 +802,20 @@ impl ContainerStarter {
                 || puller.may_use_image(image, &credentials)
         };
 
-        match (local_image.filter(allowed), policy) {
+        // A pull replaces the blobs that a power cut has cost an image.
+        let mut usable_image = local_image.filter(allowed);
+        if let Some(image) = &usable_image
+            && let Err(error) = Box::pin(puller.ensure_unpacked(image)).await
+        {
+            let message = format!("Failed to unpack image {name:?}: {error:#}");
+            events.record(event_ref.clone(), EventType::Warning, "Failed", message.clone());
+            if is_loaded || policy == "Never" {
+                return Err(StartFailure::new("CreateContainerError", message));
+            }
+            usable_image = None;
+        }
+
+        match (usable_image, policy) {
             (Some(image), "IfNotPresent" | "Never") => {
                 let message = format!(
                     "Container image {name:?} already present on machine and can be accessed by \

@@ -5,6 +5,7 @@ pub(crate) mod events;
 pub mod exec;
 pub mod process;
 pub mod registries;
+pub(crate) mod snapshots;
 pub mod snapshotter;
 mod unit;
 
