@@ -366,7 +366,9 @@ pub(crate) fn publish(file: &Path, text: &str) {
         let temporary = file.with_extension(format!("new-{}", std::process::id()));
         std::fs::write(&temporary, text)?;
         std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(0o644))?;
-        std::fs::rename(temporary, file)
+        std::fs::File::open(&temporary)?.sync_all()?;
+        std::fs::rename(temporary, file)?;
+        std::fs::File::open(file.parent().unwrap_or(file))?.sync_all()
     };
 
     if std::fs::read_to_string(file).unwrap_or_default() != text

@@ -116,7 +116,9 @@ impl SettingsSnapshot {
 
             if current.is_some() {
                 let kept = file.with_extension(REJECTED_EXTENSION);
+                let dir = std::path::absolute(&file)?.with_file_name("");
                 std::fs::rename(&file, &kept)
+                    .and_then(|()| std::fs::File::open(dir)?.sync_all())
                     .with_context(|| format!("cannot rename {}", file.display()))?;
                 host::progress!("Moved the rejected {} to {}.", file.display(), kept.display());
             }

@@ -10,7 +10,7 @@ use client::local_volumes::VolumeFormat;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
-use crate::host::if_exists;
+use crate::host::{if_exists, sync_parent};
 
 /// The only file in the directory of a volume that is not a plain directory.
 const IMAGE_FILE: &str = "disk.img";
@@ -218,6 +218,10 @@ impl Records {
     }
 
     pub(crate) fn remove(&self, id: &str) -> Result<()> {
-        Ok(if_exists(fs::remove_file(self.file(id)?)).map(drop)?)
+        let file = self.file(id)?;
+        if if_exists(fs::remove_file(&file))?.is_some() {
+            sync_parent(&file)?;
+        }
+        Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! The CNI configuration of the built-in pod network: a routed veth pair per pod, with addresses
 //! from the node's pod CIDRs. Host ports are implemented by the service proxy.
 
+use std::fs::File;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
@@ -103,14 +104,21 @@ pub fn render_conflist(cidrs: &[String], mtu: Option<u32>, ipam_dir: &Path) -> S
 
 /// Copies the standard plugins that `dir` lacks. containerd searches only one directory, and
 /// third-party networks delegate to the standard plugins.
-pub(crate) fn install_missing_plugins(dir: &Path, standard_dir: &Path) -> io::Result<()> {
+///
+/// # Errors
+/// If a plugin cannot be copied.
+pub fn install_missing_plugins(dir: &Path, standard_dir: &Path) -> io::Result<()> {
     for plugin in std::fs::read_dir(standard_dir).into_iter().flatten().flatten() {
         let target = dir.join(plugin.file_name());
         let temp_path = dir.join(".new");
         if !target.exists() {
             std::fs::create_dir_all(dir)?;
             std::fs::copy(plugin.path(), &temp_path)?;
+
+            // A copy that a power cut has emptied would never be replaced.
+            File::open(&temp_path)?.sync_all()?;
             std::fs::rename(temp_path, target)?;
+            File::open(dir)?.sync_all()?;
         }
     }
 

@@ -526,12 +526,10 @@ fn read_volume_data(volume_dir: &Path) -> io::Result<VolumeData> {
     Ok(serde_json::from_slice(&fs::read(volume_dir.join(VOLUME_DATA_FILE))?)?)
 }
 
-/// Writes a record atomically.
+/// Writes a record atomically and durably. Without it, the volume could not be unpublished.
 fn write_volume_data(path: &Path, record: &VolumeData) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let temp_path = path.with_extension("new");
-    fs::write(&temp_path, serde_json::to_vec(record)?)?;
-    fs::rename(temp_path, path)
+    auth::cert_dir::write_file(path, &serde_json::to_string(record)?).map_err(io::Error::other)
 }
 
 /// Waits until a volume is attached and returns its publish context. It polls, because a node may

@@ -136,6 +136,7 @@ impl AdminExport {
         file.write_all(render_yaml(document).as_bytes())?;
         file.as_file().sync_all()?;
         file.persist(&path)?;
+        std::fs::File::open(dir)?.sync_all()?;
         Ok(current_context)
     }
 

@@ -39,21 +39,24 @@ pub(super) fn install_own(destination: &Path) -> io::Result<()> {
 
 fn copy(source: &Path, destination: &Path) -> io::Result<()> {
     fs::copy(source, destination)?;
-    fs::set_permissions(destination, fs::Permissions::from_mode(0o755))?;
-    fs::File::open(destination)?.sync_all()
+    fs::set_permissions(destination, fs::Permissions::from_mode(0o755))
 }
 
 /// A running executable cannot be overwritten, but it can be replaced by a rename.
 fn replace(destination: &Path, create: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
-    fs::create_dir_all(destination.parent().unwrap_or(Path::new("/")))?;
+    let dir = destination.parent().unwrap_or(Path::new("/"));
+    fs::create_dir_all(dir)?;
 
     // An interrupted run may have left a hard link here, which must not be written through.
     let temporary = destination.with_extension("new");
     let _missing = fs::remove_file(&temporary);
     create(&temporary)?;
+
+    // A link needs this too, because the user may have only just copied its source.
+    fs::File::open(&temporary)?.sync_all()?;
     fs::rename(&temporary, destination)?;
 
     // A rename onto another link to the same file does nothing.
     let _usually_missing = fs::remove_file(&temporary);
-    Ok(())
+    fs::File::open(dir)?.sync_all()
 }

@@ -90,7 +90,8 @@ impl Target {
         }
 
         let write = || {
-            std::fs::create_dir_all(file.parent().unwrap_or(Path::new("/")))?;
+            let dir = file.parent().unwrap_or(Path::new("/"));
+            std::fs::create_dir_all(dir)?;
             let temporary = file.with_extension("new");
             let mut options = File::options();
             let mut new =
@@ -99,7 +100,8 @@ impl Target {
             new.write_all(contents.as_bytes())?;
             new.set_permissions(std::fs::Permissions::from_mode(FILE_MODE))?;
             new.sync_all()?;
-            std::fs::rename(temporary, file)
+            std::fs::rename(temporary, file)?;
+            File::open(dir)?.sync_all()
         };
         write().with_context(|| format!("cannot write {}", file.display()))?;
         Ok(true)
@@ -125,7 +127,8 @@ impl Target {
 
     /// Runs `systemctl`. In an image, only `enable` and `disable` have a meaning.
     pub(super) fn systemctl(&self, arguments: &[&str]) -> anyhow::Result<()> {
-        if self.root.is_some() && !matches!(arguments.first(), Some(&"enable" | &"disable")) {
+        let changes_links = matches!(arguments.first(), Some(&"enable" | &"disable"));
+        if self.root.is_some() && !changes_links {
             return Ok(());
         }
         if self.dry_run {
@@ -137,7 +140,13 @@ impl Target {
         if let Some(root) = &self.root {
             command.arg("--root").arg(root);
         }
-        run_command(command.args(arguments))
+        run_command(command.args(arguments))?;
+
+        // systemctl does not sync the links that decide what starts at the next boot.
+        if changes_links && let Ok(units) = File::open(self.resolve(UNIT_DIR)) {
+            nix::unistd::syncfs(units).with_context(|| format!("cannot sync {UNIT_DIR}"))?;
+        }
+        Ok(())
     }
 
     /// Runs `systemctl VERB` on `units` in one transaction, unless there are none.
