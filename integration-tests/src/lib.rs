@@ -2,7 +2,8 @@
 //!
 //! `host` checks prerequisites and isolates each test in a network namespace. `Cluster` runs
 //! `ironclad up` in a temporary directory. `ClusterWatcher` waits for conditions using watches.
-//! `load` sends continuous traffic to a Service and counts failures.
+//! `load` sends continuous traffic to a Service and counts failures. `power_cut` has a disk that
+//! loses its page cache.
 
 pub mod apiservers;
 pub mod clients;
@@ -11,6 +12,7 @@ pub mod host;
 pub mod imports;
 pub mod load;
 pub mod netns;
+pub mod power_cut;
 pub mod processes;
 pub mod sandbox;
 pub mod soak;

@@ -1,6 +1,6 @@
-//! A minimal OCI registry on loopback that serves one image to one user.
+//! A minimal OCI registry on loopback that serves one image.
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 
@@ -10,6 +10,9 @@ use base64::engine::general_purpose::STANDARD;
 use node_agent::images::builtin::DEMO;
 use node_agent::images::import::{Archive, pack};
 
+/// The first byte of a TLS connection.
+const TLS_HANDSHAKE: u8 = 0x16;
+
 /// Serves the demo binary as image `web:1` until the test ends, and returns the full
 /// image name.
 ///
@@ -17,18 +20,41 @@ use node_agent::images::import::{Archive, pack};
 ///
 /// Fails if the image cannot be built or no port is free.
 pub(crate) fn serve(user: &str, password: &str) -> anyhow::Result<String> {
+    let authorization = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
+    listen(pack("web:1", &DEMO.binary()?, "web")?, Some(authorization), |_| ())
+}
+
+/// Like [`serve`], for any image and without a login. It calls `before_response` with each path.
+pub(crate) fn serve_public(
+    archive: Archive,
+    before_response: impl Fn(&str) + Send + Sync + 'static,
+) -> anyhow::Result<String> {
+    listen(archive, None, before_response)
+}
+
+struct Registry {
+    archive: Archive,
+    /// The value that the `Authorization` header must have.
+    authorization: Option<String>,
+    before_response: Box<dyn Fn(&str) + Send + Sync>,
+}
+
+fn listen(
+    archive: Archive,
+    authorization: Option<String>,
+    before_response: impl Fn(&str) + Send + Sync + 'static,
+) -> anyhow::Result<String> {
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
     let name = format!("{}/web:1", listener.local_addr()?);
-    let archive = Arc::new(pack(&name, &DEMO.binary()?, "web")?);
-    let expected_authorization = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
+    let before_response = Box::new(before_response);
+    let registry = Arc::new(Registry { archive, authorization, before_response });
 
     std::thread::Builder::new().name("registry".to_owned()).spawn(move || {
         for stream in listener.incoming().flatten() {
-            let archive = archive.clone();
-            let expected_authorization = expected_authorization.clone();
+            let registry = registry.clone();
             std::thread::spawn(move || {
                 // The client may have disconnected.
-                let _gone = handle_request(&stream, &archive, &expected_authorization);
+                let _gone = handle_request(&stream, &registry);
             });
         }
     })?;
@@ -37,22 +63,27 @@ pub(crate) fn serve(user: &str, password: &str) -> anyhow::Result<String> {
 }
 
 /// Handles one request.
-fn handle_request(
-    mut stream: &TcpStream,
-    archive: &Archive,
-    expected_authorization: &str,
-) -> anyhow::Result<()> {
+fn handle_request(mut stream: &TcpStream, registry: &Registry) -> anyhow::Result<()> {
+    let Registry { archive, authorization, before_response } = registry;
+
+    // containerd 2 tries TLS first, and falls back only if it gets an HTTP response.
+    let mut first_bytes = [0; 4096];
+    if stream.peek(&mut first_bytes)? > 0 && first_bytes[0] == TLS_HANDSHAKE {
+        let _client_hello = stream.read(&mut first_bytes)?;
+        return Ok(stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")?);
+    }
+
     let mut lines = BufReader::new(stream).lines();
     let request_line = lines.next().context("no request")??;
     let mut words = request_line.split([' ', '?']);
     let method = words.next().unwrap_or_default();
     let path = words.next().unwrap_or_default();
-    let mut authorized = false;
+    let mut authorized = authorization.is_none();
 
     for line in lines {
         let line = line?;
         authorized |= line.split_once(": ").is_some_and(|(key, value)| {
-            key.eq_ignore_ascii_case("authorization") && value == expected_authorization
+            key.eq_ignore_ascii_case("authorization") && Some(value) == authorization.as_deref()
         });
 
         if line.is_empty() {
@@ -60,6 +91,7 @@ fn handle_request(
         }
     }
 
+    before_response(path);
     let (status, head, body) = if authorized { route(path, archive) } else { unauthorized() };
     let length = body.len();
     write!(
