@@ -1,10 +1,11 @@
-//! Lets only administrators mark a Namespace as undeleted, because that gives it the history, logs
-//! and volumes of a deleted one. Kubernetes has no such plugin.
+//! Lets only administrators mark a Namespace as undeleted or restored, because that gives it the
+//! history, logs, volumes or images of a deleted one. Kubernetes has no such plugin.
 
 use apimachinery::error::ApiError;
 use apimachinery::history::{UNDELETED_FROM_ANNOTATION, former_uids};
 use apimachinery::meta;
 use apimachinery::value::Value;
+use oci::registry::STORE_ANNOTATION;
 use tonic::async_trait;
 
 use super::ValidatingPlugin;
@@ -15,8 +16,15 @@ use crate::history::UNDELETE_VERB;
 #[derive(Debug)]
 pub(super) struct NamespaceUndelete;
 
-fn claimed_uids(namespace: &Value) -> impl Iterator<Item = &str> {
-    former_uids(meta::annotation(namespace, UNDELETED_FROM_ANNOTATION).unwrap_or_default())
+/// The annotations that name the UIDs of former namespaces.
+const ANNOTATIONS: [&str; 2] = [UNDELETED_FROM_ANNOTATION, STORE_ANNOTATION];
+
+fn claimed_uids<'a>(namespace: &'a Value, annotation: &str) -> Vec<&'a str> {
+    let value = meta::annotation(namespace, annotation);
+    match annotation {
+        STORE_ANNOTATION => Vec::from_iter(value),
+        _ => former_uids(value.unwrap_or_default()).collect(),
+    }
 }
 
 #[async_trait]
@@ -24,10 +32,15 @@ impl ValidatingPlugin for NamespaceUndelete {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
         // The subresources `status` and `finalize` can change annotations too.
         let is_namespace = attrs.resource.group.is_empty() && attrs.resource.plural == "namespaces";
-        let is_known = |uid| attrs.old.is_some_and(|old| claimed_uids(old).any(|it| it == uid));
-        if !is_namespace || claimed_uids(attrs.object).all(is_known) {
+        if !is_namespace {
             return Ok(());
         }
+
+        let has_new_claim = |annotation: &&str| {
+            let known = attrs.old.map(|old| claimed_uids(old, annotation)).unwrap_or_default();
+            claimed_uids(attrs.object, annotation).iter().any(|uid| !known.contains(uid))
+        };
+        let Some(annotation) = ANNOTATIONS.into_iter().find(has_new_claim) else { return Ok(()) };
 
         let undelete = Attributes {
             verb: UNDELETE_VERB,
@@ -40,8 +53,8 @@ impl ValidatingPlugin for NamespaceUndelete {
         }
 
         Err(attrs.forbidden(format!(
-            "only administrators can undelete a namespace: setting {UNDELETED_FROM_ANNOTATION} \
-             needs the cluster-wide verb {UNDELETE_VERB:?} on namespaces"
+            "only administrators can undelete a namespace: setting {annotation} needs the \
+             cluster-wide verb {UNDELETE_VERB:?} on namespaces"
         )))
     }
 }
