@@ -1,4 +1,4 @@
-# The API of the Helm controller. The policy is first, so that no chart is ever accepted without it.
+# The API of the Helm controller. The policies are first, so that no chart is ever accepted without them.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -25,6 +25,35 @@ spec:
   policyName: ironclad-helm-charts
   validationActions: [Deny]
 ---
+# Helm obeys a release's revisions and the objects that its chart names. The controller adds a binding for each release.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: ironclad-helm-inputs
+spec:
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [""]
+        apiVersions: [v1]
+        resources: [secrets, configmaps]
+        operations: [CREATE, UPDATE, DELETE]
+  validations:
+    - expression: authorizer.group('').resource('secrets').namespace('kube-system').check('update').allowed() ||
+        request.userInfo.username == 'system:kube-controller-manager'
+      message: this object steers a HelmChart, so only cluster administrators may create, change or delete it
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: ironclad-helm-inputs
+spec:
+  policyName: ironclad-helm-inputs
+  validationActions: [Deny]
+  matchResources:
+    objectSelector:
+      matchExpressions: [{key: ironclad.io/helm-protected, operator: Exists}]
+---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -32,7 +61,7 @@ metadata:
 spec:
   group: helm.cattle.io
   scope: Namespaced
-  names: {plural: helmchartconfigs, kind: HelmChartConfig}
+  names: {plural: helmchartconfigs, kind: HelmChartConfig, shortNames: [hcc]}
   versions:
     - name: v1
       served: true
@@ -51,7 +80,7 @@ metadata:
 spec:
   group: helm.cattle.io
   scope: Namespaced
-  names: {plural: helmcharts, kind: HelmChart}
+  names: {plural: helmcharts, kind: HelmChart, shortNames: [hc]}
   versions:
     - name: v1
       served: true

@@ -26,6 +26,7 @@ const SOFTWARE: &[(&str, &[&str])] = &[
     ("external-metrics", &["ironclad-ecosystem-go/bin/test-adapter"]),
     ("gateway-api", &["ironclad-ecosystem-go/bin/gateway-conformance"]),
     ("helm-chart", &[]),
+    ("helm-chart-tenants", &[]),
     ("kube-state-metrics", &["ironclad-ecosystem-go/bin/kube-state-metrics"]),
     ("kueue", &["ironclad-ecosystem-go/bin/kueue"]),
     ("metrics-server", &["ironclad-ecosystem-go/bin/metrics-server"]),

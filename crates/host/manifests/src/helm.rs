@@ -1,11 +1,14 @@
 //! The Helm controller: keeps an ordinary Helm release for each `HelmChart`, by running Helm.
 //!
 //! It runs in the host agent of one control-plane host, as a cluster administrator. An admission
-//! policy therefore lets only administrators write these objects.
+//! policy therefore lets only administrators write these objects, and `protection` does the same for
+//! everything else that steers Helm.
 //!
 //! Upstream: k3s-io/helm-controller, which runs Helm in Jobs.
 
 pub(crate) mod api;
+mod history;
+pub(crate) mod protection;
 mod release;
 
 use std::collections::BTreeMap;
@@ -22,14 +25,13 @@ use daemon::{Backoff, Channel, Context};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use host::component_status::{ComponentStatus, State};
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::Namespace;
 use serde_json::json;
 
-use api::{CustomResourceDefinition, HelmChart, HelmChartConfig, OWNER, OWNER_LABEL};
-use release::{CHART_LABEL, Release};
-
-/// Keeps a `HelmChart` until its release is uninstalled.
-const FINALIZER: &str = "ironclad.io/helm-release";
+use api::{CustomResourceDefinition, HelmChart, HelmChartConfig, OWNER, OWNER_LABEL, optional};
+use history::{History, Revision};
+use protection::Protection;
+use release::{Inputs, LastApply, Release, Uninstall};
 
 /// How often the Secrets that charts name are read again.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -62,10 +64,54 @@ struct Controller {
     ctx: Context,
 }
 
+/// What makes the controller look at a chart at once when it changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Observed {
+    generation: Option<i64>,
+    /// That of its `HelmChartConfig`.
+    overrides_generation: Option<i64>,
+    is_deleted: bool,
+    is_managed: bool,
+    /// That of its release.
+    namespace: NamespaceState,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NamespaceState {
+    Active,
+    Terminating,
+    Missing,
+}
+
+impl NamespaceState {
+    fn of(namespace: Option<&Namespace>) -> Self {
+        match namespace {
+            Some(namespace) if namespace.metadata.deletion_timestamp.is_some() => Self::Terminating,
+            Some(_) => Self::Active,
+            None => Self::Missing,
+        }
+    }
+}
+
+impl Observed {
+    fn of(chart: &HelmChart, cache: &Cache) -> Self {
+        let overrides = cache.get_by_key::<HelmChartConfig>(&Key::from_meta(&chart.metadata));
+        let namespace = chart.status.release_namespace.as_ref();
+        let namespace = namespace.and_then(|name| cache.get::<Namespace>("", name));
+
+        Self {
+            generation: chart.metadata.generation,
+            overrides_generation: overrides.and_then(|config| config.metadata.generation),
+            is_deleted: chart.metadata.deletion_timestamp.is_some(),
+            is_managed: chart.is_managed(),
+            namespace: NamespaceState::of(namespace.as_deref()),
+        }
+    }
+}
+
 /// When a chart is looked at next.
 struct Schedule {
-    /// The generations of the chart and its `HelmChartConfig`, and whether the chart is deleted.
-    observed: (Option<i64>, Option<i64>, bool),
+    observed: Observed,
     /// On the monotonic clock. `None` while it is being synced.
     due: Option<Duration>,
     backoff: Backoff,
@@ -121,6 +167,7 @@ async fn wait_for_charts(client: &Client, ctx: &Context) -> Cache {
     let charts = Cache::builder(client.clone())
         .kind(InformerSpec::<HelmChart>::all())
         .kind(InformerSpec::<HelmChartConfig>::all())
+        .kind(InformerSpec::<Namespace>::all())
         .start(ctx);
     charts.wait_for_sync().await;
     let mut changes = charts.changes();
@@ -144,14 +191,7 @@ impl Controller {
 
             for chart in charts.list::<HelmChart>() {
                 let key = Key::from_meta(&chart.metadata);
-                let overrides = charts
-                    .get_by_key::<HelmChartConfig>(&key)
-                    .and_then(|it| it.metadata.generation);
-                let observed = (
-                    chart.metadata.generation,
-                    overrides,
-                    chart.metadata.deletion_timestamp.is_some(),
-                );
+                let observed = Observed::of(&chart, charts);
 
                 let backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
                 let fresh = Schedule { observed, due: Some(now + SETTLE_DELAY), backoff };
@@ -189,10 +229,7 @@ impl Controller {
     #[tracing::instrument(name = "helm", skip_all, fields(chart = %key))]
     async fn sync(&self, key: &Key) -> anyhow::Result<()> {
         let mut chart = self.client.get::<HelmChart>(&key.namespace, &key.name).await?;
-        let result = match chart.metadata.deletion_timestamp {
-            Some(_) => self.uninstall(&chart).await,
-            None => self.upgrade(&mut chart).await,
-        };
+        let result = self.reconcile(&mut chart).await;
 
         if let Err(error) = &result {
             let message = format!("{error:#}");
@@ -208,91 +245,134 @@ impl Controller {
         result
     }
 
-    async fn upgrade(&self, chart: &mut HelmChart) -> anyhow::Result<()> {
-        let key = Key::from_meta(&chart.metadata);
-        let overrides = match self.client.get::<HelmChartConfig>(&key.namespace, &key.name).await {
-            Err(error) if error.is_not_found() => None,
-            found => Some(found?),
-        };
-        let release = Release::new(&self.client, &self.config, chart, overrides.as_ref()).await?;
-        let hash = release.hash(chart, overrides.as_ref());
-
-        let reason = chart.status.conditions.first().map(|it| it.reason.as_str());
-        let is_final = reason == Some("Deployed")
-            || (reason == Some("Failed") && release.is_aborted_on_failure);
-        if is_final && chart.status.config_hash == hash {
-            return Ok(());
+    async fn reconcile(&self, chart: &mut HelmChart) -> anyhow::Result<()> {
+        if !chart.is_managed() {
+            return self.disown(chart).await;
         }
+
+        let namespace = match &chart.status.release_namespace {
+            Some(name) => optional(self.client.get::<Namespace>("", name).await)?,
+            None => None,
+        };
+        let namespace = NamespaceState::of(namespace.as_ref());
+        let mode = match namespace {
+            NamespaceState::Terminating => Uninstall::FromTerminatingNamespace,
+            NamespaceState::Active | NamespaceState::Missing => Uninstall::Orderly,
+        };
+
+        if chart.metadata.deletion_timestamp.is_some() {
+            self.uninstall(chart, mode).await?;
+            self.disown(chart).await
+        } else if namespace == NamespaceState::Terminating {
+            self.uninstall(chart, mode).await?;
+            let message = "The release's namespace was deleted. Create it again to reinstall";
+            self.set_status(chart, "Uninstalled", message).await
+        } else {
+            self.upgrade(chart, namespace).await
+        }
+    }
+
+    async fn upgrade(&self, chart: &mut HelmChart, state: NamespaceState) -> anyhow::Result<()> {
+        let key = Key::from_meta(&chart.metadata);
+        let overrides = self.client.get::<HelmChartConfig>(&key.namespace, &key.name).await;
+        let overrides = optional(overrides)?;
+
+        let protection = Protection::open(&self.client).await?;
+        let inputs = Inputs::read(&self.client, &protection, chart, overrides.as_ref()).await?;
+        let release = Release::new(&self.config, chart, &inputs)?;
+        let hash = release.hash(chart, overrides.as_ref());
+        let is_unchanged = chart.status.config_hash == hash;
+
         if let Some(namespace) = &chart.status.release_namespace {
             ensure!(
-                *namespace == release.namespace,
-                "the release is in namespace {namespace}. To move it, delete this HelmChart, \
-                 which uninstalls it"
+                *namespace == release.namespace && chart.status.driver == release.driver,
+                "the release is in namespace {namespace}, with the driver {}. To move it, delete \
+                 this HelmChart, which uninstalls it",
+                chart.status.driver.name()
             );
         }
+        if is_unchanged && chart.reason() == "Uninstalled" && state == NamespaceState::Missing {
+            return Ok(());
+        }
 
-        self.set_finalizer(chart, true).await?;
-        chart.status.config_hash = hash;
+        api::set_finalizer(&self.client, &Kind::of::<HelmChart>(), &chart.metadata, true).await?;
         chart.status.release_namespace = Some(release.namespace.clone());
+        chart.status.driver = release.driver;
+        chart.status.config_hash = hash;
+
+        let history = History { client: &self.client, chart, namespace: &release.namespace };
+        history.protect(&protection).await?;
+        history.hold_latest().await?;
+        if is_unchanged && chart.reason() == "Deployed" {
+            return Ok(());
+        }
+
+        history.delete_unfinished().await?;
+        let latest = history.list().await?.pop();
+        if release.is_aborted_on_failure && latest.as_ref().is_some_and(Revision::has_failed) {
+            // Keep Helm's own error in the status.
+            ensure!(
+                is_unchanged && chart.reason() == "Failed",
+                "the release has failed, and failurePolicy is abort. Roll it back or uninstall it"
+            );
+            return Ok(());
+        }
+
         self.set_status(chart, "Installing", "Helm is running").await?;
         for message in &release.ignored {
-            self.events.record(
-                object_reference(chart),
-                EventType::Warning,
-                "IgnoredSetting",
-                message,
-            );
+            let chart = object_reference(&*chart);
+            self.events.record(chart, EventType::Warning, "IgnoredSetting", message);
         }
 
-        // Helm refuses to go on after it was killed, until its unfinished revision is deleted.
-        let unfinished =
-            format!("{},status in (pending-install,pending-upgrade)", own_revisions(chart));
-        let scope =
-            Scope { namespace: release.namespace.clone(), labels: unfinished, ..Scope::default() };
-        self.client.delete_collection_raw(&Kind::of::<Secret>(), &scope).await?;
+        let last_apply = match latest {
+            Some(_) => release.last_apply(&self.config).await?,
+            None => LastApply::Never,
+        };
+        let upgraded = release.upgrade(&self.config, last_apply).await;
+        upgraded.and(history.hold_latest().await)?;
 
-        release.run(&self.config).await?;
         let message =
             format!("Release {} is deployed in namespace {}", key.name, release.namespace);
-        self.events.record(object_reference(chart), EventType::Normal, "Deployed", &message);
+        self.events.record(object_reference(&*chart), EventType::Normal, "Deployed", &message);
         self.set_status(chart, "Deployed", &message).await
     }
 
-    /// Uninstalls the release, unless it is somebody else's that this chart has never upgraded.
-    async fn uninstall(&self, chart: &HelmChart) -> anyhow::Result<()> {
-        if let Some(namespace) = &chart.status.release_namespace {
-            let projection = vec!["metadata.name".to_owned()];
-            let scope = Scope {
-                namespace: namespace.clone(),
-                labels: own_revisions(chart),
-                projection,
-                ..Scope::default()
-            };
-
-            if !self.client.list_raw(&Kind::of::<Secret>(), &scope).await?.0.is_empty() {
-                Release::uninstall(namespace, &Key::from_meta(&chart.metadata).name)
-                    .run(&self.config)
-                    .await?;
-            }
-        }
-        self.set_finalizer(chart, false).await
+    /// Returns the history of the chart's release, once the chart has one.
+    fn history<'a>(&'a self, chart: &'a HelmChart) -> Option<History<'a>> {
+        let namespace = chart.status.release_namespace.as_ref()?;
+        Some(History { client: &self.client, chart, namespace })
     }
 
-    async fn set_finalizer(&self, chart: &HelmChart, is_set: bool) -> anyhow::Result<()> {
-        let mut finalizers = chart.metadata.finalizers.clone().unwrap_or_default();
-        if finalizers.iter().any(|name| name == FINALIZER) == is_set {
+    /// Uninstalls the release, unless it is somebody else's that this chart has never upgraded.
+    async fn uninstall(&self, chart: &HelmChart, mode: Uninstall) -> anyhow::Result<()> {
+        let Some(history) = self.history(chart) else { return Ok(()) };
+        let is_own = |revision: &Revision| revision.belongs_to(chart);
+        if !history.list().await?.iter().any(is_own) {
             return Ok(());
         }
-        finalizers.retain(|name| name != FINALIZER);
-        finalizers.extend(is_set.then(|| FINALIZER.to_owned()));
 
-        let metadata =
-            json!({"resourceVersion": chart.metadata.resource_version, "finalizers": finalizers});
-        let patch = Patch::Merge(json!({"metadata": metadata}));
-        self.client
-            .patch_raw(&Kind::of::<HelmChart>(), &Key::from_meta(&chart.metadata), patch)
-            .await?;
-        Ok(())
+        history.protect(&Protection::open(&self.client).await?).await?;
+        if let Err(error) = Release::uninstall(&self.config, chart, history.namespace, mode).await {
+            // A deleted revision vanishes when Helm updates it, so Helm then fails to purge it.
+            if mode == Uninstall::Orderly || history.list().await?.iter().any(is_own) {
+                return Err(error);
+            }
+            tracing::info!(error = format!("{error:#}"), "uninstalled a release with errors");
+        }
+        history.remove_finalizers().await
+    }
+
+    /// Removes the finalizers and the admission binding that the controller has added for a chart.
+    async fn disown(&self, chart: &HelmChart) -> anyhow::Result<()> {
+        if !api::has_finalizer(&chart.metadata) {
+            return Ok(());
+        }
+
+        if let Some(history) = self.history(chart) {
+            history.remove_finalizers().await?;
+        }
+        protection::free_release(&self.client, chart).await?;
+        api::set_finalizer(&self.client, &Kind::of::<HelmChart>(), &chart.metadata, false).await
     }
 
     async fn set_status(
@@ -302,11 +382,20 @@ impl Controller {
         message: &str,
     ) -> anyhow::Result<()> {
         let mut status = json!(chart.status);
-        status["conditions"] = json!([{
-            "type": "Ready", "status": if reason == "Deployed" { "True" } else { "False" },
-            "reason": reason, "message": message, "observedGeneration": chart.metadata.generation,
-            "lastTransitionTime": apimachinery::time::format(self.ctx.clock.now()),
-        }]);
+        let condition = |kind: &str, is_true: bool| {
+            json!({
+                "type": kind, "status": if is_true { "True" } else { "False" },
+                "reason": reason, "message": message,
+                "observedGeneration": chart.metadata.generation,
+                "lastTransitionTime": apimachinery::time::format(self.ctx.clock.now()),
+            })
+        };
+
+        // The second is that of k3s.
+        status["conditions"] = json!([
+            condition("Ready", reason == "Deployed"),
+            condition("Failed", reason == "Failed"),
+        ]);
 
         let key = Key::from_meta(&chart.metadata);
         let patch =
@@ -330,9 +419,4 @@ pub async fn failed_charts(client: &Client) -> anyhow::Result<Vec<ComponentStatu
         Some(ComponentStatus::new("Helm charts", State::Degraded, detail))
     });
     Ok(rows.collect())
-}
-
-/// Returns the label selector for the release Secrets that Helm has written for this chart.
-fn own_revisions(chart: &HelmChart) -> String {
-    format!("owner=helm,{CHART_LABEL}={}", chart.metadata.uid.as_deref().unwrap_or_default())
 }

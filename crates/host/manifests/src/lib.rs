@@ -124,7 +124,7 @@ impl ManifestsController {
 
     /// Syncs once and returns the errors.
     #[tracing::instrument(name = "manifests", skip_all)]
-    async fn sync(&mut self, listing: &Listing, contents: directory::Contents) -> Vec<String> {
+    async fn sync(&mut self, listing: &Listing, mut contents: directory::Contents) -> Vec<String> {
         // Most hosts never use the directory. They need no ID and send no requests.
         let is_optional = self.dir == self.data_dir.dir().join(DEFAULT_DIRECTORY);
         let mut errors =
@@ -141,6 +141,8 @@ impl ManifestsController {
             }
             if contents.manifests.iter().any(|it| helm::api::has_kind_of(&it.object)) {
                 helm::api::install(&self.client).await?;
+                let objects = contents.manifests.iter_mut().map(|manifest| &mut manifest.object);
+                helm::protection::protect_manifests(&self.client, objects.collect()).await?;
             }
             self.syncer.sync(&host, contents).await
         };

@@ -6,15 +6,23 @@ use anyhow::anyhow;
 use apimachinery::meta;
 use client::client::Scope;
 use client::{Client, Key, Kind, Patch};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const API_OBJECTS: &str = include_str!("../../../../../deploy/manifests/helm.yaml");
 
 /// The label of those objects. CRDs without it belong to another controller.
 pub(super) const OWNER_LABEL: &str = "app.kubernetes.io/managed-by";
 pub(super) const OWNER: &str = "ironclad-helm";
+
+/// Keeps a `HelmChart`, and the latest revision of its release, until that is uninstalled.
+const FINALIZER: &str = "ironclad.io/helm-release";
+
+/// k3s leaves a chart alone if it has the first annotation, or if the second names another controller.
+const UNMANAGED_ANNOTATION: &str = "helmcharts.helm.cattle.io/unmanaged";
+const MANAGED_BY_ANNOTATION: &str = "helmcharts.cattle.io/managed-by";
 
 /// Both kinds keep their `spec` as JSON, so that a mistake in one object becomes its own error.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -25,6 +33,29 @@ pub(super) struct HelmChart {
     pub(super) status: ChartStatus,
 }
 client::custom_resource!(HelmChart, "helm.cattle.io", "v1", "helmcharts");
+
+impl HelmChart {
+    /// Returns its name, which is also that of its release.
+    pub(super) fn name(&self) -> &str {
+        self.metadata.name.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn uid(&self) -> &str {
+        self.metadata.uid.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the reason of its `Ready` condition.
+    pub(super) fn reason(&self) -> &str {
+        self.status.conditions.first().map_or("", |condition| &condition.reason)
+    }
+
+    /// Returns whether this controller is responsible for it.
+    pub(super) fn is_managed(&self) -> bool {
+        let annotation = |key: &str| self.metadata.annotations.as_ref()?.get(key);
+        annotation(UNMANAGED_ANNOTATION).is_none()
+            && annotation(MANAGED_BY_ANNOTATION).is_none_or(|name| name == "helm-controller")
+    }
+}
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -51,9 +82,46 @@ client::custom_resource!(
 pub(super) struct ChartStatus {
     /// Set before Helm first runs.
     pub(super) release_namespace: Option<String>,
+    /// Set with `release_namespace`.
+    pub(super) driver: Storage,
     /// A hash of everything that the last attempt used.
     pub(super) config_hash: String,
     pub(super) conditions: Vec<Condition>,
+}
+
+/// A kind of object that holds a release's revisions, or something that a chart names.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Storage {
+    #[default]
+    Secret,
+    ConfigMap,
+}
+
+impl Storage {
+    /// Returns the name for `HELM_DRIVER`, which kubectl understands too.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Secret => "secret",
+            Self::ConfigMap => "configmap",
+        }
+    }
+
+    pub(super) fn kind(self) -> Kind {
+        match self {
+            Self::Secret => Kind::of::<Secret>(),
+            Self::ConfigMap => Kind::of::<ConfigMap>(),
+        }
+    }
+}
+
+/// Whether Helm uses server-side apply. With `Auto`, it does if the last revision did.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum ServerSide {
+    True,
+    False,
+    Auto,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -69,6 +137,10 @@ pub(super) struct ChartSpec {
     pub(super) take_ownership: bool,
     pub(super) timeout: Option<String>,
     pub(super) failure_policy: Option<String>,
+    pub(super) server_side: Option<ServerSide>,
+    pub(super) force_conflicts: Option<bool>,
+    pub(super) driver: Storage,
+    pub(super) helm_version: Option<String>,
 
     pub(super) set: BTreeMap<String, Value>,
     pub(super) values: Option<Value>,
@@ -91,6 +163,22 @@ pub(super) struct ChartSpec {
     pub(super) other: BTreeMap<String, Value>,
 }
 
+impl ChartSpec {
+    /// Parses the `spec` of either kind. As in k3s, a field that is null or empty is not set.
+    pub(super) fn parse(spec: &Value) -> serde_json::Result<Self> {
+        let mut fields = spec.as_object().cloned().unwrap_or_default();
+        fields.retain(|_, value| !value.is_null() && *value != "");
+        serde_json::from_value(fields.into())
+    }
+
+    /// Returns the names of the Secrets that it refers to.
+    pub(super) fn secrets(&self) -> impl Iterator<Item = &str> {
+        let values = self.values_secrets.iter().filter(|secret| !secret.keys.is_empty());
+        let secrets = values.chain(&self.auth_secret).chain(&self.docker_registry_secret);
+        secrets.map(|secret| secret.name.as_str())
+    }
+}
+
 /// A Secret or ConfigMap in the chart's namespace.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
@@ -100,12 +188,45 @@ pub(super) struct Reference {
     pub(super) ignore_updates: bool,
 }
 
+/// Turns `NotFound` into `None`.
+pub(super) fn optional<T>(result: Result<T, client::Error>) -> Result<Option<T>, client::Error> {
+    match result {
+        Err(error) if error.is_not_found() => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+pub(super) fn has_finalizer(object: &ObjectMeta) -> bool {
+    object.finalizers.iter().flatten().any(|name| name == FINALIZER)
+}
+
+/// Adds or removes the controller's finalizer.
+pub(super) async fn set_finalizer(
+    client: &Client,
+    kind: &Kind,
+    object: &ObjectMeta,
+    is_set: bool,
+) -> anyhow::Result<()> {
+    if has_finalizer(object) == is_set {
+        return Ok(());
+    }
+
+    let mut finalizers = object.finalizers.clone().unwrap_or_default();
+    finalizers.retain(|name| name != FINALIZER);
+    finalizers.extend(is_set.then(|| FINALIZER.to_owned()));
+
+    let metadata = json!({"resourceVersion": object.resource_version, "finalizers": finalizers});
+    let patch = Patch::Merge(json!({"metadata": metadata}));
+    client.patch_raw(kind, &Key::from_meta(object), patch).await?;
+    Ok(())
+}
+
 /// Returns whether a manifest has one of these kinds.
 pub(crate) fn has_kind_of(object: &apimachinery::value::Value) -> bool {
     meta::type_meta(object).0 == "helm.cattle.io/v1"
 }
 
-/// Installs or upgrades the CRDs and their admission policy, unless another controller has them.
+/// Installs or upgrades the CRDs and their admission policies, unless another controller has them.
 pub(crate) async fn install(client: &Client) -> anyhow::Result<()> {
     let client = client.with_field_manager(OWNER);
     let foreign = Scope {
