@@ -12,6 +12,8 @@ use daemon::{ListenAddress, ServerUrls};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+pub(crate) const DEFAULT_CLUSTER_DOMAIN: &str = "cluster.local";
+
 const DRAIN_PERIOD_S_MAX: u32 = 3600;
 const PROPAGATION_S_MAX: u32 = 120;
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
@@ -59,6 +61,10 @@ pub struct Config {
     pub compression: bool,
     /// Let only the first namespace that uses a host name add paths to it.
     pub reserve_hosts: bool,
+    /// Namespaces whose routes may answer an `auth-url` of other namespaces that names their host.
+    pub auth_namespaces: Vec<String>,
+    /// DNS domain of the cluster, by which an `auth-url` or an ExternalName is known to name a Service.
+    pub cluster_domain: String,
     /// Also serve the Ingresses of the class `nginx`, in place of ingress-nginx.
     pub nginx_class: bool,
     /// `hosts` serves Gateways beside Ingresses. `load-balancer` gives each its own address, and is
@@ -164,6 +170,7 @@ pub(crate) struct RoutingSettings {
     pub(crate) proxy_protocol: bool,
     pub(crate) compression: bool,
     pub(crate) reserve_hosts: bool,
+    pub(crate) auth_namespaces: Vec<String>,
     pub(crate) nginx_class: bool,
     pub(crate) gateway_addresses: GatewayAddresses,
 }
@@ -183,6 +190,7 @@ impl Config {
             proxy_protocol: self.proxy_protocol,
             compression: self.compression,
             reserve_hosts: self.reserve_hosts,
+            auth_namespaces: self.auth_namespaces.clone(),
             nginx_class: self.nginx_class,
             gateway_addresses: self.gateway_addresses,
         }
@@ -266,6 +274,8 @@ impl Default for Config {
             proxy_protocol: false,
             compression: false,
             reserve_hosts: false,
+            auth_namespaces: Vec::new(),
+            cluster_domain: DEFAULT_CLUSTER_DOMAIN.to_owned(),
             nginx_class: false,
             gateway_addresses: GatewayAddresses::Hosts,
             acme: AcmeConfig::default(),

@@ -20,7 +20,7 @@ pub(crate) mod memo;
 pub(crate) mod nodes;
 pub(crate) mod secrets;
 
-use crate::config::{Role, RoutingSettings};
+use crate::config::{DEFAULT_CLUSTER_DOMAIN, Role, RoutingSettings};
 use crate::routing::htpasswd::Htpasswd;
 use crate::routing::route::{Backend, Endpoint};
 use crate::routing::tls::{
@@ -75,6 +75,7 @@ pub(crate) struct Sources<'a> {
     pub(crate) gateway_api: &'a Cache,
     pub(crate) role: Role,
     pub(crate) node_name: &'a str,
+    pub(crate) cluster_domain: &'a str,
     pub(crate) memos: &'a Memos,
     pub(crate) dependencies: &'a Dependencies,
 }
@@ -156,6 +157,11 @@ impl<'a> Inputs<'a> {
         self.sources.core.get_by_key(key)
     }
 
+    /// Returns the Service that a DNS name stands for, whether or not it exists.
+    pub(crate) fn service_key(&self, host: &str) -> Option<Key> {
+        service_key(host, self.sources.cluster_domain)
+    }
+
     /// Returns the EndpointSlices of a Service that has been looked up.
     pub(crate) fn slices(&self, service: &Key) -> Vec<Arc<EndpointSlice>> {
         self.sources.core.by_index(SERVICE_INDEX, &service.to_string())
@@ -213,12 +219,9 @@ impl<'a> Inputs<'a> {
     /// cluster IP, which the host's resolver cannot look up.
     fn external_host(&self, service: &ServiceSpec) -> Option<String> {
         let host = service.external_name.as_ref()?;
-        let cluster_ip = match host.split('.').collect::<Vec<_>>()[..] {
-            [name, namespace, "svc", ..] => self
-                .service(&Key::new(namespace, name))
-                .and_then(|it| it.spec.as_ref()?.cluster_ip.clone()),
-            _ => None,
-        };
+        let target = service_key(host, self.sources.cluster_domain);
+        let cluster_ip =
+            target.and_then(|key| self.service(&key)?.spec.as_ref()?.cluster_ip.clone());
         Some(cluster_ip.filter(|ip| ip != "None").unwrap_or_else(|| host.clone()))
     }
 
@@ -399,6 +402,20 @@ impl<'a> Inputs<'a> {
         });
         compiled.ok_or_else(|| RegexError::Invalid(written.to_owned()))
     }
+}
+
+/// Parses `NAME.NAMESPACE.svc`, with or without the cluster's domain. Any other name, including
+/// `NAME.NAMESPACE`, may be an outside server's, and a tenant could create that Service.
+pub(crate) fn service_key(host: &str, cluster_domain: &str) -> Option<Key> {
+    let mut labels = host.trim_end_matches('.').splitn(4, '.');
+    let name = labels.next()?;
+    let namespace = labels.next()?;
+
+    let is_service = labels.next() == Some("svc")
+        && labels
+            .next()
+            .is_none_or(|domain| [cluster_domain, DEFAULT_CLUSTER_DOMAIN].contains(&domain));
+    is_service.then(|| Key::new(namespace, name))
 }
 
 fn is_own_slice(slice: &EndpointSlice) -> bool {

@@ -5,6 +5,7 @@
 //! shorter one. Both APIs specify this order.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, Method};
@@ -61,6 +62,31 @@ pub(crate) struct RoutingTable {
     pub(crate) acme_hosts: BTreeSet<String>,
     /// The addresses of all nodes and pods.
     pub(crate) cluster_networks: Vec<IpNet>,
+    /// The other addresses whose traffic goes to Services or to this controller.
+    pub(crate) service_addresses: BTreeSet<IpAddr>,
+    /// The same on all hosts of the cluster, and on no other.
+    pub(crate) cluster_id: String,
+}
+
+impl RoutingTable {
+    /// Returns the namespace whose routes answer `request`, which is for an `auth-url` of the
+    /// namespace `asking`. Any tenant can claim a host name, so that alone is not enough.
+    pub(crate) fn auth_namespace(&self, request: RouteQuery<'_>, asking: &str) -> Option<&str> {
+        let port = self.ports.get(&SocketId::Https)?;
+        let trusted = &self.settings.auth_namespaces;
+
+        let candidates = [port.serving_namespace(request), port.owner_of(request.host)];
+        candidates.into_iter().flatten().find(|namespace| {
+            *namespace == asking || trusted.iter().any(|trusted| trusted == namespace)
+        })
+    }
+
+    /// Returns whether a tenant may be able to answer a connection to `address`.
+    pub(crate) fn is_cluster_address(&self, address: IpAddr) -> bool {
+        let address = address.to_canonical();
+        self.service_addresses.contains(&address)
+            || self.cluster_networks.iter().any(|cidr| cidr.contains(&address))
+    }
 }
 
 /// What a client sends first.
@@ -222,7 +248,7 @@ pub(crate) struct RouteQuery<'a> {
     pub(crate) query: &'a str,
     pub(crate) method: &'a Method,
     pub(crate) headers: &'a HeaderMap,
-    /// Skip the rules of all other namespaces.
+    /// Skip the Ingresses and routes of all other namespaces.
     pub(crate) only_namespace: Option<&'a str>,
 }
 
@@ -258,7 +284,7 @@ impl Port {
     }
 
     fn find_by_key(&self, request: RouteQuery<'_>, key: &str) -> Option<&Arc<Rule>> {
-        let mut only_namespace = request.only_namespace;
+        let mut only_namespace = None::<&str>;
         let mut only_own_routes = false;
         for (host, is_nested) in self.hosts.matches(request.host) {
             let applies = |RuleScope { origin, shadowed_by, .. }: &RuleScope| {
@@ -269,6 +295,9 @@ impl Port {
             let found = host.rules.iter().find(|rule| {
                 rule.path.matches(key)
                     && applies(&rule.scope)
+                    && request
+                        .only_namespace
+                        .is_none_or(|only| *rule.route.origin.namespace == *only)
                     && (!only_own_routes
                         || rule.route.origin.namespace == rule.scope.origin.namespace)
                     && rule.conditions.iter().all(|condition| condition.holds(request))
@@ -284,6 +313,18 @@ impl Port {
         }
 
         None
+    }
+
+    /// Returns the namespace of the Ingress or route that gets a request, unless its rule is for any
+    /// host.
+    fn serving_namespace(&self, request: RouteQuery<'_>) -> Option<&str> {
+        let found = self.find(request).ok()??;
+        let named = self
+            .hosts
+            .matches(request.host)
+            .filter(|(host, is_nested)| host.owner.is_some() && !is_nested);
+        let mut rules = named.flat_map(|(host, _)| &host.rules);
+        rules.any(|rule| Arc::ptr_eq(rule, found)).then_some(&*found.route.origin.namespace)
     }
 
     /// Iterates over the Ingress or route of each rule.

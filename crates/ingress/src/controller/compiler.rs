@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use client::{Cache, Key};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, IngressLoadBalancerIngress};
 use serde_json::json;
 
@@ -53,6 +53,7 @@ pub(crate) struct Compilation {
 pub(crate) struct Compiler {
     role: Role,
     node_name: String,
+    cluster_domain: String,
     settings: RoutingSettings,
     has_acme: bool,
     memos: Memos,
@@ -82,11 +83,20 @@ fn status_addresses(ingress: &Ingress) -> &[IngressLoadBalancerIngress] {
     status.and_then(|status| status.ingress.as_deref()).unwrap_or_default()
 }
 
+/// Iterates over the external and load balancer IPs of a Service.
+fn outside_addresses(service: &Service) -> impl Iterator<Item = IpAddr> {
+    let external = service.spec.iter().flat_map(|spec| spec.external_ips.iter().flatten());
+    let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    let assigned = status.into_iter().flat_map(|status| status.ingress.iter().flatten());
+    external.chain(assigned.flat_map(|entry| &entry.ip)).filter_map(|address| address.parse().ok())
+}
+
 impl Compiler {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             role: config.role,
             node_name: config.node_name.clone(),
+            cluster_domain: config.cluster_domain.clone(),
             settings: config.routing_settings(),
             has_acme: config.acme.email.is_some(),
             memos: Memos::default(),
@@ -126,6 +136,7 @@ impl Compiler {
             gateway_api: &view.gateway_api,
             role: self.role,
             node_name: &self.node_name,
+            cluster_domain: &self.cluster_domain,
             memos: &self.memos,
             dependencies: &view.dependencies,
         };
@@ -137,8 +148,8 @@ impl Compiler {
 
         let owned = owned_ingresses(&view.base, settings.nginx_class);
         ingresses::compile(&owned, &inputs, &mut output.builder);
+        let services = core.list::<Service>();
         if view.gateway_api.has_kind("Namespace") {
-            let services = core.list();
             let environment = gateway::Environment {
                 cache: &view.gateway_api,
                 inputs: &inputs,
@@ -151,6 +162,14 @@ impl Compiler {
 
         let has_workers = inputs.nodes.has_selected_workers();
         output.table.cluster_networks = inputs.nodes.cluster_networks();
+        output.table.service_addresses = services
+            .iter()
+            .flat_map(|service| outside_addresses(service))
+            .chain(addresses.iter().copied())
+            .collect();
+        let api_service = core.get::<Service>("default", "kubernetes");
+        output.table.cluster_id =
+            api_service.and_then(|service| service.metadata.uid.clone()).unwrap_or_default();
         let data = inputs.into_data();
         self.memos.finish_compilation();
         view.dependencies.finish_compilation();

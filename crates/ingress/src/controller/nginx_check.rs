@@ -85,13 +85,23 @@ async fn private_auth_server(ingress: &Ingress, table: &RoutingTable) -> Option<
     let authority = annotations.external_auth?.url.authority?;
     let host = authority.host();
     let is_service = !host.contains('.') || host.split('.').nth(2) == Some("svc");
-    if is_service || table.ports.get(&SocketId::Https)?.owner_of(host).is_some() {
+    let owner = table.ports.get(&SocketId::Https)?.owner_of(host);
+    if is_service || owner.is_some_and(|owner| Some(owner) == ingress.metadata.namespace.as_deref())
+    {
         return None;
     }
 
-    let mut addresses = tokio::net::lookup_host((host, 0)).await.into_iter().flatten();
-    (!addresses.any(|address| is_global(address.ip()))).then(|| Problem {
+    let cause = if owner.is_some() {
+        "is served by another namespace, so all requests would fail unless that is in ingress.auth_namespaces"
+    } else {
+        let mut addresses = tokio::net::lookup_host((host, 0)).await.into_iter().flatten();
+        if addresses.any(|address| is_global(address.ip())) {
+            return None;
+        }
+        "has no public address, so all requests would fail"
+    };
+    Some(Problem {
         reason: "AccessControlInvalid",
-        message: format!("{host} in auth-url has no public address, so all requests would fail. Name a Service as NAME.NAMESPACE.svc."),
+        message: format!("{host} in auth-url {cause}. Name a Service as NAME.NAMESPACE.svc."),
     })
 }

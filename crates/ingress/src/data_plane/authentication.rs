@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use http::header::{self, HeaderName, HeaderValue};
 use http::uri::PathAndQuery;
-use http::{Response, StatusCode};
+use http::{HeaderMap, Response, StatusCode};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -20,13 +20,17 @@ use super::request_body::RequestBody;
 use crate::routing::filter::{AuthServer, ExternalAuth, Filter, HeaderEdit};
 use crate::routing::htpasswd::Htpasswd;
 use crate::routing::route::Backend;
-use crate::routing::{RouteQuery, Rule, SocketId, path};
+use crate::routing::{RouteQuery, RoutingTable, Rule, SocketId, path};
 
 /// Maximum number of password hashes that are computed at a time.
 const PASSWORD_CHECKS_MAX: usize = 2;
 
 /// Maximum number of one namespace's requests that wait for that.
 const WAITING_CHECKS_MAX: usize = 64;
+
+/// Marks a request to an outside authentication server with the cluster's ID. A load balancer or NAT
+/// may lead it back here, where any tenant could answer it.
+const OUTSIDE_REQUEST_HEADER: &str = "x-ironclad-auth-from";
 
 const UNAUTHORIZED: Reply = Reply::new(StatusCode::UNAUTHORIZED, "authentication is required");
 
@@ -37,7 +41,10 @@ enum AuthError {
     InvalidTarget,
     #[error("no rule of the host's namespace serves it without access control and rewrites")]
     NoRoute,
-    #[error("its name has no public address. Name a Service instead")]
+    #[error(
+        "its name has no public address outside the cluster. Name a Service instead, or add the \
+         namespace that serves it to ingress.auth_namespaces"
+    )]
     NotPublic,
     #[error(transparent)]
     Backend(#[from] super::pool::BackendError),
@@ -73,6 +80,12 @@ impl PasswordChecks {
 }
 
 impl Exchange<'_> {
+    /// Returns whether this is the cluster's own request to an outside authentication server.
+    pub(super) fn is_returned_auth_request(&self, table: &RoutingTable) -> bool {
+        let mut senders = self.head.headers.get_all(OUTSIDE_REQUEST_HEADER).iter();
+        senders.any(|sender| sender.as_bytes() == table.cluster_id.as_bytes())
+    }
+
     /// Specified by RFC 7617.
     pub(super) async fn check_password(
         &mut self,
@@ -170,17 +183,28 @@ impl Exchange<'_> {
     ) -> Result<Response<PooledBody>, AuthError> {
         let target: PathAndQuery =
             self.render(&auth.target, rule).try_into().map_err(|_| AuthError::InvalidTarget)?;
-        let (backend, host) = match &auth.server {
-            AuthServer::Service(backend, host) => (backend.clone(), host.clone()),
-            AuthServer::SameHost => {
-                let backend =
-                    self.own_backend(self.host, &rule.route.origin.namespace, &target, auth, rule);
-                (backend.ok_or(AuthError::NoRoute)?, self.origin.authority.clone())
-            }
-            AuthServer::Named(backend) => self.named_backend(backend, &target, auth, rule).await?,
+        let table = self.connection.worker.plane.table.load_full();
+        let query = RouteQuery {
+            host: self.host,
+            path: target.path(),
+            query: target.query().unwrap_or_default(),
+            method: &auth.method,
+            headers: &self.head.headers,
+            only_namespace: Some(&rule.route.origin.namespace),
         };
 
         let mut headers = self.backend_headers(None);
+        let (backend, host) = match &auth.server {
+            AuthServer::Service(backend, host) => (backend.clone(), host.clone()),
+            AuthServer::SameHost => {
+                let backend = self.own_backend(&table, query, rule).ok_or(AuthError::NoRoute)?;
+                (backend, self.origin.authority.clone())
+            }
+            AuthServer::Named(named) => {
+                self.named_backend(&table, named, query, rule, &mut headers).await?
+            }
+        };
+
         headers.insert(header::HOST, host);
         for name in [header::CONTENT_LENGTH, header::EXPECT] {
             headers.remove(name);
@@ -213,70 +237,55 @@ impl Exchange<'_> {
         }
     }
 
-    /// Resolves a host name through the routing table, or else to addresses on the internet. A tenant
-    /// thus reaches nothing that any client could not.
+    /// Resolves a host name through the routes of a trusted namespace, or else to addresses on the
+    /// internet. A tenant thus reaches nothing that any client could not, and answers for no other.
     async fn named_backend(
         &self,
+        table: &RoutingTable,
         named: &Backend,
-        target: &PathAndQuery,
-        auth: &ExternalAuth,
+        query: RouteQuery<'_>,
         rule: &Rule,
+        headers: &mut HeaderMap,
     ) -> Result<(Backend, HeaderValue), AuthError> {
-        let worker = &self.connection.worker;
         let (host, port) = named.external.as_ref().ok_or(AuthError::NotPublic)?;
         let is_default_port = [80, 443].contains(port);
         let authority = if is_default_port { host.clone() } else { format!("{host}:{port}") };
         let authority = authority.parse().map_err(|_| AuthError::NotPublic)?;
 
-        let owner = worker
-            .plane
-            .table
-            .load()
-            .ports
-            .get(&SocketId::Https)
-            .and_then(|it| it.owner_of(host).map(str::to_owned));
-        if let Some(owner) = owner.filter(|_| is_default_port) {
-            return Ok((
-                self.own_backend(host, &owner, target, auth, rule).ok_or(AuthError::NoRoute)?,
-                authority,
-            ));
+        let query = RouteQuery { host, only_namespace: None, ..query };
+        if is_default_port
+            && let Some(namespace) = table.auth_namespace(query, &rule.route.origin.namespace)
+        {
+            let query = RouteQuery { only_namespace: Some(namespace), ..query };
+            let backend = self.own_backend(table, query, rule).ok_or(AuthError::NoRoute)?;
+            return Ok((backend, authority));
         }
 
-        let endpoints = worker.pool.endpoints(named).await?;
-        let table = worker.plane.table.load();
-        let is_internal = |ip: IpAddr| table.cluster_networks.iter().any(|cidr| cidr.contains(&ip));
-        let public = endpoints
-            .iter()
-            .filter(|it| is_global(it.address.ip()) && !is_internal(it.address.ip()));
+        let resolved = self.connection.worker.pool.endpoints(named).await?;
+        let is_outside = |ip: IpAddr| is_global(ip) && !table.is_cluster_address(ip);
+        let outside = resolved.iter().filter(|endpoint| is_outside(endpoint.address.ip()));
         let backend =
-            Backend { endpoints: public.copied().collect(), external: None, ..named.clone() };
+            Backend { endpoints: outside.copied().collect(), external: None, ..named.clone() };
         if backend.endpoints.is_empty() {
-            Err(AuthError::NotPublic)
-        } else {
-            Ok((backend, authority))
+            return Err(AuthError::NotPublic);
         }
+
+        let cluster = table.cluster_id.parse().map_err(|_| AuthError::NotPublic)?;
+        headers.insert(OUTSIDE_REQUEST_HEADER, cluster);
+        Ok((backend, authority))
     }
 
-    /// Returns the backend that `namespace` serves a URL with, unless its filters would matter.
+    /// Returns the backend that the table has for `query`, unless its filters would matter.
     fn own_backend(
         &self,
-        host: &str,
-        namespace: &str,
-        target: &PathAndQuery,
-        auth: &ExternalAuth,
+        table: &RoutingTable,
+        query: RouteQuery<'_>,
         asking: &Rule,
     ) -> Option<Backend> {
-        let path = path::normalize(target.path()).ok().filter(|path| path == target.path())?;
-        let query = RouteQuery {
-            host,
-            path: &path,
-            query: target.query().unwrap_or_default(),
-            method: &auth.method,
-            headers: &self.head.headers,
-            only_namespace: Some(namespace),
-        };
+        if path::normalize(query.path).ok()? != query.path {
+            return None;
+        }
 
-        let table = self.connection.worker.plane.table.load();
         let rule = table.ports.get(&SocketId::Https)?.find(query).ok()??;
         let chosen = rule.route.choose_backend()?;
         let is_passed_on = |filter: &Filter| match filter {

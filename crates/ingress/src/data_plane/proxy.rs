@@ -197,6 +197,11 @@ impl Exchange<'_> {
             return Err(response);
         }
 
+        if self.is_returned_auth_request(table) {
+            let text = "the auth-url leads back to this cluster";
+            return Err(Reply::new(StatusCode::LOOP_DETECTED, text));
+        }
+
         if self.target.as_str().len() > TARGET_BYTES_MAX {
             return Err(Reply::new(
                 StatusCode::URI_TOO_LONG,

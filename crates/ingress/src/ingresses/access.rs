@@ -90,15 +90,12 @@ fn auth_server(
         url.is_https.then(|| inputs.backend_tls(settings).ok_or(AccessError::Tls)).transpose()
     };
 
-    // `NAME.NAMESPACE` is left out. A tenant could create that Service, and pose as `example.com`.
-    let key = match host.split('.').collect::<Vec<_>>()[..] {
-        [name] => Key::new(namespace, name),
-        [name, namespace, "svc", ..] => Key::new(namespace, name),
-        _ => {
-            let external = Some((host.to_owned(), port));
-            let tls = tls(Some(String::new()))?;
-            return Ok(AuthServer::Named(Backend { external, tls, ..Backend::default() }));
-        }
+    let key =
+        if host.contains('.') { inputs.service_key(host) } else { Some(Key::new(namespace, host)) };
+    let Some(key) = key else {
+        let external = Some((host.to_owned(), port));
+        let tls = tls(Some(String::new()))?;
+        return Ok(AuthServer::Named(Backend { external, tls, ..Backend::default() }));
     };
 
     let annotations = inputs.service(&key).and_then(|service| service.metadata.annotations.clone());

@@ -87,8 +87,8 @@ pub(crate) enum AuthServer {
     Service(Backend, HeaderValue),
     /// The route that serves the target on the request's own host.
     SameHost,
-    /// A host name that this controller serves, or else a server on the internet. The backend has
-    /// the name and the port.
+    /// A host name that a trusted namespace serves, or else a server on the internet. The backend
+    /// has the name and the port.
     Named(Backend),
 }
 

@@ -124,6 +124,59 @@ fn auth_url_reaches_neither_the_host_nor_the_protected_backend() {
     }
 }
 
+/// Makes `namespace` answer every request for `host` with 200. An empty `host` stands for any.
+fn put_open_site(api: &FakeApi, namespace: &str, host: &str, path: &str) {
+    let labels = json!({"kubernetes.io/service-name": "sso"});
+    let annotations = json!({"ironclad.io/auth-for-namespaces": "*"});
+    let metadata = json!({"namespace": namespace, "name": "sso", "labels": labels, "annotations": annotations});
+    api.put("", "services", json!({"metadata": metadata, "spec": {"ports": [{"port": 80}]}}));
+    let slice = json!({"metadata": metadata, "ports": [{"port": start_backend()}], "endpoints": [{"addresses": ["127.0.0.1"]}]});
+    api.put("discovery.k8s.io", "endpointslices", slice);
+
+    let backend = json!({"service": {"name": "sso", "port": {"number": 80}}});
+    let rule = json!({"host": host, "http": {"paths": [{"pathType": "Prefix", "path": path, "backend": backend}]}});
+    api.put(
+        "networking.k8s.io",
+        "ingresses",
+        json!({"metadata": metadata, "spec": {"rules": [rule]}}),
+    );
+}
+
+#[test]
+fn auth_url_is_answered_only_by_its_own_or_a_trusted_namespace() {
+    // The name `sso.localhost` has no public address.
+    for (host, sites, status) in [
+        ("sso.localhost", &[("ns", "sso.localhost", "/")][..], 200),
+        ("sso.localhost", &[("trusted", "sso.localhost", "/")], 200),
+        ("sso.localhost", &[("tenant", "sso.localhost", "/")], 500),
+        ("sso.localhost", &[("tenant", "sso.localhost", "/other"), ("ns", "", "/")], 500),
+        ("sso.tenant.svc.localhost", &[("tenant", "own.example", "/")], 500),
+    ] {
+        let api = cluster(&[start_backend()], &[("auth-url", &format!("http://{host}/check"))]);
+        for (namespace, host, path) in sites {
+            put_open_site(&api, namespace, host, path);
+        }
+
+        let auth_namespaces = vec!["trusted".to_owned()];
+        let config = ingress::Config { auth_namespaces, ..ingress::Config::default() };
+        with_config(&api, config, move |http, _| assert_response(&get(http, "/", ""), status, &[]));
+    }
+}
+
+#[test]
+fn auth_request_that_returns_to_the_cluster_reaches_no_route() {
+    let api = cluster(&[start_backend()], &[]);
+    api.put("", "services", json!({"metadata": {"namespace": "default", "name": "kubernetes"}}));
+    let service = api.get("", "services", "default", "kubernetes").unwrap();
+    let marker =
+        format!("x-ironclad-auth-from: {}\n", service["metadata"]["uid"].as_str().unwrap());
+
+    with_controller(&api, move |http, _| {
+        assert_response(&get(http, "/", &marker), 508, &[]);
+        assert_response(&get(http, "/", "x-ironclad-auth-from: another-cluster\n"), 200, &[]);
+    });
+}
+
 #[test]
 fn affinity_cookie_keeps_a_client_on_its_pod() {
     let api =

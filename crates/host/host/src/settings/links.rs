@@ -30,7 +30,7 @@ const LINKS: [Link; 10] = [
     },
     Link {
         cluster_key: "cluster_domain",
-        daemon_keys: &["dns.domain", "node-agent.cluster_domain"],
+        daemon_keys: &["dns.domain", "ingress.cluster_domain", "node-agent.cluster_domain"],
     },
     Link {
         cluster_key: "load_balancer_pools",
