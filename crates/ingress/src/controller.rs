@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::Node;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+mod claim_records;
 pub(crate) mod compiler;
 mod default_class;
 mod events;
@@ -22,6 +23,8 @@ mod metrics;
 pub(crate) mod nginx_check;
 mod port_claim;
 mod shared_state;
+#[cfg(test)]
+mod tests;
 mod writer;
 
 use crate::acme::{self, AcmeStatus};

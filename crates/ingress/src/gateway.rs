@@ -5,7 +5,7 @@
 //!
 //! Specified by <https://gateway-api.sigs.k8s.io/reference/spec/>, version 1.6.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -30,6 +30,7 @@ use crate::ingresses::annotations::requests_acme;
 use crate::ingresses::class::CLASS;
 use crate::inputs::Inputs;
 use crate::routing::builder::TableBuilder;
+use crate::routing::ownership::{Claim, Holders};
 use crate::routing::{Origin, PortProtocol, RuleScope, SocketId, TlsHost, TlsMode, hostname};
 use crate::writes::{Change, Write};
 use backend_tls::BackendPolicies;
@@ -190,7 +191,8 @@ pub(crate) fn compile(environment: &Environment<'_>, table: &mut TableBuilder) -
     let mut writes = Vec::new();
     let mut allocation = Allocation::default();
     for gateway in &mut gateways.all {
-        writes.extend(gateway.assign_sockets(environment, &mut allocation));
+        gateway.reject_conflicts(&mut table.holders);
+        writes.extend(gateway.assign_sockets(environment, &mut allocation, &mut table.holders));
         gateway.open_listeners(table, allocation.acme_socket.take());
     }
     let obsolete = environment.services.iter().filter(|it| {
@@ -333,24 +335,57 @@ impl<'a> ManagedGateway<'a> {
         table: &mut TableBuilder,
     ) {
         let requests_acme = requests_acme(metadata.annotations.as_ref());
-        let earlier = self.listeners.len();
         for spec in specs {
             let mut listener = Listener::new(spec, origin, requests_acme, references, table);
             listener.validate_clients(&self.object.spec.tls.frontend, &self.origin, references);
             table.claim(&spec.hostname, origin);
             self.listeners.push(listener);
         }
+    }
 
-        // An earlier object wins a conflict. Among the remaining listeners of one object, none does.
-        let own = earlier..self.listeners.len();
-        for rivals in [0..earlier, own.clone()] {
-            let rivals = Vec::from_iter(rivals.filter(|it| self.listeners[*it].accepted.is_ok()));
-            for position in own.clone() {
-                let mut others = rivals.iter().filter(|other| **other != position);
-                let conflict = others.find_map(|other| {
-                    self.listeners[position].conflict_with(&self.listeners[*other])
-                });
-                conflict.into_iter().for_each(|conflict| self.listeners[position].reject(conflict));
+    /// Rejects the listeners that conflict with others. The Gateway's own come first, then those
+    /// that are already served, and then those of the older ListenerSet.
+    fn reject_conflicts(&mut self, holders: &mut Holders) {
+        let claim = |Listener { spec, .. }: &Listener<'_>| {
+            Claim::listener(&self.origin, &spec.protocol, spec.port, &spec.hostname)
+        };
+        let is_in_set = |listener: &Listener<'_>| !Arc::ptr_eq(&listener.origin, &self.origin);
+
+        let mut order = Vec::new();
+        for (position, listener) in self.listeners.iter().enumerate() {
+            let is_new = is_in_set(listener)
+                && !holders.has_held(&claim(listener), &listener.origin.namespace);
+            order.push((is_new, position, Arc::as_ptr(&listener.origin)));
+        }
+        order.sort_unstable();
+
+        // An earlier group wins a conflict. Among the remaining listeners of one group, none does.
+        let mut earlier = Vec::new();
+        for group in order.chunk_by(|(a_new, _, a), (b_new, _, b)| (a_new, a) == (b_new, b)) {
+            let own = Vec::from_iter(group.iter().map(|(_, position, _)| *position));
+            for rivals in [&earlier, &own] {
+                let rivals = Vec::from_iter(
+                    rivals
+                        .iter()
+                        .copied()
+                        .filter(|it: &usize| self.listeners[*it].accepted.is_ok()),
+                );
+                for &position in &own {
+                    let mut others = rivals.iter().filter(|other| **other != position);
+                    let conflict = others.find_map(|other| {
+                        self.listeners[position].conflict_with(&self.listeners[*other])
+                    });
+                    conflict
+                        .into_iter()
+                        .for_each(|conflict| self.listeners[position].reject(conflict));
+                }
+            }
+            earlier.extend(own);
+        }
+
+        for listener in &self.listeners {
+            if is_in_set(listener) && listener.accepted.is_ok() {
+                holders.request(&claim(listener), &listener.origin);
             }
         }
     }
@@ -369,6 +404,7 @@ impl<'a> ManagedGateway<'a> {
         &mut self,
         environment: &Environment<'_>,
         allocation: &mut Allocation<'a>,
+        holders: &mut Holders,
     ) -> Vec<Write> {
         if self.accepted.is_err() {
             return Vec::new();
@@ -384,6 +420,14 @@ impl<'a> ManagedGateway<'a> {
         let is_on_hosts = !has_own_address || asks_for_hosts;
 
         let service = GatewayService::find(self.object, inputs);
+        // Node ports that are far apart can lead to the same socket.
+        let free_socket = |port| {
+            service.socket(port).filter(|socket| {
+                !allocation.sockets.contains(socket)
+                    && !holders.was_foreign(&Claim::socket(*socket), &self.key.namespace)
+            })
+        };
+
         let mut ports = BTreeSet::new();
         for listener in self.listeners.iter_mut().filter(|listener| listener.accepted.is_ok()) {
             let spec: &'a ListenerSpec = listener.spec;
@@ -406,7 +450,7 @@ impl<'a> ManagedGateway<'a> {
                 None => {
                     let port = GatewayPort { number: spec.port, is_udp: listener.protocol == Some(Protocol::Udp) };
                     ports.insert(port);
-                    listener.socket = service.socket(port).filter(|socket| !allocation.sockets.contains(socket));
+                    listener.socket = free_socket(port);
                 }
             }
         }
@@ -414,10 +458,15 @@ impl<'a> ManagedGateway<'a> {
         if self.listeners.iter().any(|listener| listener.uses_acme && listener.accepted.is_ok()) {
             allocation.acme_socket = match is_on_hosts {
                 true => Some(SocketId::Http),
-                false => ports.insert(ACME_PORT).then(|| service.socket(ACME_PORT)).flatten(),
+                false => ports.insert(ACME_PORT).then(|| free_socket(ACME_PORT)).flatten(),
             };
         }
-        allocation.sockets.extend(ports.iter().filter_map(|port| service.socket(*port)));
+
+        let ports = BTreeMap::from_iter(ports.into_iter().map(|port| (port, free_socket(port))));
+        for &socket in ports.values().flatten() {
+            allocation.sockets.insert(socket);
+            holders.request(&Claim::socket(socket), &self.origin);
+        }
 
         let assigned = match is_on_hosts {
             true if asks_for_hosts => Ok(requested.iter().map(IpAddr::to_string).collect()),

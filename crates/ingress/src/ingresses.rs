@@ -95,8 +95,8 @@ struct Compiler<'a> {
     host_policies: HashMap<(&'a str, &'a str), HostPolicy>,
     /// By namespace and path. An entry is removed when its main Ingress is found.
     canaries: BTreeMap<(&'a str, PathKey<'a>), CanaryPath<'a>>,
-    /// The oldest Ingress with each host and path. If hosts are reserved, there is one for each
-    /// namespace, because the table rejects all but the owner's.
+    /// The oldest Ingress of each namespace with a host and path. The table settles conflicts
+    /// between namespaces.
     path_owners: BTreeMap<(&'a str, PathKey<'a>), &'a Arc<Origin>>,
 }
 
@@ -411,10 +411,7 @@ impl<'a> Compiler<'a> {
         scope: &Arc<RuleScope>,
         main: Arc<Route>,
     ) {
-        let namespace = &*owner.namespace;
-        let first = self.path_owners.get(&(self.path_scope(owner), key));
-        let is_served = first.is_some_and(|first| *first.namespace == *namespace);
-        let canary = is_served.then(|| self.canaries.remove(&(namespace, key))).flatten();
+        let canary = self.canaries.remove(&(&*owner.namespace, key));
         let Some(CanaryPath { ingress, canary, backend }) =
             canary.filter(|it| it.ingress.route.is_some())
         else {
@@ -481,17 +478,10 @@ impl<'a> Compiler<'a> {
         self.add_rule(&other, PathMatch::Fallback, Vec::new(), &Arc::new(scope), Arc::new(route));
     }
 
-    fn path_scope<'o>(&self, origin: &'o Origin) -> &'o str {
-        if self.inputs.settings.reserve_hosts { &origin.namespace } else { "" }
-    }
-
-    /// Reports a path that an older Ingress has. The message does not name it, because it may be
-    /// another tenant's.
+    /// Reports a path that an older Ingress of the same namespace has.
     fn claim_path(&mut self, key: PathKey<'a>, origin: &'a Arc<Origin>, entry: &HTTPIngressPath) {
-        if !Arc::ptr_eq(
-            self.path_owners.entry((self.path_scope(origin), key)).or_insert(origin),
-            origin,
-        ) {
+        if !Arc::ptr_eq(self.path_owners.entry((&*origin.namespace, key)).or_insert(origin), origin)
+        {
             let message =
                 format!("An older Ingress already serves {}{}.", key.host, written_path(entry));
             self.table.problems.add(origin, "PathConflict", message);
@@ -633,8 +623,10 @@ impl<'a> Compiler<'a> {
             }
         }
         if !hosts.is_empty() || ingress.spec.tls.iter().any(|entries| !entries.is_empty()) {
-            let port = self.table.open_port(SocketId::Https, PortProtocol::Tls, 443, origin);
-            port.default_certificate = port.default_certificate.take().or(implicit);
+            self.table.open_port(SocketId::Https, PortProtocol::Tls, 443, origin);
+        }
+        if let Some(certificate) = implicit {
+            self.table.add_default_certificate(origin, certificate);
         }
 
         // `ssl-passthrough` uses the backend of the host's first path.

@@ -4,6 +4,7 @@
 //! backends. An exact host beats a wildcard, an exact path beats a prefix, and a longer path beats a
 //! shorter one. Both APIs specify this order.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -133,7 +134,7 @@ pub(crate) struct Origin {
     pub(crate) namespace: Arc<str>,
     /// `namespace/name`.
     pub(crate) key: Arc<str>,
-    /// The creation time, in Unix seconds. The older object wins a conflict.
+    /// The creation time, in Unix seconds. Within a namespace, the older object wins a conflict.
     pub(crate) created: i64,
     /// Whether it leaves its host names to other namespaces.
     pub(crate) shares_hosts: bool,
@@ -228,6 +229,16 @@ pub(crate) struct TlsHost {
     pub(crate) certificates: Vec<Arc<Certificate>>,
     pub(crate) client_auth: Option<Arc<ClientAuth>>,
     pub(crate) mode: TlsMode,
+}
+
+impl TlsHost {
+    /// Returns the object that gets the connections.
+    fn claimant(&self) -> &Origin {
+        match &self.mode {
+            TlsMode::Https => &self.origin,
+            TlsMode::Terminate(route) | TlsMode::Passthrough(route) => &route.origin,
+        }
+    }
 }
 
 pub(crate) enum TlsMode {
@@ -432,9 +443,19 @@ impl PathMatch {
     }
 }
 
+/// How a rule relates to the namespace that holds its path. The best sorts first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Standing {
+    Holder,
+    /// Its route is attached to the same Gateway as the holder's. The Gateway API then lets the rule
+    /// with more conditions win.
+    SameGateway,
+    Foreign,
+}
+
 impl Rule {
     /// Returns a key by which the best match sorts first.
-    fn rank(&self) -> impl Ord + use<> {
+    fn rank(&self, standing: Standing) -> impl Ord + use<> {
         let length = match &self.path {
             PathMatch::Exact(path) | PathMatch::Prefix(path) | PathMatch::TextPrefix(path) => {
                 Some(path.trim_end_matches('/').len())
@@ -445,17 +466,19 @@ impl Rule {
             PathMatch::Fallback => None,
         };
 
+        let path = (matches!(self.path, PathMatch::Exact(_)), length);
+
         // The conditions of a canary must not take a path from an older Ingress.
-        let ranked = self.conditions.iter().filter(|_| !self.route.origin.is_ingress());
-        let count = |is_of_kind: fn(&&Condition) -> bool| ranked.clone().filter(is_of_kind).count();
-        let specificity = (
-            matches!(self.path, PathMatch::Exact(_)),
-            length,
+        let ranked = if self.route.origin.is_ingress() { &[][..] } else { &self.conditions[..] };
+        let count = |is_of_kind: fn(&&Condition) -> bool| ranked.iter().filter(is_of_kind).count();
+        let conditions = (
             count(|it| matches!(it, Condition::Method(_))),
             count(|it| matches!(it, Condition::Header(..))),
             count(|it| matches!(it, Condition::Query(..))),
         );
-        (std::cmp::Reverse(specificity), self.route.origin.created)
+
+        let is_foreign = standing == Standing::Foreign;
+        (Reverse(path), is_foreign, Reverse(conditions), standing, self.route.origin.created)
     }
 }
 

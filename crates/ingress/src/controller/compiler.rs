@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, IngressLoadBalancerIngress};
 use serde_json::json;
 
+use super::claim_records;
 use super::shared_state::{self, SharedState};
 use crate::acme::{self, AcmeStatus};
 use crate::config::{Config, Role, RoutingSettings};
@@ -20,7 +21,7 @@ use crate::inputs::memo::Memos;
 use crate::inputs::secrets::DataRef;
 use crate::inputs::{Inputs, Sources};
 use crate::routing::builder::{Problems, TableBuilder};
-use crate::routing::ownership::HostOwners;
+use crate::routing::ownership::{Claim, Holders, Records};
 use crate::routing::{Origin, RoutingTable};
 use crate::writes::{Change, Write};
 use crate::{gateway, ingresses};
@@ -57,7 +58,8 @@ pub(crate) struct Compiler {
     settings: RoutingSettings,
     has_acme: bool,
     memos: Memos,
-    owners: HostOwners,
+    /// What each namespace held in the last compilation.
+    held: Records,
     /// The UIDs of the Ingresses whose status is ours. Another controller may report the same
     /// addresses.
     published: HashSet<String>,
@@ -73,7 +75,6 @@ pub(super) fn owned_ingresses(base: &Cache, nginx_class: bool) -> Vec<Arc<Ingres
     let mut owned = base.list::<Ingress>();
     owned.retain(|ingress| RequestedController::of(ingress, &classes).is_served(nginx_class));
 
-    // A newer Ingress must not take over existing hosts and paths.
     owned.sort_by_key(|ingress| ingress.metadata.creation_timestamp.as_ref().map(|time| time.0));
     owned
 }
@@ -100,7 +101,7 @@ impl Compiler {
             settings: config.routing_settings(),
             has_acme: config.acme.email.is_some(),
             memos: Memos::default(),
-            owners: HostOwners::default(),
+            held: Records::new(),
             published: HashSet::new(),
             written_state: None,
             next_contested_write: 0,
@@ -130,6 +131,14 @@ impl Compiler {
             (Role::Worker, Some(recorded)) => recorded.settings.clone(),
             (Role::Worker, None) => return output,
         };
+
+        let SharedState { mut host_owners, acme_thumbprint, .. } =
+            recorded.clone().unwrap_or_default();
+        let mut records = claim_records::read(core);
+        for (host, namespace) in &host_owners {
+            records.entry(namespace.as_str().into()).or_default().insert(Claim::host(host));
+        }
+        output.builder.holders = Holders::new(records, std::mem::take(&mut self.held));
 
         let sources = Sources {
             core,
@@ -177,11 +186,10 @@ impl Compiler {
         if view.base.get::<CustomResourceDefinition>("", CERT_MANAGER_CRD).is_some() {
             output.builder.certificates.values_mut().for_each(|usage| usage.acme_hosts.clear());
         }
-        let SharedState { host_owners, acme_thumbprint, .. } = recorded.clone().unwrap_or_default();
-        self.owners = output.builder.host_owners(&host_owners, &self.owners);
         output.table.settings = settings.clone();
         output.table.acme_thumbprint.clone_from(&acme_thumbprint);
-        output.builder.finish(&self.owners, &mut output.table);
+        let owners = output.builder.finish(&mut output.table);
+        self.held = std::mem::take(&mut output.builder.holders).into_records();
 
         if self.role == Role::Worker {
             output.missing_copies =
@@ -190,12 +198,14 @@ impl Compiler {
         }
 
         self.request_certificates(core, acme, &mut output);
+        host_owners.retain(|host, namespace| owners.get(host) == Some(namespace.as_str()));
         let desired = SharedState {
             settings,
-            host_owners: self.owners.contested.clone(),
+            host_owners,
             acme_thumbprint: acme.thumbprint.clone().or(acme_thumbprint),
         };
         output.writes.extend(shared_state::copy_writes(core, data.iter().filter(|_| has_workers)));
+        output.writes.extend(claim_records::writes(core, &self.held));
         output.writes.extend(self.status_writes(&view.base, &addresses));
         if recorded.as_ref().is_some_and(|it| it.settings != self.settings) {
             self.hold_back(&mut output.writes, now);

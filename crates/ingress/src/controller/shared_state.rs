@@ -1,7 +1,8 @@
 //! The Secrets through which the control plane passes data to all hosts that serve traffic.
 //!
 //! A selected worker may read only Secrets of one type in `kube-system`. One has the
-//! [`SharedState`]. The others are copies of what routes name, without any other keys.
+//! [`SharedState`], and some have the `claim_records`. The others are copies of what routes name,
+//! without any other keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +28,7 @@ const SOURCE_ANNOTATION: &str = "ironclad.io/copy-of";
 #[serde(default)]
 pub(super) struct SharedState {
     pub(super) settings: RoutingSettings,
-    /// The namespace of each host name that several use.
+    /// The namespace of each host name that several used under 0.2.0, which had no other record.
     pub(super) host_owners: BTreeMap<String, String>,
     pub(super) acme_thumbprint: Option<String>,
 }
@@ -77,7 +78,7 @@ pub(super) fn copy_writes<'a>(
 }
 
 /// The API server rejects this for a Secret of another type, which therefore stays as it is.
-fn apply(name: &str, data: &BTreeMap<String, ByteString>, source: &str) -> Write {
+pub(super) fn apply(name: &str, data: &BTreeMap<String, ByteString>, source: &str) -> Write {
     let body = json!({
         "apiVersion": "v1", "kind": "Secret", "type": SECRET_COPY_TYPE, "data": data,
         "metadata": {"namespace": NAMESPACE, "name": name, "annotations": {SOURCE_ANNOTATION: source}},

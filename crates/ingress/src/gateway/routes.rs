@@ -191,15 +191,7 @@ fn program(
         }
 
         match protocol {
-            Protocol::Tcp | Protocol::Udp => {
-                let port = table.open_port(
-                    socket,
-                    protocol.on_port(),
-                    listener.spec.port,
-                    &listener.origin,
-                );
-                port.stream.get_or_insert_with(|| first.route.clone());
-            }
+            Protocol::Tcp | Protocol::Udp => table.add_stream(socket, first.route.clone()),
             Protocol::TlsPassthrough => table.add_tls_host(
                 socket,
                 tls_host(hostname, TlsMode::Passthrough(first.route.clone())),

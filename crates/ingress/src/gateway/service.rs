@@ -4,7 +4,7 @@
 //! derived from its node port, and so is unique in the cluster. The data plane knows the Gateway by
 //! that port, and never binds one that a tenant has chosen.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -51,6 +51,9 @@ impl GatewayPort {
         port.port == i32::from(self.number) && port.protocol.as_deref() == Some(self.protocol())
     }
 }
+
+/// The ports of a Gateway's Service, each with its socket on the nodes once it has one.
+pub(super) type Ports = BTreeMap<GatewayPort, Option<SocketId>>;
 
 pub(super) struct GatewayService<'a> {
     gateway: &'a Gateway,
@@ -136,7 +139,7 @@ impl<'a> GatewayService<'a> {
     /// Returns the writes that make the Service forward `ports`, at `address` if there is one.
     pub(super) fn writes(
         &self,
-        ports: &BTreeSet<GatewayPort>,
+        ports: &Ports,
         address: Option<IpAddr>,
         inputs: &Inputs<'_>,
     ) -> Vec<Write> {
@@ -168,7 +171,7 @@ impl<'a> GatewayService<'a> {
             .collect()
     }
 
-    fn desired_service(&self, ports: &BTreeSet<GatewayPort>, address: Option<IpAddr>) -> Value {
+    fn desired_service(&self, ports: &Ports, address: Option<IpAddr>) -> Value {
         let infrastructure = &self.gateway.spec.infrastructure;
         let mut labels = infrastructure.labels.clone();
         labels.insert(MANAGED_BY_LABEL.to_owned(), MANAGER.to_owned());
@@ -177,7 +180,7 @@ impl<'a> GatewayService<'a> {
 
         // The policy `Local` keeps the client's address.
         let ports = ports
-            .iter()
+            .keys()
             .map(|it| json!({"name": it.name(), "port": it.number, "protocol": it.protocol()}));
         let mut spec = json!({
             "type": "LoadBalancer", "externalTrafficPolicy": "Local",
@@ -195,7 +198,7 @@ impl<'a> GatewayService<'a> {
         &self,
         service: &Service,
         family: &str,
-        ports: &BTreeSet<GatewayPort>,
+        ports: &Ports,
         inputs: &Inputs<'_>,
     ) -> Value {
         let nodes = inputs.nodes.by_name.iter().filter(|(_, node)| node.is_ingress);
@@ -203,7 +206,7 @@ impl<'a> GatewayService<'a> {
             let address = node.internal_ips.iter().find(|ip| ip.is_ipv4() == (family == "IPv4"))?;
             Some(json!({"addresses": [address], "nodeName": name, "conditions": {"ready": node.is_ready}}))
         });
-        let ports = ports.iter().filter_map(|&port| {
+        let ports = ports.iter().filter(|(_, socket)| socket.is_some()).filter_map(|(&port, _)| {
             Some(json!({"name": port.name(), "port": self.node_port(port)?, "protocol": port.protocol()}))
         });
 

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use client::Key;
 
 use super::hostname::parent_wildcard;
-use super::ownership::{Claims, HostOwners};
+use super::ownership::{Claim, Holders, HostOwners, HostUsers};
+use super::route::Route;
 use super::tls::Certificate;
 use super::{
-    Origin, PathMatch, Port, PortProtocol, RoutingTable, Rule, SocketId, TlsHost, TlsMode,
-    VirtualHost,
+    Origin, PathMatch, Port, PortProtocol, RoutingTable, Rule, SocketId, Standing, TlsHost,
+    TlsMode, VirtualHost,
 };
 
 /// The rules of one namespace, counted once per host name and port. One HTTPRoute can have millions.
@@ -91,16 +92,19 @@ pub(crate) struct TableBuilder {
     /// The objects that depend on each socket.
     pub(crate) socket_users: BTreeMap<SocketId, Vec<Arc<Origin>>>,
     pub(crate) certificates: BTreeMap<Key, CertificateUse>,
+    pub(crate) holders: Holders,
     ports: BTreeMap<SocketId, Port>,
     rules: Vec<PendingRule>,
     rule_counts: HashMap<Arc<str>, usize>,
     pattern_counts: HashMap<(Arc<str>, SocketId, String), usize>,
     tls_hosts: Vec<(SocketId, TlsHost)>,
-    claims: Claims,
+    streams: Vec<(SocketId, Arc<Route>)>,
+    default_certificates: Vec<(Arc<Origin>, Arc<Certificate>)>,
+    host_users: HostUsers,
 }
 
 impl TableBuilder {
-    /// Returns the port of a socket, and records that `user` depends on it. The first caller decides
+    /// Opens the port of a socket, and records that `user` depends on it. The first caller decides
     /// its protocol and number.
     pub(crate) fn open_port(
         &mut self,
@@ -108,9 +112,9 @@ impl TableBuilder {
         protocol: PortProtocol,
         number: u16,
         user: &Arc<Origin>,
-    ) -> &mut Port {
+    ) {
         self.socket_users.entry(socket).or_default().push(user.clone());
-        self.ports.entry(socket).or_insert_with(|| Port::new(protocol, number))
+        self.ports.entry(socket).or_insert_with(|| Port::new(protocol, number));
     }
 
     /// Opens the host's HTTP and HTTPS ports, which are claimed and bound together.
@@ -127,9 +131,9 @@ impl TableBuilder {
             return;
         }
 
-        let claims = self.claims.entry(hostname.to_owned()).or_default();
-        if !claims.last().is_some_and(|last| Arc::ptr_eq(last, origin)) {
-            claims.push(origin.clone());
+        let users = self.host_users.entry(hostname.to_owned()).or_default();
+        if !users.last().is_some_and(|last| Arc::ptr_eq(last, origin)) {
+            users.push(origin.clone());
         }
     }
 
@@ -175,6 +179,22 @@ impl TableBuilder {
         self.tls_hosts.push((socket, host));
     }
 
+    /// Offers a route for all connections of an open port.
+    pub(crate) fn add_stream(&mut self, socket: SocketId, route: Arc<Route>) {
+        self.holders.request(&Claim::stream(socket), &route.origin);
+        self.streams.push((socket, route));
+    }
+
+    /// Offers a certificate for the unknown server names on the hosts' HTTPS port.
+    pub(crate) fn add_default_certificate(
+        &mut self,
+        origin: &Arc<Origin>,
+        certificate: Arc<Certificate>,
+    ) {
+        self.holders.request(&Claim::default_certificate(), origin);
+        self.default_certificates.push((origin.clone(), certificate));
+    }
+
     /// Records that `origin` names a TLS Secret, and returns the record.
     pub(crate) fn use_certificate(
         &mut self,
@@ -190,18 +210,12 @@ impl TableBuilder {
         usage
     }
 
-    pub(crate) fn host_owners(
-        &self,
-        recorded: &BTreeMap<String, String>,
-        previous: &HostOwners,
-    ) -> HostOwners {
-        HostOwners::new(&self.claims, recorded, previous)
-    }
-
-    /// Moves the ports into `table`, and leaves the problems and the certificates.
-    pub(crate) fn finish(&mut self, owners: &HostOwners, table: &mut RoutingTable) {
-        self.place_rules(owners, table.settings.reserve_hosts);
-        self.place_tls_hosts(owners, table.settings.reserve_hosts);
+    /// Moves the ports into `table`, and leaves the problems, the certificates and the holders.
+    pub(crate) fn finish(&mut self, table: &mut RoutingTable) -> HostOwners {
+        let owners = HostOwners::new(&self.host_users, &mut self.holders);
+        self.place_rules(&owners, table.settings.reserve_hosts);
+        self.place_tls_hosts(&owners, table.settings.reserve_hosts);
+        self.place_port_defaults();
         table.ports = std::mem::take(&mut self.ports);
 
         for (secret, usage) in &mut self.certificates {
@@ -218,9 +232,11 @@ impl TableBuilder {
             }
             table.acme_hosts.extend(usage.acme_hosts.iter().cloned());
         }
+        owners
     }
 
     fn place_rules(&mut self, owners: &HostOwners, reserves_hosts: bool) {
+        let mut admitted = Vec::new();
         for PendingRule { socket, hostname, rule } in std::mem::take(&mut self.rules) {
             let is_reserved = reserves_hosts && socket.is_shared();
 
@@ -241,35 +257,95 @@ impl TableBuilder {
                 VirtualHost { rules: Vec::new(), owner, is_reserved, is_for_ingress }
             });
             let confined = rule.path.confined().filter(|_| !host.is_owned_by(&rule.scope.origin));
-            host.rules.push(confined.map_or_else(
-                || rule.clone(),
-                |path| Arc::new(Rule { path, ..Rule::clone(&rule) }),
-            ));
+            let rule = confined
+                .map_or_else(|| rule.clone(), |path| Arc::new(Rule { path, ..Rule::clone(&rule) }));
+
+            let claim = Claim::path(socket, &hostname, &rule.path);
+            self.holders.request_on_host(&claim, &rule.route.origin, host.owner.as_deref());
+            admitted.push((claim, PendingRule { socket, hostname, rule }));
         }
 
-        for host in self.ports.values_mut().flat_map(|port| port.hosts.values_mut()) {
-            host.rules.sort_by_cached_key(|rule| rule.rank());
+        self.rank_rules(&admitted);
+    }
+
+    /// Gives each host its rules, best match first, and reports the paths that others hold.
+    fn rank_rules(&mut self, admitted: &[(Claim, PendingRule)]) {
+        let mut holders_scopes = HashSet::new();
+        for (claim, PendingRule { rule, .. }) in admitted {
+            if self.holders.holds(claim, &rule.route.origin) {
+                holders_scopes.insert((claim, Arc::as_ptr(&rule.scope.origin)));
+            }
+        }
+
+        let mut ranked = Vec::with_capacity(admitted.len());
+        for (claim, pending) in admitted {
+            let Rule { path, scope, route, .. } = &*pending.rule;
+            let standing = if self.holders.holds(claim, &route.origin) {
+                Standing::Holder
+            } else if holders_scopes.contains(&(claim, Arc::as_ptr(&scope.origin))) {
+                Standing::SameGateway
+            } else {
+                Standing::Foreign
+            };
+            ranked.push((pending, standing));
+
+            if standing == Standing::Foreign
+                && let PathMatch::Exact(path)
+                | PathMatch::Prefix(path)
+                | PathMatch::TextPrefix(path) = path
+            {
+                let path = if path.is_empty() { "/" } else { path };
+                let message =
+                    format!("Another namespace already serves {}{path}.", pending.hostname);
+                self.problems.add(&route.origin, "PathConflict", message);
+            }
+        }
+
+        ranked.sort_by_cached_key(|(pending, standing)| pending.rule.rank(*standing));
+        for (PendingRule { socket, hostname, rule }, _) in ranked {
+            if let Some(port) = self.ports.get_mut(socket) {
+                port.hosts
+                    .get_or_insert_with(hostname, VirtualHost::default)
+                    .rules
+                    .push(rule.clone());
+            }
+        }
+    }
+
+    /// Gives each port the first stream and default certificate that their holders have offered.
+    fn place_port_defaults(&mut self) {
+        for (socket, route) in std::mem::take(&mut self.streams) {
+            if self.holders.holds(&Claim::stream(socket), &route.origin)
+                && let Some(port) = self.ports.get_mut(&socket)
+            {
+                port.stream.get_or_insert(route);
+            }
+        }
+
+        let claim = Claim::default_certificate();
+        let mut offered = std::mem::take(&mut self.default_certificates).into_iter();
+        let chosen = offered.find(|(origin, _)| self.holders.holds(&claim, origin));
+        if let Some(port) = self.ports.get_mut(&SocketId::Https) {
+            port.default_certificate = chosen.map(|(_, certificate)| certificate);
         }
     }
 
     fn is_owned_through_ingress(&self, hostname: &str, owners: &HostOwners) -> bool {
         let names = [Some(hostname.to_owned()), parent_wildcard(hostname)];
-        let mut claims = names.iter().flatten().filter_map(|name| self.claims.get(name)).flatten();
-        claims.any(|origin| origin.is_ingress() && !owners.is_foreign(hostname, &origin.namespace))
+        let mut users =
+            names.iter().flatten().filter_map(|name| self.host_users.get(name)).flatten();
+        users.any(|origin| origin.is_ingress() && !owners.is_foreign(hostname, &origin.namespace))
     }
 
     fn place_tls_hosts(&mut self, owners: &HostOwners, reserves_hosts: bool) {
-        let mut hosts = std::mem::take(&mut self.tls_hosts);
+        let hosts = std::mem::take(&mut self.tls_hosts);
         let declared: HashSet<(String, Arc<str>)> = hosts
             .iter()
             .filter(|(socket, _)| socket.is_shared())
             .map(|(_, host)| (host.hostname.clone(), host.origin.namespace.clone()))
             .collect();
 
-        // An Ingress's entry whose Secret is missing gives way to another of its namespace.
-        hosts.sort_by_key(|(_, host)| {
-            matches!(host.mode, TlsMode::Https) && host.certificates.is_empty()
-        });
+        let mut admitted = Vec::new();
         for (socket, host) in hosts {
             let TlsHost { hostname, origin, mode, .. } = &host;
             if socket.is_shared() && owners.is_foreign(hostname, &origin.namespace) {
@@ -289,9 +365,21 @@ impl TableBuilder {
                 }
             }
 
+            let claim = Claim::server_name(socket, hostname);
+            self.holders.request_on_host(&claim, host.claimant(), owners.get(hostname));
+            admitted.push((socket, host, claim));
+        }
+
+        // An Ingress's entry whose Secret is missing gives way to another of its namespace.
+        admitted.sort_by_cached_key(|(_, host, claim)| {
+            let lacks_certificate =
+                matches!(host.mode, TlsMode::Https) && host.certificates.is_empty();
+            (lacks_certificate, !self.holders.holds(claim, host.claimant()))
+        });
+        for (socket, host, _) in admitted {
             if let Some(port) = self.ports.get_mut(&socket) {
-                let entries = port.tls_hosts.get_or_insert_with(hostname, Vec::new);
-                if entries.iter().all(|it| it.origin.namespace != origin.namespace) {
+                let entries = port.tls_hosts.get_or_insert_with(&host.hostname, Vec::new);
+                if entries.iter().all(|it| it.origin.namespace != host.origin.namespace) {
                     entries.push(Arc::new(host));
                 }
             }

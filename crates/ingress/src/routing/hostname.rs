@@ -28,10 +28,6 @@ impl<T> HostMap<T> {
         self.0.values()
     }
 
-    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.0.values_mut()
-    }
-
     /// Returns the values whose pattern covers `host`, most specific first. The flag is set if a
     /// wildcard stands for more than one label.
     pub(crate) fn matches(&self, host: &str) -> impl Iterator<Item = (&T, bool)> {

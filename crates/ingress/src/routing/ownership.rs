@@ -1,21 +1,176 @@
-//! Decides which namespace owns each host name. Only the owner gets a certificate for it, and its
-//! certificate wins over others.
+//! Decides which namespace holds each host name, path and port that several can ask for.
 //!
-//! The namespace that used a name first keeps it. Creation times alone cannot tell, because anyone
-//! can add the name to an old object. So the previous owner stays, and the control plane records
-//! the owners of contested names for the next process.
+//! The namespace that used one first keeps it for as long as it does. Creation times cannot tell,
+//! because anyone can edit an old object. So the control plane records what each namespace holds,
+//! and every host follows these [`Records`]. See ADR 35.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::Origin;
-use super::hostname::parent_wildcard;
+use serde::{Deserialize, Serialize};
 
-/// Maximum number of recorded owners. They must fit into one Secret.
-const CONTESTED_MAX: usize = 2000;
+use super::hostname::parent_wildcard;
+use super::{Origin, PathMatch, SocketId};
+
+/// Something that one namespace holds. Its text is stored, and so must not change.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Claim(String);
+
+impl Claim {
+    /// A host name or wildcard. Only its owner gets a certificate for it.
+    pub(crate) fn host(hostname: &str) -> Self {
+        Self(format!("host {hostname}"))
+    }
+
+    /// The requests that `path` matches.
+    pub(super) fn path(socket: SocketId, hostname: &str, path: &PathMatch) -> Self {
+        let start = |prefix: &str| format!("prefix {}", prefix.trim_end_matches('/'));
+        let path = match path {
+            PathMatch::Exact(path) => format!("exact {path}"),
+            PathMatch::Prefix(prefix) | PathMatch::TextPrefix(prefix) => start(prefix),
+            // A confined pattern competes with the plain prefix.
+            PathMatch::LoosePrefix { prefix, length } | PathMatch::Regex { prefix, length, .. }
+                if *length == prefix.trim_end_matches('/').len() =>
+            {
+                start(&prefix.to_ascii_lowercase())
+            }
+            PathMatch::LoosePrefix { prefix, .. } => format!("pattern {prefix}"),
+            PathMatch::Regex { regex, .. } => format!("pattern {}", regex.as_str()),
+            PathMatch::Fallback => "default".to_owned(),
+        };
+        Self(format!("path {} {hostname} {path}", socket_name(socket)))
+    }
+
+    /// The TLS connections with this server name.
+    pub(super) fn server_name(socket: SocketId, hostname: &str) -> Self {
+        Self(format!("name {} {hostname}", socket_name(socket)))
+    }
+
+    /// The certificate for unknown server names.
+    pub(super) fn default_certificate() -> Self {
+        Self("default-certificate".to_owned())
+    }
+
+    /// The connections of a TCP or UDP listener.
+    pub(super) fn stream(socket: SocketId) -> Self {
+        Self(format!("connections {}", socket_name(socket)))
+    }
+
+    /// A listener that a ListenerSet adds to `gateway`.
+    pub(crate) fn listener(gateway: &Origin, protocol: &str, port: u16, hostname: &str) -> Self {
+        Self(format!("listener {} {protocol}/{port} {hostname}", gateway.key))
+    }
+
+    /// The nodes' port behind a Gateway's Service.
+    pub(crate) fn socket(socket: SocketId) -> Self {
+        Self(format!("gateway-port {}", socket_name(socket)))
+    }
+}
+
+fn socket_name(socket: SocketId) -> String {
+    match socket {
+        SocketId::Http | SocketId::Https => "web".to_owned(),
+        SocketId::Tcp(port) => format!("tcp/{port}"),
+        SocketId::Udp(port) => format!("udp/{port}"),
+    }
+}
+
+/// What each namespace holds.
+pub(crate) type Records = BTreeMap<Arc<str>, BTreeSet<Claim>>;
+
+/// What shows that a namespace has had a claim. The best evidence sorts first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Tenure {
+    Recorded,
+    /// It won in the previous compilation, and the record may be on its way.
+    Remembered,
+    None,
+}
+
+/// The lowest wins a claim. Age decides only among claims that appeared at the same time.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Precedence {
+    tenure: Tenure,
+    is_on_foreign_host: bool,
+    created: i64,
+}
+
+/// Awards the claims of one compilation.
+#[derive(Debug, Default)]
+pub(crate) struct Holders {
+    recorded: Records,
+    remembered: Records,
+    current: HashMap<Claim, (Precedence, Arc<str>)>,
+}
+
+impl Holders {
+    /// `remembered` is the result of [`Self::into_records`] in the previous compilation.
+    pub(crate) fn new(recorded: Records, remembered: Records) -> Self {
+        Self { recorded, remembered, current: HashMap::new() }
+    }
+
+    fn tenure(&self, claim: &Claim, namespace: &str) -> Tenure {
+        let is_in =
+            |records: &Records| records.get(namespace).is_some_and(|held| held.contains(claim));
+        if is_in(&self.recorded) {
+            Tenure::Recorded
+        } else if is_in(&self.remembered) {
+            Tenure::Remembered
+        } else {
+            Tenure::None
+        }
+    }
+
+    /// Returns whether `namespace` had `claim` before this compilation.
+    pub(crate) fn has_held(&self, claim: &Claim, namespace: &str) -> bool {
+        self.tenure(claim, namespace) != Tenure::None
+    }
+
+    /// Returns whether only other namespaces had `claim` before this compilation.
+    pub(crate) fn was_foreign(&self, claim: &Claim, namespace: &str) -> bool {
+        let mut all = self.recorded.values().chain(self.remembered.values());
+        !self.has_held(claim, namespace) && all.any(|held| held.contains(claim))
+    }
+
+    /// Asks for `claim` on behalf of `origin`.
+    pub(crate) fn request(&mut self, claim: &Claim, origin: &Origin) {
+        self.request_on_host(claim, origin, None);
+    }
+
+    /// Like [`Self::request`], for a claim on a host name that `host_owner` has.
+    pub(super) fn request_on_host(
+        &mut self,
+        claim: &Claim,
+        origin: &Origin,
+        host_owner: Option<&str>,
+    ) {
+        let precedence = Precedence {
+            tenure: self.tenure(claim, &origin.namespace),
+            is_on_foreign_host: host_owner.is_some_and(|owner| *owner != *origin.namespace),
+            created: origin.created,
+        };
+        if self.current.get(claim).is_none_or(|(best, _)| precedence < *best) {
+            self.current.insert(claim.clone(), (precedence, origin.namespace.clone()));
+        }
+    }
+
+    /// Returns whether the namespace of `origin` has won `claim`, once all have asked for it.
+    pub(super) fn holds(&self, claim: &Claim, origin: &Origin) -> bool {
+        self.current.get(claim).is_some_and(|(_, holder)| *holder == origin.namespace)
+    }
+
+    pub(crate) fn into_records(self) -> Records {
+        let mut records = Records::new();
+        for (claim, (_, namespace)) in self.current {
+            records.entry(namespace).or_default().insert(claim);
+        }
+        records
+    }
+}
 
 /// The objects that use each host name or wildcard.
-pub(crate) type Claims = BTreeMap<String, Vec<Arc<Origin>>>;
+pub(crate) type HostUsers = BTreeMap<String, Vec<Arc<Origin>>>;
 
 /// The namespace of each host name or wildcard.
 #[derive(Debug, Default)]
@@ -23,39 +178,28 @@ pub(crate) struct HostOwners {
     all: HashMap<String, Arc<str>>,
     /// The owners of the names below each wildcard. Two are enough to tell that one is foreign.
     below_wildcard: HashMap<String, Vec<Arc<str>>>,
-    /// The owners of the names that several namespaces use.
-    pub(crate) contested: BTreeMap<String, String>,
 }
 
 impl HostOwners {
-    /// `recorded` is an earlier result's `contested`, possibly from another host.
-    pub(crate) fn new(
-        claims: &Claims,
-        recorded: &BTreeMap<String, String>,
-        previous: &Self,
-    ) -> Self {
+    pub(super) fn new(users: &HostUsers, holders: &mut Holders) -> Self {
         let mut owners = Self::default();
-        for (host, own_claims) in claims {
+        for (host, own_users) in users {
             // A wildcard serves the name too.
             let wildcard = parent_wildcard(host).unwrap_or_default();
-            let candidates = own_claims.iter().chain(claims.get(&wildcard).into_iter().flatten());
+            let candidates = own_users.iter().chain(users.get(&wildcard).into_iter().flatten());
 
-            let incumbents = [
-                recorded.get(host).map(String::as_str),
-                previous.get(host),
-                previous.get(&wildcard),
-            ];
-            let incumbent = incumbents.into_iter().flatten().find_map(|namespace| {
-                candidates.clone().find(|origin| *origin.namespace == *namespace)
+            let claims = [Claim::host(host), Claim::host(&wildcard)];
+            let first = candidates.min_by_key(|origin| {
+                let tenures =
+                    claims.each_ref().map(|claim| holders.tenure(claim, &origin.namespace));
+                (tenures, origin.created, origin.key.clone())
             });
-            let oldest = || candidates.clone().min_by_key(|origin| (origin.created, &origin.key));
-            let Some(Origin { namespace, .. }) = incumbent.or_else(oldest).map(Arc::as_ref) else {
-                continue;
-            };
+            let Some(first) = first else { continue };
+            let namespace = &first.namespace;
 
-            let is_contested = candidates.clone().any(|origin| origin.namespace != *namespace);
-            if is_contested && owners.contested.len() < CONTESTED_MAX {
-                owners.contested.insert(host.clone(), namespace.to_string());
+            // Others must not be able to fill the record of a wildcard's owner with their names.
+            if own_users.iter().any(|origin| origin.namespace == *namespace) {
+                holders.request(&claims[0], first);
             }
             owners.all.insert(host.clone(), namespace.clone());
 

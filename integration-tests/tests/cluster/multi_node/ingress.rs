@@ -77,7 +77,8 @@ pub(super) async fn worker_serves_while_it_is_selected() -> anyhow::Result<()> {
         ensure!(read(copies).is_err(), "the worker can read the copies");
         let scope = Scope { fields: "type=ironclad.io/ingress".to_owned(), ..Scope::default() };
         let (stored, _) = watcher.client.list::<Secret>(&scope).await?;
-        ensure!(stored.len() <= 1, "there are copies");
+        let mut keys = stored.iter().flat_map(|secret| secret.data.iter().flatten());
+        ensure!(keys.all(|(key, _)| key != "auth"), "there are copies");
         Ok(())
     };
     let select = async |value: Value| {
@@ -98,7 +99,7 @@ pub(super) async fn worker_serves_while_it_is_selected() -> anyhow::Result<()> {
             items.iter().filter_map(|it| it["data"].as_object()).flat_map(|it| it.keys()),
         );
         keys.sort();
-        ensure!(keys == ["auth", "state.json"], "{list}");
+        ensure!(keys == ["auth", "claims.json", "state.json"], "{list}");
         for path in
             ["/api/v1/namespaces/kube-system/secrets", "/api/v1/namespaces/default/secrets/users"]
         {

@@ -1,0 +1,323 @@
+//! Tests of what lasts from one compilation, and from one process, to the next.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use client::client::Object;
+use client::informer::service_key_index;
+use client::{Cache, InformerSpec, Key};
+use http::{HeaderMap, Method};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use serde_json::{Value, json};
+use well_known::ingress_nodes::{CONTROL_PLANE_LABEL, SECRET_COPY_TYPE};
+
+use super::compiler::{ClusterView, Compiler};
+use crate::acme::AcmeStatus;
+use crate::config::Config;
+use crate::gateway::resources::{
+    CustomResourceDefinition, GROUP, Gateway, GatewayClass, HTTPRoute, ListenerSet, TCPRoute,
+    TLSRoute,
+};
+use crate::inputs::SERVICE_INDEX;
+use crate::routing::{RouteQuery, RoutingTable, SocketId, TlsMode};
+use crate::writes::Change;
+
+const HOST: &str = "app.victim.test";
+
+/// The socket behind the first port of a Gateway's Service.
+const SOCKET: SocketId = SocketId::Tcp(20_001);
+
+/// The objects of a cluster, by kind and key.
+#[derive(Default)]
+struct Api(BTreeMap<(String, Key), Value>);
+
+impl Api {
+    /// Creates two control-plane nodes, and the GatewayClass.
+    fn new() -> Self {
+        let mut api = Self::default();
+        api.put(
+            "GatewayClass",
+            "",
+            "ironclad",
+            json!({"spec": {"controllerName": "ironclad.io/gateway"}}),
+        );
+        for (name, address) in [("n1", "192.0.2.1"), ("n2", "192.0.2.2")] {
+            let status = json!({
+                "addresses": [{"type": "InternalIP", "address": address}],
+                "conditions": [{"type": "Ready", "status": "True"}],
+            });
+            api.put(
+                "Node",
+                "",
+                name,
+                json!({"metadata": {"labels": {CONTROL_PLANE_LABEL: ""}}, "status": status}),
+            );
+        }
+        api
+    }
+
+    /// Creates or replaces an object. Those of the namespace `tenant` are the oldest.
+    fn put(&mut self, kind: &str, namespace: &str, name: &str, mut object: Value) {
+        let year = if namespace == "tenant" { 2020 } else { 2026 };
+        let metadata = &mut object["metadata"];
+        metadata["name"] = name.into();
+        metadata["uid"] = format!("{namespace}-{name}").into();
+        metadata["creationTimestamp"] = format!("{year}-01-01T00:00:00Z").into();
+        if !namespace.is_empty() {
+            metadata["namespace"] = namespace.into();
+        }
+        self.0.insert((kind.to_owned(), Key::new(namespace, name)), object);
+    }
+
+    fn put_spec(&mut self, kind: &str, namespace: &str, spec: Value) {
+        self.put(kind, namespace, "web", json!({"spec": spec}));
+    }
+
+    /// Creates a Gateway with one listener for all namespaces, and its Service with `node_port`.
+    fn put_gateway(&mut self, namespace: &str, protocol: &str, port: u16, node_port: u16) {
+        let all = json!({"namespaces": {"from": "All"}});
+        let listener = json!({"name": "l", "protocol": protocol, "port": port, "tls": {"mode": "Passthrough"}, "allowedRoutes": all});
+        let spec = json!({"gatewayClassName": "ironclad", "listeners": [listener], "allowedListeners": all});
+        self.put_spec("Gateway", namespace, spec);
+
+        let owner = json!({"apiVersion": "v1", "kind": "Gateway", "name": "web", "uid": format!("{namespace}-web")});
+        let spec = json!({"ipFamilies": ["IPv4"], "ports": [{"port": port, "protocol": "TCP", "nodePort": node_port}]});
+        self.put(
+            "Service",
+            namespace,
+            "gateway-web",
+            json!({"metadata": {"ownerReferences": [owner]}, "spec": spec}),
+        );
+    }
+
+    fn add<T: Object>(&self, cache: Cache, spec: InformerSpec<T>) -> Cache {
+        let objects = self.0.iter().filter(|((kind, _), _)| kind == T::KIND);
+        cache.with_objects(
+            spec,
+            objects.map(|(_, object)| client::json::from_value(object.clone()).unwrap()).collect(),
+        )
+    }
+
+    /// Compiles the objects, and makes the writes to Secrets and EndpointSlices.
+    fn compile(&mut self, compiler: &mut Compiler) -> RoutingTable {
+        macro_rules! cache {
+            ($($kind:ty),*) => {{
+                let cache = Cache::fake();
+                $(let cache = self.add::<$kind>(cache, InformerSpec::all());)*
+                cache
+            }};
+        }
+        let slices = InformerSpec::all().index(SERVICE_INDEX, service_key_index);
+        let view = ClusterView {
+            base: cache!(Ingress, IngressClass, CustomResourceDefinition),
+            core: Some(self.add::<EndpointSlice>(cache!(Service, Secret, Node), slices)),
+            gateway_api: cache!(
+                GatewayClass,
+                Gateway,
+                ListenerSet,
+                HTTPRoute,
+                TLSRoute,
+                TCPRoute,
+                Namespace,
+                ConfigMap
+            ),
+            dependencies: Arc::default(),
+        };
+
+        let output = compiler.compile(&view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);
+        for write in output.writes {
+            let kind = match &*write.kind.resource {
+                "secrets" => "Secret",
+                "endpointslices" => "EndpointSlice",
+                _ => continue,
+            };
+            match write.change {
+                Change::Apply { body, .. } => {
+                    self.put(kind, &write.key.namespace, &write.key.name, body)
+                }
+                Change::Delete { .. } => drop(self.0.remove(&(kind.to_owned(), write.key))),
+                other => panic!("{other:?}"),
+            }
+        }
+        output.table
+    }
+
+    /// Compiles in a new process, which knows only what is in the API.
+    fn restart(&mut self) -> RoutingTable {
+        self.compile(&mut compiler("n1"))
+    }
+
+    fn slice(&self, namespace: &str) -> &Value {
+        &self.0[&("EndpointSlice".to_owned(), Key::new(namespace, "gateway-web-ipv4"))]
+    }
+}
+
+fn compiler(node: &str) -> Compiler {
+    Compiler::new(&Config { node_name: node.to_owned(), ..Config::default() })
+}
+
+fn backend() -> Value {
+    json!({"service": {"name": "web", "port": {"number": 80}}})
+}
+
+fn ingress(host: &str, path: &str) -> Value {
+    json!({"rules": [{"host": host, "http": {"paths": [{"pathType": "Prefix", "path": path, "backend": backend()}]}}]})
+}
+
+fn parent(kind: &str, namespace: &str) -> Value {
+    json!({"group": GROUP, "kind": kind, "namespace": namespace, "name": "web"})
+}
+
+fn route(parent: Value, host: &str, method: Option<&str>) -> Value {
+    let matches = json!([{"path": {"type": "PathPrefix", "value": "/"}, "method": method}]);
+    json!({"parentRefs": [parent], "hostnames": [host], "rules": [{"matches": matches}]})
+}
+
+/// Returns the namespace that gets `GET /app` for [`HOST`].
+fn serving(table: &RoutingTable) -> String {
+    let headers = HeaderMap::new();
+    let query = RouteQuery {
+        host: HOST,
+        path: "/app",
+        query: "",
+        method: &Method::GET,
+        headers: &headers,
+        only_namespace: None,
+    };
+    table.ports[&SocketId::Http].find(query).unwrap().unwrap().route.origin.namespace.to_string()
+}
+
+#[test]
+fn path_stays_with_its_holder_across_restarts() {
+    let default_backend = json!({"defaultBackend": backend()});
+    for (before, contested) in [
+        (ingress("blog.tenant.test", "/"), ingress(HOST, "/")),
+        // The tenant owns the host name, but not this path.
+        (ingress(HOST, "/blog"), ingress(HOST, "/app")),
+        (ingress("", "/blog"), ingress("", "/app")),
+        (ingress("blog.tenant.test", "/"), ingress("*.victim.test", "/")),
+        (ingress("blog.tenant.test", "/"), default_backend),
+    ] {
+        let mut api = Api::new();
+        api.put_spec("Ingress", "tenant", before);
+        api.restart();
+        api.put_spec("Ingress", "victim", contested.clone());
+        api.restart();
+
+        api.put_spec("Ingress", "tenant", contested.clone());
+        for _ in 0..2 {
+            assert_eq!(serving(&api.restart()), "victim", "{contested}");
+        }
+
+        // The holder gives it up, and then cannot take it back.
+        api.0.remove(&("Ingress".to_owned(), Key::new("victim", "web")));
+        api.restart();
+        assert!(api.0.keys().all(|(_, key)| key.name != "ironclad-routes-victim"));
+        api.put_spec("Ingress", "victim", contested.clone());
+        assert_eq!(serving(&api.restart()), "tenant", "{contested}");
+    }
+}
+
+#[test]
+fn host_name_and_its_certificate_stay_with_their_owner_across_restarts() {
+    for name in [HOST, "*.victim.test"] {
+        let site = |host: &str| {
+            let spec = json!({"tls": [{"hosts": [host], "secretName": "tls"}]});
+            json!({"metadata": {"annotations": {"kubernetes.io/tls-acme": "true"}}, "spec": spec})
+        };
+        let mut api = Api::new();
+        api.put("Ingress", "victim", "web", site(HOST));
+        api.restart();
+
+        api.put("Ingress", "tenant", "web", site(name));
+        let table = api.restart();
+        let first = table.ports[&SocketId::Https].tls_hosts(HOST).next().unwrap();
+        assert_eq!(&*first.origin.namespace, "victim", "{name}");
+        assert_eq!(Vec::from_iter(&table.acme_hosts), [HOST], "{name}");
+    }
+}
+
+#[test]
+fn host_owner_that_0_2_0_recorded_keeps_its_paths() {
+    let mut api = Api::new();
+    let state = ByteString(json!({"host_owners": {HOST: "victim"}}).to_string().into_bytes());
+    api.put(
+        "Secret",
+        "kube-system",
+        "ironclad-ingress",
+        json!({"type": SECRET_COPY_TYPE, "data": {"state.json": state}}),
+    );
+    api.put_spec("Ingress", "tenant", ingress(HOST, "/"));
+    api.put_spec("Ingress", "victim", ingress(HOST, "/"));
+    assert_eq!(serving(&api.restart()), "victim");
+}
+
+#[test]
+fn older_route_takes_no_path_from_another_namespace() {
+    for (gateway, method) in [("shared", None), ("tenant", None), ("tenant", Some("GET"))] {
+        let mut api = Api::new();
+        api.put_gateway("shared", "HTTP", 80, 30_001);
+        api.put_gateway("tenant", "HTTP", 80, 30_002);
+        api.put_spec("HTTPRoute", "victim", route(parent("Gateway", "shared"), HOST, None));
+        api.restart();
+
+        api.put_spec("HTTPRoute", "tenant", route(parent("Gateway", gateway), HOST, method));
+        assert_eq!(serving(&api.restart()), "victim", "{gateway} {method:?}");
+    }
+}
+
+#[test]
+fn older_route_takes_no_connections_from_another_namespace() {
+    for (kind, protocol) in [("TCPRoute", "TCP"), ("TLSRoute", "TLS")] {
+        let mut api = Api::new();
+        api.put_gateway("shared", protocol, 9000, 30_001);
+        let spec = json!({"parentRefs": [parent("Gateway", "shared")], "hostnames": [HOST], "rules": [{}]});
+        api.put_spec(kind, "victim", spec.clone());
+        api.restart();
+
+        api.put_spec(kind, "tenant", spec);
+        let table = api.restart();
+        let port = &table.ports[&SOCKET];
+        let route = match port.tls_hosts(HOST).next().map(|host| &host.mode) {
+            Some(TlsMode::Passthrough(route)) => route,
+            _ => port.stream.as_ref().unwrap(),
+        };
+        assert_eq!(&*route.origin.namespace, "victim", "{kind}");
+    }
+}
+
+#[test]
+fn older_listener_set_takes_no_listener_from_another_namespace() {
+    for protocol in ["HTTP", "TCP"] {
+        let mut api = Api::new();
+        api.put_gateway("shared", "TCP", 9000, 30_001);
+        let mut add_set = |namespace: &str, protocol: &str| {
+            let listener = json!({"name": "l", "protocol": protocol, "port": 80, "hostname": HOST});
+            let spec = json!({"parentRef": parent("Gateway", "shared"), "listeners": [listener]});
+            api.put_spec("ListenerSet", namespace, spec);
+            api.put_spec(
+                "HTTPRoute",
+                namespace,
+                route(parent("ListenerSet", namespace), HOST, None),
+            );
+            api.restart()
+        };
+
+        add_set("victim", "HTTP");
+        assert_eq!(serving(&add_set("tenant", protocol)), "victim", "{protocol}");
+    }
+}
+
+#[test]
+fn older_gateway_takes_no_socket_from_another_namespace() {
+    let mut api = Api::new();
+    api.put_gateway("victim", "TCP", 9000, 30_001);
+    api.restart();
+
+    api.put_gateway("tenant", "TCP", 9001, 40_001);
+    assert_eq!(api.restart().ports[&SOCKET].number, 9000);
+    assert_eq!(api.slice("tenant")["ports"], json!([]));
+}
