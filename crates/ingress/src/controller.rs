@@ -136,6 +136,12 @@ async fn serve(
                 Some(wait) => next_run = wait,
                 None => serving.set_table(std::mem::take(&mut compilation.table)),
             }
+
+            // The writes must not send traffic to a port that another process has.
+            if !serving.bind_errors.keys().eq(&compiler.unbound) {
+                compiler.unbound = serving.bind_errors.keys().copied().collect();
+                continue;
+            }
             if !serving.bind_errors.is_empty() {
                 next_run = next_run.min(BIND_RETRY_INTERVAL);
             }

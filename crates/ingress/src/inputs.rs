@@ -2,7 +2,7 @@
 //! is recorded, so that only a change to such an object causes the next compilation.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ pub(crate) mod nodes;
 pub(crate) mod secrets;
 
 use crate::config::{DEFAULT_CLUSTER_DOMAIN, Role, RoutingSettings};
+use crate::routing::SocketId;
 use crate::routing::htpasswd::Htpasswd;
 use crate::routing::route::{Backend, Endpoint};
 use crate::routing::tls::{
@@ -76,6 +77,8 @@ pub(crate) struct Sources<'a> {
     pub(crate) role: Role,
     pub(crate) node_name: &'a str,
     pub(crate) cluster_domain: &'a str,
+    /// The sockets that this host has failed to bind.
+    pub(crate) unbound: &'a BTreeSet<SocketId>,
     pub(crate) memos: &'a Memos,
     pub(crate) dependencies: &'a Dependencies,
 }
@@ -155,6 +158,10 @@ impl<'a> Inputs<'a> {
     pub(crate) fn service(&self, key: &Key) -> Option<Arc<Service>> {
         self.sources.dependencies.record("Service", key);
         self.sources.core.get_by_key(key)
+    }
+
+    pub(crate) fn is_unbound(&self, socket: SocketId) -> bool {
+        self.sources.unbound.contains(&socket)
     }
 
     /// Returns the Service that a DNS name stands for, whether or not it exists.

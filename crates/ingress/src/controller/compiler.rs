@@ -22,7 +22,7 @@ use crate::inputs::secrets::DataRef;
 use crate::inputs::{Inputs, Sources};
 use crate::routing::builder::{Problems, TableBuilder};
 use crate::routing::ownership::{Claim, Holders, Records};
-use crate::routing::{Origin, RoutingTable};
+use crate::routing::{Origin, RoutingTable, SocketId};
 use crate::writes::{Change, Write};
 use crate::{gateway, ingresses};
 
@@ -60,6 +60,8 @@ pub(crate) struct Compiler {
     memos: Memos,
     /// What each namespace held in the last compilation.
     held: Records,
+    /// The sockets that this host has failed to bind.
+    pub(crate) unbound: BTreeSet<SocketId>,
     /// The UIDs of the Ingresses whose status is ours. Another controller may report the same
     /// addresses.
     published: HashSet<String>,
@@ -102,6 +104,7 @@ impl Compiler {
             has_acme: config.acme.email.is_some(),
             memos: Memos::default(),
             held: Records::new(),
+            unbound: BTreeSet::new(),
             published: HashSet::new(),
             written_state: None,
             next_contested_write: 0,
@@ -146,6 +149,7 @@ impl Compiler {
             role: self.role,
             node_name: &self.node_name,
             cluster_domain: &self.cluster_domain,
+            unbound: &self.unbound,
             memos: &self.memos,
             dependencies: &view.dependencies,
         };

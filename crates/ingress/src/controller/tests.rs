@@ -321,3 +321,21 @@ fn older_gateway_takes_no_socket_from_another_namespace() {
     assert_eq!(api.restart().ports[&SOCKET].number, 9000);
     assert_eq!(api.slice("tenant")["ports"], json!([]));
 }
+
+#[test]
+fn host_that_cannot_bind_a_gateway_port_gets_none_of_its_traffic() {
+    let mut api = Api::new();
+    api.put_gateway("victim", "TCP", 9000, 30_001);
+    let mut ready_after = |compiler: &mut Compiler| {
+        api.compile(compiler);
+        [0, 1].map(|node| api.slice("victim")["endpoints"][node]["conditions"]["ready"] == true)
+    };
+
+    let mut blocked = compiler("n1");
+    blocked.unbound.insert(SOCKET);
+    assert_eq!(ready_after(&mut blocked), [false, true]);
+    assert_eq!(ready_after(&mut compiler("n2")), [false, true]);
+
+    blocked.unbound.clear();
+    assert_eq!(ready_after(&mut blocked), [true, true]);
+}

@@ -3,6 +3,9 @@
 //! The Service has no selector. Its endpoints are the nodes that serve traffic, on a port that is
 //! derived from its node port, and so is unique in the cluster. The data plane knows the Gateway by
 //! that port, and never binds one that a tenant has chosen.
+//!
+//! Any user of a host can bind such a port first. The controller of that host then sets
+//! `serving: false` on its own endpoint, and those of the other hosts leave that as it is.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -159,7 +162,8 @@ impl<'a> GatewayService<'a> {
                 );
                 let slice =
                     slices.iter().find(|slice| slice.metadata.name.as_ref() == Some(&key.name));
-                let desired = self.desired_slice(service, family, ports, inputs);
+                let desired =
+                    self.desired_slice(service, family, ports, slice.map(Arc::as_ref), inputs);
                 writes.extend(apply::<EndpointSlice>(&key, slice.map(Arc::as_ref), desired));
             }
         }
@@ -199,12 +203,27 @@ impl<'a> GatewayService<'a> {
         service: &Service,
         family: &str,
         ports: &Ports,
+        current: Option<&EndpointSlice>,
         inputs: &Inputs<'_>,
     ) -> Value {
+        let lacks_socket = |node: &str| {
+            if node == inputs.nodes.local_name {
+                return ports.values().flatten().any(|socket| inputs.is_unbound(*socket));
+            }
+            let mut endpoints = current.iter().flat_map(|slice| slice.endpoints.iter().flatten());
+            let endpoint = endpoints.find(|endpoint| endpoint.node_name.as_deref() == Some(node));
+            endpoint.and_then(|endpoint| endpoint.conditions.as_ref()?.serving) == Some(false)
+        };
+
         let nodes = inputs.nodes.by_name.iter().filter(|(_, node)| node.is_ingress);
         let endpoints = nodes.filter_map(|(name, node)| {
             let address = node.internal_ips.iter().find(|ip| ip.is_ipv4() == (family == "IPv4"))?;
-            Some(json!({"addresses": [address], "nodeName": name, "conditions": {"ready": node.is_ready}}))
+            let conditions = if lacks_socket(name) {
+                json!({"ready": false, "serving": false})
+            } else {
+                json!({"ready": node.is_ready})
+            };
+            Some(json!({"addresses": [address], "nodeName": name, "conditions": conditions}))
         });
         let ports = ports.iter().filter(|(_, socket)| socket.is_some()).filter_map(|(&port, _)| {
             Some(json!({"name": port.name(), "port": self.node_port(port)?, "protocol": port.protocol()}))

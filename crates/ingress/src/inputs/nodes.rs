@@ -55,7 +55,7 @@ impl NodeInfo {
 
 pub(crate) struct Nodes {
     pub(crate) by_name: BTreeMap<String, NodeInfo>,
-    local_name: String,
+    pub(crate) local_name: String,
     api_servers: BTreeSet<IpAddr>,
 }
 

@@ -15,6 +15,7 @@ use testkit::wait::{DEFAULT_TIMEOUT, eventually_blocking};
 use tokio_util::sync::CancellationToken;
 
 mod annotations;
+mod gateway;
 mod settings;
 
 /// A certificate for `shop.example`, generated with openssl and valid for 100 years.
