@@ -184,6 +184,8 @@ pub struct Backend<A = Ipv4Addr> {
     /// Accepts only traffic from pods and nodes. Set for `externalTrafficPolicy: Local` without
     /// local endpoints.
     pub internal_only: bool,
+    /// Whether the frontend is a LoadBalancer IP, which is allocated, unlike an external IP.
+    pub load_balancer: bool,
 }
 
 impl<A> Backend<A> {
@@ -207,6 +209,7 @@ impl<A> Default for Backend<A> {
             source_ranges,
             host_port: false,
             internal_only: false,
+            load_balancer: false,
         }
     }
 }
@@ -427,6 +430,19 @@ fn ingress_ips<A: Address>(service: &Service) -> Vec<A> {
         .collect()
 }
 
+/// Returns the ports that the built-in load balancer has given to the Service, or `None` if its
+/// status lists none. Another Service may hold a port that was just added to the spec.
+fn granted_ports(service: &Service) -> Option<BTreeSet<(Protocol, i32)>> {
+    let ingress = service.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref()?;
+    let ports = ingress.first()?.ports.as_ref().filter(|ports| !ports.is_empty())?;
+    let granted = ports.iter().filter(|port| port.error.is_none());
+    Some(
+        granted
+            .filter_map(|port| Some((Protocol::parse(Some(&port.protocol))?, port.port)))
+            .collect(),
+    )
+}
+
 /// Returns the backend of a Service port's external IPs, LoadBalancer IPs and node port, using
 /// `backend` to select endpoints.
 fn external_backend<A>(
@@ -601,6 +617,7 @@ impl<A: Address> ServiceModel<A> {
         let mut load_balancer_ips = ingress_ips::<A>(service);
         let is_builtin_class = spec.type_.as_deref() == Some("LoadBalancer")
             && spec.load_balancer_class.as_deref().is_none_or(|class| class == LOAD_BALANCER_CLASS);
+        let granted = if is_builtin_class { granted_ports(service) } else { None };
         let source_ranges = spec.load_balancer_source_ranges.iter().flatten();
         let mut source_ranges: Vec<Cidr<A>> =
             source_ranges.filter_map(|range| self::parse_family_cidr(range)).collect();
@@ -645,10 +662,14 @@ impl<A: Address> ServiceModel<A> {
                 let frontend = Frontend::Address(*address, protocol, number);
                 self.frontends.insert(frontend, limits.fit(&external_backend));
             }
-            for address in &load_balancer_ips {
+            let is_granted =
+                granted.as_ref().is_none_or(|ports| ports.contains(&(protocol, port.port)));
+            let granted_ips = if is_granted { &load_balancer_ips[..] } else { &[] };
+            for address in granted_ips {
                 let frontend = Frontend::Address(*address, protocol, number);
                 let backend = Backend {
                     source_ranges: source_ranges.clone(),
+                    load_balancer: true,
                     ..limits.fit(&external_backend)
                 };
 
@@ -819,6 +840,40 @@ mod tests {
         assert_eq!(load_balancer_ips("n2", "Local", None), 0);
         assert_eq!(load_balancer_ips("n2", "Cluster", Some(LOAD_BALANCER_CLASS)), 1);
         assert_eq!(load_balancer_ips("n2", "Cluster", Some("other.io/balancer")), 0);
+    }
+
+    #[test]
+    fn load_balancer_port_goes_only_to_the_service_that_holds_it() {
+        let service = |spec: serde_json::Value, port: serde_json::Value| {
+            let mut service = json!({
+                "spec": spec, "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.7", "ports": [port]}]}},
+            });
+            service["spec"]["type"] = "LoadBalancer".into();
+            service["spec"]["clusterIP"] = "10.96.0.9".into();
+            service["spec"]["ports"] = json!([{"port": 80}]);
+            let service = Arc::new(client::json::from_value(service).unwrap());
+            ServiceModel::<Ipv4Addr>::new(&[service], &[], LocalNode::default())
+        };
+        let frontend = Frontend::Address(Ipv4Addr::new(192, 0, 2, 7), Protocol::Tcp, 80);
+        let holder =
+            service(json!({"sessionAffinity": "ClientIP"}), json!({"port": 80, "protocol": "TCP"}));
+
+        for rival in [
+            service(json!({}), json!({"port": 7000, "protocol": "TCP"})),
+            service(
+                json!({}),
+                json!({"port": 80, "protocol": "TCP", "error": "ironclad.io/PortInUse"}),
+            ),
+            service(
+                json!({"externalIPs": ["192.0.2.7"]}),
+                json!({"port": 7000, "protocol": "TCP"}),
+            ),
+        ] {
+            let mut frontends = change_tracker::FrontendMap::default();
+            let key = |name| client::Key::new("ns", name);
+            frontends.update([(key("a"), rival), (key("b"), holder.clone())]);
+            assert_eq!(frontends.to_model().frontends[&frontend], holder.frontends[&frontend]);
+        }
     }
 
     #[test]

@@ -5,8 +5,12 @@
 //! publishes the node IPs, and each node forwards the Service's ports. Two Services then cannot
 //! share a port, so the later one waits, and the same holds for the ports of the Ingress
 //! controller. Services with another `loadBalancerClass` are ignored.
+//!
+//! A Service's status, which its editors cannot write, records the addresses and ports that it
+//! holds, and the proxies forward no others. Age decides only among Services that hold nothing yet,
+//! because anyone can edit an old one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -16,8 +20,9 @@ use anyhow::{Context as _, ensure};
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger, ingress_ports};
 use ipnet::IpNet;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, NodeAddress, Service};
+use k8s_openapi::api::core::v1::{Node, NodeAddress, PortStatus, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use serde_json::json;
 
 use crate::controllers::endpoints::{ip_families, ip_family};
@@ -33,6 +38,13 @@ const LOAD_BALANCER_CLASS: &str = "ironclad.io/pool";
 const SHARING_ANNOTATIONS: [&str; 2] =
     ["metallb.io/allow-shared-ip", "metallb.universe.tf/allow-shared-ip"];
 
+/// The `error` in the status of a port that another Service holds.
+const PORT_IN_USE: &str = "ironclad.io/PortInUse";
+
+/// The condition of a Service that shares a pool address which another had first. It is the one to
+/// move if the two may no longer share.
+const JOINED_CONDITION: &str = "ironclad.io/JoinedAddress";
+
 /// How often a lasting problem is reported again. Events expire after an hour.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
@@ -45,8 +57,33 @@ pub struct ServiceLbController;
 pub struct ServiceLbState {
     service: Arc<Service>,
     addresses: BTreeSet<String>,
+    /// The ports that other Services hold on these addresses.
+    lost_ports: BTreeSet<Port>,
+    /// Whether it needs the [`JOINED_CONDITION`].
+    has_joined: bool,
     /// The reason that the Service lacks some or all addresses.
     allocation_error: Option<AllocationError>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Port {
+    number: i32,
+    protocol: String,
+}
+
+impl Port {
+    fn new(number: i32, protocol: Option<&str>) -> Self {
+        Self { number, protocol: protocol.unwrap_or("TCP").to_owned() }
+    }
+}
+
+/// What shows that a Service has a port. The best evidence sorts first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Tenure {
+    Recorded,
+    /// It has addresses from 0.2.0, which recorded no ports.
+    Presumed,
+    Requested,
 }
 
 /// Why a Service does not get an address. The message goes into an event.
@@ -66,6 +103,8 @@ enum AllocationError {
     NoPools,
     #[error("another Service had one of its ports on the node addresses first")]
     PortInUse,
+    #[error("Port {}/{} is not forwarded, because another Service had it first.", .0.number, .0.protocol)]
+    PortNotForwarded(Port),
     #[error(
         "Port {0}/TCP is not forwarded on control-plane hosts, because the Ingress controller had \
          it first. Use another port or an address pool (see docs/operations/load-balancers.md)."
@@ -202,27 +241,82 @@ fn ingress_ips(service: &Service) -> BTreeSet<String> {
     ingress.filter_map(|i| i.ip.clone()).collect()
 }
 
-/// Sort key for conflicts: Services that already have addresses win, then older ones.
-fn precedence(service: &Service) -> impl Ord + use<> {
-    let meta = &service.metadata;
-    (ingress_ips(service).is_empty(), meta.creation_timestamp.clone(), meta.uid.clone())
+/// Returns the ports in the Service's status.
+fn port_statuses(service: &Service) -> Vec<&PortStatus> {
+    let status = service.status.as_ref().and_then(|s| s.load_balancer.as_ref());
+    let ingress = status.into_iter().flat_map(|s| s.ingress.iter().flatten());
+    ingress.flat_map(|entry| entry.ports.iter().flatten()).collect()
 }
 
-/// Returns whether two Services have a port with the same number and protocol.
-fn have_common_port(a: &Service, b: &Service) -> bool {
-    let [a, b] = [a, b].map(|service| {
-        let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-        BTreeSet::from_iter(ports.map(|it| (it.protocol.as_deref().unwrap_or("TCP"), it.port)))
-    });
-    !a.is_disjoint(&b)
+fn conditions(service: &Service) -> impl Iterator<Item = &Condition> {
+    service.status.iter().flat_map(|status| status.conditions.iter().flatten())
 }
 
-/// Returns whether a Service with higher precedence uses one of this Service's ports.
-fn has_port_conflict(service: &Service, others: &[Arc<Service>]) -> bool {
-    let own_precedence = precedence(service);
-    others
-        .iter()
-        .any(|s| is_managed(s) && precedence(s) < own_precedence && have_common_port(s, service))
+fn is_joined(service: &Service) -> bool {
+    conditions(service).any(|condition| condition.type_ == JOINED_CONDITION)
+}
+
+/// Returns whether `other` is another Service of this controller.
+fn is_rival(service: &Service, other: &Service) -> bool {
+    is_managed(other) && other.metadata.uid != service.metadata.uid
+}
+
+/// Sort key that puts the older Service first.
+fn age(service: &Service) -> (&Option<Time>, &Option<String>) {
+    (&service.metadata.creation_timestamp, &service.metadata.uid)
+}
+
+fn spec_ports(service: &Service) -> BTreeSet<Port> {
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    ports.map(|port| Port::new(port.port, port.protocol.as_deref())).collect()
+}
+
+/// Returns the ports that the API server has allocated to the Service on all nodes.
+fn node_ports(service: &Service) -> BTreeSet<Port> {
+    let Some(spec) = &service.spec else { return BTreeSet::new() };
+    let ports = spec.ports.iter().flatten();
+    let ports = ports.filter_map(|port| Some(Port::new(port.node_port?, port.protocol.as_deref())));
+    ports.chain(spec.health_check_node_port.map(|number| Port::new(number, None))).collect()
+}
+
+/// Returns the ports that a Service asks for, and those that its status still has.
+fn port_claims(service: &Service) -> BTreeMap<Port, Tenure> {
+    let statuses = port_statuses(service);
+    let is_presumed = statuses.is_empty() && !ingress_ips(service).is_empty();
+    let tenure = if is_presumed { Tenure::Presumed } else { Tenure::Requested };
+    let mut claims =
+        BTreeMap::from_iter(spec_ports(service).into_iter().map(|port| (port, tenure)));
+
+    for status in statuses.into_iter().filter(|status| status.error.is_none()) {
+        claims.insert(Port::new(status.port, Some(&status.protocol)), Tenure::Recorded);
+    }
+    claims
+}
+
+/// Returns the ports of `service` to which one of `others` has the better claim.
+fn lost_ports(service: &Service, others: &[Arc<Service>]) -> BTreeSet<Port> {
+    let own = port_claims(service);
+    let mut lost = BTreeSet::new();
+    for other in others.iter().filter(|other| is_rival(service, other)) {
+        for (port, tenure) in port_claims(other) {
+            if own.get(&port).is_some_and(|own| (tenure, age(other)) < (*own, age(service))) {
+                lost.insert(port);
+            }
+        }
+    }
+    &lost & &spec_ports(service)
+}
+
+/// Like [`lost_ports`], on the nodes' addresses. The node ports of all Services are there too.
+fn lost_ports_on_nodes(service: &Service, others: &[Arc<Service>]) -> BTreeSet<Port> {
+    let own = port_claims(service);
+    let mut lost = lost_ports(service, others);
+    for other in others.iter().filter(|other| other.metadata.uid != service.metadata.uid) {
+        lost.extend(
+            node_ports(other).into_iter().filter(|port| own.get(port) == Some(&Tenure::Requested)),
+        );
+    }
+    lost
 }
 
 fn sharing_key(service: &Service) -> Option<&String> {
@@ -234,7 +328,7 @@ fn requested_address(service: &Service) -> Option<&str> {
     service.spec.as_ref()?.load_balancer_ip.as_deref().filter(|address| !address.is_empty())
 }
 
-/// Returns whether two Services may have the same pool address.
+/// Returns whether two Services may have the same pool address, on different ports.
 fn can_share_address(a: &Service, b: &Service) -> bool {
     let is_wanted = match (sharing_key(a), sharing_key(b)) {
         (Some(key_a), Some(key_b)) => key_a == key_b,
@@ -249,7 +343,7 @@ fn can_share_address(a: &Service, b: &Service) -> bool {
         let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
         is_traffic_policy_local(service).then_some((&service.metadata.namespace, selector))
     });
-    is_wanted && local_a == local_b && !have_common_port(a, b)
+    is_wanted && local_a == local_b
 }
 
 /// Removes the addresses on which one of the Service's ports is `claimed` by the Ingress controller.
@@ -280,24 +374,34 @@ fn allocate_from_pools(
     others: &[Arc<Service>],
     pools: &AddressPools,
 ) -> Result<BTreeSet<String>, AllocationError> {
-    let own_precedence = precedence(service);
-    let older =
-        others.iter().filter(|other| is_managed(other) && precedence(other) < own_precedence);
-    let (sharers, rivals): (Vec<_>, Vec<_>) =
-        older.partition(|other| can_share_address(service, other));
-    let mut taken: BTreeSet<String> = rivals.into_iter().flat_map(|it| ingress_ips(it)).collect();
+    let current = ingress_ips(service);
+    let ports = spec_ports(service);
     let mut requested = requested_address(service);
+    let mut taken = BTreeSet::new();
 
     // Without a request, a Service keeps its address, or else joins one with its sharing key.
-    let partners =
-        sharers.iter().filter(|it| sharing_key(service).is_some() && sharing_key(it).is_some());
-    let mut preferred = Vec::from_iter(ingress_ips(service));
-    preferred.extend(partners.flat_map(|it| ingress_ips(it)).filter(|ip| !taken.contains(ip)));
-    for address in sharers.iter().flat_map(|it| ingress_ips(it)) {
-        if requested != Some(address.as_str()) && !preferred.contains(&address) {
-            taken.insert(address);
+    let mut preferred = Vec::from_iter(current.iter().cloned());
+    for other in others.iter().filter(|other| is_rival(service, other)) {
+        let can_share = can_share_address(service, other);
+        let is_partner = sharing_key(service).is_some() && sharing_key(other).is_some();
+
+        for address in ingress_ips(other) {
+            let is_available = if current.contains(&address) {
+                can_share || (is_joined(service), age(service)) < (is_joined(other), age(other))
+            } else {
+                can_share
+                    && (is_partner || requested == Some(address.as_str()))
+                    && ports.is_disjoint(&spec_ports(other))
+            };
+
+            if is_available {
+                preferred.push(address);
+            } else {
+                taken.insert(address);
+            }
         }
     }
+    preferred.retain(|address| !taken.contains(address));
 
     let mut chosen = BTreeSet::new();
     for family in ip_families(service) {
@@ -366,11 +470,13 @@ impl Controller for ServiceLbController {
         // Requeue Services that wait for a released address or port, or that must give one up.
         Trigger::keys("Service", |cache, changed| {
             let versions = [changed.old_as::<Service>(), changed.new_as::<Service>()];
-            let [old_spec, new_spec] = versions.map(|service| {
-                service.filter(|s| is_managed(s)).map(|s| (&s.spec, sharing_key(s)))
+            let [old_claims, new_claims] = versions.map(|service| {
+                let managed = service.filter(|s| is_managed(s));
+                let claims = managed.map(|s| (&s.spec, sharing_key(s), port_statuses(s)));
+                (claims, service.map(node_ports).unwrap_or_default())
             });
 
-            if old_spec != new_spec {
+            if old_claims != new_claims {
                 return managed_services(cache);
             }
 
@@ -422,19 +528,28 @@ impl Controller for ServiceLbController {
         let service = cache.get_by_key::<Service>(key)?;
         let mut addresses = BTreeSet::new();
         let mut allocation_error = None;
+        let mut lost = BTreeSet::new();
+        let mut has_joined = false;
         let class = service.spec.as_ref().and_then(|s| s.load_balancer_class.as_ref());
         let pools = cache.extension::<AddressPools>().filter(|pools| !pools.0.is_empty());
 
         match &pools {
             _ if !is_managed(&service) => {}
-            Some(pools) => match allocate_from_pools(&service, &cache.list(), pools) {
-                Ok(allocated) => addresses = allocated,
-                Err(reason) => allocation_error = Some(reason),
-            },
-            None if class.is_some() => allocation_error = Some(AllocationError::NoPools),
-            None if has_port_conflict(&service, &cache.list()) => {
-                allocation_error = Some(AllocationError::PortInUse);
+            Some(pools) => {
+                let mut others = cache.list::<Service>();
+                match allocate_from_pools(&service, &others, pools) {
+                    Ok(allocated) => addresses = allocated,
+                    Err(reason) => allocation_error = Some(reason),
+                }
+
+                others.retain(|other| {
+                    is_rival(&service, other) && !ingress_ips(other).is_disjoint(&addresses)
+                });
+                lost = lost_ports(&service, &others);
+                has_joined = !others.is_empty()
+                    && (is_joined(&service) || ingress_ips(&service).is_disjoint(&addresses));
             }
+            None if class.is_some() => allocation_error = Some(AllocationError::NoPools),
             None => {
                 let with_pods = is_traffic_policy_local(&service).then(|| {
                     let service = format!("{}/{}", key.namespace, key.name);
@@ -449,19 +564,39 @@ impl Controller for ServiceLbController {
                 let families = ip_families(&service);
                 addresses = self::node_ips(&cache.list(), with_pods.as_ref(), &families);
 
+                // The Service must not lose its ports while its pods or the nodes restart.
+                if addresses.is_empty() {
+                    addresses = ingress_ips(&service);
+                }
+                lost = lost_ports_on_nodes(&service, &cache.list());
+
                 let claimed = ingress_ports::claimed_sockets(cache);
                 allocation_error = remove_claimed_addresses(&service, &mut addresses, &claimed);
             }
         }
 
-        Some(ServiceLbState { service, addresses, allocation_error })
+        // A conflict over a new port does not cost the Service those that it has.
+        if let Some(port) = lost.first() {
+            let claims = port_claims(&service);
+            let is_kept = |port: &Port| claims[port] != Tenure::Requested && !lost.contains(port);
+            if spec_ports(&service).iter().any(is_kept) {
+                allocation_error = Some(AllocationError::PortNotForwarded(port.clone()));
+            } else {
+                addresses.clear();
+                has_joined = false;
+                allocation_error = Some(AllocationError::PortInUse);
+            }
+        }
+
+        Some(ServiceLbState { service, addresses, lost_ports: lost, has_joined, allocation_error })
     }
 
-    fn reconcile(state: &ServiceLbState, _: Timestamp) -> Plan {
+    fn reconcile(state: &ServiceLbState, now: Timestamp) -> Plan {
         let mut plan = Plan::new();
         if let Some(error) = &state.allocation_error {
             let (reason, message) = match error {
                 AllocationError::IngressPort(_) => ("HostPortConflict", error.to_string()),
+                AllocationError::PortNotForwarded(_) => ("AllocationFailed", error.to_string()),
                 _ => ("AllocationFailed", format!("No address for a load balancer: {error}")),
             };
             let event = Action::event(&*state.service, EventType::Warning, reason, message);
@@ -470,22 +605,68 @@ impl Controller for ServiceLbController {
 
         // A Service with another class belongs to another controller.
         let class = state.service.spec.as_ref().and_then(|s| s.load_balancer_class.as_deref());
+        if class.is_some_and(|class| class != LOAD_BALANCER_CLASS) {
+            return plan;
+        }
+
+        let ports = state.port_statuses();
         if ingress_ips(&state.service) == state.addresses
-            || class.is_some_and(|class| class != LOAD_BALANCER_CLASS)
+            && port_statuses(&state.service).into_iter().eq(&ports)
+            && is_joined(&state.service) == state.has_joined
         {
             return plan;
         }
 
-        let ingress: Vec<_> =
+        // Only the first entry lists the ports, because there can be one for each node.
+        let mut ingress: Vec<_> =
             state.addresses.iter().map(|ip| json!({"ip": ip, "ipMode": "VIP"})).collect();
+        if let Some(first) = ingress.first_mut() {
+            first["ports"] = json!(ports);
+        }
         let ingress = if ingress.is_empty() { json!(null) } else { json!(ingress) };
-        plan.status(&*state.service, json!({"loadBalancer": {"ingress": ingress}}))
+
+        let mut status = json!({"loadBalancer": {"ingress": ingress}});
+        if is_joined(&state.service) != state.has_joined {
+            status["conditions"] = json!(state.conditions(now));
+        }
+        plan.status(&*state.service, status)
+    }
+}
+
+impl ServiceLbState {
+    fn port_statuses(&self) -> Vec<PortStatus> {
+        if self.addresses.is_empty() {
+            return Vec::new();
+        }
+
+        let status = |port: Port| PortStatus {
+            error: self.lost_ports.contains(&port).then(|| PORT_IN_USE.to_owned()),
+            port: port.number,
+            protocol: port.protocol,
+        };
+        spec_ports(&self.service).into_iter().map(status).collect()
+    }
+
+    /// Returns the Service's conditions, with or without the [`JOINED_CONDITION`].
+    fn conditions(&self, now: Timestamp) -> Vec<Condition> {
+        let others =
+            conditions(&self.service).filter(|condition| condition.type_ != JOINED_CONDITION);
+        let joined = self.has_joined.then(|| Condition {
+            type_: JOINED_CONDITION.to_owned(),
+            status: "True".to_owned(),
+            reason: "Shared".to_owned(),
+            message: "Another Service had the address first.".to_owned(),
+            last_transition_time: Time(now),
+            observed_generation: None,
+        });
+        others.cloned().chain(joined).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use k8s_openapi::api::core::v1::ServiceStatus;
     use serde_json::Value;
 
     fn service(uid: &str, more: Value) -> Arc<Service> {
@@ -535,6 +716,7 @@ mod tests {
         let b = service("b", json!({}));
         let other = service("c", json!({"ports": [{"port": 80, "protocol": "UDP"}, {"port": 81}]}));
         let all = [a.clone(), b.clone(), other.clone()];
+        let has_port_conflict = |s: &Service, all: &[_]| !lost_ports(s, all).is_empty();
         assert_eq!([&a, &b, &other].map(|s| has_port_conflict(s, &all)), [false, true, false]);
 
         let mut previous = (*b).clone();
@@ -543,6 +725,98 @@ mod tests {
 
         let all = [a.clone(), Arc::new(previous)];
         assert_eq!([&all[0], &all[1]].map(|s| has_port_conflict(s, &all)), [true, false]);
+    }
+
+    /// Replaces the specs of the Services `a` and the newer `b`, one step after the other. Returns
+    /// what each then forwards.
+    fn forwarded_after(pools: &[&str], steps: &[(&str, Value)]) -> [String; 2] {
+        let pools = Vec::from_iter(pools.iter().map(ToString::to_string));
+        let mut services = BTreeMap::<&str, Service>::new();
+
+        for (name, spec) in steps {
+            let mut edited = Arc::unwrap_or_clone(service(name, spec.clone()));
+            let key = spec["key"].as_str().unwrap_or_default().to_owned();
+            edited.metadata.annotations = Some([(SHARING_ANNOTATIONS[0].to_owned(), key)].into());
+            edited.status = services.remove(name).and_then(|old| old.status);
+            services.insert(name, edited);
+
+            for name in ["a", "b", "a", "b"] {
+                let nodes = vec![Node::clone(&node("1", "True", json!({})))];
+                let slices = client::InformerSpec::all()
+                    .index("service", client::informer::service_key_index);
+                let cache = Cache::fake()
+                    .with_objects::<EndpointSlice>(slices, Vec::new())
+                    .with_objects::<Node>(client::InformerSpec::all(), nodes)
+                    .with_objects::<Service>(
+                        client::InformerSpec::all(),
+                        services.values().cloned().collect(),
+                    );
+                cache.insert_extension(Arc::new(AddressPools::parse(&pools).unwrap()));
+
+                let Some(state) = ServiceLbController::observe(&cache, &Key::new("ns", name))
+                else {
+                    continue;
+                };
+                for action in ServiceLbController::reconcile(&state, Timestamp::UNIX_EPOCH).actions
+                {
+                    let client::plan::Op::Status { patch, .. } = action.op else { continue };
+                    let patch: ServiceStatus =
+                        client::json::from_value(patch["status"].clone()).unwrap();
+                    let status = services.get_mut(name).unwrap().status.get_or_insert_default();
+                    status.load_balancer = patch.load_balancer;
+                    status.conditions = patch.conditions.or(status.conditions.take());
+                }
+            }
+        }
+
+        ["a", "b"].map(|name| {
+            let ports =
+                port_statuses(&services[name]).into_iter().filter(|port| port.error.is_none());
+            let ports = ports.map(|port| port.port.to_string());
+            Vec::from_iter(ingress_ips(&services[name]).into_iter().chain(ports)).join(" ")
+        })
+    }
+
+    fn ports(numbers: &[u16]) -> Value {
+        json!({"ports": Vec::from_iter(numbers.iter().map(|number| json!({"port": number})))})
+    }
+
+    #[test]
+    fn editing_an_older_service_takes_no_port() {
+        let local = json!({"ports": [{"port": 8088}], "externalTrafficPolicy": "Local"});
+        let node_port = json!({"type": "NodePort", "ports": [{"port": 1, "nodePort": 8088}]});
+
+        for (holder, edited, expected) in [
+            (ports(&[8088]), ports(&[8088]), ["", "10.0.0.1 8088"]),
+            (ports(&[8088]), ports(&[7000, 8088]), ["10.0.0.1 7000", "10.0.0.1 8088"]),
+            // The holder has no ready pod at the moment.
+            (local, ports(&[8088]), ["", "10.0.0.1 8088"]),
+            (node_port, ports(&[8088]), ["", ""]),
+            (ports(&[8089]), ports(&[8088]), ["10.0.0.1 8088", "10.0.0.1 8089"]),
+        ] {
+            let steps =
+                [("a", ports(&[7000])), ("b", ports(&[8088])), ("b", holder), ("a", edited)];
+            assert_eq!(forwarded_after(&[], &steps), expected, "{steps:?}");
+        }
+    }
+
+    #[test]
+    fn editing_an_older_service_takes_no_pool_address() {
+        let requests = |key: &str, numbers: &[u16]| json!({"key": key, "loadBalancerIP": "192.0.2.10", "ports": ports(numbers)["ports"]});
+
+        for (edits, expected) in [
+            (vec![requests("other", &[7000])], ""),
+            (vec![requests("shared", &[7000]), requests("shared", &[7000, 80])], "192.0.2.10 7000"),
+            (vec![requests("shared", &[7000]), requests("other", &[7000])], ""),
+        ] {
+            let mut steps = vec![("a", ports(&[7000])), ("b", json!({"key": "shared"}))];
+            steps.extend(edits.into_iter().map(|spec| ("a", spec)));
+            assert_eq!(
+                forwarded_after(&["192.0.2.8/29"], &steps),
+                [expected, "192.0.2.10 80"],
+                "{steps:?}"
+            );
+        }
     }
 
     #[test]
@@ -697,11 +971,16 @@ mod tests {
     fn ingress_status_is_set_and_cleared() {
         let state = |service: Arc<Service>, addresses: &[&str]| {
             let addresses = addresses.iter().map(ToString::to_string).collect();
-            let allocation_error = None;
             format!(
                 "{:?}",
                 ServiceLbController::reconcile(
-                    &ServiceLbState { service, addresses, allocation_error },
+                    &ServiceLbState {
+                        service,
+                        addresses,
+                        lost_ports: BTreeSet::new(),
+                        has_joined: false,
+                        allocation_error: None
+                    },
                     Timestamp::UNIX_EPOCH
                 )
             )

@@ -28,8 +28,8 @@ impl<A: Address> ModelChange<A> {
     }
 }
 
-/// The frontends that Services claim. In a conflict, the Service whose cluster IP it is wins, and
-/// otherwise the first by name.
+/// The frontends that Services claim. In a conflict, the Service whose cluster IP it is wins, then
+/// the one whose LoadBalancer IP it is, and otherwise the first by name.
 #[derive(Debug)]
 pub struct FrontendMap<A = Ipv4Addr> {
     claims: BTreeMap<Frontend<A>, BTreeMap<Key, Backend<A>>>,
@@ -54,7 +54,10 @@ impl<A> Default for FrontendMap<A> {
 
 impl<A: Address> FrontendMap<A> {
     fn winning_backend(&self, frontend: &Frontend<A>) -> Option<&Backend<A>> {
-        self.claims.get(frontend)?.values().min_by_key(|backend| !backend.is_cluster_ip())
+        self.claims
+            .get(frontend)?
+            .values()
+            .min_by_key(|backend| (!backend.is_cluster_ip(), !backend.load_balancer))
     }
 
     /// Replaces the models of these Services. Returns the old and new state of the frontends that
