@@ -137,6 +137,10 @@ pub struct Config {
     /// Ping other nodes, and avoid endpoints on an unreachable node if a Service has others.
     /// `ironclad status` tests the pod network only if this is set.
     pub ping_nodes: bool,
+    /// Directory in which the proxy saves which nodes reply to pings. Without it, a restart makes the
+    /// proxy forget a dead node.
+    #[serde(with = "optional")]
+    pub state_dir: Option<PathBuf>,
     /// Cluster DNS address to assign to this host. Empty if no DNS server runs on the node.
     #[serde(serialize_with = "optional::serialize", deserialize_with = "first_address")]
     pub dns_address: Option<IpAddr>,
@@ -184,6 +188,7 @@ impl Default for Config {
             wireguard_mtu: 0,
             wireguard_key_lifetime_s: DEFAULT_WIREGUARD_KEY_LIFETIME_S,
             wireguard_dir: None,
+            state_dir: None,
             host_ports: true,
             network_policies: true,
             ping_nodes: true,

@@ -4,23 +4,31 @@
 //! It uses ICMP echo, which the kernel answers. A node whose daemons are down, or that has lost the
 //! API server, therefore still counts as serving. A single-node cluster sends no pings.
 //!
+//! A firewall may drop pings, so only a node that has replied can count as unreachable. That
+//! knowledge is saved, because a dead node cannot reply again after a restart of this one.
+//!
 //! The node agent reads the result as a [`PeerReport`], and passes it on to the control plane.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use client::Cache;
 use client::peer_report::{self, PeerReport};
-use daemon::Context;
+use daemon::{Context, Disk as _, SystemDisk};
+use futures::future::join_all;
 use k8s_openapi::api::core::v1::Node;
+use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
-use tokio::net::UnixListener;
+use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::watch;
+use well_known::wireguard::Phase;
 
 use crate::Config;
 use crate::linux::ping::Ping;
-use crate::pod_network::ping_address;
+use crate::pod_network::{ping_address, wireguard_state};
 use crate::predicates::{notify_on_change, same_node};
 
 /// Duration of a probe round, which is also the reply timeout.
@@ -33,31 +41,72 @@ const MISSES_MAX: u8 = 4;
 /// interruption of the network must evict no pod.
 const LOST_ROUNDS_MIN: u8 = 20;
 
-const LISTEN_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The pause after each report, because any process on the host can ask for one.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Rounds (90 seconds) within which a live control plane would have marked the node NotReady. If
-/// its endpoints remain, only ICMP is blocked.
-const UNREACHABLE_ROUNDS_MAX: u8 = 225;
+/// Rounds (90 seconds) after which a silent node is also tried with TCP, in case only ICMP is
+/// blocked.
+const TCP_PROBE_ROUNDS_MIN: u8 = 225;
+
+/// The node agent's default port, which a firewall is the most likely to allow.
+const TCP_PROBE_PORT: u16 = 10250;
+
+/// The file in `state_dir` that has the [`KnownPeers`].
+const PEERS_FILE: &str = "peers.json";
 
 /// Nodes probed per round. Larger clusters cost the same but detect failures more slowly.
 const ROUND_NODES_MAX: usize = 32;
 
 /// Starts the detector and returns a receiver for the names of unreachable nodes.
 pub(crate) fn start(cache: &Cache, config: &Config, ctx: &Context) -> watch::Receiver<Vec<String>> {
-    let (sender, receiver) = watch::channel(Vec::new());
-    if config.ping_nodes {
-        let (report, reports) = watch::channel(PeerReport::default());
-        ctx.tasks.spawn_loop(
-            "node failure detector",
-            run(cache.clone(), config.node_name.clone(), sender, report),
-        );
-        ctx.tasks.spawn_loop("peer report", serve_report(reports));
+    if !config.ping_nodes {
+        return watch::channel(Vec::new()).1;
     }
 
+    // The first sync must already avoid the nodes that were unreachable.
+    let known = config.state_dir.as_deref().map(KnownPeers::read).unwrap_or_default();
+    let misses = MissCounter::restore(&known);
+    let peers = Peers::read(cache, &config.node_name);
+    let outputs = Outputs {
+        unreachable: watch::Sender::new(peers.unreachable(&misses)),
+        report: watch::Sender::default(),
+        known: watch::Sender::new(known),
+    };
+
+    let receiver = outputs.unreachable.subscribe();
+    ctx.tasks.spawn_loop("peer report", serve_report(outputs.report.subscribe()));
+    if let Some(dir) = config.state_dir.clone() {
+        ctx.tasks
+            .spawn_loop("known peers", save_peers(dir, outputs.known.subscribe(), ctx.clone()));
+    }
+    ctx.tasks.spawn_loop(
+        "node failure detector",
+        run(cache.clone(), config.node_name.clone(), misses, outputs),
+    );
     receiver
+}
+
+/// Where the detector publishes its results.
+struct Outputs {
+    unreachable: watch::Sender<Vec<String>>,
+    report: watch::Sender<PeerReport>,
+    known: watch::Sender<KnownPeers>,
+}
+
+/// Saves each change of `known`, so that a slow disk delays no ping.
+async fn save_peers(dir: PathBuf, mut known: watch::Receiver<KnownPeers>, ctx: Context) {
+    while known.changed().await.is_ok() {
+        let peers = known.borrow_and_update().clone();
+        let dir = dir.clone();
+        if let Ok(Err(error)) = ctx.tasks.spawn_blocking(move || peers.write(&dir)).await {
+            tracing::warn!(%error, "failed to save which nodes reply to pings, will retry");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            known.mark_changed();
+        }
+    }
+    std::future::pending().await
 }
 
 /// Sends the latest report to each connection on [`peer_report::SOCKET`].
@@ -70,7 +119,7 @@ async fn serve_report(mut reports: watch::Receiver<PeerReport>) {
             Ok(listener) => listener,
             Err(error) => {
                 tracing::warn!(%error, "failed to listen for the node agent, will retry");
-                tokio::time::sleep(LISTEN_RETRY_INTERVAL).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             }
         };
@@ -86,68 +135,115 @@ async fn serve_report(mut reports: watch::Receiver<PeerReport>) {
 }
 
 /// Pings the other nodes in rounds, and publishes the names of the unreachable ones and the report.
-async fn run(
-    cache: Cache,
-    local_name: String,
-    sender: watch::Sender<Vec<String>>,
-    report: watch::Sender<PeerReport>,
-) {
+async fn run(cache: Cache, local_name: String, mut misses: MissCounter, outputs: Outputs) {
     let (wake, mut node_changes) = watch::channel(());
     notify_on_change::<Node>(&cache, &wake, same_node);
-
-    let mut nodes = other_nodes(&cache, &local_name);
-    let mut misses = MissCounter::default();
-    let mut last_revision = 0;
+    node_changes.mark_changed();
+    let mut peers = Peers::default();
 
     loop {
         let nodes_changed = node_changes.borrow_and_update().has_changed();
         if nodes_changed {
-            nodes = other_nodes(&cache, &local_name);
-            misses.counts.retain(|address, _| nodes.contains_key(address));
+            peers = Peers::read(&cache, &local_name);
+            misses.counts.retain(|address, _| peers.names.contains_key(address));
         }
 
-        let unreachable: Vec<String> =
-            misses.unreachable().filter_map(|a| nodes.get(a).cloned()).collect();
-        if *sender.borrow() != unreachable {
+        let unreachable = peers.unreachable(&misses);
+        if *outputs.unreachable.borrow() != unreachable {
             tracing::info!(?unreachable, "the set of unreachable nodes changed");
-            sender.send_replace(unreachable);
+            outputs.unreachable.send_replace(unreachable);
+        }
+        let known = misses.known_peers();
+        if *outputs.known.borrow() != known {
+            outputs.known.send_replace(known);
         }
 
-        if nodes.is_empty() && node_changes.changed().await.is_ok() {
+        if peers.names.is_empty() && node_changes.changed().await.is_ok() {
             node_changes.mark_changed();
             continue;
         }
 
-        report.send_replace(misses.report(&nodes));
+        outputs.report.send_replace(misses.report(&peers.names));
+        probe_round(&mut misses, &peers.names).await;
+    }
+}
 
-        // A changed revision shows that the control plane is alive. Bookmarks advance it every
-        // minute.
-        let revision = cache.revision::<Node>();
-        misses.age(std::mem::replace(&mut last_revision, revision) != revision);
+/// Probes the nodes that are due, and records the results.
+async fn probe_round(misses: &mut MissCounter, nodes: &BTreeMap<IpAddr, String>) {
+    misses.age();
+    let due = misses.due(nodes);
 
-        let ping = |target| Ping { target, source: None, interface: None }.send(0);
-        let probes: Vec<_> =
-            misses.due(&nodes).into_iter().map(|node| (node, ping(node))).collect();
-        tokio::time::sleep(PROBE_INTERVAL).await;
+    let ping = |target| Ping { target, source: None, interface: None }.send(0);
+    let pings = Vec::from_iter(due.iter().map(|&node| (node, ping(node))));
+    let silent = Vec::from_iter(due.into_iter().filter(|node| misses.needs_tcp_probe(*node)));
+    let connections = join_all(silent.iter().copied().map(responds_to_tcp));
+    let (responses, ()) = tokio::join!(connections, tokio::time::sleep(PROBE_INTERVAL));
 
-        for (node, sent) in probes {
-            match sent {
-                Ok(sent) => misses.record(node, sent.has_reply()),
-                // A local failure says nothing about the node.
-                Err(error) => tracing::debug!(%error, %node, "failed to ping node"),
-            }
+    // Pings say nothing about such a node until it replies to one again.
+    for (node, has_responded) in silent.iter().zip(responses) {
+        if has_responded {
+            misses.counts.remove(node);
+        }
+    }
+
+    for (node, sent) in pings {
+        match sent {
+            Ok(sent) => misses.record(node, sent.has_reply()),
+            Err(error) if is_missing_path(&error) => misses.record(node, false),
+            // A local failure says nothing about the node.
+            Err(error) => tracing::debug!(%error, %node, "failed to ping node"),
         }
     }
 }
 
-/// Returns the names of the other nodes, keyed by the address at which they are pinged.
-fn other_nodes(cache: &Cache, local_name: &str) -> BTreeMap<IpAddr, String> {
-    let local = cache.get::<Node>("", local_name);
-    let address_and_name = |node: &Node| {
-        let name = node.metadata.name.clone().filter(|name| name != local_name)?;
-        Some((ping_address(local.as_deref(), node)?, name))
-    };
-    cache.list::<Node>().iter().filter_map(|node| address_and_name(node)).collect()
+/// Returns whether the kernel of `node` accepts or refuses a connection.
+async fn responds_to_tcp(node: IpAddr) -> bool {
+    match tokio::time::timeout(PROBE_INTERVAL, TcpStream::connect((node, TCP_PROBE_PORT))).await {
+        Ok(Ok(_)) => true,
+        Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
+        Err(_) => false,
+    }
+}
+
+/// Returns whether a packet was not sent because WireGuard has no peer or no endpoint for it.
+fn is_missing_path(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ENOKEY | libc::EDESTADDRREQ | libc::EHOSTUNREACH))
+}
+
+/// The other nodes.
+#[derive(Default)]
+struct Peers {
+    /// By the address at which they are pinged.
+    names: BTreeMap<IpAddr, String>,
+    /// Those to which pod traffic is dropped, because WireGuard has no handshake with them.
+    without_handshake: Vec<String>,
+}
+
+impl Peers {
+    fn read(cache: &Cache, local_name: &str) -> Self {
+        let local = cache.get::<Node>("", local_name);
+        let address_and_name = |node: &Node| {
+            let name = node.metadata.name.clone().filter(|name| name != local_name)?;
+            Some((ping_address(local.as_deref(), node)?, name))
+        };
+
+        let wireguard = local.as_deref().and_then(wireguard_state);
+        let enforced = wireguard.filter(|state| state.phase == Phase::Enforced);
+        Self {
+            names: cache.list::<Node>().iter().filter_map(|node| address_and_name(node)).collect(),
+            without_handshake: enforced.map(|state| state.unreachable).unwrap_or_default(),
+        }
+    }
+
+    /// Returns the names of the nodes to avoid. Pings decide for those that have ever replied.
+    fn unreachable(&self, misses: &MissCounter) -> Vec<String> {
+        let is_unreachable =
+            |(address, name): &(&IpAddr, &String)| match misses.counts.get(*address) {
+                Some(count) => *count >= MISSES_MAX,
+                None => self.without_handshake.contains(*name),
+            };
+        self.names.iter().filter(is_unreachable).map(|(_, name)| name.clone()).collect()
+    }
 }
 
 /// Consecutive missed pings per node.
@@ -160,7 +256,41 @@ struct MissCounter {
     cursor: usize,
 }
 
+/// The addresses of the nodes that have replied to a ping, by their last known state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct KnownPeers {
+    reachable: BTreeSet<IpAddr>,
+    unreachable: BTreeSet<IpAddr>,
+}
+
+impl KnownPeers {
+    /// A missing or damaged file counts as empty.
+    fn read(dir: &Path) -> Self {
+        let json = std::fs::read(dir.join(PEERS_FILE)).unwrap_or_default();
+        serde_json::from_slice(&json).unwrap_or_default()
+    }
+
+    fn write(&self, dir: &Path) -> io::Result<()> {
+        SystemDisk.create_dir(dir)?;
+        SystemDisk.replace(&dir.join(PEERS_FILE), &serde_json::to_vec(self)?)
+    }
+}
+
 impl MissCounter {
+    /// The silence of an unreachable node is measured anew, because it may have replied meanwhile.
+    fn restore(known: &KnownPeers) -> Self {
+        let reachable = known.reachable.iter().map(|node| (*node, 0));
+        let unreachable = known.unreachable.iter().map(|node| (*node, MISSES_MAX));
+        Self { counts: reachable.chain(unreachable).collect(), cursor: 0 }
+    }
+
+    fn known_peers(&self) -> KnownPeers {
+        let (unreachable, reachable) =
+            self.counts.keys().copied().partition(|node| self.counts[node] >= MISSES_MAX);
+        KnownPeers { reachable, unreachable }
+    }
+
     /// Returns the nodes to ping: the next ones in rotation, plus those with recent misses.
     fn due(&mut self, nodes: &BTreeMap<IpAddr, String>) -> BTreeSet<IpAddr> {
         self.cursor = (self.cursor + ROUND_NODES_MAX) % nodes.len().max(1);
@@ -179,13 +309,15 @@ impl MissCounter {
         }
     }
 
-    /// Starts a round. If the control plane is alive, forgets nodes that have been unreachable for
-    /// too long.
-    fn age(&mut self, control_plane_alive: bool) {
-        self.counts.retain(|_, count| {
-            *count = count.saturating_add(u8::from(*count >= MISSES_MAX));
-            *count < UNREACHABLE_ROUNDS_MAX || !control_plane_alive
-        });
+    /// Starts a round.
+    fn age(&mut self) {
+        for count in self.counts.values_mut().filter(|count| **count >= MISSES_MAX) {
+            *count = count.saturating_add(1);
+        }
+    }
+
+    fn needs_tcp_probe(&self, node: IpAddr) -> bool {
+        self.counts.get(&node).is_some_and(|count| *count >= TCP_PROBE_ROUNDS_MIN)
     }
 
     fn report(&self, nodes: &BTreeMap<IpAddr, String>) -> PeerReport {
@@ -198,10 +330,6 @@ impl MissCounter {
             }
         }
         report
-    }
-
-    fn unreachable(&self) -> impl Iterator<Item = &IpAddr> {
-        self.counts.iter().filter(|(_, count)| **count >= MISSES_MAX).map(|(node, _)| node)
     }
 }
 
@@ -220,22 +348,41 @@ mod tests {
         {
             let mut misses = MissCounter::default();
             responses.chars().for_each(|response| misses.record(node(1), response == 'X'));
-            assert_eq!(misses.unreachable().count(), unreachable, "{responses}");
+            assert_eq!(misses.known_peers().unreachable.len(), unreachable, "{responses}");
         }
     }
 
     #[test]
-    fn blocked_icmp_excludes_node_only_temporarily() {
+    fn silent_node_stays_unreachable_and_is_tried_with_tcp() {
         let mut misses = MissCounter::default();
         for round in 0..1000 {
-            misses.age(true);
+            misses.age();
             misses.record(node(1), round == 0);
-            assert_eq!(
-                misses.unreachable().count(),
-                usize::from((4..225).contains(&round)),
-                "{round}"
-            );
+            assert_eq!(misses.known_peers().unreachable.contains(&node(1)), round >= 4, "{round}");
+            assert_eq!(misses.needs_tcp_probe(node(1)), round >= 225, "{round}");
         }
+    }
+
+    #[tokio::test]
+    async fn node_that_responds_to_tcp_is_no_longer_avoided() {
+        let local = IpAddr::from([127, 0, 0, 1]);
+        let mut misses = MissCounter { counts: [(local, TCP_PROBE_ROUNDS_MIN)].into(), cursor: 0 };
+        assert!(responds_to_tcp(local).await);
+
+        probe_round(&mut misses, &[(local, "n2".to_owned())].into()).await;
+        assert!(misses.known_peers().unreachable.is_empty());
+    }
+
+    #[test]
+    fn node_that_never_replied_is_avoided_only_without_a_handshake() {
+        let names = [(1, "blocked"), (2, "recovered"), (3, "drops-pings")];
+        let peers = Peers {
+            names: names.map(|(last, name)| (node(last), name.to_owned())).into(),
+            without_handshake: vec!["blocked".to_owned(), "recovered".to_owned()],
+        };
+        let mut misses = MissCounter::default();
+        misses.record(node(2), true);
+        assert_eq!(peers.unreachable(&misses), ["blocked"]);
     }
 
     #[test]
@@ -244,7 +391,7 @@ mod tests {
         let mut misses = MissCounter::default();
 
         for round in 0..30 {
-            misses.age(true);
+            misses.age();
             misses.record(node(1), round == 0);
             misses.record(node(2), false);
 
@@ -255,14 +402,33 @@ mod tests {
     }
 
     #[test]
-    fn node_stays_unreachable_without_control_plane() {
+    fn dead_nodes_are_avoided_and_reported_after_a_restart() {
+        let names = [(1, "died-before"), (2, "died-meanwhile"), (3, "drops-pings")];
+        let names = names.map(|(last, name)| (node(last), name.to_owned())).into();
+        let peers = Peers { names, without_handshake: Vec::new() };
         let mut misses = MissCounter::default();
-        for round in 0..1000 {
-            misses.age(false);
+        for round in 0..5 {
             misses.record(node(1), round == 0);
+            misses.record(node(2), true);
+            misses.record(node(3), false);
         }
 
-        assert_eq!(misses.unreachable().count(), 1);
+        let dir = tempfile::tempdir().unwrap();
+        let state_dir = dir.path().join("proxy");
+        misses.known_peers().write(&state_dir).unwrap();
+        let mut misses = MissCounter::restore(&KnownPeers::read(&state_dir));
+        assert_eq!(peers.unreachable(&misses), ["died-before"]);
+        assert!(misses.report(&peers.names).lost.is_empty());
+
+        for _ in 0..LOST_ROUNDS_MIN {
+            misses.age();
+            peers.names.keys().for_each(|node| misses.record(*node, false));
+        }
+        assert_eq!(peers.unreachable(&misses), ["died-before", "died-meanwhile"]);
+        assert_eq!(
+            Vec::from_iter(misses.report(&peers.names).lost),
+            ["died-before", "died-meanwhile"]
+        );
     }
 
     #[test]

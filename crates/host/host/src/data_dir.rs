@@ -211,6 +211,11 @@ impl DataDir {
         self.0.join("wireguard")
     }
 
+    /// Returns the directory in which the proxy saves which nodes reply to pings.
+    pub fn proxy_dir(&self) -> PathBuf {
+        self.0.join("proxy")
+    }
+
     /// Returns the directory of the API server's journal of changes.
     pub fn history_dir(&self) -> PathBuf {
         self.0.join("history")

@@ -458,6 +458,7 @@ impl Planner<'_> {
                 advertised,
             ),
             wireguard_dir: Some(self.settings.data_dir.wireguard_dir()),
+            state_dir: Some(self.settings.data_dir.proxy_dir()),
             ..given.clone()
         }
     }

@@ -18,11 +18,11 @@ pub const MARKER_FILE: &str = ".ironclad-data-dir";
 
 /// Directories that Ironclad creates in a data directory, in the order in which a purge deletes
 /// them. The PKI is last: while it exists, an interrupted purge cannot be started as a new cluster.
-pub const MANAGED_DIRECTORIES: [&str; 8] =
-    ["node", "wireguard", "plan", "history", "releases", "upgrade", "store", "pki"];
+pub const MANAGED_DIRECTORIES: [&str; 9] =
+    ["node", "proxy", "wireguard", "plan", "history", "releases", "upgrade", "store", "pki"];
 
 /// The names, without their extensions, of what Ironclad creates in each managed directory.
-const MANAGED_ENTRIES: [(&str, &str); 10] = [
+const MANAGED_ENTRIES: [(&str, &str); 11] = [
     (
         "node",
         "containerd deleted-pod-logs device-plugins dns-zone exec logs network pins plugins \
@@ -33,6 +33,7 @@ const MANAGED_ENTRIES: [(&str, &str); 10] = [
         "apiserver apiserver-urls applied controller-manager dns host-agent ingress ironclad \
          node-agent proxy restart scheduler store store-urls",
     ),
+    ("proxy", "peers"),
     ("wireguard", "enforced keys report"),
     ("history", "journal"),
     ("releases", "cluster_upgrade"),

@@ -56,7 +56,7 @@ const SHARED_SECTIONS: [&str; 4] = ["log", "health", "tls_policy", "connections"
 const CLIENT_KEYS: [&str; 2] = ["server", "tls"];
 
 /// The additional keys with which the daemons are connected.
-const WIRING_KEYS: [&str; 25] = [
+const WIRING_KEYS: [&str; 26] = [
     "apiserver.encryption.key_file",
     "apiserver.releases_dir",
     "apiserver.node",
@@ -72,6 +72,7 @@ const WIRING_KEYS: [&str; 25] = [
     "node-agent.serving",
     "node-agent.wireguard_dir",
     "proxy.dns_address",
+    "proxy.state_dir",
     "proxy.wireguard_dir",
     "scheduler.identity",
     "scheduler.leader_elect",

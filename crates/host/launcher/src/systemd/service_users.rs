@@ -77,7 +77,7 @@ pub(super) fn grant(plan: &HostPlan, daemon: Daemon, plan_file: &Path) -> anyhow
                 data_dir.releases_dir(),
             ]
         }
-        Daemon::Proxy => vec![data_dir.wireguard_dir()],
+        Daemon::Proxy => vec![data_dir.wireguard_dir(), data_dir.proxy_dir()],
         _ => Vec::new(),
     };
     for dir in written_dirs {
