@@ -23,6 +23,8 @@ use well_known::wireguard::{
     STATE_BYTES_MAX,
 };
 
+use crate::host::priority;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
@@ -157,17 +159,22 @@ async fn repeat<F: Future<Output = anyhow::Result<bool>>>(step: impl Fn() -> F) 
 
 /// Runs wireguard-go, which creates the interface and its socket, and continues in the background.
 async fn start_wireguard_go(name: &str) -> anyhow::Result<()> {
-    let mut command = tokio::process::Command::new("wireguard-go");
+    let mut command = priority::traffic_command("wireguard-go");
     command.arg(name).env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
     command.current_dir("/").stdin(Stdio::null()).process_group(0).kill_on_drop(true);
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
 
-    let output = tokio::time::timeout(STEP_TIMEOUT, command.output()).await;
-    let output = output
-        .context("wireguard-go does not start")?
+    let child = priority::spawn_with_traffic_priority(&mut command)
         .context("the kernel has no WireGuard, and wireguard-go cannot be run")?;
+    let output = tokio::time::timeout(STEP_TIMEOUT, child.wait_with_output()).await;
+    let output = output.context("wireguard-go does not start")??;
 
-    // Its log goes to stdout. On stderr, it only recommends the kernel's module.
-    let log = String::from_utf8_lossy(&output.stdout);
+    // Its log goes to stdout, and the errors of `systemd-run` go to stderr.
+    let log = String::from_utf8_lossy(if output.stdout.is_empty() {
+        &output.stderr
+    } else {
+        &output.stdout
+    });
     ensure!(output.status.success(), "wireguard-go failed: {}", log.trim());
     tracing::info!(interface = name, "started wireguard-go, because the kernel has no WireGuard");
     Ok(())

@@ -101,6 +101,14 @@ fn check_priorities(cluster: &Cluster, container_pid: i32) -> anyhow::Result<()>
             ensure!(values == [expected], "{} has nice {values:?}", host::command_line(pid));
         }
 
+        for child in
+            host::output("pgrep", &["--parent", &pid.to_string(), "--full", "[-]-handover"])?
+                .lines()
+        {
+            let values = nice_values(child.parse()?)?;
+            ensure!(values == ["-8"], "DNS or Ingress has nice {values:?}");
+        }
+
         if let Ok(session) = fs::read_to_string(format!("/proc/{pid}/autogroup")) {
             ensure!(session.ends_with("nice -5\n"), "the session has {session}");
         }

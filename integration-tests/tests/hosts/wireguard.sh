@@ -208,6 +208,9 @@ switch_over() {
     on n2 nft delete table ip closed
     for host in n1 n2; do eventually reports $host 'pod encryption +ok +WireGuard, plaintext is rejected' ironclad status; done
     stop_streams 10
+
+    # It must not share the cgroup in which backups run.
+    on n1 sh -c 'grep -q "[.]scope$" "/proc/$(pgrep --exact wireguard-go)/cgroup"'
     eventually fails on n1 ip link show ironclad.vxlan
     is_dropped --net=/proc/self/ns/net "${ipv4[n2]}" n1
     is_dropped --net=/proc/self/ns/net 10.83.0.254 n1

@@ -24,6 +24,9 @@ use crate::error::{Error, Result};
 use crate::host;
 use crate::store::Contents;
 
+/// A backup gets a tenth of the default CPU weight. A move gets the default, because pods wait for it.
+const RESTIC_NICE: i32 = 10;
+
 /// The name under which a tool sees the volume, and so the top directory of a backup.
 const DATA_DIR: &str = "data";
 
@@ -99,6 +102,7 @@ pub struct Tool<'a> {
     volume: Option<(&'a Contents, Access)>,
     /// An exit code besides 0 that means success.
     accepted_code: Option<i32>,
+    nice: i32,
 }
 
 impl<'a> Tool<'a> {
@@ -106,7 +110,7 @@ impl<'a> Tool<'a> {
         let command = command.iter().map(ToString::to_string).collect();
         let bridge = if name == "rsync" { RSYNC_BRIDGE } else { RESTIC_BRIDGE };
         let files = vec![("bridge", bridge.to_owned())];
-        Self { name, command, files, volume: None, accepted_code: None }
+        Self { name, command, files, volume: None, accepted_code: None, nice: 0 }
     }
 
     /// Returns an rsync daemon that sends `contents` to one peer.
@@ -181,6 +185,7 @@ impl<'a> Tool<'a> {
 
         let mut tool = Self::new("restic", &[&options, arguments].concat());
         tool.files.push(("password", password.to_owned()));
+        tool.nice = RESTIC_NICE;
         tool
     }
 
@@ -274,13 +279,17 @@ impl<'a> Tool<'a> {
         command.args(&self.command).current_dir(&working_dir).env_clear().env("TMPDIR", dir);
         command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let Some((contents, access)) = self.volume else { return Ok(command.spawn()?) };
 
-        // The thread's mount namespace lives on in the tool, and disappears with it.
+        // The thread's nice value and mount namespace live on in the tool, and disappear with it.
         let runtime = tokio::runtime::Handle::current();
         std::thread::scope(|scope| {
             let spawn = scope.spawn(|| {
-                confine(&working_dir, contents.path(), access)?;
+                // This fails only if the operator has chosen an even lower priority.
+                let _best_effort = rustix::process::setpriority_process(None, self.nice);
+                if let Some((contents, access)) = self.volume {
+                    confine(&working_dir, contents.path(), access)?;
+                }
+
                 let _guard = runtime.enter();
                 Ok(command.spawn()?)
             });
@@ -390,5 +399,16 @@ mod tests {
 
         assert!(rsync.current_dir(&dir).status().unwrap().success());
         assert_eq!(fs::read(target_image).unwrap(), b"rows");
+    }
+
+    #[tokio::test]
+    async fn restic_runs_with_a_low_cpu_weight() {
+        let mut tool = Tool::restic("password", &[]);
+        tool.command = ["sh", "-c", "nice >&2"].map(str::to_owned).into();
+
+        let dir = tempfile::tempdir().unwrap();
+        let output = tool.spawn(dir.path()).unwrap().wait_with_output().await.unwrap();
+        let nice: i32 = String::from_utf8_lossy(&output.stderr).trim().parse().unwrap();
+        assert!(nice >= RESTIC_NICE, "{nice}");
     }
 }

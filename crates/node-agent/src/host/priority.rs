@@ -18,6 +18,15 @@ const NORMAL_PRIORITY: u8 = 47;
 const RAISED_PRIORITY: u8 = 60;
 const RAISED_NICE: &str = "-5";
 
+/// The nice value of the processes that carry applications' traffic, which has twice the weight of -5.
+const TRAFFIC_NICE: i32 = -8;
+
+/// The same for a unit of systemd. The control plane's units have 1000.
+const TRAFFIC_WEIGHT: &str = "CPUWeight=2000";
+
+/// The cgroup of a node agent that has a service of its own.
+const NODE_AGENT_CGROUP: &str = "/ironclad-node-agent.service";
+
 /// The same as the kubelet's. Guaranteed pods have -997.
 const OOM_SCORE_ADJ: &str = "-999";
 
@@ -52,14 +61,48 @@ pub fn lower_oom_score() -> io::Result<()> {
 /// Spawns a process that does not inherit a raised CPU weight. Containers inherit the nice value of
 /// their runtime.
 pub(crate) fn spawn_with_normal_priority(command: &mut Command) -> io::Result<Child> {
-    let spawn = || {
+    on_own_thread(|| {
         if current_nice()? < 0 {
             set_priority(NORMAL_PRIORITY)?;
         }
         command.spawn()
-    };
+    })
+}
 
-    // On Linux, each thread has its own nice value.
+/// Spawns a process that carries applications' traffic, with more CPU weight than the daemons if
+/// theirs is raised. It must be called within a runtime.
+///
+/// # Errors
+/// Fails if the process cannot be started.
+pub fn spawn_with_traffic_priority(
+    command: &mut tokio::process::Command,
+) -> io::Result<tokio::process::Child> {
+    let runtime = tokio::runtime::Handle::current();
+    on_own_thread(|| {
+        if (TRAFFIC_NICE..0).contains(&current_nice()?) {
+            let _best_effort = rustix::process::setpriority_process(None, TRAFFIC_NICE);
+        }
+
+        let _runtime_guard = runtime.enter();
+        command.spawn()
+    })
+}
+
+/// Returns a command that runs `binary`, which carries applications' traffic. The node agent's own
+/// service has little CPU weight and runs the backups, so there it gets a scope of its own.
+pub(crate) fn traffic_command(binary: &str) -> tokio::process::Command {
+    let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    if !cgroups.lines().any(|line| line.ends_with(NODE_AGENT_CGROUP)) {
+        return tokio::process::Command::new(binary);
+    }
+
+    let mut command = tokio::process::Command::new("systemd-run");
+    command.args(["--scope", "--collect", "--quiet", "--property", TRAFFIC_WEIGHT, "--", binary]);
+    command
+}
+
+/// On Linux, each thread has its own nice value, which a process that it spawns inherits.
+fn on_own_thread<T: Send>(spawn: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         std::thread::Builder::new()
             .spawn_scoped(scope, spawn)?

@@ -15,6 +15,7 @@ use host::data_dir::DataDir;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
+use node_agent::host::priority;
 
 use super::supervisor::supervise;
 use crate::plan::{Daemon, HostPlan};
@@ -58,7 +59,8 @@ async fn run(daemon: Daemon, plan_file: PathBuf, name: String, ctx: Context) -> 
     command.arg("--plan").arg(plan_file).args(["--handover", &name]).stdin(Stdio::null());
 
     // A group of its own keeps the terminal's signals from it.
-    let mut child = command.process_group(0).spawn().context("cannot start its process")?;
+    let mut child = priority::spawn_with_traffic_priority(command.process_group(0))
+        .context("cannot start its process")?;
     let pid = child.id().map(|pid| Pid::from_raw(pid.cast_signed()));
 
     let report_ready = async {

@@ -134,3 +134,26 @@ pub(super) fn runs_as_root(plan: &HostPlan, daemon: Daemon) -> bool {
         _ => false,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn traffic_has_more_cpu_weight_than_the_control_plane() {
+        let weight = |daemon: &str| {
+            let (_, unit) = TEMPLATES
+                .iter()
+                .find(|(file, _)| *file == format!("ironclad-{daemon}.service"))
+                .unwrap();
+            unit.lines()
+                .find_map(|line| line.strip_prefix("CPUWeight="))
+                .map_or(100, |weight| weight.parse::<u32>().unwrap())
+        };
+
+        let control_plane = ["store", "apiserver", "scheduler", "controller-manager"].map(weight);
+        for daemon in ["dns", "ingress", "proxy"] {
+            assert!(control_plane.iter().all(|other| weight(daemon) > *other), "{daemon}");
+        }
+    }
+}
