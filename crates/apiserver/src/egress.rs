@@ -1,6 +1,7 @@
 //! Outbound connections from the API server to node agents, Services and webhooks.
 
 pub(crate) mod kubeconfig_webhook;
+mod network_policy;
 pub(crate) mod node_client;
 pub(crate) mod node_dialer;
 mod node_tls;

@@ -208,7 +208,7 @@ async fn build_server(
 
     let advertised = config.advertised_address();
     let tunnels = Tunnels::new(endpoint_reconciler::server_id(advertised));
-    let dialer = Arc::new(NodeDialer::new(cache.clone(), tunnels));
+    let dialer = Arc::new(NodeDialer::new(cache.clone(), tunnels, advertised.ip()));
     let announcer = endpoint_reconciler::announce_to_nodes(dialer.clone(), advertised.port());
     ctx.tasks.spawn_loop("tunnel announcer", announcer);
 

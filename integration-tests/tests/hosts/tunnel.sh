@@ -81,6 +81,18 @@ check_streams() {
     prints '^echoed$' via "$1" attach --quiet --stdin "cat-$1" <<<'echoed'
 }
 
+check_network_policy() {
+    local url=/api/v1/namespaces/default/pods/web-n3:8080/proxy/
+    kubectl create -f - <<YAML
+{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: first-server},
+ spec: {podSelector: {}, ingress: [{from: [{ipBlock: {cidr: 10.83.0.1/32}}]}]}}
+YAML
+    eventually rejected 'do not admit this API server' via 2 get --raw $url
+    prints 'pod: web-n3' via 1 get --raw $url
+    kubectl delete networkpolicy first-server
+    eventually prints 'pod: web-n3' via 2 get --raw $url
+}
+
 install_extension() {
     local bundle service
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=extension 2>/dev/null \
@@ -302,6 +314,7 @@ for server in 1 2; do
     run check_streams $server
     run check_extension $server
 done
+run check_network_policy
 
 echo "# why reads the log of a crashed container"
 on n1 create_pod_with ecosystem/python:1 crashing 'nodeName: n4' 'args: [-c, "exit(str(6 * 7) + str(100))"]'

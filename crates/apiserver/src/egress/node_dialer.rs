@@ -2,9 +2,10 @@
 //! selector's `cluster` dialer.
 //!
 //! A connection goes through the node's tunnel. Control-plane hosts have none by default, and are
-//! dialed directly.
+//! dialed directly. So is a pod whose NetworkPolicies do not admit this server: a tunnel's connection
+//! comes from the pod's own node, which no policy keeps out.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use shell::command;
 use tunnel::server::{OpenError, Tunnels};
 use tunnel::{PodTarget, Target, UNAVAILABLE_CONDITION};
 
+use super::network_policy;
 use crate::storage::cacher::WatchCache;
 
 /// How long to wait for a direct connection, and for a node to open its tunnel again.
@@ -29,19 +31,31 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct NodeDialer {
     pub(crate) cache: Arc<WatchCache>,
     pub(crate) tunnels: Tunnels,
+    /// The address by which NetworkPolicies know this server.
+    source: IpAddr,
     /// Keeps apart the pooled connections of several API servers in one process.
     instance: uuid::Uuid,
 }
 
 impl NodeDialer {
-    pub(crate) fn new(cache: Arc<WatchCache>, tunnels: Tunnels) -> Self {
-        Self { cache, tunnels, instance: uuid::Uuid::new_v4() }
+    pub(crate) fn new(cache: Arc<WatchCache>, tunnels: Tunnels, source: IpAddr) -> Self {
+        Self { cache, tunnels, source, instance: uuid::Uuid::new_v4() }
     }
 
     /// Returns a dialer for `address`, which has one of the IPs of `pod`.
     pub(crate) fn pod_dialer(self: &Arc<Self>, pod: &Value, address: SocketAddr) -> Dialer {
         let node = pod["spec"]["nodeName"].text().to_owned();
         let uid = meta::uid(pod).to_owned();
+
+        let policies =
+            self.cache.resource("networkpolicies").list(&format!("{}/", meta::namespace(pod)), "");
+        let policies = Vec::from_iter(policies.into_iter().map(|(_, entry)| entry.parsed()));
+        if !network_policy::admits(&policies, pod, self.source, address.port()) {
+            let source = self.source;
+            let destination = format!("{}/{uid}/{address}/direct", self.instance);
+            return Dialer::new(destination, move || dial_isolated_pod(address, source));
+        }
+
         let destination = format!("{}/{uid}/{address}", self.instance);
         let target = Target::Pod(PodTarget {
             namespace: meta::namespace(pod).to_owned(),
@@ -121,4 +135,16 @@ impl NodeDialer {
         let conditions = node["status"]["conditions"].items();
         conditions.iter().find(|it| it["type"].text() == UNAVAILABLE_CONDITION).cloned()
     }
+}
+
+/// Connects over the pod network, where whatever enforces the pod's policies decides.
+async fn dial_isolated_pod(address: SocketAddr, source: IpAddr) -> anyhow::Result<Box<dyn Duplex>> {
+    let dialer = Dialer::tcp(address.to_string());
+    let result = tokio::time::timeout(CONNECT_TIMEOUT, dialer.dial()).await;
+    result.unwrap_or_else(|_| bail!("i/o timeout")).map_err(|error| {
+        anyhow!(
+            "dial tcp {address}: {error:#}. The pod's NetworkPolicies do not admit this API server. \
+             Add an ipBlock with {source} to one of them"
+        )
+    })
 }
