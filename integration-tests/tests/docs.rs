@@ -283,3 +283,30 @@ fn user_documents_name_no_commit_hashes() {
 
     assert!(violations.is_empty(), "name a version instead of a commit: {violations:#?}");
 }
+
+#[test]
+fn threat_model_names_tests_that_exist() {
+    let page = std::fs::read_to_string(repo_path("docs/security/threat-model.md")).unwrap();
+    let (_, section) = page.split_once("## Tests of these promises").unwrap();
+    let rows = section.lines().filter(|line| line.starts_with("| ")).skip(1);
+
+    let sources = sources();
+    let test_files = files("integration-tests", "");
+    let exists = |name: &str| {
+        if name.contains('.') {
+            return test_files.iter().any(|path| path.ends_with(&format!("/{name}")));
+        }
+        let definitions = [format!("fn {name}("), format!("{name}\"")];
+        sources.iter().any(|source| definitions.iter().any(|text| source.text.contains(text)))
+    };
+
+    let mut checked = 0;
+    for row in rows {
+        let tests = row.trim_end_matches(" |").rsplit("| ").next().unwrap();
+        for name in tests.split(", ").map(|name| name.trim_matches('`')) {
+            assert!(exists(name), "no test is named {name:?}: {row}");
+            checked += 1;
+        }
+    }
+    assert!(checked > 0, "the threat model has no table of tests");
+}

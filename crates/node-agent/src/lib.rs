@@ -232,16 +232,16 @@ fn authorize_caller(request: Request<()>) -> Result<Request<()>, Status> {
         .and_then(Peer::certificate)
         .and_then(|leaf| auth::identity::User::from_certificate(leaf));
 
-    let is_allowed = user.is_some_and(|user| {
-        auth::identity::API_SERVER_CLIENT_NAMES.contains(&user.name.as_str())
-            || user.in_group(auth::identity::MASTERS)
-    });
-
-    if is_allowed {
+    if user.as_ref().is_some_and(may_call_node_agent) {
         Ok(request)
     } else {
         Err(Status::permission_denied("only the API server may call the node agent"))
     }
+}
+
+fn may_call_node_agent(user: &auth::User) -> bool {
+    auth::identity::API_SERVER_CLIENT_NAMES.contains(&user.name.as_str())
+        || user.in_group(auth::identity::MASTERS)
 }
 
 /// Returns the embedded containerd that belongs to this configuration.
@@ -462,5 +462,18 @@ mod tests {
 
         write("node.key", &own.pair().key);
         assert_eq!(waiting.await.key, own.pair().key);
+    }
+
+    #[test]
+    fn only_api_servers_and_masters_may_call_the_node_agent() {
+        for (name, group, is_allowed) in [
+            ("kube-apiserver", "", true),
+            ("root", "system:masters", true),
+            ("system:node:n1", "system:nodes", false),
+            ("kubernetes-admin", "kubeadm:cluster-admins", false),
+        ] {
+            let user = auth::User::authenticated(name, &[group]);
+            assert_eq!(may_call_node_agent(&user), is_allowed, "{name}");
+        }
     }
 }

@@ -392,6 +392,12 @@ async fn check_node_metrics_auth(watcher: &ClusterWatcher, host: &NetnsHost) -> 
     let output = request(&[])?;
     ensure!(output == "Unauthorized", "{output}");
 
+    // The gRPC API, which has logs and exec, needs a certificate.
+    let logs = format!("https://{}.2:10250/ironclad.api.v1.Node/Logs", NEAR.1);
+    let grpc = "content-type: application/grpc";
+    let output = host.run("curl", &["-sSki", "--max-time", "5", "-XPOST", "-H", grpc, &logs])?;
+    ensure!(output.contains("grpc-status: 7"), "{output}");
+
     // A ServiceAccount token is forbidden until it is bound to a role.
     let body =
         json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
