@@ -278,7 +278,8 @@ pub(crate) fn cancel_pending_restart(data_dir: &DataDir) -> anyhow::Result<()> {
 /// Sends SIGTERM to the cluster's process and its watchdog, and waits until both have exited.
 pub(crate) fn stop(data_dir: &DataDir, pid: Pid) -> anyhow::Result<()> {
     // Tell the watchdog first, so that it does not restart a process that dies while it shuts down.
-    for pid in data_dir.watchdog_pid().into_iter().chain([pid]) {
+    let watchdog = data_dir.watchdog_pid();
+    for pid in watchdog.into_iter().chain([pid]) {
         match kill(pid, Signal::SIGTERM) {
             // A member that has just left the control plane exits by itself.
             Ok(()) | Err(Errno::ESRCH) => {}
@@ -293,7 +294,10 @@ pub(crate) fn stop(data_dir: &DataDir, pid: Pid) -> anyhow::Result<()> {
     let timeout = STOP_TIMEOUT + settings.map(|s| s.health.shutdown_delay()).unwrap_or_default();
     for _ in 0..timeout.as_millis() / POLL_INTERVAL.as_millis() {
         std::thread::sleep(POLL_INTERVAL);
-        if data_dir.running_pid().is_none() {
+
+        // The watchdog removes its PID file shortly before it exits.
+        let is_running = |pid: Pid| std::fs::read_link(format!("/proc/{pid}/exe")).is_ok();
+        if data_dir.running_pid().is_none() && !watchdog.is_some_and(is_running) {
             return Ok(());
         }
     }
