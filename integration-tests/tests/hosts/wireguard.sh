@@ -210,6 +210,7 @@ switch_over() {
     stop_streams 10
 
     # It must not share the cgroup in which backups run.
+    # shellcheck disable=SC2016 # The host's shell expands it.
     on n1 sh -c 'grep -q "[.]scope$" "/proc/$(pgrep --exact wireguard-go)/cgroup"'
     eventually fails on n1 ip link show ironclad.vxlan
     is_dropped --net=/proc/self/ns/net "${ipv4[n2]}" n1
