@@ -5,8 +5,10 @@
 //! <https://kubernetes.io/docs/reference/access-authn-authz/node/>.
 
 use api::field_selector::FieldSelector;
+use apimachinery::error::ApiError;
 use apimachinery::selector::{LabelSelector, Op, Requirement};
 use apimachinery::value::Value;
+use auth::User;
 use auth::node_component::REMOVED_NODES;
 
 use super::rbac::Attributes;
@@ -64,6 +66,61 @@ pub(crate) async fn wait_until_removed(cache: &WatchCache, node: &str) {
             return;
         }
         let _changed_or_relisted = futures::future::select_all(changes.into_iter().flatten()).await;
+    }
+}
+
+/// A node's list or watch of one Secret or ConfigMap, which a pod's reference authorizes.
+///
+/// That says nothing about the object's earlier values, or about those after the pod has left. They
+/// may even belong to another namespace of the same name. Upstream serves both.
+#[derive(Debug)]
+pub(crate) struct ReferencedObject {
+    node: String,
+    resource: String,
+    namespace: String,
+    name: String,
+    /// The revision at which the request was authorized.
+    authorized_at: i64,
+}
+
+impl ReferencedObject {
+    /// Returns `None` for other requests. `name` is the one that the field selector requires.
+    pub(crate) fn of(
+        cache: &WatchCache,
+        user: &User,
+        attributes: &Attributes<'_>,
+        name: Option<&str>,
+    ) -> Option<Self> {
+        let Attributes { group, resource, namespace, .. } = *attributes;
+        let node = user.node()?;
+
+        // Every node may read `kube-public`.
+        let is_confidential = group.is_empty()
+            && matches!(resource, "secrets" | "configmaps")
+            && namespace != "kube-public";
+        if !is_confidential {
+            return None;
+        }
+
+        Some(Self {
+            node: node.to_owned(),
+            resource: resource.to_owned(),
+            namespace: namespace.to_owned(),
+            name: name?.to_owned(),
+            authorized_at: cache.revision(),
+        })
+    }
+
+    /// Returns whether the node may see the value that the object got at `revision`.
+    pub(crate) fn is_visible(&self, cache: &WatchCache, revision: i64) -> bool {
+        let Self { node, resource, namespace, name, authorized_at } = self;
+        let get = Attributes { verb: "get", resource, namespace, name, ..Attributes::default() };
+        revision > *authorized_at && authorize_node(cache, node, &get) == Some(true)
+    }
+
+    /// Returns the 410 error that makes the client list again, which is authorized anew.
+    pub(crate) fn expired() -> ApiError {
+        ApiError::Expired("a node can read only the current value of this object".to_owned())
     }
 }
 

@@ -16,6 +16,7 @@ use storage_format::keys;
 use storage_format::keys::cache_key;
 
 use super::Registry;
+use crate::authorization::node::ReferencedObject;
 use crate::authorization::node_component::Redaction;
 use crate::registry::Outcome;
 use crate::request::{List, ListOptions, Request};
@@ -350,6 +351,13 @@ impl Registry {
         // An exact list and every page after the first are served at one fixed revision.
         let pinned = exact || !after.is_empty();
         if pinned {
+            let attributes = request.attributes();
+            if ReferencedObject::of(&self.storage.cache, &request.user, &attributes, filter.name())
+                .is_some()
+            {
+                return Err(ReferencedObject::expired());
+            }
+
             self.storage.wait_for_revision(revision).await?;
             if !after.is_empty() || cache.last_change_revision() > revision {
                 // A revision expires when the store compacts it, even if the watch cache could

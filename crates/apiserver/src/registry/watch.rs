@@ -12,7 +12,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::Registry;
 use super::list::{SelectionPredicate, needs_conversion, parse_version, to_served_version};
-use crate::authorization::node::is_removed;
+use crate::authorization::node::{ReferencedObject, is_removed};
 use crate::authorization::node_component::{NodeBinding, Redaction};
 use crate::egress::node_dialer::NodeDialer;
 use crate::registry::Outcome;
@@ -80,6 +80,8 @@ pub(crate) struct Watcher {
     node_binding: Option<NodeBinding>,
     /// The client, if it is a node. The watch ends when that is removed, unless it shows Nodes.
     client_node: Option<String>,
+    /// Set if a node watches a Secret or ConfigMap.
+    referenced: Option<ReferencedObject>,
     /// The key prefix being watched, or a single key.
     key_scope: String,
     revision: i64,
@@ -169,13 +171,24 @@ impl Watcher {
         }
 
         match self.resource_cache.changes_after(self.revision, MAX_CHANGES_PER_BATCH) {
-            HistoryRead::Changes(changes) if self.is_in_current_history() => Ok(changes),
+            HistoryRead::Changes(changes) if self.is_in_current_history() => {
+                if changes.iter().any(|change| self.is_hidden_from_node(change)) {
+                    return Err(ReferencedObject::expired());
+                }
+                Ok(changes)
+            }
             _ if self.fill_id.is_none() => Err(ApiError::Expired(format!(
                 "resource version {} is newer than the store, which may have been restored",
                 self.revision
             ))),
             _ => Err(too_old(self.revision, self.resource_cache.oldest_revision())),
         }
+    }
+
+    fn is_hidden_from_node(&self, change: &CacheEvent) -> bool {
+        self.referenced.as_ref().is_some_and(|object| {
+            self.in_scope(&change.key) && !object.is_visible(&self.cache, change.revision)
+        })
     }
 
     fn is_in_current_history(&self) -> bool {
@@ -356,6 +369,12 @@ impl Registry {
             cache: self.storage.cache.clone(),
             dialer: self.dialer.clone(),
             resource_cache,
+            referenced: ReferencedObject::of(
+                &self.storage.cache,
+                &request.user,
+                &request.attributes(),
+                filter.name(),
+            ),
             filter,
             redaction: Redaction::new(&request.user, &request.resource),
             node_binding: NodeBinding::for_request(
