@@ -371,6 +371,11 @@ fn admit_node(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     }
 
     let Some(old) = attrs.old else {
+        // By deleting the owner, it would have its Node collected, and lose its cordon and taints.
+        if !attrs.object["metadata"]["ownerReferences"].is_empty() {
+            return Err(Denial(format!("node {node:?} is not allowed to set ownerReferences")));
+        }
+
         let forbidden = forbidden_labels(&attrs.object["metadata"]["labels"], &Value::Null);
         if forbidden.is_empty() {
             return Ok(());
