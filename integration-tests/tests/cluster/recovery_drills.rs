@@ -179,6 +179,13 @@ fn dead_host_is_replaced() -> anyhow::Result<()> {
     first.ironclad(&["node", "delete", "liar"])?;
     ensure!(first.ironclad(&["cluster", "status"])?.contains("10.81.0.3"));
 
+    // Neither a wrong name nor a worker that is named after a member costs a working one.
+    expect_error(first.ironclad(&["node", "delete", "n2"]), "would have no quorum")?;
+    ensure!(!first.ironclad(&["get", "nodes"])?.contains("SchedulingDisabled"));
+    first.apply("{apiVersion: v1, kind: Node, metadata: {name: 10.81.0.1}}")?;
+    first.ironclad(&["node", "delete", "10.81.0.1"])?;
+    expect_error(first.ironclad(&["node", "delete", "10.81.0.1"]), "a working store member")?;
+
     first.ironclad(&["node", "delete", "n3"])?;
     first.expect_healthy_members(2)?;
     replacement.join_control_plane(&first)?;

@@ -103,6 +103,26 @@ impl ControlPlane {
         );
         Ok(None)
     }
+
+    /// Fails if the members that remain after `removals` would have no quorum.
+    fn check_quorum(&self, removals: &[Removal<'_>]) -> anyhow::Result<()> {
+        let departing = BTreeSet::from_iter(removals.iter().filter_map(|removal| removal.member));
+        let remaining = &self.members - &departing;
+        let silent = Vec::from_iter(remaining.intersection(&self.silent_members));
+        let Some(address) = silent.first() else { return Ok(()) };
+
+        ensure!(
+            departing.is_empty() || remaining.len() - silent.len() > remaining.len() / 2,
+            "the remaining control-plane hosts would have no quorum, because the one at {address} \
+             does not respond. Start it, or if it is lost, first run '{}'",
+            command!("ironclad node delete {}", address.to_string())
+        );
+        Ok(())
+    }
+
+    fn responds(&self, member: Option<IpAddr>) -> bool {
+        member.is_some_and(|address| !self.silent_members.contains(&address))
+    }
 }
 
 fn has_control_plane_role(node: &Node) -> bool {
@@ -116,6 +136,10 @@ pub(super) async fn run(session: &Session, args: &DeleteArgs) -> anyhow::Result<
     for name in &args.drain.named.nodes {
         removals.push(plan(session, &control_plane, name, args).await?);
     }
+
+    // Lost members go first, because the others' removal needs a quorum without them.
+    control_plane.check_quorum(&removals)?;
+    removals.sort_by_key(|removal| control_plane.responds(removal.member));
 
     // This comes first, so that it also holds if the command is interrupted.
     for removal in removals.iter().filter(|removal| !removal.is_address()) {
@@ -165,12 +189,20 @@ async fn plan<'a>(
         check_volumes(session, name, args).await?;
     }
 
-    if node.is_none() && member.is_none() && !args.drain.force {
+    if node.is_none() && !args.drain.force {
         let removed = session.client.get::<ConfigMap>("kube-system", REMOVED_NODES).await;
         let removed = optional(removed)?.and_then(|config_map| config_map.data);
+        let was_removed = removed.is_some_and(|names| names.contains_key(name));
+
+        // A worker can name itself after a member's address, or after a host that has no node.
+        let had_own_node = control_plane.hosts.get(name).is_some_and(|host| host.has_node);
         ensure!(
-            control_plane.hosts.contains_key(name)
-                || removed.is_some_and(|names| names.contains_key(name)),
+            !was_removed || had_own_node || !control_plane.responds(member),
+            "node {name} has been removed already, but a working store member goes by that name \
+             too. To remove that member, add --force"
+        );
+        ensure!(
+            member.is_some() || was_removed || control_plane.hosts.contains_key(name),
             "node or store member {name:?} not found. If only its Node was deleted, add --force to \
              keep it from registering again"
         );
@@ -364,5 +396,29 @@ mod tests {
         control_plane.members.insert(address(3));
         let error = control_plane.member_of("n3", Some(&labelled)).unwrap_err();
         assert!(error.to_string().contains("10.0.0.3"), "{error}");
+    }
+
+    #[test]
+    fn removal_that_would_cost_the_quorum_is_rejected() {
+        for (members, silent, departing, is_allowed) in [
+            (3, &[][..], &[2][..], true),
+            (3, &[3], &[3], true),
+            (3, &[3], &[2], false),
+            (3, &[3], &[2, 3], true),
+            (3, &[3], &[], true),
+            (5, &[5], &[2], true),
+            (5, &[4, 5], &[2], false),
+        ] {
+            let control_plane = ControlPlane {
+                hosts: BTreeMap::new(),
+                members: (1..=members).map(address).collect(),
+                silent_members: silent.iter().copied().map(address).collect(),
+            };
+            let removal =
+                |host: &u8| Removal { name: "", has_node: true, member: Some(address(*host)) };
+
+            let result = control_plane.check_quorum(&Vec::from_iter(departing.iter().map(removal)));
+            assert_eq!(result.is_ok(), is_allowed, "{members} {silent:?} {departing:?}");
+        }
     }
 }
