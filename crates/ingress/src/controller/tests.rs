@@ -339,3 +339,32 @@ fn host_that_cannot_bind_a_gateway_port_gets_none_of_its_traffic() {
     blocked.unbound.clear();
     assert_eq!(ready_after(&mut blocked), [true, true]);
 }
+
+#[test]
+fn pattern_takes_no_prefix_that_has_capital_letters() {
+    let mut api = Api::new();
+    api.put_spec("Ingress", "victim", ingress(HOST, "/Account"));
+    api.restart();
+
+    let mut spec = ingress(HOST, "/Account");
+    spec["rules"][0]["http"]["paths"][0]["pathType"] = "ImplementationSpecific".into();
+    let annotations = json!({"nginx.ingress.kubernetes.io/use-regex": "true"});
+    api.put(
+        "Ingress",
+        "tenant",
+        "web",
+        json!({"metadata": {"annotations": annotations}, "spec": spec}),
+    );
+
+    let table = api.restart();
+    let query = RouteQuery {
+        host: HOST,
+        path: "/Account",
+        query: "",
+        method: &Method::GET,
+        headers: &HeaderMap::new(),
+        only_namespace: None,
+    };
+    let rule = table.ports[&SocketId::Http].find(query).unwrap().unwrap();
+    assert_eq!(&*rule.route.origin.namespace, "victim");
+}

@@ -25,7 +25,9 @@ impl Claim {
 
     /// The requests that `path` matches.
     pub(super) fn path(socket: SocketId, hostname: &str, path: &PathMatch) -> Self {
-        let start = |prefix: &str| format!("prefix {}", prefix.trim_end_matches('/'));
+        // A pattern ignores case, so it competes with every spelling of a prefix.
+        let start =
+            |prefix: &str| format!("prefix {}", prefix.trim_end_matches('/').to_ascii_lowercase());
         let path = match path {
             PathMatch::Exact(path) => format!("exact {path}"),
             PathMatch::Prefix(prefix) | PathMatch::TextPrefix(prefix) => start(prefix),
@@ -33,7 +35,7 @@ impl Claim {
             PathMatch::LoosePrefix { prefix, length } | PathMatch::Regex { prefix, length, .. }
                 if *length == prefix.trim_end_matches('/').len() =>
             {
-                start(&prefix.to_ascii_lowercase())
+                start(prefix)
             }
             PathMatch::LoosePrefix { prefix, .. } => format!("pattern {prefix}"),
             PathMatch::Regex { regex, .. } => format!("pattern {}", regex.as_str()),
