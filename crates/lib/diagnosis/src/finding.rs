@@ -101,6 +101,8 @@ pub struct Finding {
     pub fixes: Vec<Fix>,
     /// A log to add to the evidence. It is read after merging, once for all replicas.
     pub(crate) log: Option<ContainerLog>,
+    /// Whether it rests on what a tenant can forge, so that no command may be added.
+    pub(crate) is_advice_only: bool,
 }
 
 /// An observation that supports a finding.
@@ -169,6 +171,7 @@ impl Finding {
             evidence: Vec::new(),
             fixes: Vec::new(),
             log: None,
+            is_advice_only: false,
         }
     }
 
@@ -235,6 +238,12 @@ impl Finding {
         let earlier =
             decisive_line.filter(|line| !tail.contains(line.trim_end_matches('.').trim()));
         self.evidence(EvidenceSource::Log, earlier.into_iter().chain([tail]))
+    }
+
+    /// Removes the fixes that have a command, and rules out the undoing of a change.
+    pub(crate) fn limit_to_advice(&mut self) {
+        self.fixes.retain(|fix| fix.command.is_none());
+        self.is_advice_only = true;
     }
 
     /// Puts a change at the start of the evidence.

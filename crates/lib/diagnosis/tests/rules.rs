@@ -26,6 +26,8 @@ fn ago(seconds: i64) -> String {
 struct FakeCluster {
     objects: Vec<(ObjectRef, Bytes)>,
     forbidden_kinds: Vec<&'static str>,
+    /// The object that was created a minute ago.
+    created: Option<ObjectRef>,
     log: Option<&'static str>,
     log_reads: Cell<usize>,
     sockets: Option<Vec<SocketAddr>>,
@@ -85,8 +87,16 @@ impl ClusterReader for FakeCluster {
         Ok(listed.map(|(_, json)| json.clone()).collect())
     }
 
-    fn changes(&self, _object: &ObjectRef) -> Result<Vec<diagnosis::Change>, ReadError> {
-        Ok(Vec::new())
+    fn changes(&self, object: &ObjectRef) -> Result<Vec<diagnosis::Change>, ReadError> {
+        let creation = diagnosis::Change {
+            id: 1,
+            time: NOW - SignedDuration::from_secs(60),
+            user: "ann".to_owned(),
+            kind: diagnosis::ChangeKind::Created,
+            summary: String::new(),
+            fields: Vec::new(),
+        };
+        Ok(Vec::from_iter((self.created.as_ref() == Some(object)).then_some(creation)))
     }
 
     fn log_tail(&self, _log: &ContainerLog) -> Result<String, ReadError> {

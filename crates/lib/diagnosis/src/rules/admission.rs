@@ -47,7 +47,7 @@ pub(super) fn create_failure(cluster: &Cluster, workload: &Object) -> Vec<Findin
     // A tenant can write Events, so one is no reason to change anything outside its namespace.
     for finding in &mut findings {
         if finding.root.namespace != workload.namespace() {
-            finding.fixes.retain(|fix| fix.command.is_none());
+            finding.limit_to_advice();
         }
     }
     findings.into_iter().map(|finding| finding.events([&event])).collect()

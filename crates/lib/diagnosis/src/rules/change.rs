@@ -22,7 +22,8 @@ const MAX_DELAY_SECONDS: i64 = 600;
 
 /// Adds to each problem the latest change that may have caused it.
 pub(crate) fn attribute(cluster: &Cluster, findings: &mut [Finding]) {
-    let problems = findings.iter_mut().filter(|finding| finding.needs_attention());
+    let problems =
+        findings.iter_mut().filter(|finding| finding.needs_attention() && !finding.is_advice_only);
 
     for finding in problems.take(MAX_ATTRIBUTED_FINDINGS) {
         let Some((change, object)) = likeliest_change(cluster, finding) else { continue };

@@ -192,7 +192,7 @@ pub(super) fn explain_denial(
     }
 
     // A container can write any line to its log, so the line must not choose what is granted.
-    finding.fixes.retain(|fix| fix.command.is_none());
+    finding.limit_to_advice();
     Some(finding.advice(
         "The request is quoted from the container's own log, which can be forged. Compare its \
          rights with the Role or ClusterRole that the application comes with",

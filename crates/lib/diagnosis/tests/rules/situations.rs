@@ -28,6 +28,7 @@ struct Situation {
     ask: Option<String>,
     to: Option<String>,
     state: State,
+    created: Option<String>,
     log: String,
     probe_output: Option<String>,
     listens: Option<Vec<std::net::SocketAddr>>,
@@ -119,7 +120,10 @@ impl Situation {
         }
 
         for (path, object) in objects {
-            cluster.add(&path, object);
+            let reference = cluster.add(&path, object);
+            if self.created.as_ref() == Some(&path) {
+                cluster.created = Some(reference);
+            }
         }
         cluster
     }

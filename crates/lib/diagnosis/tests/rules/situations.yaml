@@ -7,6 +7,7 @@
 # state         Of the container of `p`: crashed (the default), ready, unready or init.
 # log, probe_output, listens   What the node reports.
 # container, status, pod       Merge patches for the container, its status and the pod.
+# created       The object that the history shows as just created.
 # objects       Further objects, or merge patches for those above.
 situations:
 # Programs and arguments
@@ -199,7 +200,8 @@ situations:
 
 # Dependencies
 - alarm: 'BlockedByNetworkPolicy … Ask the owner of namespace "b"'
-  never: apply
+  never: "command: Some"
+  created: NetworkPolicy.networking.k8s.io/b/closed
   log: "dial tcp db.b:5432: i/o timeout"
   objects:
     Pod/b/db-0: {metadata: {labels: {app: db}}, status: {phase: Running, podIP: 10.1.0.4, conditions: [{type: Ready, status: "True"}]}}

@@ -175,7 +175,8 @@ fn service_failure(container: &ContainerContext, destination: &Destination) -> O
     let owner = &cause.root.namespace;
     if cause.reason == "BlockedByNetworkPolicy" && owner != container.pod.object.namespace() {
         let advice = format!("Ask the owner of namespace {owner:?} to allow this traffic");
-        cause.fixes = vec![Fix::advice(advice)];
+        cause.limit_to_advice();
+        cause.fixes.push(Fix::advice(advice));
     }
 
     let usage =
