@@ -271,7 +271,9 @@ impl Journal {
     /// Adds a batch, and trims the journal to `max_bytes`.
     pub(super) fn append(&self, batch: Batch, max_bytes: u64) -> Result<()> {
         self.write(|tables| {
-            for (record, versions) in batch.changes {
+            for (mut record, versions) in batch.changes {
+                // The versions cannot be decrypted without the whole name.
+                let versions = if record.cut_long_name() { Bytes::new() } else { versions };
                 tables.insert(record, &versions)?;
             }
             for gap in batch.gaps {
@@ -646,6 +648,22 @@ mod tests {
                 journal.usage.lock().values().map(PartitionSize::total).sum::<u64>() <= max_bytes
             );
         }
+    }
+
+    #[test]
+    fn long_names_displace_no_records() {
+        let journal = Journal::open(None).unwrap();
+        journal.append(batch("a", 1..2, b""), 1 << 16).unwrap();
+
+        let mut flood = batch("a", 2..20, b"x");
+        for (record, _) in &mut flood.changes {
+            let name = "n".repeat(20_000);
+            record.storage_key = name.clone().into();
+            record.change.object.as_mut().unwrap().name = name;
+        }
+        journal.append(flood, 1 << 16).unwrap();
+
+        assert_eq!(ids(&journal, &scan(Some("a"), 100)).len(), 19);
     }
 
     #[test]

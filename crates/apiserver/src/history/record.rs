@@ -12,7 +12,7 @@ use wire::apiserver::{Change, ObjectKey};
 
 use crate::request::{Action, Request};
 
-/// A longer user name or field manager is cut to this many characters.
+/// A longer name of an object, a user or a field manager is cut to this many characters.
 const MAX_NAME_CHARS: usize = 256;
 
 /// The field manager of the volume controller, which has the host agent's credentials.
@@ -53,6 +53,20 @@ impl Record {
     /// Returns the namespace whose history has this change.
     pub(crate) fn scope(&self) -> &str {
         scope_of(self.object())
+    }
+
+    /// Cuts a name that is too long, such as a Role may have, and returns whether it did. With a few
+    /// hundred of those, a tenant would displace all other records.
+    pub(super) fn cut_long_name(&mut self) -> bool {
+        let Some(object) = &mut self.change.object else { return false };
+        let name = bounded(&object.name);
+        if name == object.name {
+            return false;
+        }
+
+        object.name = name;
+        self.storage_key = Bytes::new();
+        true
     }
 
     /// Returns whether this change is of little value, and must not displace the others.
