@@ -55,6 +55,25 @@ eventually prints 'Failed: secret shop/theirs *RoleBinding tenant*' ready shop t
 eventually prints 'Failed: secret shop/sh.helm.release.v1.planted.v7 *' ready kube-system planted
 eventually prints 'Deployed*' ready kube-system maps
 
+step "a tenant gains no trust by giving up its rights"
+chart shop late 'valuesSecrets: [{name: late, keys: [values]}]' | kubectl apply -f -
+eventually prints 'Failed: *late is missing*' ready shop late
+tenant create secret generic late --from-literal 'values=text: late'
+kubectl delete rolebinding -n shop tenant
+chart shop late 'valuesSecrets: [{name: late, keys: [values]}], set: {a: b}' | kubectl apply -f -
+eventually prints 'Failed: secret shop/late *RoleBinding tenant*' ready shop late
+kubectl delete hc -n shop late
+kubectl create rolebinding -n shop tenant --clusterrole admin --user tenant
+
+step "the RoleBinding of a chart's own operator is no tenant's"
+kubectl create namespace operator
+kubectl create rolebinding -n operator operator --clusterrole edit --serviceaccount operator:default
+kubectl annotate rolebinding -n operator operator meta.helm.sh/release-name=operator
+kubectl create secret generic -n operator values --from-literal 'values=text: operator'
+chart operator operator 'valuesSecrets: [{name: values, keys: [values]}]' | kubectl apply -f -
+eventually prints 'Deployed*' ready operator operator
+kubectl delete hc -n operator operator
+
 step "an administrator can vouch for it"
 label=$(ready shop theirs)
 kubectl label secret -n shop theirs "${label##* }"

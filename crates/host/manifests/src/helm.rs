@@ -277,7 +277,7 @@ impl Controller {
         let overrides = self.client.get::<HelmChartConfig>(&key.namespace, &key.name).await;
         let overrides = optional(overrides)?;
 
-        let protection = Protection::open(&self.client).await?;
+        let protection = Protection::open(&self.client, chart, overrides.as_ref()).await?;
         let inputs = Inputs::read(&self.client, &protection, chart, overrides.as_ref()).await?;
         let release = Release::new(&self.config, chart, &inputs)?;
         let hash = release.hash(chart, overrides.as_ref());
@@ -344,14 +344,16 @@ impl Controller {
     }
 
     /// Uninstalls the release, unless it is somebody else's that this chart has never upgraded.
-    async fn uninstall(&self, chart: &HelmChart, mode: Uninstall) -> anyhow::Result<()> {
+    async fn uninstall(&self, chart: &mut HelmChart, mode: Uninstall) -> anyhow::Result<()> {
+        let protection = Protection::open(&self.client, chart, None).await?;
+        let chart = &*chart;
         let Some(history) = self.history(chart) else { return Ok(()) };
         let is_own = |revision: &Revision| revision.belongs_to(chart);
         if !history.list().await?.iter().any(is_own) {
             return Ok(());
         }
 
-        history.protect(&Protection::open(&self.client).await?).await?;
+        history.protect(&protection).await?;
         if let Err(error) = Release::uninstall(&self.config, chart, history.namespace, mode).await {
             // A deleted revision vanishes when Helm updates it, so Helm then fails to purge it.
             if mode == Uninstall::Orderly || history.list().await?.iter().any(is_own) {

@@ -86,6 +86,9 @@ pub(super) struct ChartStatus {
     pub(super) driver: Storage,
     /// A hash of everything that the last attempt used.
     pub(super) config_hash: String,
+    /// By namespace, a RoleBinding that has allowed writing what steers this chart. It stays when
+    /// that binding is deleted, because the objects of its users do too.
+    pub(super) tenant_bindings: BTreeMap<String, String>,
     pub(super) conditions: Vec<Condition>,
 }
 

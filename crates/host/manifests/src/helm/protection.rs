@@ -6,7 +6,7 @@
 //! [`PROTECTED_LABEL`], and through one binding per chart to all revisions of its release. Helm runs
 //! only if all of them have the label. See ADR 45.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -19,12 +19,20 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::api::{self, ChartSpec, HelmChart, OWNER, OWNER_LABEL, Storage, optional};
+use super::api::{
+    self, ChartSpec, HelmChart, HelmChartConfig, OWNER, OWNER_LABEL, Storage, optional,
+};
 
 /// Its value is the UID of the policy, which a tenant cannot have known before the policy applied.
 pub(super) const PROTECTED_LABEL: &str = "ironclad.io/helm-protected";
 
 const POLICY: &str = "ironclad-helm-inputs";
+
+/// Helm's annotation that names the release of an object.
+const RELEASE_ANNOTATION: &str = "meta.helm.sh/release-name";
+
+/// Stands for an object whose name does not matter.
+const ANY_NAME: &str = "";
 
 /// Its objects need no protection, because only administrators can write its Secrets.
 const SYSTEM_NAMESPACE: &str = "kube-system";
@@ -50,6 +58,8 @@ pub(super) struct Protection {
     client: Client,
     /// The value of [`PROTECTED_LABEL`].
     pub(super) policy_uid: String,
+    /// That of the chart's status.
+    tenant_bindings: BTreeMap<String, String>,
 }
 
 fn binding_name(chart: &HelmChart) -> String {
@@ -66,16 +76,96 @@ fn allows_writing(rule: &PolicyRule, resource: &str, name: &str) -> bool {
         && (names.is_empty() || has(names, name))
 }
 
+/// Returns the objects that Helm would obey for `chart`, whether or not they exist yet.
+fn steering_objects(chart: &HelmChart, overrides: Option<&HelmChartConfig>) -> Vec<(Storage, Key)> {
+    // The controller reports an invalid spec.
+    let spec = ChartSpec::parse(&chart.spec).unwrap_or_default();
+    let overrides =
+        overrides.and_then(|config| ChartSpec::parse(&config.spec).ok()).unwrap_or_default();
+    let namespace = Key::from_meta(&chart.metadata).namespace;
+
+    let mut objects = Vec::new();
+    for name in spec.secrets().chain(overrides.secrets()) {
+        objects.push((Storage::Secret, Key::new(namespace.as_str(), name)));
+    }
+    if let Some(reference) = &spec.repo_ca_config_map {
+        objects.push((Storage::ConfigMap, Key::new(namespace.as_str(), reference.name.as_str())));
+    }
+
+    // Helm finds revisions by their labels, so one with any name would do.
+    objects.push(match &chart.status.release_namespace {
+        Some(installed) => (chart.status.driver, Key::new(installed.as_str(), ANY_NAME)),
+        None => (spec.driver, Key::new(spec.target_namespace.unwrap_or(namespace), ANY_NAME)),
+    });
+    objects
+}
+
+/// Returns whether a binding gives rights only to ServiceAccounts, and is part of the chart's release.
+/// A tenant needs another binding to forge that.
+fn is_installed_by(binding: &RoleBinding, chart: &HelmChart) -> bool {
+    let annotations = binding.metadata.annotations.as_ref();
+    let release = annotations.and_then(|annotations| annotations.get(RELEASE_ANNOTATION));
+
+    release.is_some_and(|release| release == chart.name())
+        && binding.subjects.iter().flatten().all(|subject| subject.kind == "ServiceAccount")
+}
+
+fn is_revision(object: &ObjectMeta) -> bool {
+    object
+        .labels
+        .as_ref()
+        .and_then(|labels| labels.get("owner"))
+        .is_some_and(|owner| owner == "helm")
+}
+
 impl Protection {
     /// Returns `None` if the policy is not installed.
     async fn find(client: &Client) -> anyhow::Result<Option<Self>> {
         let policy = optional(client.get::<ValidatingAdmissionPolicy>("", POLICY).await)?;
         let uid = policy.and_then(|policy| policy.metadata.uid);
-        Ok(uid.map(|policy_uid| Self { client: client.clone(), policy_uid }))
+        Ok(uid.map(|policy_uid| Self {
+            client: client.clone(),
+            policy_uid,
+            tenant_bindings: BTreeMap::new(),
+        }))
+    }
+
+    /// Returns the protection for `chart`, and records in its status who else can write what steers
+    /// it. A tenant then gains no trust by deleting its own RoleBinding.
+    pub(super) async fn open(
+        client: &Client,
+        chart: &mut HelmChart,
+        overrides: Option<&HelmChartConfig>,
+    ) -> anyhow::Result<Self> {
+        let mut protection = Self::install(client).await?;
+        let mut bindings = chart.status.tenant_bindings.clone();
+
+        for (storage, key) in steering_objects(chart, overrides) {
+            if key.namespace != SYSTEM_NAMESPACE
+                && !bindings.contains_key(&key.namespace)
+                && let Some(binding) = protection.find_writer(&storage.kind(), &key, chart).await?
+            {
+                bindings.insert(key.namespace, binding);
+            }
+        }
+
+        if bindings != chart.status.tenant_bindings {
+            let Key { namespace, name } = Key::from_meta(&chart.metadata);
+            let status = json!({"tenantBindings": bindings});
+            let patch = Patch::Merge(json!({"metadata": {"uid": chart.uid()}, "status": status}));
+
+            // Later writes of the chart need its new version.
+            chart.metadata =
+                client.patch_status::<HelmChart>(&namespace, &name, patch).await?.metadata;
+            chart.status.tenant_bindings.clone_from(&bindings);
+        }
+
+        protection.tenant_bindings = bindings;
+        Ok(protection)
     }
 
     /// Installs the policy if necessary. The API of release 0.2.0 lacks it.
-    pub(super) async fn open(client: &Client) -> anyhow::Result<Self> {
+    async fn install(client: &Client) -> anyhow::Result<Self> {
         let binding = optional(client.get::<ValidatingAdmissionPolicyBinding>("", POLICY).await)?;
         if binding.is_some()
             && let Some(protection) = Self::find(client).await?
@@ -136,11 +226,11 @@ impl Protection {
             return Ok(());
         }
 
-        let kind = storage.kind();
-        if let Some(binding) = self.find_writer(&kind, &key).await? {
+        if let Some(binding) = self.tenant_bindings.get(&key.namespace) {
+            let labelled = if is_revision(object) { "all revisions of the release" } else { "it" };
             bail!(
                 "{} {key} would steer Helm, but the users of RoleBinding {binding} may have written \
-                 it. If you trust its contents, give it the label {PROTECTED_LABEL}={}",
+                 it. If you trust the contents, give {labelled} the label {PROTECTED_LABEL}={}",
                 storage.name(),
                 self.policy_uid
             );
@@ -148,15 +238,26 @@ impl Protection {
 
         let labels = json!({PROTECTED_LABEL: self.policy_uid});
         let metadata = json!({"resourceVersion": object.resource_version, "labels": labels});
-        self.client.patch_raw(&kind, &key, Patch::Merge(json!({"metadata": metadata}))).await?;
+        self.client
+            .patch_raw(&storage.kind(), &key, Patch::Merge(json!({"metadata": metadata})))
+            .await?;
         Ok(())
     }
 
-    /// Returns the name of a RoleBinding that allows writing an object.
-    async fn find_writer(&self, kind: &Kind, key: &Key) -> anyhow::Result<Option<String>> {
+    /// Returns the name of a RoleBinding that allows writing an object, except for the chart's own.
+    async fn find_writer(
+        &self,
+        kind: &Kind,
+        key: &Key,
+        chart: &HelmChart,
+    ) -> anyhow::Result<Option<String>> {
         let scope = Scope { namespace: key.namespace.clone(), ..Scope::default() };
 
         for binding in self.client.list::<RoleBinding>(&scope).await?.0 {
+            if is_installed_by(&binding, chart) {
+                continue;
+            }
+
             let role = &binding.role_ref.name;
             let rules = if binding.role_ref.kind == "Role" {
                 let role = optional(self.client.get::<Role>(&key.namespace, role).await)?;
