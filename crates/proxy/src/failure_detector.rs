@@ -278,7 +278,7 @@ impl KnownPeers {
 }
 
 impl MissCounter {
-    /// The silence of an unreachable node is measured anew, because it may have replied meanwhile.
+    /// The silence of an unreachable node is measured again, because it may have replied meanwhile.
     fn restore(known: &KnownPeers) -> Self {
         let reachable = known.reachable.iter().map(|node| (*node, 0));
         let unreachable = known.unreachable.iter().map(|node| (*node, MISSES_MAX));

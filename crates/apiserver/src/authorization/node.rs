@@ -118,7 +118,7 @@ impl ReferencedObject {
         revision > *authorized_at && authorize_node(cache, node, &get) == Some(true)
     }
 
-    /// Returns the 410 error that makes the client list again, which is authorized anew.
+    /// Returns the 410 error that makes the client list again, which is authorized again.
     pub(crate) fn expired() -> ApiError {
         ApiError::Expired("a node can read only the current value of this object".to_owned())
     }

@@ -284,7 +284,7 @@ pub(super) async fn free_release(client: &Client, chart: &HelmChart) -> anyhow::
 }
 
 /// Labels the Secrets of the manifests directory that one of its charts names. An administrator has
-/// written those, whoever else can write in their namespace.
+/// written those, even if tenants can write in their namespace.
 pub(crate) async fn protect_manifests(
     client: &Client,
     mut objects: Vec<&mut apimachinery::value::Value>,
