@@ -40,6 +40,8 @@ kubectl create namespace shop
 kubectl create rolebinding -n shop tenant --clusterrole admin --user tenant
 revision Secret planted 7 | tenant create -f -
 tenant create secret generic theirs --from-literal 'values=text: theirs'
+kubectl create namespace vacated
+revision Secret vacated 7 | kubectl create -n vacated -f -
 
 step "Helm does not run with what a tenant has written"
 {
@@ -64,6 +66,10 @@ chart shop late 'valuesSecrets: [{name: late, keys: [values]}], set: {a: b}' | k
 eventually prints 'Failed: secret shop/late *RoleBinding tenant*' ready shop late
 kubectl delete hc -n shop late
 kubectl create rolebinding -n shop tenant --clusterrole admin --user tenant
+
+chart kube-system vacated 'targetNamespace: vacated' | kubectl apply -f -
+eventually prints 'Failed: secret vacated/sh.helm.release.v1.vacated.v7 *older than the chart*' ready kube-system vacated
+kubectl delete hc -n kube-system vacated
 
 step "the RoleBinding of a chart's own operator is no tenant's"
 kubectl create namespace operator

@@ -15,7 +15,7 @@ use client::client::{DeleteOptions, Scope};
 use client::{Client, Key, Kind, Patch};
 use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule, Role, RoleBinding};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -60,6 +60,8 @@ pub(super) struct Protection {
     pub(super) policy_uid: String,
     /// That of the chart's status.
     tenant_bindings: BTreeMap<String, String>,
+    /// When the chart was created. Its status knows no RoleBinding that was deleted before.
+    chart_created: Option<Time>,
 }
 
 fn binding_name(chart: &HelmChart) -> String {
@@ -118,6 +120,24 @@ fn is_revision(object: &ObjectMeta) -> bool {
         .is_some_and(|owner| owner == "helm")
 }
 
+/// Describes who, other than an administrator, may have written an object that has no label yet.
+///
+/// An administrator chooses the Secrets that a chart names. Helm finds revisions by itself, so one
+/// that a former tenant has left would take effect unseen.
+fn untrusted_writer(
+    object: &ObjectMeta,
+    tenant_bindings: &BTreeMap<String, String>,
+    chart_created: Option<&Time>,
+) -> Option<String> {
+    if let Some(binding) = tenant_bindings.get(&Key::from_meta(object).namespace) {
+        return Some(format!("the users of RoleBinding {binding}"));
+    }
+
+    let predates_chart = object.creation_timestamp.as_ref() < chart_created;
+    (is_revision(object) && predates_chart)
+        .then(|| "it is older than the chart, and an earlier user of its namespace".to_owned())
+}
+
 impl Protection {
     /// Returns `None` if the policy is not installed.
     async fn find(client: &Client) -> anyhow::Result<Option<Self>> {
@@ -127,6 +147,7 @@ impl Protection {
             client: client.clone(),
             policy_uid,
             tenant_bindings: BTreeMap::new(),
+            chart_created: None,
         }))
     }
 
@@ -161,6 +182,7 @@ impl Protection {
         }
 
         protection.tenant_bindings = bindings;
+        protection.chart_created.clone_from(&chart.metadata.creation_timestamp);
         Ok(protection)
     }
 
@@ -226,11 +248,12 @@ impl Protection {
             return Ok(());
         }
 
-        if let Some(binding) = self.tenant_bindings.get(&key.namespace) {
+        let chart_created = self.chart_created.as_ref();
+        if let Some(writer) = untrusted_writer(object, &self.tenant_bindings, chart_created) {
             let labelled = if is_revision(object) { "all revisions of the release" } else { "it" };
             bail!(
-                "{} {key} would steer Helm, but the users of RoleBinding {binding} may have written \
-                 it. If you trust the contents, give {labelled} the label {PROTECTED_LABEL}={}",
+                "{} {key} would steer Helm, but {writer} may have written it. If you trust the \
+                 contents, give {labelled} the label {PROTECTED_LABEL}={}",
                 storage.name(),
                 self.policy_uid
             );
@@ -314,6 +337,29 @@ pub(crate) async fn protect_manifests(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn revision_that_is_older_than_its_chart_is_not_trusted() {
+        let at = |second| Some(Time(k8s_openapi::jiff::Timestamp::from_second(second).unwrap()));
+        let bindings = BTreeMap::from([("shop".to_owned(), "tenant".to_owned())]);
+
+        for (namespace, owner, created, is_trusted) in [
+            ("tools", "helm", 99, false),
+            ("tools", "helm", 100, true),
+            ("tools", "admin", 99, true),
+            ("shop", "helm", 101, false),
+            ("shop", "admin", 101, false),
+        ] {
+            let object = ObjectMeta {
+                namespace: Some(namespace.to_owned()),
+                labels: Some([("owner".to_owned(), owner.to_owned())].into()),
+                creation_timestamp: at(created),
+                ..ObjectMeta::default()
+            };
+            let writer = untrusted_writer(&object, &bindings, at(100).as_ref());
+            assert_eq!(writer.is_none(), is_trusted, "{object:?}");
+        }
+    }
 
     #[test]
     fn rule_that_allows_writing_the_object_is_recognized() {
