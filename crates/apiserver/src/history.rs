@@ -11,9 +11,8 @@ mod recorder;
 pub(crate) mod summary;
 mod versions;
 
-use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -24,10 +23,10 @@ use apimachinery::meta;
 use apimachinery::value::Value;
 use auth::User;
 use daemon::Context;
-use parking_lot::Mutex;
+use daemon::keyed_limiter::{KeyedLimiter, Limits, Permit};
 use prost::Message as _;
 use storage_format::keys;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, Gap, ListChangesRequest, ObjectKey};
 
@@ -102,8 +101,8 @@ pub(crate) struct History {
     state: watch::Receiver<State>,
     commands: mpsc::Sender<Command>,
     scans: Arc<Semaphore>,
-    /// The slots of each owner that is reading.
-    readers: Mutex<HashMap<String, Weak<Semaphore>>>,
+    /// Limits the reads of each owner. The request's deadline bounds the wait.
+    readers: KeyedLimiter,
     has_unrecorded_write: AtomicBool,
     ctx: Context,
 }
@@ -129,7 +128,7 @@ impl History {
             state,
             commands,
             scans: Arc::new(Semaphore::new(MAX_CONCURRENT_SCANS)),
-            readers: Mutex::default(),
+            readers: KeyedLimiter::new(Limits::queued(Limits::UNLIMITED, MAX_READS_PER_OWNER)),
             has_unrecorded_write: AtomicBool::new(false),
             ctx: ctx.clone(),
         }
@@ -206,18 +205,8 @@ impl History {
 
     /// Waits for one of a user's slots. A reader holds it until its response is sent, so that one
     /// tenant can neither fill the queue of scans nor pin memory with unread responses.
-    pub(crate) async fn begin_read(&self, user: &User) -> Option<OwnedSemaphorePermit> {
-        let slots = {
-            let mut readers = self.readers.lock();
-            readers.retain(|_, slots| slots.strong_count() > 0);
-
-            let entry = readers.entry(owner(&user.name).to_owned()).or_default();
-            let slots =
-                entry.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(MAX_READS_PER_OWNER)));
-            *entry = Arc::downgrade(&slots);
-            slots
-        };
-        slots.acquire_owned().await.ok()
+    pub(crate) async fn begin_read(&self, user: &User) -> Option<Permit> {
+        self.readers.acquire(owner(&user.name)).await.ok()
     }
 
     /// Returns the changes that `request` and `is_visible` select. That function may block.

@@ -13,6 +13,7 @@ use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use bytes::Bytes;
 use daemon::Clock;
+use daemon::KeyedMutex;
 use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 
@@ -35,14 +36,11 @@ pub(crate) mod conversion;
 pub(crate) mod create;
 pub(crate) mod decode;
 pub(crate) mod delete;
-mod keyed_lock;
 pub(crate) mod list;
 pub(crate) mod resources;
 pub(crate) mod subresource;
 pub(crate) mod update;
 pub(crate) mod watch;
-
-use keyed_lock::KeyedLock;
 
 /// Runs the API verbs. Each verb's methods are in the submodule of that name.
 #[derive(Debug)]
@@ -63,8 +61,10 @@ pub(crate) struct Registry {
     event_lease_cache: commit::EventLeaseCache,
     /// Separate from `object_locks`, because a writer that holds an object's lock may also need an
     /// allocation lock.
-    allocation_locks: KeyedLock,
-    object_locks: KeyedLock,
+    /// These serialize writers that lost a race for a quota or an object. If all retried at once,
+    /// only one would win each round. A holder may wait for a webhook, so each key has its own.
+    allocation_locks: KeyedMutex,
+    object_locks: KeyedMutex,
 }
 
 /// The settings that the registry needs.
@@ -99,8 +99,8 @@ impl Registry {
             admission_plugins,
             event_ttl,
             event_lease_cache: commit::EventLeaseCache::default(),
-            allocation_locks: KeyedLock::default(),
-            object_locks: KeyedLock::default(),
+            allocation_locks: KeyedMutex::default(),
+            object_locks: KeyedMutex::default(),
         }
     }
 

@@ -51,7 +51,7 @@ pub(crate) struct DataPlane {
     limits: RateLimiter,
     health: Arc<EndpointHealth>,
     metrics: Metrics,
-    password_checks: authentication::PasswordChecks,
+    password_checks: daemon::KeyedLimiter,
     mirrored_requests: Arc<Semaphore>,
     udp_sessions: Arc<Semaphore>,
     access_log: bool,
@@ -71,7 +71,8 @@ impl DataPlane {
             limits: RateLimiter::default(),
             health: Arc::default(),
             metrics: Metrics::new(&ctx.metrics),
-            password_checks: Default::default(),
+            password_checks: daemon::KeyedLimiter::new(authentication::PASSWORD_CHECK_LIMITS)
+                .with_metric("password_checks", &ctx.metrics),
             mirrored_requests: Arc::new(Semaphore::new(MIRRORED_REQUESTS_MAX)),
             udp_sessions: Arc::new(Semaphore::new(UDP_SESSIONS_MAX)),
             access_log: config.access_log,

@@ -1,16 +1,15 @@
 //! The filters that authenticate a request: basic authentication, and `auth-url`.
 
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use daemon::keyed_limiter::Limits;
 use http::header::{self, HeaderName, HeaderValue};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Response, StatusCode};
-use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::filters::admits_source;
 use super::headers::{self, escape};
@@ -22,11 +21,9 @@ use crate::routing::htpasswd::Htpasswd;
 use crate::routing::route::Backend;
 use crate::routing::{RouteQuery, RoutingTable, Rule, SocketId, path};
 
-/// Maximum number of password hashes that are computed at a time.
-const PASSWORD_CHECKS_MAX: usize = 2;
-
-/// Maximum number of one namespace's requests that wait for that.
-const WAITING_CHECKS_MAX: usize = 64;
+/// Limits the CPU time of password hashes, and shares it fairly between namespaces.
+pub(super) const PASSWORD_CHECK_LIMITS: Limits =
+    Limits { running: 2, running_per_key: 1, waiting_per_key: 63, wait: Duration::from_secs(60) };
 
 /// Marks a request to an outside authentication server with the cluster's ID. A load balancer or NAT
 /// may lead it back here, where any tenant could answer it.
@@ -50,33 +47,6 @@ enum AuthError {
     Backend(#[from] super::pool::BackendError),
     #[error("it has responded with {0}")]
     Status(StatusCode),
-}
-
-/// Limits the CPU time of password hashes, and shares it fairly between namespaces.
-pub(super) struct PasswordChecks {
-    running: Arc<Semaphore>,
-    /// Each request that waits has a reference to its namespace's queue.
-    queues: Mutex<HashMap<Arc<str>, Arc<Semaphore>>>,
-}
-
-impl Default for PasswordChecks {
-    fn default() -> Self {
-        Self { running: Arc::new(Semaphore::new(PASSWORD_CHECKS_MAX)), queues: Mutex::default() }
-    }
-}
-
-impl PasswordChecks {
-    /// Returns `None` if too many requests of the namespace wait.
-    async fn wait_for_turn(&self, namespace: &Arc<str>) -> Option<[OwnedSemaphorePermit; 2]> {
-        let queue = {
-            let mut queues = self.queues.lock();
-            queues.retain(|_, queue| Arc::strong_count(queue) > 1);
-            let queue =
-                queues.entry(namespace.clone()).or_insert_with(|| Arc::new(Semaphore::new(1)));
-            (Arc::strong_count(queue) <= WAITING_CHECKS_MAX).then(|| queue.clone())?
-        };
-        Some([queue.acquire_owned().await.ok()?, self.running.clone().acquire_owned().await.ok()?])
-    }
 }
 
 impl Exchange<'_> {
@@ -109,7 +79,7 @@ impl Exchange<'_> {
             let plane = &self.connection.worker.plane;
             let busy =
                 Reply::new(StatusCode::TOO_MANY_REQUESTS, "too many passwords are being checked");
-            let permits = plane.password_checks.wait_for_turn(namespace).await.ok_or(busy)?;
+            let permits = plane.password_checks.acquire(namespace).await.map_err(|_| busy)?;
             let users = users.clone();
             let verifying = plane.ctx.tasks.spawn_blocking(move || {
                 let _permits = permits;

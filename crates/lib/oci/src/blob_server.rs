@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use daemon::Context;
-use daemon::keyed_mutex::KeyedMutex;
+use daemon::KeyedMutex;
 use flate2::write::GzDecoder;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;

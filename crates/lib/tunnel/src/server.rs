@@ -1,9 +1,11 @@
 //! The API server's end: accepts tunnels, and opens connections through them.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use daemon::keyed_limiter::{KeyedLimiter, Limits, Permit};
 use daemon::net::dialer::Duplex;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::Empty;
@@ -110,7 +112,13 @@ impl Tunnels {
             .handshake(TokioIo::new(io))
             .await?;
 
-        let tunnel = Arc::new(Tunnel { sender, closed, namespaces: Mutex::default() });
+        let connections = KeyedLimiter::new(Limits {
+            running: Limits::UNLIMITED,
+            running_per_key: MAX_CONNECTIONS_PER_NAMESPACE,
+            waiting_per_key: 0,
+            wait: Duration::ZERO,
+        });
+        let tunnel = Arc::new(Tunnel { sender, closed, connections });
         let _registration = self.register(node, tunnel.clone());
 
         tokio::select! {
@@ -169,8 +177,8 @@ impl Drop for Registration<'_> {
 pub struct Tunnel {
     sender: SendRequest<Empty<Bytes>>,
     closed: CancellationToken,
-    /// Each connection to a pod holds one strong reference of its namespace.
-    namespaces: Mutex<HashMap<String, Weak<()>>>,
+    /// Limits the connections to pods, by namespace.
+    connections: KeyedLimiter,
 }
 
 impl Tunnel {
@@ -181,7 +189,7 @@ impl Tunnel {
     pub async fn open(&self, target: &Target) -> Result<Box<dyn Duplex>, OpenError> {
         let permit = match target {
             Target::NodeAgent => None,
-            Target::Pod(pod) => Some(self.admit(&pod.namespace)?),
+            Target::Pod(pod) => Some(self.admit(&pod.namespace).await?),
         };
         let request = target.to_request().map_err(|it| OpenError::Rejected(it.to_string()))?;
 
@@ -209,18 +217,9 @@ impl Tunnel {
     }
 
     /// Counts a connection of `namespace` until the result is dropped.
-    fn admit(&self, namespace: &str) -> Result<Arc<()>, OpenError> {
-        let mut namespaces = self.namespaces.lock();
-        namespaces.retain(|_, connections| connections.strong_count() > 0);
-
-        let connections = namespaces.entry(namespace.to_owned()).or_default();
-        if connections.strong_count() >= MAX_CONNECTIONS_PER_NAMESPACE {
-            return Err(OpenError::TooManyConnections(namespace.to_owned()));
-        }
-
-        let permit = connections.upgrade().unwrap_or_else(|| Arc::new(()));
-        *connections = Arc::downgrade(&permit);
-        Ok(permit)
+    async fn admit(&self, namespace: &str) -> Result<Permit, OpenError> {
+        let permit = self.connections.acquire(namespace).await;
+        permit.map_err(|_| OpenError::TooManyConnections(namespace.to_owned()))
     }
 
     /// Sends the list of API servers now, and whenever it changes.

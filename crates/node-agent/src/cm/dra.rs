@@ -17,12 +17,11 @@ use anyhow::Context as _;
 use client::Client;
 use client::client::{Kind, Scope};
 use daemon::Context;
-use daemon::keyed_mutex::KeyedMutex;
+use daemon::keyed_limiter::{KeyedMutex, Permit};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
 use parking_lot::Mutex;
 use tokio::net::UnixStream;
-use tokio::sync::OwnedMutexGuard;
 use tonic::body::Body;
 use tonic::transport::Channel;
 use tower::ServiceExt as _;
@@ -319,7 +318,7 @@ impl DraManager {
     }
 
     /// Locks the given claims. `keys` must be sorted to avoid deadlocks.
-    async fn lock_claims(&self, keys: &[String]) -> Vec<OwnedMutexGuard<()>> {
+    async fn lock_claims(&self, keys: &[String]) -> Vec<Permit> {
         let mut guards = Vec::new();
         for key in keys {
             guards.push(self.claim_locks.lock(key).await);

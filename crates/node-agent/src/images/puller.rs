@@ -15,7 +15,7 @@ use std::{fs, io};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use base64::Engine as _;
-use daemon::keyed_mutex::KeyedMutex;
+use daemon::KeyedMutex;
 use oci::Descriptor;
 use oci::reference::{canonical_reference, normalize_reference, repository_of};
 use oci::registry::{HOST, PushedImage};

@@ -6,14 +6,13 @@
 mod convert;
 mod reader;
 
-use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use apimachinery::error::ApiError;
 use auth::User;
+use daemon::keyed_limiter::{KeyedLimiter, Limits};
 use diagnosis::{ClusterReader, Connection, GroupKind, ObjectRef};
 use jiff::Timestamp;
-use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request as Call, Response as Reply, Status};
 use wire::apiserver as pb;
@@ -28,6 +27,7 @@ use reader::CallerReader;
 
 /// Maximum number of diagnoses that run at once. Each user runs one at a time.
 const MAX_CONCURRENT_DIAGNOSES: usize = 3;
+const MAX_WAITING_PER_USER: usize = 256;
 
 /// Maximum length of a DNS name (RFC 1035).
 const MAX_HOST_BYTES: usize = 254;
@@ -37,15 +37,18 @@ const MAX_HOST_BYTES: usize = 254;
 pub(super) struct DiagnosisService {
     api: GrpcService,
     scheduler: ExplainService,
-    slots: Arc<Semaphore>,
-    /// By user name, the lock that orders that user's calls.
-    user_locks: parking_lot::Mutex<HashMap<String, Weak<Mutex<()>>>>,
+    /// Runs one call of each user at a time. The request's deadline bounds the wait.
+    limiter: KeyedLimiter,
 }
 
 impl DiagnosisService {
     pub(super) fn new(api: GrpcService, scheduler: ExplainService) -> Self {
-        let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_DIAGNOSES));
-        Self { api, scheduler, slots, user_locks: parking_lot::Mutex::default() }
+        let limits = Limits {
+            waiting_per_key: MAX_WAITING_PER_USER,
+            ..Limits::queued(MAX_CONCURRENT_DIAGNOSES, 1)
+        };
+        let limiter = KeyedLimiter::new(limits).with_metric("diagnoses", &api.ctx.metrics);
+        Self { api, scheduler, limiter }
     }
 
     /// Gets the subject of a call, so that the call fails as a plain `get` would.
@@ -68,23 +71,14 @@ impl DiagnosisService {
         get.await.map_err(|error: ApiError| to_grpc_status(&error))
     }
 
-    fn user_lock(&self, user: &User) -> Arc<Mutex<()>> {
-        let mut locks = self.user_locks.lock();
-        locks.retain(|_, lock| lock.strong_count() > 0);
-
-        let lock = locks.get(&*user.name).and_then(Weak::upgrade).unwrap_or_default();
-        locks.insert(user.name.to_string(), Arc::downgrade(&lock));
-        lock
-    }
-
     /// Runs `work` on a blocking thread. If the call is dropped, the reader tells it to stop.
     async fn run<T: Send + 'static>(
         &self,
         user: Arc<User>,
         work: impl FnOnce(&dyn ClusterReader, Timestamp) -> T + Send + 'static,
     ) -> Result<Reply<T>, Status> {
-        let turn = self.user_lock(&user).lock_owned().await;
-        let slot = self.slots.clone().acquire_owned().await;
+        let permit = self.limiter.acquire(&user.name).await;
+        let permit = permit.map_err(|error| Status::resource_exhausted(error.to_string()))?;
 
         // After this, reads from the watch cache see every write that preceded the call.
         let storage = &self.api.registry.storage;
@@ -102,7 +96,7 @@ impl DiagnosisService {
         );
 
         let result = tokio::task::spawn_blocking(move || {
-            let _held_until_done = (turn, slot);
+            let _held_until_done = permit;
             work(&reader, now)
         });
         result

@@ -109,8 +109,10 @@ async fn node_rejects_a_foreign_pod_with_its_reason() {
 #[tokio::test]
 async fn namespace_at_its_limit_leaves_room_for_others() {
     let node = connect_node(&new_tunnels()).await;
-    let _permits: Vec<_> =
-        (1..MAX_CONNECTIONS_PER_NAMESPACE).map(|_| node.tunnel.admit("a").unwrap()).collect();
+    let mut permits = Vec::new();
+    for _ in 1..MAX_CONNECTIONS_PER_NAMESPACE {
+        permits.push(node.tunnel.admit("a").await.unwrap());
+    }
     let last = node.tunnel.open(&pod("a", "web")).await.unwrap();
 
     let rejected = node.tunnel.open(&pod("a", "web")).await;

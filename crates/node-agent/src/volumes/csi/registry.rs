@@ -11,13 +11,13 @@ use std::time::Duration;
 use std::{fs, io};
 
 use client::{Client, Error, Patch};
-use daemon::keyed_mutex::KeyedMutex;
+use daemon::keyed_limiter::{KeyedMutex, Permit};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::CSINode;
 use nix::mount::{MsFlags, mount};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::sync::{Notify, OwnedMutexGuard};
+use tokio::sync::Notify;
 use tonic::{Request, Status};
 use wire::csi as pb;
 use wire::csi::node_client::NodeClient;
@@ -127,7 +127,7 @@ impl CsiDriverRegistry {
     }
 
     /// Locks a volume against concurrent operations.
-    pub(crate) async fn lock_volume(&self, volume: &str) -> OwnedMutexGuard<()> {
+    pub(crate) async fn lock_volume(&self, volume: &str) -> Permit {
         self.volume_locks.lock(volume).await
     }
 
