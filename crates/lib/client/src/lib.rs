@@ -5,6 +5,7 @@
 //! - `informer`: the shared informer `Cache`, with one watch per kind and indexes.
 //! - `workqueue`: a rate-limited work queue that deduplicates and delays keys.
 //! - `controller`: the `Controller` trait and the reconcile loop.
+//! - `operation`: the runner of operations whose steps take long.
 //! - `plan`: `Action`, `Plan` and the `Executor` that applies them.
 //! - `scheduling_helpers`: node selector, node affinity, toleration and host port matching.
 //! - `ingress_ports`: the host ports that the built-in Ingress controller has claimed.
@@ -28,6 +29,7 @@ pub mod ingress_ports;
 pub mod leader_election;
 pub mod local_volumes;
 mod metrics;
+pub mod operation;
 pub mod peer_report;
 pub mod plan;
 pub mod scheduling_helpers;
