@@ -26,6 +26,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("storage-format", &["api", "apimachinery", "auth", "config-file", "daemon", "wire"]),
     ("tunnel", &["daemon"]),
     ("oci", &["daemon", "wire"]),
+    ("kinds", &["oci", "typed-objects"]),
     ("compose", &["apimachinery", "oci", "well-known"]),
     ("secure-serving", &["auth", "client", "daemon"]),
     ("local-storage", &["auth", "client", "daemon", "wire"]),
@@ -203,8 +204,8 @@ const CRATES: &[(&str, &[&str])] = &[
     ("testkit", &["wire", "daemon", "client"]),
 ];
 
-/// The crate that every other one may depend on. It quotes the commands in messages.
-const SHELL_CRATE: &str = "shell";
+/// The crates that every other one may depend on: the quoting of commands, and Ironclad's own kinds.
+const SHARED_CRATES: [&str; 2] = ["shell", "kinds"];
 
 /// Third-party types, and the only files that may use them.
 const CONFINED_DEPENDENCIES: &[(&str, &[&str])] = &[
@@ -266,7 +267,7 @@ fn crate_dependencies_are_allowed() {
                 line.contains("workspace = true") && known(dependency).is_some();
             let production = section == "[dependencies]" || section == "[build-dependencies]";
 
-            let is_allowed = dependency == SHELL_CRATE || allowed.contains(&dependency);
+            let is_allowed = SHARED_CRATES.contains(&dependency) || allowed.contains(&dependency);
 
             if is_workspace_crate && production && !is_allowed {
                 violations.push(format!("{name} depends on {dependency}"));

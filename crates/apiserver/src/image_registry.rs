@@ -8,22 +8,23 @@ mod blobs;
 mod error;
 pub(crate) mod sources;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::quantity::Quantity;
+use daemon::keyed_limiter::{KeyedLimiter, Limits, Permit};
 use k8s_openapi::api::core::v1::Namespace;
-use oci::registry::{GROUP, ImageSpec, RESOURCE, Repository, Version};
+use kinds::image::{self, Image, ImageSpec};
+use kinds::{GROUP, VERSION};
+use oci::registry::{Repository, Version};
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::authorization::Authorizer;
 use crate::authorization::rbac::Attributes;
-use crate::controllers::bootstrap::{ensure_exists, internal_write_options, parse_manifest};
+use crate::controllers::bootstrap::internal_write_options;
 use crate::egress::node_client::NodeConnections;
 use crate::registry::Registry;
 use crate::request::{Action, Body, DeleteOptions, Format, PatchType, Request};
@@ -31,10 +32,6 @@ use crate::storage::cacher::entry::Entry;
 
 pub(crate) use blobs::NamespaceBlobs;
 pub(crate) use error::{ErrorCode, RegistryError};
-
-/// It is created by the first push, so that other clusters have only Kubernetes' own API.
-const IMAGE_CRD: &str = include_str!("../../../deploy/manifests/images.jsonl");
-const CRD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The annotation of a Namespace that limits the size of its blobs.
 const QUOTA_ANNOTATION: &str = "ironclad.io/image-quota";
@@ -45,9 +42,13 @@ const MAX_IMAGES: usize = 5000;
 /// The most bytes in their objects, which a request for the tags or referrers reads.
 const MAX_METADATA_BYTES: usize = 16 << 20;
 
-/// The most concurrent requests for one namespace. Further ones wait.
-const MAX_REQUESTS: usize = 32;
-const MAX_REQUEST_WAIT: Duration = Duration::from_secs(30);
+/// The concurrent requests of each namespace. A rollout makes many nodes pull at once.
+const TRANSFER_LIMITS: Limits = Limits {
+    running: Limits::UNLIMITED,
+    running_per_key: 32,
+    waiting_per_key: 1024,
+    wait: Duration::from_secs(30),
+};
 
 /// In a cluster with more nodes, their order is computed only once in this period.
 const MAX_NODES_WITHOUT_CACHE: usize = 50;
@@ -58,8 +59,8 @@ pub(crate) fn attributes<'a>(verb: &'a str, namespace: &'a str) -> Attributes<'a
     Attributes {
         verb,
         group: GROUP,
-        version: "v1",
-        resource: RESOURCE,
+        version: VERSION,
+        resource: image::DEFINITION.plural,
         namespace,
         ..Attributes::default()
     }
@@ -73,14 +74,10 @@ pub(crate) struct ImageRegistry {
     authorizer: Arc<Authorizer>,
     /// When the storage nodes were last listed, on the monotonic clock, and their names.
     storage_nodes: Mutex<(Duration, Arc<[String]>)>,
-    request_slots: Mutex<HashMap<String, Arc<Semaphore>>>,
+    transfers: KeyedLimiter,
 }
 
 fn spec_of(entry: &Entry) -> Option<ImageSpec> {
-    #[derive(serde::Deserialize)]
-    struct Image {
-        spec: ImageSpec,
-    }
     typed_objects::json::from_slice::<Image>(&entry.json()).ok().map(|image| image.spec)
 }
 
@@ -89,30 +86,20 @@ impl ImageRegistry {
         objects: Arc<Registry>,
         nodes: Arc<NodeConnections>,
         authorizer: Arc<Authorizer>,
+        metrics: &daemon::Metrics,
     ) -> Self {
         Self {
             objects,
             nodes,
             authorizer,
             storage_nodes: Mutex::default(),
-            request_slots: Mutex::default(),
+            transfers: KeyedLimiter::new(TRANSFER_LIMITS).with_metric("image_transfers", metrics),
         }
     }
 
     /// Waits until a request for `namespace` may run. It must hold the permit while it sends data.
-    pub(crate) async fn admit(
-        &self,
-        namespace: &str,
-    ) -> Result<OwnedSemaphorePermit, RegistryError> {
-        let slots = {
-            let mut all = self.request_slots.lock();
-            all.retain(|_, slots| Arc::strong_count(slots) > 1);
-            let slots = all.entry(namespace.to_owned());
-            slots.or_insert_with(|| Arc::new(Semaphore::new(MAX_REQUESTS))).clone()
-        };
-
-        let permit = tokio::time::timeout(MAX_REQUEST_WAIT, slots.acquire_owned()).await;
-        permit.ok().and_then(Result::ok).ok_or_else(|| {
+    pub(crate) async fn admit(&self, namespace: &str) -> Result<Permit, RegistryError> {
+        self.transfers.acquire(namespace).await.map_err(|_| {
             ErrorCode::TooManyRequests
                 .with("too many image transfers are running in this namespace")
         })
@@ -137,7 +124,6 @@ impl ImageRegistry {
     pub(crate) async fn open(&self, namespace: &str) -> Result<NamespaceBlobs, RegistryError> {
         let storage = &self.objects.storage;
         storage.wait_until_fresh().await?;
-        storage.wait_for_catalog().await;
 
         let entry = storage.cache.resource("namespaces").get(namespace);
         let object =
@@ -158,18 +144,18 @@ impl ImageRegistry {
         })
     }
 
-    fn resource(&self) -> Option<Arc<Resource>> {
-        self.objects.storage.find_resource(GROUP, "v1", RESOURCE)
+    fn resource(&self) -> Arc<Resource> {
+        self.objects.storage.resource(GROUP, VERSION, image::DEFINITION.plural)
     }
 
     /// Returns a tag or a manifest.
     pub(crate) fn find(&self, repository: &Repository, version: &Version) -> Option<ImageSpec> {
         let key = format!("{}/{}", repository.namespace, repository.object_name(version));
-        spec_of(&*self.objects.storage.resource_cache(&*self.resource()?).get(&key)?)
+        spec_of(&*self.objects.storage.resource_cache(&self.resource()).get(&key)?)
     }
 
     fn entries(&self, namespace: &str) -> Vec<Arc<Entry>> {
-        let Some(resource) = self.resource() else { return Vec::new() };
+        let resource = self.resource();
         let entries =
             self.objects.storage.resource_cache(&resource).list(&format!("{namespace}/"), "");
         entries.into_iter().map(|(_, entry)| entry).collect()
@@ -219,8 +205,7 @@ impl ImageRegistry {
             options: internal_write_options(),
         };
 
-        let request =
-            Request::internal(self.ensure_resource().await?, None, namespace, &name, apply);
+        let request = Request::internal(self.resource(), None, namespace, &name, apply);
         self.objects.run(&request).await?;
         Ok(())
     }
@@ -231,28 +216,14 @@ impl ImageRegistry {
         repository: &Repository,
         version: &Version,
     ) -> Result<(), RegistryError> {
-        let Some(resource) = self.resource() else { return Ok(()) };
         let name = repository.object_name(version);
         let delete = Action::Delete(DeleteOptions::default());
 
-        let request = Request::internal(resource, None, &repository.namespace, &name, delete);
+        let request =
+            Request::internal(self.resource(), None, &repository.namespace, &name, delete);
         match self.objects.run(&request).await {
             Ok(_) | Err(ApiError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error.into()),
-        }
-    }
-
-    /// Creates the CRD if necessary, and waits until it is served. The request's deadline ends that.
-    async fn ensure_resource(&self) -> Result<Arc<Resource>, RegistryError> {
-        loop {
-            if let Some(resource) = self.resource() {
-                return Ok(resource);
-            }
-
-            let failed = |error: anyhow::Error| ErrorCode::Unavailable.with(format!("{error:#}"));
-            let crd = parse_manifest(IMAGE_CRD).map_err(failed)?;
-            ensure_exists(&self.objects, crd).await.map_err(failed)?;
-            tokio::time::sleep(CRD_POLL_INTERVAL).await;
         }
     }
 }

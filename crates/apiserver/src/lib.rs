@@ -46,6 +46,7 @@ mod flow_control;
 pub mod fuzzing;
 mod history;
 mod image_registry;
+mod ironclad_group;
 mod metrics;
 mod registry;
 mod request;
@@ -278,7 +279,8 @@ async fn build_server(
         ctx.clone(),
     );
 
-    let images = ImageRegistry::new(registry.clone(), nodes.clone(), authorizer.clone());
+    let images =
+        ImageRegistry::new(registry.clone(), nodes.clone(), authorizer.clone(), &ctx.metrics);
     let images = Arc::new(images);
 
     // The gRPC front end.
@@ -317,7 +319,7 @@ async fn build_server(
 
 /// Starts the reflector, and waits until it has filled the watch cache.
 async fn open_storage(config: &Config, store: Channel, ctx: &Context) -> anyhow::Result<Storage> {
-    let catalog = Catalog::builtin();
+    let catalog = Catalog::builtin().with_packaged(ironclad_group::resources()?);
     let catalog = if config.metrics_api { catalog.with_metrics() } else { catalog };
 
     let mut prefixes: Vec<String> =

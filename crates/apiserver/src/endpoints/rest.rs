@@ -115,7 +115,7 @@ impl RestHandler {
         };
 
         let catalog = self.registry.storage.catalog.load();
-        catalog.all().iter().any(|resource| !resource.custom && resource.group == group)
+        catalog.all().iter().any(|resource| !resource.has_crd() && resource.group == group)
     }
 
     /// Routes a request to an extension API server, a resource, discovery or a non-resource path.

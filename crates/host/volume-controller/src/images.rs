@@ -20,10 +20,9 @@ use oci::registry::REPLICAS;
 use crate::backups;
 use crate::cluster::{Cluster, node_error};
 use crate::repository::Target;
-use crate::snapshots::resources::CustomResourceDefinition;
 use archive::Archive;
 pub use collect::{Collected, GRACE_PERIOD, collect};
-use inventory::{BlobId, CRD_NAME, Image, Inventory};
+use inventory::{BlobId, Image, Inventory};
 
 /// How often the nodes are checked without a push, which is how a lost node is noticed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -35,18 +34,13 @@ const COMPONENT: &str = "images";
 
 /// Runs until it is dropped. It does nothing before the first push.
 pub(crate) async fn run(cluster: &Cluster, config: &BackupConfig, ctx: &Context) {
-    let crd = InformerSpec::<CustomResourceDefinition>::all()
-        .fields(&format!("metadata.name={CRD_NAME}"));
-    let crds =
-        Cache::builder(cluster.client.clone()).kind(crd.project(&["metadata.name"])).start(ctx);
-    let mut changes = crds.changes();
-    while crds.count::<CustomResourceDefinition>() == 0 {
-        let _stopped_with_this_future = changes.changed().await;
-    }
-
     let images = InformerSpec::<Image>::all().project(&["metadata.name", "spec.pushedAt"]);
     let images = Cache::builder(cluster.client.clone()).kind(images).start(ctx);
     let mut changes = images.changes();
+    while images.count::<Image>() == 0 {
+        let _stopped_with_this_future = changes.changed().await;
+    }
+
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, CHECK_INTERVAL);
     let mut next_collection = ctx.clock.monotonic() + GRACE_PERIOD / 4;
     let mut archived = None;

@@ -55,6 +55,14 @@ pub fn storage_resource(crd: &Value) -> Option<Resource> {
     resources_with_flag(crd, "storage").pop()
 }
 
+/// Returns the `Resource` for a CRD with one version that is compiled in, and never stored.
+pub fn packaged_resource(crd: &Value) -> Resource {
+    let spec = &crd["spec"];
+    let version = spec["versions"].items().first().unwrap_or(&Value::Null);
+    let resource = build_resource(spec, &spec["names"], version, version["name"].text());
+    Resource { packaged: true, ..resource }
+}
+
 /// Builds a `Resource` for each version in which the boolean field `flag` is true.
 fn resources_with_flag(crd: &Value, flag: &str) -> Vec<Resource> {
     if !naming::is_served(crd) {
@@ -189,6 +197,7 @@ fn build_resource(spec: &Value, names: &Value, version: &Value, storage_version:
         warnings: Some(finalizer_warnings),
         deprecation: deprecation_warning(spec, version, kind),
         custom: true,
+        packaged: false,
         conversion: None,
         validation_rules: OnceLock::new(),
         empty_object: OnceLock::default(),

@@ -97,6 +97,15 @@ impl Catalog {
         Self::from_resources(resources)
     }
 
+    /// Returns a copy of the catalog that also serves the results of
+    /// [`packaged_resource`](crate::apiextensions::packaged_resource).
+    #[must_use]
+    pub fn with_packaged(&self, packaged: Vec<Resource>) -> Self {
+        let mut resources = self.resources.clone();
+        resources.extend(packaged.into_iter().map(Arc::new));
+        Self::from_resources(resources)
+    }
+
     fn from_resources(resources: Vec<Arc<Resource>>) -> Self {
         let mut catalog = Self { resources, ..Self::default() };
         for (i, resource) in catalog.resources.iter().enumerate() {
@@ -128,7 +137,7 @@ impl Catalog {
         resources.sort_by(|a, b| a.group.cmp(&b.group));
 
         let mut merged: Vec<Arc<Resource>> =
-            self.resources.iter().filter(|r| !r.custom).map(Arc::clone).collect();
+            self.resources.iter().filter(|resource| !resource.has_crd()).map(Arc::clone).collect();
         merged
             .extend(resources.into_iter().filter(|resource| !self.shadows(resource)).map(Arc::new));
         Self::from_resources(merged)
@@ -140,7 +149,7 @@ impl Catalog {
         let mut builtin = self
             .resources
             .iter()
-            .filter(|resource| !resource.custom && resource.group == custom.group);
+            .filter(|resource| !resource.has_crd() && resource.group == custom.group);
         builtin.any(|resource| resource.plural == custom.plural || resource.kind == custom.kind)
     }
 
@@ -514,6 +523,7 @@ impl ResourceDef {
             deprecation: self.deprecation.into(),
             warnings: self.warnings,
             custom: false,
+            packaged: false,
             conversion: None,
             validation_rules: OnceLock::new(),
             empty_object: OnceLock::new(),

@@ -211,8 +211,10 @@ pub struct Resource {
     pub warnings: Option<WarningsFn>,
     /// The deprecation warning sent with every response. Empty if the resource is not deprecated.
     pub deprecation: Str,
-    /// Whether the resource is defined by a CRD.
+    /// Whether the resource has an OpenAPI schema as in a CRD, and behaves like a custom resource.
     pub custom: bool,
+    /// Whether it is such a resource, but is part of the API server and has no CRD.
+    pub packaged: bool,
     /// How stored custom resources are converted on read. `None` if they are served as stored.
     pub conversion: Option<Arc<CustomConversion>>,
     /// A lazily built empty object of this kind, used as the baseline for newly created objects.
@@ -265,6 +267,11 @@ pub struct CustomConversion {
 }
 
 impl Resource {
+    /// Returns whether the resource exists only as long as its CRD does.
+    pub fn has_crd(&self) -> bool {
+        self.custom && !self.packaged
+    }
+
     /// Returns the `apiVersion`: `group/version`, or only the version for the core group.
     pub fn api_version(&self) -> String {
         api_version(&self.group, &self.version)

@@ -4,11 +4,13 @@ use std::fmt;
 use std::str::FromStr;
 
 use aws_lc_rs::digest::{Algorithm, Context, SHA256, SHA512};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A digest such as `sha256:` and 64 lowercase hex digits. It is safe to use as a file name.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
+#[schemars(extend("pattern" = "^(sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128})$"))]
 pub struct Digest(String);
 
 /// The text is not a SHA-256 or SHA-512 digest.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
@@ -15,7 +16,7 @@ pub const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 pub const MAX_MANIFEST_BYTES: usize = 4 << 20;
 
 /// A reference to a blob or a manifest.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
     /// The media type of the content.
@@ -42,7 +43,7 @@ impl Descriptor {
 }
 
 /// An operating system and a CPU architecture, with Go's names.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Platform {
     /// Such as `linux`. Attestations have `unknown`.

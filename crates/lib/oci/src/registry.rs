@@ -3,24 +3,16 @@
 //! Each manifest and each tag is an `Image` object in the repository's namespace. Blobs and
 //! manifests are files on the storage nodes, in one store per namespace.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
-use crate::manifest::Descriptor;
 use crate::reference::{is_path_component, is_tag};
 
 /// The host by which pods name pushed images. It never resolves, because `.internal` is reserved.
 pub const HOST: &str = "ironclad.internal";
-
-/// The API group of `Image` objects.
-pub const GROUP: &str = "ironclad.io";
-/// Their resource. RBAC's verbs `pull`, `push` and `delete` on it control the registry.
-pub const RESOURCE: &str = "images";
 
 /// The annotation of a restored Namespace, with the UID under which its blobs were stored.
 pub const STORE_ANNOTATION: &str = "ironclad.io/image-store";
@@ -134,47 +126,6 @@ impl fmt::Display for PushedImage {
         let separator = if matches!(self.version, Version::Tag(_)) { ':' } else { '@' };
         write!(formatter, "{HOST}/{}{separator}{}", self.repository, self.version)
     }
-}
-
-/// The `spec` of an `Image` object. Only the API server should write it, but a tenant with a
-/// wildcard Role can, so it grants nothing outside the namespace's own store.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ImageSpec {
-    /// The repository, without the namespace.
-    pub repository: String,
-    /// The tag, or `None` in the object of the manifest itself.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tag: Option<String>,
-    /// The manifest or index.
-    pub manifest: Descriptor,
-    /// The configuration and the layers.
-    #[serde(default)]
-    pub blobs: Vec<Digest>,
-    /// The entries of an index, which have objects of their own.
-    #[serde(default)]
-    pub children: Vec<Digest>,
-    /// The size of `blobs` in bytes.
-    pub bytes: u64,
-    /// When it was last pushed, in RFC 3339.
-    pub pushed_at: String,
-    /// Set if the manifest describes another one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub referrer: Option<Referrer>,
-}
-
-/// What the referrers API lists about a signature, an SBOM or a similar artifact.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Referrer {
-    /// The manifest that it describes.
-    pub subject: Digest,
-    /// The type of the artifact.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub artifact_type: Option<String>,
-    /// The manifest's annotations.
-    #[serde(default)]
-    pub annotations: BTreeMap<String, String>,
 }
 
 /// Returns the name of the store with the blobs of a namespace. A namespace that is recreated gets

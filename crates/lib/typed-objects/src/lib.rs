@@ -113,6 +113,13 @@ macro_rules! custom_resource {
             }
         }
 
-        impl $crate::Object for $name {}
+        impl $crate::Object for $name {
+            fn body(&self) -> serde_json::Value {
+                let mut body = serde_json::to_value(self).expect("an API type is always JSON");
+                body["apiVersion"] = concat!($group, "/", $version).into();
+                body["kind"] = stringify!($name).into();
+                body
+            }
+        }
     };
 }

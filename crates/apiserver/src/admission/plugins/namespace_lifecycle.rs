@@ -56,7 +56,7 @@ pub(crate) async fn create_preconditions(
     attrs: &AdmissionAttributes<'_>,
 ) -> Result<Vec<Precondition>, ApiError> {
     let mut preconditions = Vec::new();
-    if attrs.old.is_none() && attrs.resource.custom {
+    if attrs.old.is_none() && attrs.resource.has_crd() {
         preconditions.push(check_crd(attrs).await?);
     }
     if attrs.old.is_none() && attrs.resource.namespaced {

@@ -3,12 +3,12 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use daemon::keyed_limiter::Permit;
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::{Method, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use oci::Digest;
-use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 use tonic::body::Body as HttpBody;
 use wire::apiserver::WriteBlobOptions;
@@ -30,11 +30,7 @@ fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
 }
 
 impl RepositoryRequest<'_> {
-    pub(super) async fn get_blob(
-        &self,
-        digest: &str,
-        permit: OwnedSemaphorePermit,
-    ) -> Result<HttpResponse> {
+    pub(super) async fn get_blob(&self, digest: &str, permit: Permit) -> Result<HttpResponse> {
         // With `HEAD`, a client asks whether it can skip an upload.
         let blob = match self.parts.method {
             Method::HEAD => self.blobs.on_usual_nodes().find(&digest.parse()?).await?,

@@ -11,8 +11,9 @@ use k8s_openapi::api::apps::v1::{
 };
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{Pod, ReplicationController};
+use kinds::image::ImageSpec;
 use oci::Digest;
-use oci::registry::{ImageSpec, PushedImage, REPLICAS, Version};
+use oci::registry::{PushedImage, REPLICAS, Version};
 
 use super::inventory::{Image, Inventory, list_images};
 use crate::cluster::Cluster;
@@ -42,7 +43,7 @@ pub async fn collect(
     now: Timestamp,
 ) -> anyhow::Result<Collected> {
     let mut collected = Collected::default();
-    let Some(images) = list_images(cluster).await? else { return Ok(collected) };
+    let images = list_images(cluster).await?;
 
     let specs = Vec::from_iter(
         images.iter().filter_map(|it| Some((Key::from_meta(&it.metadata), it.spec()?))),

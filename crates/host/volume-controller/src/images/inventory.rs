@@ -4,22 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use client::Kind;
 use client::client::Scope;
 use futures::TryStreamExt as _;
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kinds::image::ImageSpec;
 use oci::Digest;
 use oci::blob_store::BlobStore;
-use oci::registry::{ImageSpec, SEARCHED_NODES, storage_nodes, store_name};
+use oci::registry::{SEARCHED_NODES, storage_nodes, store_name};
 use serde::{Deserialize, Serialize};
 use wire::apiserver::BlobKey;
 use wire::apiserver::blobs_client::BlobsClient;
 
 use crate::cluster::Cluster;
-use crate::snapshots::resources::CustomResourceDefinition;
-
-pub(super) const CRD_NAME: &str = "images.ironclad.io";
 
 /// How long a node may take to list its blobs.
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -85,14 +82,9 @@ pub(super) struct Inventory {
     pub(super) ready_nodes: usize,
 }
 
-/// Lists all images, or returns `None` if none was ever pushed. If the CRD exists but is not served,
-/// this fails, so that no blob looks unused.
-pub(super) async fn list_images(cluster: &Cluster) -> anyhow::Result<Option<Vec<Image>>> {
-    match cluster.client.get_raw(&Kind::of::<CustomResourceDefinition>(), "", CRD_NAME).await {
-        Err(error) if error.is_not_found() => Ok(None),
-        Err(error) => Err(error.into()),
-        Ok(_) => Ok(Some(cluster.client.list(&Scope::default()).await?.0)),
-    }
+/// Lists all images.
+pub(super) async fn list_images(cluster: &Cluster) -> anyhow::Result<Vec<Image>> {
+    Ok(cluster.client.list(&Scope::default()).await?.0)
 }
 
 async fn list_node(cluster: &Cluster, name: String) -> Option<NodeBlobs> {
@@ -111,7 +103,7 @@ async fn list_node(cluster: &Cluster, name: String) -> Option<NodeBlobs> {
 
 impl Inventory {
     pub(super) async fn read(cluster: &Cluster) -> anyhow::Result<Self> {
-        let Some(images) = list_images(cluster).await? else { return Ok(Self::default()) };
+        let images = list_images(cluster).await?;
         let (namespaces, _) = cluster.client.list::<Namespace>(&Scope::default()).await?;
         let stores: BTreeMap<_, _> =
             namespaces.iter().map(|it| (&it.metadata.name, store_name(&it.metadata))).collect();

@@ -1,0 +1,21 @@
+//! The kinds of the API group `ironclad.io`, with which users operate the cluster itself.
+//!
+//! Each kind is one module with its structs and its [`Definition`]. The API server derives the
+//! schema from the structs, so their doc comments are what `kubectl explain` prints. See ADR 46.
+
+pub mod condition;
+mod definition;
+pub mod image;
+mod schema;
+
+pub use condition::{Condition, ConditionStatus, Time};
+pub use definition::{Column, Definition, Scope};
+pub use image::Image;
+
+/// The name of the API group.
+pub const GROUP: &str = "ironclad.io";
+/// Its only version.
+pub const VERSION: &str = "v1";
+
+/// All kinds that the API server serves.
+pub const DEFINITIONS: &[Definition] = &[image::DEFINITION];
