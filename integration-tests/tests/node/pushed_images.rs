@@ -157,5 +157,15 @@ async fn verifies_layers() -> anyhow::Result<()> {
     let mut second = pod("web", &plain);
     second["metadata"]["name"] = json!("second");
     watcher.create::<Pod>(second).await?;
-    watcher.wait_for_ready_pods("web", 2).await.map(drop)
+    watcher.wait_for_ready_pods("web", 2).await?;
+
+    // The digest of this text is the chain ID of an image with two layers.
+    let extra = layer("extra")?;
+    let both = push(&cluster, &image("default/both", &[&web, &extra], &[&web, &extra])).await?;
+    watcher.create::<Pod>(pod("extra", &both)).await?;
+    watcher.wait_for_ready_pods("extra", 1).await?;
+
+    let text = format!("{} {}", Digest::of(&web), Digest::of(&extra)).into_bytes();
+    let chain = image("tenant/chain", &[&text], &[&text]);
+    expect_rejection(&cluster, &watcher, &chain, "cannot unpack the layer").await
 }

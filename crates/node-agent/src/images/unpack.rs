@@ -163,8 +163,13 @@ async fn is_verified(
     ensure!(is_layer, "{} does not have the media type of a layer", blob.digest);
 
     let labels = content::labels(&snapshots.channel, &blob.digest).await?;
-    let diff_id = labels.get(DIFF_ID_LABEL).map_or(blob.digest.as_str(), String::as_str);
-    Ok(diff_id == layer.diff_id.as_str())
+    Ok(was_unpacked_as(&labels, layer))
+}
+
+/// A blob whose own digest is the diff ID proves nothing until it was unpacked. If it is the text
+/// `PARENT DIFF_ID` and no archive, that digest is the chain ID of another image's layers.
+fn was_unpacked_as(blob_labels: &HashMap<String, String>, layer: &Layer) -> bool {
+    blob_labels.get(DIFF_ID_LABEL).is_some_and(|diff_id| diff_id == layer.diff_id.as_str())
 }
 
 /// Unpacks `blob`, and commits it as `layer` if it has those contents.
@@ -225,6 +230,18 @@ mod tests {
         assert_eq!(layers[1].parent, layers[0].chain_id);
         let expected = "sha256:51c0c8ace48498d6f5fee6b0592cc06f2da0f3cbe09c5a34a97dce85c3889676";
         assert_eq!(top(&layers), expected);
+    }
+
+    #[test]
+    fn blob_that_spells_a_chain_id_is_not_taken_for_those_layers() {
+        let victim = parse(r#""rootfs": {"diff_ids": IDS}"#).unwrap();
+        let blob = Digest::of(format!("{} {}", victim[0].diff_id, victim[1].diff_id).as_bytes());
+        let forged = parse(&format!(r#""rootfs": {{"diff_ids": ["{blob}"]}}"#)).unwrap();
+        assert_eq!(top(&forged), top(&victim));
+
+        assert!(!was_unpacked_as(&HashMap::new(), &forged[0]));
+        let labels = HashMap::from([(DIFF_ID_LABEL.to_owned(), victim[0].diff_id.to_string())]);
+        assert!(was_unpacked_as(&labels, &victim[0]));
     }
 
     #[test]
