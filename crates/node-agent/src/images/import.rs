@@ -29,6 +29,7 @@ use crate::runtime::containerd::snapshots::Snapshots;
 const CHUNK_BYTES: usize = 64 << 10;
 const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
+const GZIP_LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 const NAME_ANNOTATION: &str = "io.containerd.image.name";
 const SHORT_NAME_ANNOTATION: &str = "org.opencontainers.image.ref.name";
 
@@ -323,9 +324,15 @@ impl Archive {
 
             let config = add_file(&item["Config"])?;
             let layers = item["Layers"].as_array().into_iter().flatten();
-            let layers = layers
-                .map(|layer| Ok((add_file(layer)?, LAYER_TYPE)))
-                .collect::<anyhow::Result<Vec<_>>>()?;
+            let digests = layers.map(add_file).collect::<anyhow::Result<Vec<_>>>()?;
+
+            let mut layers = Vec::new();
+            for digest in digests {
+                // Docker writes plain layers, and crane compressed ones.
+                let is_gzip = self.blobs[&digest].read_at(0, 2)? == b"\x1f\x8b";
+                layers.push((digest, if is_gzip { GZIP_LAYER_TYPE } else { LAYER_TYPE }));
+            }
+
             let manifest = build_manifest(self, &config, &layers);
             let digest = self.add_blob(manifest.to_string().into_bytes());
 
@@ -494,26 +501,41 @@ mod tests {
         assert_eq!(labels.len(), 2, "config and one layer: {labels:?}");
     }
 
-    #[test]
-    fn docker_save_archive_is_read() {
+    fn docker_archive(layer: &[u8]) -> Archive {
         let file = tempfile::tempfile().unwrap();
         let mut tar = tar::Builder::new(&file);
         let manifest =
-            json!([{"Config": "c.json", "RepoTags": ["a:1"], "Layers": ["l/layer.tar"]}]);
+            json!([{"Config": "c.json", "RepoTags": ["a:1"], "Layers": ["l/layer.tar"]}])
+                .to_string();
 
         for (path, body) in
-            [("c.json", "{}"), ("l/layer.tar", "x"), ("manifest.json", &manifest.to_string())]
+            [("c.json", &b"{}"[..]), ("l/layer.tar", layer), ("manifest.json", manifest.as_bytes())]
         {
             let mut header = tar::Header::new_gnu();
             header.set_size(body.len() as u64);
-            tar.append_data(&mut header, path, body.as_bytes()).unwrap();
+            tar.append_data(&mut header, path, body).unwrap();
         }
 
         tar.into_inner().unwrap();
-        let read = Archive::open(file).unwrap();
+        Archive::open(file).unwrap()
+    }
+
+    #[test]
+    fn docker_save_archive_is_read() {
+        let read = docker_archive(b"x");
         assert_eq!(read.roots[0].0, "docker.io/library/a:1");
         assert_eq!(read.gc_labels(&read.roots[0].1.digest).len(), 2);
         assert_eq!(read.blobs.len(), 3);
+    }
+
+    #[test]
+    fn layer_of_a_docker_archive_gets_the_media_type_of_its_encoding() {
+        for (layer, expected) in [(&b"x"[..], LAYER_TYPE), (b"\x1f\x8b\x08", GZIP_LAYER_TYPE)] {
+            let read = docker_archive(layer);
+            let manifest = read.blobs[&read.roots[0].1.digest].read_json().unwrap();
+            let manifest: Value = serde_json::from_slice(&manifest).unwrap();
+            assert_eq!(manifest["layers"][0]["mediaType"], expected);
+        }
     }
 
     #[test]
