@@ -55,8 +55,7 @@ pub async fn list(cluster: &Cluster) -> anyhow::Result<Vec<BoundVolume>> {
         let claim = claims
             .get(&volume.claim)
             .filter(|it| it.metadata.uid.as_deref() == volume.claim_uid())?;
-        let is_ephemeral =
-            claim.metadata.owner_references.iter().flatten().any(|it| it.kind == "Pod");
+        let is_ephemeral = local_volumes::is_ephemeral(claim);
         Some(BoundVolume { is_backed_up: local_volumes::is_backed_up(claim), is_ephemeral, volume })
     };
     Ok(cluster.volumes().await?.into_iter().filter_map(bind).collect())
