@@ -169,7 +169,7 @@ async fn run(cache: Cache, local_name: String, mut misses: MissCounter, outputs:
 }
 
 /// Probes the nodes that are due, and records the results.
-async fn probe_round(misses: &mut MissCounter, nodes: &BTreeMap<IpAddr, String>) {
+async fn probe_round(misses: &mut MissCounter, nodes: &NamesByAddress) {
     misses.age();
     let due = misses.due(nodes);
 
@@ -210,11 +210,22 @@ fn is_missing_path(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOKEY | libc::EDESTADDRREQ | libc::EHOSTUNREACH))
 }
 
+/// Node names by the address at which they are pinged. A worker may report another node's address,
+/// and a replaced host's Node keeps that of its successor.
+type NamesByAddress = BTreeMap<IpAddr, Vec<String>>;
+
+fn group_by_address(nodes: impl IntoIterator<Item = (IpAddr, String)>) -> NamesByAddress {
+    let mut names = NamesByAddress::new();
+    for (address, name) in nodes {
+        names.entry(address).or_default().push(name);
+    }
+    names
+}
+
 /// The other nodes.
 #[derive(Default)]
 struct Peers {
-    /// By the address at which they are pinged.
-    names: BTreeMap<IpAddr, String>,
+    names: NamesByAddress,
     /// Those to which pod traffic is dropped, because WireGuard has no handshake with them.
     without_handshake: Vec<String>,
 }
@@ -229,20 +240,24 @@ impl Peers {
 
         let wireguard = local.as_deref().and_then(wireguard_state);
         let enforced = wireguard.filter(|state| state.phase == Phase::Enforced);
+        let nodes = cache.list::<Node>();
         Self {
-            names: cache.list::<Node>().iter().filter_map(|node| address_and_name(node)).collect(),
+            names: group_by_address(nodes.iter().filter_map(|node| address_and_name(node))),
             without_handshake: enforced.map(|state| state.unreachable).unwrap_or_default(),
         }
     }
 
     /// Returns the names of the nodes to avoid. Pings decide for those that have ever replied.
     fn unreachable(&self, misses: &MissCounter) -> Vec<String> {
-        let is_unreachable =
-            |(address, name): &(&IpAddr, &String)| match misses.counts.get(*address) {
+        let mut unreachable = Vec::new();
+        for (address, names) in &self.names {
+            let is_unreachable = |name: &&String| match misses.counts.get(address) {
                 Some(count) => *count >= MISSES_MAX,
                 None => self.without_handshake.contains(*name),
             };
-        self.names.iter().filter(is_unreachable).map(|(_, name)| name.clone()).collect()
+            unreachable.extend(names.iter().filter(is_unreachable).cloned());
+        }
+        unreachable
     }
 }
 
@@ -292,7 +307,7 @@ impl MissCounter {
     }
 
     /// Returns the nodes to ping: the next ones in rotation, plus those with recent misses.
-    fn due(&mut self, nodes: &BTreeMap<IpAddr, String>) -> BTreeSet<IpAddr> {
+    fn due(&mut self, nodes: &NamesByAddress) -> BTreeSet<IpAddr> {
         self.cursor = (self.cursor + ROUND_NODES_MAX) % nodes.len().max(1);
         let rotation = nodes.keys().cycle().skip(self.cursor).take(ROUND_NODES_MAX);
         let suspected = self.counts.iter().filter(|(_, count)| (1..MISSES_MAX).contains(*count));
@@ -320,12 +335,12 @@ impl MissCounter {
         self.counts.get(&node).is_some_and(|count| *count >= TCP_PROBE_ROUNDS_MIN)
     }
 
-    fn report(&self, nodes: &BTreeMap<IpAddr, String>) -> PeerReport {
+    fn report(&self, nodes: &NamesByAddress) -> PeerReport {
         let mut report = PeerReport::default();
-        for (address, name) in nodes {
+        for (address, names) in nodes {
             match self.counts.get(address) {
-                None => report.unknown.extend([name.clone()]),
-                Some(LOST_ROUNDS_MIN..) => report.lost.extend([name.clone()]),
+                None => report.unknown.extend(names.iter().cloned()),
+                Some(LOST_ROUNDS_MIN..) => report.lost.extend(names.iter().cloned()),
                 Some(_) => {}
             }
         }
@@ -369,7 +384,7 @@ mod tests {
         let mut misses = MissCounter { counts: [(local, TCP_PROBE_ROUNDS_MIN)].into(), cursor: 0 };
         assert!(responds_to_tcp(local).await);
 
-        probe_round(&mut misses, &[(local, "n2".to_owned())].into()).await;
+        probe_round(&mut misses, &group_by_address([(local, "n2".to_owned())])).await;
         assert!(misses.known_peers().unreachable.is_empty());
     }
 
@@ -377,7 +392,7 @@ mod tests {
     fn node_that_never_replied_is_avoided_only_without_a_handshake() {
         let names = [(1, "blocked"), (2, "recovered"), (3, "drops-pings")];
         let peers = Peers {
-            names: names.map(|(last, name)| (node(last), name.to_owned())).into(),
+            names: group_by_address(names.map(|(last, name)| (node(last), name.to_owned()))),
             without_handshake: vec!["blocked".to_owned(), "recovered".to_owned()],
         };
         let mut misses = MissCounter::default();
@@ -387,7 +402,7 @@ mod tests {
 
     #[test]
     fn node_is_reported_as_lost_only_after_a_long_silence() {
-        let nodes = BTreeMap::from([(node(1), "dies".into()), (node(2), "behind-nat".into())]);
+        let nodes = group_by_address([(node(1), "dies".into()), (node(2), "behind-nat".into())]);
         let mut misses = MissCounter::default();
 
         for round in 0..30 {
@@ -404,7 +419,7 @@ mod tests {
     #[test]
     fn dead_nodes_are_avoided_and_reported_after_a_restart() {
         let names = [(1, "died-before"), (2, "died-meanwhile"), (3, "drops-pings")];
-        let names = names.map(|(last, name)| (node(last), name.to_owned())).into();
+        let names = group_by_address(names.map(|(last, name)| (node(last), name.to_owned())));
         let peers = Peers { names, without_handshake: Vec::new() };
         let mut misses = MissCounter::default();
         for round in 0..5 {
@@ -432,8 +447,18 @@ mod tests {
     }
 
     #[test]
+    fn worker_that_reports_a_dead_nodes_address_does_not_hide_it() {
+        let names = group_by_address(["dead", "liar"].map(|name| (node(1), name.to_owned())));
+        let peers = Peers { names, without_handshake: Vec::new() };
+        let misses = MissCounter { counts: [(node(1), LOST_ROUNDS_MIN)].into(), cursor: 0 };
+
+        assert_eq!(peers.unreachable(&misses), ["dead", "liar"]);
+        assert!(misses.report(&peers.names).lost.contains("dead"));
+    }
+
+    #[test]
     fn probes_rotate_and_always_include_suspects() {
-        let nodes: BTreeMap<_, _> = (0..100).map(|last| (node(last), String::new())).collect();
+        let nodes = group_by_address((0..100).map(|last| (node(last), String::new())));
         let mut misses = MissCounter::default();
         let mut all = BTreeSet::<IpAddr>::new();
         misses.record(node(1), true);
