@@ -115,6 +115,9 @@ impl JobSync<'_> {
             .and_then(|c| c.last_transition_time.as_ref());
         let last = last.or_else(|| ready.map(|t| t.0));
 
+        // A pod that its node has rejected has none of these. `now` would move with every sync.
+        let last = last.or_else(|| meta.creation_timestamp.as_ref().map(|created| created.0));
+
         last.map_or(self.now, |t| t.min(self.now)).as_second()
     }
 }

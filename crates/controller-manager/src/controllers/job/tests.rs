@@ -338,6 +338,23 @@ fn ignored_failures_carry_over_per_index() {
 }
 
 #[test]
+fn index_whose_pod_was_rejected_is_retried() {
+    let mut cluster = cluster(json!({"completionMode": "Indexed", "backoffLimitPerIndex": 3}));
+    cluster.converge();
+
+    let pod = Arc::make_mut(&mut cluster.pods[0]);
+    let created = Timestamp::from_second(cluster.now).unwrap();
+    pod.metadata.creation_timestamp = client::json::from_value(json!(created)).unwrap();
+    pod.status = client::json::from_value(json!({"phase": "Failed"})).unwrap();
+    cluster.converge();
+    assert_eq!(cluster.created, 1);
+
+    cluster.now += 10;
+    cluster.converge();
+    assert_eq!(cluster.created, 2);
+}
+
+#[test]
 fn pods_beyond_the_completions_are_removed_and_not_counted() {
     let mut cluster = cluster(json!({"parallelism": 3, "completions": 3}));
     cluster.converge();
