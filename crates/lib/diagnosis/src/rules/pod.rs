@@ -233,6 +233,7 @@ fn missing_volume_data(pod: &PodContext) -> Vec<Finding> {
         let finding = pod
             .finding("VolumeDataMissing", format!("The data of PersistentVolume {problem}."))
             .advice("Mount the disk or restore the directory on the node. The pod then starts")
+            .advice("If the volume has a backup, bring that back with 'ironclad volume restore'")
             .advice(
                 "Only if the data is lost for good, annotate the PersistentVolume with \
                  ironclad.io/create-directory=accept-data-loss to start with an empty volume",
