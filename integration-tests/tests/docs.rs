@@ -9,6 +9,7 @@ use integration_tests::processes::{DAEMONS, EXAMPLE_CONFIG, repo_path};
 use integration_tests::source::{check_golden_file, files, sources};
 use integration_tests::{binary_path, host};
 use regex::Regex;
+use well_known::annotations;
 
 /// The file with the settings common to all daemons, and the files with shared config structs.
 const COMMON: &str = "crates/lib/daemon/src/config.rs";
@@ -190,9 +191,49 @@ fn metrics_reference_is_up_to_date() {
     check_golden_file("docs/metrics.md", &text).unwrap();
 }
 
+/// The names in the domain `ironclad.io` that are not annotations of objects.
+const OTHER_NAMES: &str = include_str!("docs/other-names.md");
+
+#[test]
+fn annotation_reference_is_up_to_date_and_complete() {
+    let table = |entries: &[annotations::Entry]| {
+        let row = |entry: &annotations::Entry| {
+            let annotations::Entry { name, kinds, format, description } = entry;
+            let value = format.map(|format| format!(" {} |", format.expected)).unwrap_or_default();
+            format!("| `{name}` | {kinds} |{value}{description} |\n")
+        };
+        String::from_iter(entries.iter().map(row))
+    };
+
+    let text = format!(
+        "# Annotations and labels\n\n{GENERATED_NOTICE}\n\n## Annotations that you set\n\n\
+         The API server warns about an unknown name, an invalid value, or an annotation on the wrong kind. \
+         To make that an error, pass `--warnings-as-errors` to kubectl. An invalid value counts as absent.\n\n\
+         | Name | On | Value | Effect |\n|---|---|---|---|\n{}\n\
+         ## Annotations that Ironclad writes\n\n\
+         | Name | On | Meaning |\n|---|---|---|\n{}\n{OTHER_NAMES}",
+        table(annotations::OPTIONS),
+        table(annotations::RECORDS),
+    );
+    check_golden_file("docs/annotations.md", &text).unwrap();
+
+    let literal = regex::Regex::new(r#""(ironclad\.io/[\w-]+)""#).unwrap();
+    for source in sources().iter().filter(|source| source.is_production()) {
+        for captures in source.lines().flat_map(|line| literal.captures_iter(line)) {
+            let name = &captures[1];
+            assert!(text.contains(&format!("`{name}`")), "{}: {name} is unlisted", source.path);
+        }
+    }
+}
+
 #[test]
 fn resource_reference_is_up_to_date() {
-    let catalog = api::Catalog::builtin();
+    let packaged = kinds::DEFINITIONS.iter().map(|definition| {
+        let crd = definition.to_crd().to_string();
+        let crd = apimachinery::codec::json::parse(crd.as_bytes()).unwrap();
+        api::apiextensions::packaged_resource(&crd)
+    });
+    let catalog = api::Catalog::builtin().with_packaged(packaged.collect());
     let mut rows: Vec<String> = Vec::new();
     for resource in catalog.all() {
         let join = |list: &[_]| {

@@ -15,19 +15,19 @@ const CRATES: &[(&str, &[&str])] = &[
     ("component-helpers", &["apimachinery"]),
     // Only the API server may depend on `api`, so that a change to it rebuilds no other daemon.
     ("api", &["apimachinery", "cel", "component-helpers"]),
-    ("well-known", &[]),
+    ("well-known", &["apimachinery"]),
     ("typed-objects", &[]),
     ("shell", &[]),
     ("wire", &[]),
     ("auth", &[]),
     ("daemon", &["auth"]),
-    ("client", &["apimachinery", "wire", "daemon", "well-known", "typed-objects"]),
+    ("client", &["apimachinery", "wire", "daemon", "typed-objects"]),
     ("config-file", &["daemon"]),
     ("storage-format", &["api", "apimachinery", "auth", "config-file", "daemon", "wire"]),
     ("tunnel", &["daemon"]),
     ("oci", &["daemon", "wire"]),
     ("kinds", &["oci", "typed-objects"]),
-    ("compose", &["apimachinery", "oci", "well-known"]),
+    ("compose", &["apimachinery", "oci"]),
     ("secure-serving", &["auth", "client", "daemon"]),
     ("local-storage", &["auth", "client", "daemon", "wire"]),
     (
@@ -35,8 +35,8 @@ const CRATES: &[(&str, &[&str])] = &[
         &["apimachinery", "backup", "client", "daemon", "host", "local-storage", "oci", "wire"],
     ),
     ("store", &["wire", "daemon"]),
-    ("diagnosis", &["apimachinery", "component-helpers", "well-known", "typed-objects"]),
-    ("operations", &["apimachinery", "client", "daemon", "wire", "well-known"]),
+    ("diagnosis", &["apimachinery", "component-helpers", "typed-objects"]),
+    ("operations", &["apimachinery", "client", "daemon", "wire"]),
     ("console", &["apimachinery", "client", "component-helpers", "daemon", "operations", "wire"]),
     (
         "apiserver",
@@ -53,7 +53,6 @@ const CRATES: &[(&str, &[&str])] = &[
             "tunnel",
             "config-file",
             "storage-format",
-            "well-known",
             "typed-objects",
         ],
     ),
@@ -72,7 +71,6 @@ const CRATES: &[(&str, &[&str])] = &[
             "secure-serving",
             "auth",
             "wire",
-            "well-known",
         ],
     ),
     (
@@ -88,12 +86,11 @@ const CRATES: &[(&str, &[&str])] = &[
             "secure-serving",
             "auth",
             "wire",
-            "well-known",
         ],
     ),
-    ("proxy", &["apimachinery", "client", "daemon", "well-known"]),
-    ("dns", &["client", "daemon", "well-known"]),
-    ("ingress", &["apimachinery", "client", "component-helpers", "daemon", "well-known"]),
+    ("proxy", &["apimachinery", "client", "daemon"]),
+    ("dns", &["client", "daemon"]),
+    ("ingress", &["apimachinery", "client", "component-helpers", "daemon"]),
     ("simulator", &["apimachinery", "client", "daemon", "wire"]),
     (
         "cli",
@@ -122,10 +119,9 @@ const CRATES: &[(&str, &[&str])] = &[
             "upgrade",
             "volume-controller",
             "wire",
-            "well-known",
         ],
     ),
-    ("host", &["apimachinery", "auth", "client", "daemon", "wire", "well-known"]),
+    ("host", &["apimachinery", "auth", "client", "daemon", "wire"]),
     ("membership", &["auth", "daemon", "host", "store", "wire"]),
     ("manifests", &["apimachinery", "auth", "client", "daemon", "host", "oci", "wire"]),
     ("pki", &["auth", "client", "daemon", "host", "membership", "store", "storage-format"]),
@@ -204,8 +200,9 @@ const CRATES: &[(&str, &[&str])] = &[
     ("testkit", &["wire", "daemon", "client"]),
 ];
 
-/// The crates that every other one may depend on: the quoting of commands, and Ironclad's own kinds.
-const SHARED_CRATES: [&str; 2] = ["shell", "kinds"];
+/// The crates that every other one may depend on: the quoting of commands, and Ironclad's own kinds,
+/// labels and annotations.
+const SHARED_CRATES: [&str; 3] = ["shell", "kinds", "well-known"];
 
 /// Third-party types, and the only files that may use them.
 const CONFINED_DEPENDENCIES: &[(&str, &[&str])] = &[

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use api::resource::Resource;
 use apimachinery::error::ApiError;
-use apimachinery::quantity::Quantity;
 use daemon::keyed_limiter::{KeyedLimiter, Limits, Permit};
 use k8s_openapi::api::core::v1::Namespace;
 use kinds::image::{self, Image, ImageSpec};
@@ -21,6 +20,7 @@ use kinds::{GROUP, VERSION};
 use oci::registry::{Repository, Version};
 use parking_lot::Mutex;
 use serde_json::json;
+use well_known::annotations::{Bytes, IMAGE_QUOTA};
 
 use crate::authorization::Authorizer;
 use crate::authorization::rbac::Attributes;
@@ -33,9 +33,7 @@ use crate::storage::cacher::entry::Entry;
 pub(crate) use blobs::NamespaceBlobs;
 pub(crate) use error::{ErrorCode, RegistryError};
 
-/// The annotation of a Namespace that limits the size of its blobs.
-const QUOTA_ANNOTATION: &str = "ironclad.io/image-quota";
-const DEFAULT_QUOTA: &str = "10Gi";
+const DEFAULT_QUOTA: Bytes = Bytes(10 << 30);
 
 /// The most tags and manifests in a namespace.
 const MAX_IMAGES: usize = 5000;
@@ -134,13 +132,16 @@ impl ImageRegistry {
             ))
         })?;
 
-        let quota = metadata.annotations.as_ref().and_then(|it| it.get(QUOTA_ANNOTATION));
-        let quota = Quantity::parse(quota.map_or(DEFAULT_QUOTA, String::as_str));
+        let quota = if IMAGE_QUOTA.is_set(&metadata) {
+            IMAGE_QUOTA.get(&metadata)
+        } else {
+            Some(DEFAULT_QUOTA)
+        };
         Ok(NamespaceBlobs {
             connections: self.nodes.clone(),
             nodes: self.storage_nodes(),
             store: oci::registry::store_name(&metadata),
-            quota_bytes: quota.ok().and_then(|it| it.value().try_into().ok()),
+            quota_bytes: quota.map(|Bytes(bytes)| bytes),
         })
     }
 

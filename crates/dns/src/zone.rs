@@ -513,12 +513,10 @@ pub(crate) fn is_host_name(name: &str) -> bool {
 
 /// Returns a CNAME in the Service's namespace for each alias in its annotation.
 fn alias_records(service: &Service, service_name: &str) -> Vec<ZoneEntry> {
-    let aliases = service.metadata.annotations.as_ref().and_then(|it| it.get(DNS_ALIASES));
-    let aliases = aliases.into_iter().flat_map(|list| list.split(',')).take(ALIASES_MAX);
+    let aliases = DNS_ALIASES.get(&service.metadata).into_iter().flatten().take(ALIASES_MAX);
     let (_, namespace_name) = service_name.split_once('.').unwrap_or_default();
 
-    let names =
-        aliases.map(|alias| format!("{}.{namespace_name}", alias.trim().to_ascii_lowercase()));
+    let names = aliases.map(|alias| format!("{}.{namespace_name}", alias.to_ascii_lowercase()));
     let names = names.filter(|name| is_host_name(name) && name != service_name);
     names.map(|name| (name, Some(RecordValue::Cname(service_name.to_owned())))).collect()
 }

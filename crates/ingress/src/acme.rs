@@ -17,6 +17,7 @@ use instant_acme::CertificateIdentifier;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use tokio::sync::watch;
+use well_known::annotations::ACME_DIRECTORY;
 
 mod ca;
 mod dns01;
@@ -24,9 +25,7 @@ mod http;
 mod ledger;
 
 use crate::config::AcmeConfig;
-use crate::inputs::secrets::{
-    self, ACME_ANNOTATION, CERT_MANAGER_ANNOTATION, CERTIFICATE_KEY, PRIVATE_KEY_KEY,
-};
+use crate::inputs::secrets::{self, CERT_MANAGER_ANNOTATION, CERTIFICATE_KEY, PRIVATE_KEY_KEY};
 use crate::routing::Origin;
 use crate::routing::tls::Certificate;
 use ca::{AcmeServer, IssuedCertificate};
@@ -223,7 +222,7 @@ impl Issuer {
         // The cache may not have the certificate that another host has just stored.
         let now = self.clock.now().as_second();
         let secret = self.read_secret(key).await?;
-        let directory = secret.as_ref().and_then(|secret| annotation(secret, ACME_ANNOTATION));
+        let directory = secret.as_ref().and_then(|secret| annotation(secret, ACME_DIRECTORY));
         let current = secret.as_ref().and_then(|secret| secrets::certificate(secret).ok());
         let current =
             current.filter(|certificate| hosts.iter().all(|host| certificate.has_name(host)));
@@ -362,7 +361,7 @@ impl Issuer {
             .metadata
             .annotations
             .get_or_insert_default()
-            .insert(ACME_ANNOTATION.to_owned(), self.config.directory.clone());
+            .insert(ACME_DIRECTORY.to_owned(), self.config.directory.clone());
         secret.type_.get_or_insert_with(|| "kubernetes.io/tls".to_owned());
         for (name, text) in [(CERTIFICATE_KEY, &issued.chain), (PRIVATE_KEY_KEY, &issued.key)] {
             secret
@@ -392,7 +391,7 @@ fn annotation<'a>(secret: &'a Secret, key: &str) -> Option<&'a String> {
 
 /// A Secret that neither this controller nor cert-manager has written may be the only copy of a key.
 fn ensure_replaceable(secret: &Secret) -> anyhow::Result<()> {
-    if annotation(secret, ACME_ANNOTATION).or(annotation(secret, CERT_MANAGER_ANNOTATION)).is_none()
+    if annotation(secret, ACME_DIRECTORY).or(annotation(secret, CERT_MANAGER_ANNOTATION)).is_none()
     {
         bail!(
             "the Secret exists and does not come from ACME, so it is not replaced. Delete it, or name another one"

@@ -13,6 +13,7 @@ use http::{HeaderMap, HeaderName, Method};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ObjectReference;
 use regex::Regex;
+use well_known::annotations::SHARE_HOSTS;
 
 pub(crate) mod builder;
 pub(crate) mod filter;
@@ -144,15 +145,13 @@ pub(crate) struct Origin {
 impl Origin {
     pub(crate) fn of<T: client::client::Object>(object: &T) -> Arc<Self> {
         let metadata = object.metadata();
-        let annotation =
-            metadata.annotations.as_ref().and_then(|all| all.get("ironclad.io/share-hosts"));
 
         Arc::new(Self {
             kind: T::KIND,
             namespace: metadata.namespace.as_deref().unwrap_or_default().into(),
             key: client::Key::from_meta(metadata).to_string().into(),
             created: metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
-            shares_hosts: annotation.is_some_and(|value| value == "true"),
+            shares_hosts: SHARE_HOSTS.is_enabled(metadata),
             reference: client::plan::object_reference(object),
         })
     }

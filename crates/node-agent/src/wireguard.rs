@@ -18,9 +18,9 @@ use daemon::Backoff;
 use k8s_openapi::api::core::v1::Node;
 use nix::fcntl::OFlag;
 use serde_json::json;
+use well_known::annotations::WIREGUARD;
 use well_known::wireguard::{
-    INTERFACE_PREFIX, PodEncryption, REPORT_FILE, Report, SOCKET_DIR, STATE_ANNOTATION,
-    STATE_BYTES_MAX,
+    INTERFACE_PREFIX, PodEncryption, REPORT_FILE, Report, SOCKET_DIR, STATE_BYTES_MAX,
 };
 
 use crate::host::priority;
@@ -90,11 +90,8 @@ impl WireguardAgent {
         let node = self.cache.get::<Node>("", &self.node_name);
         let annotations = node.as_ref().and_then(|node| node.metadata.annotations.as_ref());
 
-        if node.is_some()
-            && annotations.and_then(|all| all.get(STATE_ANNOTATION)) != wanted.as_ref()
-        {
-            let patch =
-                Patch::Merge(json!({"metadata": {"annotations": {STATE_ANNOTATION: wanted}}}));
+        if node.is_some() && annotations.and_then(|all| all.get(WIREGUARD)) != wanted.as_ref() {
+            let patch = Patch::Merge(json!({"metadata": {"annotations": {WIREGUARD: wanted}}}));
             let write = self.client.patch::<Node>("", &self.node_name, patch);
             let written = tokio::time::timeout(STEP_TIMEOUT, write).await;
             written

@@ -687,8 +687,7 @@ impl<A: Address> ServiceModel<A> {
         }
         self.is_truncated |= limits.is_exceeded;
 
-        let all_ports = service.metadata.annotations.as_ref().and_then(|it| it.get(ALL_PORTS));
-        if all_ports.is_some_and(|value| value == "true") {
+        if ALL_PORTS.is_enabled(&service.metadata) {
             let slices = slices.iter().filter(|slice| slice.address_type == A::FAMILY);
             let slices = Vec::from_iter(slices.map(|slice| SlicePort { slice, number: ANY_PORT }));
             self.add_any_port(

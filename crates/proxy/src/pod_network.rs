@@ -27,7 +27,8 @@ use rtnetlink::packet_route::route::RouteProtocol;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{Handle, LinkVxlan, RouteMessageBuilder, RuleAddRequest};
 use tokio::sync::watch;
-use well_known::wireguard::{NodeState, ROTATE_ANNOTATION, STATE_ANNOTATION};
+use well_known::annotations::{ROTATE_WIREGUARD_KEY, WIREGUARD};
+use well_known::wireguard::NodeState;
 
 use crate::config::{Config, PodNetworkBackend};
 use crate::linux::network_state::{NetworkState, Route, list_interfaces, list_routes};
@@ -255,14 +256,14 @@ pub(crate) fn internal_ips(node: &Node) -> impl Iterator<Item = IpAddr> {
 /// Returns what a node has published about its WireGuard interface.
 #[must_use]
 pub fn wireguard_state(node: &Node) -> Option<NodeState> {
-    NodeState::parse(node.metadata.annotations.as_ref()?.get(STATE_ANNOTATION)?)
+    NodeState::parse(node.metadata.annotations.as_ref()?.get(WIREGUARD)?)
 }
 
 /// Drops the annotations of a cached node that the proxy does not read.
 pub(crate) fn keep_wireguard_annotations(node: &mut Node) {
     if let Some(annotations) = &mut node.metadata.annotations {
         annotations
-            .retain(|name, _| [STATE_ANNOTATION, ROTATE_ANNOTATION].contains(&name.as_str()));
+            .retain(|name, _| [WIREGUARD, ROTATE_WIREGUARD_KEY.name].contains(&name.as_str()));
     }
 }
 

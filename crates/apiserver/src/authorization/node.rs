@@ -10,6 +10,8 @@ use apimachinery::selector::{LabelSelector, Op, Requirement};
 use apimachinery::value::Value;
 use auth::User;
 use auth::node_component::REMOVED_NODES;
+use well_known::annotations::CREATE_DIRECTORY;
+use well_known::labels::VOLUME_NODE;
 
 use super::rbac::Attributes;
 use crate::storage::cacher::WatchCache;
@@ -25,12 +27,6 @@ const SECRET_REFERENCES: &[(&str, &str)] = &[
     ("nodePublishSecretRef", "name"),
     ("azureFile", "secretName"),
 ];
-
-/// The label that assigns a `local-path` PersistentVolume to a node.
-const VOLUME_NODE_LABEL: &str = "ironclad.io/node";
-
-/// The annotation that a node removes from a `local-path` volume once it has created its directory.
-pub(crate) const CREATE_DIRECTORY_ANNOTATION: &str = "ironclad.io/create-directory";
 
 /// Why a removed node's request is rejected.
 pub(crate) const REMOVED_MESSAGE: &str = "this node was removed from the cluster. To add it again, \
@@ -216,7 +212,7 @@ pub(crate) fn authorize_node(
 /// Returns whether a label selector matches only the `local-path` volumes of `node`.
 fn selects_own_volumes(labels: &str, node: &str) -> bool {
     let is_own = |requirement: &Requirement| {
-        requirement.key == VOLUME_NODE_LABEL
+        requirement.key == VOLUME_NODE
             && matches!(&requirement.op, Op::In(values) if *values == [node])
     };
     LabelSelector::parse(labels).is_ok_and(|selector| selector.requirements.iter().any(is_own))
@@ -226,9 +222,9 @@ fn selects_own_volumes(labels: &str, node: &str) -> bool {
 fn volume_awaits_node(cache: &WatchCache, node: &str, name: &str) -> bool {
     cache.resource("persistentvolumes").get(name).is_some_and(|entry| {
         let volume = entry.parse();
-        apimachinery::meta::label(&volume, VOLUME_NODE_LABEL) == Some(node)
+        apimachinery::meta::label(&volume, VOLUME_NODE) == Some(node)
             && (apimachinery::meta::deletion_timestamp(&volume).is_some()
-                || apimachinery::meta::annotation(&volume, CREATE_DIRECTORY_ANNOTATION).is_some())
+                || apimachinery::meta::annotation(&volume, CREATE_DIRECTORY).is_some())
     })
 }
 

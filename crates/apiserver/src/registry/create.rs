@@ -253,6 +253,7 @@ impl Registry {
         }
 
         request.warnings.add(api::validation::collect_warnings(resource, attrs.object, None));
+        request.warnings.add(well_known::annotations::warnings(&resource.kind, attrs.object, None));
         Ok(object)
     }
 }

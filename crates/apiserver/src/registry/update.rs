@@ -523,7 +523,11 @@ impl Registry {
         }
 
         request.warnings.add(match request.subresource {
-            None => api::validation::collect_warnings(resource, attrs.object, Some(old)),
+            None => [
+                api::validation::collect_warnings(resource, attrs.object, Some(old)),
+                well_known::annotations::warnings(&resource.kind, attrs.object, Some(old)),
+            ]
+            .concat(),
             Some(Subresource::Status) => api::warnings::status_warnings(resource, attrs.object),
             Some(_) => Vec::new(),
         });

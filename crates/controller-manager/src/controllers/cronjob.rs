@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job};
 use k8s_openapi::api::core::v1::{Namespace, ObjectReference};
 use serde_json::{Value, json};
+use well_known::annotations::CRONJOB_TIME_ZONE;
 
 use super::job::is_finished;
 use crate::pod_control::metadata_from_template;
@@ -21,9 +22,6 @@ mod schedule;
 
 const SCHEDULED_TIMESTAMP_ANNOTATION: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
-/// The annotation on the Namespace `kube-system` that names the zone of CronJobs without
-/// `timeZone`. A new cluster starts with `Local`. Older clusters lack it, and so keep UTC.
-const DEFAULT_ZONE_ANNOTATION: &str = "ironclad.io/cronjob-time-zone";
 const SYSTEM_NAMESPACE: &str = "kube-system";
 
 /// A CronJob and its Jobs.
@@ -53,9 +51,9 @@ impl Controller for CronJobController {
         let cron_job = cache.get_by_key::<CronJob>(key)?;
         let jobs =
             cache.by_index::<Job>("owner", cron_job.metadata.uid.as_deref().unwrap_or_default());
-        let default_zone = cache.get::<Namespace>("", SYSTEM_NAMESPACE).and_then(|namespace| {
-            namespace.metadata.annotations.as_ref()?.get(DEFAULT_ZONE_ANNOTATION).cloned()
-        });
+        let default_zone = cache
+            .get::<Namespace>("", SYSTEM_NAMESPACE)
+            .and_then(|namespace| CRONJOB_TIME_ZONE.get(&namespace.metadata));
         Some(CronJobState { cron_job, jobs, default_zone })
     }
 

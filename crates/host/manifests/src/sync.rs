@@ -11,16 +11,12 @@ use apimachinery::meta;
 use apimachinery::value::Value;
 use client::client::{DeleteOptions, Scope};
 use client::{Client, EventType, Key, Kind, Patch, Recorder};
+use well_known::annotations::CREATED_FROM_MANIFEST;
+use well_known::annotations::PRUNE;
 use wire::apiserver::ResourceKind;
 
 use super::directory::{Contents, Manifest};
 use super::inventory::{self, Inventory, ObjectId};
-
-/// Marks an object that the manifests directory created. No other object is ever pruned.
-const CREATED_ANNOTATION: &str = "ironclad.io/created-from-manifest";
-
-/// The opt-in, with the value `true`, for pruning an object that [holds data](holds_data).
-const PRUNE_ANNOTATION: &str = "ironclad.io/prune";
 
 const NAMESPACE_KIND: &str = "Namespace";
 const CRD_KIND: &str = "CustomResourceDefinition";
@@ -170,7 +166,7 @@ impl Syncer {
 
         // A manifest that was exported from a cluster has fields that belong to that cluster.
         let mut object = manifest.object.clone();
-        let annotation_path = ["metadata", "annotations", CREATED_ANNOTATION];
+        let annotation_path = ["metadata", "annotations", CREATED_FROM_MANIFEST];
         object.remove_at(&annotation_path);
         for field in ["namespace", "resourceVersion", "uid", "managedFields"] {
             object.remove_at(&["metadata", field]);
@@ -236,14 +232,14 @@ impl Syncer {
         let Some(resource) = find_kind(discovery, &id.group, &id.kind) else { return Ok(()) };
         let Some(object) = self.get(&resource, id).await? else { return Ok(()) };
 
-        let has_opted_in = meta::annotation(&object, PRUNE_ANNOTATION) == Some("true");
+        let has_opted_in = PRUNE.is_enabled(&object);
         let reason_to_keep = if !was_created_from_manifest(&object) {
             Some("the manifests directory did not create it".to_owned())
         } else if !has_opted_in
             && (holds_data(id, &object) || data_owners.contains(meta::uid(&object)))
         {
             Some(format!(
-                "it may hold data, and lacks the annotation {PRUNE_ANNOTATION}=true. If it is no \
+                "it may hold data, and lacks the annotation {PRUNE}=true. If it is no \
                  longer needed, delete it yourself"
             ))
         } else {
@@ -393,7 +389,7 @@ fn holds_data(id: &ObjectId, object: &Value) -> bool {
 }
 
 fn was_created_from_manifest(object: &Value) -> bool {
-    meta::annotation(object, CREATED_ANNOTATION) == Some("true")
+    meta::annotation(object, CREATED_FROM_MANIFEST) == Some("true")
 }
 
 /// Returns whether a controller, rather than a user, put `object` into its namespace.

@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Mutex;
+use well_known::annotations::ACME_DIRECTORY;
 use well_known::ingress_nodes::NAMESPACE;
 
 use super::dns01::{DnsUpdater, TxtRecord};
@@ -143,7 +144,7 @@ impl AcmeServer {
 
             let data =
                 json!({ACCOUNT_KEY: k8s_openapi::ByteString(serde_json::to_vec(&credentials)?)});
-            let metadata = json!({"namespace": NAMESPACE, "name": self.account_secret(), "annotations": {secrets::ACME_ANNOTATION: self.directory}});
+            let metadata = json!({"namespace": NAMESPACE, "name": self.account_secret(), "annotations": {ACME_DIRECTORY: self.directory}});
             anyhow::Ok(
                 self.client
                     .create(&client::json::from_value(json!({"metadata": metadata, "data": data}))?)

@@ -12,6 +12,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use well_known::annotations::COPY_OF;
 use well_known::ingress_nodes::{NAMESPACE, SECRET_COPY_TYPE};
 
 use crate::config::RoutingSettings;
@@ -20,9 +21,6 @@ use crate::writes::{Change, Write};
 
 const STATE_NAME: &str = "ironclad-ingress";
 const STATE_KEY: &str = "state.json";
-
-/// Tells an administrator what a copy is of.
-const SOURCE_ANNOTATION: &str = "ironclad.io/copy-of";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -81,7 +79,7 @@ pub(super) fn copy_writes<'a>(
 pub(super) fn apply(name: &str, data: &BTreeMap<String, ByteString>, source: &str) -> Write {
     let body = json!({
         "apiVersion": "v1", "kind": "Secret", "type": SECRET_COPY_TYPE, "data": data,
-        "metadata": {"namespace": NAMESPACE, "name": name, "annotations": {SOURCE_ANNOTATION: source}},
+        "metadata": {"namespace": NAMESPACE, "name": name, "annotations": {COPY_OF: source}},
     });
     Write::new::<Secret>(Key::new(NAMESPACE, name), Change::Apply { body, force: true })
 }

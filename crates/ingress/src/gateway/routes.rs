@@ -6,6 +6,7 @@ use std::sync::Arc;
 use client::client::Object;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use well_known::annotations::NORMALIZE_PATH;
 
 use super::backend_tls::BackendPolicies;
 use super::listeners::{Listener, Protocol};
@@ -15,7 +16,6 @@ use super::rules::{CompiledRule, RuleCompiler};
 use super::status::{self, Check, Conditions, Failure};
 use super::{CONTROLLER, Gateways};
 use crate::routing::builder::TableBuilder;
-use crate::routing::route::NORMALIZE_ANNOTATION;
 use crate::routing::{Origin, Rule, TlsHost, TlsMode, hostname};
 use crate::writes::Write;
 
@@ -40,8 +40,6 @@ impl Attacher<'_, '_> {
     pub(super) fn attach<T: Object>(&mut self, route: &RouteObject<'_, T>) -> Option<Write> {
         let origin = Origin::of(route.object);
         let metadata = route.object.metadata();
-        let normalizes =
-            metadata.annotations.as_ref().and_then(|all| all.get(NORMALIZE_ANNOTATION));
         let old = &route.status["parents"];
 
         let mut attached = BTreeSet::new();
@@ -56,7 +54,7 @@ impl Attacher<'_, '_> {
 
             let mut compiler = RuleCompiler {
                 origin: &origin,
-                keeps_raw_path: normalizes.is_some_and(|value| value == "false"),
+                keeps_raw_path: NORMALIZE_PATH.is_disabled(metadata),
                 gateway: &gateway.key,
                 identity: &gateway.identity,
                 references: self.references,

@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
+use well_known::annotations::APPLIED_DIGEST;
 
 use super::resources::Gateway;
 use super::status::{Check, Failure};
@@ -30,9 +31,6 @@ const NODE_PORT_COUNT: i32 = 10_000;
 const NAME_BYTES_MAX: usize = 63;
 const GATEWAY_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
 const MANAGED_BY_LABEL: &str = "app.kubernetes.io/managed-by";
-
-/// Has a digest of the applied object. It shows that a label or an annotation must be removed.
-const DIGEST_ANNOTATION: &str = "ironclad.io/applied-digest";
 
 /// A port of a Gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -259,7 +257,7 @@ fn apply<T: client::client::Object>(
     mut body: Value,
 ) -> Option<Write> {
     let digest = format!("{:.16x}", Sha256::digest(body.to_string()));
-    body["metadata"]["annotations"][DIGEST_ANNOTATION] = digest.into();
+    body["metadata"]["annotations"][APPLIED_DIGEST] = digest.into();
     if current.is_some_and(|current| contains(&current.body(), &body)) {
         return None;
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use client::Key;
 use http::uri::Authority;
+use well_known::annotations::AUTH_FOR_NAMESPACES;
 
 use super::annotations::{AuthUrl, ClientCertificateAnnotations, ExternalAuthAnnotations};
 use crate::inputs::secrets::DataRef;
@@ -12,9 +13,6 @@ use crate::inputs::{BackendError, DataError, Inputs, PortRef};
 use crate::routing::filter::{AuthServer, ExternalAuth};
 use crate::routing::route::Backend;
 use crate::routing::tls::{BackendTlsSettings, ClientAuth, ClientAuthSettings};
-
-/// On a Service: the other namespaces whose `auth-url` may name it, separated by commas, or `*`.
-const AUTH_CLIENTS_ANNOTATION: &str = "ironclad.io/auth-for-namespaces";
 
 /// Why access control cannot be set up.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +23,7 @@ pub(super) enum AccessError {
     Backend(#[from] BackendError),
     #[error(
         "auth-url names Service {0} of another namespace, which needs the annotation \
-         {AUTH_CLIENTS_ANNOTATION}={1}."
+         {AUTH_FOR_NAMESPACES}={1}."
     )]
     ForeignService(Key, String),
     #[error("auth-url must name a Service or a DNS name, not an IP address.")]
@@ -98,12 +96,10 @@ fn auth_server(
         return Ok(AuthServer::Named(Backend { external, tls, ..Backend::default() }));
     };
 
-    let annotations = inputs.service(&key).and_then(|service| service.metadata.annotations.clone());
     let clients =
-        annotations.unwrap_or_default().remove(AUTH_CLIENTS_ANNOTATION).unwrap_or_default();
-    if key.namespace != namespace
-        && !clients.split(',').any(|it| [namespace, "*"].contains(&it.trim()))
-    {
+        inputs.service(&key).and_then(|service| AUTH_FOR_NAMESPACES.get(&service.metadata));
+    let is_client = clients.iter().flatten().any(|client| client == namespace || client == "*");
+    if key.namespace != namespace && !is_client {
         return Err(AccessError::ForeignService(key, namespace.to_owned()));
     }
 

@@ -11,11 +11,12 @@ use component_helpers::ingress_annotations::{IMPLEMENTED, NGINX_DOMAIN};
 use http::uri::Authority;
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use ipnet::IpNet;
+use well_known::annotations::{
+    Format, NORMALIZE_PATH, REQUESTS_PER_SECOND, SSL_REDIRECT, TIMEOUT_SECONDS, UserOption,
+};
 
 use crate::routing::filter::{Cors, Filter, HeaderEdit, PathRewrite, RateLimit, editable_header};
-use crate::routing::route::{
-    AffinityCookie, HttpsRedirect, NORMALIZE_ANNOTATION, TIMEOUT_MAX, Timeouts,
-};
+use crate::routing::route::{AffinityCookie, HttpsRedirect, TIMEOUT_MAX, Timeouts};
 use crate::routing::template::Template;
 use crate::routing::tls::ClientAuthMode;
 
@@ -140,7 +141,7 @@ impl Annotations {
             https_redirect: reader.https_redirect(),
             timeouts: reader.timeouts(),
             affinity: reader.affinity(),
-            keeps_raw_path: reader.flag(NORMALIZE_ANNOTATION) == Some(false),
+            keeps_raw_path: reader.option(&NORMALIZE_PATH) == Some(false),
             uses_regex: reader.is_on("use-regex") || rewrite.is_some(),
             is_passthrough: reader.is_on("ssl-passthrough"),
             redirects_www: reader.is_on("from-to-www-redirect"),
@@ -164,23 +165,26 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Parses an annotation, or records that it is not `expected`. A `name` without a domain is one of
-    /// ingress-nginx.
+    /// Parses one of Ironclad's own annotations, or records that it is invalid.
+    fn option<T: Format>(&mut self, option: &UserOption<T>) -> Option<T> {
+        let value = option.get(self.all);
+        if value.is_none() && option.is_set(self.all) {
+            self.errors.push(AnnotationError { key: option.to_string(), expected: T::EXPECTED });
+        }
+        value
+    }
+
+    /// Parses an annotation of ingress-nginx, or records that it is not `expected`.
     fn get<T>(
         &mut self,
         name: &str,
         expected: &'static str,
         parse: impl FnOnce(&str) -> Option<T>,
     ) -> Option<T> {
-        let is_own = name.contains('/');
-        debug_assert!(is_own || IMPLEMENTED.split(' ').any(|it| it == name), "{name}");
+        debug_assert!(IMPLEMENTED.split(' ').any(|implemented| implemented == name), "{name}");
 
-        let (key, value) = self.all.iter().find(|(key, _)| match is_own {
-            true => *key == name,
-            false => {
-                key.strip_prefix(NGINX_DOMAIN).and_then(|it| it.strip_prefix('/')) == Some(name)
-            }
-        })?;
+        let is_named = |key: &str| key.split_once('/') == Some((NGINX_DOMAIN, name));
+        let (key, value) = self.all.iter().find(|(key, _)| is_named(key))?;
         let value = Some(value.trim()).filter(|value| !value.is_empty())?;
 
         let parsed = if value.len() <= VALUE_BYTES_MAX { parse(value) } else { None };
@@ -244,8 +248,7 @@ impl Reader<'_> {
     fn https_redirect(&mut self) -> HttpsRedirect {
         if self.is_on("force-ssl-redirect") {
             HttpsRedirect::Always
-        } else if self.flag("ironclad.io/ssl-redirect").or(self.flag("ssl-redirect")) == Some(false)
-        {
+        } else if self.option(&SSL_REDIRECT).or(self.flag("ssl-redirect")) == Some(false) {
             HttpsRedirect::Never
         } else {
             HttpsRedirect::WithCertificate
@@ -254,8 +257,8 @@ impl Reader<'_> {
 
     fn timeouts(&mut self) -> Timeouts {
         let default = Timeouts::default();
-        let read =
-            self.seconds("ironclad.io/timeout-seconds").or(self.seconds("proxy-read-timeout"));
+        let own = self.option(&TIMEOUT_SECONDS).map(|timeout| timeout.min(TIMEOUT_MAX));
+        let read = own.or(self.seconds("proxy-read-timeout"));
         let send = self.seconds("proxy-send-timeout").unwrap_or_default();
         Timeouts {
             connect: self.seconds("proxy-connect-timeout").unwrap_or(default.connect),
@@ -346,12 +349,12 @@ impl Reader<'_> {
         let exempt = self.cidrs("limit-allowlist", "limit-whitelist").unwrap_or_default();
 
         let limits = [
-            ("ironclad.io/requests-per-second", 1, 1),
-            ("limit-rps", 1, multiplier),
-            ("limit-rpm", 60, multiplier),
+            (self.option(&REQUESTS_PER_SECOND), 1, 1),
+            (self.number("limit-rps"), 1, multiplier),
+            (self.number("limit-rpm"), 60, multiplier),
         ];
-        let limits = limits.into_iter().filter_map(|(name, period_seconds, multiplier)| {
-            let rate = self.number(name).filter(|rate| *rate > 0)?;
+        let limits = limits.into_iter().filter_map(|(rate, period_seconds, multiplier)| {
+            let rate = rate.filter(|rate| *rate > 0)?;
             let interval = Duration::from_secs(period_seconds) / rate;
             Some(RateLimit {
                 interval,

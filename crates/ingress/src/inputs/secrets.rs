@@ -5,6 +5,7 @@ use anyhow::Context as _;
 use client::Key;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use sha2::{Digest as _, Sha256};
+use well_known::annotations::ACME_DIRECTORY;
 use well_known::ingress_nodes;
 
 use crate::routing::tls::Certificate;
@@ -13,9 +14,6 @@ pub(crate) const CERTIFICATE_KEY: &str = "tls.crt";
 pub(crate) const PRIVATE_KEY_KEY: &str = "tls.key";
 pub(crate) const CA_KEY: &str = "ca.crt";
 pub(crate) const HTPASSWD_KEY: &str = "auth";
-
-/// Marks a Secret that ACME has written. The value is the URL of the CA's directory.
-pub(crate) const ACME_ANNOTATION: &str = "ironclad.io/acme-directory";
 
 /// Marks a Secret that cert-manager has written.
 pub(crate) const CERT_MANAGER_ANNOTATION: &str = "cert-manager.io/certificate-name";
@@ -52,7 +50,7 @@ pub(crate) fn is_for_workers(secret: &Secret) -> bool {
 pub(crate) fn trim_secret(secret: &mut Secret) {
     secret.metadata.managed_fields = None;
     if let Some(annotations) = &mut secret.metadata.annotations {
-        annotations.retain(|key, _| key == ACME_ANNOTATION || key == CERT_MANAGER_ANNOTATION);
+        annotations.retain(|key, _| key == ACME_DIRECTORY || key == CERT_MANAGER_ANNOTATION);
     }
 
     let keeps_all = is_for_workers(secret);

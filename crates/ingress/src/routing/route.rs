@@ -16,9 +16,6 @@ const DEFAULT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Stands for no timeout, and prevents a deadline from overflowing.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// With the value `false` on an Ingress or a route, backends get the path as the client sent it.
-pub(crate) const NORMALIZE_ANNOTATION: &str = "ironclad.io/normalize-path";
-
 #[derive(Clone)]
 pub(crate) struct Route {
     /// The Ingress or the Gateway API route.

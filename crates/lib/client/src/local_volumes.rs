@@ -22,14 +22,14 @@ pub const DIRECTORY_PROVISIONER: &str = "ironclad.io/local-path";
 /// Keeps a PersistentVolume until its node has deleted the data.
 pub const FINALIZER: &str = "ironclad.io/local-path";
 /// The label that names the node with the authoritative copy of the data.
-pub const NODE_LABEL: &str = "ironclad.io/node";
+pub const NODE_LABEL: &str = well_known::labels::VOLUME_NODE;
 /// The driver's topology key.
 pub const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
 /// The standard annotation that names a volume's provisioner.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// Lets the node create an empty volume. Without it, a missing volume means that data was lost.
-pub const CREATE_ANNOTATION: &str = "ironclad.io/create-directory";
+pub const CREATE_ANNOTATION: &str = well_known::annotations::CREATE_DIRECTORY;
 /// The provisioner's value of [`CREATE_ANNOTATION`].
 pub const FIRST_USE: &str = "first-use";
 /// An administrator's value of [`CREATE_ANNOTATION`].
@@ -37,23 +37,21 @@ pub const ACCEPT_DATA_LOSS: &str = "accept-data-loss";
 
 /// Says what the volume controller must still fill the volume from: [`FROM_DATA_SOURCE`], or the
 /// name of a backup. No pod can use the volume meanwhile.
-pub const POPULATE_ANNOTATION: &str = "ironclad.io/populate-from";
+pub const POPULATE_ANNOTATION: &str = well_known::annotations::POPULATE_FROM;
 /// The value of [`POPULATE_ANNOTATION`] for the `dataSourceRef` of the claim.
 pub const FROM_DATA_SOURCE: &str = "data-source";
 
 /// When the last good backup of a volume was taken, in RFC 3339.
-pub const LAST_BACKUP_ANNOTATION: &str = "ironclad.io/last-backup";
+pub const LAST_BACKUP_ANNOTATION: &str = well_known::annotations::LAST_BACKUP;
 /// Asks for a manual backup. The controller removes it after one attempt, unless its value has
 /// changed.
-pub const BACKUP_REQUEST_ANNOTATION: &str = "ironclad.io/backup-requested";
+pub const BACKUP_REQUEST_ANNOTATION: &str = well_known::annotations::BACKUP_REQUESTED;
 /// Says why the last backup of a volume failed.
-pub const BACKUP_ERROR_ANNOTATION: &str = "ironclad.io/backup-error";
+pub const BACKUP_ERROR_ANNOTATION: &str = well_known::annotations::BACKUP_ERROR;
 /// Says what the volume controller is doing with a volume.
-pub const PROGRESS_ANNOTATION: &str = "ironclad.io/progress";
+pub const PROGRESS_ANNOTATION: &str = well_known::annotations::VOLUME_PROGRESS;
 /// Says why the last attempt to fill or move a volume failed.
-pub const ERROR_ANNOTATION: &str = "ironclad.io/error";
-/// With the value `false`, this annotation of a claim excludes its volume from backups.
-pub const BACKUP_ANNOTATION: &str = "ironclad.io/backup";
+pub const ERROR_ANNOTATION: &str = well_known::annotations::VOLUME_ERROR;
 
 const PATH_PARAMETER: &str = "path";
 const FS_TYPE_PARAMETER: &str = "csi.storage.k8s.io/fstype";
@@ -173,7 +171,7 @@ pub fn is_ephemeral(claim: &PersistentVolumeClaim) -> bool {
 /// Returns whether backups include the volume of a claim. They leave out ephemeral volumes.
 #[must_use]
 pub fn is_backed_up(claim: &PersistentVolumeClaim) -> bool {
-    !is_ephemeral(claim) && annotation(&claim.metadata, BACKUP_ANNOTATION) != Some("false")
+    !is_ephemeral(claim) && !well_known::annotations::BACKUP.is_disabled(&claim.metadata)
 }
 
 /// Returns the `spec.nodeAffinity` of a volume on `node`.

@@ -9,7 +9,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use serde::{Deserialize, Serialize};
 
 /// The annotation of a node's Lease that holds the report as JSON.
-pub const ANNOTATION: &str = "ironclad.io/peers";
+pub const ANNOTATION: &str = well_known::annotations::PEERS;
 
 /// The abstract Unix socket on which the proxy sends the report to each connection.
 pub const SOCKET: &str = "\0ironclad-proxy-peers";

@@ -13,7 +13,7 @@ use crate::local_volumes::{annotation, claim_key};
 
 /// The annotation of a PersistentVolume that holds the UID of its claim's namespace. A volume
 /// without it cannot be undeleted.
-pub const NAMESPACE_UID_ANNOTATION: &str = "ironclad.io/claim-namespace-uid";
+pub const NAMESPACE_UID_ANNOTATION: &str = well_known::annotations::CLAIM_NAMESPACE_UID;
 
 /// The reason of the Event that says why a claim has not got its data back.
 pub const FAILED_REASON: &str = "UndeleteFailed";

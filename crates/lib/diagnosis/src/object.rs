@@ -128,6 +128,12 @@ impl fmt::Display for Condition {
     }
 }
 
+impl well_known::annotations::Annotated for Object {
+    fn annotation_text(&self, name: &str) -> Option<impl AsRef<str>> {
+        self.annotation(name)
+    }
+}
+
 impl Object {
     pub(crate) fn new(kind: &GroupKind, json: Bytes) -> Self {
         let metadata: Metadata = parse_field(&json, &["metadata"]).unwrap_or_default();

@@ -111,9 +111,9 @@ fn mute(cluster: &Cluster, object: &Object, assessment: Assessment) -> Assessmen
         let root = Some(&finding.root)
             .filter(|it| template::is_workload(it))
             .and_then(|it| cluster.get(it).found());
-        let mut lists =
-            root.as_deref().into_iter().chain([object]).filter_map(|it| it.annotation(WHY_IGNORE));
-        lists.any(|list| list.split(',').any(|it| ["true", &finding.reason].contains(&it.trim())))
+        let objects = root.as_deref().into_iter().chain([object]);
+        let mut ignored = objects.filter_map(|object| WHY_IGNORE.get(object)).flatten();
+        ignored.any(|reason| reason == "true" || reason == finding.reason)
     };
     if !assessment.findings.iter().any(is_muted) {
         return assessment;

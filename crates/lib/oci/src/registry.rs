@@ -15,7 +15,7 @@ use crate::reference::{is_path_component, is_tag};
 pub const HOST: &str = "ironclad.internal";
 
 /// The annotation of a restored Namespace, with the UID under which its blobs were stored.
-pub const STORE_ANNOTATION: &str = "ironclad.io/image-store";
+pub const STORE_ANNOTATION: &str = well_known::annotations::IMAGE_STORE;
 
 /// How many nodes keep each blob.
 pub const REPLICAS: usize = 2;

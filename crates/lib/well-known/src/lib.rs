@@ -1,7 +1,8 @@
 //! The labels and annotations that Ironclad's components agree on. Upstream has its own in files
 //! named `well_known_labels.go`.
 //!
-//! - [`annotations`] names Ironclad's own annotations of Services and workloads.
+//! - [`annotations`] is the table of all annotations in the domain `ironclad.io`.
+//! - [`labels`] has the labels that several daemons read.
 //! - [`ingress_nodes`] names the nodes that run the built-in Ingress controller.
 //! - [`wireguard`] defines what nodes publish to encrypt pod traffic.
 //!
@@ -9,4 +10,5 @@
 
 pub mod annotations;
 pub mod ingress_nodes;
+pub mod labels;
 pub mod wireguard;

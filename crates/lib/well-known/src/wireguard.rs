@@ -7,12 +7,6 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// The Node annotation that holds a [`NodeState`] as JSON.
-pub const STATE_ANNOTATION: &str = "ironclad.io/wireguard";
-
-/// The Node annotation whose every new value makes the node replace its key.
-pub const ROTATE_ANNOTATION: &str = "ironclad.io/rotate-wireguard-key";
-
 /// The label that makes a node a relay (`true`), or keeps a control-plane node from being one
 /// (`false`). NodeRestriction forbids a node to set it.
 pub const RELAY_LABEL: &str = "node-restriction.kubernetes.io/wireguard-relay";

@@ -595,9 +595,7 @@ fn effective_security(
     let container_context = container.security_context.clone().unwrap_or_default();
     let user = container_context.run_as_user.or(pod_context.run_as_user);
 
-    let named_user =
-        pod.metadata.annotations.as_ref().and_then(|it| it.get(well_known::annotations::USER_NAME));
-    let named_user = named_user.cloned().map(ImageUser::Name);
+    let named_user = well_known::annotations::USER_NAME.get(&pod.metadata).map(ImageUser::Name);
     let image_user = named_user.as_ref().unwrap_or(image_user);
 
     let non_root =

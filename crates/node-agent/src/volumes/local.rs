@@ -20,15 +20,13 @@ use local_storage::{Creation, StoreConfig, VolumeStore};
 use serde_json::json;
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
+use well_known::annotations::VOLUME_ERROR;
 
 use super::VolumeManager;
 use super::csi::registry::CsiDriverRegistry;
 use super::error::VolumeError;
 use crate::host::cgroup;
 use crate::pod::uid;
-
-/// Where the volume controller says why it could not fill a volume.
-const COPY_ERROR_ANNOTATION: &str = "ironclad.io/error";
 
 /// The driver's CSI socket, relative to the agent's data directory.
 const SOCKET: &str = "plugins/local.sock";
@@ -113,7 +111,7 @@ impl VolumeManager {
     ) -> Result<PathBuf, VolumeError> {
         let store = self.local.as_ref().ok_or(VolumeError::UnsupportedPersistentVolume)?;
         if annotation(&pv.metadata, POPULATE_ANNOTATION).is_some() {
-            let failure = annotation(&pv.metadata, COPY_ERROR_ANNOTATION).map(str::to_owned);
+            let failure = annotation(&pv.metadata, VOLUME_ERROR).map(str::to_owned);
             return Err(
                 failure.map_or(local_storage::Error::Incomplete.into(), VolumeError::CopyFailed)
             );

@@ -63,7 +63,7 @@ pub(super) struct NodeKeys {
     pub(super) current_since: Timestamp,
     /// The key that is announced to the peers during a rotation.
     pub(super) next: Option<PrivateKey>,
-    /// The last value of `ROTATE_ANNOTATION` that was acted on.
+    /// The last value of `ROTATE_WIREGUARD_KEY` that was acted on.
     pub(super) rotation_request: Option<String>,
 }
 

@@ -9,15 +9,14 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use well_known::wireguard::{NodeState, Phase, RELAY_LABEL, ROTATE_ANNOTATION};
+use well_known::annotations::ROTATE_WIREGUARD_KEY;
+use well_known::labels::FLEET;
+use well_known::wireguard::{NodeState, Phase, RELAY_LABEL};
 
 use super::keys::PublicKey;
 use crate::pod_network::{internal_ips, pod_cidrs, wireguard_state};
 
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
-
-/// The label of simulated nodes, which have no network.
-const SIMULATED_NODE_LABEL: &str = "ironclad.io/fleet";
 
 /// The Node fields that are read.
 pub(super) const NODE_FIELDS: [&str; 8] = [
@@ -54,9 +53,7 @@ impl Member {
         let label = |name| node.metadata.labels.as_ref()?.get(name).map(String::as_str);
         let mut cidrs = pod_cidrs(node);
         cidrs.retain(|cidr| cluster_cidrs.iter().any(|cluster| cluster.contains(cidr)));
-        if cidrs.is_empty()
-            || node.metadata.deletion_timestamp.is_some()
-            || label(SIMULATED_NODE_LABEL).is_some()
+        if cidrs.is_empty() || node.metadata.deletion_timestamp.is_some() || label(FLEET).is_some()
         {
             return None;
         }
@@ -90,7 +87,9 @@ impl Member {
             key: state.as_ref().and_then(|state| PublicKey::from_base64(&state.key)),
             next_key: state.as_ref().and_then(|it| PublicKey::from_base64(it.next_key.as_ref()?)),
             state,
-            rotation_request: annotations.and_then(|all| all.get(ROTATE_ANNOTATION)).cloned(),
+            rotation_request: annotations
+                .and_then(|all| all.get(ROTATE_WIREGUARD_KEY.name))
+                .cloned(),
         })
     }
 

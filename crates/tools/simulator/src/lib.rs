@@ -8,6 +8,7 @@ use daemon::outln;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use well_known::labels::FLEET;
 
 use anyhow::{Context as _, ensure};
 use apimachinery::quantity::Quantity;
@@ -28,8 +29,6 @@ mod pod_lifecycle;
 
 use pod_lifecycle::{PodTransition, SimulationConfig};
 
-/// Label on simulated nodes. Its value is the name prefix.
-const FLEET_LABEL: &str = "ironclad.io/fleet";
 const FIELD_MANAGER: &str = "ironclad-fleet";
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 const LEASE_DURATION_SECONDS: i32 = 40;
@@ -271,7 +270,7 @@ impl NodeSimulator {
 
         let node = json!({
             "metadata": {"name": name, "labels": {
-                FLEET_LABEL: self.label(),
+                FLEET: self.label(),
                 "kubernetes.io/hostname": name,
                 "kubernetes.io/os": "linux",
                 "kubernetes.io/arch": "amd64",
@@ -336,7 +335,7 @@ impl NodeSimulator {
     /// node agent does.
     async fn restore_node_conditions(&self) {
         let nodes = InformerSpec::<Node>::compact()
-            .labels(&format!("{FLEET_LABEL}={}", self.label()))
+            .labels(&format!("{FLEET}={}", self.label()))
             .project(&["status.conditions"])
             .index("unreachable", index_unreachable_nodes);
         let cache = Cache::builder(self.clients[0].clone()).kind(nodes).start(&self.ctx);
@@ -536,7 +535,7 @@ impl NodeSimulator {
 
     /// Deletes the simulated nodes. PodGC then deletes their pods.
     async fn delete_nodes(&self) -> anyhow::Result<()> {
-        let scope = Scope { labels: format!("{FLEET_LABEL}={}", self.label()), ..Scope::default() };
+        let scope = Scope { labels: format!("{FLEET}={}", self.label()), ..Scope::default() };
         let removed = self.clients[0].delete_collection_raw(&Kind::of::<Node>(), &scope).await;
         outln!("{} nodes removed", removed.context("cannot remove the nodes")?);
         Ok(())

@@ -6,13 +6,13 @@ use client::{Cache, Client, InformerSpec, Key, Patch};
 use daemon::Context;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::json;
+use well_known::labels::VOLUME_NODE;
 
 const FINALIZER: &str = "ironclad.io/local-path";
-const NODE_LABEL: &str = "ironclad.io/node";
 
 /// Removes the node agent's finalizer from the deleted volumes of simulated nodes. Never returns.
 pub(crate) async fn run(client: &Client, is_simulated: impl Fn(&str) -> bool, ctx: &Context) {
-    let volumes = InformerSpec::<PersistentVolume>::all().labels(NODE_LABEL);
+    let volumes = InformerSpec::<PersistentVolume>::all().labels(VOLUME_NODE);
     let cache = Cache::builder(client.clone()).kind(volumes).start(ctx);
     let queue = Queue::<Key>::new(ctx.clock.clone());
 
@@ -39,7 +39,7 @@ pub(crate) async fn run(client: &Client, is_simulated: impl Fn(&str) -> bool, ct
 /// Returns the node that must release the volume, if the volume is being deleted.
 fn awaited_node(volume: &PersistentVolume) -> Option<&str> {
     let metadata = &volume.metadata;
-    let node = metadata.labels.as_ref()?.get(NODE_LABEL)?;
+    let node = metadata.labels.as_ref()?.get(VOLUME_NODE)?;
     let has_finalizer = metadata.finalizers.iter().flatten().any(|name| name == FINALIZER);
     (has_finalizer && metadata.deletion_timestamp.is_some()).then_some(node)
 }

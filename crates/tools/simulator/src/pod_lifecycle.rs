@@ -10,10 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
-
-/// The pod annotation that overrides the simulation: `pending` never starts, `running` never exits,
-/// and `failing` fails every run.
-const BEHAVIOR_ANNOTATION: &str = "ironclad.io/simulate";
+use well_known::annotations::SIMULATE;
 
 /// Delay before a crashed container restarts.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -86,8 +83,8 @@ pub(crate) fn next_transition(
         return Some((transition, jittered(config.stop, "stop")));
     }
 
-    let annotations = pod.metadata.annotations.as_ref();
-    let behavior = annotations.and_then(|a| a.get(BEHAVIOR_ANNOTATION)).map_or("", String::as_str);
+    let behavior = SIMULATE.get(&pod.metadata).unwrap_or_default();
+    let behavior = behavior.as_str();
     let fails = behavior == "failing" || random("fail") % 100 < u64::from(config.failing_percent);
 
     let policy = pod.spec.as_ref().and_then(|s| s.restart_policy.as_deref()).unwrap_or("Always");
@@ -320,7 +317,7 @@ mod tests {
             [("pending", &[][..]), ("running", &[Start]), ("failing", &[Start, Fail])]
         {
             let mut pod = pod("Never");
-            pod.metadata.annotations = Some([(BEHAVIOR_ANNOTATION.into(), behavior.into())].into());
+            pod.metadata.annotations = Some([(SIMULATE.to_string(), behavior.into())].into());
             assert_eq!(simulate(&mut pod, CONFIG, 9), expected, "{behavior}");
         }
     }

@@ -26,7 +26,8 @@ fn is_protectable(resource: &Resource) -> bool {
 
 /// A misspelled value protects too. An object whose deletion has begun cannot be kept any more.
 fn is_protected(object: &Value) -> bool {
-    meta::annotation(object, PROTECTED).is_some_and(|value| value != "false")
+    PROTECTED.is_set(object)
+        && !PROTECTED.is_disabled(object)
         && meta::deletion_timestamp(object).is_none()
 }
 
@@ -55,7 +56,7 @@ async fn find_in_contents(
     let is_affected = |it: &Resource| {
         if is_namespace { it.namespaced } else { format!("{}.{}", it.plural, it.group) == name }
     };
-    let annotation = memmem::Finder::new(PROTECTED);
+    let annotation = memmem::Finder::new(PROTECTED.name);
 
     let mut resources =
         catalog.all().iter().filter(|it| it.stored && is_protectable(it) && is_affected(it));
@@ -91,7 +92,7 @@ impl ValidatingPlugin for DeletionProtection {
             return Ok(());
         };
 
-        let unprotect = command!("kubectl annotate {} {}-", target, PROTECTED).in_sentence();
+        let unprotect = command!("kubectl annotate {} {}-", target, PROTECTED.name).in_sentence();
         Err(attrs.forbidden(format!("{reason}. To delete it, first run {unprotect}")))
     }
 }

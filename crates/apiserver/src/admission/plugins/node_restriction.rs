@@ -9,12 +9,14 @@ use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use auth::node_component::REMOVED_NODES;
 use tonic::async_trait;
-use well_known::wireguard::{NodeState, STATE_ANNOTATION};
+use well_known::annotations::CREATE_DIRECTORY;
+use well_known::annotations::WIREGUARD;
+use well_known::labels::FLEET;
+use well_known::wireguard::NodeState;
 
 use super::certificate_signer::{new_certificate_request, signer_name};
 use super::{MutatingPlugin, ValidatingPlugin};
 use crate::admission::AdmissionAttributes;
-use crate::authorization::node::CREATE_DIRECTORY_ANNOTATION;
 use crate::request::Request;
 
 const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
@@ -41,12 +43,8 @@ const RESTRICTED_LABEL_NAMESPACE: &str = "node-restriction.kubernetes.io";
 /// Ties a local volume, and so its pods and their Secrets, to a node.
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
-/// Marks a simulated node, which upgrades, WireGuard and `ironclad status` leave out.
-const SIMULATED_NODE_LABEL: &str = "ironclad.io/fleet";
-
 /// The annotations in which a node reports on itself. Ironclad's others are an administrator's.
-const REPORT_ANNOTATIONS: [&str; 3] =
-    ["ironclad.io/ca-bundle", "ironclad.io/host", STATE_ANNOTATION];
+const REPORT_ANNOTATIONS: [&str; 3] = ["ironclad.io/ca-bundle", "ironclad.io/host", WIREGUARD];
 
 /// The signers of node certificates.
 const NODE_SIGNERS: [&str; 2] =
@@ -431,8 +429,7 @@ fn check_self_description(new: &Value, old: &Value, node: &str) -> Decision {
 /// A node may not publish another's WireGuard key, because peers know each key only once.
 fn check_wireguard_keys(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     let keys_of = |object: &Value| -> Vec<String> {
-        let state =
-            apimachinery::meta::annotation(object, STATE_ANNOTATION).and_then(NodeState::parse);
+        let state = apimachinery::meta::annotation(object, WIREGUARD).and_then(NodeState::parse);
         let keys = state.into_iter().flat_map(|state| [Some(state.key), state.next_key]);
         keys.flatten().filter(|key| !key.is_empty()).collect()
     };
@@ -466,7 +463,7 @@ pub fn node_may_set_label(key: &str) -> bool {
     let is_reserved = is_within("kubernetes.io") || is_within("k8s.io");
     let is_kubelet_label =
         KUBELET_LABELS.contains(&key) || KUBELET_LABEL_NAMESPACES.into_iter().any(is_within);
-    let is_restricted = is_within(RESTRICTED_LABEL_NAMESPACE) || key == SIMULATED_NODE_LABEL;
+    let is_restricted = is_within(RESTRICTED_LABEL_NAMESPACE) || key == FLEET;
     !is_restricted && (!is_reserved || is_kubelet_label)
 }
 
@@ -520,8 +517,7 @@ fn admit_claim_status(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
 fn admit_volume(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     let Some(old) = attrs.old.filter(|_| !attrs.is_delete()) else { return Ok(()) };
     let is_deleted = apimachinery::meta::deletion_timestamp(old).is_some();
-    let is_created =
-        apimachinery::meta::annotation(attrs.object, CREATE_DIRECTORY_ANNOTATION).is_none();
+    let is_created = apimachinery::meta::annotation(attrs.object, CREATE_DIRECTORY).is_none();
 
     let without_allowed_fields = |volume: &Value| {
         let mut volume = volume.clone();
@@ -532,7 +528,7 @@ fn admit_volume(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
             volume.remove_at(&["metadata", "finalizers"]);
         }
         if is_created {
-            volume.remove_at(&["metadata", "annotations", CREATE_DIRECTORY_ANNOTATION]);
+            volume.remove_at(&["metadata", "annotations", CREATE_DIRECTORY]);
         }
         volume
     };
@@ -541,7 +537,7 @@ fn admit_volume(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
         return Ok(());
     }
     Err(Denial(format!(
-        "node {node:?} can only remove the annotation {CREATE_DIRECTORY_ANNOTATION} from a \
+        "node {node:?} can only remove the annotation {CREATE_DIRECTORY} from a \
          PersistentVolume, and the finalizers of a deleted one"
     )))
 }

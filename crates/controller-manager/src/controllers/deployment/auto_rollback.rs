@@ -34,7 +34,7 @@ fn annotation<'a>(object: &'a impl Object, key: &str) -> Option<&'a str> {
 }
 
 fn has_opted_in(deployment: &Deployment) -> bool {
-    annotation(deployment, AUTO_ROLLBACK) == Some("true")
+    AUTO_ROLLBACK.is_enabled(&deployment.metadata)
 }
 
 /// Returns the name of a ReplicaSet as messages quote it.

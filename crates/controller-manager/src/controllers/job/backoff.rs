@@ -9,12 +9,10 @@ use std::time::Duration;
 use client::{Action, Patch};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
+use well_known::annotations::RECENT_FAILURES;
 
 use super::{JobSync, indexes, is_tracked};
 use crate::pod_control::phase;
-
-/// Annotation that holds `RecentFailures` as JSON.
-const RECENT_FAILURES_ANNOTATION: &str = "ironclad.io/recent-failures";
 
 /// Delay in seconds after the first failure. It doubles with each further failure.
 const INITIAL_BACKOFF_SECONDS: i64 = 10;
@@ -62,7 +60,7 @@ impl JobSync<'_> {
         }
 
         let text = (!failures.is_empty()).then(|| json!(failures).to_string());
-        let patch = json!({"metadata": {"annotations": {RECENT_FAILURES_ANNOTATION: text}}});
+        let patch = json!({"metadata": {"annotations": {RECENT_FAILURES: text}}});
         Some(Action::patch_status(self.job, Patch::Merge(patch)))
     }
 
@@ -72,7 +70,7 @@ impl JobSync<'_> {
             .metadata
             .annotations
             .as_ref()
-            .and_then(|annotations| annotations.get(RECENT_FAILURES_ANNOTATION));
+            .and_then(|annotations| annotations.get(RECENT_FAILURES));
 
         // Treat a corrupt annotation as empty.
         text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()

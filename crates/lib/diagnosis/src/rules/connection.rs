@@ -157,7 +157,7 @@ fn select_port(service: &Object, connection: &Connection, trace: &mut Trace) -> 
         return Some(index);
     }
 
-    if service.annotation(ALL_PORTS).is_some() {
+    if ALL_PORTS.is_enabled(service) {
         trace.record("Service", Assessment::unknown("it forwards all ports, so the pods decide"));
         return None;
     }

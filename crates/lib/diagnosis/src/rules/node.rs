@@ -2,7 +2,8 @@
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use shell::command;
-use well_known::wireguard::{NodeState, Phase, STATE_ANNOTATION};
+use well_known::annotations::WIREGUARD;
+use well_known::wireguard::{NodeState, Phase};
 
 use super::{disruption, upgrade};
 use crate::cluster::Cluster;
@@ -78,7 +79,7 @@ fn missing_tunnel(node: &Object) -> Option<Finding> {
 
 /// Returns what a ready node reports about WireGuard.
 fn encryption_problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
-    let state = node.annotation(STATE_ANNOTATION).and_then(|text| NodeState::parse(&text));
+    let state = node.annotation(WIREGUARD).and_then(|text| NodeState::parse(&text));
     let Some(mut state) = state.filter(|_| node.is_ready()) else { return Vec::new() };
 
     // A node that is down has a finding of its own, unless it holds up the switch-over.

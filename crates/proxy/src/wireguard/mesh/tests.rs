@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
-use well_known::wireguard::{RELAY_LABEL, STATE_ANNOTATION};
+use well_known::annotations::WIREGUARD;
+use well_known::wireguard::RELAY_LABEL;
 
 use super::*;
 
@@ -27,7 +28,7 @@ fn node(id: u8, state: Value) -> Node {
         "metadata": {
             "name": format!("n{id}"),
             "labels": {RELAY_LABEL: (id <= 2).to_string()},
-            "annotations": {STATE_ANNOTATION: annotation.to_string()},
+            "annotations": {WIREGUARD: annotation.to_string()},
         },
         "spec": {"podCIDR": format!("10.244.{id}.0/24")},
         "status": {"addresses": [{"type": "InternalIP", "address": format!("192.0.2.{id}")}]},

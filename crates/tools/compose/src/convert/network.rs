@@ -75,8 +75,8 @@ fn name_services(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Vec<Value> {
         Vec::from_iter(model.ports.known().into_iter().map(|port| service_port(port.number, port)));
     let service = |name: &str, ports: &[Value], aliases: &[&str]| {
         let annotations = json!({
-            ALL_PORTS: (!ports.is_empty()).then_some("true"),
-            DNS_ALIASES: (!aliases.is_empty()).then(|| aliases.join(",")),
+            ALL_PORTS.name: (!ports.is_empty()).then_some("true"),
+            DNS_ALIASES.name: (!aliases.is_empty()).then(|| aliases.join(",")),
         });
 
         // A single instance has no other to take its traffic, and may need to reach itself to start.

@@ -175,7 +175,7 @@ impl<'a> ServiceModel<'a> {
             mounts,
             configuration,
         };
-        model.annotations.extend(container::user_name(&fields).map(|name| (USER_NAME, name)));
+        model.annotations.extend(container::user_name(&fields).map(|name| (USER_NAME.name, name)));
         model.aliases.extend(container::host_name(&fields));
 
         // A Service leads to no pod until the health check passes, but the pod's host name does.

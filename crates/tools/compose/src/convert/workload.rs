@@ -177,7 +177,7 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
         });
         ("apps/v1", "StatefulSet", spec)
     } else {
-        annotations[AUTO_ROLLBACK] = json!(deploy.rolls_back.then_some("true"));
+        annotations[AUTO_ROLLBACK.name] = json!(deploy.rolls_back.then_some("true"));
         let deadline = match deploy.rolls_back {
             true => {
                 Some(ROLLBACK_DEADLINE_SECONDS.saturating_add(deploy.delay_seconds.unwrap_or(0)))

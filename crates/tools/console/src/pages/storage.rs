@@ -299,7 +299,7 @@ fn host_backups(frame: &Frame, backups: &HostBackups) -> Markup {
 
 fn is_excluded(claim: &Object) -> bool {
     let is_ephemeral = meta::controller(&claim.value).is_some_and(|it| it["kind"].text() == "Pod");
-    is_ephemeral || meta::annotation(&claim.value, local::BACKUP_ANNOTATION) == Some("false")
+    is_ephemeral || well_known::annotations::BACKUP.is_disabled(&claim.value)
 }
 
 fn backup_state(frame: &Frame, claim: &Object, volume: &Object) -> Markup {

@@ -11,6 +11,7 @@ use client::undeleted_claims::{
 use client::{Action, EventType, Plan};
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
 use serde_json::json;
+use well_known::annotations::CLAIM_REQUEST_BYTES;
 
 use super::matching::requested_bytes;
 use super::{ChosenBy, ClaimBindingState, bind, event, pending};
@@ -18,16 +19,13 @@ use super::{ChosenBy, ClaimBindingState, bind, event, pending};
 /// How often the Event of a waiting claim is repeated, so that it does not expire.
 const EVENT_INTERVAL: Duration = Duration::from_secs(1200);
 
-/// On a retained volume: the bytes that its claim requested, which a quota has counted.
-const REQUEST_ANNOTATION: &str = "ironclad.io/claim-request-bytes";
-
 fn request(claim: &PersistentVolumeClaim) -> i64 {
     claim.spec.as_ref().map_or(0, requested_bytes)
 }
 
 /// Returns whether a claim counts against quotas as much as the volume's former claim did.
 fn requests_the_same(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
-    let former = annotation(&volume.metadata, REQUEST_ANNOTATION).and_then(|it| it.parse().ok());
+    let former = annotation(&volume.metadata, CLAIM_REQUEST_BYTES).and_then(|it| it.parse().ok());
     let class = claim.spec.as_ref().and_then(|it| it.storage_class_name.as_deref());
     let volume_class = volume.spec.as_ref().and_then(|it| it.storage_class_name.as_deref());
 
@@ -98,13 +96,13 @@ pub(super) fn record_namespace(
     let outlives_claim = is_retained(volume) || local_volumes::describe(volume).is_some();
     let bytes = is_retained(volume).then(|| request(claim).to_string());
     let is_recorded = uid == annotation(&volume.metadata, NAMESPACE_UID_ANNOTATION)
-        && bytes.as_deref() == annotation(&volume.metadata, REQUEST_ANNOTATION);
+        && bytes.as_deref() == annotation(&volume.metadata, CLAIM_REQUEST_BYTES);
     if uid.is_none() || is_recorded || !outlives_claim || local_volumes::is_ephemeral(claim) {
         return Plan::new();
     }
 
     // A stale cache could pair a deleted claim with the namespace of the next tenant.
-    let annotations = json!({NAMESPACE_UID_ANNOTATION: uid, REQUEST_ANNOTATION: bytes});
+    let annotations = json!({NAMESPACE_UID_ANNOTATION: uid, CLAIM_REQUEST_BYTES: bytes});
     let patch = json!({"metadata": {"annotations": annotations}});
     Plan::new().push(Action::merge_if_unchanged(volume, patch)).require_fresh_cache()
 }

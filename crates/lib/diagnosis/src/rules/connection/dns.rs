@@ -107,9 +107,7 @@ fn find_service(
 
     let services = cluster.list_if_allowed(&GroupKind::of::<Service>(), pod.namespace());
     let has_alias = |service: &&Rc<Object>| {
-        service
-            .annotation(DNS_ALIASES)
-            .is_some_and(|list| list.split(',').any(|it| it.trim() == name))
+        DNS_ALIASES.get(&***service).iter().flatten().any(|alias| alias.eq_ignore_ascii_case(name))
     };
     if let Some(service) = services.iter().find(has_alias) {
         return Ok(service.clone());

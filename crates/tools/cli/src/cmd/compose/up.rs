@@ -10,6 +10,7 @@ use daemon::outln;
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use oci::registry::{PushedImage, Repository, Version};
 use serde_json::Value;
+use well_known::annotations::COMPOSE_HOSTS;
 
 use super::deployed::{Deployed, LiveObject, id, writable_mounts};
 use super::{Args, ProjectFlags, addresses, convert, start};
@@ -17,9 +18,6 @@ use crate::cmd::image::engine::EngineFlag;
 use crate::cmd::image::push::push_image;
 use crate::cmd::image::registry::RepositoryClient;
 use crate::context::{Session, kind_of};
-
-/// On an Ingress: the `--host` flags that created it, separated by spaces.
-const HOSTS_ANNOTATION: &str = "ironclad.io/compose-hosts";
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("file", |arg| arg.short('f')))]
@@ -117,9 +115,8 @@ fn plan(
     };
     let enabled = compose::enabled_services(project, &options);
 
-    let remembered = existing
-        .iter()
-        .filter_map(|it| it.json["metadata"]["annotations"][HOSTS_ANNOTATION].as_str());
+    let remembered =
+        existing.iter().filter_map(|it| it.json["metadata"]["annotations"][COMPOSE_HOSTS].as_str());
     let remembered =
         remembered.flat_map(str::split_whitespace).filter_map(|it| it.parse::<Host>().ok());
     let is_current = |host: &Host| {
@@ -137,7 +134,7 @@ fn plan(
         if let Some(ingress) =
             service.objects.iter_mut().find(|it| it["kind"] == "Ingress" && !hosts.is_empty())
         {
-            ingress["metadata"]["annotations"][HOSTS_ANNOTATION] = hosts.into();
+            ingress["metadata"]["annotations"][COMPOSE_HOSTS] = hosts.into();
         }
     }
 

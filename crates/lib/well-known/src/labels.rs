@@ -1,0 +1,7 @@
+//! The labels in the domain `ironclad.io` that several daemons read.
+
+/// Marks a simulated node, which has no host and no network. The value is the fleet's name prefix.
+pub const FLEET: &str = "ironclad.io/fleet";
+
+/// On a local PersistentVolume: the node with the authoritative copy of the data.
+pub const VOLUME_NODE: &str = "ironclad.io/node";
