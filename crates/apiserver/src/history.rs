@@ -141,14 +141,17 @@ impl History {
     }
 
     fn complete(&self, resource: &Resource, mut change: Change) -> Record {
-        let object = change.object.as_ref().map(|it| (&*it.namespace, &*it.name));
+        let object = change.object.as_ref().map(|object| (&*object.namespace, &*object.name));
         let (namespace, name) = object.unwrap_or_default();
         let storage_key = keys::object_key(resource, namespace, name);
 
         change.time_millis = self.ctx.clock.now().as_millisecond();
         change.namespace_uid = match (&*resource.group, &*resource.plural) {
             ("", "namespaces") => change.uid.clone(),
-            _ => self.namespace(namespace).map(|it| meta::uid(&it).to_owned()).unwrap_or_default(),
+            _ => self
+                .namespace(namespace)
+                .map(|namespace| meta::uid(&namespace).to_owned())
+                .unwrap_or_default(),
         };
 
         let follows_gap = self.has_unrecorded_write.load(Ordering::Relaxed);
@@ -236,7 +239,8 @@ impl History {
         let permit = self.scans.clone().acquire_owned().await;
         let page = self.ctx.tasks.spawn_blocking(move || {
             let _permit = permit;
-            let records = journal.scan(&scan, |it| matches(&request, it) && is_visible(it))?;
+            let records =
+                journal.scan(&scan, |record| matches(&request, record) && is_visible(record))?;
             Ok(Page { records, gaps: journal.gaps(&scan)? })
         });
         page.await.map_err(|panic| HistoryError::Failed(panic.to_string()))?
@@ -277,7 +281,7 @@ impl History {
             self.list(request, move |record| !history.is_in_former_namespace(record)).await?;
         let Some(record) = page.records.first() else { return Ok(None) };
         let versions = self.versions(record).await.ok();
-        Ok(versions.and_then(|it| apimachinery::codec::json::parse(&it.before).ok()))
+        Ok(versions.and_then(|json| apimachinery::codec::json::parse(&json.before).ok()))
     }
 
     /// Has every API server drop the changes of an object, and returns how many this one had.
@@ -292,7 +296,8 @@ impl History {
             automatic: true,
             ..ListChangesRequest::default()
         };
-        let page = self.list(request, |it| it.change.operation() != Operation::Purge).await?;
+        let page =
+            self.list(request, |record| record.change.operation() != Operation::Purge).await?;
 
         // Another API server may have changes that this one lacks.
         let catalog = self.storage.catalog.load_full();

@@ -124,9 +124,9 @@ impl ImageRegistry {
         storage.wait_until_fresh().await?;
 
         let entry = storage.cache.resource("namespaces").get(namespace);
-        let object =
-            entry.and_then(|it| typed_objects::json::from_slice::<Namespace>(&it.json()).ok());
-        let metadata = object.map(|it| it.metadata).ok_or_else(|| {
+        let object = entry
+            .and_then(|entry| typed_objects::json::from_slice::<Namespace>(&entry.json()).ok());
+        let metadata = object.map(|namespace| namespace.metadata).ok_or_else(|| {
             ErrorCode::NameUnknown.with(format!(
                 "namespace {namespace:?} was not found. A repository is named NAMESPACE/NAME"
             ))

@@ -32,7 +32,7 @@ pub(crate) fn from_source(cache: &Cache, source: &str, domain: &str) -> Vec<(Str
     }
 
     let config_map = cache.get::<ConfigMap>(NAMESPACE, CONFIG_MAP);
-    let files = config_map.iter().flat_map(|it| it.data.iter().flatten());
+    let files = config_map.iter().flat_map(|config_map| config_map.data.iter().flatten());
     files.flat_map(|(_, text)| text.lines()).flat_map(parse_line).collect()
 }
 
@@ -45,8 +45,9 @@ fn node_hosts(node: &Node, domain: &str) -> Vec<(String, IpAddr)> {
     names.retain(|name| is_host_name(name));
 
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    let addresses =
-        addresses.filter(|it| it.type_ == "InternalIP").filter_map(|it| it.address.parse().ok());
+    let addresses = addresses
+        .filter(|address| address.type_ == "InternalIP")
+        .filter_map(|address| address.address.parse().ok());
     addresses.flat_map(|address| names.iter().map(move |name| (name.clone(), address))).collect()
 }
 

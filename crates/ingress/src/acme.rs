@@ -123,8 +123,8 @@ impl Issuer {
         loop {
             let now = self.clock.now().as_second();
             let wanted = requests.borrow_and_update().by_secret.clone();
-            schedules.retain(|secret, it| {
-                wanted.get(secret).is_some_and(|(request, _)| *request == it.request)
+            schedules.retain(|secret, schedule| {
+                wanted.get(secret).is_some_and(|(request, _)| *request == schedule.request)
             });
             self.status.send_if_modified(|status| {
                 let count = status.failures.len();
@@ -148,7 +148,7 @@ impl Issuer {
                     origins,
                 )));
             }
-            due.sort_by_key(|it| it.0);
+            due.sort_by_key(|entry| entry.0);
 
             for (_, secret, request, origins) in due {
                 let own = running
@@ -169,12 +169,15 @@ impl Issuer {
                 }
             }
 
-            let next =
-                schedules.values().map(|it| it.due - now).filter(|seconds| *seconds > 0).min();
+            let next = schedules
+                .values()
+                .map(|schedule| schedule.due - now)
+                .filter(|seconds| *seconds > 0)
+                .min();
             tokio::select! {
                 Some((secret, request, result)) = checks.next() => {
                     running.remove(&secret);
-                    if let Some(schedule) = schedules.get_mut(&secret).filter(|it| it.request == request) {
+                    if let Some(schedule) = schedules.get_mut(&secret).filter(|schedule| schedule.request == request) {
                         self.finish_check(secret, result, schedule);
                     }
                 }
@@ -261,8 +264,9 @@ impl Issuer {
         self.status.send_if_modified(|status| {
             std::mem::replace(&mut status.thumbprint, thumbprint.clone()) != thumbprint
         });
-        let serving =
-            async { requests.wait_for(|it| it.served_thumbprint == thumbprint).await.map(drop) };
+        let serving = async {
+            requests.wait_for(|served| served.served_thumbprint == thumbprint).await.map(drop)
+        };
         tokio::time::timeout(STORE_TIMEOUT, serving)
             .await
             .context("the control-plane hosts have different ACME settings")??;
@@ -274,8 +278,8 @@ impl Issuer {
         let attempt = self.ledger.begin(&key.namespace, hosts).await?;
         let result = async {
             // Another host may have finished during the self-check.
-            if self.read_secret(key).await?.map(|it| it.data)
-                != secret.as_ref().map(|it| it.data.clone())
+            if self.read_secret(key).await?.map(|current| current.data)
+                != secret.as_ref().map(|previous| previous.data.clone())
             {
                 return Ok(None);
             }
@@ -339,8 +343,8 @@ impl Issuer {
         let deadline = self.clock.monotonic() + STORE_TIMEOUT;
         loop {
             let Err(error) = self.try_store(key, issued).await else { return Ok(()) };
-            let is_transient = |it: &client::Error| {
-                it.is_unavailable() || it.is_conflict() || it.is_already_exists()
+            let is_transient = |error: &client::Error| {
+                error.is_unavailable() || error.is_conflict() || error.is_already_exists()
             };
             if !error.downcast_ref().is_some_and(is_transient) || self.clock.monotonic() >= deadline
             {

@@ -219,7 +219,7 @@ fn report_sockets(
     let node = if config.node_name.is_empty() { "the host" } else { &config.node_name };
     for (socket, users) in &table.socket_users {
         let mut report = |reason, message: String| {
-            users.iter().for_each(|it| table.problems.add(it, reason, &message))
+            users.iter().for_each(|origin| table.problems.add(origin, reason, &message))
         };
         let (port, remedy) = match socket {
             SocketId::Http => (Some(config.http.port()), ", or change the setting ingress.http"),

@@ -114,9 +114,9 @@ fn is_ours(class: &GatewayClass) -> bool {
 
 /// Returns whether any Gateway in `cache` has a class of this controller.
 pub(crate) fn has_own_gateway(cache: &Cache) -> bool {
-    let has_own_class = |it: &Arc<Gateway>| {
+    let has_own_class = |gateway: &Arc<Gateway>| {
         cache
-            .get::<GatewayClass>("", &it.spec.gateway_class_name)
+            .get::<GatewayClass>("", &gateway.spec.gateway_class_name)
             .is_some_and(|class| is_ours(&class))
     };
     cache.has_kind("GatewayClass") && list::<Gateway>(cache).iter().any(has_own_class)
@@ -195,8 +195,9 @@ pub(crate) fn compile(environment: &Environment<'_>, table: &mut TableBuilder) -
         writes.extend(gateway.assign_sockets(environment, &mut allocation, &mut table.holders));
         gateway.open_listeners(table, allocation.acme_socket.take());
     }
-    let obsolete = environment.services.iter().filter(|it| {
-        service::is_managed(it) && !allocation.services.contains(&Key::from_meta(&it.metadata))
+    let obsolete = environment.services.iter().filter(|existing| {
+        service::is_managed(existing)
+            && !allocation.services.contains(&Key::from_meta(&existing.metadata))
     });
     writes.extend(obsolete.map(|service| Write::delete(&**service)));
 
@@ -368,7 +369,7 @@ impl<'a> ManagedGateway<'a> {
                     rivals
                         .iter()
                         .copied()
-                        .filter(|it: &usize| self.listeners[*it].accepted.is_ok()),
+                        .filter(|index: &usize| self.listeners[*index].accepted.is_ok()),
                 );
                 for &position in &own {
                     let mut others = rivals.iter().filter(|other| **other != position);
@@ -394,7 +395,7 @@ impl<'a> ManagedGateway<'a> {
     /// an address pool is added, because DNS records point there.
     fn is_established_on(&self, hosts: &BTreeSet<IpAddr>) -> bool {
         let addresses = status::items(&self.object.status["addresses"]).iter();
-        let mut addresses = addresses.filter_map(|it| it["value"].as_str()?.parse().ok());
+        let mut addresses = addresses.filter_map(|address| address["value"].as_str()?.parse().ok());
         addresses.any(|address| hosts.contains(&address))
             && self.object.spec.listeners.iter().all(|listener| [80, 443].contains(&listener.port))
     }
@@ -411,12 +412,13 @@ impl<'a> ManagedGateway<'a> {
         }
 
         let inputs = environment.inputs;
-        let requested = self.object.spec.addresses.iter().filter_map(|it| it.value.parse().ok());
+        let requested =
+            self.object.spec.addresses.iter().filter_map(|address| address.value.parse().ok());
         let requested: Vec<IpAddr> = requested.collect();
         let has_own_address = inputs.settings.gateway_addresses == GatewayAddresses::LoadBalancer
             && !(requested.is_empty() && self.is_established_on(environment.host_addresses));
         let asks_for_hosts = !requested.is_empty()
-            && requested.iter().all(|it| environment.host_addresses.contains(it));
+            && requested.iter().all(|address| environment.host_addresses.contains(address));
         let is_on_hosts = !has_own_address || asks_for_hosts;
 
         let service = GatewayService::find(self.object, inputs);
@@ -489,7 +491,9 @@ impl<'a> ManagedGateway<'a> {
         let is_misplaced =
             self.addresses.as_ref().is_err_and(|failure| failure.reason == "AddressNotUsable");
         let hostnames = Vec::from_iter(
-            self.listeners.iter().filter_map(|it| Some((it.socket?, it.spec.hostname.as_str()))),
+            self.listeners
+                .iter()
+                .filter_map(|listener| Some((listener.socket?, listener.spec.hostname.as_str()))),
         );
 
         for listener in self.listeners.iter_mut().filter(|_| !is_misplaced) {
@@ -535,7 +539,7 @@ impl<'a> ManagedGateway<'a> {
         let key = key.to_string();
         self.listeners
             .iter()
-            .filter(|it| it.origin.kind == kind && *it.origin.key == *key)
+            .filter(|listener| listener.origin.kind == kind && *listener.origin.key == *key)
             .collect()
     }
 
@@ -558,7 +562,7 @@ impl<'a> ManagedGateway<'a> {
             listener.status(
                 metadata,
                 old,
-                reachable.map_err(|it| Failure { reason: "Pending", ..it }),
+                reachable.map_err(|failure| Failure { reason: "Pending", ..failure }),
                 now,
             )
         });
@@ -579,7 +583,7 @@ impl<'a> ManagedGateway<'a> {
             attached_sets += usize::from(accepted.is_ok());
 
             let reachable =
-                self.addresses.clone().map_err(|it| Failure { reason: "Pending", ..it });
+                self.addresses.clone().map_err(|failure| Failure { reason: "Pending", ..failure });
             let conditions = Conditions::new(&set.metadata, &set.status, now)
                 .check("Accepted", &accepted)
                 .check("Programmed", &accepted.clone().and(reachable))
@@ -597,22 +601,23 @@ impl<'a> ManagedGateway<'a> {
         let Gateway { metadata, spec, status: old } = self.object;
         let own = self.listeners_of("Gateway", &self.key);
         let conditions = Conditions::new(metadata, old, now);
-        let conditions = match (&self.accepted, own.iter().filter(|it| it.accepted.is_ok()).count())
-        {
-            (Ok(()), 0) if attached_sets == 0 => {
-                conditions.check::<()>("Accepted", &Err(not_valid()))
-            }
-            (Ok(()), count) if count < own.len() => conditions.set(
-                "Accepted",
-                true,
-                "ListenersNotValid",
-                "Some listeners are not valid.",
-            ),
-            (accepted, _) => conditions.check("Accepted", accepted),
-        };
+        let conditions =
+            match (&self.accepted, own.iter().filter(|listener| listener.accepted.is_ok()).count())
+            {
+                (Ok(()), 0) if attached_sets == 0 => {
+                    conditions.check::<()>("Accepted", &Err(not_valid()))
+                }
+                (Ok(()), count) if count < own.len() => conditions.set(
+                    "Accepted",
+                    true,
+                    "ListenersNotValid",
+                    "Some listeners are not valid.",
+                ),
+                (accepted, _) => conditions.check("Accepted", accepted),
+            };
 
-        let is_served = self.listeners.iter().any(|it| it.scope.is_some());
-        let programmed = match self.listeners.iter().any(|it| it.validity().is_ok()) {
+        let is_served = self.listeners.iter().any(|listener| listener.scope.is_some());
+        let programmed = match self.listeners.iter().any(|listener| listener.validity().is_ok()) {
             true => self.addresses.clone().and(
                 is_served
                     .then_some(())
@@ -622,10 +627,10 @@ impl<'a> ManagedGateway<'a> {
         };
 
         let frontend = &spec.tls.frontend;
-        let validations = frontend.per_port.iter().map(|it| &it.tls).chain([&frontend.default]);
+        let validations = frontend.per_port.iter().map(|port| &port.tls).chain([&frontend.default]);
         let is_insecure = validations
-            .filter_map(|it| it.validation.as_ref())
-            .any(|it| it.mode == INSECURE_FALLBACK);
+            .filter_map(|tls| tls.validation.as_ref())
+            .any(|validation| validation.mode == INSECURE_FALLBACK);
         let insecure = is_insecure
             .then(|| Failure::new("ConfigurationChanged", "Clients need no valid certificate."));
         let conditions = conditions
@@ -642,7 +647,7 @@ impl<'a> ManagedGateway<'a> {
                     addresses
                         .iter()
                         .take(ADDRESSES_MAX)
-                        .map(|it| json!({"type": kind(it), "value": it})),
+                        .map(|address| json!({"type": kind(address), "value": address})),
                 )
             },
         );
@@ -665,8 +670,9 @@ impl<'a> ManagedGateway<'a> {
 
 /// Returns the `assigned` addresses if they include all that a Gateway has `requested`.
 fn check_requested(assigned: Check<Vec<String>>, requested: &[IpAddr]) -> Check<Vec<String>> {
-    let is_assigned =
-        |address: &&IpAddr| assigned.iter().flatten().any(|it| it.parse() == Ok(**address));
+    let is_assigned = |address: &&IpAddr| {
+        assigned.iter().flatten().any(|assigned_address| assigned_address.parse() == Ok(**address))
+    };
     match requested.iter().find(|address| !is_assigned(address)) {
         None => assigned,
         Some(address) => {

@@ -102,8 +102,9 @@ struct Compiler<'a> {
 
 /// Adds this controller's Ingresses to `table`. They must be sorted oldest first.
 pub(crate) fn compile(ingresses: &[Arc<Ingress>], inputs: &Inputs<'_>, table: &mut TableBuilder) {
-    let parsed =
-        ingresses.iter().filter_map(|it| ParsedIngress::new(it, inputs, &mut table.problems));
+    let parsed = ingresses
+        .iter()
+        .filter_map(|ingress| ParsedIngress::new(ingress, inputs, &mut table.problems));
     let parsed: Vec<ParsedIngress<'_>> = parsed.collect();
     if !ingresses.is_empty() {
         table.open_shared_ports();
@@ -199,8 +200,9 @@ impl<'a> ParsedIngress<'a> {
             self.host_policy.client_auth =
                 Some(access::client_auth(certificate, namespace, inputs)?);
         }
-        let checks_requests = filters.iter().any(|it| {
-            it.restricts_access() && !matches!(it, Filter::AllowSources(_) | Filter::DenySources(_))
+        let checks_requests = filters.iter().any(|filter| {
+            filter.restricts_access()
+                && !matches!(filter, Filter::AllowSources(_) | Filter::DenySources(_))
         });
         if annotations.is_passthrough
             && (checks_requests || annotations.client_certificate.is_some())
@@ -364,7 +366,7 @@ impl<'a> Compiler<'a> {
                     None if ingress
                         .route
                         .as_ref()
-                        .is_none_or(|it| it.filters.iter().any(Filter::restricts_access))
+                        .is_none_or(|route| route.filters.iter().any(Filter::restricts_access))
                         || !is_served =>
                     {
                         self.add_rule(host, loose_match(entry), Vec::new(), &scope, denied());
@@ -413,7 +415,7 @@ impl<'a> Compiler<'a> {
     ) {
         let canary = self.canaries.remove(&(&*owner.namespace, key));
         let Some(CanaryPath { ingress, canary, backend }) =
-            canary.filter(|it| it.ingress.route.is_some())
+            canary.filter(|canary| canary.ingress.route.is_some())
         else {
             return self.add_rule(key.host, path, Vec::new(), scope, main);
         };
@@ -590,7 +592,7 @@ impl<'a> Compiler<'a> {
         let mut explicit = BTreeMap::new();
         let mut implicit = None;
         if ingress.requests_acme
-            && ingress.spec.tls.iter().flatten().all(|it| it.secret_name.is_none())
+            && ingress.spec.tls.iter().flatten().all(|tls| tls.secret_name.is_none())
         {
             let message =
                 "The Ingress asks for a certificate, but names no Secret for it in spec.tls.";
@@ -614,7 +616,8 @@ impl<'a> Compiler<'a> {
         let mut hosts = explicit.clone();
         for host in rule_hosts {
             let is_covered = explicit.contains_key(host)
-                || hostname::parent_wildcard(host).is_some_and(|it| explicit.contains_key(&*it));
+                || hostname::parent_wildcard(host)
+                    .is_some_and(|wildcard| explicit.contains_key(&*wildcard));
             let certificate = implicit.clone().filter(|_| !is_covered);
             let needs_entry = ingress.annotations.is_passthrough
                 || self.host_policy(ingress, host).client_auth.is_some();
@@ -641,7 +644,7 @@ impl<'a> Compiler<'a> {
             let passthrough = first_paths
                 .get(host)
                 .filter(|_| !is_checked)
-                .and_then(|it| self.passthrough_route(ingress, it));
+                .and_then(|paths| self.passthrough_route(ingress, paths));
             let tls = TlsHost {
                 hostname: host.to_owned(),
                 origin: origin.clone(),

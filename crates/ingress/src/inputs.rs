@@ -252,13 +252,15 @@ impl<'a> Inputs<'a> {
             // The endpoints of a Gateway's Service are this proxy, so a route to it would loop.
             for slice in self.slices(service).iter().filter(|slice| !is_own_slice(slice)) {
                 let mut ports = slice.ports.iter().flatten();
-                let port = ports.find(|it| it.name.as_deref().unwrap_or_default() == port_name);
-                let Some(number) = port.and_then(|it| u16::try_from(it.port?).ok()) else {
+                let port = ports.find(|port| port.name.as_deref().unwrap_or_default() == port_name);
+                let Some(number) = port.and_then(|port| u16::try_from(port.port?).ok()) else {
                     continue;
                 };
 
                 for endpoint in slice.endpoints.iter().flatten() {
-                    let Some(ip) = endpoint.addresses.first().and_then(|it| it.parse().ok()) else {
+                    let Some(ip) =
+                        endpoint.addresses.first().and_then(|address| address.parse().ok())
+                    else {
                         continue;
                     };
                     let address = SocketAddr::new(ip, number);
@@ -362,8 +364,11 @@ impl<'a> Inputs<'a> {
     pub(crate) fn htpasswd(&self, key: &Key) -> Result<Arc<Htpasswd>, DataError> {
         let reference = DataRef::secret(key.clone());
         let text = self.text(&reference, HTPASSWD_KEY)?;
-        let parsed =
-            self.sources.memos.htpasswd.get_or_create(text, |it| Htpasswd::parse(it).map(Arc::new));
+        let parsed = self
+            .sources
+            .memos
+            .htpasswd
+            .get_or_create(text, |text| Htpasswd::parse(text).map(Arc::new));
         parsed.map_err(|error| DataError::Invalid(reference, error.to_string()))
     }
 
@@ -379,7 +384,7 @@ impl<'a> Inputs<'a> {
         self.sources
             .memos
             .backend_tls
-            .get_or_create(settings, |it| BackendTls::new(it).ok().map(Arc::new))
+            .get_or_create(settings, |settings| BackendTls::new(settings).ok().map(Arc::new))
     }
 
     /// Compiles `pattern`. An error quotes `written`, from which it was derived.

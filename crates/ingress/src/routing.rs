@@ -351,17 +351,19 @@ impl Port {
     fn owned_host(&self, host: &str) -> Option<&VirtualHost> {
         self.hosts
             .matches(host)
-            .find(|(it, is_nested)| it.owner.is_some() && !is_nested)
-            .map(|it| it.0)
+            .find(|(entry, is_nested)| entry.owner.is_some() && !is_nested)
+            .map(|entry| entry.0)
     }
 
     /// Returns the TLS settings that apply to `host`, best first. Those of its owner come first, and
     /// another namespace can only supply a certificate.
     pub(crate) fn tls_hosts<'a>(&'a self, host: &'a str) -> impl Iterator<Item = &'a Arc<TlsHost>> {
         let owned = self.owned_host(host);
-        let is_own = move |tls: &&Arc<TlsHost>| owned.is_none_or(|it| it.is_owned_by(&tls.origin));
+        let is_own =
+            move |tls: &&Arc<TlsHost>| owned.is_none_or(|entry| entry.is_owned_by(&tls.origin));
         let is_harmless = move |tls: &&Arc<TlsHost>| {
-            let is_allowed = tls.origin.shares_hosts || owned.is_none_or(|it| !it.is_reserved);
+            let is_allowed =
+                tls.origin.shares_hosts || owned.is_none_or(|entry| !entry.is_reserved);
             is_allowed && matches!(tls.mode, TlsMode::Https) && tls.client_auth.is_none()
         };
 
@@ -376,11 +378,11 @@ impl Port {
     /// Returns whether clients of `host` should be sent to this port. Another namespace cannot
     /// decide that for a reserved host.
     pub(crate) fn expects_tls(&self, host: &str) -> bool {
-        let reserved = self.owned_host(host).filter(|it| it.is_reserved);
+        let reserved = self.owned_host(host).filter(|entry| entry.is_reserved);
         self.tls_hosts(host).any(|tls| {
             !tls.hostname.is_empty()
                 && (!tls.certificates.is_empty() || tls.client_auth.is_some())
-                && reserved.is_none_or(|it| it.is_owned_by(&tls.origin))
+                && reserved.is_none_or(|entry| entry.is_owned_by(&tls.origin))
         })
     }
 }
@@ -415,7 +417,7 @@ impl PathMatch {
             Self::Regex { regex, .. } => {
                 let written = regex.as_str().split_once("^(?:")?.1;
                 let (literal, rest) =
-                    written.split_at(written.find(|it| r"\.^$|()[?*+{".contains(it))?);
+                    written.split_at(written.find(|c| r"\.^$|()[?*+{".contains(c))?);
                 let is_optional = rest.starts_with(['?', '*', '{']);
                 let prefix = literal.strip_suffix(|_: char| is_optional).unwrap_or(literal);
                 let length = prefix.trim_end_matches('/').len();
@@ -427,7 +429,7 @@ impl PathMatch {
 
     fn matches(&self, key: &str) -> bool {
         let starts_in_any_case = |prefix: &str| {
-            key.get(..prefix.len()).is_some_and(|it| it.eq_ignore_ascii_case(prefix))
+            key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
         };
         match self {
             Self::Exact(path) => key == path,
@@ -471,9 +473,9 @@ impl Rule {
         let ranked = if self.route.origin.is_ingress() { &[][..] } else { &self.conditions[..] };
         let count = |is_of_kind: fn(&&Condition) -> bool| ranked.iter().filter(is_of_kind).count();
         let conditions = (
-            count(|it| matches!(it, Condition::Method(_))),
-            count(|it| matches!(it, Condition::Header(..))),
-            count(|it| matches!(it, Condition::Query(..))),
+            count(|condition| matches!(condition, Condition::Method(_))),
+            count(|condition| matches!(condition, Condition::Header(..))),
+            count(|condition| matches!(condition, Condition::Query(..))),
         );
 
         let is_foreign = standing == Standing::Foreign;
@@ -491,7 +493,9 @@ impl Condition {
             }
             Self::Query(name, wanted) => {
                 let mut parameters = form_urlencoded::parse(request.query.as_bytes());
-                parameters.find(|(key, _)| key == name).is_some_and(|(_, it)| wanted.matches(&it))
+                parameters
+                    .find(|(key, _)| key == name)
+                    .is_some_and(|(_, value)| wanted.matches(&value))
             }
             Self::Cookie(name, wanted) => {
                 cookie(request.headers, name).is_some_and(|value| wanted.matches(value))

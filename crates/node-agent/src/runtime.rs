@@ -103,9 +103,9 @@ impl Image {
     #[must_use]
     pub fn is_loaded_as(&self, name: &str) -> bool {
         let normalized = oci::reference::normalize_reference(name);
-        self.names.iter().find(|it| **it == normalized || *it == name).is_some_and(|tag| {
+        self.names.iter().find(|known| **known == normalized || *known == name).is_some_and(|tag| {
             let digest_prefix = format!("{}@", oci::reference::repository_of(tag));
-            !self.names.iter().any(|it| it.starts_with(&digest_prefix))
+            !self.names.iter().any(|known| known.starts_with(&digest_prefix))
         })
     }
 }

@@ -245,7 +245,8 @@ impl NodeService {
             .map_err(|e| Status::not_found(format!("failed to open the log: {e}")))?;
         let follow = Some(FollowedContainer { pod_uid: uid.to_owned(), id: container.id.clone() });
 
-        let output = self.stream_log(reader, follow).map(|chunk| chunk.map(|it| stdout(it.data)));
+        let output =
+            self.stream_log(reader, follow).map(|chunk| chunk.map(|chunk| stdout(chunk.data)));
         Ok(Response::new(Box::pin(output)))
     }
 
@@ -851,7 +852,7 @@ impl Node for NodeService {
         let sockets = listed
             .map_err(std::io::Error::from)
             .flatten()
-            .map_err(|it| Status::failed_precondition(it.to_string()))?;
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(pb::SocketsReply {
             addresses: sockets.iter().map(ToString::to_string).collect(),
         }))

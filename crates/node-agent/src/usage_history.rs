@@ -84,7 +84,9 @@ impl UsageHistory {
             previous.containers.iter().map(|stats| (stats.id.as_str(), stats.cpu_ns)).collect();
 
         // The runtime also reports containers that have exited, with zeros.
-        for container in sample.containers.iter().filter(|it| it.working_set_bytes > 0) {
+        for container in
+            sample.containers.iter().filter(|container| container.working_set_bytes > 0)
+        {
             let pod = self.pods.entry(container.uid.clone()).or_insert_with(|| PodHistory {
                 namespace: container.namespace.clone(),
                 controller_uid: controller_uid(container),
@@ -177,7 +179,7 @@ mod tests {
     fn usage_is_summed_by_pod_controller_and_namespace() {
         let mut history = UsageHistory::default();
         for (minute, pods) in [(1, &["a", "a", "b"][..]), (2, &["a", "a", "b"]), (3, &["a"])] {
-            history.record(&sample(minute, pods), |it| (it.uid == "b").then(|| "set".to_owned()));
+            history.record(&sample(minute, pods), |pod| (pod.uid == "b").then(|| "set".to_owned()));
         }
 
         assert_eq!(cores(&history, "", &[]), [2.0, 2.0]);

@@ -438,7 +438,7 @@ impl VolumeManager {
 
         // The runtime would create a directory that has disappeared since the pod started.
         let existing = existing.filter(|known| {
-            known.directory.iter().all(|it| self.is_directory_intact(it, &known.path))
+            known.directory.iter().all(|directory| self.is_directory_intact(directory, &known.path))
         });
 
         let current = match existing {

@@ -250,7 +250,9 @@ pub(crate) fn pod_cidrs(node: &Node) -> Vec<IpNet> {
 /// Returns a node's `InternalIP` addresses.
 pub(crate) fn internal_ips(node: &Node) -> impl Iterator<Item = IpAddr> {
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    addresses.filter(|it| it.type_ == "InternalIP").filter_map(|it| it.address.parse().ok())
+    addresses
+        .filter(|address| address.type_ == "InternalIP")
+        .filter_map(|address| address.address.parse().ok())
 }
 
 /// Returns what a node has published about its WireGuard interface.
@@ -343,7 +345,10 @@ pub(crate) async fn run(
         let excluded = encrypted.borrow_and_update().clone().unwrap_or(EncryptedNodes::All);
         let mut nodes = cache.list::<Node>();
         nodes.retain(|node| {
-            node.metadata.name.as_ref().is_some_and(|it| *it == name || !excluded.contains(it))
+            node.metadata
+                .name
+                .as_ref()
+                .is_some_and(|node_name| *node_name == name || !excluded.contains(node_name))
         });
 
         let routing = PodRoutes::new(&nodes, &name, &links)

@@ -316,7 +316,8 @@ impl Controller {
 
         let interface = self.open_interface().await;
         let link = interface.as_ref().ok().map(|interface| interface.link);
-        let peers = interface.as_ref().map(|it| it.state.peers.clone()).unwrap_or_default();
+        let peers =
+            interface.as_ref().map(|interface| interface.state.peers.clone()).unwrap_or_default();
         self.mesh.observe(&self.members, &peers, now);
         let plan = self.mesh.plan(&self.members, &peers, self.mtu, self.is_enforced, now);
 
@@ -543,7 +544,8 @@ impl Controller {
         }
 
         let relays = self.mesh.relays_to_ping(&self.members, self.now());
-        let relays = Vec::from_iter(relays.map(|(name, it)| (name.clone(), it.tunnel_address())));
+        let relays =
+            Vec::from_iter(relays.map(|(name, relay)| (name.clone(), relay.tunnel_address())));
         for (relay, address) in relays {
             if self.config.ping_nodes {
                 self.pings.extend(ping(address).map(|sent| (relay, sent)));
@@ -590,7 +592,7 @@ impl Controller {
             without_key: plan.without_key.clone(),
             error: outcome
                 .err()
-                .map(|it| format!("{it:#}").chars().take(ERROR_CHARS_MAX).collect()),
+                .map(|error| format!("{error:#}").chars().take(ERROR_CHARS_MAX).collect()),
         };
 
         let known = self.report.state.problems();

@@ -210,7 +210,7 @@ async fn scheduling_loop(
         }
 
         let results = schedule_batch(client, cache, shared, &keys).await;
-        shared.state.lock().queue.start_binding(results.iter().map(|it| &it.pod_info.key));
+        shared.state.lock().queue.start_binding(results.iter().map(|result| &result.pod_info.key));
         if binder.send(results).is_err() {
             return;
         }
@@ -233,7 +233,7 @@ async fn binding_loop(
     loop {
         while let Some(Batch { namespace, pods }) = batches.pop(shared.ctx.clock.monotonic()) {
             running.push(async move {
-                let keys: Vec<Key> = pods.iter().map(|it| it.pod_info.key.clone()).collect();
+                let keys: Vec<Key> = pods.iter().map(|pod| pod.pod_info.key.clone()).collect();
                 run_binding_cycles(client, cache, shared, pods).await;
                 shared.update_state(|state| state.queue.finish_binding(&keys));
                 (namespace, keys.len())

@@ -120,7 +120,8 @@ impl LogFile {
     /// Returns the text before and after the time in the name of a rotated file.
     fn name_parts(&self) -> (String, String) {
         let stem = self.path.file_stem().unwrap_or_default().to_string_lossy();
-        let extension = self.path.extension().map(|it| format!(".{}", it.to_string_lossy()));
+        let extension =
+            self.path.extension().map(|extension| format!(".{}", extension.to_string_lossy()));
         (format!("{stem}-"), extension.unwrap_or_default())
     }
 }
@@ -168,7 +169,8 @@ mod tests {
 
     fn names(dir: &Path) -> Vec<String> {
         let entries = fs::read_dir(dir).unwrap().flatten();
-        let mut names: Vec<_> = entries.map(|it| it.file_name().into_string().unwrap()).collect();
+        let mut names: Vec<_> =
+            entries.map(|entry| entry.file_name().into_string().unwrap()).collect();
         names.sort();
         names
     }

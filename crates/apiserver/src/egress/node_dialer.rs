@@ -133,7 +133,10 @@ impl NodeDialer {
     fn tunnel_condition(&self, node: &str) -> Option<Value> {
         let node = self.cache.resource("minions").get(node)?.parse();
         let conditions = node["status"]["conditions"].items();
-        conditions.iter().find(|it| it["type"].text() == UNAVAILABLE_CONDITION).cloned()
+        conditions
+            .iter()
+            .find(|condition| condition["type"].text() == UNAVAILABLE_CONDITION)
+            .cloned()
     }
 }
 

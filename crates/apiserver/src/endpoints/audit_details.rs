@@ -16,7 +16,7 @@ pub(super) fn operation(attributes: &Attributes<'_>, request_uri: String) -> Ope
     let selector = api::field_selector::FieldSelector::parse(attributes.fields).ok();
     let name = match (attributes.name, attributes.verb) {
         ("", "list" | "watch") => {
-            selector.as_ref().and_then(|it| it.requires_exact_match("metadata.name"))
+            selector.as_ref().and_then(|selector| selector.requires_exact_match("metadata.name"))
         }
         (name, _) => Some(name),
     };
@@ -57,7 +57,8 @@ fn rest_uri(attributes: &Attributes<'_>, options: Option<&Value>) -> String {
 
     let segments =
         [root, group, version].into_iter().chain(scope).chain([resource, name, subresource]);
-    let path: String = segments.filter(|it| !it.is_empty()).flat_map(|it| ["/", it]).collect();
+    let path: String =
+        segments.filter(|segment| !segment.is_empty()).flat_map(|segment| ["/", segment]).collect();
 
     let mut query = form_urlencoded::Serializer::new(String::new());
     let watch = if attributes.verb == "watch" { "true" } else { "" };
@@ -81,7 +82,9 @@ fn rest_uri(attributes: &Attributes<'_>, options: Option<&Value>) -> String {
 
 /// Records the body of an authorized request, if the policy asks for it.
 pub(super) fn record_request(request: &Request) {
-    let Some(context) = audit::current().filter(|it| it.records(Level::Request)) else { return };
+    let Some(context) = audit::current().filter(|context| context.records(Level::Request)) else {
+        return;
+    };
 
     let object = match &request.action {
         Action::Create { body, .. } | Action::Update { body, .. } | Action::Patch { body, .. } => {
@@ -92,8 +95,11 @@ pub(super) fn record_request(request: &Request) {
             options
                 .grace_period_seconds
                 .iter()
-                .for_each(|it| object.set("gracePeriodSeconds", *it));
-            options.propagation.iter().for_each(|it| object.set("propagationPolicy", it.as_str()));
+                .for_each(|seconds| object.set("gracePeriodSeconds", *seconds));
+            options
+                .propagation
+                .iter()
+                .for_each(|policy| object.set("propagationPolicy", policy.as_str()));
             Some(object)
         }
         Action::Get { .. } | Action::List(_) | Action::Watch(_) => None,
@@ -122,7 +128,9 @@ fn decode_body(body: &Body) -> Option<Value> {
 
 /// Records the name of a created object and, if the policy asks for it, the response body.
 pub(super) fn record_outcome(request: &Request, outcome: &Outcome) {
-    let Some(context) = audit::current().filter(|it| it.records(Level::Metadata)) else { return };
+    let Some(context) = audit::current().filter(|context| context.records(Level::Metadata)) else {
+        return;
+    };
 
     if let Outcome::Object { object, created: true } = outcome {
         context.set_created_name(&super::grpc::projection::item_reply(&object.json).name);

@@ -388,7 +388,9 @@ impl GrpcService {
             "target": {"kind": "Node", "name": item.node},
         });
 
-        if let Some(context) = audit::current().filter(|it| it.records(audit::Level::Request)) {
+        if let Some(context) =
+            audit::current().filter(|context| context.records(audit::Level::Request))
+        {
             context.set_request_object(binding.clone());
         }
 

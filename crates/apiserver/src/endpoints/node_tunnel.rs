@@ -46,7 +46,9 @@ impl TunnelHandler {
     ) -> Result<HttpResponse, ApiError> {
         // A tunnel attracts the node's traffic, so neither a token nor impersonation is enough.
         let peer = parts.extensions.get::<Peer>();
-        let holder = peer.and_then(Peer::certificate).and_then(|it| User::from_certificate(it));
+        let holder = peer
+            .and_then(Peer::certificate)
+            .and_then(|certificate| User::from_certificate(certificate));
         let node = user.node().filter(|node| holder.as_ref().and_then(User::node) == Some(node));
         let Some(node) = node.map(str::to_owned) else {
             let message = "only a node can open a tunnel, with its own client certificate";

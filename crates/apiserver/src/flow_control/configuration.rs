@@ -137,7 +137,10 @@ impl Configuration {
         user: &User,
         request: &Attributes<'_>,
     ) -> Option<&Arc<ActiveSchema>> {
-        let matching = self.schemas.iter().find(|it| flow_schema::matches(&it.spec, user, request));
+        let matching = self
+            .schemas
+            .iter()
+            .find(|candidate| flow_schema::matches(&candidate.spec, user, request));
         matching.or(self.schemas.last())
     }
 }
@@ -159,8 +162,9 @@ struct LevelSpec {
 impl LevelSpec {
     fn new(object: &PriorityLevelConfiguration) -> Self {
         let spec = object.spec.clone().unwrap_or_default();
-        let number = |value: Option<i32>| value.and_then(|it| u64::try_from(it).ok());
-        let count = |value: Option<i32>| value.and_then(|it| usize::try_from(it).ok()).unwrap_or(1);
+        let number = |value: Option<i32>| value.and_then(|number| u64::try_from(number).ok());
+        let count =
+            |value: Option<i32>| value.and_then(|number| usize::try_from(number).ok()).unwrap_or(1);
 
         let Some(limited) = spec.limited else {
             let exempt = spec.exempt.unwrap_or_default();

@@ -84,7 +84,8 @@ fn request_rows(state: &LevelState, clock: &Clock) -> Vec<Row> {
     let mut requests: Vec<_> = state.queue_set.requests().iter().collect();
     requests.sort_by_key(|(id, entry)| (entry.queue, **id));
 
-    let index_text = |index: Option<usize>| index.map_or("-1".to_owned(), |it| it.to_string());
+    let index_text =
+        |index: Option<usize>| index.map_or("-1".to_owned(), |index| index.to_string());
     let rows = requests.into_iter().map(|(id, entry)| {
         let details = &entry.data.details;
         let queue = entry.queue.and_then(|index| state.queue_set.queues().get(&index));

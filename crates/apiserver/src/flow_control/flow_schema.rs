@@ -57,14 +57,18 @@ fn rule_matches(rule: &PolicyRulesWithSubjects, user: &User, request: &Attribute
 
 fn subject_matches(subject: &Subject, user: &User) -> bool {
     match subject.kind.as_str() {
-        "User" => subject.user.as_ref().is_some_and(|it| is_or_wildcard(&it.name, &user.name)),
-        "Group" => {
-            subject.group.as_ref().is_some_and(|it| it.name == WILDCARD || user.in_group(&it.name))
-        }
+        "User" => subject
+            .user
+            .as_ref()
+            .is_some_and(|subject_user| is_or_wildcard(&subject_user.name, &user.name)),
+        "Group" => subject
+            .group
+            .as_ref()
+            .is_some_and(|group| group.name == WILDCARD || user.in_group(&group.name)),
         "ServiceAccount" => {
             subject.service_account.as_ref().zip(split_service_account(&user.name)).is_some_and(
-                |(it, (namespace, name))| {
-                    it.namespace == namespace && is_or_wildcard(&it.name, name)
+                |(account, (namespace, name))| {
+                    account.namespace == namespace && is_or_wildcard(&account.name, name)
                 },
             )
         }

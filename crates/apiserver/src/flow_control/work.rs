@@ -105,7 +105,8 @@ impl WorkEstimator {
 
     fn list_bytes(&self, request: &Attributes<'_>, shape: RequestShape) -> usize {
         let resource = self.storage.find_resource(request.group, request.version, request.resource);
-        let Some(resource) = resource.filter(|it| it.stored && !is_indexed(request)) else {
+        let Some(resource) = resource.filter(|resource| resource.stored && !is_indexed(request))
+        else {
             return 0;
         };
 
@@ -135,9 +136,9 @@ impl WorkEstimator {
 /// Returns whether a request selects one object, or the objects of one node.
 fn is_indexed(request: &Attributes<'_>) -> bool {
     let selects_by_index = |selector: FieldSelector| {
-        ["metadata.name", "spec.nodeName"]
-            .iter()
-            .any(|field| selector.requires_exact_match(field).is_some_and(|it| !it.is_empty()))
+        ["metadata.name", "spec.nodeName"].iter().any(|field| {
+            selector.requires_exact_match(field).is_some_and(|value| !value.is_empty())
+        })
     };
 
     !request.name.is_empty() || FieldSelector::parse(request.fields).is_ok_and(selects_by_index)

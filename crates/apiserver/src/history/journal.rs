@@ -292,8 +292,9 @@ impl Journal {
 
         let mut expired = self.partitions(None);
         let records = self.database.begin_read()?.open_table(RECORDS)?;
-        expired
-            .retain(|it| oldest(&records, it).is_ok_and(|it| it.as_ref().is_some_and(is_expired)));
+        expired.retain(|partition| {
+            oldest(&records, partition).is_ok_and(|record| record.as_ref().is_some_and(is_expired))
+        });
         drop(records);
         if expired.is_empty() {
             return Ok(());
@@ -342,7 +343,7 @@ impl Journal {
             for entry in source.open_table(RECORDS)?.iter()? {
                 let (key, record) = entry?;
                 let record = Record::decode(record.value())?;
-                let sealed = versions.get(key.value())?.map(|it| it.value().to_vec());
+                let sealed = versions.get(key.value())?.map(|stored| stored.value().to_vec());
 
                 if let Some(sealed) = convert(&record, sealed.unwrap_or_default().into())? {
                     tables.insert(record, &sealed)?;
@@ -364,7 +365,8 @@ impl Journal {
 
     fn partitions(&self, namespace: Option<&str>) -> Vec<Partition> {
         let usage = self.usage.lock();
-        let is_selected = |it: &&Partition| namespace.is_none_or(|name| name == it.namespace);
+        let is_selected =
+            |partition: &&Partition| namespace.is_none_or(|name| name == partition.namespace);
         usage.keys().filter(is_selected).cloned().collect()
     }
 

@@ -268,8 +268,8 @@ impl Recorder {
 
         for chunk in markers.chunks(CHANGES_PER_READ) {
             let records: Vec<Record> =
-                chunk.iter().filter_map(|it| advance(&mut batch, it)).collect();
-            has_purge |= records.iter().any(|it| it.change.operation() == Operation::Purge);
+                chunk.iter().filter_map(|item| advance(&mut batch, item)).collect();
+            has_purge |= records.iter().any(|record| record.change.operation() == Operation::Purge);
 
             let sealed = self.read_versions(&records).await?;
             batch_bytes += sealed.iter().map(Bytes::len).sum::<usize>();
@@ -341,7 +341,8 @@ impl Recorder {
         let mut purges = std::collections::HashMap::new();
         while let Some(page) = pager.next(usize::MAX).await? {
             purges.extend(
-                page.into_iter().map(|it| (it.key.slice(PURGED_PREFIX.len()..), it.revision)),
+                page.into_iter()
+                    .map(|entry| (entry.key.slice(PURGED_PREFIX.len()..), entry.revision)),
             );
         }
         if purges.is_empty() {
@@ -392,7 +393,8 @@ fn gap(from_millis: i64, until_millis: i64, cause: gap::Cause) -> Gap {
 }
 
 fn checkpoint_of(marker: &KeyValue) -> Checkpoint {
-    let time_millis = Record::decode(marker.value.clone()).map_or(0, |it| it.change.time_millis);
+    let time_millis =
+        Record::decode(marker.value.clone()).map_or(0, |record| record.change.time_millis);
     Checkpoint { revision: marker.mod_revision, version: marker.version, time_millis }
 }
 

@@ -72,8 +72,11 @@ impl Walk {
         let present = || old.into_iter().chain(new);
         let is_plain_map = |map: &Value| map.as_object().is_some() && !map.has("name");
         let is_on_both_sides = old.is_some() && new.is_some();
-        if present().all(|it| is_plain_map(it) || (is_on_both_sides && it.as_object().is_some())) {
-            let keys: BTreeSet<&str> = present().flat_map(Value::members).map(|it| it.0).collect();
+        if present()
+            .all(|value| is_plain_map(value) || (is_on_both_sides && value.as_object().is_some()))
+        {
+            let keys: BTreeSet<&str> =
+                present().flat_map(Value::members).map(|member| member.0).collect();
             let count = self.fields.len();
 
             for key in keys {
@@ -100,13 +103,14 @@ impl Walk {
             }
         }
 
-        let description = match (old.map(|it| self.show(it)), new.map(|it| self.show(it))) {
-            (Some(Some(old)), Some(Some(new))) => format!("{label}: {old} → {new}"),
-            (None, Some(Some(new))) => format!("{label}: set to {new}"),
-            (None, _) => format!("{label}: added"),
-            (_, None) => format!("{label}: removed"),
-            _ => format!("{label}: changed"),
-        };
+        let description =
+            match (old.map(|value| self.show(value)), new.map(|value| self.show(value))) {
+                (Some(Some(old)), Some(Some(new))) => format!("{label}: {old} → {new}"),
+                (None, Some(Some(new))) => format!("{label}: set to {new}"),
+                (None, _) => format!("{label}: added"),
+                (_, None) => format!("{label}: removed"),
+                _ => format!("{label}: changed"),
+            };
         let path = path.trim_start_matches('.').to_owned();
         self.fields.push(ChangedField { path, description });
     }

@@ -119,7 +119,7 @@ impl NamespaceBlobs {
         let mut json = BytesMut::new();
         while json.len() <= MAX_MANIFEST_BYTES
             && let Some(chunk) =
-                chunks.try_next().await.map_err(|it| node_error(&blob.node, &it))?
+                chunks.try_next().await.map_err(|error| node_error(&blob.node, &error))?
         {
             json.extend_from_slice(&chunk);
         }
@@ -153,7 +153,8 @@ impl NamespaceBlobs {
     }
 
     fn parse_upload<'a>(&self, id: &'a str) -> Result<(&'a str, &'a str), RegistryError> {
-        let parts = id.split_once('.').filter(|(_, node)| self.nodes.iter().any(|it| it == node));
+        let parts =
+            id.split_once('.').filter(|(_, node)| self.nodes.iter().any(|known| known == node));
         parts.ok_or_else(|| ErrorCode::UploadUnknown.with("the node with this upload is not Ready"))
     }
 
@@ -211,6 +212,10 @@ impl NamespaceBlobs {
         if upload.parse::<Digest>().is_ok() {
             return Err(ErrorCode::UploadUnknown.with("no such upload"));
         }
-        self.on_node(node)?.delete(upload, 0).await.map(drop).map_err(|it| node_error(node, &it))
+        self.on_node(node)?
+            .delete(upload, 0)
+            .await
+            .map(drop)
+            .map_err(|error| node_error(node, &error))
     }
 }

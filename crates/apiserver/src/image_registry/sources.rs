@@ -36,8 +36,14 @@ fn uses_image(pod: &Value, image: &str) -> bool {
 
     // A node creates mirror pods itself, in any namespace.
     meta::annotation(pod, "kubernetes.io/config.mirror").is_none()
-        && (lists.iter().flat_map(|list| spec[*list].items()).any(|it| it["image"].text() == image)
-            || spec["volumes"].items().iter().any(|it| it["image"]["reference"].text() == image))
+        && (lists
+            .iter()
+            .flat_map(|list| spec[*list].items())
+            .any(|container| container["image"].text() == image)
+            || spec["volumes"]
+                .items()
+                .iter()
+                .any(|volume| volume["image"]["reference"].text() == image))
 }
 
 fn node_of(pod: &Value) -> &str {
@@ -57,8 +63,9 @@ impl ImageRegistry {
 
         let is_own =
             |pod: &Value| user.node().is_some_and(|node| !node.is_empty() && node == node_of(pod));
-        let pod =
-            pod.map(|it| it.parse()).filter(|pod| is_own(pod) && uses_image(pod, &request.image));
+        let pod = pod
+            .map(|entry| entry.parse())
+            .filter(|pod| is_own(pod) && uses_image(pod, &request.image));
         pod.ok_or_else(|| {
             ErrorCode::Denied
                 .with("a node gets only the images of the pods that are scheduled to it")
@@ -120,8 +127,9 @@ impl ImageRegistry {
         let entries = pods.list(&format!("{}/", request.namespace), "").into_iter();
         let name = memmem::Finder::new(&request.image);
 
-        let mentions =
-            entries.take(MAX_SEARCHED_OBJECTS).filter(|(_, it)| name.find(&it.json()).is_some());
+        let mentions = entries
+            .take(MAX_SEARCHED_OBJECTS)
+            .filter(|(_, entry)| name.find(&entry.json()).is_some());
         let pods = mentions.map(|(_, entry)| entry.parse());
         let pods = pods.filter(|pod| !node_of(pod).is_empty() && uses_image(pod, &request.image));
 
@@ -133,7 +141,7 @@ impl ImageRegistry {
     /// Returns the other Ready nodes, in random order but with those that report the image first.
     fn likely_peers(&self, own_node: &str, image: &str) -> Vec<String> {
         let mut peers =
-            Vec::from_iter(self.storage_nodes().iter().filter(|it| *it != own_node).cloned());
+            Vec::from_iter(self.storage_nodes().iter().filter(|node| *node != own_node).cloned());
         peers.shuffle(&mut rand::rng());
 
         let nodes = self.objects.storage.cache.resource("minions");
@@ -215,8 +223,10 @@ impl ImageRegistry {
             }
         } else {
             let mut peer = ImageCacheClient::new(self.nodes.dedicated_channel(&request.peer)?);
-            let chunks =
-                peer.read(request).await.map_err(|it| ErrorCode::Denied.with(it.message()))?;
+            let chunks = peer
+                .read(request)
+                .await
+                .map_err(|status| ErrorCode::Denied.with(status.message()))?;
             chunks.into_inner().map_ok(|chunk| chunk.data).boxed()
         };
 

@@ -359,7 +359,9 @@ impl Etcd {
             let _in_flight = self.in_flight.token();
 
             // A Lease renewal must not wait behind the queue of other writes.
-            let is_urgent = preconditions.first().is_some_and(|it| is_system_lease(&it.key));
+            let is_urgent = preconditions
+                .first()
+                .is_some_and(|precondition| is_system_lease(&precondition.key));
             match if is_alone || is_urgent { None } else { self.batcher.txn(request()).await } {
                 Some(result) => result.map(Response::new),
                 None => Box::pin(self.kv.clone().txn(request())).await,
@@ -478,7 +480,7 @@ impl Etcd {
         let members = with_timeout(cluster.member_list(request)).await?.members.into_iter();
 
         Ok(members
-            .map(|it| (it.id, it.peer_ur_ls.into_iter().next().unwrap_or_default()))
+            .map(|member| (member.id, member.peer_ur_ls.into_iter().next().unwrap_or_default()))
             .collect())
     }
 

@@ -588,7 +588,8 @@ async fn catch_up(gc: &GarbageCollector, monitors: &BTreeMap<Kind, MonitorHandle
 
     for (kind, changed) in collectable(kinds) {
         let mut synced_revision = 0;
-        if let Some(mut watch) = monitors.get(&kind).map(|it| it.synced_revision.clone()) {
+        if let Some(mut watch) = monitors.get(&kind).map(|monitor| monitor.synced_revision.clone())
+        {
             synced_revision = watch
                 .wait_for(|revision| *revision == 0 || *revision >= changed)
                 .await

@@ -107,7 +107,7 @@ impl Controller for JobController {
         let owned = cache.by_index::<Pod>("owner", job.metadata.uid.as_deref().unwrap_or_default());
         let namespace = cache.get::<Namespace>("", &key.namespace);
         let namespace_terminating =
-            namespace.is_some_and(|it| it.metadata.deletion_timestamp.is_some());
+            namespace.is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some());
 
         Some(JobState {
             owned,

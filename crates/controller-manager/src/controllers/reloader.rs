@@ -84,22 +84,26 @@ fn references(pod: &PodSpec) -> BTreeSet<String> {
 
     for container in pod.containers.iter().chain(pod.init_containers.iter().flatten()) {
         for source in container.env_from.iter().flatten() {
-            config_maps.extend(source.config_map_ref.iter().map(|it| &it.name));
-            secrets.extend(source.secret_ref.iter().map(|it| &it.name));
+            config_maps.extend(source.config_map_ref.iter().map(|reference| &reference.name));
+            secrets.extend(source.secret_ref.iter().map(|reference| &reference.name));
         }
-        for source in container.env.iter().flatten().filter_map(|it| it.value_from.as_ref()) {
-            config_maps.extend(source.config_map_key_ref.iter().map(|it| &it.name));
-            secrets.extend(source.secret_key_ref.iter().map(|it| &it.name));
+        for source in
+            container.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref())
+        {
+            config_maps.extend(source.config_map_key_ref.iter().map(|selector| &selector.name));
+            secrets.extend(source.secret_key_ref.iter().map(|selector| &selector.name));
         }
     }
 
     for volume in pod.volumes.iter().flatten() {
-        config_maps.extend(volume.config_map.iter().map(|it| &it.name));
-        secrets.extend(volume.secret.iter().flat_map(|it| &it.secret_name));
+        config_maps.extend(volume.config_map.iter().map(|source| &source.name));
+        secrets.extend(volume.secret.iter().flat_map(|source| &source.secret_name));
 
-        for source in volume.projected.iter().flat_map(|it| it.sources.iter().flatten()) {
-            config_maps.extend(source.config_map.iter().map(|it| &it.name));
-            secrets.extend(source.secret.iter().map(|it| &it.name));
+        for source in
+            volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten())
+        {
+            config_maps.extend(source.config_map.iter().map(|projection| &projection.name));
+            secrets.extend(source.secret.iter().map(|projection| &projection.name));
         }
     }
 
@@ -120,7 +124,7 @@ fn watched_objects(metadata: &ObjectMeta, pod: &PodSpec) -> BTreeSet<String> {
         }
 
         let named =
-            setting(format!("{kind}.{DOMAIN}reload")).into_iter().flat_map(|it| it.split(','));
+            setting(format!("{kind}.{DOMAIN}reload")).into_iter().flat_map(|list| list.split(','));
         watched.extend(named.map(|name| format!("{kind}/{}", name.trim())));
     }
 
@@ -198,11 +202,14 @@ pub(crate) async fn run(client: Client, workloads: Cache, executor: Executor, ct
     }
 
     let configs = Cache::builder(client)
-        .kind(InformerSpec::all().skip_undecodable().trim(|it: &mut ConfigMap| {
-            keep_hash(&mut it.metadata, &json!([it.data.take(), it.binary_data.take()]));
+        .kind(InformerSpec::all().skip_undecodable().trim(|config_map: &mut ConfigMap| {
+            keep_hash(
+                &mut config_map.metadata,
+                &json!([config_map.data.take(), config_map.binary_data.take()]),
+            );
         }))
-        .kind(InformerSpec::all().skip_undecodable().trim(|it: &mut Secret| {
-            keep_hash(&mut it.metadata, &json!(it.data.take()));
+        .kind(InformerSpec::all().skip_undecodable().trim(|secret: &mut Secret| {
+            keep_hash(&mut secret.metadata, &json!(secret.data.take()));
         }))
         .start(&ctx);
     configs.wait_for_sync().await;

@@ -129,13 +129,15 @@ fn may_leave_down_node(pod: &Pod, taints: &[Taint]) -> bool {
         owner.controller == Some(true)
             && ["ReplicaSet", "ReplicationController"].contains(&owner.kind.as_str())
     });
-    let has_claim = spec.volumes.iter().flatten().any(|it| it.persistent_volume_claim.is_some());
+    let has_claim =
+        spec.volumes.iter().flatten().any(|volume| volume.persistent_volume_claim.is_some());
 
     let mut tolerations = spec.tolerations.iter().flatten();
-    let toleration = tolerations.find(|it| tolerates(std::slice::from_ref(it), taint));
-    let seconds = toleration.and_then(|it| it.toleration_seconds);
+    let toleration =
+        tolerations.find(|toleration| tolerates(std::slice::from_ref(toleration), taint));
+    let seconds = toleration.and_then(|toleration| toleration.toleration_seconds);
 
-    is_replica && !has_claim && seconds.is_some_and(|it| it <= DEFAULT_TOLERATION_SECONDS)
+    is_replica && !has_claim && seconds.is_some_and(|seconds| seconds <= DEFAULT_TOLERATION_SECONDS)
 }
 
 /// Returns the seconds until the pod must be evicted, or `None` if it tolerates all taints forever.

@@ -165,7 +165,7 @@ impl AcmeServer {
     fn describe(&self, error: instant_acme::Error) -> anyhow::Error {
         let instant_acme::Error::Api(problem) = error else { return error.into() };
         let kind =
-            problem.r#type.as_deref().and_then(|it| it.rsplit(':').next()).unwrap_or("error");
+            problem.r#type.as_deref().and_then(|urn| urn.rsplit(':').next()).unwrap_or("error");
         let detail = problem.detail.as_deref().unwrap_or_default();
         match kind {
             "accountDoesNotExist" => anyhow!(

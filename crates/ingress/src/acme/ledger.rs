@@ -197,7 +197,7 @@ fn begin(
         let since =
             |seconds| entries.values().filter(move |entry| entry.first_attempt + seconds > now);
         if !namespace.is_empty()
-            && since(WEEK).filter(|it| it.namespace == namespace).count()
+            && since(WEEK).filter(|order| order.namespace == namespace).count()
                 >= namespace_limit as usize
         {
             return Err(LedgerError::NamespaceLimit(namespace_limit));
@@ -210,10 +210,9 @@ fn begin(
     let new = || Entry { namespace: namespace.to_owned(), first_attempt: now, ..Entry::default() };
     let entry = entries.entry(key.to_owned()).or_insert_with(new);
     if now < entry.next_attempt {
-        return Err(entry
-            .error
-            .clone()
-            .map_or(LedgerError::InProgress, |it| LedgerError::Backoff(it, entry.next_attempt)));
+        return Err(entry.error.clone().map_or(LedgerError::InProgress, |error| {
+            LedgerError::Backoff(error, entry.next_attempt)
+        }));
     }
 
     entry.duplicates.retain(|until| *until > now);

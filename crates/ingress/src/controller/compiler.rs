@@ -197,7 +197,7 @@ impl Compiler {
 
         if self.role == Role::Worker {
             output.missing_copies =
-                data.into_iter().filter(|(_, copy)| copy.is_none()).map(|it| it.0).collect();
+                data.into_iter().filter(|(_, copy)| copy.is_none()).map(|entry| entry.0).collect();
             return output;
         }
 
@@ -211,7 +211,7 @@ impl Compiler {
         output.writes.extend(shared_state::copy_writes(core, data.iter().filter(|_| has_workers)));
         output.writes.extend(claim_records::writes(core, &self.held));
         output.writes.extend(self.status_writes(&view.base, &addresses));
-        if recorded.as_ref().is_some_and(|it| it.settings != self.settings) {
+        if recorded.as_ref().is_some_and(|state| state.settings != self.settings) {
             self.hold_back(&mut output.writes, now);
         }
         output.writes.extend(self.state_write(desired, recorded, has_workers));
@@ -236,14 +236,14 @@ impl Compiler {
                 usage
                     .origins
                     .iter()
-                    .for_each(|it| problems.add(it, "CertificateNotIssued", &message));
+                    .for_each(|origin| problems.add(origin, "CertificateNotIssued", &message));
             }
 
             let request = acme::Request {
                 hosts: usage.acme_hosts.clone(),
                 secret_version: core
                     .get_by_key::<Secret>(secret)
-                    .and_then(|it| it.metadata.resource_version.clone()),
+                    .and_then(|secret| secret.metadata.resource_version.clone()),
             };
             output.acme_requests.by_secret.insert(secret.clone(), (request, usage.origins.clone()));
         }

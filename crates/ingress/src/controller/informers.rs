@@ -126,7 +126,9 @@ impl Informers {
         loop {
             let changes = self.wake.subscribe();
             self.update_gateway_informers();
-            let Some(pending) = self.pending.as_ref().map(|it| it.cache.clone()) else { break };
+            let Some(pending) = self.pending.as_ref().map(|pending| pending.cache.clone()) else {
+                break;
+            };
 
             if pending.is_synced() {
                 self.gateway_api = self.pending.take().expect("it was checked above");

@@ -44,14 +44,17 @@ impl CertificateMonitor {
         for (secret, usage) in &table.certificates {
             let labels = Labels { secret: secret.to_string() };
             let certificate = usage.certificate.as_ref();
-            let remaining = certificate.map_or(0, |it| it.overdue_at() - now.as_second());
-            self.expiry.get_or_create(&labels).set(certificate.map_or(0, |it| it.not_after));
+            let remaining =
+                certificate.map_or(0, |certificate| certificate.overdue_at() - now.as_second());
+            self.expiry
+                .get_or_create(&labels)
+                .set(certificate.map_or(0, |certificate| certificate.not_after));
             self.overdue.get_or_create(&labels).set((remaining <= 0).into());
 
             if remaining > 0 {
                 next_seconds = next_seconds.min(remaining.unsigned_abs());
-            } else if let Some(expiry) =
-                certificate.and_then(|it| Timestamp::from_second(it.not_after).ok())
+            } else if let Some(expiry) = certificate
+                .and_then(|certificate| Timestamp::from_second(certificate.not_after).ok())
             {
                 let verb = if expiry <= now { "expired" } else { "expires" };
                 let message =
@@ -59,7 +62,7 @@ impl CertificateMonitor {
                 usage
                     .origins
                     .iter()
-                    .for_each(|it| table.problems.add(it, "CertificateExpiring", &message));
+                    .for_each(|origin| table.problems.add(origin, "CertificateExpiring", &message));
             }
         }
         Duration::from_secs(next_seconds)

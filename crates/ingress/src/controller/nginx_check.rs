@@ -71,8 +71,9 @@ pub async fn check_nginx(
     for ingress in ingresses {
         let key = Key::from_meta(&ingress.metadata);
         let found = output.builder.problems.of("Ingress", &key);
-        let mut found =
-            Vec::from_iter(found.filter(|it| !NO_DIFFERENCE.contains(&it.reason)).cloned());
+        let mut found = Vec::from_iter(
+            found.filter(|problem| !NO_DIFFERENCE.contains(&problem.reason)).cloned(),
+        );
         found.extend(private_auth_server(&ingress, &output.table).await);
         checked.push((key, found));
     }

@@ -58,7 +58,8 @@ impl Hosts {
 
         for node in cache.list::<Node>() {
             let entries = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-            let addresses: Vec<IpAddr> = entries.filter_map(|it| it.address.parse().ok()).collect();
+            let addresses: Vec<IpAddr> =
+                entries.filter_map(|address| address.address.parse().ok()).collect();
             if is_ingress_node(&node) {
                 hosts.serving.extend(&addresses);
             }
@@ -203,7 +204,8 @@ impl PortClaim {
 
         let mut services = cache.list::<Service>();
         services.retain(|service| came_first(&service.metadata));
-        let usage = services.iter().filter_map(|it| service_usage(it, port, &hosts)).max();
+        let usage =
+            services.iter().filter_map(|service| service_usage(service, port, &hosts)).max();
         if usage.is_some() {
             return Ok(usage);
         }
@@ -244,16 +246,18 @@ fn is_host(address: &str, hosts: &BTreeSet<IpAddr>) -> bool {
 fn service_usage(service: &Service, port: u16, hosts: &Hosts) -> Option<Usage> {
     let spec = service.spec.as_ref()?;
     let port = i32::from(port);
-    let ports = || spec.ports.iter().flatten().filter(|it| is_tcp(it.protocol.as_deref()));
-    if ports().any(|it| it.node_port == Some(port)) {
+    let ports = || {
+        spec.ports.iter().flatten().filter(|service_port| is_tcp(service_port.protocol.as_deref()))
+    };
+    if ports().any(|service_port| service_port.node_port == Some(port)) {
         return Some(Usage::Active);
     }
-    ports().find(|it| it.port == port)?;
+    ports().find(|service_port| service_port.port == port)?;
 
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let assigned = status.and_then(|status| status.ingress.as_deref()).unwrap_or_default();
     let mut addresses =
-        assigned.iter().flat_map(|it| &it.ip).chain(spec.external_ips.iter().flatten());
+        assigned.iter().flat_map(|ingress| &ingress.ip).chain(spec.external_ips.iter().flatten());
     if addresses.any(|address| is_host(address, &hosts.serving)) {
         return Some(Usage::Active);
     }
@@ -262,13 +266,17 @@ fn service_usage(service: &Service, port: u16, hosts: &Hosts) -> Option<Usage> {
         spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none();
 
     // It gets the address of a control-plane host back when that node is ready again.
-    let is_on_nodes = assigned.iter().flat_map(|it| &it.ip).any(|ip| is_host(ip, &hosts.nodes));
+    let is_on_nodes =
+        assigned.iter().flat_map(|ingress| &ingress.ip).any(|ip| is_host(ip, &hosts.nodes));
     (is_load_balancer && (assigned.is_empty() || is_on_nodes)).then_some(Usage::Expected)
 }
 
 fn pod_usage(pod: &Pod, port: u16, hosts: &Hosts) -> Option<Usage> {
-    let mut ports = pod.spec.as_ref()?.containers.iter().flat_map(|it| it.ports.iter().flatten());
-    ports.find(|it| it.host_port == Some(port.into()) && is_tcp(it.protocol.as_deref()))?;
+    let mut ports =
+        pod.spec.as_ref()?.containers.iter().flat_map(|container| container.ports.iter().flatten());
+    ports.find(|container_port| {
+        container_port.host_port == Some(port.into()) && is_tcp(container_port.protocol.as_deref())
+    })?;
 
     let status = pod.status.as_ref()?;
     match (status.phase.as_deref(), &status.host_ip) {

@@ -52,7 +52,7 @@ async fn execute(
             client
                 .update_status(vec![patch])
                 .await
-                .and_then(|results| results.into_iter().try_for_each(|it| it.map(drop)))
+                .and_then(|results| results.into_iter().try_for_each(|result| result.map(drop)))
         }
         Change::Create(body) => {
             client.create_raw(kind, &key.namespace, body.to_string().into()).await.map(drop)

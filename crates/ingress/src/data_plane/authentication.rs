@@ -265,8 +265,11 @@ impl Exchange<'_> {
         };
 
         let passed = asking.scope.client_auth.as_ref().map(Arc::as_ptr);
-        let is_open =
-            rule.scope.client_auth.as_ref().is_none_or(|it| Some(Arc::as_ptr(it)) == passed);
+        let is_open = rule
+            .scope
+            .client_auth
+            .as_ref()
+            .is_none_or(|client_auth| Some(Arc::as_ptr(client_auth)) == passed);
         let mut filters = rule.route.filters.iter().chain(&chosen.filters);
         (is_open && filters.all(is_passed_on)).then(|| chosen.backend.clone())
     }

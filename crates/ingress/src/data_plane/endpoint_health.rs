@@ -38,19 +38,21 @@ impl EndpointHealth {
     ) -> impl Iterator<Item = &'a Endpoint> {
         let failed = self.has_failed.load(Ordering::Relaxed).then(|| {
             let failed = self.failed.read();
-            Vec::from_iter(endpoints.iter().map(|it| failed.contains(&it.address)))
+            Vec::from_iter(endpoints.iter().map(|endpoint| failed.contains(&endpoint.address)))
         });
         let is_failed = move |position: &usize| failed.as_ref().is_some_and(|all| all[*position]);
 
         let count = endpoints.len();
-        let preferred = preferred.and_then(|id| endpoints.iter().position(|it| it.id == id));
+        let preferred =
+            preferred.and_then(|id| endpoints.iter().position(|endpoint| endpoint.id == id));
         let first = preferred.unwrap_or_else(|| rand::random_range(0..count.max(1)));
         let rotated = (first..count).chain(0..first);
 
-        let passes = rotated.clone().map(|it| (it, false)).chain(rotated.map(|it| (it, true)));
+        let passes =
+            rotated.clone().map(|index| (index, false)).chain(rotated.map(|index| (index, true)));
         passes
-            .filter(move |(it, wants_failed)| is_failed(it) == *wants_failed)
-            .map(|(it, _)| &endpoints[it])
+            .filter(move |(index, wants_failed)| is_failed(index) == *wants_failed)
+            .map(|(index, _)| &endpoints[index])
     }
 
     /// Avoids `endpoint`, and probes it in the background.

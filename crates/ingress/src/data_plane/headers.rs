@@ -58,7 +58,8 @@ impl RequestOrigin {
         };
 
         for hop in last_first(forwarded_for) {
-            let address = hop.parse().or_else(|_| hop.parse().map(|it: SocketAddr| it.ip()));
+            let address =
+                hop.parse().or_else(|_| hop.parse().map(|socket: SocketAddr| socket.ip()));
             match address {
                 Ok(address) if settings.is_trusted_proxy(self.client) => {
                     self.client = address.to_canonical()

@@ -65,11 +65,13 @@ impl Metrics {
         duration: Duration,
         cached: &mut Option<CachedSeries>,
     ) {
-        cached.take_if(|it| {
-            it.status != status || it.origin.as_ref().map(Arc::as_ptr) != origin.map(Arc::as_ptr)
+        cached.take_if(|entry| {
+            entry.status != status
+                || entry.origin.as_ref().map(Arc::as_ptr) != origin.map(Arc::as_ptr)
         });
         let series = cached.get_or_insert_with(|| {
-            let (kind, route) = origin.map(|it| (it.kind, it.key.to_string())).unwrap_or_default();
+            let (kind, route) =
+                origin.map(|origin| (origin.kind, origin.key.to_string())).unwrap_or_default();
             let labels = StatusLabels { status, route: RouteLabels { kind, route } };
             let requests = self.requests.get_or_create_owned(&labels);
             let durations = self.durations.get_or_create_owned(&labels.route);
@@ -84,10 +86,13 @@ impl Metrics {
     /// Drops the series of the routes that `table` does not have.
     pub(super) fn retain_routes(&self, table: &RoutingTable) {
         let origins = table.ports.values().flat_map(|port| port.route_origins());
-        let current: HashSet<_> = origins.map(|it| (it.kind, &*it.key)).chain([("", "")]).collect();
+        let current: HashSet<_> =
+            origins.map(|origin| (origin.kind, &*origin.key)).chain([("", "")]).collect();
 
         let mut labels = self.labels.lock();
-        for stale in labels.extract_if(|it| !current.contains(&(it.route.kind, &*it.route.route))) {
+        for stale in
+            labels.extract_if(|entry| !current.contains(&(entry.route.kind, &*entry.route.route)))
+        {
             self.requests.remove(&stale);
             self.durations.remove(&stale.route);
         }

@@ -188,9 +188,10 @@ impl ConnectionPool {
         }
 
         let resolved: Arc<[Endpoint]> = match tokio::net::lookup_host(name.clone()).await {
-            Ok(resolved) => {
-                resolved.filter(|it| !is_host_local(it.ip())).map(Endpoint::from).collect()
-            }
+            Ok(resolved) => resolved
+                .filter(|address| !is_host_local(address.ip()))
+                .map(Endpoint::from)
+                .collect(),
             Err(error) => {
                 tracing::info!(host = name.0, %error, "failed to resolve an external name");
                 return Arc::default();

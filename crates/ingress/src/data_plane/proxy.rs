@@ -179,7 +179,7 @@ impl ClientConnection {
         let elapsed = started.elapsed();
         plane.metrics.record_request(route, status, elapsed, &mut self.last_series.lock());
         if plane.access_log {
-            let (kind, route) = route.map(|it| (it.kind, &*it.key)).unwrap_or_default();
+            let (kind, route) = route.map(|origin| (origin.kind, &*origin.key)).unwrap_or_default();
             let Exchange { head, origin, host, .. } = exchange;
             let path = head.uri.path();
             let ms = elapsed.as_millis();
@@ -233,7 +233,7 @@ impl Exchange<'_> {
                 self.target = with_path(&self.target, path)?;
             } else if !port
                 .find(RouteQuery { path: raw_path, ..query })?
-                .is_some_and(|it| Arc::ptr_eq(it, rule))
+                .is_some_and(|matched| Arc::ptr_eq(matched, rule))
             {
                 return Err(PathError::Ambiguous.into());
             }
@@ -264,7 +264,7 @@ impl Exchange<'_> {
         let session =
             self.connection.tls.as_ref().filter(|session| session.server_name != self.host);
         let Some(session) = session else { return false };
-        let Some(wanted) = port.tls_hosts(self.host).next().filter(|it| !it.origin.is_ingress())
+        let Some(wanted) = port.tls_hosts(self.host).next().filter(|tls| !tls.origin.is_ingress())
         else {
             return false;
         };
@@ -322,12 +322,15 @@ impl Exchange<'_> {
             Box::pin(self.apply_filters(&route.filters, rule)).await?;
         }
 
-        let affinity = route.affinity.as_ref().and_then(|it| cookie(&self.head.headers, &it.name));
+        let affinity =
+            route.affinity.as_ref().and_then(|affinity| cookie(&self.head.headers, &affinity.name));
         let affinity = affinity.and_then(|value| u64::from_str_radix(value, 16).ok());
-        let has_endpoint =
-            |it: &&WeightedBackend| it.backend.endpoints.iter().any(|it| Some(it.id) == affinity);
-        let sticky = affinity
-            .and_then(|_| route.backends.iter().filter(|it| it.weight > 0).find(has_endpoint));
+        let has_endpoint = |weighted: &&WeightedBackend| {
+            weighted.backend.endpoints.iter().any(|endpoint| Some(endpoint.id) == affinity)
+        };
+        let sticky = affinity.and_then(|_| {
+            route.backends.iter().filter(|weighted| weighted.weight > 0).find(has_endpoint)
+        });
 
         let no_backend = Reply::new(StatusCode::INTERNAL_SERVER_ERROR, "the route has no backend");
         let chosen = sticky.or_else(|| route.choose_backend()).ok_or(no_backend)?;

@@ -63,7 +63,10 @@ mod tests {
         ] {
             let sent = [&header[..], b"GET"].concat();
             let mut rest = &sent[..];
-            assert_eq!(read_header(&mut rest).await.unwrap(), client.map(|it| it.parse().unwrap()));
+            assert_eq!(
+                read_header(&mut rest).await.unwrap(),
+                client.map(|address| address.parse().unwrap())
+            );
             assert_eq!(rest, b"GET");
         }
 

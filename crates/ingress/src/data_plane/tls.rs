@@ -149,7 +149,7 @@ impl TlsSession {
     ) -> Option<&CertificateDer<'static>> {
         let (leaf, intermediates) = self.client_chain.split_first()?;
         let checked_by = self.host.as_ref().and_then(|host| host.client_auth.as_ref());
-        let is_known_valid = checked_by.is_some_and(|it| Arc::ptr_eq(it, auth))
+        let is_known_valid = checked_by.is_some_and(|checked| Arc::ptr_eq(checked, auth))
             && auth.settings.mode != ClientAuthMode::InsecureFallback;
         (is_known_valid || auth.is_valid(leaf, intermediates)).then_some(leaf)
     }

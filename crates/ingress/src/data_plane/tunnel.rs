@@ -66,11 +66,15 @@ struct Session {
 impl Session {
     /// Returns whether `route` could still choose this session's endpoint.
     fn is_current(&self, route: &Route) -> bool {
-        route.backends.iter().filter(|it| it.weight > 0).any(|it| match self.endpoint {
-            Some(address) => {
-                it.backend.endpoints.binary_search_by_key(&address, |it| it.address).is_ok()
+        route.backends.iter().filter(|weighted| weighted.weight > 0).any(|weighted| {
+            match self.endpoint {
+                Some(address) => weighted
+                    .backend
+                    .endpoints
+                    .binary_search_by_key(&address, |endpoint| endpoint.address)
+                    .is_ok(),
+                None => weighted.backend.external.is_some(),
             }
-            None => it.backend.external.is_some(),
         })
     }
 }
@@ -88,7 +92,8 @@ pub(super) async fn forward_datagrams(listener: UdpSocket, id: SocketId, worker:
         let route = worker.plane.table.load().ports.get(&id).and_then(|port| port.stream.clone());
         let Some(route) = route else { continue };
 
-        let known = sessions.lock().get(&client).filter(|it| it.is_current(&route)).cloned();
+        let known =
+            sessions.lock().get(&client).filter(|session| session.is_current(&route)).cloned();
         let session = match known {
             Some(session) => Ok(session),
             None => start_session(client, &listener, &route, &sessions, &worker).await,
@@ -126,7 +131,9 @@ async fn start_session(
     let idlest = |all: &HashMap<SocketAddr, Arc<Session>>| {
         let is_full =
             all.len() >= LISTENER_SESSIONS_MAX || plane.udp_sessions.available_permits() == 0;
-        is_full.then(|| all.iter().min_by_key(|(_, it)| *it.last_request.lock()).map(|it| *it.0))?
+        is_full.then(|| {
+            all.iter().min_by_key(|(_, session)| *session.last_request.lock()).map(|entry| *entry.0)
+        })?
     };
     let evicted = idlest(&sessions.lock());
     evicted.into_iter().for_each(|client| close_session(client, sessions));

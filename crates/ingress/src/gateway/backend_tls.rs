@@ -54,8 +54,10 @@ fn resolve(
         );
     }
 
-    let names =
-        validation.subject_alt_names.iter().filter_map(|it| it.hostname.clone().or(it.uri.clone()));
+    let names = validation
+        .subject_alt_names
+        .iter()
+        .filter_map(|name| name.hostname.clone().or(name.uri.clone()));
     let settings = BackendTlsSettings {
         ca: Some(ca),
         server_name: Some(validation.hostname.clone()),

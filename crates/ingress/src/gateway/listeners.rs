@@ -158,8 +158,9 @@ impl<'a> Listener<'a> {
 
     fn restrict_route_kinds(&mut self) {
         let wanted = &self.spec.allowed_routes.kinds;
-        let unsupported =
-            wanted.iter().find(|it| it.group != GROUP || !self.route_kinds.contains(&&*it.kind));
+        let unsupported = wanted.iter().find(|requested| {
+            requested.group != GROUP || !self.route_kinds.contains(&&*requested.kind)
+        });
         if let Some(kind) = unsupported {
             let message = format!(
                 "A {} listener cannot have routes of the kind {}.",
@@ -170,7 +171,10 @@ impl<'a> Listener<'a> {
         }
 
         self.route_kinds.retain(|kind| {
-            wanted.is_empty() || wanted.iter().any(|it| it.group == GROUP && it.kind == *kind)
+            wanted.is_empty()
+                || wanted
+                    .iter()
+                    .any(|requested| requested.group == GROUP && requested.kind == *kind)
         });
     }
 
@@ -181,8 +185,8 @@ impl<'a> Listener<'a> {
         gateway: &Origin,
         references: &References<'_>,
     ) {
-        let per_port = tls.per_port.iter().find(|it| it.port == self.spec.port);
-        let Some(validation) = &per_port.map_or(&tls.default, |it| &it.tls).validation else {
+        let per_port = tls.per_port.iter().find(|entry| entry.port == self.spec.port);
+        let Some(validation) = &per_port.map_or(&tls.default, |entry| &entry.tls).validation else {
             return;
         };
         if !matches!(self.protocol, Some(Protocol::Https | Protocol::TlsTerminate)) {
@@ -249,7 +253,9 @@ impl<'a> Listener<'a> {
         reachable: Check,
         now: Timestamp,
     ) -> Value {
-        let old = items(&old["listeners"]).iter().find(|it| it["name"] == self.spec.name.as_str());
+        let old = items(&old["listeners"])
+            .iter()
+            .find(|status| status["name"] == self.spec.name.as_str());
         let conflict =
             self.accepted.as_ref().err().filter(|failure| failure.reason.ends_with("Conflict"));
         let conditions = Conditions::new(object, old.unwrap_or(&Value::Null), now)

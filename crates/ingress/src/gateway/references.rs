@@ -61,18 +61,20 @@ impl<'a> References<'a> {
         }
 
         let key = target.key(&from.namespace);
-        let is_source = |it: &Reference| {
-            it.group == GROUP
-                && it.kind == from.kind
-                && it.namespace.as_deref() == Some(&from.namespace)
+        let is_source = |source: &Reference| {
+            source.group == GROUP
+                && source.kind == from.kind
+                && source.namespace.as_deref() == Some(&from.namespace)
         };
-        let is_target =
-            |it: &Reference| it.is_core(kind) && (it.name.is_empty() || it.name == key.name);
+        let is_target = |target: &Reference| {
+            target.is_core(kind) && (target.name.is_empty() || target.name == key.name)
+        };
         let mut grants = self.grants.get(&key.namespace).into_iter().flatten();
 
         if *key.namespace == *from.namespace
-            || grants
-                .any(|it| it.spec.from.iter().any(is_source) && it.spec.to.iter().any(is_target))
+            || grants.any(|grant| {
+                grant.spec.from.iter().any(is_source) && grant.spec.to.iter().any(is_target)
+            })
         {
             return Ok(key);
         }
@@ -129,10 +131,12 @@ impl<'a> References<'a> {
             "Selector" if allowed.selector.is_object() => {
                 let selector =
                     apimachinery::codec::json::parse(allowed.selector.to_string().as_bytes());
-                let selector = selector.ok().and_then(|it| LabelSelector::from_object(&it).ok());
+                let selector =
+                    selector.ok().and_then(|parsed| LabelSelector::from_object(&parsed).ok());
 
                 let namespace = self.cache.get::<Namespace>("", namespace);
-                let labels = namespace.as_ref().and_then(|it| it.metadata.labels.as_ref());
+                let labels =
+                    namespace.as_ref().and_then(|namespace| namespace.metadata.labels.as_ref());
                 selector.zip(labels).is_some_and(|(selector, labels)| {
                     selector.matches_with(|key| labels.get(key).map(String::as_str))
                 })

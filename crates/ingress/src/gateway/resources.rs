@@ -317,7 +317,8 @@ impl CustomResourceDefinition {
     /// Returns whether the API server serves the kind in `version`.
     pub(crate) fn serves(&self, version: &str) -> bool {
         let mut conditions = self.status["conditions"].as_array().into_iter().flatten();
-        conditions.any(|it| it["type"] == "Established" && it["status"] == "True")
-            && self.spec.versions.iter().any(|it| it.name == version && it.served)
+        conditions
+            .any(|condition| condition["type"] == "Established" && condition["status"] == "True")
+            && self.spec.versions.iter().any(|served| served.name == version && served.served)
     }
 }

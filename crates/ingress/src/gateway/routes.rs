@@ -124,20 +124,20 @@ fn select_listeners(
         if selected.is_empty() { Err(Failure::new(reason, message)) } else { Ok(()) }
     };
 
-    let is_named = |it: &Listener<'_>| {
-        it.origin.kind == parent.kind
-            && *it.origin.key == *parent_key
-            && parent.section_name.as_ref().is_none_or(|name| *name == it.spec.name)
-            && parent.port.is_none_or(|port| port == i32::from(it.spec.port))
+    let is_named = |listener: &Listener<'_>| {
+        listener.origin.kind == parent.kind
+            && *listener.origin.key == *parent_key
+            && parent.section_name.as_ref().is_none_or(|name| *name == listener.spec.name)
+            && parent.port.is_none_or(|port| port == i32::from(listener.spec.port))
     };
     narrow(&is_named, "NoMatchingParent", "has this name and port")?;
 
-    let is_allowed = |it: &Listener<'_>| {
-        it.route_kinds.contains(&route.kind)
+    let is_allowed = |listener: &Listener<'_>| {
+        listener.route_kinds.contains(&route.kind)
             && references.allows(
-                &it.spec.allowed_routes.namespaces,
+                &listener.spec.allowed_routes.namespaces,
                 "Same",
-                &it.origin.namespace,
+                &listener.origin.namespace,
                 &route.namespace,
             )
     };
@@ -147,7 +147,7 @@ fn select_listeners(
         "allows routes of this kind and namespace in its allowedRoutes",
     )?;
 
-    let has_host = |it: &Listener<'_>| !hostnames(it, spec).is_empty();
+    let has_host = |listener: &Listener<'_>| !hostnames(listener, spec).is_empty();
     narrow(&has_host, "NoMatchingListenerHostname", "serves one of the route's host names")?;
     Ok(selected)
 }

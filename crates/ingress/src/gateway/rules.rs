@@ -125,9 +125,9 @@ impl RuleCompiler<'_> {
             None => {}
         }
 
-        let value = |it: &NamedMatch| match it.kind.as_str() {
-            REGEX => self.regex(&it.value, &it.value).map(ValueMatch::Regex),
-            _ => Ok(ValueMatch::Exact(it.value.clone())),
+        let value = |matcher: &NamedMatch| match matcher.kind.as_str() {
+            REGEX => self.regex(&matcher.value, &matcher.value).map(ValueMatch::Regex),
+            _ => Ok(ValueMatch::Exact(matcher.value.clone())),
         };
         for header in &wanted.headers {
             conditions
@@ -176,7 +176,7 @@ impl RuleCompiler<'_> {
         let total = given.into_iter().filter(|timeout| !timeout.is_zero()).min();
         Timeouts {
             response: TIMEOUT_MAX,
-            total: total.map(|it| it.min(TIMEOUT_MAX)),
+            total: total.map(|timeout| timeout.min(TIMEOUT_MAX)),
             ..Timeouts::default()
         }
     }
@@ -244,7 +244,8 @@ impl RuleCompiler<'_> {
                     (None, None) => 1.0,
                 };
                 compiled.extend(
-                    self.backend(&mirror.backend_ref).map(|it| Filter::Mirror(it, fraction)),
+                    self.backend(&mirror.backend_ref)
+                        .map(|backend| Filter::Mirror(backend, fraction)),
                 );
             }
             "CORS" => compiled.push(Filter::Cors(Cors {
@@ -304,9 +305,9 @@ impl RuleCompiler<'_> {
 
         // Without a policy, there is no CA to verify an HTTPS backend with.
         let is_http = matches!(self.origin.kind, "HTTPRoute" | "GRPCRoute");
-        let is_https = port
-            .app_protocol
-            .is_some_and(|it| it.eq_ignore_ascii_case("https") || it == "kubernetes.io/wss");
+        let is_https = port.app_protocol.is_some_and(|protocol| {
+            protocol.eq_ignore_ascii_case("https") || protocol == "kubernetes.io/wss"
+        });
         let policy = is_http.then(|| {
             self.policies.settings(self.gateway, &key, port.name.as_ref(), self.references)
         });
@@ -330,11 +331,15 @@ fn header_edits(modifier: &HeaderModifier) -> Check<Vec<HeaderEdit>> {
         editable_header(name)
             .ok_or_else(|| unsupported(format!("The header {name:?} cannot be changed.")))
     };
-    let value = |it: &NamedMatch| it.value.parse().map_err(unsupported);
+    let value = |matcher: &NamedMatch| matcher.value.parse().map_err(unsupported);
 
-    let set = modifier.set.iter().map(|it| Ok(HeaderEdit::Set(name(&it.name)?, value(it)?)));
-    let add = modifier.add.iter().map(|it| Ok(HeaderEdit::Append(name(&it.name)?, value(it)?)));
-    let remove = modifier.remove.iter().map(|it| Ok(HeaderEdit::Remove(name(it)?)));
+    let set =
+        modifier.set.iter().map(|header| Ok(HeaderEdit::Set(name(&header.name)?, value(header)?)));
+    let add = modifier
+        .add
+        .iter()
+        .map(|header| Ok(HeaderEdit::Append(name(&header.name)?, value(header)?)));
+    let remove = modifier.remove.iter().map(|header| Ok(HeaderEdit::Remove(name(header)?)));
     set.chain(add).chain(remove).collect()
 }
 
@@ -345,7 +350,7 @@ fn path_rewrite(modifier: &PathModifier) -> Check<PathRewrite> {
     };
 
     let is_path = text.starts_with('/')
-        && text.parse::<http::uri::PathAndQuery>().is_ok_and(|it| it.path() == text);
+        && text.parse::<http::uri::PathAndQuery>().is_ok_and(|path| path.path() == text);
     if is_path || text.is_empty() {
         Ok(rewrite(text))
     } else {
@@ -358,7 +363,7 @@ fn parse_duration(text: &str) -> Option<Duration> {
     let mut total = Duration::ZERO;
     let mut rest = text;
     while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|it: char| !it.is_ascii_digit())?);
+        let (number, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
         let units = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000)];
         let (after, millis) =
             units.iter().find_map(|(unit, millis)| Some((after.strip_prefix(unit)?, *millis)))?;
@@ -379,7 +384,7 @@ mod tests {
         for (text, millis) in
             [("0s", Some(0)), ("1h2m3s4ms", Some(3_723_004)), ("5", None), ("s", None)]
         {
-            assert_eq!(parse_duration(text).map(|it| it.as_millis()), millis, "{text}");
+            assert_eq!(parse_duration(text).map(|duration| duration.as_millis()), millis, "{text}");
         }
     }
 }

@@ -66,7 +66,7 @@ pub(super) struct GatewayService<'a> {
 /// Returns whether a Service was created for a Gateway, which may no longer need it.
 pub(super) fn is_managed(service: &Service) -> bool {
     let labels = service.metadata.labels.as_ref();
-    labels.and_then(|labels| labels.get(MANAGED_BY_LABEL)).is_some_and(|it| it == MANAGER)
+    labels.and_then(|labels| labels.get(MANAGED_BY_LABEL)).is_some_and(|manager| manager == MANAGER)
         && service.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "Gateway")
 }
 
@@ -83,7 +83,7 @@ impl<'a> GatewayService<'a> {
                     .owner_references
                     .iter()
                     .flatten()
-                    .any(|it| Some(&it.uid) == gateway.metadata.uid.as_ref()) =>
+                    .any(|owner| Some(&owner.uid) == gateway.metadata.uid.as_ref()) =>
             {
                 let message = format!(
                     "The Gateway needs a Service {:?}, but another one has that name.",
@@ -113,7 +113,7 @@ impl<'a> GatewayService<'a> {
             .ports
             .as_ref()?
             .iter()
-            .find(|it| port.is(it))?
+            .find(|candidate| port.is(candidate))?
             .node_port?;
         Some(FIRST_NODE_PORT + u16::try_from(allocated % NODE_PORT_COUNT).ok()?)
     }
@@ -127,9 +127,11 @@ impl<'a> GatewayService<'a> {
         self.current.clone()?;
         let status = self
             .service()
-            .and_then(|it| it.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref());
-        let addresses =
-            status.into_iter().flatten().filter_map(|it| it.ip.clone().or(it.hostname.clone()));
+            .and_then(|service| service.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref());
+        let addresses = status
+            .into_iter()
+            .flatten()
+            .filter_map(|ingress| ingress.ip.clone().or(ingress.hostname.clone()));
 
         let message =
             format!("Service {:?} has no address yet. Its events say why.", self.key.name);
@@ -181,9 +183,9 @@ impl<'a> GatewayService<'a> {
         labels.extend(name.map(|name| (GATEWAY_LABEL.to_owned(), name)));
 
         // The policy `Local` keeps the client's address.
-        let ports = ports
-            .keys()
-            .map(|it| json!({"name": it.name(), "port": it.number, "protocol": it.protocol()}));
+        let ports = ports.keys().map(
+            |port| json!({"name": port.name(), "port": port.number, "protocol": port.protocol()}),
+        );
         let mut spec = json!({
             "type": "LoadBalancer", "externalTrafficPolicy": "Local",
             "ipFamilyPolicy": "PreferDualStack", "ports": Vec::from_iter(ports),
@@ -274,7 +276,7 @@ fn contains(actual: &Value, desired: &Value) -> bool {
         Value::Object(fields) => fields.iter().all(|(name, field)| contains(&actual[name], field)),
         Value::Array(items) => {
             let present = super::status::items(actual);
-            items.iter().all(|item| present.iter().any(|it| contains(it, item)))
+            items.iter().all(|item| present.iter().any(|candidate| contains(candidate, item)))
         }
         _ => actual == desired,
     }

@@ -55,10 +55,13 @@ impl<'a> Conditions<'a> {
 
     pub(super) fn set(mut self, kind: &str, is_true: bool, reason: &str, message: &str) -> Self {
         let status = if is_true { "True" } else { "False" };
-        let unchanged =
-            items(self.old).iter().find(|it| it["type"] == kind && it["status"] == status);
-        let since =
-            unchanged.map_or_else(|| json!(Time(self.now)), |it| it["lastTransitionTime"].clone());
+        let unchanged = items(self.old)
+            .iter()
+            .find(|condition| condition["type"] == kind && condition["status"] == status);
+        let since = unchanged.map_or_else(
+            || json!(Time(self.now)),
+            |condition| condition["lastTransitionTime"].clone(),
+        );
 
         self.new.push(json!({
             "type": kind, "status": status, "reason": reason, "message": message,

@@ -226,7 +226,7 @@ impl Reader<'_> {
 
     /// Reads text that is part of a header.
     fn header_text(&mut self, name: &str) -> Option<String> {
-        let is_allowed = |it: char| (it.is_ascii_graphic() || it == ' ') && !"\";\\$".contains(it);
+        let is_allowed = |c: char| (c.is_ascii_graphic() || c == ' ') && !"\";\\$".contains(c);
         self.get(name, "ASCII text without quotes, semicolons and variables", |text| {
             text.chars().all(is_allowed).then(|| text.to_owned())
         })
@@ -271,8 +271,8 @@ impl Reader<'_> {
         self.get("affinity", "cookie", |text| (text == "cookie").then_some(()))?;
 
         // A session never moves while its endpoint works, which both modes allow.
-        self.get("affinity-mode", "balanced or persistent", |it| {
-            matches!(it, "balanced" | "persistent").then_some(())
+        self.get("affinity-mode", "balanced or persistent", |mode| {
+            matches!(mode, "balanced" | "persistent").then_some(())
         });
 
         let path = self.header_text("session-cookie-path").unwrap_or_else(|| "/".to_owned());
@@ -335,8 +335,8 @@ impl Reader<'_> {
             filters.push(Filter::RedirectTo(status.unwrap_or(default), url));
         }
 
-        let root =
-            self.get("app-root", "a path", |it| it.parse().ok().filter(|_| it.starts_with('/')));
+        let root = self
+            .get("app-root", "a path", |path| path.parse().ok().filter(|_| path.starts_with('/')));
         filters.extend(root.map(Filter::AppRoot));
 
         let limit = self.get("proxy-body-size", "a size such as 8m", parse_size);
@@ -495,7 +495,7 @@ fn parse_cidrs(list: &str) -> Option<Vec<IpNet>> {
 /// Parses a number of bytes with nginx's optional suffix `k`, `m` or `g`.
 fn parse_size(text: &str) -> Option<u64> {
     let (digits, unit) =
-        text.split_at(text.find(|it: char| !it.is_ascii_digit()).unwrap_or(text.len()));
+        text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let shift = ["", "k", "m", "g"].iter().position(|known| unit.eq_ignore_ascii_case(known))?;
     digits.parse::<u64>().ok()?.checked_mul(1 << (10 * shift))
 }
@@ -512,7 +512,9 @@ fn parse_protocol(text: &str) -> Option<BackendProtocol> {
 }
 
 fn parse_template(text: &str) -> Option<Template> {
-    text.parse().ok().filter(|it: &Template| it.variable_count() <= TEMPLATE_VARIABLES_MAX)
+    text.parse()
+        .ok()
+        .filter(|template: &Template| template.variable_count() <= TEMPLATE_VARIABLES_MAX)
 }
 
 fn parse_rewrite(text: &str) -> Option<Template> {

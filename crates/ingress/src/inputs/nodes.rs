@@ -33,8 +33,9 @@ impl NodeInfo {
     pub(crate) fn of(node: &Node) -> Self {
         let status = node.status.clone().unwrap_or_default();
         let addresses = status.addresses.unwrap_or_default();
-        let internal = addresses.iter().filter(|it| it.type_ == "InternalIP");
-        let internal: Vec<IpAddr> = internal.filter_map(|it| it.address.parse().ok()).collect();
+        let internal = addresses.iter().filter(|address| address.type_ == "InternalIP");
+        let internal: Vec<IpAddr> =
+            internal.filter_map(|address| address.address.parse().ok()).collect();
         let first = |is_ipv4| internal.iter().copied().find(|ip| ip.is_ipv4() == is_ipv4);
         let pod_cidrs = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
 
@@ -44,10 +45,13 @@ impl NodeInfo {
                 .conditions
                 .iter()
                 .flatten()
-                .any(|it| it.type_ == "Ready" && it.status == "True"),
+                .any(|condition| condition.type_ == "Ready" && condition.status == "True"),
             is_ingress: ingress_ports::is_ingress_node(node),
             is_selected_worker: ingress_ports::is_selected_worker(node),
-            addresses: addresses.iter().filter_map(|it| it.address.parse().ok()).collect(),
+            addresses: addresses
+                .iter()
+                .filter_map(|address| address.address.parse().ok())
+                .collect(),
             pod_cidrs: pod_cidrs.filter_map(|cidr| cidr.parse().ok()).collect(),
         }
     }
@@ -62,12 +66,15 @@ pub(crate) struct Nodes {
 impl Nodes {
     pub(super) fn read(cache: &Cache, local_name: &str) -> Self {
         let nodes = cache.list::<Node>();
-        let by_name =
-            nodes.iter().map(|it| (it.metadata.name.clone().unwrap_or_default(), NodeInfo::of(it)));
+        let by_name = nodes
+            .iter()
+            .map(|node| (node.metadata.name.clone().unwrap_or_default(), NodeInfo::of(node)));
 
         let slice = cache.get::<EndpointSlice>("default", "kubernetes");
         let endpoints = slice.iter().flat_map(|slice| slice.endpoints.iter().flatten());
-        let api_servers = endpoints.flat_map(|it| &it.addresses).filter_map(|it| it.parse().ok());
+        let api_servers = endpoints
+            .flat_map(|endpoint| &endpoint.addresses)
+            .filter_map(|address| address.parse().ok());
         Self {
             by_name: by_name.collect(),
             local_name: local_name.to_owned(),

@@ -228,7 +228,10 @@ impl TableBuilder {
                 let message = format!(
                     "Another namespace serves {host}, so this one gets no certificate for it."
                 );
-                usage.origins.iter().for_each(|it| self.problems.add(it, "HostConflict", &message));
+                usage
+                    .origins
+                    .iter()
+                    .for_each(|origin| self.problems.add(origin, "HostConflict", &message));
             }
             table.acme_hosts.extend(usage.acme_hosts.iter().cloned());
         }
@@ -379,7 +382,7 @@ impl TableBuilder {
         for (socket, host, _) in admitted {
             if let Some(port) = self.ports.get_mut(&socket) {
                 let entries = port.tls_hosts.get_or_insert_with(&host.hostname, Vec::new);
-                if entries.iter().all(|it| it.origin.namespace != host.origin.namespace) {
+                if entries.iter().all(|entry| entry.origin.namespace != host.origin.namespace) {
                     entries.push(Arc::new(host));
                 }
             }

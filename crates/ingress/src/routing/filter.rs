@@ -150,7 +150,8 @@ impl Cors {
             let labels = origin.strip_prefix(scheme).and_then(|rest| rest.strip_suffix(suffix));
             let is_label_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
             allowed == "*"
-                || labels.is_some_and(|it| !it.is_empty() && it.bytes().all(is_label_byte))
+                || labels
+                    .is_some_and(|labels| !labels.is_empty() && labels.bytes().all(is_label_byte))
         })
     }
 }

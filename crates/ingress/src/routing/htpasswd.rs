@@ -94,7 +94,9 @@ impl PasswordHash {
         }
 
         for magic in ["$apr1$", "$1$"] {
-            if let Some((salt, hash)) = text.strip_prefix(magic).and_then(|it| it.split_once('$')) {
+            if let Some((salt, hash)) =
+                text.strip_prefix(magic).and_then(|rest| rest.split_once('$'))
+            {
                 let salt = salt.to_owned();
                 let hash = hash.to_owned();
                 return (salt.len() <= 8).then_some(Self::Md5Crypt { magic, salt, hash });

@@ -115,7 +115,7 @@ impl Route {
             return (only.weight > 0).then_some(only);
         }
 
-        let total: u64 = self.backends.iter().map(|it| u64::from(it.weight)).sum();
+        let total: u64 = self.backends.iter().map(|weighted| u64::from(weighted.weight)).sum();
         let mut rest = rand::random_range(0..total.max(1));
         self.backends.iter().find(|backend| {
             let is_chosen = rest < u64::from(backend.weight);

@@ -74,7 +74,7 @@ fn split_name(text: &str) -> (&str, &str) {
         return text.split_at(1);
     }
 
-    let end = text.find(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+    let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     text.split_at(end.unwrap_or(text.len()))
 }
 

@@ -73,7 +73,8 @@ mod tests {
             ("# only a comment\n", ""),
         ] {
             let objects = parse(text).unwrap();
-            let kinds: String = objects.iter().map(|it| meta::type_meta(&it.object).1).collect();
+            let kinds: String =
+                objects.iter().map(|manifest| meta::type_meta(&manifest.object).1).collect();
             assert_eq!(kinds, expected, "{text:?}");
         }
     }

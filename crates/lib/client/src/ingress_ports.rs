@@ -51,7 +51,8 @@ pub fn host_addresses(cache: &Cache) -> BTreeSet<IpAddr> {
 
     for node in cache.list::<Node>() {
         let entries = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-        let own: BTreeSet<IpAddr> = entries.filter_map(|it| it.address.parse().ok()).collect();
+        let own: BTreeSet<IpAddr> =
+            entries.filter_map(|address| address.address.parse().ok()).collect();
         if is_selected_worker(&node) || !own.is_disjoint(&hosts) {
             hosts.extend(own);
         }

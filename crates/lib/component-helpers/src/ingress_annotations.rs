@@ -101,8 +101,8 @@ impl<'a> UnsupportedAnnotations<'a> {
                     .strip_suffix(*parent)
                     .is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
             };
-            let is_implemented =
-                domain == NGINX_DOMAIN && IMPLEMENTED.split(' ').any(|it| it == name);
+            let is_implemented = domain == NGINX_DOMAIN
+                && IMPLEMENTED.split(' ').any(|implemented| implemented == name);
             if is_implemented || !CONTROLLER_DOMAINS.iter().any(is_within) {
                 continue;
             }
@@ -114,8 +114,9 @@ impl<'a> UnsupportedAnnotations<'a> {
             }
         }
 
-        let is_master =
-            annotations.and_then(|all| all.get(MERGEABLE_TYPE)).is_some_and(|it| it == "master");
+        let is_master = annotations
+            .and_then(|all| all.get(MERGEABLE_TYPE))
+            .is_some_and(|value| value == "master");
         found.is_host_wide = found
             .access_control
             .iter()
@@ -141,7 +142,7 @@ fn classify(name: &str, value: &str) -> Effect {
             Effect::None
         }
         ("router.entrypoints", _) => {
-            restricts_if(items.any(|it| !PUBLIC_ENTRY_POINTS.contains(&it)))
+            restricts_if(items.any(|item| !PUBLIC_ENTRY_POINTS.contains(&item)))
         }
         ("scheme", _) => restricts_if(value == "internal"),
         // These exempt clients from a rate limit.

@@ -371,7 +371,8 @@ impl<'a> Cluster<'a> {
         let changes = self.reader.changes(object);
 
         // The rules have reported the objects that the user may not read.
-        if let Some(error) = changes.as_ref().err().filter(|it| **it != ReadError::Forbidden) {
+        if let Some(error) = changes.as_ref().err().filter(|error| **error != ReadError::Forbidden)
+        {
             self.record(format!("recent changes: {error}"));
         }
         changes.ok()

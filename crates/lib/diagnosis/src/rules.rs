@@ -94,7 +94,10 @@ pub(crate) fn look_closer(cluster: &Cluster, object: &Object, known: Assessment)
 
     // Replicas and dependents have the same root, so this finds what is already explained.
     findings.retain(|new| {
-        known.findings.iter().all(|it| it.root != new.root || it.reason != new.reason)
+        known
+            .findings
+            .iter()
+            .all(|finding| finding.root != new.root || finding.reason != new.reason)
     });
     let findings = findings.into_iter().map(|finding| finding.affecting(&object.reference));
     let added = mute(cluster, object, Assessment::new("", findings));
@@ -109,8 +112,8 @@ pub(crate) fn look_closer(cluster: &Cluster, object: &Object, known: Assessment)
 fn mute(cluster: &Cluster, object: &Object, assessment: Assessment) -> Assessment {
     let is_muted = |finding: &Finding| {
         let root = Some(&finding.root)
-            .filter(|it| template::is_workload(it))
-            .and_then(|it| cluster.get(it).found());
+            .filter(|root| template::is_workload(root))
+            .and_then(|root| cluster.get(root).found());
         let objects = root.as_deref().into_iter().chain([object]);
         let mut ignored = objects.filter_map(|object| WHY_IGNORE.get(object)).flatten();
         ignored.any(|reason| reason == "true" || reason == finding.reason)
@@ -119,7 +122,9 @@ fn mute(cluster: &Cluster, object: &Object, assessment: Assessment) -> Assessmen
         return assessment;
     }
 
-    let findings =
-        assessment.findings.into_iter().map(|it| if is_muted(&it) { it.intended() } else { it });
+    let findings = assessment
+        .findings
+        .into_iter()
+        .map(|finding| if is_muted(&finding) { finding.intended() } else { finding });
     Assessment::new(assessment.summary, findings).at_most(assessment.health)
 }

@@ -188,7 +188,7 @@ impl Identity for CsiService {
 
         let services = [Type::ControllerService, Type::VolumeAccessibilityConstraints];
         let capability =
-            |it: Type| pb::PluginCapability { service: Some(Service { r#type: it.into() }) };
+            |kind: Type| pb::PluginCapability { service: Some(Service { r#type: kind.into() }) };
         let capabilities = services.map(capability).to_vec();
         Ok(Response::new(pb::GetPluginCapabilitiesResponse { capabilities }))
     }
@@ -216,7 +216,7 @@ impl Controller for CsiService {
 
         let range = request.capacity_range.unwrap_or_default();
         let capacity_bytes =
-            [range.required_bytes, range.limit_bytes].into_iter().find(|it| *it > 0);
+            [range.required_bytes, range.limit_bytes].into_iter().find(|bytes| *bytes > 0);
         let capacity_bytes = capacity_bytes.unwrap_or(DEFAULT_CAPACITY_BYTES);
         let id = request.name;
         let volume = LocalVolume {
@@ -228,10 +228,11 @@ impl Controller for CsiService {
         };
 
         let content_source = request.volume_content_source;
-        let source = content_source.clone().and_then(|it| it.r#type).map(|source| match source {
-            SourceType::Snapshot(snapshot) => Source::Snapshot(snapshot.snapshot_id),
-            SourceType::Volume(volume) => Source::Volume(volume.volume_id),
-        });
+        let source =
+            content_source.clone().and_then(|source| source.r#type).map(|source| match source {
+                SourceType::Snapshot(snapshot) => Source::Snapshot(snapshot.snapshot_id),
+                SourceType::Volume(volume) => Source::Volume(volume.volume_id),
+            });
         self.store.run(move |store| create_volume(store, &volume, source.as_ref())).await?;
 
         let volume = pb::Volume {
@@ -265,8 +266,9 @@ impl Controller for CsiService {
 
         self.with_volume(volume_id, |store, id| {
             store.volumes.get(id)?;
-            let is_valid =
-                volume_capabilities.iter().all(|it| usable_volume(store, id, it).is_ok());
+            let is_valid = volume_capabilities
+                .iter()
+                .all(|capability| usable_volume(store, id, capability).is_ok());
             let confirmed =
                 pb::validate_volume_capabilities_response::Confirmed { volume_capabilities };
             Ok(pb::ValidateVolumeCapabilitiesResponse { confirmed: is_valid.then_some(confirmed) })
@@ -295,7 +297,7 @@ impl Controller for CsiService {
         let pb::CreateSnapshotRequest { source_volume_id, name } = request.clone();
         let info = self
             .store
-            .run(move |it| it.create_snapshot(&request.source_volume_id, &request.name))
+            .run(move |store| store.create_snapshot(&request.source_volume_id, &request.name))
             .await?;
         let snapshot = pb::Snapshot {
             size_bytes: info.capacity_bytes.cast_signed(),
@@ -330,7 +332,7 @@ impl Controller for CsiService {
             Type::CloneVolume,
         ];
         let capability =
-            |it: Type| pb::ControllerServiceCapability { rpc: Some(Rpc { r#type: it.into() }) };
+            |kind: Type| pb::ControllerServiceCapability { rpc: Some(Rpc { r#type: kind.into() }) };
         let capabilities = calls.map(capability).to_vec();
         Ok(Response::new(pb::ControllerGetCapabilitiesResponse { capabilities }))
     }
@@ -363,7 +365,9 @@ impl Node for CsiService {
 
         self.with_volume(request.volume_id, move |store, id| {
             host::unmount(request.staging_target_path.as_ref())?;
-            if let Some(record) = store.volumes.read(id)?.filter(|it| it.format == Format::Block) {
+            if let Some(record) =
+                store.volumes.read(id)?.filter(|record| record.format == Format::Block)
+            {
                 image::detach(&record.image_file())?;
             }
             Ok(pb::NodeUnstageVolumeResponse {})
@@ -432,8 +436,8 @@ impl Node for CsiService {
         use pb::node_service_capability::{Rpc, Type, rpc};
 
         let calls = [rpc::Type::StageUnstageVolume, rpc::Type::ExpandVolume];
-        let capability = |it: rpc::Type| pb::NodeServiceCapability {
-            r#type: Some(Type::Rpc(Rpc { r#type: it.into() })),
+        let capability = |kind: rpc::Type| pb::NodeServiceCapability {
+            r#type: Some(Type::Rpc(Rpc { r#type: kind.into() })),
         };
         Ok(Response::new(pb::NodeGetCapabilitiesResponse {
             capabilities: calls.map(capability).to_vec(),

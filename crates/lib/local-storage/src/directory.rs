@@ -78,8 +78,9 @@ pub(crate) fn restrict_root(root: &Path) -> Result<()> {
         return Ok(());
     }
 
-    let is_ours =
-        |name: &str| ["pvc-", SNAPSHOT_PREFIX, TRASH_PREFIX].iter().any(|it| name.starts_with(it));
+    let is_ours = |name: &str| {
+        ["pvc-", SNAPSHOT_PREFIX, TRASH_PREFIX].iter().any(|prefix| name.starts_with(prefix))
+    };
     if mode != OLD_MODE && !root.ends_with("local-path") && !holds_only(root, is_ours)? {
         return Err(Error::SharedParent(root.to_owned()));
     }

@@ -52,7 +52,7 @@ pub fn check_free_space(path: &Path, bytes: u64) -> Result<()> {
 
 /// Runs a command to its end, and returns its standard output.
 pub(crate) fn run(tool: &'static str, options: &[&str], paths: &[&Path]) -> Result<String> {
-    let arguments = options.iter().map(OsStr::new).chain(paths.iter().map(|it| it.as_os_str()));
+    let arguments = options.iter().map(OsStr::new).chain(paths.iter().map(|path| path.as_os_str()));
     let output = Command::new(tool).args(arguments).stdin(Stdio::null()).output();
     let output = if_exists(output)?.ok_or(Error::ToolMissing(tool))?;
 

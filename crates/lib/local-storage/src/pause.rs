@@ -132,7 +132,7 @@ impl Pause {
         freezer
             .dirs(&self.cgroups)
             .iter()
-            .try_fold(true, |all, it| Ok(all && freezer.is_frozen(it)?))
+            .try_fold(true, |all, dir| Ok(all && freezer.is_frozen(dir)?))
     }
 }
 

@@ -111,9 +111,10 @@ impl VolumeStore {
 
     /// Returns the IDs of the snapshots that are temporary or incomplete.
     pub(crate) fn leftover_snapshots(&self) -> Vec<String> {
-        let is_leftover =
-            |it: &Record| it.state != State::Ready || it.id.starts_with(TEMPORARY_PREFIX);
-        self.snapshots.list().into_iter().filter(is_leftover).map(|it| it.id).collect()
+        let is_leftover = |record: &Record| {
+            record.state != State::Ready || record.id.starts_with(TEMPORARY_PREFIX)
+        };
+        self.snapshots.list().into_iter().filter(is_leftover).map(|record| record.id).collect()
     }
 
     fn take_snapshot(&self, volume: &Record, id: &str) -> Result<Record> {

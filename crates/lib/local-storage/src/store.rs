@@ -434,8 +434,9 @@ impl VolumeStore {
     /// If the copy is in use or cannot be deleted.
     pub fn discard(&self, id: &str, operation: &str) -> Result<()> {
         let _guard = self.lock(id);
-        let is_spare =
-            |it: &Record| it.state == State::Sealed || it.operation.as_deref() == Some(operation);
+        let is_spare = |record: &Record| {
+            record.state == State::Sealed || record.operation.as_deref() == Some(operation)
+        };
         self.volumes.read(id)?.filter(is_spare).map_or(Ok(()), |record| self.remove(&record))
     }
 

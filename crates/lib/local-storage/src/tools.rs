@@ -84,7 +84,7 @@ impl RestoreOptions {
         // restic has these since 0.15 and 0.17.
         let help = host::run("restic", &["restore", "--help"], &[])?;
         let options: Vec<_> =
-            ["--sparse", "--delete"].into_iter().filter(|it| help.contains(it)).collect();
+            ["--sparse", "--delete"].into_iter().filter(|option| help.contains(option)).collect();
         if !options.contains(&"--delete") {
             contents.clear()?;
         }

@@ -47,7 +47,9 @@ fn device(path: &Path) -> Option<u64> {
 }
 
 fn is_on(device_of_path: Option<u64>, record: &Record) -> bool {
-    trashed_path(record).symlink_metadata().is_ok_and(|it| Some(it.dev()) == device_of_path)
+    trashed_path(record)
+        .symlink_metadata()
+        .is_ok_and(|metadata| Some(metadata.dev()) == device_of_path)
 }
 
 impl Trash {
@@ -66,7 +68,8 @@ impl Trash {
     /// Returns the records, oldest first.
     fn records(&self) -> Vec<Record> {
         let mut records = self.records.list();
-        records.sort_by_key(|record| record.deletion.as_ref().map(|it| it.deleted_millis));
+        records
+            .sort_by_key(|record| record.deletion.as_ref().map(|deletion| deletion.deleted_millis));
         records
     }
 
@@ -92,7 +95,11 @@ impl Trash {
     #[must_use]
     pub fn list(&self) -> Vec<TrashedVolume> {
         let records = self.records();
-        records.iter().filter(|it| trashed_path(it).exists()).map(|it| self.describe(it)).collect()
+        records
+            .iter()
+            .filter(|record| trashed_path(record).exists())
+            .map(|record| self.describe(record))
+            .collect()
     }
 
     /// Moves a complete volume that nothing uses into the trash.
@@ -171,7 +178,7 @@ impl Trash {
         is_selected: impl Fn(&TrashedVolume) -> bool,
     ) -> Result<Vec<TrashedVolume>> {
         let mut deleted = Vec::new();
-        for record in self.records().iter().filter(|it| trashed_path(it).exists()) {
+        for record in self.records().iter().filter(|record| trashed_path(record).exists()) {
             let volume = self.describe(record);
             if is_selected(&volume) {
                 self.delete(record)?;
@@ -217,7 +224,10 @@ impl Trash {
     pub(crate) fn used_bytes(&self, path: &Path) -> u64 {
         let device = device(path);
         let records = self.records.list().into_iter().filter(|record| is_on(device, record));
-        records.filter_map(|it| it.deletion).map(|it| it.used_bytes).fold(0, u64::saturating_add)
+        records
+            .filter_map(|record| record.deletion)
+            .map(|deletion| deletion.used_bytes)
+            .fold(0, u64::saturating_add)
     }
 
     /// Like [`host::check_free_space`], but first deletes volumes if that helps. A request that can
@@ -237,7 +247,8 @@ impl Trash {
 
 /// Removes records until `limit` remain, each time the oldest of the namespace with the most.
 fn take_surplus(records: &mut Vec<Record>, limit: usize) -> Vec<Record> {
-    let namespace = |record: &Record| record.deletion.as_ref().map(|it| it.namespace.clone());
+    let namespace =
+        |record: &Record| record.deletion.as_ref().map(|deletion| deletion.namespace.clone());
     let mut counts = HashMap::<_, usize>::new();
     records.iter().for_each(|record| *counts.entry(namespace(record)).or_default() += 1);
 
@@ -337,6 +348,6 @@ mod tests {
         let mut records = [("a", "shop"), ("b", "ci"), ("c", "ci"), ("d", "ci")].map(record).into();
 
         let surplus = take_surplus(&mut records, 2);
-        assert_eq!(surplus.iter().map(|it| &it.id).collect::<Vec<_>>(), ["b", "c"]);
+        assert_eq!(surplus.iter().map(|record| &record.id).collect::<Vec<_>>(), ["b", "c"]);
     }
 }

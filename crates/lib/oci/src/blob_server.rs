@@ -126,7 +126,9 @@ impl Blobs for BlobServer {
         request: Request<Streaming<pb::WriteBlobInput>>,
     ) -> Result<Response<pb::BlobInfo>, Status> {
         let mut input = request.into_inner();
-        let Some(Input::Options(options)) = input.message().await?.and_then(|it| it.input) else {
+        let Some(Input::Options(options)) =
+            input.message().await?.and_then(|message| message.input)
+        else {
             return Err(Status::invalid_argument("the first message must have the options"));
         };
         let slot = UPLOAD_SLOTS

@@ -92,7 +92,9 @@ const SIGNIFICANT_KEYS: [&str; 8] =
 fn is_ambiguous(json: &serde_json::Value) -> bool {
     let is_lookalike = |key: &str| {
         !key.is_ascii()
-            || SIGNIFICANT_KEYS.iter().any(|it| key != *it && key.eq_ignore_ascii_case(it))
+            || SIGNIFICANT_KEYS
+                .iter()
+                .any(|significant| key != *significant && key.eq_ignore_ascii_case(significant))
     };
 
     let mut members =

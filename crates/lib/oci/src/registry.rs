@@ -47,7 +47,8 @@ impl Repository {
     #[must_use]
     pub fn object_name(&self, version: &Version) -> String {
         let exact = format!("{}:{version}", self.name);
-        let words = exact.split(|c: char| !c.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
+        let words =
+            exact.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
         let readable = Vec::from_iter(words).join("-").to_ascii_lowercase();
 
         format!("{readable:.40}-{:.16}", Digest::of(exact.as_bytes()).hex())
@@ -132,7 +133,8 @@ impl fmt::Display for PushedImage {
 /// another one, and the annotation can only select a former namespace of the same name.
 #[must_use]
 pub fn store_name(namespace: &ObjectMeta) -> String {
-    let restored = namespace.annotations.as_ref().and_then(|it| it.get(STORE_ANNOTATION));
+    let restored =
+        namespace.annotations.as_ref().and_then(|annotations| annotations.get(STORE_ANNOTATION));
     let restored = restored.filter(|uid| uid.parse::<uuid::Uuid>().is_ok());
     let uid = restored.or(namespace.uid.as_ref()).map_or("", String::as_str);
 
@@ -144,12 +146,14 @@ pub fn store_name(namespace: &ObjectMeta) -> String {
 #[must_use]
 pub fn storage_nodes(mut nodes: Vec<Node>) -> Vec<String> {
     nodes.retain(|node| {
-        let mut conditions = node.status.iter().flat_map(|it| it.conditions.iter().flatten());
-        conditions.any(|it| it.type_ == "Ready" && it.status == "True")
+        let mut conditions =
+            node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
     });
 
     nodes.sort_by_cached_key(|Node { metadata, .. }| {
-        let is_worker = metadata.labels.iter().all(|it| !it.contains_key(CONTROL_PLANE_LABEL));
+        let is_worker =
+            metadata.labels.iter().all(|labels| !labels.contains_key(CONTROL_PLANE_LABEL));
         (is_worker, metadata.creation_timestamp.clone(), metadata.name.clone())
     });
     nodes.into_iter().filter_map(|node| node.metadata.name).collect()
@@ -170,7 +174,10 @@ mod tests {
             ("shop/../other/web".to_owned(), None),
         ] {
             let parsed = PushedImage::parse(&format!("{HOST}/{name}"));
-            assert_eq!(parsed.map(|it| it.to_string()), expected.map(|it| format!("{HOST}/{it}")));
+            assert_eq!(
+                parsed.map(|image| image.to_string()),
+                expected.map(|name| format!("{HOST}/{name}"))
+            );
         }
     }
 

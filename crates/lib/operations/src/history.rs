@@ -243,8 +243,9 @@ impl History {
         let object = object_of(change);
         let discovered = self.client.resources().await?.into_iter();
         let mut resources = discovered.filter_map(|kind| kind.resource);
-        let served =
-            resources.find(|it| it.group == object.group && it.resource == object.resource);
+        let served = resources.find(|resource| {
+            resource.group == object.group && resource.resource == object.resource
+        });
         let served = served.ok_or_else(|| irreversible(change, "its kind no longer exists"))?;
 
         let kind = Kind { group: served.group, version: served.version, resource: served.resource };

@@ -275,10 +275,12 @@ impl State {
             false => self.missing_servers().map(url_of).collect(),
         };
 
-        let describe = |url: &String| match self.attempts.get(url).and_then(|it| it.last.as_ref()) {
-            Some(Outcome::Failed { message }) => format!("{url} ({message})"),
-            _ => url.clone(),
-        };
+        let describe =
+            |url: &String| match self.attempts.get(url).and_then(|attempts| attempts.last.as_ref())
+            {
+                Some(Outcome::Failed { message }) => format!("{url} ({message})"),
+                _ => url.clone(),
+            };
         let described: Vec<String> = urls.iter().map(describe).collect();
         (!urls.is_empty()).then(|| format!("no tunnel to {}", described.join(", ")))
     }

@@ -191,7 +191,8 @@ impl Tunnel {
             Target::NodeAgent => None,
             Target::Pod(pod) => Some(self.admit(&pod.namespace).await?),
         };
-        let request = target.to_request().map_err(|it| OpenError::Rejected(it.to_string()))?;
+        let request =
+            target.to_request().map_err(|error| OpenError::Rejected(error.to_string()))?;
 
         // A node reports its errors in a response. So the tunnel is broken, and the node must open
         // a new one.

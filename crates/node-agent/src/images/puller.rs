@@ -119,7 +119,8 @@ fn hash_name(text: &str) -> String {
 
 /// Returns the name of the record that `credential` pulled the image `id`. `None` is anonymous.
 fn record_name(id: &str, credential: Option<&RegistryCredentials>) -> String {
-    let identity = credential.map(|it| format!("{id} {:?} {}", it.username, it.password));
+    let identity = credential
+        .map(|credential| format!("{id} {:?} {}", credential.username, credential.password));
     hash_name(&identity.unwrap_or_default())
 }
 
@@ -166,7 +167,8 @@ impl ImagePuller {
     /// Returns whether a pod with these credentials may use an image without contacting the
     /// registry.
     pub(crate) fn may_use_image(&self, image: &Image, credentials: &[RegistryCredentials]) -> bool {
-        let pulled = image.names.iter().chain([&image.id]).any(|it| self.records_dir(it).exists());
+        let pulled =
+            image.names.iter().chain([&image.id]).any(|name| self.records_dir(name).exists());
         let mut credentials = credentials.iter().map(Some).chain([None]);
 
         !pulled || credentials.any(|credential| self.record_path(&image.id, credential).exists())
@@ -305,14 +307,18 @@ impl ImagePuller {
         let image = pull.pod_image.image.as_str();
         let root = root_of(location)?;
         let pinned = image.split_once('@').map(|(_, digest)| digest);
-        ensure!(pinned.is_none_or(|it| it == location.digest), "the peer has another image");
+        ensure!(
+            pinned.is_none_or(|digest| digest == location.digest),
+            "the peer has another image"
+        );
 
         // A weak password can be guessed from its hash, so only the namespace's nodes see one.
         let usable = if location.is_sibling { pull.credentials.as_slice() } else { &[] };
         let mut remaining = usable.iter();
         let mut credential = None;
         let (source, contents) = loop {
-            let proof = credential.map(|it| record_name(&location.image_id, Some(it)));
+            let proof =
+                credential.map(|credential| record_name(&location.image_id, Some(credential)));
             let source = self.remote(pull, &location.peer, proof.unwrap_or_default());
 
             match ImageContents::read(&source, &root).await {
@@ -354,7 +360,9 @@ impl ImagePuller {
             }
             // A container can restart while the control plane is down.
             Err(_)
-                if cached.as_ref().is_some_and(|it| Self::was_resolved_for(&pull.pod_dir, it)) =>
+                if cached
+                    .as_ref()
+                    .is_some_and(|image| Self::was_resolved_for(&pull.pod_dir, image)) =>
             {
                 return Ok(());
             }
@@ -431,7 +439,12 @@ impl ImagePuller {
         for name in names {
             content::name_image(self.runtime.channel(), lease, name, &contents.manifest()).await?;
 
-            while self.runtime.image(name).await?.is_none_or(|it| it.id != contents.id.as_str()) {
+            while self
+                .runtime
+                .image(name)
+                .await?
+                .is_none_or(|image| image.id != contents.id.as_str())
+            {
                 if Instant::now() > deadline {
                     content::delete_name(self.runtime.channel(), name).await?;
                     bail!("containerd does not accept it as a container image");

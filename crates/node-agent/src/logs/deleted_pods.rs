@@ -123,8 +123,9 @@ impl DeletedPodLogs {
 
     /// Deletes logs while `is_needed`, if they are on the file system of `path`.
     pub(crate) fn free_space(&self, path: &Path, is_needed: impl Fn() -> bool) -> io::Result<()> {
-        let device =
-            |path: &Path| path.metadata().ok().map(|it| std::os::unix::fs::MetadataExt::dev(&it));
+        let device = |path: &Path| {
+            path.metadata().ok().map(|metadata| std::os::unix::fs::MetadataExt::dev(&metadata))
+        };
         let _guard = self.changing.lock();
         self.delete_while(|| device(path) == device(&self.dir) && is_needed())
     }
@@ -173,7 +174,7 @@ impl DeletedPodLogs {
 /// Returns a pod's log files, without the rotated ones if they all exceed `max_bytes`.
 fn log_files(pod_log_dir: &Path, max_bytes: u64) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = dir_entries(pod_log_dir.into()).flat_map(dir_entries).collect();
-    files.retain(|file| file.symlink_metadata().is_ok_and(|it| it.is_file()));
+    files.retain(|file| file.symlink_metadata().is_ok_and(|metadata| metadata.is_file()));
     if total_bytes(&files) > max_bytes {
         files.retain(|file| attempt(file).is_some());
     }
@@ -183,7 +184,11 @@ fn log_files(pod_log_dir: &Path, max_bytes: u64) -> Vec<PathBuf> {
 /// Counts a block for each file, because a pod can have many containers that print nothing.
 fn total_bytes(files: &[PathBuf]) -> u64 {
     const BLOCK_BYTES: u64 = 4096;
-    files.iter().filter_map(|file| file.metadata().ok()).map(|it| it.len() + BLOCK_BYTES).sum()
+    files
+        .iter()
+        .filter_map(|file| file.metadata().ok())
+        .map(|metadata| metadata.len() + BLOCK_BYTES)
+        .sum()
 }
 
 /// Parses the name of `ATTEMPT.log`.

@@ -237,11 +237,14 @@ fn with_earlier_resizes(pod: &Pod, others: &[Arc<Pod>], node: &NodeInfo) -> Vec<
 /// Returns whether the pod has a feasible resize that raises one of its requests.
 fn wants_to_grow(pod: &Pod) -> bool {
     let Some(allocated) = with_allocated_resources(pod) else { return false };
-    let rejection = find_condition(pod, "PodResizePending").and_then(|it| it.reason.as_deref());
+    let rejection =
+        find_condition(pod, "PodResizePending").and_then(|condition| condition.reason.as_deref());
 
     rejection != Some("Infeasible")
         && pod.metadata.deletion_timestamp.is_none()
-        && STANDARD_RESOURCES.iter().any(|it| pod_request(pod, it) > pod_request(&allocated, it))
+        && STANDARD_RESOURCES
+            .iter()
+            .any(|resource| pod_request(pod, resource) > pod_request(&allocated, resource))
 }
 
 /// Returns the key by which resizes are admitted: those in progress, then by priority, Guaranteed
@@ -251,13 +254,14 @@ fn resize_order(pod: &Pod) -> impl Ord + '_ {
     let is_admitted = pending.is_none() && find_condition(pod, "PodResizeInProgress").is_some();
     let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
     let is_guaranteed = pod.spec.as_ref().map(qos_class) == Some(QosClass::Guaranteed);
-    let since = pending.and_then(|it| it.last_transition_time.as_ref()).map(|time| time.0);
+    let since =
+        pending.and_then(|condition| condition.last_transition_time.as_ref()).map(|time| time.0);
 
     (!is_admitted, Reverse(priority), !is_guaranteed, since.is_none(), since, uid(pod))
 }
 
 fn find_condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
-    pod.status.as_ref()?.conditions.as_ref()?.iter().find(|it| it.type_ == type_)
+    pod.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == type_)
 }
 
 /// Checks whether a running pod can be resized to its current requests.

@@ -785,7 +785,8 @@ impl ContainerStarter {
         // The control plane resolves and authorizes a pushed image for each pod.
         let is_pushed = PushedImage::has_host(name);
         let is_unrestricted = !is_pushed
-            && (is_loaded || local_image.as_ref().is_some_and(|it| puller.may_use_image(it, &[])));
+            && (is_loaded
+                || local_image.as_ref().is_some_and(|image| puller.may_use_image(image, &[])));
 
         let credentials = match is_unrestricted && policy != "Always" {
             true => Vec::new(),

@@ -184,7 +184,7 @@ impl Volumes for VolumeService {
     async fn prepare(&self, request: Request<pb::PrepareVolumeRequest>) -> Reply<pb::VolumeState> {
         let pb::PrepareVolumeRequest { node, volume, operation, source } = request.into_inner();
         self.change(pb::VolumeRequest { node, volume, operation }, |store, volume, operation| {
-            let source = match source.and_then(|it| it.source) {
+            let source = match source.and_then(|source| source.source) {
                 Some(Subject::Volume(origin)) => {
                     store.verify(&origin).map(|()| Some(Source::Volume(origin.id)))?
                 }
@@ -255,7 +255,7 @@ impl Volumes for VolumeService {
     async fn empty_trash(&self, request: Request<pb::TrashRequest>) -> Reply<pb::TrashReply> {
         let request = request.into_inner();
         let emptied =
-            self.store.run(move |store| store.trash.empty(|it| is_selected(&request, it)));
+            self.store.run(move |store| store.trash.empty(|entry| is_selected(&request, entry)));
         Ok(Response::new(pb::TrashReply { volumes: emptied.await? }))
     }
 

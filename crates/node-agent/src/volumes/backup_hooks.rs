@@ -55,8 +55,10 @@ impl Hook {
         let prefixed = format!("{}.hook.backup.velero.io", phase.name());
         let prefixes = [Some(&*prefixed), (phase == Phase::Pre).then_some("hook.backup.velero.io")];
         let get = |prefix: &str, name: &str| annotation(&pod.metadata, &format!("{prefix}/{name}"));
-        let mut commands =
-            prefixes.into_iter().flatten().filter_map(|it| Some((it, get(it, "command")?)));
+        let mut commands = prefixes
+            .into_iter()
+            .flatten()
+            .filter_map(|prefix| Some((prefix, get(prefix, "command")?)));
         let Some((prefix, command)) = commands.next() else { return Ok(None) };
 
         let command = if command.starts_with('[') {
@@ -73,7 +75,7 @@ impl Hook {
         let parse_timeout =
             |text| Duration::try_from(apimachinery::time::parse_duration(text)?).ok();
         let timeout = get(prefix, "timeout").map_or(Some(DEFAULT_TIMEOUT), parse_timeout);
-        let timeout = timeout.filter(|it| *it <= MAX_TIMEOUT);
+        let timeout = timeout.filter(|timeout| *timeout <= MAX_TIMEOUT);
         let timeout = timeout.context("its timeout must be a duration of at most 30m")?;
 
         let first = pod.spec.as_ref().and_then(|spec| Some(&*spec.containers.first()?.name));
@@ -84,7 +86,7 @@ impl Hook {
     async fn run(&self, runtime: &Runtime, pod: &Pod) -> anyhow::Result<()> {
         let status = runtime.pod(uid(pod)).await?;
         let container =
-            status.latest(&self.container).filter(|it| it.state == RuntimeState::Running);
+            status.latest(&self.container).filter(|latest| latest.state == RuntimeState::Running);
         let container =
             container.with_context(|| format!("container {} is not running", self.container))?;
 
@@ -102,7 +104,7 @@ impl Hook {
 /// The first failure of a hook without `on-error: Continue`.
 pub(crate) async fn run(runtime: &Runtime, pods: &[Arc<Pod>], phase: Phase) -> anyhow::Result<()> {
     let is_running = |pod: &&Arc<Pod>| {
-        pod.status.as_ref().is_some_and(|it| it.phase.as_deref() == Some("Running"))
+        pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"))
     };
     let hooks = pods.iter().filter(is_running).map(|pod| async move {
         let key = Key::from_meta(&pod.metadata);

@@ -36,7 +36,7 @@ pub async fn run(manager: VolumeManager, ctx: Context) -> anyhow::Result<()> {
 
         // The volume has just been filled, or has moved here.
         let is_usable =
-            |it: &PersistentVolume| annotation(&it.metadata, POPULATE_ANNOTATION).is_none();
+            |volume: &PersistentVolume| annotation(&volume.metadata, POPULATE_ANNOTATION).is_none();
         if change.new_as().is_some_and(is_usable) && !change.old_as().is_some_and(is_usable) {
             drivers.plugin_registered.notify_one();
         }

@@ -96,9 +96,9 @@ pub fn is_stale<A: Address>(
 
         let endpoints =
             model.frontends.get(frontend).map(|b| b.endpoints.as_slice()).unwrap_or_default();
-        let is_target = |it: &ServiceEndpoint<A>| {
-            it.address == entry.reply_source.0
-                && [ANY_PORT, entry.reply_source.1].contains(&it.port)
+        let is_target = |candidate: &ServiceEndpoint<A>| {
+            candidate.address == entry.reply_source.0
+                && [ANY_PORT, entry.reply_source.1].contains(&candidate.port)
         };
         matches_frontend && !endpoints.iter().any(is_target)
     })

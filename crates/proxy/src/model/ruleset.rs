@@ -177,8 +177,10 @@ pub fn build_ruleset<A: Address>(model: &ServiceModel<A>, balancer: Balancer) ->
         if frontend.is_any_port() {
             // Divide by the number of remaining endpoints, so that each gets an equal share.
             let shares = backend.endpoints.iter().zip(1..);
-            chain_rules
-                .extend(shares.map(|(it, one_in)| Rule::KeepPort { one_in, address: it.address }));
+            chain_rules.extend(
+                shares
+                    .map(|(endpoint, one_in)| Rule::KeepPort { one_in, address: endpoint.address }),
+            );
             chain_rules.reverse();
         } else if balancer == Balancer::Nftables || backend.host_port {
             chain_rules.extend(affinity_rules(frontend, backend, &mut rules));

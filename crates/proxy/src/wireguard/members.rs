@@ -74,7 +74,10 @@ impl Member {
         if let Some(state) = &state {
             let public = state.endpoint.filter(|endpoint| is_remote(&endpoint.ip()));
             endpoints.extend(addresses.iter().map(|ip| SocketAddr::new(*ip, state.port)));
-            endpoints.extend(public.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port())));
+            endpoints
+                .extend(public.map(|endpoint| {
+                    SocketAddr::new(endpoint.ip().to_canonical(), endpoint.port())
+                }));
         }
 
         let annotations = node.metadata.annotations.as_ref();
@@ -85,7 +88,9 @@ impl Member {
             is_relay: label(RELAY_LABEL)
                 .map_or(label(CONTROL_PLANE_LABEL).is_some(), |value| value == "true"),
             key: state.as_ref().and_then(|state| PublicKey::from_base64(&state.key)),
-            next_key: state.as_ref().and_then(|it| PublicKey::from_base64(it.next_key.as_ref()?)),
+            next_key: state
+                .as_ref()
+                .and_then(|state| PublicKey::from_base64(state.next_key.as_ref()?)),
             state,
             rotation_request: annotations
                 .and_then(|all| all.get(ROTATE_WIREGUARD_KEY.name))
@@ -149,9 +154,11 @@ impl Members {
             member.next_key = member.next_key.filter(|key| taken.insert(*key));
         }
 
-        let mut others = BTreeMap::from_iter(all.into_iter().map(|(it, _, name)| (name, it)));
+        let mut others =
+            BTreeMap::from_iter(all.into_iter().map(|(member, _, name)| (name, member)));
         let local = others.remove(local_name);
-        taken_keys.extend(others.values().flat_map(|it| [it.key, it.next_key]).flatten());
+        taken_keys
+            .extend(others.values().flat_map(|member| [member.key, member.next_key]).flatten());
         Self { local, others, taken_keys }
     }
 

@@ -190,7 +190,7 @@ impl Mesh {
         now: Now,
     ) -> impl Iterator<Item = (&'a String, &'a Member)> {
         members.others.iter().filter(move |(name, member)| {
-            let is_direct = self.histories.get(*name).is_some_and(|it| it.is_direct(now));
+            let is_direct = self.histories.get(*name).is_some_and(|history| history.is_direct(now));
             member.is_relay && member.key.is_some() && is_direct
         })
     }
@@ -228,7 +228,8 @@ impl Mesh {
         self.histories.retain(|name, _| members.others.contains_key(name));
 
         for (name, member) in &members.others {
-            let was_relay = || members.local.as_ref().is_some_and(|it| it.relays().contains(name));
+            let was_relay =
+                || members.local.as_ref().is_some_and(|local| local.relays().contains(name));
             let history = self.histories.entry(name.clone()).or_insert_with(|| History {
                 reached_at: now.monotonic,
                 published_endpoints: remote_endpoints(member, members),
@@ -237,7 +238,7 @@ impl Mesh {
             });
 
             if let Some((key, peer)) =
-                active_key(member, peers).and_then(|it| peers.get_key_value(&it))
+                active_key(member, peers).and_then(|key| peers.get_key_value(&key))
             {
                 history.observe(*key, peer, now);
             }

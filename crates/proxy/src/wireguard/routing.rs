@@ -78,7 +78,8 @@ impl Link {
 /// Returns the MTU of the interface that has `address`.
 pub(super) async fn mtu_at(handle: &Handle, address: IpAddr) -> Option<u32> {
     let interfaces = list_interfaces().ok()?;
-    let (name, _) = interfaces.iter().find(|(_, it)| it.addresses.contains(&address))?;
+    let (name, _) =
+        interfaces.iter().find(|(_, interface)| interface.addresses.contains(&address))?;
     Link::find(handle, name).await.filter(|_| name != "lo").map(|link| link.mtu)
 }
 

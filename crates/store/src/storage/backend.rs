@@ -811,7 +811,7 @@ mod tests {
         let backend = DiskBackend::open(dir.path()).unwrap();
         let stored = backend.changes(1, 22, usize::MAX).unwrap();
         let expected = (3..=22).filter(|main| ![16, 17].contains(main));
-        assert_eq!(Vec::from_iter(stored.iter().map(|it| it.main)), Vec::from_iter(expected));
+        assert_eq!(Vec::from_iter(stored.iter().map(|key| key.main)), Vec::from_iter(expected));
         assert!(!backend.dir.join("rewrite-3").exists());
     }
 

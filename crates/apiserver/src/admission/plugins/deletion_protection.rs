@@ -53,18 +53,24 @@ async fn find_in_contents(
 
     let catalog = attrs.storage.catalog.load_full();
     let prefix = if is_namespace { format!("{name}/") } else { String::new() };
-    let is_affected = |it: &Resource| {
-        if is_namespace { it.namespaced } else { format!("{}.{}", it.plural, it.group) == name }
+    let is_affected = |resource: &Resource| {
+        if is_namespace {
+            resource.namespaced
+        } else {
+            format!("{}.{}", resource.plural, resource.group) == name
+        }
     };
     let annotation = memmem::Finder::new(PROTECTED.name);
 
-    let mut resources =
-        catalog.all().iter().filter(|it| it.stored && is_protectable(it) && is_affected(it));
+    let mut resources = catalog
+        .all()
+        .iter()
+        .filter(|resource| resource.stored && is_protectable(resource) && is_affected(resource));
     Ok(resources.find_map(|resource| {
         let entries = attrs.storage.resource_cache(resource).list(&prefix, "").into_iter();
         let mut candidates = entries
-            .filter(|(_, it)| annotation.find(&it.json()).is_some())
-            .map(|(_, it)| it.parse());
+            .filter(|(_, entry)| annotation.find(&entry.json()).is_some())
+            .map(|(_, entry)| entry.parse());
         Some(describe(resource, &candidates.find(is_protected)?))
     }))
 }

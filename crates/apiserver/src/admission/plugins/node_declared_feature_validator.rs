@@ -21,7 +21,10 @@ impl ValidatingPlugin for NodeDeclaredFeatureValidator {
         };
 
         let is_declared = |feature: &str| {
-            node["status"]["declaredFeatures"].items().iter().any(|it| it.text() == feature)
+            node["status"]["declaredFeatures"]
+                .items()
+                .iter()
+                .any(|declared| declared.text() == feature)
         };
         let needed =
             apimachinery::node_features::required_for_resize(&old["spec"], &attrs.object["spec"]);

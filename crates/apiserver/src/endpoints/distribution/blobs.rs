@@ -98,8 +98,11 @@ impl RepositoryRequest<'_> {
         }
 
         let offset = self.header(header::CONTENT_RANGE).map(|range| {
-            let first =
-                range.trim_start_matches("bytes ").split('-').next().and_then(|it| it.parse().ok());
+            let first = range
+                .trim_start_matches("bytes ")
+                .split('-')
+                .next()
+                .and_then(|offset| offset.parse().ok());
             first.ok_or_else(|| ErrorCode::UploadInvalid.with("Content-Range must be FIRST-LAST"))
         });
         let options = WriteBlobOptions {

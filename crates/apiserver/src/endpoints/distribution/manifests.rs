@@ -31,7 +31,8 @@ impl RepositoryRequest<'_> {
     }
 
     fn find_image(&self, version: &str) -> Result<ImageSpec> {
-        let found = Version::parse(version).and_then(|it| self.registry.find(self.repository, &it));
+        let found = Version::parse(version)
+            .and_then(|version| self.registry.find(self.repository, &version));
         found.ok_or_else(|| self.unknown_manifest(version))
     }
 
@@ -163,8 +164,8 @@ impl RepositoryRequest<'_> {
             let same = self
                 .registry
                 .list(self.repository)
-                .filter(|it| it.manifest.digest == image.manifest.digest);
-            versions.extend(same.filter_map(|it| it.tag).map(Version::Tag));
+                .filter(|other| other.manifest.digest == image.manifest.digest);
+            versions.extend(same.filter_map(|other| other.tag).map(Version::Tag));
             versions.push(Version::Digest(image.manifest.digest));
         }
 
@@ -182,7 +183,7 @@ impl RepositoryRequest<'_> {
 
         let last = self.query.get("last").unwrap_or_default();
         let tags: BTreeSet<String> =
-            images.filter_map(|it| it.tag).filter(|tag| **tag > *last).collect();
+            images.filter_map(|image| image.tag).filter(|tag| **tag > *last).collect();
         let limit = self.query.get("n").and_then(|n| n.parse().ok()).unwrap_or(usize::MAX);
         let page = Vec::from_iter(tags.iter().take(limit));
 
@@ -202,8 +203,9 @@ impl RepositoryRequest<'_> {
         let wanted_type = self.query.get("artifactType");
 
         let describe = |image: ImageSpec| {
-            let referrer =
-                image.referrer.filter(|it| it.subject == subject && image.tag.is_none())?;
+            let referrer = image
+                .referrer
+                .filter(|referrer| referrer.subject == subject && image.tag.is_none())?;
             let is_wanted =
                 wanted_type.is_none() || referrer.artifact_type.as_deref() == wanted_type;
 

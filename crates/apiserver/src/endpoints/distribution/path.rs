@@ -46,7 +46,7 @@ impl DistributionPath {
         };
 
         Repository::parse(&name.join("/"))
-            .map_or(Self::Invalid, |it| Self::Repository(it, endpoint))
+            .map_or(Self::Invalid, |repository| Self::Repository(repository, endpoint))
     }
 
     /// Returns the RBAC verb that a request needs.

@@ -107,7 +107,7 @@ impl GrpcService {
         self.authorizer
             .authorize_history(&user, &selected)
             .await
-            .map_err(|it| to_grpc_status(&it))?;
+            .map_err(|error| to_grpc_status(&error))?;
 
         let history = &self.registry.history;
         let wants_versions = request.versions;
@@ -162,7 +162,8 @@ impl GrpcService {
             // The audit log shows an old version of a Secret as a read of that Secret.
             let read = async {
                 let get = attributes("get", record.object());
-                audit_details::record_grpc_operation(&get, None).map_err(|it| to_grpc_status(&it))
+                audit_details::record_grpc_operation(&get, None)
+                    .map_err(|error| to_grpc_status(&error))
             };
             audit_details::record_nested_call(audit::current().as_deref(), read).await?;
         }

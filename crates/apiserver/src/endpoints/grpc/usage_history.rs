@@ -45,9 +45,11 @@ impl GrpcService {
 
         // The usage of an earlier namespace with this name belongs to another tenant.
         if !request.namespace.is_empty() {
-            let namespace = cache_of("namespaces").get(&request.namespace).map(|it| it.parse());
+            let namespace =
+                cache_of("namespaces").get(&request.namespace).map(|namespace| namespace.parse());
             let created = namespace.as_ref().and_then(meta::creation_timestamp);
-            since = since.max(created.and_then(time::parse).map_or(now, |it| it.as_second()));
+            since =
+                since.max(created.and_then(time::parse).map_or(now, |created| created.as_second()));
         }
 
         let nodes = cache_of("nodes").list("", "").into_iter().map(|(name, _)| name.to_string());

@@ -55,7 +55,8 @@ impl UndecodableKeys {
     /// Describes the first few values, or returns `None` if there are none.
     pub(crate) fn summary(&self) -> Option<String> {
         let keys = self.0.read();
-        let examples = keys.values().take(MAX_SAMPLE_VALUES).map(|it| it.error.to_string());
+        let examples =
+            keys.values().take(MAX_SAMPLE_VALUES).map(|undecodable| undecodable.error.to_string());
         let examples = examples.collect::<Vec<_>>().join("; ");
         (!keys.is_empty()).then(|| format!("{examples} ({} in total)", keys.len()))
     }
@@ -76,7 +77,10 @@ impl UndecodableKeys {
     }
 
     pub(super) fn replace(&self, versions: Vec<UndecodableVersion>) {
-        *self.0.write() = versions.into_iter().map(|it| (it.error.key.clone(), it)).collect();
+        *self.0.write() = versions
+            .into_iter()
+            .map(|undecodable| (undecodable.error.key.clone(), undecodable))
+            .collect();
     }
 
     /// Forgets the keys that `changes` have overwritten or deleted.

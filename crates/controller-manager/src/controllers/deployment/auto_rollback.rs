@@ -49,17 +49,23 @@ fn describe_failure(pod: &Pod) -> Option<String> {
         status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
     let from_container = containers.find_map(|container| {
         let state = container.state.as_ref()?;
-        let exit_code = state.terminated.as_ref().map(|it| it.exit_code).filter(|code| *code != 0);
-        let waiting = state.waiting.as_ref().and_then(|it| it.reason.as_ref());
+        let exit_code = state
+            .terminated
+            .as_ref()
+            .map(|terminated| terminated.exit_code)
+            .filter(|code| *code != 0);
+        let waiting = state.waiting.as_ref().and_then(|waiting| waiting.reason.as_ref());
 
         let problem = waiting.map(|reason| format!("is in {reason}"));
         let problem = problem.or(exit_code.map(|code| format!("exited with code {code}")))?;
         Some(format!("container {} {problem}", container.name))
     });
 
-    let mut failed = status.conditions.iter().flatten().filter(|it| it.status == "False");
-    from_container
-        .or_else(|| Some(format!("a pod reports {}", failed.find_map(|it| it.reason.as_ref())?)))
+    let mut failed =
+        status.conditions.iter().flatten().filter(|condition| condition.status == "False");
+    from_container.or_else(|| {
+        Some(format!("a pod reports {}", failed.find_map(|condition| condition.reason.as_ref())?))
+    })
 }
 
 impl Controller for AutoRollbackController {
@@ -69,7 +75,8 @@ impl Controller for AutoRollbackController {
         &[Trigger::own_if("Deployment", |changed| changed.new_as().is_some_and(has_opted_in))];
 
     fn observe(cache: &Cache, key: &Key) -> Option<RolloutState> {
-        let deployment = cache.get_by_key::<Deployment>(key).filter(|it| has_opted_in(it))?;
+        let deployment =
+            cache.get_by_key::<Deployment>(key).filter(|deployment| has_opted_in(deployment))?;
         let is_observed =
             deployment.status.as_ref()?.observed_generation == deployment.metadata.generation;
         if !is_observed || deployment.spec.as_ref()?.paused == Some(true) {
@@ -89,12 +96,14 @@ impl Controller for AutoRollbackController {
         let name = quoted_name(current);
         let names_current = |text: Option<&str>| text.is_some_and(|text| text.contains(&name));
 
-        let mut conditions = deployment.status.iter().flat_map(|it| it.conditions.iter().flatten());
-        let progressing =
-            conditions.find(|it| it.type_ == "Progressing" && names_current(it.message.as_deref()));
+        let mut conditions =
+            deployment.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        let progressing = conditions.find(|condition| {
+            condition.type_ == "Progressing" && names_current(condition.message.as_deref())
+        });
         let last_rollback = annotation(&**deployment, ROLLED_BACK);
 
-        match progressing.and_then(|it| it.reason.as_deref()) {
+        match progressing.and_then(|condition| condition.reason.as_deref()) {
             Some("NewReplicaSetAvailable") => {
                 let mark = json!({"metadata": {"annotations": {ROLLED_OUT: "true"}}});
                 let forget = json!({"metadata": {"annotations": {ROLLED_BACK: null}}});
@@ -136,7 +145,7 @@ fn roll_back(state: &RolloutState) -> Plan {
     );
 
     let mut template =
-        json!(without_hash_label(target.spec.as_ref().and_then(|it| it.template.as_ref())));
+        json!(without_hash_label(target.spec.as_ref().and_then(|spec| spec.template.as_ref())));
     template["$patch"] = "replace".into();
     let patch = json!({
         "metadata": {"resourceVersion": deployment.metadata.resource_version, "annotations": {ROLLED_BACK: message}},

@@ -34,7 +34,8 @@ pub(super) fn is_down(suspect: &str, silence: Duration, peers: &[Peer]) -> bool 
     let hears_two_thirds = responsive.len() * 3 >= (peers.len() + 1) * 2;
 
     let reports = responsive.iter().filter_map(|peer| peer.report.as_ref());
-    let witnesses: Vec<&PeerReport> = reports.filter(|it| !it.unknown.contains(suspect)).collect();
+    let witnesses: Vec<&PeerReport> =
+        reports.filter(|report| !report.unknown.contains(suspect)).collect();
 
     silence >= MIN_SILENCE
         && hears_two_thirds

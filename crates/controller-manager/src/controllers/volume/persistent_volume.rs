@@ -98,7 +98,8 @@ fn missing_classes(classes: &[Arc<StorageClass>]) -> Vec<StorageClass> {
     let has_default = classes.iter().any(|class| is_default(class));
     let built_in = [("local-limited", DRIVER), ("local-path", DIRECTORY_PROVISIONER)];
 
-    let is_missing = |provisioner: &str| classes.iter().all(|it| it.provisioner != provisioner);
+    let is_missing =
+        |provisioner: &str| classes.iter().all(|class| class.provisioner != provisioner);
     let build = |(name, provisioner)| {
         let is_default = !has_default && provisioner == DIRECTORY_PROVISIONER;
         let class = json!({
@@ -242,7 +243,8 @@ impl Controller for PersistentVolumeBinder {
         // A volume populator may still bind a volume to the claim.
         let is_local = state.class.iter().any(|class| is_built_in(&class.provisioner));
         let source = spec.data_source_ref.as_ref();
-        let source = source.map(|it| (it.api_group.as_deref().unwrap_or_default(), &*it.kind));
+        let source =
+            source.map(|source| (source.api_group.as_deref().unwrap_or_default(), &*source.kind));
         if is_local && source.is_some_and(|source| !DATA_SOURCES.contains(&source)) {
             let message = "the built-in provisioners can fill a volume only from a \
                            PersistentVolumeClaim or a VolumeSnapshot. Waiting for a volume populator";
@@ -282,7 +284,9 @@ fn usable_nodes(cache: &Cache, class: &StorageClass) -> Vec<String> {
         let label = |key: &str| node.metadata.labels.as_ref()?.get(key);
         let is_allowed = terms.iter().any(|term| {
             let mut expressions = term.match_label_expressions.iter().flatten();
-            expressions.all(|it| label(&it.key).is_some_and(|value| it.values.contains(value)))
+            expressions.all(|requirement| {
+                label(&requirement.key).is_some_and(|value| requirement.values.contains(value))
+            })
         });
 
         let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
@@ -579,7 +583,8 @@ impl Controller for PersistentVolumeReclaimer {
         let is_released = volume.metadata.deletion_timestamp.is_some() && bound_claim.is_none();
         if state.is_node_deleted
             && is_released
-            && let Some(index) = finalizers.iter().position(|it| it == local_volumes::FINALIZER)
+            && let Some(index) =
+                finalizers.iter().position(|finalizer| finalizer == local_volumes::FINALIZER)
         {
             finalizers.remove(index);
             let patch = json!({"metadata": {"finalizers": finalizers}});

@@ -230,9 +230,9 @@ fn pod_security(workload: &Object, owner: &TemplateOwner, level: &str, message: 
 
     // Each violation has the form `name (details)`.
     let violations =
-        message.split_once("violates PodSecurity").and_then(|(_, it)| it.split_once("\": "));
+        message.split_once("violates PodSecurity").and_then(|(_, rest)| rest.split_once("\": "));
     let violations = violations.map_or("", |(_, list)| list).split("), ");
-    let violations = text::list(violations.filter_map(|it| it.split(" (").next()));
+    let violations = text::list(violations.filter_map(|violation| violation.split(" (").next()));
     let cause = format!(
         "The pod template violates the Pod Security level {level:?} of {namespace}: {violations}."
     );

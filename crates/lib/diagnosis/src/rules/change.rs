@@ -58,7 +58,8 @@ fn likeliest_change(cluster: &Cluster, finding: &Finding) -> Option<(Change, Obj
     for object in suspects(cluster, finding) {
         // Without the root's own history, an innocent change would get the blame.
         let changes = cluster.changes(&object).or((object != finding.root).then(Vec::new))?;
-        let relevant = changes.into_iter().find(|it| is_relevant(cluster, finding, &object, it));
+        let relevant =
+            changes.into_iter().find(|change| is_relevant(cluster, finding, &object, change));
         candidates.extend(relevant.map(|change| (change, object)));
     }
 
@@ -77,7 +78,7 @@ fn suspects(cluster: &Cluster, finding: &Finding) -> Vec<ObjectRef> {
     suspects.extend(referrer.map(|object| top_owner(cluster, &object)));
 
     // A process may fail because of any configuration that it reads.
-    let has_log = finding.evidence.iter().any(|it| it.source == EvidenceSource::Log);
+    let has_log = finding.evidence.iter().any(|evidence| evidence.source == EvidenceSource::Log);
     for pod in on_path.filter(|object| has_log && object.reference.is::<Pod>()) {
         suspects.extend(pod::configuration(&pod.reference, &pod.spec::<PodSpec>()));
     }

@@ -55,7 +55,7 @@ fn failure(conditions: &[Condition]) -> Option<&Condition> {
         ("PartiallyInvalid", "True"),
     ];
     problems.iter().find_map(|(type_, status)| {
-        conditions.iter().find(|it| it.type_ == *type_ && it.status == *status)
+        conditions.iter().find(|condition| condition.type_ == *type_ && condition.status == *status)
     })
 }
 

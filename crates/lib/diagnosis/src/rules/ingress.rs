@@ -144,7 +144,7 @@ fn is_built_in(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> bool 
     let status_writers = writers.iter().filter(|entry| entry.subresource.is_some());
     let last_writer = status_writers.max_by_key(|entry| entry.time.as_ref().map(|time| time.0));
     if class.name == "nginx"
-        && last_writer.is_some_and(|it| it.manager.as_deref() == Some(BUILT_IN_MANAGER))
+        && last_writer.is_some_and(|writer| writer.manager.as_deref() == Some(BUILT_IN_MANAGER))
     {
         return true;
     }
@@ -160,7 +160,8 @@ fn is_built_in(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> bool 
 /// Returns whether a name of a certificate, which may be a wildcard, applies to a host.
 fn covers(name: &str, host: &str) -> bool {
     let parent = host.split_once('.').map(|(_, domain)| domain);
-    name.eq_ignore_ascii_case(host) || name.strip_prefix("*.").is_some_and(|it| Some(it) == parent)
+    name.eq_ignore_ascii_case(host)
+        || name.strip_prefix("*.").is_some_and(|suffix| Some(suffix) == parent)
 }
 
 /// Finds a host for which the certificate in its Secret is not valid.
@@ -172,9 +173,11 @@ fn uncovered_host(cluster: &Cluster, ingress: &Object, tls: &IngressTLS) -> Opti
 
     let extension = leaf.subject_alternative_name().ok()?;
     let names =
-        extension.iter().flat_map(|it| &it.value.general_names).filter_map(|name| match name {
-            GeneralName::DNSName(name) => Some(*name),
-            _ => None,
+        extension.iter().flat_map(|extension| &extension.value.general_names).filter_map(|name| {
+            match name {
+                GeneralName::DNSName(name) => Some(*name),
+                _ => None,
+            }
         });
 
     // Some clients still accept the common name of a certificate that has no other.
@@ -200,8 +203,10 @@ fn unmatched_tls_host(ingress: &ObjectRef, spec: &IngressSpec) -> Option<Finding
         spec.tls.iter().flatten().map(|tls| tls.hosts.as_ref()).collect::<Option<Vec<_>>>()?;
     let secured = Vec::from_iter(entries.into_iter().flatten().take(MAX_ROUTES));
 
-    let unused = secured.iter().find(|it| !hosts.iter().any(|host| covers(it, host)))?;
-    let host = hosts.iter().find(|host| !secured.iter().any(|it| covers(it, host)))?;
+    let unused =
+        secured.iter().find(|secured_host| !hosts.iter().any(|host| covers(secured_host, host)))?;
+    let host =
+        hosts.iter().find(|host| !secured.iter().any(|secured_host| covers(secured_host, host)))?;
     let cause = format!(
         "{ingress} has a TLS certificate for the host {unused}, but its rule is for {host}."
     );
@@ -215,15 +220,16 @@ fn literal_path(
     spec: &IngressSpec,
     annotations: &BTreeMap<String, String>,
 ) -> Option<Finding> {
-    let has_regex =
-        annotations.keys().any(|it| it.ends_with("/use-regex") || it.ends_with("/rewrite-target"));
+    let has_regex = annotations
+        .keys()
+        .any(|key| key.ends_with("/use-regex") || key.ends_with("/rewrite-target"));
     let paths = Vec::from_iter(
-        spec.rules.iter().flatten().flat_map(|it| &it.http).flat_map(|it| &it.paths),
+        spec.rules.iter().flatten().flat_map(|rule| &rule.http).flat_map(|http| &http.paths),
     );
     let edit = command::edit(ingress);
 
     let mut patterns =
-        paths.iter().filter_map(|it| it.path.as_ref()).filter(|it| it.contains(['*', '(']));
+        paths.iter().filter_map(|path| path.path.as_ref()).filter(|path| path.contains(['*', '(']));
     if let Some(path) = patterns.next().filter(|_| !has_regex) {
         let cause = format!(
             "The path {path} of {ingress} is matched literally, not as a wildcard or regular \
@@ -276,7 +282,8 @@ fn ignored_annotations(ingress: &ObjectRef, keys: &[&str]) -> Option<Finding> {
 
 /// Reports a port that a Service or a pod had first, unless the controller has claimed it since.
 fn taken_port(cluster: &Cluster, ingress: &Object) -> Option<Finding> {
-    let mut events = cluster.events(ingress).into_iter().filter(|it| it.reason == "PortTaken");
+    let mut events =
+        cluster.events(ingress).into_iter().filter(|event| event.reason == "PortTaken");
     let (port, event) = events.find_map(|event| {
         let port: i32 = text::between(&event.message, "Port ", " ")?.parse().ok()?;
         let claimed = service::ingress_ports(cluster).unwrap_or_default();
@@ -287,11 +294,11 @@ fn taken_port(cluster: &Cluster, ingress: &Object) -> Option<Finding> {
     let holders = services.iter().filter(|service| {
         let spec: ServiceSpec = service.spec();
         let assigned = service.status::<ServiceStatus>().load_balancer.and_then(|lb| lb.ingress);
-        spec.ports.iter().flatten().any(|it| it.port == port)
+        spec.ports.iter().flatten().any(|service_port| service_port.port == port)
             && (assigned.is_some() || spec.external_ips.is_some())
     });
-    let holders =
-        holders.map(|it| format!("{} in {} uses port {port}", it.reference, it.namespace()));
+    let holders = holders
+        .map(|holder| format!("{} in {} uses port {port}", holder.reference, holder.namespace()));
 
     let cause = format!(
         "A Service or a hostPort had port {port} before the built-in ingress controller, and gets \

@@ -37,8 +37,10 @@ pub(super) fn assess_job(cluster: &Cluster, job: &Object) -> Assessment {
         if findings.is_empty() {
             // That the pod was still working when the deadline passed is no failure of its own.
             let deleted =
-                last_pod(cluster, job).and_then(|it| pod::explain_deleted(cluster, job, &it));
-            findings.extend(deleted.filter(|it| !is_deadline || it.reason != "ContainerFailed"));
+                last_pod(cluster, job).and_then(|pod| pod::explain_deleted(cluster, job, &pod));
+            findings.extend(
+                deleted.filter(|finding| !is_deadline || finding.reason != "ContainerFailed"),
+            );
         }
         if findings.is_empty() || is_deadline {
             findings.push(failed_job(cluster, job, &spec, &condition));

@@ -285,7 +285,8 @@ pub(super) fn blocks_external(
 
     let flow = flow_to(Identity::Host, address, port.unwrap_or(0).into());
     let is_for_dns = |rule: &Rule| {
-        !rule.ports.is_empty() && rule.ports.iter().all(|it| it.port == Some(IntOrString::Int(53)))
+        !rule.ports.is_empty()
+            && rule.ports.iter().all(|rule_port| rule_port.port == Some(IntOrString::Int(53)))
     };
     let may_allow = |policy: &Rc<Object>| {
         rules(policy, Direction::Egress).iter().any(|rule| {
@@ -355,7 +356,8 @@ fn near_miss(
     rules(policy, direction).iter().find_map(|rule| {
         let matches = |peer| matches_peer(cluster, policy, peer, remote) == Some(true);
         if rule.peers.is_empty() || rule.peers.iter().any(matches) {
-            let is_for_dns = rule.ports.iter().all(|it| it.port == Some(IntOrString::Int(53)));
+            let is_for_dns =
+                rule.ports.iter().all(|rule_port| rule_port.port == Some(IntOrString::Int(53)));
             return (!is_for_dns).then(|| {
                 format!(
                     "Allow the pod's port {}/{}. Policies do not see the Service's port",
@@ -370,8 +372,10 @@ fn near_miss(
 }
 
 fn describe_mismatch(peer: &NetworkPolicyPeer, pod: &Object) -> String {
-    let unmatched =
-        peer.pod_selector.as_ref().filter(|it| !selector_matches(it, &pod.metadata.labels));
+    let unmatched = peer
+        .pod_selector
+        .as_ref()
+        .filter(|selector| !selector_matches(selector, &pod.metadata.labels));
 
     match (&peer.ip_block, unmatched, &peer.namespace_selector) {
         (Some(block), ..) => {
@@ -518,7 +522,7 @@ fn blocked(
     let root = policies.first().map_or(&subject.reference, |policy| &policy.reference);
     let hint = policies
         .iter()
-        .find_map(|it| Some((near_miss(cluster, direction, flow, it)?, &it.reference)));
+        .find_map(|policy| Some((near_miss(cluster, direction, flow, policy)?, &policy.reference)));
     let (hint, edited) = hint.unwrap_or(("Change the existing policy".to_owned(), root));
 
     Finding::new("BlockedByNetworkPolicy", root, cause)

@@ -62,8 +62,9 @@ pub(super) fn problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
 
 /// Reports an API server that may not reach the node. The node's pods are not affected.
 fn missing_tunnel(node: &Object) -> Option<Finding> {
-    let condition =
-        node.condition("TunnelUnavailable").filter(|it| it.is_true() && node.is_ready())?;
+    let condition = node
+        .condition("TunnelUnavailable")
+        .filter(|condition| condition.is_true() && node.is_ready())?;
     let cause = format!(
         "{} has no tunnel to an API server. Behind NAT or a firewall, logs, exec, metrics and \
          webhooks then fail on that server.",
@@ -85,7 +86,10 @@ fn encryption_problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
     // A node that is down has a finding of its own, unless it holds up the switch-over.
     if state.phase == Phase::Enforced {
         let is_ready = |name: &String| {
-            cluster.get(&ObjectRef::new::<Node>("", name)).found().is_some_and(|it| it.is_ready())
+            cluster
+                .get(&ObjectRef::new::<Node>("", name))
+                .found()
+                .is_some_and(|node| node.is_ready())
         };
         state.unreachable.retain(is_ready);
         state.without_key.retain(is_ready);

@@ -119,7 +119,8 @@ pub(super) fn explain_deleted(cluster: &Cluster, job: &Object, name: &str) -> Op
     pod.containers().take(MAX_INSPECTED_CONTAINERS).find_map(|container| {
         let log = container.read_log(Run::Exited);
         let has_error = log::error_lines(&log).iter().any(log::Line::is_error);
-        let is_last = pod.spec.containers.last().is_some_and(|it| it.name == container.spec.name);
+        let is_last =
+            pod.spec.containers.last().is_some_and(|last| last.name == container.spec.name);
         if !has_error && !is_last {
             return None;
         }

@@ -87,21 +87,25 @@ impl Binding {
         };
 
         let subjects: Vec<Subject> = object.field(&["subjects"]);
-        let of_kind = |kind| subjects.iter().take(MAX_EXAMINED).filter(move |it| it.kind == kind);
-        let accounts = of_kind("ServiceAccount").map(|it| {
-            let namespace = it.namespace.as_deref().unwrap_or(object.namespace());
-            ObjectRef::new::<ServiceAccount>(namespace, &it.name)
+        let of_kind =
+            |kind| subjects.iter().take(MAX_EXAMINED).filter(move |subject| subject.kind == kind);
+        let accounts = of_kind("ServiceAccount").map(|subject| {
+            let namespace = subject.namespace.as_deref().unwrap_or(object.namespace());
+            ObjectRef::new::<ServiceAccount>(namespace, &subject.name)
         });
 
         let accounts = accounts.collect();
-        let groups = of_kind("Group").map(|it| it.name.clone()).collect();
+        let groups = of_kind("Group").map(|subject| subject.name.clone()).collect();
         Self { object, role, accounts, groups }
     }
 
     fn includes(&self, account: &ObjectRef) -> bool {
         let own_group = format!("system:serviceaccounts:{}", account.namespace);
         self.accounts.contains(account)
-            || self.groups.iter().any(|it| *it == own_group || it == "system:serviceaccounts")
+            || self
+                .groups
+                .iter()
+                .any(|group| *group == own_group || group == "system:serviceaccounts")
     }
 
     fn covers(&self, request: &Request) -> bool {
@@ -129,31 +133,33 @@ pub(super) fn explain_denial(
 ) -> Option<Finding> {
     let Request { verb, resource, namespace, .. } = request;
     let mut namespaces = vec![account.namespace.as_str()];
-    namespaces.extend(namespace.as_deref().filter(|it| *it != account.namespace && !it.is_empty()));
+    namespaces
+        .extend(namespace.as_deref().filter(|name| *name != account.namespace && !name.is_empty()));
 
     let local = namespaces
         .iter()
-        .flat_map(|it| cluster.list_if_allowed(&GroupKind::of::<RoleBinding>(), it));
+        .flat_map(|name| cluster.list_if_allowed(&GroupKind::of::<RoleBinding>(), name));
     let global = cluster.list_if_allowed(&GroupKind::of::<ClusterRoleBinding>(), "");
     let is_related = |binding: &Binding| {
         !binding.object.namespace().is_empty()
             || binding.includes(account)
-            || binding.accounts.iter().any(|it| {
-                it.namespace == account.namespace
-                    || (it.name == account.name && it.name != "default")
+            || binding.accounts.iter().any(|bound| {
+                bound.namespace == account.namespace
+                    || (bound.name == account.name && bound.name != "default")
             })
     };
     let bindings = local.chain(global).map(Binding::new).filter(is_related).take(MAX_EXAMINED);
-    let (own, others): (Vec<_>, Vec<_>) = bindings.partition(|it| it.includes(account));
+    let (own, others): (Vec<_>, Vec<_>) = bindings.partition(|binding| binding.includes(account));
 
-    let grants = |it: &&Binding| it.rules(cluster).iter().any(|rule| request.is_allowed_by(rule));
-    if own.iter().filter(grants).any(|it| it.covers(request)) {
+    let grants =
+        |binding: &&Binding| binding.rules(cluster).iter().any(|rule| request.is_allowed_by(rule));
+    if own.iter().filter(grants).any(|binding| binding.covers(request)) {
         return None;
     }
 
     let place = namespace
         .as_ref()
-        .map_or("in the whole cluster".to_owned(), |it| format!("in namespace {it:?}"));
+        .map_or("in the whole cluster".to_owned(), |name| format!("in namespace {name:?}"));
     let finding = |problem: &str| {
         let cause = format!(
             "{} lacks a permission: {account} may not {verb} {resource} {place}, because \
@@ -163,24 +169,25 @@ pub(super) fn explain_denial(
         Finding::new("PermissionDenied", &owner.reference, cause)
     };
 
-    let mut meant = others.iter().filter(grants).filter(|it| it.covers(request));
+    let mut meant = others.iter().filter(grants).filter(|binding| binding.covers(request));
     let mut finding = if let Some(binding) = own.iter().find(grants) {
         let this = &binding.object.reference;
         finding(&format!("{this} applies only in namespace {:?}", this.namespace)).advice(
             "Limit the application to that namespace, or bind a ClusterRole where it is needed",
         )
-    } else if let Some(binding) = own.iter().find(|it| cluster.get(&it.role).is_missing()) {
+    } else if let Some(binding) = own.iter().find(|binding| cluster.get(&binding.role).is_missing())
+    {
         let finding = finding(&format!(
             "{} refers to {}, which does not exist",
             binding.object.reference, binding.role
         ));
         finding.fixes(missing::not_found(cluster, &binding.role).fixes)
     } else if let Some(Gap { problem, fix }) =
-        own.iter().find_map(|it| insufficient_role(cluster, it, request))
+        own.iter().find_map(|binding| insufficient_role(cluster, binding, request))
     {
         finding(&problem).fixes([fix])
     } else if let Some(Gap { problem, fix }) =
-        meant.find_map(|it| other_subject(cluster, owner, it, account))
+        meant.find_map(|binding| other_subject(cluster, owner, binding, account))
     {
         finding(&problem).fixes([fix])
     } else {
@@ -229,12 +236,12 @@ fn other_subject(
     let this = &binding.object.reference;
     let fix = Fix::new("If it is meant for this pod, correct its subject", command::edit(this));
 
-    if let Some(other) = binding.accounts.iter().find(|it| it.name == account.name) {
+    if let Some(other) = binding.accounts.iter().find(|bound| bound.name == account.name) {
         let problem = format!("the subject of {this} is in namespace {:?}", other.namespace);
         return Some(Gap { problem, fix });
     }
 
-    let other = binding.accounts.iter().find(|it| it.namespace == account.namespace)?;
+    let other = binding.accounts.iter().find(|bound| bound.namespace == account.namespace)?;
     if cluster.get(other).is_missing() {
         return Some(Gap { problem: format!("{this} names {other}, which does not exist"), fix });
     }

@@ -98,12 +98,17 @@ pub(super) fn unmatched(
 
     let pods = cluster.list::<Pod>(&this.namespace)?;
     let corrections = pods.iter().filter_map(|pod| correct(wanted, &template::stable_labels(pod)));
-    Some(match corrections.filter(|it| it.distance > 0).min_by_key(|it| it.distance) {
-        Some(Correction { selector, distance }) if distance < MISMATCH_DISTANCE => {
-            let fix =
-                format!("Did you mean {}? If so, change the selector", text::labels(&selector));
-            finding.degraded().fix(fix, edit)
-        }
-        _ => finding.intended().fix("If it is not for future pods, correct the selector", edit),
-    })
+    Some(
+        match corrections
+            .filter(|correction| correction.distance > 0)
+            .min_by_key(|correction| correction.distance)
+        {
+            Some(Correction { selector, distance }) if distance < MISMATCH_DISTANCE => {
+                let fix =
+                    format!("Did you mean {}? If so, change the selector", text::labels(&selector));
+                finding.degraded().fix(fix, edit)
+            }
+            _ => finding.intended().fix("If it is not for future pods, correct the selector", edit),
+        },
+    )
 }

@@ -149,8 +149,9 @@ fn surprises(
     ];
     for (field, _) in policies.iter().filter(|(_, policy)| policy.as_deref() == Some("Local")) {
         let nodes = cluster.list_if_allowed(&GroupKind::of::<Node>(), "");
-        let others =
-            Vec::from_iter(nodes.iter().map(|it| it.name()).filter(|it| !hosts.contains(*it)));
+        let others = Vec::from_iter(
+            nodes.iter().map(|node| node.name()).filter(|name| !hosts.contains(*name)),
+        );
         if !others.is_empty() && !hosts.is_empty() {
             let cause =
                 format!("{this} has {field}: Local, and no endpoint on {}.", text::list(others));
@@ -171,7 +172,8 @@ pub(crate) fn unmatched_slice_port(cluster: &Cluster, service: &Object) -> Optio
 
     let offered = slices.iter().flat_map(|slice| slice.ports.iter().flatten());
     let offered = BTreeSet::from_iter(offered.map(|port| port.name.as_deref().unwrap_or_default()));
-    let mut wanted = spec.ports.iter().flatten().map(|it| it.name.as_deref().unwrap_or_default());
+    let mut wanted =
+        spec.ports.iter().flatten().map(|port| port.name.as_deref().unwrap_or_default());
     let name = wanted.find(|name| !offered.is_empty() && !offered.contains(name))?;
 
     let cause = format!(
@@ -192,12 +194,14 @@ pub(super) fn refused_by(cluster: &Cluster, pod: &Object) -> Vec<Finding> {
         service
             .spec::<ServiceSpec>()
             .selector
-            .is_some_and(|it| has_labels(&pod.metadata.labels, &it))
+            .is_some_and(|selector| has_labels(&pod.metadata.labels, &selector))
     });
 
     let reasons = ["ListensOnLoopback", "TargetPortMismatch", "TargetPortNotFound", "NotListening"];
     let mut findings = cluster.follow_all(services.iter().take(MAX_COMPARED));
-    findings.retain(|it| it.severity == Health::Failing && reasons.contains(&it.reason.as_str()));
+    findings.retain(|finding| {
+        finding.severity == Health::Failing && reasons.contains(&finding.reason.as_str())
+    });
     findings
 }
 
@@ -340,7 +344,8 @@ fn unmatched_selector(cluster: &Cluster, service: &Object, selector: &Labels) ->
     {
         // Operators create a Service for the replicas of a database that has none.
         let is_for_replicas = |(key, value): (&String, &String)| {
-            REPLICA_ROLES.contains(&value.as_str()) && labels.get(key).is_some_and(|it| it != value)
+            REPLICA_ROLES.contains(&value.as_str())
+                && labels.get(key).is_some_and(|actual| actual != value)
         };
         if correction.distance == MISMATCH_DISTANCE && selector.iter().any(is_for_replicas) {
             return finding.intended().spec(format!("{} has another role", pod.reference));
@@ -570,14 +575,16 @@ fn missing_address(cluster: &Cluster, service: &Object, spec: &ServiceSpec) -> O
     };
 
     let ports = |spec: &ServiceSpec| {
-        Vec::from_iter(spec.ports.iter().flatten().map(|it| (it.port, it.protocol.clone())))
+        Vec::from_iter(spec.ports.iter().flatten().map(|port| (port.port, port.protocol.clone())))
     };
     let own_ports = ports(spec);
-    let others =
-        cluster.list_if_allowed(&this.kind, "").into_iter().filter(|it| it.reference != *this);
+    let others = cluster
+        .list_if_allowed(&this.kind, "")
+        .into_iter()
+        .filter(|other| other.reference != *this);
     let competitors = others.filter_map(|other| {
         let spec = Some(other.spec::<ServiceSpec>())
-            .filter(|it| it.type_.as_deref() == Some("LoadBalancer"))?;
+            .filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
         let (port, _) = ports(&spec).into_iter().find(|port| own_ports.contains(port))?;
         Some(format!(
             "{} in namespace {:?} has port {port} too",

@@ -38,9 +38,13 @@ impl Listeners {
         let spec: PodSpec = pod.spec();
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         let may_redirect =
-            containers.filter_map(|it| it.security_context.as_ref()).any(|context| {
-                let mut added = context.capabilities.iter().flat_map(|it| it.add.iter().flatten());
-                context.privileged == Some(true) || added.any(|it| it == "NET_ADMIN")
+            containers.filter_map(|container| container.security_context.as_ref()).any(|context| {
+                let mut added = context
+                    .capabilities
+                    .iter()
+                    .flat_map(|capabilities| capabilities.add.iter().flatten());
+                context.privileged == Some(true)
+                    || added.any(|capability| capability == "NET_ADMIN")
             });
 
         // A sandboxing runtime has a network stack of its own.
@@ -50,9 +54,10 @@ impl Listeners {
 
         let sockets = cluster.listening_sockets(pod)?;
         let ports = |is_loopback| {
-            let matching =
-                sockets.iter().filter(|it| it.ip().to_canonical().is_loopback() == is_loopback);
-            Vec::from_iter(BTreeSet::from_iter(matching.map(|it| i32::from(it.port()))))
+            let matching = sockets
+                .iter()
+                .filter(|socket| socket.ip().to_canonical().is_loopback() == is_loopback);
+            Vec::from_iter(BTreeSet::from_iter(matching.map(|socket| i32::from(socket.port()))))
         };
         Some(Self { public: ports(false), loopback: ports(true) })
     }
@@ -76,7 +81,9 @@ pub(super) fn target_number(port: &ServicePort, pod: &PodSpec) -> Option<i32> {
     match &port.target_port {
         Some(IntOrString::String(name)) => {
             let mut declared = container_ports(pod);
-            declared.find(|it| it.name.as_ref() == Some(name)).map(|it| it.container_port)
+            declared
+                .find(|declared_port| declared_port.name.as_ref() == Some(name))
+                .map(|declared_port| declared_port.container_port)
         }
         Some(IntOrString::Int(number)) => Some(*number),
         None => Some(port.port),
@@ -128,8 +135,8 @@ pub(crate) fn check_port(
     let this = &service.reference;
     let owner = TemplateOwner::of(cluster, pod).reference;
     let spec: PodSpec = pod.spec();
-    let targets = Vec::from_iter(ports.iter().filter_map(|it| target_number(it, &spec)));
-    let serves_another = listeners.public.iter().any(|it| targets.contains(it));
+    let targets = Vec::from_iter(ports.iter().filter_map(|port| target_number(port, &spec)));
+    let serves_another = listeners.public.iter().any(|number| targets.contains(number));
 
     let finding = if listeners.is_loopback_only(*target) {
         let cause = format!(
@@ -150,17 +157,17 @@ pub(crate) fn check_port(
             ))
             .spec(format!("{} has the labels {}", pod.reference, text::labels(&stable_labels(pod))))
             .fix("Select a label that only the servers have", command::edit(this))
-    } else if container_ports(&spec)
-        .any(|it| it.container_port == *target && it.protocol.as_deref() == Some("UDP"))
-        && !serves_another
+    } else if container_ports(&spec).any(|declared_port| {
+        declared_port.container_port == *target && declared_port.protocol.as_deref() == Some("UDP")
+    }) && !serves_another
     {
         let cause = format!("{this} forwards TCP to port {target}, which its pods declare as UDP.");
         Finding::new("TargetPortMismatch", this, cause).fixes([set_protocol(this, index, "UDP")])
     } else if let Some(actual) = listeners
         .public
         .iter()
-        .filter(|it| !targets.contains(it))
-        .min_by_key(|it| it.abs_diff(*target))
+        .filter(|number| !targets.contains(number))
+        .min_by_key(|number| number.abs_diff(*target))
     {
         let cause = format!(
             "{this} targets port {target}, but its pods listen on {}.",
@@ -209,13 +216,15 @@ fn wrong_protocol(
     let spec: PodSpec = pod.spec();
     let port = ports.get(index)?;
     let protocol = port.protocol.as_deref()?;
-    let target = target_number(port, &spec).filter(|it| !DUAL_PROTOCOL_PORTS.contains(it))?;
+    let target =
+        target_number(port, &spec).filter(|number| !DUAL_PROTOCOL_PORTS.contains(number))?;
 
-    let is_declared = container_ports(&spec)
-        .any(|it| it.container_port == target && it.protocol == port.protocol);
-    let has_both = ports
-        .iter()
-        .any(|it| it.protocol != port.protocol && target_number(it, &spec) == Some(target));
+    let is_declared = container_ports(&spec).any(|declared_port| {
+        declared_port.container_port == target && declared_port.protocol == port.protocol
+    });
+    let has_both = ports.iter().any(|other| {
+        other.protocol != port.protocol && target_number(other, &spec) == Some(target)
+    });
     if is_declared || has_both || !Listeners::of(cluster, pod)?.public.contains(&target) {
         return None;
     }

@@ -88,7 +88,8 @@ pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
 pub(super) fn failed_expansion(claim: &Object) -> Option<Finding> {
     let this = &claim.reference;
     let mut conditions = claim.conditions().into_iter();
-    let error = conditions.find(|it| it.type_.ends_with("ResizeError") && it.is_true())?;
+    let error = conditions
+        .find(|condition| condition.type_.ends_with("ResizeError") && condition.is_true())?;
 
     let cause = format!("{this} has not been expanded: {}.", text::clause(&error.message));
     let advice = "If the node cannot grow a mounted volume, stop its pods and start them again";
@@ -245,7 +246,8 @@ fn no_matching_volume(
     });
     let mismatches: Vec<String> = mismatches.collect::<Option<_>>()?;
 
-    let meant = volumes.first().filter(|it| spec.volume_name.is_some() || class_of(it) == class);
+    let meant =
+        volumes.first().filter(|volume| spec.volume_name.is_some() || class_of(volume) == class);
     let cause = match meant.and(mismatches.first()) {
         Some(mismatch) => format!("{this} cannot bind, because {mismatch}."),
         None if class.is_empty() => format!(

@@ -28,7 +28,7 @@ enum Stage {
 /// Reports that it is the node's turn, or that the upgrade has failed, which concerns all nodes.
 pub(super) fn of_node(cluster: &Cluster, node: &Object) -> Option<Finding> {
     let config_maps = cluster.list_if_allowed(&GroupKind::of::<ConfigMap>(), PLAN_NAMESPACE);
-    let config_map = config_maps.iter().find(|it| it.name() == PLAN_NAME)?;
+    let config_map = config_maps.iter().find(|config_map| config_map.name() == PLAN_NAME)?;
     let plan: Plan = serde_json::from_str(&config_map.field::<String>(&["data", "plan"])).ok()?;
 
     match plan.stage {

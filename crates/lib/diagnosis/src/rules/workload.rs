@@ -125,7 +125,7 @@ fn pod_findings(cluster: &Cluster, workload: &Object, desired: i32) -> Vec<Findi
     let findings = cluster.follow_all(last_failed.filter(|pod| is_recent_eviction(pod)));
     findings
         .into_iter()
-        .map(|it| if evictions > 1 { it.degraded() } else { it.intended() })
+        .map(|finding| if evictions > 1 { finding.degraded() } else { finding.intended() })
         .collect()
 }
 
@@ -216,7 +216,7 @@ pub(super) fn assess_deployment(cluster: &Cluster, deployment: &Object) -> Asses
 /// Adds the fix for a new pod that needs what an old one holds until the new one is ready.
 fn without_surge(deployment: &Object, finding: Finding) -> Finding {
     let exclusive = ["anti-affinity", "host port", "ReadWriteOncePod", "cannot lock its data"];
-    let is_exclusive = exclusive.iter().any(|it| finding.cause.contains(it));
+    let is_exclusive = exclusive.iter().any(|fragment| finding.cause.contains(fragment));
     let is_scarce = finding.reason == "QuotaExceeded" || finding.cause.contains("has free");
 
     let bounds = json!({"maxSurge": 0, "maxUnavailable": 1});
@@ -331,7 +331,7 @@ fn wrong_service_name(cluster: &Cluster, set: &Object) -> Option<Finding> {
     let headless = services.iter().find(|service| {
         let spec: ServiceSpec = service.spec();
         spec.cluster_ip.as_deref() == Some("None")
-            && spec.selector.is_some_and(|it| has_labels(&labels, &it))
+            && spec.selector.is_some_and(|selector| has_labels(&labels, &selector))
     })?;
     let cause = format!(
         "The pods of {this} have no DNS names under {}: its serviceName is {name:?}.",
@@ -346,7 +346,9 @@ fn misspelled_node_selector(cluster: &Cluster, set: &Object, wanted: &Labels) ->
     let nodes = cluster.list_if_allowed(&GroupKind::of::<Node>(), "");
     let corrections =
         nodes.iter().filter_map(|node| selector::correct(wanted, &node.metadata.labels));
-    let correction = corrections.min_by_key(|it| it.distance).filter(|it| it.distance <= 1)?;
+    let correction = corrections
+        .min_by_key(|correction| correction.distance)
+        .filter(|correction| correction.distance <= 1)?;
 
     // Names such as `node-1` and `node-2` differ on purpose.
     let without_digits = |labels| text::labels(labels).replace(|c: char| c.is_ascii_digit(), "");
@@ -378,7 +380,7 @@ pub(super) fn assess_daemon_set(cluster: &Cluster, set: &Object) -> Assessment {
     if replicas.desired == 0 && status.observed_generation.is_some() {
         let selector = spec.template.spec.and_then(|pod| pod.node_selector);
         let correction =
-            selector.as_ref().and_then(|it| misspelled_node_selector(cluster, set, it));
+            selector.as_ref().and_then(|selector| misspelled_node_selector(cluster, set, selector));
         let cause =
             format!("No node matches the node selector, affinity and tolerations of {this}.");
         let finding = Finding::new("NoEligibleNodes", this, cause)

@@ -120,7 +120,7 @@ fn restore_does_not_overwrite_data_whose_disk_has_returned() {
     let node = Node::new();
     let file = node.with_data();
     let [root, unmounted, restored] =
-        ["volumes", "unmounted", "restored"].map(|it| node.dir.path().join(it));
+        ["volumes", "unmounted", "restored"].map(|name| node.dir.path().join(name));
     fs::rename(&root, &unmounted).unwrap();
     node.store.prepare(&volume("pvc-1"), "restore", None).unwrap();
 

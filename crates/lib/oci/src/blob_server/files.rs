@@ -236,7 +236,11 @@ impl BlobReader {
         // restores the blob from another copy.
         let is_last =
             self.file.get_mut().stream_position()? >= self.file.get_ref().metadata()?.len();
-        if self.digester.take_if(|_| is_last).is_some_and(|it| it.finish() != self.digest) {
+        if self
+            .digester
+            .take_if(|_| is_last)
+            .is_some_and(|digester| digester.finish() != self.digest)
+        {
             tracing::warn!(path = %self.path.display(), "deleting a damaged blob");
             fs::remove_file(&self.path)?;
             return Err(BlobError::Damaged);

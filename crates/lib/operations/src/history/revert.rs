@@ -92,7 +92,8 @@ impl<'a> Versions<'a> {
         }
 
         let items = order.into_iter().filter_map(|name| {
-            let item = self.select(|list| list.items().iter().find(|it| it["name"].text() == name));
+            let item =
+                self.select(|list| list.items().iter().find(|item| item["name"].text() == name));
             item.revert(&format!("{path}[{name}]"), conflicts)
         });
         Value::Array(items.collect())

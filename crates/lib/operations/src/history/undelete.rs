@@ -158,7 +158,8 @@ impl Undelete {
             // The history names a controller only by its name, which a later one may have too.
             let object = Restoration::new(&change)?;
             let controller = meta::controller(&object.deleted).map(|owner| owner["uid"].text());
-            let is_owner = |it: &Restoration| Some(meta::uid(&it.deleted)) == controller;
+            let is_owner =
+                |restoration: &Restoration| Some(meta::uid(&restoration.deleted)) == controller;
             if !is_namespace_deletion(root) && !plan.objects.iter().any(is_owner) {
                 continue;
             }
@@ -172,7 +173,9 @@ impl Undelete {
         if on_conflict == OnConflict::Fail {
             let is_planned = |key: &Key| {
                 let mut planned = plan.objects.iter();
-                planned.any(|it| it.key == *key && it.kind.resource == "persistentvolumeclaims")
+                planned.any(|restoration| {
+                    restoration.key == *key && restoration.kind.resource == "persistentvolumeclaims"
+                })
             };
             check_claims(history, root, &plan.objects[0].deleted, is_planned).await?;
         }
@@ -248,7 +251,9 @@ async fn deleted_with(
 
     let is_same_namespace = |change: &Change| change.namespace_uid == root.namespace_uid;
     let mut candidates = listed.changes;
-    candidates.retain(|it| it.id > root.id && (is_same_namespace(it) || !it.former_namespace));
+    candidates.retain(|change| {
+        change.id > root.id && (is_same_namespace(change) || !change.former_namespace)
+    });
 
     if is_namespace {
         // An object that was deleted again after an earlier undelete stays deleted.
@@ -317,7 +322,9 @@ pub(super) fn uses_claim(set: &Value, name: &str) -> bool {
 
     spec["volumeClaimTemplates"].items().iter().any(|template| {
         let ordinal = name.strip_prefix(&format!("{}-{}-", meta::name(template), meta::name(set)));
-        ordinal.and_then(|it| it.parse().ok()).is_some_and(|it| ordinals.contains(&it))
+        ordinal
+            .and_then(|ordinal| ordinal.parse().ok())
+            .is_some_and(|ordinal| ordinals.contains(&ordinal))
     })
 }
 
@@ -374,8 +381,10 @@ impl Restoration {
 
     fn has_finished(&self) -> bool {
         let object = &self.deleted;
-        let is_true =
-            |kind| meta::condition(object, kind).is_some_and(|it| it["status"].text() == "True");
+        let is_true = |kind| {
+            meta::condition(object, kind)
+                .is_some_and(|condition| condition["status"].text() == "True")
+        };
         match self.resource() {
             ("", "pods") => matches!(object["status"]["phase"].text(), "Succeeded" | "Failed"),
             ("batch", "jobs") => is_true("Complete") || is_true("Failed"),
@@ -458,8 +467,9 @@ impl Restoration {
             let uids = uids.take(MAX_FORMER_UIDS).collect::<Vec<_>>().join(",");
 
             annotations.insert(UNDELETED_FROM_ANNOTATION, uids);
-            annotations
-                .retain(|key, _| !BINDING_ANNOTATION_PREFIXES.iter().any(|it| key.starts_with(it)));
+            annotations.retain(|key, _| {
+                !BINDING_ANNOTATION_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+            });
         }
 
         for path in self.assigned_fields() {
@@ -469,7 +479,8 @@ impl Restoration {
     }
 
     fn assigned_fields(&self) -> Vec<Vec<&'static str>> {
-        let spec = |fields: &[&'static str]| fields.iter().map(|it| vec!["spec", it]).collect();
+        let spec =
+            |fields: &[&'static str]| fields.iter().map(|field| vec!["spec", field]).collect();
         let object = &self.deleted;
 
         match self.resource() {

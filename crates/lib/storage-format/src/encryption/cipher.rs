@@ -32,7 +32,8 @@ impl Cipher {
 
     pub(super) fn aes_gcm(key: &[u8]) -> Option<Self> {
         let algorithms = [&aead::AES_128_GCM, &aead::AES_192_GCM, &aead::AES_256_GCM];
-        let algorithm = algorithms.into_iter().find(|it| it.key_len() == key.len())?;
+        let algorithm =
+            algorithms.into_iter().find(|algorithm| algorithm.key_len() == key.len())?;
         let key = UnboundKey::new(algorithm, key).ok()?;
         Some(Self::AesGcm(Box::new(LessSafeKey::new(key))))
     }

@@ -256,7 +256,10 @@ mod tests {
 
                 let in_use = servers.iter().map(|server| &server.write_key).chain([&stored]);
                 for key in in_use {
-                    assert!(servers.iter().all(|it| can_read(it, key.as_ref())), "seed {seed}");
+                    assert!(
+                        servers.iter().all(|server| can_read(server, key.as_ref())),
+                        "seed {seed}"
+                    );
                 }
             }
 
@@ -264,7 +267,11 @@ mod tests {
             let newest = servers.iter().flat_map(Keyring::names).max();
             let key = Key::generate(newest.as_deref()).unwrap();
             (0..4 * SERVERS).for_each(|step| run_step(&mut servers, &mut stored, &key, step));
-            assert!(servers.iter().all(|it| it.names() == [&*key.name] && !it.accepts_plaintext));
+            assert!(
+                servers
+                    .iter()
+                    .all(|server| server.names() == [&*key.name] && !server.accepts_plaintext)
+            );
         }
     }
 

@@ -70,9 +70,15 @@ pub(super) struct BuiltinResources(HashMap<String, (String, String)>);
 impl BuiltinResources {
     pub(super) fn new(catalog: &Catalog) -> Self {
         // `events.k8s.io` shares the storage of the core group.
-        let stored = catalog.all().iter().filter(|it| it.stored && it.group != "events.k8s.io");
-        let entries = stored.map(|it| {
-            (it.storage_prefix.to_string(), (it.group.to_string(), it.plural.to_string()))
+        let stored = catalog
+            .all()
+            .iter()
+            .filter(|resource| resource.stored && resource.group != "events.k8s.io");
+        let entries = stored.map(|resource| {
+            (
+                resource.storage_prefix.to_string(),
+                (resource.group.to_string(), resource.plural.to_string()),
+            )
         });
         Self(entries.collect())
     }

@@ -225,7 +225,7 @@ impl ClusterReader for CallerReader {
             uid: String::new(),
         });
         let reply = self.block_on(self.api.sockets(call)).map_err(read_error)?;
-        Ok(reply.get_ref().addresses.iter().filter_map(|it| it.parse().ok()).collect())
+        Ok(reply.get_ref().addresses.iter().filter_map(|address| address.parse().ok()).collect())
     }
 
     fn explain_scheduling(&self, pod: &ObjectRef) -> Result<SchedulingExplanation, ReadError> {

@@ -25,17 +25,19 @@ fn request(claim: &PersistentVolumeClaim) -> i64 {
 
 /// Returns whether a claim counts against quotas as much as the volume's former claim did.
 fn requests_the_same(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
-    let former = annotation(&volume.metadata, CLAIM_REQUEST_BYTES).and_then(|it| it.parse().ok());
-    let class = claim.spec.as_ref().and_then(|it| it.storage_class_name.as_deref());
-    let volume_class = volume.spec.as_ref().and_then(|it| it.storage_class_name.as_deref());
+    let former =
+        annotation(&volume.metadata, CLAIM_REQUEST_BYTES).and_then(|bytes| bytes.parse().ok());
+    let class = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
+    let volume_class = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
 
     // A claim without a class gets the default one, if there is one by now.
-    volume_class.is_none_or(|it| it.is_empty() || Some(it) == class)
+    volume_class.is_none_or(|name| name.is_empty() || Some(name) == class)
         && request(claim) >= former.unwrap_or(0)
 }
 
 fn is_retained(volume: &PersistentVolume) -> bool {
-    let policy = volume.spec.as_ref().and_then(|it| it.persistent_volume_reclaim_policy.as_deref());
+    let policy =
+        volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     policy.unwrap_or("Retain") == "Retain"
 }
 
@@ -46,7 +48,8 @@ fn claim_uid(volume: &PersistentVolume) -> Option<&str> {
 /// Binds a claim that waits for its former data, or says why it cannot be bound.
 pub(super) fn reconcile_claim(state: &ClaimBindingState) -> Plan {
     let claim = &*state.claim;
-    let mut volumes = state.volumes.iter().filter(|it| it.metadata.deletion_timestamp.is_none());
+    let mut volumes =
+        state.volumes.iter().filter(|volume| volume.metadata.deletion_timestamp.is_none());
 
     // The volume controller has recreated it, or an earlier plan was interrupted.
     let uid = claim.metadata.uid.as_deref().unwrap_or_default();

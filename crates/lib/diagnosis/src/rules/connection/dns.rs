@@ -138,22 +138,23 @@ fn find_service(
 fn is_other_name(cluster: &Cluster, pod: &Object, name: &str) -> bool {
     let maps = cluster.list_if_allowed(&GroupKind::of::<ConfigMap>(), "kube-system");
     let entries = maps.iter().find(|map| map.name() == "ironclad-dns");
-    let entries: Labels = entries.map(|it| it.field(&["data"])).unwrap_or_default();
+    let entries: Labels = entries.map(|config_map| config_map.field(&["data"])).unwrap_or_default();
 
     name == pod.name()
         || name == pod.field::<String>(&["spec", "hostname"])
-        || entries.values().any(|hosts| hosts.split_whitespace().any(|it| it == name))
+        || entries.values().any(|hosts| hosts.split_whitespace().any(|word| word == name))
         || cluster.exists_if_allowed(&ObjectRef::new::<Node>("", name))
 }
 
 /// Resolves a name that the pod's `/etc/hosts` has.
 fn host_alias(cluster: &Cluster, pod: &Object, name: &str) -> Option<Resolution> {
     let mut aliases = pod.spec::<PodSpec>().host_aliases?.into_iter();
-    let address = aliases.find(|it| it.hostnames.iter().flatten().any(|it| it == name))?.ip;
+    let address =
+        aliases.find(|alias| alias.hostnames.iter().flatten().any(|hostname| hostname == name))?.ip;
     let detail = format!("hostAliases maps {name} to {address}");
 
-    let service =
-        service_of(cluster, name, pod.namespace()).and_then(|it| cluster.get(&it).found());
+    let service = service_of(cluster, name, pod.namespace())
+        .and_then(|reference| cluster.get(&reference).found());
     let Some(service) = service else { return Some(Resolution::unknown(detail)) };
     if service.field::<String>(&["spec", "clusterIP"]) == address {
         return None;
@@ -224,7 +225,7 @@ fn check_pod_record(
             .advice(format!("Recreate it with the {field} {:?}", service.name()))
     } else if spec.cluster_ip.as_deref() != Some("None") {
         finding(this, "it is not headless".to_owned()).advice("Recreate it with clusterIP: None")
-    } else if !spec.selector.is_some_and(|it| has_labels(&pod.metadata.labels, &it)) {
+    } else if !spec.selector.is_some_and(|selector| has_labels(&pod.metadata.labels, &selector)) {
         finding(this, "its selector does not match them".to_owned())
             .fix("Correct the selector", command::edit(this))
     } else if pod.is_ready() || spec.publish_not_ready_addresses == Some(true) {
@@ -247,8 +248,9 @@ fn unresolved(cluster: &Cluster, pod: &Object, host: &str, service: &ObjectRef) 
     };
 
     let all = cluster.list_if_allowed(&service.kind, "");
-    let mut others =
-        Vec::from_iter(all.iter().filter(|it| it.name() == service.name).map(|it| it.namespace()));
+    let mut others = Vec::from_iter(
+        all.iter().filter(|other| other.name() == service.name).map(|other| other.namespace()),
+    );
     let similar = text::near_miss(&service.namespace, others.iter().copied());
 
     // A name such as `example.com` has the form of a Service in the namespace `com`.
@@ -263,18 +265,18 @@ fn unresolved(cluster: &Cluster, pod: &Object, host: &str, service: &ObjectRef) 
     }
 
     let peers = cluster.list_if_allowed(&service.kind, &service.namespace);
-    let peers = peers.iter().filter(|it| {
-        let selector = it.spec::<ServiceSpec>().selector;
+    let peers = peers.iter().filter(|peer| {
+        let selector = peer.spec::<ServiceSpec>().selector;
         !selector.is_some_and(|selector| has_labels(&pod.metadata.labels, &selector))
     });
-    if let Some(name) = text::near_miss(&service.name, peers.map(|it| it.name())) {
+    if let Some(name) = text::near_miss(&service.name, peers.map(|peer| peer.name())) {
         let fix = format!("Did you mean {name:?}? If so, correct the name");
         return finding("NameMisspelled", format!("the Service is called {name:?}"), fix);
     }
 
     let workloads = ["Deployment", "StatefulSet"].map(|kind| GroupKind::new("apps", kind));
     let mut workloads = workloads.iter().map(|kind| kind.named(&service.namespace, &service.name));
-    if let Some(workload) = workloads.find(|it| cluster.exists_if_allowed(it)) {
+    if let Some(workload) = workloads.find(|workload| cluster.exists_if_allowed(workload)) {
         let finding =
             missing::finding(service).spec(format!("{workload} has no DNS name without it"));
         return Some(finding.fixes([missing::create(service)]));
@@ -310,10 +312,10 @@ fn unresolved(cluster: &Cluster, pod: &Object, host: &str, service: &ObjectRef) 
 fn full_name(cluster: &Cluster, name: &str, namespace: &str) -> Option<String> {
     let labels = Vec::from_iter(name.trim_end_matches('.').split('.'));
     let (service, rest) = labels.split_first()?;
-    let is_internal = rest.len() < 2 || rest.iter().any(|it| ["svc", "cluster"].contains(it));
+    let is_internal = rest.len() < 2 || rest.iter().any(|label| ["svc", "cluster"].contains(label));
 
     let namespace =
-        rest.first().filter(|it| !["svc", "cluster"].contains(it)).unwrap_or(&namespace);
+        rest.first().filter(|label| !["svc", "cluster"].contains(label)).unwrap_or(&namespace);
     let exists =
         is_internal && cluster.exists_if_allowed(&ObjectRef::new::<Service>(namespace, service));
     let domain = cluster_domain(cluster).unwrap_or("cluster.local".to_owned());
@@ -381,7 +383,11 @@ fn check_resolver(cluster: &Cluster, pod: &Object, host: &str) -> Vec<Finding> {
     let config = spec.dns_config.unwrap_or_default();
     let nameservers = config.nameservers.unwrap_or_default();
     let can_expand = host.contains(".svc.")
-        || config.searches.iter().flatten().any(|it| it.contains("cluster") || it.contains("svc"));
+        || config
+            .searches
+            .iter()
+            .flatten()
+            .any(|domain| domain.contains("cluster") || domain.contains("svc"));
 
     let uses_cluster_dns = match policy {
         "Default" => false,

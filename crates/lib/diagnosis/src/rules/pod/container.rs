@@ -157,7 +157,7 @@ fn explain_exit(container: &ContainerContext, exit: &ContainerStateTerminated) -
     details.push(text::count(container.status.restart_count, "restart"));
     details.extend(container.waiting().map(|_| format!("now in {}", container.waiting_reason())));
 
-    let has_log = finding.evidence.iter().any(|it| it.source == EvidenceSource::Log);
+    let has_log = finding.evidence.iter().any(|evidence| evidence.source == EvidenceSource::Log);
     let finding =
         finding.status(details.join(", ")).evidence(EvidenceSource::Log, [message.trim()]);
     if has_log {
@@ -178,7 +178,8 @@ fn early_completion(container: &ContainerContext, exit: &ContainerStateTerminate
     let pod = container.pod;
 
     // A script's exit code is that of its last command, whatever has failed before.
-    let has_error = log::lines(&container.read_log(Run::Exited)).take(1).any(|it| it.is_error());
+    let has_error =
+        log::lines(&container.read_log(Run::Exited)).take(1).any(|line| line.is_error());
     let root_cause = match has_error {
         true => crash::interpret(container, Run::Exited),
         false => mistakes::find(container).into_iter().find(Finding::needs_attention),
@@ -218,7 +219,7 @@ fn unknown_crash(
         _ => "",
     };
 
-    let termination_message = exit.message.as_deref().filter(|it| !it.trim().is_empty());
+    let termination_message = exit.message.as_deref().filter(|message| !message.trim().is_empty());
     let headline = log::quoted_headline(termination_message.unwrap_or(log));
     let finding = if pod.spec.restart_policy.as_deref() == Some("Never") {
         let cause = format!("{container} failed with exit code {exit_code}{meaning}{headline}.");
@@ -254,9 +255,9 @@ fn out_of_memory(container: &ContainerContext) -> Finding {
     );
 
     let defaults = pod.object.annotation("kubernetes.io/limit-ranger").unwrap_or_default();
-    let is_default = defaults.split("; ").any(|it| {
-        it.contains("memory limit for")
-            && it.ends_with(&format!("container {}", container.spec.name))
+    let is_default = defaults.split("; ").any(|line| {
+        line.contains("memory limit for")
+            && line.ends_with(&format!("container {}", container.spec.name))
     });
     let origin = if is_default { ", which is the default of a LimitRange" } else { "" };
 
@@ -279,14 +280,18 @@ fn memory_consumers(container: &ContainerContext, limit_mib: i64) -> Vec<Fix> {
         Some(Quantity::parse(&format!("{size}i")).ok()?.value() >> 20)
     };
 
-    let values = container.environment().effective().filter_map(|it| it.value());
+    let values = container.environment().effective().filter_map(|variable| variable.value());
     let mut words = values.chain(container.command_words()).flat_map(str::split_whitespace);
     let heap = words.find(|word| heap_mib(word).is_some_and(|size| size >= limit_mib));
     let heap =
-        heap.map(|it| owner.edit(format!("Lower {it}: the heap must be well below the limit")));
+        heap.map(|heap| owner.edit(format!("Lower {heap}: the heap must be well below the limit")));
 
     let in_memory = container.mounts().find(|mount| {
-        mount.volume.empty_dir.as_ref().is_some_and(|it| it.medium.as_deref() == Some("Memory"))
+        mount
+            .volume
+            .empty_dir
+            .as_ref()
+            .is_some_and(|empty_dir| empty_dir.medium.as_deref() == Some("Memory"))
     });
     let in_memory = in_memory.map(|mount| {
         owner
@@ -300,7 +305,11 @@ fn failed_hook(container: &ContainerContext, exit: &ContainerStateTerminated) ->
     let event = container.last_event("FailedPostStartHook", "")?;
 
     explains_exit(event, exit).then(|| {
-        let hook = container.spec.lifecycle.clone().and_then(|it| it.post_start?.exec?.command);
+        let hook = container
+            .spec
+            .lifecycle
+            .clone()
+            .and_then(|lifecycle| lifecycle.post_start?.exec?.command);
         let hook = hook.map(|words| format!(": {:?}", words.join(" "))).unwrap_or_default();
         let cause = format!("{container} is killed because its postStart hook fails{hook}.");
         let fix = container.pod.owner.edit("Correct or remove lifecycle.postStart");
@@ -326,7 +335,7 @@ fn start_failure(container: &ContainerContext, message: &str) -> Finding {
         pod.finding("RunAsRoot", cause).fixes([container.patch("Set runAsUser", user)])
     } else {
         // The runtime prefixes the error with each of the steps that led to it.
-        let detail = message.rsplit_once("container init: ").map_or(message, |(_, it)| it);
+        let detail = message.rsplit_once("container init: ").map_or(message, |(_, rest)| rest);
         let cause = format!("{container} cannot start: {}.", text::clause(detail));
         pod.finding("ContainerStartFailed", cause)
             .fixes([pod.owner.edit("Provide what it needs, or correct its spec")])
@@ -365,9 +374,10 @@ fn unfinished_init(container: &ContainerContext, uptime: i64) -> Finding {
     let log = container.read_log(Run::Current);
     let duration = apimachinery::time::human_duration(uptime.max(0));
 
-    let is_server = Listeners::of(pod.cluster, pod.object).is_some_and(|it| !it.all().is_empty())
+    let is_server = Listeners::of(pod.cluster, pod.object)
+        .is_some_and(|listeners| !listeners.all().is_empty())
         && pod.containers().all(|other| other.role != Role::Sidecar);
-    let mut words = container.command_words().flat_map(|it| it.split([' ', ';', '\n']));
+    let mut words = container.command_words().flat_map(|word| word.split([' ', ';', '\n']));
     let has_loop = words.any(|word| ["until", "while", "infinity", "tail"].contains(&word));
     let last_lines = Vec::from_iter(log::lines(&log).take(2));
     let is_advancing = matches!(&last_lines[..], [last, previous] if last.text != previous.text);

@@ -192,7 +192,7 @@ impl<'a> ContainerContext<'a> {
 
     /// Returns the numeric user that the spec sets.
     pub(super) fn run_as_user(&self) -> Option<i64> {
-        let own = self.spec.security_context.as_ref().and_then(|it| it.run_as_user);
+        let own = self.spec.security_context.as_ref().and_then(|context| context.run_as_user);
         own.or_else(|| self.pod.spec.security_context.as_ref()?.run_as_user)
     }
 

@@ -81,7 +81,7 @@ pub(super) fn interpret(container: &ContainerContext, run: Run) -> Option<Findin
         let finding = recognized.or_else(|| {
             let mistake = mistakes::find(container).into_iter().find(Finding::needs_attention);
             let dependency = || is_silent.then(|| dependency::any_unavailable(container))?;
-            Some(mistake.or_else(dependency)?.log_tail(log, lines.first().map(|it| it.text)))
+            Some(mistake.or_else(dependency)?.log_tail(log, lines.first().map(|line| line.text)))
         });
         finding.map(|finding| finding.severity(Health::Failing))
     })
@@ -103,7 +103,8 @@ pub(super) fn ongoing_error(container: &ContainerContext) -> Option<Finding> {
 
     let logged = log::lines(&log).take(CURRENT_LINES).filter(Line::is_error).find_map(|line| {
         let finding = recognize(container, &line)?.log_tail(&log, None);
-        let repeats = log::lines(&log).filter(|it| without_numbers(it) == without_numbers(&line));
+        let repeats =
+            log::lines(&log).filter(|other| without_numbers(other) == without_numbers(&line));
 
         // One line may be history, unless another object shows that its cause is still there.
         let is_current = repeats.count() > 1 || finding.root != container.pod.owner.reference;

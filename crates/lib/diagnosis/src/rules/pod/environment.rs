@@ -85,8 +85,12 @@ impl Environment {
         let mut environment = Self::default();
 
         for source in container.env_from.iter().flatten().take(MAX_VARIABLES) {
-            let secret = source.secret_ref.as_ref().map(|it| pod.sibling::<Secret>(&it.name));
-            let map = source.config_map_ref.as_ref().map(|it| pod.sibling::<ConfigMap>(&it.name));
+            let secret =
+                source.secret_ref.as_ref().map(|reference| pod.sibling::<Secret>(&reference.name));
+            let map = source
+                .config_map_ref
+                .as_ref()
+                .map(|reference| pod.sibling::<ConfigMap>(&reference.name));
             let Some(object) = secret.or(map).filter(|_| !environment.is_full()) else { continue };
 
             let prefix = source.prefix.as_deref().unwrap_or_default();
@@ -140,7 +144,7 @@ impl Environment {
 
         match cluster.get(&source.object) {
             Lookup::Unreadable => self.add(name, Some(source), None),
-            lookup => match lookup.found().and_then(|it| data(&it).remove(&source.name)) {
+            lookup => match lookup.found().and_then(|object| data(&object).remove(&source.name)) {
                 Some(value) => self.add(name, Some(source), Some(value)),
                 None => {
                     self.skipped.push(Variable {
@@ -159,8 +163,9 @@ impl Environment {
 
     /// Returns the variables that no later one replaces.
     pub(super) fn effective(&self) -> impl Iterator<Item = &Variable> {
-        let is_last =
-            |it: &&Variable| self.get(&it.name).is_some_and(|last| std::ptr::eq(last, *it));
+        let is_last = |variable: &&Variable| {
+            self.get(&variable.name).is_some_and(|last| std::ptr::eq(last, *variable))
+        };
         self.variables.iter().filter(is_last)
     }
 
@@ -185,7 +190,9 @@ impl Environment {
 
             let known = Reference::at_start_of(rest)
                 .filter(|reference| openers.contains(&reference.opener))
-                .and_then(|it| Some((self.get(it.name)?.value()?, it.text.len())));
+                .and_then(|reference| {
+                    Some((self.get(reference.name)?.value()?, reference.text.len()))
+                });
             let (value, length) = known.unwrap_or(("$", 1));
             expanded.push_str(value);
             rest = &rest[length..];

@@ -194,12 +194,14 @@ fn node_images(container: &ContainerContext) -> Vec<String> {
 fn rename(container: &ContainerContext) -> Fix {
     let pod = container.pod;
     let wanted = container.spec.image.as_deref().unwrap_or_default();
-    let repository = |name: &str| name.rsplit_once(':').map_or(name, |(it, _)| it).to_owned();
+    let repository =
+        |name: &str| name.rsplit_once(':').map_or(name, |(repository, _)| repository).to_owned();
 
     let images = node_images(container);
     let names = images.iter().map(String::as_str).filter(|name| !name.contains('@'));
     let other_tag = names.clone().find(|name| repository(name) == repository(wanted));
-    let similar = text::near_miss(wanted, names).or(other_tag).filter(|it| !wanted.ends_with(it));
+    let similar =
+        text::near_miss(wanted, names).or(other_tag).filter(|name| !wanted.ends_with(name));
 
     let description = match similar {
         Some(name) => format!("Did you mean {name}, which the node has? If so, change the image"),

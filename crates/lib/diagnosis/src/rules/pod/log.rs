@@ -86,7 +86,9 @@ impl<'a> Line<'a> {
 
     /// Returns whether this line of a stack trace names a function or file, and not the error.
     fn is_stack_frame(&self) -> bool {
-        ["at ", "File \"", "raise ", "throw ", "..."].iter().any(|it| self.text.starts_with(it))
+        ["at ", "File \"", "raise ", "throw ", "..."]
+            .iter()
+            .any(|prefix| self.text.starts_with(prefix))
     }
 
     /// Returns the message, short enough for a cause.
@@ -126,7 +128,8 @@ pub(super) fn error_lines(log: &str) -> Vec<Line<'_>> {
         lines.drain(..usage);
     }
 
-    let since_progress = lines.iter().take_while(|it| it.is_error() || !it.has(PROGRESS_WORDS));
+    let since_progress =
+        lines.iter().take_while(|line| line.is_error() || !line.has(PROGRESS_WORDS));
     let mut errors = Vec::from_iter(since_progress.filter(|line| line.is_error()).cloned());
     if errors.iter().any(|line| !line.is_mild() && !line.has(FINAL_WORDS)) {
         errors.retain(|line| !line.is_mild());

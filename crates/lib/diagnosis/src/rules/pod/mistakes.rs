@@ -26,7 +26,9 @@ const MAX_CHECKED: usize = 100;
 const CHECKS: [fn(&ContainerContext) -> Option<Finding>; 10] = [
     split_script,
     operator_without_shell,
-    |container| container.mounts().take(MAX_CHECKED).find_map(|it| absent_sub_path(container, it)),
+    |container| {
+        container.mounts().take(MAX_CHECKED).find_map(|mount| absent_sub_path(container, mount))
+    },
     windows_script,
     forward_reference,
     misencoded_secret,
@@ -61,8 +63,9 @@ fn split_script(container: &ContainerContext) -> Option<Finding> {
     let has_commands = words[3..].iter().any(|word| word.contains(' '));
     let is_named =
         words[3..] == ["--"] || (script.contains(' ') && words.len() == 4 && !has_commands);
-    let has_parameters =
-        ["$0", "$1", "$@", "$*", "${0", "${1", "${@"].iter().any(|it| script.contains(it));
+    let has_parameters = ["$0", "$1", "$@", "$*", "${0", "${1", "${@"]
+        .iter()
+        .any(|argument| script.contains(argument));
     if !SHELLS.contains(&file_name(shell)) || is_named || has_parameters {
         return None;
     }
@@ -93,7 +96,7 @@ fn operator_without_shell(container: &ContainerContext) -> Option<Finding> {
 /// Finds a `subPath` that its ConfigMap or Secret lacks. The node agent creates a directory then.
 pub(super) fn absent_sub_path(container: &ContainerContext, mount: Mount) -> Option<Finding> {
     let pod = container.pod;
-    let sub_path = mount.spec.sub_path.as_deref().filter(|it| !it.is_empty())?;
+    let sub_path = mount.spec.sub_path.as_deref().filter(|sub_path| !sub_path.is_empty())?;
     let source = Source::of(pod, mount.volume)?;
     let files = source.files(pod)?;
     if files.keys().any(|path| std::path::Path::new(path).starts_with(sub_path)) {
@@ -137,16 +140,20 @@ pub(super) fn windows_script(container: &ContainerContext) -> Option<Finding> {
 
 /// Finds `$(NAME)` in a value that precedes the definition of `NAME`.
 pub(super) fn forward_reference(container: &ContainerContext) -> Option<Finding> {
-    let variables = container.environment().variables.iter().filter(|it| it.source.is_none());
+    let variables =
+        container.environment().variables.iter().filter(|variable| variable.source.is_none());
     let specs = container.spec.env.as_deref().unwrap_or_default();
 
     variables.take(MAX_CHECKED).find_map(|variable| {
-        let position = specs.iter().rposition(|it| it.name == variable.name)?;
-        let reference = Reference::all(specs[position].value.as_deref()?).find(|it| {
-            let is_defined = |others: &[Variable]| others.iter().any(|other| other.name == it.name);
+        let position = specs.iter().rposition(|spec| spec.name == variable.name)?;
+        let reference = Reference::all(specs[position].value.as_deref()?).find(|reference| {
+            let is_defined =
+                |others: &[Variable]| others.iter().any(|other| other.name == reference.name);
             let all = &container.environment().variables;
             let earlier = all.iter().take_while(|other| !std::ptr::eq(*other, variable)).count();
-            it.opener == "$(" && !is_defined(&all[..earlier]) && is_defined(&all[earlier + 1..])
+            reference.opener == "$("
+                && !is_defined(&all[..earlier])
+                && is_defined(&all[earlier + 1..])
         })?;
 
         let cause = format!(
@@ -162,8 +169,8 @@ pub(super) fn forward_reference(container: &ContainerContext) -> Option<Finding>
 /// Returns what looks wrong with the encoding of a Secret's value.
 fn encoding_mistake(key: &Key, value: &str) -> Option<Finding> {
     let decoded = serde_json::from_value::<ByteString>(json!(value)).ok();
-    let is_base64_of_text = decoded.is_some_and(|it| {
-        let text = it.0.trim_ascii_end();
+    let is_base64_of_text = decoded.is_some_and(|bytes| {
+        let text = bytes.0.trim_ascii_end();
         text.len() >= 4 && text.iter().all(u8::is_ascii_graphic)
     });
 
@@ -182,13 +189,15 @@ fn encoding_mistake(key: &Key, value: &str) -> Option<Finding> {
 
 /// Finds a value that was encoded with `echo` and `base64`, or put into `stringData` encoded.
 pub(super) fn misencoded_secret(container: &ContainerContext) -> Option<Finding> {
-    let mut secrets = container.environment().effective().filter(|it| it.is_secret());
-    secrets.find_map(|it| encoding_mistake(it.source.as_ref()?, it.confidential_value.as_ref()?))
+    let mut secrets = container.environment().effective().filter(|variable| variable.is_secret());
+    secrets.find_map(|variable| {
+        encoding_mistake(variable.source.as_ref()?, variable.confidential_value.as_ref()?)
+    })
 }
 
 /// Like [`misencoded_secret`] for files, in which a final newline is normal unless a login fails.
 pub(super) fn misencoded_secret_file(container: &ContainerContext) -> Option<Finding> {
-    let mut files = container.files().into_values().filter(|it| it.key.object.is::<Secret>());
+    let mut files = container.files().into_values().filter(|file| file.key.object.is::<Secret>());
     files.find_map(|file| encoding_mistake(&file.key, &file.confidential_content))
 }
 
@@ -204,9 +213,10 @@ pub(super) fn absent_optional_source(container: &ContainerContext) -> Option<Fin
         return skipped_variable(container, variable).map(Finding::intended);
     }
 
-    let mounted = container.mounts().take(MAX_CHECKED).filter_map(|it| Source::of(pod, it.volume));
+    let mounted =
+        container.mounts().take(MAX_CHECKED).filter_map(|mount| Source::of(pod, mount.volume));
     let mut sources =
-        environment.missing_sources.iter().cloned().chain(mounted.map(|it| it.object));
+        environment.missing_sources.iter().cloned().chain(mounted.map(|source| source.object));
     let source = sources.find(|source| pod.cluster.get(source).is_missing())?;
 
     let finding = missing::not_found(pod.cluster, &source).intended();
@@ -232,9 +242,9 @@ fn unmounted_volume(container: &ContainerContext) -> Option<Finding> {
     let pod = container.pod;
     let is_used = |name: &String| {
         let mut all = pod.spec.containers.iter().chain(pod.spec.init_containers.iter().flatten());
-        all.any(|it| {
-            it.volume_mounts.iter().flatten().any(|mount| mount.name == *name)
-                || it.volume_devices.iter().flatten().any(|device| device.name == *name)
+        all.any(|other| {
+            other.volume_mounts.iter().flatten().any(|mount| mount.name == *name)
+                || other.volume_devices.iter().flatten().any(|device| device.name == *name)
         })
     };
     let mut volumes = pod.spec.volumes.iter().flatten().take(MAX_CHECKED);
@@ -275,17 +285,19 @@ fn stale_configuration(container: &ContainerContext) -> Option<Finding> {
     let started = container.running_since()?;
 
     let variables = container.environment().variables.iter();
-    let in_variables = variables.filter_map(|it| Some((it.source.clone()?.object, "variables")));
+    let in_variables =
+        variables.filter_map(|variable| Some((variable.source.clone()?.object, "variables")));
     let mounts = container.mounts().filter(|mount| mount.spec.sub_path.is_some());
     let in_mounts =
-        mounts.filter_map(|it| Some((Source::of(pod, it.volume)?.object, "subPath mounts")));
+        mounts.filter_map(|mount| Some((Source::of(pod, mount.volume)?.object, "subPath mounts")));
 
     let last_write = |source: &ObjectRef| {
         let object = pod.cluster.get(source).found()?;
         let entries: Vec<ManagedFieldsEntry> = object.field(&["metadata", "managedFields"]);
-        let has_data = |it: &ManagedFieldsEntry| {
-            let fields = it.fields_v1.as_ref().map(|fields| &fields.0);
-            fields.is_some_and(|it| it.get("f:data").or(it.get("f:stringData")).is_some())
+        let has_data = |entry: &ManagedFieldsEntry| {
+            let fields = entry.fields_v1.as_ref().map(|fields| &fields.0);
+            fields
+                .is_some_and(|fields| fields.get("f:data").or(fields.get("f:stringData")).is_some())
         };
         entries.into_iter().filter(has_data).filter_map(|entry| Some(entry.time?.0)).max()
     };

@@ -88,13 +88,14 @@ impl<'a> ContainerContext<'a> {
     pub(super) fn mounts(&self) -> impl Iterator<Item = Mount<'a>> + use<'a> {
         let volumes = self.pod.spec.volumes.as_deref().unwrap_or_default();
         self.spec.volume_mounts.iter().flatten().filter_map(move |spec| {
-            Some(Mount { spec, volume: volumes.iter().find(|it| it.name == spec.name)? })
+            Some(Mount { spec, volume: volumes.iter().find(|volume| volume.name == spec.name)? })
         })
     }
 
     /// Returns the innermost mount at or above a path.
     pub(super) fn mount_containing(&self, path: &str) -> Option<Mount<'a>> {
-        let mounts = self.mounts().filter(|it| Path::new(path).starts_with(&it.spec.mount_path));
+        let mounts =
+            self.mounts().filter(|mount| Path::new(path).starts_with(&mount.spec.mount_path));
         mounts.max_by_key(|mount| mount.spec.mount_path.len())
     }
 
@@ -103,11 +104,12 @@ impl<'a> ContainerContext<'a> {
         let mut all = BTreeMap::new();
 
         for mount in self.mounts().take(MAX_MOUNTS) {
-            let files = Source::of(self.pod, mount.volume).and_then(|it| it.files(self.pod));
+            let files =
+                Source::of(self.pod, mount.volume).and_then(|source| source.files(self.pod));
             let directory = mount.spec.mount_path.trim_end_matches('/');
 
             for (path, file) in files.unwrap_or_default() {
-                match mount.spec.sub_path.as_deref().filter(|it| !it.is_empty()) {
+                match mount.spec.sub_path.as_deref().filter(|sub_path| !sub_path.is_empty()) {
                     None => all.insert(format!("{directory}/{path}"), file),
                     Some(sub_path) if sub_path == path => all.insert(directory.to_owned(), file),
                     Some(_) => None,

@@ -189,9 +189,10 @@ impl<'a> Failure<'a> {
         let owner = &container.pod.owner;
         let action = &self.action.description;
         let output = self.output().to_lowercase();
-        let has = |fragments: &[&str]| fragments.iter().any(|it| output.contains(it));
+        let has = |fragments: &[&str]| fragments.iter().any(|fragment| output.contains(fragment));
 
-        let is_https = self.probe.http_get.as_ref().map(|it| it.scheme.as_deref() == Some("HTTPS"));
+        let is_https =
+            self.probe.http_get.as_ref().map(|action| action.scheme.as_deref() == Some("HTTPS"));
         let other_scheme = is_https.map(|is_https| {
             let scheme = if is_https { "HTTP" } else { "HTTPS" };
             let description = format!("If the server speaks {scheme}, change the probe's scheme");
@@ -303,7 +304,8 @@ impl<'a> Failure<'a> {
         let mut fixes = vec![self.patch("Raise the probe's timeoutSeconds", patch)];
 
         let is_tiny = |limit: &&str| {
-            Quantity::parse(limit).is_ok_and(|it| it.milli_value() < THROTTLING_MILLICORES)
+            Quantity::parse(limit)
+                .is_ok_and(|quantity| quantity.milli_value() < THROTTLING_MILLICORES)
         };
         if let Some(limit) = container.limit("cpu").filter(is_tiny) {
             problem = format!("{problem}, and its CPU limit of {limit} throttles it");
@@ -352,9 +354,10 @@ impl<'a> Failure<'a> {
         let current =
             container.running_since().and_then(|_| Listeners::of(pod.cluster, pod.object));
 
-        current.filter(|it| !it.all().is_empty()).or_else(|| {
+        current.filter(|listeners| !listeners.all().is_empty()).or_else(|| {
             let log = container.read_log(self.run);
-            let line = log::lines(&log).find(|it| it.has("listening on|running on|serving on"))?;
+            let line =
+                log::lines(&log).find(|line| line.has("listening on|running on|serving on"))?;
             let numbers = line.words().filter_map(|word| word.trim_end_matches('/').parse().ok());
             let port: u16 = numbers.last().filter(|_| self.run == Run::Exited)?;
             Some(Listeners::announced(port, line.has("127.0.0.1")))
@@ -368,12 +371,12 @@ impl<'a> Failure<'a> {
             Some(IntOrString::Int(number)) => *number,
             name => declared
                 .iter()
-                .find(|it| it.name.clone().map(IntOrString::String) == *name)
-                .map_or(0, |it| it.container_port),
+                .find(|declared_port| declared_port.name.clone().map(IntOrString::String) == *name)
+                .map_or(0, |declared_port| declared_port.container_port),
         };
 
         let listeners = self.listeners();
-        if listeners.as_ref().is_some_and(|it| it.is_loopback_only(port)) {
+        if listeners.as_ref().is_some_and(|listeners| listeners.is_loopback_only(port)) {
             return Problem::conclusive(
                 format!("it listens on 127.0.0.1:{port}, which the node cannot reach"),
                 Fix::advice("Configure the application to listen on 0.0.0.0"),
@@ -381,18 +384,26 @@ impl<'a> Failure<'a> {
         }
 
         // The other containers of the pod have their own ports.
-        let mut public = listeners.map(|it| it.public).unwrap_or_default();
+        let mut public = listeners.map(|listeners| listeners.public).unwrap_or_default();
         if public.contains(&port) && self.action.handler == "grpc" {
             return Problem::conclusive(
                 format!("the server on port {port} does not answer gRPC health checks"),
                 self.container.pod.owner.edit("Use an httpGet or tcpSocket probe"),
             );
         }
-        for other in
-            self.container.pod.containers().filter(|it| it.spec.name != self.container.spec.name)
+        for other in self
+            .container
+            .pod
+            .containers()
+            .filter(|other| other.spec.name != self.container.spec.name)
         {
             public.retain(|port| {
-                other.spec.ports.iter().flatten().all(|it| it.container_port != *port)
+                other
+                    .spec
+                    .ports
+                    .iter()
+                    .flatten()
+                    .all(|declared_port| declared_port.container_port != *port)
             });
         }
 
@@ -403,8 +414,8 @@ impl<'a> Failure<'a> {
             return Problem::conclusive(problem, self.patch(format!("Probe port {actual}"), patch));
         }
 
-        let may_be_right =
-            declared.is_empty() || declared.iter().any(|it| it.container_port == port);
+        let may_be_right = declared.is_empty()
+            || declared.iter().any(|declared_port| declared_port.container_port == port);
         match self.more_time().filter(|_| may_be_right) {
             Some(fix) => Problem::symptom(
                 format!("it is killed before it listens on port {port}"),
@@ -445,7 +456,8 @@ struct ProbeAction {
 impl ProbeAction {
     fn of(probe: &Probe) -> Self {
         let network = |handler, verb: &str, port: IntOrString, host: Option<&String>| {
-            let host = host.filter(|it| ["localhost", "127.0.0.1", "::1"].contains(&it.as_str()));
+            let host =
+                host.filter(|host| ["localhost", "127.0.0.1", "::1"].contains(&host.as_str()));
             let description = format!("{verb} on port {}", text::int_or_string(&port));
             Self { handler, description, port: Some(port), host: host.cloned() }
         };

@@ -100,14 +100,20 @@ fn not_attempted(pod: &PodContext) -> Option<Finding> {
 
 /// Reports a volume that is tied to one node, which does not exist.
 fn missing_volume_node(pod: &PodContext) -> Option<Finding> {
-    let claims =
-        pod.spec.volumes.iter().flatten().filter_map(|it| storage::claim_of(pod.object, it));
+    let claims = pod
+        .spec
+        .volumes
+        .iter()
+        .flatten()
+        .filter_map(|volume| storage::claim_of(pod.object, volume));
 
     let mut claims = claims.filter_map(|claim| pod.cluster.get(&claim).found());
     claims.find_map(|claim| {
         let VolumeLocation { volume, key, value: node } = volume_location(pod, &claim)?;
         let nodes = pod.cluster.list_if_allowed(&GroupKind::of::<Node>(), "");
-        if nodes.is_empty() || nodes.iter().any(|it| it.metadata.labels.get(&key) == Some(&node)) {
+        if nodes.is_empty()
+            || nodes.iter().any(|other| other.metadata.labels.get(&key) == Some(&node))
+        {
             return None;
         }
 
@@ -135,12 +141,16 @@ struct VolumeLocation {
 fn volume_location(pod: &PodContext, claim: &Object) -> Option<VolumeLocation> {
     let name: String = claim.field(&["spec", "volumeName"]);
     let volumes = pod.cluster.list_if_allowed(&GroupKind::of::<PersistentVolume>(), "");
-    let volume = volumes.iter().find(|it| it.name() == name)?;
+    let volume = volumes.iter().find(|volume| volume.name() == name)?;
 
     let terms: Vec<NodeSelectorTerm> =
         volume.field(&["spec", "nodeAffinity", "required", "nodeSelectorTerms"]);
     let [term] = &terms[..] else { return None };
-    let requirement = term.match_expressions.as_ref()?.first().filter(|it| it.operator == "In")?;
+    let requirement = term
+        .match_expressions
+        .as_ref()?
+        .first()
+        .filter(|requirement| requirement.operator == "In")?;
     let [value] = requirement.values.as_deref()? else { return None };
 
     let volume = volume.reference.clone();
@@ -162,9 +172,11 @@ fn requirement(pod: &PodContext, fragment: &str) -> Option<String> {
             let terms = required.node_selector_terms.iter();
             let all =
                 terms.flat_map(|term| term.match_expressions.iter().chain(&term.match_fields));
-            let describe = |it: &NodeSelectorRequirement| {
-                let values = it.values.as_deref().unwrap_or_default().join(",");
-                format!("{} {} {values}", it.key, it.operator).trim_end().to_owned()
+            let describe = |requirement: &NodeSelectorRequirement| {
+                let values = requirement.values.as_deref().unwrap_or_default().join(",");
+                format!("{} {} {values}", requirement.key, requirement.operator)
+                    .trim_end()
+                    .to_owned()
             };
             all.flatten().map(describe).collect()
         }
@@ -174,10 +186,11 @@ fn requirement(pod: &PodContext, fragment: &str) -> Option<String> {
         }
         _ if fragment.ends_with("node affinity") => {
             let claims = pod.spec.volumes.iter().flatten();
-            let claims = claims
-                .filter_map(|it| pod.cluster.get(&storage::claim_of(pod.object, it)?).found());
+            let claims = claims.filter_map(|volume| {
+                pod.cluster.get(&storage::claim_of(pod.object, volume)?).found()
+            });
             let locations = claims.filter_map(|claim| volume_location(pod, &claim));
-            locations.map(|it| format!("{}={}", it.key, it.value)).collect()
+            locations.map(|location| format!("{}={}", location.key, location.value)).collect()
         }
         _ => return None,
     };
@@ -229,7 +242,9 @@ fn main_obstacle(pod: &PodContext, message: &str) -> Finding {
             .fix("Label the nodes", command!("kubectl label node NODE KEY=VALUE"))
             .fixes([pod.owner.edit("Set whenUnsatisfiable to ScheduleAnyway")]);
     }
-    if let Some((fragment, meaning)) = FILTER_REASONS.iter().find(|(it, _)| message.contains(it)) {
+    if let Some((fragment, meaning)) =
+        FILTER_REASONS.iter().find(|(fragment, _)| message.contains(fragment))
+    {
         return finding(&format!("{meaning}{}", requirement(pod, fragment).unwrap_or_default()));
     }
 

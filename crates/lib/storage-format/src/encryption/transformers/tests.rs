@@ -107,7 +107,8 @@ fn resource_patterns_select_storage_keys() {
         ("'*.'", provider("aesgcm", "core", 1)),
         ("'*.*'", provider("aesgcm", "all", 1)),
     ];
-    let rules = rules.map(|(names, it)| format!("{{resources: [{names}], providers: [{it}]}}"));
+    let rules = rules
+        .map(|(names, providers)| format!("{{resources: [{names}], providers: [{providers}]}}"));
     let transformers = transformers(&format!("[{}]", rules.join(", ")));
 
     for (key, expected) in [

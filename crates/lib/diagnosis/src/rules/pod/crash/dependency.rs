@@ -48,21 +48,29 @@ const MAX_TERSE_WORDS: usize = 4;
 pub(super) fn failed_connection(container: &ContainerContext, line: &Line) -> Option<Finding> {
     let is_from_server = line.has("listening") && !line.is_error();
     if is_from_server
-        || ![DNS_ERRORS, TIMEOUT_ERRORS, CONNECTION_ERRORS].iter().any(|it| line.has(it))
+        || ![DNS_ERRORS, TIMEOUT_ERRORS, CONNECTION_ERRORS]
+            .iter()
+            .any(|fragments| line.has(fragments))
     {
         return None;
     }
 
     let named = named_destinations(container, line);
-    let mut findings = named.iter().take(MAX_TRACES).filter_map(|it| {
-        if it.is_local() { local_failure(container, it) } else { service_failure(container, it) }
+    let mut findings = named.iter().take(MAX_TRACES).filter_map(|destination| {
+        if destination.is_local() {
+            local_failure(container, destination)
+        } else {
+            service_failure(container, destination)
+        }
     });
     if let Some(finding) = findings.next() {
         return Some(finding);
     }
 
     // The address of a headless Service's pod, or a nickname, says nothing about the destination.
-    let has_name = named.iter().any(|it| it.host.parse::<IpAddr>().is_err() || it.is_local());
+    let has_name = named
+        .iter()
+        .any(|destination| destination.host.parse::<IpAddr>().is_err() || destination.is_local());
     if !has_name && let Some(finding) = any_unavailable(container) {
         return Some(finding);
     }
@@ -70,8 +78,9 @@ pub(super) fn failed_connection(container: &ContainerContext, line: &Line) -> Op
     // A message as short as `nc: timed out` is about the only destination that there is.
     let configured = destination::configured(container);
     let is_terse = line.words().count() <= MAX_TERSE_WORDS;
-    let only =
-        configured.first().filter(|it| is_terse && configured.iter().all(|other| other == *it));
+    let only = configured
+        .first()
+        .filter(|first| is_terse && configured.iter().all(|other| other == *first));
     outside_failure(container, line, named.first().or(only))
 }
 
@@ -81,11 +90,10 @@ pub(super) fn any_unavailable(container: &ContainerContext) -> Option<Finding> {
     let is_init = container.role == Role::Init;
 
     // Outside of an init container, a Service or port of its own pod is probably its own address.
-    configured.iter().take(2 * MAX_TRACES).find_map(|it| match it.is_local() {
-        true => is_init.then(|| local_failure(container, it))?,
-        false => {
-            service_failure(container, it).filter(|it| is_init || it.reason != "WaitsForItself")
-        }
+    configured.iter().take(2 * MAX_TRACES).find_map(|destination| match destination.is_local() {
+        true => is_init.then(|| local_failure(container, destination))?,
+        false => service_failure(container, destination)
+            .filter(|finding| is_init || finding.reason != "WaitsForItself"),
     })
 }
 
@@ -101,7 +109,7 @@ fn named_destinations(container: &ContainerContext, line: &Line) -> Vec<Destinat
     } else {
         destination::scan(line.text)
     };
-    named.extend(configured.iter().filter(|it| line.names(&it.host)).cloned());
+    named.extend(configured.iter().filter(|destination| line.names(&destination.host)).cloned());
 
     let addresses =
         line.words().filter(|word| *word == "localhost" || word.parse::<IpAddr>().is_ok());
@@ -114,15 +122,17 @@ fn named_destinations(container: &ContainerContext, line: &Line) -> Vec<Destinat
     let services = pod.cluster.list_if_allowed(&GroupKind::of::<Service>(), "");
     let own = pod.cluster.list::<Service>(pod.object.namespace()).unwrap_or_default();
     for destination in named.iter_mut().take(2 * MAX_TRACES) {
-        let has_address =
-            |it: &&Object| it.field::<String>(&["spec", "clusterIP"]) == destination.host;
+        let has_address = |candidate: &&Object| {
+            candidate.field::<String>(&["spec", "clusterIP"]) == destination.host
+        };
         let is_address = destination.host.parse::<IpAddr>().is_ok() && !destination.is_local();
-        let mut candidates = own.iter().chain(&services).map(|it| &**it).filter(|_| is_address);
+        let mut candidates =
+            own.iter().chain(&services).map(|candidate| &**candidate).filter(|_| is_address);
         let service = candidates.find(has_address);
 
-        let same = configured.iter().find(|it| match service {
-            Some(service) => it.short_name() == service.name(),
-            None => it.host == destination.host || (it.is_local() && destination.is_local()),
+        let same = configured.iter().find(|other| match service {
+            Some(service) => other.short_name() == service.name(),
+            None => other.host == destination.host || (other.is_local() && destination.is_local()),
         });
         if let Some(same) = same {
             *destination =
@@ -131,7 +141,9 @@ fn named_destinations(container: &ContainerContext, line: &Line) -> Vec<Destinat
     }
 
     // A message such as `waiting for postgres` has only the name.
-    let others = own.iter().filter(|it| line.names(it.name()) && !selects_pod(container, it));
+    let others = own.iter().filter(|own_service| {
+        line.names(own_service.name()) && !selects_pod(container, own_service)
+    });
     named.extend(others.filter_map(|service| Destination::parse(service.name())));
 
     let mut seen = std::collections::BTreeSet::new();
@@ -143,12 +155,13 @@ fn unresolved_name(line: &Line) -> Option<Destination> {
     let (_, rest) = NAME_MARKERS.iter().find_map(|marker| line.lowercase.split_once(marker))?;
     let name = rest.split([' ', '\'', '"', '\\', ',']).find(|word| !word.is_empty())?;
 
-    Destination::parse(name).filter(|it| !["host", "address", "the"].contains(&it.host.as_str()))
+    Destination::parse(name)
+        .filter(|destination| !["host", "address", "the"].contains(&destination.host.as_str()))
 }
 
 fn selects_pod(container: &ContainerContext, service: &Object) -> bool {
     let selector: Option<_> = service.field(&["spec", "selector"]);
-    selector.is_some_and(|it| has_labels(&container.pod.object.metadata.labels, &it))
+    selector.is_some_and(|selector| has_labels(&container.pod.object.metadata.labels, &selector))
 }
 
 fn trace(container: &ContainerContext, destination: &Destination) -> Trace {
@@ -167,7 +180,8 @@ fn service_failure(container: &ContainerContext, destination: &Destination) -> O
     let trace = trace(container, destination);
 
     // A workload that is scaled to zero is no longer just a note if something needs it.
-    let is_cause = |it: &&Finding| it.needs_attention() || it.reason == "ScaledToZero";
+    let is_cause =
+        |finding: &&Finding| finding.needs_attention() || finding.reason == "ScaledToZero";
     let cause = trace.findings.iter().find(is_cause).cloned();
     let mut cause = cause.or_else(|| waits_for_itself(container, &trace))?;
 
@@ -213,14 +227,15 @@ fn local_failure(container: &ContainerContext, destination: &Destination) -> Opt
     let service = services.iter().find(|service| {
         let ports: Vec<serde_json::Value> = service.field(&["spec", "ports"]);
         !selects_pod(container, service)
-            && ports.iter().any(|it| it["port"] == json!(destination.port))
+            && ports.iter().any(|service_port| service_port["port"] == json!(destination.port))
     });
 
-    let others = Vec::from_iter(pod.containers().filter(|it| it.spec.name != container.spec.name));
-    let has_server = others.iter().any(|it| it.role != Role::Init);
+    let others =
+        Vec::from_iter(pod.containers().filter(|other| other.spec.name != container.spec.name));
+    let has_server = others.iter().any(|other| other.role != Role::Init);
     if container.role == Role::Init
         && service.is_none()
-        && others.iter().any(|it| it.role == Role::Regular)
+        && others.iter().any(|other| other.role == Role::Regular)
     {
         return Some(finding(
             "but the other containers start only after the init containers",
@@ -230,14 +245,15 @@ fn local_failure(container: &ContainerContext, destination: &Destination) -> Opt
     }
 
     // A server in the same pod that is down has a finding of its own.
-    let is_down = |it: &ContainerContext| it.role != Role::Init && it.running_since().is_none();
+    let is_down =
+        |other: &ContainerContext| other.role != Role::Init && other.running_since().is_none();
     if pod.spec.host_network == Some(true)
         || (container.role != Role::Init && others.iter().any(is_down))
     {
         return None;
     }
 
-    let listeners = Listeners::of(pod.cluster, pod.object).map(|it| it.all());
+    let listeners = Listeners::of(pod.cluster, pod.object).map(|listeners| listeners.all());
     let ports = listeners.unwrap_or_default();
     if destination.port.is_some_and(|port| ports.contains(&port.into())) {
         return None;
@@ -250,8 +266,8 @@ fn local_failure(container: &ContainerContext, destination: &Destination) -> Opt
         ),
         _ => finding(
             "which in a pod is only that pod itself",
-            service.map_or("Configure the name of the Service instead".to_owned(), |it| {
-                format!("Connect to {}, which has that port", it.reference)
+            service.map_or("Configure the name of the Service instead".to_owned(), |service| {
+                format!("Connect to {}, which has that port", service.reference)
             }),
         ),
     })
@@ -267,7 +283,8 @@ fn outside_failure(
     if destination.is_some_and(Destination::is_local) {
         return None;
     }
-    let is_service = destination.is_some_and(|it| trace(container, it).service.is_some());
+    let is_service =
+        destination.is_some_and(|destination| trace(container, destination).service.is_some());
 
     if line.has(DNS_ERRORS) {
         return name_failure(container, destination?, is_service);
@@ -276,13 +293,14 @@ fn outside_failure(
     let is_dropped =
         line.has(TIMEOUT_ERRORS) && (destination.is_some() || line.has("connect|dial"));
     if is_dropped && !is_service {
-        let address = destination.and_then(|it| it.host.parse().ok());
-        let port = destination.and_then(|it| it.port);
+        let address = destination.and_then(|destination| destination.host.parse().ok());
+        let port = destination.and_then(|destination| destination.port);
 
         if let Some(policy) =
             network_policy::blocks_external(pod.cluster, pod.object, address, port)
         {
-            let target = destination.map(|it| format!(" to {it}")).unwrap_or_default();
+            let target =
+                destination.map(|destination| format!(" to {destination}")).unwrap_or_default();
             let cause = format!(
                 "{container} cannot connect{target}, because {policy} does not allow that egress \
                  traffic."
@@ -292,7 +310,8 @@ fn outside_failure(
         }
     }
 
-    let destination = destination.filter(|it| !is_service && it.host.contains('.'))?;
+    let destination =
+        destination.filter(|destination| !is_service && destination.host.contains('.'))?;
     let cause = format!(
         "{container} cannot connect to {destination}, which is not the address of any Service: {}.",
         line.headline()
@@ -311,9 +330,10 @@ fn name_failure(
     let pod = container.pod;
     let host = &destination.host;
     let config = pod.spec.dns_config.clone().unwrap_or_default();
-    let ndots = config.options.iter().flatten().find(|it| it.name.as_deref() == Some("ndots"));
+    let ndots =
+        config.options.iter().flatten().find(|option| option.name.as_deref() == Some("ndots"));
 
-    let (problem, fix) = match ndots.and_then(|it| it.value.as_ref()) {
+    let (problem, fix) = match ndots.and_then(|option| option.value.as_ref()) {
         Some(ndots) if is_service => (
             format!("because ndots:{ndots} in its dnsConfig keeps it from the search domains"),
             "Use the Service's full name, or remove ndots",

@@ -64,12 +64,13 @@ impl Destination {
         let is_name = host.starts_with(|c: char| c.is_ascii_lowercase())
             && host.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
             && !SOURCE_SUFFIXES.iter().any(|suffix| host.ends_with(suffix));
-        let is_address = host.parse::<IpAddr>().is_ok_and(|it| !it.is_unspecified());
+        let is_address = host.parse::<IpAddr>().is_ok_and(|address| !address.is_unspecified());
         (is_name || is_address).then(|| Self { host: host.to_owned(), port })
     }
 
     pub(super) fn is_local(&self) -> bool {
-        self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback())
+        self.host == "localhost"
+            || self.host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
     }
 
     /// Returns the first label of the host, which is the Service's name if it is in the cluster.
@@ -92,11 +93,14 @@ pub(super) fn scan(text: &str) -> Vec<Destination> {
             let is_option_value = index > 0 && OPTIONS_WITH_VALUE.contains(&words[index - 1]);
             if HOST_MARKERS.contains(word) {
                 expects_host = !is_server;
-            } else if let Some(mut destination) = Destination::parse(word).filter(|it| {
-                it.port.is_some() || word.contains("://") || (expects_host && !is_option_value)
+            } else if let Some(mut destination) = Destination::parse(word).filter(|destination| {
+                destination.port.is_some()
+                    || word.contains("://")
+                    || (expects_host && !is_option_value)
             }) {
-                let mut rest =
-                    words[index + 1..].iter().skip_while(|it| ["-p", "--port"].contains(it));
+                let mut rest = words[index + 1..]
+                    .iter()
+                    .skip_while(|option| ["-p", "--port"].contains(option));
                 destination.port = destination.port.or_else(|| rest.next()?.parse().ok());
                 found.push(destination);
                 expects_host = false;
@@ -113,7 +117,8 @@ pub(super) fn scan(text: &str) -> Vec<Destination> {
 pub(super) fn configured(container: &ContainerContext) -> Vec<Destination> {
     let spec = container.spec;
     let probes = [&spec.startup_probe, &spec.readiness_probe, &spec.liveness_probe];
-    let probes = probes.into_iter().filter_map(|it| it.as_ref()?.exec.as_ref()?.command.as_ref());
+    let probes =
+        probes.into_iter().filter_map(|probe| probe.as_ref()?.exec.as_ref()?.command.as_ref());
 
     let command = Vec::from_iter(container.command_words()).join(" ");
     let commands = [command].into_iter().chain(probes.map(|words| words.join(" ")));
@@ -127,7 +132,7 @@ pub(super) fn configured(container: &ContainerContext) -> Vec<Destination> {
 
 /// Returns the destinations in the files of the container's ConfigMaps.
 pub(super) fn in_files(container: &ContainerContext) -> Vec<Destination> {
-    let files = container.files().into_values().filter(|it| it.key.object.is::<ConfigMap>());
+    let files = container.files().into_values().filter(|file| file.key.object.is::<ConfigMap>());
     let found = files.flat_map(|file| scan_expanded(container, &file.confidential_content));
     found.take(MAX_DESTINATIONS).collect()
 }
@@ -141,18 +146,20 @@ fn scan_expanded(container: &ContainerContext, text: &str) -> Vec<Destination> {
 
 fn in_variable(container: &ContainerContext, variable: &Variable) -> Vec<Destination> {
     let name = &variable.name;
-    let is_own = OWN_ADDRESS_VARIABLES.iter().any(|it| name.contains(it));
+    let is_own = OWN_ADDRESS_VARIABLES.iter().any(|fragment| name.contains(fragment));
     let Some(value) = variable.value().filter(|_| !is_own) else { return Vec::new() };
 
     let found = scan(value);
-    if !found.is_empty() || !HOST_VARIABLES.iter().any(|it| name.ends_with(it)) {
+    if !found.is_empty() || !HOST_VARIABLES.iter().any(|suffix| name.ends_with(suffix)) {
         return found;
     }
 
     // `DB_HOST` goes with `DB_PORT`.
     let port_variable = name.strip_suffix("HOST").map(|prefix| format!("{prefix}PORT"));
-    let port = port_variable.and_then(|it| container.environment().get(&it)?.value()?.parse().ok());
-    Vec::from_iter(Destination::parse(value).map(|it| Destination { port, ..it }))
+    let port = port_variable.and_then(|variable_name| {
+        container.environment().get(&variable_name)?.value()?.parse().ok()
+    });
+    Vec::from_iter(Destination::parse(value).map(|destination| Destination { port, ..destination }))
 }
 
 #[cfg(test)]
@@ -171,7 +178,8 @@ mod tests {
             ("nc -l -p 80 -e cat; serve --host 0.0.0.0; chown 1000:1000 /data", ""),
         ] {
             assert_eq!(
-                Vec::from_iter(scan(text).iter().map(|it| it.to_string())).join(" "),
+                Vec::from_iter(scan(text).iter().map(|destination| destination.to_string()))
+                    .join(" "),
                 expected
             );
         }

@@ -23,7 +23,7 @@ const MAX_VOLUMES: usize = 16;
 /// Returns the path that an error is about, which may be relative to the working directory.
 fn path_in(container: &ContainerContext, line: &Line) -> Option<String> {
     let quoted = text::between(line.text, " '", "'").or(text::between(line.text, "open ", ":"));
-    let quoted = quoted.filter(|it| !it.contains(' ') && it.contains(['.', '/']));
+    let quoted = quoted.filter(|text| !text.contains(' ') && text.contains(['.', '/']));
     Some(container.absolute_path(quoted.or(line.path())?))
 }
 
@@ -52,7 +52,12 @@ pub(super) fn read_only(container: &ContainerContext, line: &Line) -> Option<Fin
         let cause = format!("{container} cannot write to {path}, because {mount} {reason}.");
         return Some(pod.finding("ReadOnlyVolume", cause).fixes([pod.owner.edit(fix)]));
     }
-    container.spec.security_context.as_ref()?.read_only_root_filesystem.filter(|it| *it)?;
+    container
+        .spec
+        .security_context
+        .as_ref()?
+        .read_only_root_filesystem
+        .filter(|is_read_only| *is_read_only)?;
 
     let cause =
         format!("{container} cannot write to {path}, because it has readOnlyRootFilesystem.");
@@ -66,7 +71,8 @@ fn mount_scratch_dir(container: &ContainerContext, path: &str) -> Option<Fix> {
     let root = SCRATCH_DIRS.iter().find(|dir| Path::new(path).starts_with(dir))?;
 
     // A volume higher up would hide the directory that the image has for the file.
-    let parent = Path::new(path).parent().filter(|it| it.starts_with(root) && !path.contains(".."));
+    let parent =
+        Path::new(path).parent().filter(|parent| parent.starts_with(root) && !path.contains(".."));
     let directory = parent.and_then(Path::to_str).filter(|_| *root != "/tmp").unwrap_or(root);
 
     let name = format!("writable-{}", pod.spec.volumes.as_ref().map_or(0, Vec::len));
@@ -92,8 +98,8 @@ pub(super) fn no_space(container: &ContainerContext, line: &Line) -> Option<Find
     }
 
     let size_limit = |volume: &Volume| volume.empty_dir.clone()?.size_limit;
-    let is_limited = |it: &Mount| {
-        size_limit(it.volume).is_some() || storage::claim_of(pod.object, it.volume).is_some()
+    let is_limited = |mount: &Mount| {
+        size_limit(mount.volume).is_some() || storage::claim_of(pod.object, mount.volume).is_some()
     };
     let mount = match path_in(container, line) {
         Some(path) => container.mount_containing(&path),
@@ -147,7 +153,8 @@ pub(super) fn unexpected_directory(container: &ContainerContext, line: &Line) ->
 fn mounted_as_directory(container: &ContainerContext, mount: Mount) -> Finding {
     let pod = container.pod;
     let path = &mount.spec.mount_path;
-    let files = Source::of(pod, mount.volume).and_then(|it| it.files(pod)).unwrap_or_default();
+    let files =
+        Source::of(pod, mount.volume).and_then(|source| source.files(pod)).unwrap_or_default();
     let key = files.keys().find(|key| files.len() == 1 || *key == file_name(path));
 
     let cause = format!(
@@ -172,9 +179,10 @@ pub(super) fn locked(container: &ContainerContext, line: &Line) -> Option<Findin
 fn shared_claim(container: &ContainerContext) -> Option<Finding> {
     let pod = container.pod;
     let mut others = pod.cluster.list::<Pod>(pod.object.namespace())?;
-    others.retain(|it| it.reference != pod.object.reference && it.is_ready());
+    others.retain(|other| other.reference != pod.object.reference && other.is_ready());
 
-    let claims = container.mounts().filter_map(|it| it.volume.persistent_volume_claim.as_ref());
+    let claims =
+        container.mounts().filter_map(|mount| mount.volume.persistent_volume_claim.as_ref());
     claims.take(MAX_VOLUMES).find_map(|source| {
         let claim = pod.object.reference.sibling::<PersistentVolumeClaim>(&source.claim_name);
         let holder = others.iter().find(|other| storage::uses_claim(other, &claim))?;
@@ -208,7 +216,9 @@ pub(super) fn missing_file(container: &ContainerContext, line: &Line) -> Option<
     };
     let mount = container.mount_containing(&path);
 
-    if let Some((other, file)) = files.iter().find(|(it, _)| file_name(it) == file_name(&path)) {
+    if let Some((other, file)) =
+        files.iter().find(|(file_path, _)| file_name(file_path) == file_name(&path))
+    {
         let problem = format!("{} is mounted at {other}", file.key);
         return Some(finding(problem, "Correct mountPath, or the path that the application reads"));
     }
@@ -234,7 +244,7 @@ pub(super) fn missing_file(container: &ContainerContext, line: &Line) -> Option<
         return Some(finding.fixes([missing::create(&source.object)]));
     }
 
-    let keys = lookup.found().map(|it| environment::data(&it)).unwrap_or_default();
+    let keys = lookup.found().map(|object| environment::data(&object)).unwrap_or_default();
     let name = file_name(&path);
     let finding = match text::near_miss(name, keys.keys().map(String::as_str)) {
         Some(key) if key == name => finding(
@@ -258,13 +268,13 @@ fn misplaced_volume(container: &ContainerContext, path: &str) -> Option<String> 
     let pod = container.pod;
     let own_mount = container.mount_containing(path);
     let placement =
-        |volume: &Volume| match container.mounts().find(|it| it.spec.name == volume.name) {
+        |volume: &Volume| match container.mounts().find(|mount| mount.spec.name == volume.name) {
             Some(mount) => format!("it mounts {mount}"),
             None => format!("its volumeMounts lack the volume {:?}", volume.name),
         };
 
     // Another container, such as an init container, may write the file.
-    for other in pod.containers().filter(|it| it.spec.name != container.spec.name) {
+    for other in pod.containers().filter(|other| other.spec.name != container.spec.name) {
         let name = &other.spec.name;
         let theirs = other.mount_containing(path).map(|mount| mount.volume);
 
@@ -280,17 +290,19 @@ fn misplaced_volume(container: &ContainerContext, path: &str) -> Option<String> 
     }
 
     let volumes = pod.spec.volumes.iter().flatten().take(MAX_VOLUMES);
-    let mut unmounted = volumes.filter(|it| container.mounts().all(|m| m.spec.name != it.name));
+    let mut unmounted =
+        volumes.filter(|candidate| container.mounts().all(|m| m.spec.name != candidate.name));
     let has_file = |volume: &&Volume| {
         let files = Source::of(pod, volume).and_then(|source| source.files(pod));
-        files.is_some_and(|files| files.keys().any(|it| file_name(it) == file_name(path)))
+        files.is_some_and(|files| files.keys().any(|key| file_name(key) == file_name(path)))
     };
     unmounted.find(has_file).map(placement)
 }
 
 /// Points to the ConfigMap or Secret of a file that an error names.
 pub(super) fn named_configuration(container: &ContainerContext, line: &Line) -> Option<Fix> {
-    let (path, file) = container.files().into_iter().find(|(it, _)| line.names(file_name(it)))?;
+    let (path, file) =
+        container.files().into_iter().find(|(file_path, _)| line.names(file_name(file_path)))?;
     let description = format!("Correct {path}, which is {}", file.key);
     Some(Fix::new(description, command::edit(&file.key.object)))
 }

@@ -46,9 +46,9 @@ pub(super) fn bind_failure(container: &ContainerContext, line: &Line) -> Option<
 
 fn port_in_use(container: &ContainerContext) -> Finding {
     let pod = container.pod;
-    let running = pod.containers().filter(|it| it.running_since().is_some());
-    let others = running.filter(|it| it.spec.name != container.spec.name);
-    let others = Vec::from_iter(others.map(|it| format!("{:?}", it.spec.name)));
+    let running = pod.containers().filter(|other| other.running_since().is_some());
+    let others = running.filter(|other| other.spec.name != container.spec.name);
+    let others = Vec::from_iter(others.map(|other| format!("{:?}", other.spec.name)));
 
     let cause = match pod.spec.host_network {
         Some(true) => {

@@ -62,9 +62,11 @@ pub(super) fn file_access(container: &ContainerContext, line: &Line) -> Option<F
         return Some(finding.advice("Change its owner on the node, or use a claim instead"));
     }
 
-    let has_group = pod.spec.security_context.as_ref().is_some_and(|it| it.fs_group.is_some());
-    let mode =
-        source.map(|it| format!(", whose defaultMode is 0{:o}", it.mode)).unwrap_or_default();
+    let has_group =
+        pod.spec.security_context.as_ref().is_some_and(|context| context.fs_group.is_some());
+    let mode = source
+        .map(|source| format!(", whose defaultMode is 0{:o}", source.mode))
+        .unwrap_or_default();
     let finding = finding(format!("in {mount}{mode}"));
     if has_group {
         let fix = pod.owner.edit("Run the containers that share the files as the same user");
@@ -83,9 +85,11 @@ pub(super) fn missing_privilege(container: &ContainerContext, line: &Line) -> Op
     }
 
     let context = container.spec.security_context.clone().unwrap_or_default();
-    let dropped = context.capabilities.and_then(|it| it.drop).unwrap_or_default();
+    let dropped =
+        context.capabilities.and_then(|capabilities| capabilities.drop).unwrap_or_default();
     let needed = CAPABILITIES.iter().find(|(words, _)| line.has(words));
-    let needed = needed.map_or("a privilege".to_owned(), |(_, it)| format!("the capability {it}"));
+    let needed = needed
+        .map_or("a privilege".to_owned(), |(_, capability)| format!("the capability {capability}"));
 
     let reason = if container.run_as_user().is_some_and(|id| id != 0) {
         format!("runAsUser makes it {}, not root", user(container))

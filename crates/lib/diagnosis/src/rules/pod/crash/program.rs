@@ -28,8 +28,8 @@ pub(super) fn wrong_architecture(container: &ContainerContext, line: &Line) -> O
     let node = pod.cluster.get(&ObjectRef::new::<Node>("", pod.spec.node_name.as_deref()?)).found();
     let architecture =
         node.and_then(|node| node.metadata.labels.get("kubernetes.io/arch").cloned());
-    let platform =
-        architecture.map_or("the node's platform".to_owned(), |it| format!("linux/{it}"));
+    let platform = architecture
+        .map_or("the node's platform".to_owned(), |architecture| format!("linux/{architecture}"));
 
     let cause =
         format!("{container} cannot run its program, which is built for another CPU architecture.");
@@ -52,14 +52,15 @@ pub(super) fn missing_interpreter(container: &ContainerContext, line: &Line) -> 
     }
 
     let program = line.path().unwrap_or("its script");
-    let script = container.files().remove(program).filter(|it| it.key.object.kind.kind != "Secret");
-    let first_line = script.as_ref().and_then(|it| it.confidential_content.lines().next());
+    let script =
+        container.files().remove(program).filter(|file| file.key.object.kind.kind != "Secret");
+    let first_line = script.as_ref().and_then(|file| file.confidential_content.lines().next());
 
     let reason = if let Some(finding) = mistakes::windows_script(container) {
         return Some(finding);
-    } else if let Some(interpreter) = first_line.and_then(|it| it.strip_prefix("#!")) {
+    } else if let Some(interpreter) = first_line.and_then(|line| line.strip_prefix("#!")) {
         format!("names the interpreter {}, which the image lacks", interpreter.trim())
-    } else if is_from_shell || [".sh", ".py"].iter().any(|it| program.ends_with(it)) {
+    } else if is_from_shell || [".sh", ".py"].iter().any(|suffix| program.ends_with(suffix)) {
         "has Windows line ends (CRLF), or names an interpreter that the image lacks".to_owned()
     } else {
         "needs an interpreter or a C library that the image lacks, or is a script with Windows \
@@ -138,7 +139,7 @@ pub(in crate::rules::pod) fn missing_command(
         return edit(&problem, "Correct the path, or mount only single files with subPath");
     }
 
-    let search_path = container.environment().get("PATH").and_then(|it| it.value());
+    let search_path = container.environment().get("PATH").and_then(|variable| variable.value());
     match (search_path, &container.spec.working_dir) {
         (Some(value), _) if !executable.contains('/') => edit(
             &format!("is not in PATH={value}, which replaces the image's PATH"),
@@ -199,7 +200,7 @@ pub(super) fn malformed_arguments(container: &ContainerContext, line: &Line) -> 
     let field = if container.spec.args.is_some() { "args" } else { "command" };
     let list = container.spec.args.as_ref().or(container.spec.command.as_ref())?;
     let position = list.iter().position(|word| {
-        word.split('=').next().is_some_and(|it| it.contains(' '))
+        word.split('=').next().is_some_and(|name| name.contains(' '))
             && is_rejected(word)
             && (word.starts_with('-') || line.has("unknown|unrecognized|not found"))
     })?;

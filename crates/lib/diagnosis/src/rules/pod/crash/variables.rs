@@ -42,18 +42,20 @@ pub(super) fn missing(container: &ContainerContext, line: &Line) -> Option<Findi
         return None;
     }
 
-    let is_empty = |it: &Variable| it.confidential_value.as_deref() == Some("");
+    let is_empty = |variable: &Variable| variable.confidential_value.as_deref() == Some("");
     let wanted = variable_names(line).find(|name| environment.get(name).is_none_or(is_empty))?;
-    if let Some(variable) = environment.skipped.iter().find(|it| it.name == wanted) {
+    if let Some(variable) = environment.skipped.iter().find(|variable| variable.name == wanted) {
         return mistakes::skipped_variable(container, variable);
     }
 
-    let mut others = pod.containers().filter(|it| it.spec.name != container.spec.name);
+    let mut others = pod.containers().filter(|other| other.spec.name != container.spec.name);
     let (problem, fix) = if let Some(variable) = environment.get(wanted) {
         (format!("is empty in {}", variable.origin()), edit(container, variable, "Give it a value"))
     } else if let Some(variable) = environment.near_miss(wanted) {
         let prefix = variable.source.as_ref().and_then(|key| variable.name.strip_suffix(&key.name));
-        let fix = match prefix.filter(|it| !it.is_empty() && variable.name.ends_with(wanted)) {
+        let fix = match prefix
+            .filter(|prefix| !prefix.is_empty() && variable.name.ends_with(wanted))
+        {
             Some(prefix) => pod.owner.edit(format!("Remove the prefix {prefix} from envFrom")),
             None => {
                 edit(container, variable, &format!("If that is a mistake, rename it to {wanted}"))
@@ -64,7 +66,7 @@ pub(super) fn missing(container: &ContainerContext, line: &Line) -> Option<Findi
         let finding = missing::not_found(pod.cluster, source);
         let finding = finding.spec(format!("It is optional in envFrom, so {wanted} is left unset"));
         return Some(finding.fixes([missing::create(source)]));
-    } else if let Some(other) = others.find(|it| it.environment().get(wanted).is_some()) {
+    } else if let Some(other) = others.find(|other| other.environment().get(wanted).is_some()) {
         let problem = format!("is set only for the container {:?}", other.spec.name);
         (problem, pod.owner.edit("Set it for this container too"))
     } else if wanted.contains("_SERVICE_") {
@@ -77,7 +79,7 @@ pub(super) fn missing(container: &ContainerContext, line: &Line) -> Option<Findi
     };
 
     let cause = format!("{container} needs the variable {wanted}, which {problem}.");
-    let names = text::list(environment.effective().map(|it| &it.name));
+    let names = text::list(environment.effective().map(|variable| &variable.name));
     Some(pod.finding("VariableMissing", cause).spec(format!("Its variables: {names}")).fixes([fix]))
 }
 
@@ -92,13 +94,14 @@ fn edit(container: &ContainerContext, variable: &Variable, description: &str) ->
 /// Points to the variable that an error names, or whose value it quotes.
 pub(super) fn quoted(container: &ContainerContext, line: &Line) -> Option<Fix> {
     let is_quoted = |variable: &&Variable| {
-        let value = variable.value().map(str::trim).filter(|it| it.len() >= MIN_QUOTED_BYTES);
+        let value = variable.value().map(str::trim).filter(|value| value.len() >= MIN_QUOTED_BYTES);
         line.names(&variable.name) || value.is_some_and(|value| line.text.contains(value))
     };
     let variables = container.environment().effective().filter(is_quoted);
-    let variable = variables.max_by_key(|it| (line.names(&it.name), it.value().map(str::len)))?;
+    let variable = variables
+        .max_by_key(|variable| (line.names(&variable.name), variable.value().map(str::len)))?;
 
-    let value = variable.value().map(|it| format!(" to {it:?}")).unwrap_or_default();
+    let value = variable.value().map(|value| format!(" to {value:?}")).unwrap_or_default();
     let description = format!("Correct {}, which {} sets{value}", variable.name, variable.origin());
     Some(edit(container, variable, &description))
 }
@@ -140,16 +143,19 @@ pub(super) fn unexpanded(container: &ContainerContext, line: &Line) -> Option<Fi
     let environment = container.environment();
 
     Reference::all(line.text).find_map(|Reference { text, opener, name }| {
-        let has_it = |it: &&Variable| it.value().is_some_and(|value| value.contains(text));
+        let has_it =
+            |variable: &&Variable| variable.value().is_some_and(|value| value.contains(text));
         let variable = environment.effective().find(has_it);
         let is_argument = container.command_words().any(|word| word.contains(text))
             && mistakes::runs_shell(container) != Some(true);
-        let file = container.files().into_values().find(|it| {
-            it.confidential_content.contains(text) && !it.confidential_content.starts_with("#!")
+        let file = container.files().into_values().find(|file| {
+            file.confidential_content.contains(text) && !file.confidential_content.starts_with("#!")
         });
 
-        let place = variable.map(|it| it.name.as_str()).or(is_argument.then_some("its arguments"));
-        let (problem, fix) = match (variable.and_then(|it| it.source.clone()), place) {
+        let place = variable
+            .map(|variable| variable.name.as_str())
+            .or(is_argument.then_some("its arguments"));
+        let (problem, fix) = match (variable.and_then(|variable| variable.source.clone()), place) {
             (Some(key), _) => (
                 format!("from {key}, whose values Kubernetes does not expand"),
                 "Compose the value in env instead".to_owned(),
