@@ -174,8 +174,8 @@ impl Disk for SystemDisk {
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
-        let stats = nix::sys::statvfs::statvfs(dir)?;
-        Ok(stats.blocks_available() * stats.fragment_size())
+        let stats = rustix::fs::statvfs(dir)?;
+        Ok(stats.f_bavail * stats.f_frsize)
     }
 }
 
@@ -189,6 +189,7 @@ impl DiskFile for File {
     }
 
     fn drop_cached_pages(&self) {
+        #[cfg(target_os = "linux")]
         let _only_advice = rustix::fs::fadvise(self, 0, None, rustix::fs::Advice::DontNeed);
     }
 }

@@ -8,24 +8,32 @@
 //! `fs` abstracts crash-safe file operations. `net::channel` and `net::server` are the client and
 //! server ends of a connection, either over TLS or in memory. `handover` restarts a daemon without
 //! closing the `sockets` on which it listens.
+//!
+//! The client commands use this crate on other systems too, where it lacks what only a daemon needs.
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports))]
 
 mod certificate;
 pub mod clock;
 pub mod config;
 pub mod context;
 pub mod fs;
+#[cfg(target_os = "linux")]
 pub mod handover;
 pub mod health;
 pub mod keyed_limiter;
 pub mod log_rotation;
 pub mod metrics;
+#[cfg(target_os = "linux")]
 pub mod mounts;
 pub mod net;
 mod permanent;
 pub mod private_files;
+mod runtime;
 pub mod sockets;
+#[cfg(target_os = "linux")]
 mod start;
 mod stdout;
+#[cfg(target_os = "linux")]
 pub mod systemd;
 pub mod tasks;
 pub mod telemetry;
@@ -43,6 +51,8 @@ pub use net::host_port::HostPort;
 pub use net::optional_listener::ListenAddress;
 pub use net::reflection::reflection_service;
 pub use permanent::{PermanentError, exit_code};
-pub use start::{block_on, runtime, start, wait_for_shutdown_signal};
+pub use runtime::{block_on, runtime, wait_for_shutdown_signal};
+#[cfg(target_os = "linux")]
+pub use start::start;
 pub use stdout::print_stdout;
 pub use tasks::Tasks;

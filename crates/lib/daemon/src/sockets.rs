@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+use rustix::net::{AddressFamily, SocketType, sockopt};
 use tokio::sync::watch;
 
 /// Maximum number of connections that wait to be accepted.
@@ -203,7 +203,15 @@ fn is_bound_to(socket: &OwnedFd, kind: SocketType, address: SocketAddr) -> bool 
     local == Ok(address) && sockopt::socket_type(socket) == Ok(kind)
 }
 
+#[cfg(not(target_os = "linux"))]
+fn bind(_kind: SocketType, _address: SocketAddr, _mode: BindMode) -> io::Result<OwnedFd> {
+    Err(io::Error::new(io::ErrorKind::Unsupported, "daemons run only on Linux"))
+}
+
+#[cfg(target_os = "linux")]
 fn bind(kind: SocketType, address: SocketAddr, mode: BindMode) -> io::Result<OwnedFd> {
+    use rustix::net::SocketFlags;
+
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(family, kind, flags, None)?;

@@ -4,13 +4,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Action, Args, Config, FullConfig, load, parse_args};
 use crate::context::Context;
 use crate::handover::{self, background};
+use crate::runtime::{block_on, runtime, wait_for_shutdown_signal};
 use crate::telemetry;
 
 /// How long tasks may take to exit after shutdown, besides the drain period of a handover.
@@ -18,11 +17,6 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How much longer an instance that has been replaced keeps draining after a signal.
 const INTERRUPTED_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Upper bound for the open file limit. Containers inherit the limit, and some programs iterate
-/// over every possible descriptor.
-const MAX_OPEN_FILES: u64 = 1 << 20;
-const INITIAL_FD_TABLE_SIZE: i32 = 4096;
 
 /// Runs the daemon `name` until it receives a signal or fails. Call this from `main`.
 pub fn start<C, F, R>(name: &'static str, run: F) -> ExitCode
@@ -81,27 +75,6 @@ where
     Ok(())
 }
 
-/// Raises the open file limit and builds the Tokio runtime.
-///
-/// # Errors
-/// If the limit cannot be set or the runtime cannot be created.
-pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    // Shells and systemd set a soft limit of 1,024 open files.
-    let (soft_limit, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, soft_limit.max(hard_limit.min(MAX_OPEN_FILES)), hard_limit)?;
-
-    // Grow the descriptor table before starting threads. In a multithreaded process, each doubling
-    // blocks for tens of milliseconds in `synchronize_rcu`.
-    if let Err(error) =
-        rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), INITIAL_FD_TABLE_SIZE - 1)
-    {
-        tracing::debug!(%error, "failed to grow the file descriptor table");
-    }
-
-    tokio::runtime::Builder::new_multi_thread().enable_all().build()
-}
-
-/// Runs the daemon with health endpoints and signal handling, then waits for its tasks.
 async fn supervise<C, F, R>(
     config: FullConfig<C>,
     handover_socket: Option<&str>,
@@ -163,18 +136,6 @@ async fn wait_for_join_deadline(ctx: &Context) {
     }
 }
 
-/// Waits for SIGTERM or SIGINT.
-pub async fn wait_for_shutdown_signal() {
-    let Ok(mut terminate) = signal(SignalKind::terminate()) else {
-        return std::future::pending().await;
-    };
-
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = tokio::signal::ctrl_c() => {}
-    }
-}
-
 /// The help for the flags of a daemon that supports hot restarts.
 const HANDOVER_HELP: &str = "--handover NAME    Take over the sockets of the instance that serves this abstract socket\n  \
     --background       With --handover: start a new instance, and exit once it has taken over\n  ";
@@ -194,19 +155,4 @@ fn print_help<C: Config>(name: &str) {
              environment\n(IRONCLAD_{env}__KEY, with __ between levels) and --set. Unknown keys \
              are errors."
     );
-}
-
-/// Runs a command's future on a new single-threaded runtime.
-///
-/// # Errors
-///
-/// Returns the future's error, or an error if the runtime cannot be created.
-pub fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let work: std::pin::Pin<Box<dyn Future<Output = anyhow::Result<T>> + '_>> = Box::pin(work);
-    let result = runtime.block_on(work);
-
-    // Do not wait for blocking tasks, because a read of standard input may never return.
-    runtime.shutdown_background();
-    result
 }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use nix::sys::statvfs::{Statvfs, statvfs};
+use rustix::fs::{StatVfs, statvfs};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
@@ -48,11 +48,10 @@ fn not_after(pem: &[u8]) -> Option<i64> {
 
 /// Exports the size and free space of the filesystem that holds the daemon's `data_dir`.
 pub fn track_filesystem(registry: &Metrics, data_dir: &Path) {
-    let gauge = |blocks: fn(&Statvfs) -> u64| {
+    let gauge = |blocks: fn(&StatVfs) -> u64| {
         let path = PathBuf::from(data_dir);
         SampledGauge::new(move || {
-            let bytes =
-                statvfs(&path).map(|stats| blocks(&stats) as f64 * stats.fragment_size() as f64);
+            let bytes = statvfs(&path).map(|stats| blocks(&stats) as f64 * stats.f_frsize as f64);
             Vec::from_iter(
                 bytes.map(|bytes| Sample::new(bytes).label("path", &path.to_string_lossy())),
             )
@@ -60,10 +59,10 @@ pub fn track_filesystem(registry: &Metrics, data_dir: &Path) {
     };
 
     let help = "Size of the filesystem that holds the data directory, in bytes";
-    registry.register("ironclad_filesystem_size_bytes", help, gauge(Statvfs::blocks));
+    registry.register("ironclad_filesystem_size_bytes", help, gauge(|stats| stats.f_blocks));
 
     let help = "Free space for unprivileged users on that filesystem, in bytes";
-    registry.register("ironclad_filesystem_avail_bytes", help, gauge(Statvfs::blocks_available));
+    registry.register("ironclad_filesystem_avail_bytes", help, gauge(|stats| stats.f_bavail));
 }
 
 #[cfg(test)]

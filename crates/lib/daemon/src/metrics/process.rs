@@ -2,7 +2,6 @@
 //! `kubernetes_build_info`.
 
 use nix::sys::resource::{Resource, getrlimit};
-use procfs::process::Process;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
@@ -12,6 +11,23 @@ use crate::version::{GIT_VERSION, KUBERNETES_MINOR};
 /// Returns a registry with the current values. Any that cannot be read is omitted.
 pub(super) fn sample() -> Metrics {
     let registry = Metrics::default();
+    #[cfg(target_os = "linux")]
+    register_usage(&registry);
+
+    if let Ok((limit, _hard_limit)) = getrlimit(Resource::RLIMIT_NOFILE) {
+        let help = "Maximum number of open file descriptors";
+        registry.register("process_max_fds", help, ConstGauge::new(limit as f64));
+    }
+
+    let help = "Always 1, with the version in labels";
+    registry.register("kubernetes_build_info", help, SampledGauge::new(|| vec![build_info()]));
+    registry
+}
+
+#[cfg(target_os = "linux")]
+fn register_usage(registry: &Metrics) {
+    use procfs::process::Process;
+
     let seconds = |ticks: u64| ticks as f64 / procfs::ticks_per_second() as f64;
 
     if let Ok(stat) = Process::myself().and_then(|process| process.stat()) {
@@ -39,15 +55,6 @@ pub(super) fn sample() -> Metrics {
         let help = "Number of open file descriptors";
         registry.register("process_open_fds", help, ConstGauge::new(count as f64));
     }
-
-    if let Ok((limit, _hard_limit)) = getrlimit(Resource::RLIMIT_NOFILE) {
-        let help = "Maximum number of open file descriptors";
-        registry.register("process_max_fds", help, ConstGauge::new(limit as f64));
-    }
-
-    let help = "Always 1, with the version in labels";
-    registry.register("kubernetes_build_info", help, SampledGauge::new(|| vec![build_info()]));
-    registry
 }
 
 fn build_info() -> Sample {
