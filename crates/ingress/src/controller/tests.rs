@@ -25,6 +25,8 @@ use crate::inputs::SERVICE_INDEX;
 use crate::routing::{RouteQuery, RoutingTable, SocketId, TlsMode};
 use crate::writes::Change;
 
+mod gateway;
+
 const HOST: &str = "app.victim.test";
 
 /// The socket behind the first port of a Gateway's Service.
@@ -101,7 +103,7 @@ impl Api {
         )
     }
 
-    /// Compiles the objects, and makes the writes to Secrets and EndpointSlices.
+    /// Compiles the objects, and makes the writes to Secrets, EndpointSlices and the Gateway API.
     fn compile(&mut self, compiler: &mut Compiler) -> RoutingTable {
         macro_rules! cache {
             ($($kind:ty),*) => {{
@@ -132,9 +134,15 @@ impl Api {
             let kind = match &*write.kind.resource {
                 "secrets" => "Secret",
                 "endpointslices" => "EndpointSlice",
+                "gateways" => "Gateway",
+                "httproutes" => "HTTPRoute",
+                "listenersets" => "ListenerSet",
                 _ => continue,
             };
             match write.change {
+                Change::Status { status, .. } => {
+                    self.0.get_mut(&(kind.to_owned(), write.key)).unwrap()["status"] = status;
+                }
                 Change::Apply { body, .. } => {
                     self.put(kind, &write.key.namespace, &write.key.name, body)
                 }

@@ -8,8 +8,8 @@ use client::Key;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::CONTROLLER;
 use super::references::{Reasons, References};
+use super::resources::CONTROLLER;
 use super::resources::{BackendTLSPolicy, GROUP};
 use super::status::{self, Check, Conditions, Failure};
 use crate::routing::Origin;

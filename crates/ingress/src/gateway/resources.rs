@@ -11,6 +11,9 @@ use serde_json::Value;
 
 pub(crate) const GROUP: &str = "gateway.networking.k8s.io";
 
+/// The `controllerName` of the GatewayClasses that this controller serves.
+pub(super) const CONTROLLER: &str = "ironclad.io/gateway";
+
 /// Declares a kind that a `Cache` can hold.
 macro_rules! kind {
     ($name:ident, $group:literal, $version:literal, $plural:literal, $spec:ty) => {

@@ -10,11 +10,11 @@ use well_known::annotations::NORMALIZE_PATH;
 
 use super::backend_tls::BackendPolicies;
 use super::listeners::{Listener, Protocol};
+use super::managed::Gateways;
 use super::references::References;
-use super::resources::{GROUP, Reference, RouteSpec};
+use super::resources::{CONTROLLER, GROUP, Reference, RouteSpec};
 use super::rules::{CompiledRule, RuleCompiler};
 use super::status::{self, Check, Conditions, Failure};
-use super::{CONTROLLER, Gateways};
 use crate::routing::builder::TableBuilder;
 use crate::routing::{Origin, Rule, TlsHost, TlsMode, hostname};
 use crate::writes::Write;
@@ -45,9 +45,7 @@ impl Attacher<'_, '_> {
         let mut attached = BTreeSet::new();
         let mut entries = Vec::new();
         for parent in route.spec.parent_refs.iter().filter(|parent| parent.group == GROUP) {
-            let key = parent.key(&origin.namespace);
-            let Some(&position) = self.gateways.by_parent.get(&(parent.kind.clone(), key.clone()))
-            else {
+            let Some(position) = self.gateways.position(parent, &origin.namespace) else {
                 continue;
             };
             let gateway = &mut self.gateways.all[position];
@@ -68,16 +66,18 @@ impl Attacher<'_, '_> {
 
             let mut selected =
                 select_listeners(&gateway.listeners, parent, &origin, route.spec, self.references);
-            if let Some(failure) =
-                unsupported.take_if(|_| rules.iter().all(|rule| rule.matches.is_empty()))
+            if rules.iter().all(|rule| rule.matches.is_empty())
+                && let Some(failure) = unsupported.take()
             {
                 selected = selected.and(Err(failure));
             }
-            for &index in
-                selected.iter().flatten().filter(|index| attached.insert((position, **index)))
-            {
-                gateway.listeners[index].attached_routes += 1;
-                program(&gateway.listeners[index], route.spec, &rules, self.table);
+
+            for &index in selected.iter().flatten() {
+                // Two parentRefs may select the same listener.
+                if attached.insert((position, index)) {
+                    gateway.listeners[index].attached_routes += 1;
+                    program(&gateway.listeners[index], route.spec, &rules, self.table);
+                }
             }
 
             let reference = parent_reference(parent);
@@ -88,7 +88,7 @@ impl Attacher<'_, '_> {
             )
             .check("Accepted", &selected)
             .check("ResolvedRefs", &resolved_refs)
-            .flag("PartiallyInvalid", unsupported.as_ref().filter(|_| selected.is_ok()))
+            .flag("PartiallyInvalid", if selected.is_ok() { unsupported.as_ref() } else { None })
             .finish();
             entries.push(json!({"parentRef": reference, "controllerName": CONTROLLER, "conditions": conditions}));
         }

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde_json::{Value, json};
 
-use super::CONTROLLER;
+use super::resources::CONTROLLER;
 use crate::writes::Write;
 
 /// The reason and the message of a condition that reports a problem.
@@ -20,6 +20,11 @@ pub(super) type Check<T = ()> = Result<T, Failure>;
 impl Failure {
     pub(super) fn new(reason: &'static str, message: impl ToString) -> Self {
         Self { reason, message: message.to_string() }
+    }
+
+    /// Returns the same problem with the reason that another condition has for it.
+    pub(super) fn with_reason(self, reason: &'static str) -> Self {
+        Self { reason, ..self }
     }
 }
 
