@@ -3,13 +3,17 @@
 //! Each kind is one module with its structs and its [`Definition`]. The API server derives the
 //! schema from the structs, so their doc comments are what `kubectl explain` prints. See ADR 46.
 
+pub mod cluster_upgrade;
 pub mod condition;
 mod definition;
+pub mod host;
 pub mod image;
 mod schema;
 
+pub use cluster_upgrade::ClusterUpgrade;
 pub use condition::{Condition, ConditionStatus, Time};
 pub use definition::{Column, Definition, Scope};
+pub use host::Host;
 pub use image::Image;
 
 /// The name of the API group.
@@ -18,4 +22,5 @@ pub const GROUP: &str = "ironclad.io";
 pub const VERSION: &str = "v1";
 
 /// All kinds that the API server serves.
-pub const DEFINITIONS: &[Definition] = &[image::DEFINITION];
+pub const DEFINITIONS: &[Definition] =
+    &[cluster_upgrade::DEFINITION, host::DEFINITION, image::DEFINITION];
