@@ -208,6 +208,31 @@ impl ClusterUpgrade {
         matches!(self.status.phase, Succeeded | Failed | Aborted)
     }
 
+    /// Returns whether the upgrade has failed, and no operator has dismissed that.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.status.phase == UpgradePhase::Failed && !self.spec.abort
+    }
+
+    /// Returns what happens, such as `upgrade to 0.3.0`.
+    #[must_use]
+    pub fn goal(&self) -> &str {
+        if self.status.goal.is_empty() { "upgrade" } else { &self.status.goal }
+    }
+
+    /// Describes the upgrade for `ironclad status`, if it is running or has failed.
+    #[must_use]
+    pub fn notice(&self) -> Option<String> {
+        let goal = self.goal();
+        let message = self.message();
+        if self.has_failed() {
+            return Some(format!("the {goal} has failed: {message}. {AFTER_FAILURE}"));
+        }
+
+        let advice = "Follow it with 'ironclad cluster upgrade'";
+        (!self.is_finished()).then(|| format!("the {goal} is running: {message}. {advice}"))
+    }
+
     /// Returns the names of the hosts that the upgrade is waiting for.
     #[must_use]
     pub fn active_hosts(&self) -> Vec<&str> {

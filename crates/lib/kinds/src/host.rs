@@ -245,10 +245,16 @@ impl Host {
         self.metadata.name.as_deref().unwrap_or_default()
     }
 
-    /// Returns whether the host belongs to the control plane, and has not been removed.
+    /// Returns whether the host belongs to the control plane. One that leaves it becomes a worker.
     #[must_use]
     pub fn is_control_plane(&self) -> bool {
-        self.spec.role == HostRole::ControlPlane && !self.spec.removed
+        self.spec.role == HostRole::ControlPlane
+    }
+
+    /// Returns whether this is only the record of a removed host.
+    #[must_use]
+    pub fn has_left(&self) -> bool {
+        self.spec.removed && !self.is_control_plane()
     }
 
     /// Returns the last probe of a daemon, such as `ingress`. `None` means that the host does not
