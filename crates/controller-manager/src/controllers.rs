@@ -12,6 +12,7 @@ pub mod disruption;
 pub mod endpoints;
 pub mod endpointslice;
 pub mod garbage_collector;
+pub mod host_lifecycle;
 pub mod job;
 pub mod namespace;
 pub mod node_ipam;

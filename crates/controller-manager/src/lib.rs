@@ -42,9 +42,9 @@ use controllers::volume::{attach_detach, ephemeral, expand, persistent_volume, p
 use controllers::{
     admission_policy_status, bootstrap, clusterrole_aggregation, cronjob, csr, daemonset,
     deployment, device_taint_eviction, disruption, endpoints, endpointslice, garbage_collector,
-    job, namespace, node_ipam, node_lifecycle, pod_autoscaler, podgc, reloader, replicaset,
-    resource_claim, resource_quota, service_lb, serviceaccount, servicecidr, statefulset,
-    storage_version_migrator, taint_eviction, ttl,
+    host_lifecycle, job, namespace, node_ipam, node_lifecycle, pod_autoscaler, podgc, reloader,
+    replicaset, resource_claim, resource_quota, service_lb, serviceaccount, servicecidr,
+    statefulset, storage_version_migrator, taint_eviction, ttl,
 };
 pub use informers::shared_informers;
 pub use settings::ControllerSettings;
@@ -285,6 +285,7 @@ async fn run_standalone_controllers(
         storage_version_migrator::run(client(), executor(), ctx(), migrations.clone(), leading())
             .instrument(span("storage-version-migrator")),
         collect_garbage.instrument(span("garbage-collector")),
+        host_lifecycle::run(client(), cache(), ctx()).instrument(span("host-lifecycle")),
         reloader::run(client(), cache(), executor(), ctx()).instrument(span("reloader")),
         namespace::run(client(), cache(), ctx(), leading()).instrument(span("namespace")),
     );

@@ -378,11 +378,15 @@ async fn approve_one(
 
 /// Lets a node register although an administrator once removed one with its name.
 async fn forget_removal(client: &Client, node: &str) -> Result<(), Error> {
+    let ignore_missing = |error: Error| if error.is_not_found() { Ok(()) } else { Err(error) };
+
+    // This is the list of release 0.2.0.
     let patch = Patch::Merge(json!({"data": {node: null}}));
-    match client.patch::<ConfigMap>("kube-system", REMOVED_NODES, patch).await {
-        Err(error) if !error.is_not_found() => Err(error),
-        _ => Ok(()),
-    }
+    let legacy = client.patch::<ConfigMap>("kube-system", REMOVED_NODES, patch).await;
+    legacy.map(drop).or_else(ignore_missing)?;
+
+    let patch = Patch::Merge(json!({"spec": {"removed": false}}));
+    client.patch::<kinds::Host>("", node, patch).await.map(drop).or_else(ignore_missing)
 }
 
 /// Asks the API server whether the requester may create this subresource of CSRs.

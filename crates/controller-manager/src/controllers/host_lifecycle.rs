@@ -1,0 +1,244 @@
+//! Creates and deletes the Hosts of workers, and marks a Host `Unknown` when its agent falls silent.
+//!
+//! It does for Hosts what the node lifecycle controller does for Nodes. See ADR 48.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::client::DeleteOptions;
+use client::{Cache, Client, InformerSpec, Patch};
+use daemon::Context;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Node;
+use kinds::host::{DaemonState, GRACE_PERIOD, Host, HostSpec};
+use kinds::{Condition, ConditionStatus, Time, condition};
+use serde_json::{Value, json};
+use tokio::sync::Notify;
+use well_known::labels::FLEET;
+
+const SYNC_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The pause after a sync, which collects further new Nodes.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+
+/// A longer time between two syncs means that this process was paused, or had no API server.
+const MAX_SYNC_GAP: Duration = Duration::from_secs(20);
+
+/// One write.
+#[derive(Debug, PartialEq)]
+enum Action {
+    Create(String),
+    Delete(Arc<Host>),
+    /// Apply this merge patch to the status.
+    MarkUnknown(String, Value),
+}
+
+/// When each Host's heartbeat last changed, on the monotonic clock. The hosts' clocks may differ.
+#[derive(Debug, Default)]
+struct Heartbeats {
+    seen: HashMap<String, (Option<Time>, Duration)>,
+    synced_at: Duration,
+}
+
+impl Heartbeats {
+    /// Returns the names of the hosts that have been silent for the grace period.
+    fn silent_hosts(&mut self, hosts: &[Arc<Host>], now: Duration) -> BTreeSet<String> {
+        let mut previous = std::mem::take(&mut self.seen);
+        if now.saturating_sub(self.synced_at) > MAX_SYNC_GAP {
+            previous.clear();
+        }
+        self.synced_at = now;
+
+        let mut silent = BTreeSet::new();
+        for host in hosts {
+            let heartbeat = host.status.heartbeat_time;
+            let unchanged = previous.remove(host.name()).filter(|(seen, _)| *seen == heartbeat);
+            let since = unchanged.map_or(now, |(_, since)| since);
+
+            if now.saturating_sub(since) >= GRACE_PERIOD {
+                silent.insert(host.name().to_owned());
+            }
+            self.seen.insert(host.name().to_owned(), (heartbeat, since));
+        }
+        silent
+    }
+}
+
+/// Runs the controller until it is dropped. `shared` has the Nodes.
+pub async fn run(client: Client, shared: Cache, ctx: Context) {
+    // An API server of 0.2.0 serves no Hosts, which must not hold up the shared cache.
+    let cache = Cache::builder(client.clone()).kind(InformerSpec::<Host>::all()).start(&ctx);
+    let node_added = Arc::new(Notify::new());
+    shared.on_change::<Node>({
+        let node_added = node_added.clone();
+        move |delta| {
+            if delta.old_as::<Node>().is_none() {
+                node_added.notify_one();
+            }
+        }
+    });
+
+    shared.wait_for_kinds(&["Node"]).await;
+    cache.wait_for_sync().await;
+    let mut heartbeats = Heartbeats::default();
+
+    loop {
+        let hosts = cache.list::<Host>();
+        let silent = heartbeats.silent_hosts(&hosts, ctx.clock.monotonic());
+
+        for action in plan(&hosts, &shared.list::<Node>(), &silent, ctx.clock.now()) {
+            match perform(&client, action).await {
+                Ok(()) => {}
+                Err(error) if error.is_conflict() || error.is_already_exists() => {}
+                Err(error) => {
+                    tracing::info!(%error, "failed to update a Host, will retry");
+
+                    // The agents could not report either.
+                    if error.is_unavailable() {
+                        heartbeats = Heartbeats::default();
+                        break;
+                    }
+                }
+            }
+        }
+
+        tokio::time::sleep(BATCH_DELAY).await;
+        let _timed_out = tokio::time::timeout(SYNC_INTERVAL, node_added.notified()).await;
+    }
+}
+
+fn plan(
+    hosts: &[Arc<Host>],
+    nodes: &[Arc<Node>],
+    silent: &BTreeSet<String>,
+    now: Timestamp,
+) -> Vec<Action> {
+    let real_nodes = nodes.iter().map(|node| &node.metadata).filter(|metadata| {
+        !metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(FLEET))
+    });
+    let mut without_host = BTreeSet::from_iter(real_nodes.filter_map(|node| node.name.as_deref()));
+    let mut actions = Vec::new();
+
+    for host in hosts {
+        // The Host of a removed node is what keeps it out.
+        let has_node = without_host.remove(host.name());
+        if !has_node && !host.is_control_plane() && !host.spec.removed {
+            actions.push(Action::Delete(host.clone()));
+        } else if silent.contains(host.name()) && host.ready() != ConditionStatus::Unknown {
+            actions.push(Action::MarkUnknown(host.name().to_owned(), unknown_status(host, now)));
+        }
+    }
+
+    actions.extend(without_host.into_iter().map(|name| Action::Create(name.to_owned())));
+    actions
+}
+
+/// Returns the patch that withdraws all that `host` has observed, unless it has just reported again.
+fn unknown_status(host: &Host, now: Timestamp) -> Value {
+    let message = "the host agent has stopped reporting";
+    let mut conditions = host.status.conditions.clone();
+    for old in &host.status.conditions {
+        let reason = "HostAgentSilent".to_owned();
+        let unknown = Condition::new(&old.type_, ConditionStatus::Unknown, reason, message, now);
+        condition::set(&mut conditions, unknown);
+    }
+
+    let mut daemons = host.status.daemons.clone();
+    for daemon in &mut daemons {
+        daemon.state = DaemonState::Unknown;
+        daemon.message.clear();
+    }
+
+    json!({
+        "metadata": {"resourceVersion": host.metadata.resource_version},
+        "status": {
+            "conditions": conditions,
+            "daemons": daemons,
+            "daemonSummary": "unknown",
+            "storeRole": null,
+        },
+    })
+}
+
+async fn perform(client: &Client, action: Action) -> Result<(), client::Error> {
+    match action {
+        Action::Create(name) => {
+            client.create(&Host::new(&name, HostSpec::default())).await.map(drop)
+        }
+        Action::Delete(host) => {
+            // It may just have been marked as removed.
+            let resource_version = host.metadata.resource_version.clone().unwrap_or_default();
+            let options = DeleteOptions { resource_version, ..DeleteOptions::default() };
+            client.delete::<Host>("", host.name(), options).await
+        }
+        Action::MarkUnknown(name, patch) => {
+            client.patch_status::<Host>("", &name, Patch::Merge(patch)).await.map(drop)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::controllers::apply_merge_patch;
+
+    const NOW: Timestamp = Timestamp::UNIX_EPOCH;
+
+    fn host(name: &str, spec: Value) -> Arc<Host> {
+        let mut host: Host =
+            serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap();
+        host.status.conditions = vec![Condition::new("Ready", true, String::new(), "", NOW)];
+        host.status.daemons =
+            serde_json::from_value(json!([{"name": "dns", "state": "Healthy"}])).unwrap();
+        Arc::new(host)
+    }
+
+    fn node(name: &str, label: &str) -> Arc<Node> {
+        let node = json!({"metadata": {"name": name, "labels": {label: ""}}});
+        Arc::new(client::json::from_value(node).unwrap())
+    }
+
+    #[test]
+    fn workers_hosts_follow_their_nodes_but_removals_stay() {
+        let hosts = [
+            host("worker", json!({})),
+            host("deleted", json!({})),
+            host("removed", json!({"removed": true})),
+            host("no-node", json!({"role": "ControlPlane"})),
+        ];
+        let nodes = [node("worker", "a"), node("new", "a"), node("fake", FLEET)];
+
+        let expected = [Action::Delete(hosts[1].clone()), Action::Create("new".to_owned())];
+        assert_eq!(plan(&hosts, &nodes, &BTreeSet::new(), NOW), expected);
+    }
+
+    #[test]
+    fn silent_host_becomes_unknown_once() {
+        let hosts = [host("a", json!({"role": "ControlPlane"}))];
+        let silent = ["a".to_owned()].into();
+        let actions = plan(&hosts, &[], &silent, NOW);
+        let [Action::MarkUnknown(_, patch)] = &actions[..] else { panic!("{actions:?}") };
+
+        let marked = apply_merge_patch(&*hosts[0], patch);
+        assert_eq!(marked.ready(), ConditionStatus::Unknown);
+        assert_eq!(marked.daemon("dns").unwrap().state, DaemonState::Unknown);
+        assert_eq!(plan(&[Arc::new(marked)], &[], &silent, NOW), []);
+    }
+
+    #[test]
+    fn silence_restarts_with_a_heartbeat_or_a_pause_of_the_controller() {
+        let mut hosts = [host("a", json!({}))];
+        let mut heartbeats = Heartbeats::default();
+        let mut first_silent_at = |hosts: &[Arc<Host>], from: u64| {
+            let mut seconds = (from..).step_by(5);
+            seconds
+                .find(|now| !heartbeats.silent_hosts(hosts, Duration::from_secs(*now)).is_empty())
+        };
+
+        assert_eq!(first_silent_at(&hosts, 0), Some(50));
+        Arc::make_mut(&mut hosts[0]).status.heartbeat_time = Some(NOW.into());
+        assert_eq!(first_silent_at(&hosts, 55), Some(105));
+        assert_eq!(first_silent_at(&hosts, 200), Some(250));
+    }
+}
