@@ -7,6 +7,7 @@ mod decision;
 pub(crate) mod node;
 pub(crate) mod node_component;
 pub(crate) mod rbac;
+pub(crate) mod removed_nodes;
 mod webhook;
 
 use std::collections::BTreeSet;
@@ -114,8 +115,10 @@ impl Authorizer {
 
         // A removed node may still see that its Node is gone. NodeRestriction rejects a new one.
         let is_about_nodes = (attributes.group, attributes.resource) == ("", "nodes");
-        if !is_about_nodes && user.node().is_some_and(|name| node::is_removed(&self.cache, name)) {
-            return Decision::new(Verdict::Deny).with_reason(node::REMOVED_MESSAGE);
+        if !is_about_nodes
+            && user.node().is_some_and(|name| removed_nodes::is_removed(&self.cache, name))
+        {
+            return Decision::new(Verdict::Deny).with_reason(removed_nodes::REMOVED_MESSAGE);
         }
 
         // As upstream, no configuration can lock out the superuser group.

@@ -38,6 +38,7 @@ mod deny_service_external_ips;
 mod dra;
 pub(super) mod event_rate_limit;
 mod host_instructions;
+mod host_operations;
 mod limit_ranger;
 pub(crate) mod namespace_lifecycle;
 mod namespace_undelete;
@@ -200,6 +201,7 @@ impl Plugins {
         validating.push(Arc::new(cluster_dns::ClusterDns));
         validating.push(Arc::new(deletion_protection::DeletionProtection));
         validating.push(Arc::new(dra::DynamicResourceAllocation));
+        validating.push(Arc::new(host_operations::HostOperations));
         validating.push(Arc::new(namespace_undelete::NamespaceUndelete));
         validating.push(Arc::new(rbac_escalation::RbacEscalation));
         validating.push(Arc::new(host_instructions::HostInstructions));
@@ -214,6 +216,7 @@ impl Plugins {
         );
 
         validating_deletes.push(Arc::new(deletion_protection::DeletionProtection));
+        validating_deletes.push(Arc::new(host_operations::HostOperations));
 
         Ok(Self {
             mutating,

@@ -1,5 +1,5 @@
 //! The Node authorizer: a node may read the objects that its pods reference, and maintain its own
-//! Lease and CSINode.
+//! Lease, CSINode and Host status.
 //!
 //! Upstream: `plugin/pkg/auth/authorizer/node`. See
 //! <https://kubernetes.io/docs/reference/access-authn-authz/node/>.
@@ -9,13 +9,11 @@ use apimachinery::error::ApiError;
 use apimachinery::selector::{LabelSelector, Op, Requirement};
 use apimachinery::value::Value;
 use auth::User;
-use auth::node_component::REMOVED_NODES;
 use well_known::annotations::CREATE_DIRECTORY;
 use well_known::labels::VOLUME_NODE;
 
 use super::rbac::Attributes;
 use crate::storage::cacher::WatchCache;
-use crate::storage::cacher::watcher_index::WatchScope;
 
 /// The places where a pod spec names a Secret, as (parent key, name field).
 const SECRET_REFERENCES: &[(&str, &str)] = &[
@@ -27,43 +25,6 @@ const SECRET_REFERENCES: &[(&str, &str)] = &[
     ("nodePublishSecretRef", "name"),
     ("azureFile", "secretName"),
 ];
-
-/// Why a removed node's request is rejected.
-pub(crate) const REMOVED_MESSAGE: &str = "this node was removed from the cluster. To add it again, \
-     run the command that 'ironclad token create' prints";
-
-/// Returns whether `ironclad node delete` has removed `node`. Until its Node is deleted, it still
-/// needs its rights for the drain.
-pub(crate) fn is_removed(cache: &WatchCache, node: &str) -> bool {
-    let removed = cache.resource("configmaps").get(&format!("kube-system/{REMOVED_NODES}"));
-    let is_recorded = removed.is_some_and(|entry| entry.parsed()["data"].has(node));
-
-    is_recorded
-        && cache
-            .resource("minions")
-            .get(node)
-            .is_none_or(|entry| apimachinery::meta::deletion_timestamp(&entry.parse()).is_some())
-}
-
-/// Returns once [`is_removed`] holds for `node`.
-pub(crate) async fn wait_until_removed(cache: &WatchCache, node: &str) {
-    let next_change = |resource: &str, key: &str| {
-        let objects = cache.resource(resource);
-        objects.register_idle(i64::MAX, &WatchScope::Keys(key.into()))
-    };
-
-    loop {
-        // Registering first leaves no gap in which a change is missed.
-        let changes = [
-            next_change("minions", node),
-            next_change("configmaps", &format!("kube-system/{REMOVED_NODES}")),
-        ];
-        if is_removed(cache, node) {
-            return;
-        }
-        let _changed_or_relisted = futures::future::select_all(changes.into_iter().flatten()).await;
-    }
-}
 
 /// A node's list or watch of one Secret or ConfigMap, which a pod's reference authorizes.
 ///
@@ -204,6 +165,13 @@ pub(crate) fn authorize_node(
             let in_scope = attributes.resource == "csinodes" || namespace == "kube-node-lease";
 
             is_own && in_scope && subresource.is_empty() && verbs.contains(&verb)
+        }
+        (kinds::GROUP, "hosts") => {
+            let updates_status = subresource == "status" && matches!(verb, "update" | "patch");
+            (is_get || is_list || updates_status) && name == node
+        }
+        (kinds::GROUP, "clusterupgrades") => {
+            (is_get || is_list) && name == kinds::cluster_upgrade::NAME
         }
         _ => return None,
     })

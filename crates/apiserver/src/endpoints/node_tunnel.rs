@@ -13,7 +13,7 @@ use prometheus_client::metrics::gauge::Gauge;
 
 use super::rest::HttpResponse;
 use super::streaming::upgrade;
-use crate::authorization::node::wait_until_removed;
+use crate::authorization::removed_nodes::wait_until_removed;
 use crate::egress::node_dialer::NodeDialer;
 
 /// Accepts the tunnels of nodes.

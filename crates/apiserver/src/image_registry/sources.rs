@@ -20,7 +20,7 @@ use wire::apiserver::{FindImageRequest, ImageLocation, PodImage, ReadImageReques
 
 use super::error::{ErrorCode, RegistryError};
 use super::{ImageRegistry, attributes};
-use crate::authorization::node::{REMOVED_MESSAGE, is_removed};
+use crate::authorization::removed_nodes::{REMOVED_MESSAGE, is_removed};
 
 /// How many pods of the namespace, and how many nodes, are searched for an image's name.
 const MAX_SEARCHED_OBJECTS: usize = 1000;

@@ -12,8 +12,9 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::Registry;
 use super::list::{SelectionPredicate, needs_conversion, parse_version, to_served_version};
-use crate::authorization::node::{ReferencedObject, is_removed};
+use crate::authorization::node::ReferencedObject;
 use crate::authorization::node_component::{NodeBinding, Redaction};
+use crate::authorization::removed_nodes::is_removed;
 use crate::egress::node_dialer::NodeDialer;
 use crate::registry::Outcome;
 use crate::request::{ListOptions, Request, WatchOptions};

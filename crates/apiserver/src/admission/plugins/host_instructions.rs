@@ -1,10 +1,8 @@
-//! Guards the ConfigMaps in `kube-public` that every host obeys: its shared settings, and the plan of
-//! a cluster upgrade.
+//! Guards the ConfigMap in `kube-public` whose shared settings every host obeys.
 //!
-//! Many controllers may write all ConfigMaps. With these, one could turn off NetworkPolicies or the
-//! encryption of pod traffic on every node, or downgrade it. Kubernetes has no such plugin.
+//! Many controllers may write all ConfigMaps. With this one, a controller could turn off NetworkPolicies or the
+//! encryption of pod traffic on every node. Kubernetes has no such plugin.
 
-use crate::authorization::rbac::Attributes;
 use apimachinery::error::ApiError;
 use apimachinery::meta;
 use apimachinery::value::Value;
@@ -42,21 +40,6 @@ fn check_settings(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
     ))
 }
 
-/// Lets only a user who can already run any command on every node direct an upgrade.
-async fn check_upgrade(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    let node_proxy = Attributes {
-        verb: "create",
-        resource: "nodes",
-        subresource: "proxy",
-        ..Attributes::default()
-    };
-    if attrs.authorizer.allows(&attrs.request.user, &node_proxy).await {
-        return Ok(());
-    }
-
-    Err(attrs.forbidden("upgrading the cluster needs the permission to create nodes/proxy"))
-}
-
 #[async_trait]
 impl ValidatingPlugin for HostInstructions {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
@@ -66,7 +49,6 @@ impl ValidatingPlugin for HostInstructions {
 
         match meta::name(attrs.object) {
             "cluster-info" => check_settings(attrs),
-            "ironclad-upgrade" | "ironclad-hosts" => check_upgrade(attrs).await,
             _ => Ok(()),
         }
     }

@@ -1,5 +1,5 @@
 //! The NodeRestriction admission plugin: a node may modify only its own Node, Lease, CSINode and
-//! ResourceSlices, and the pods bound to it.
+//! ResourceSlices, the status of its Host, and the pods bound to it.
 //!
 //! Upstream: `plugin/pkg/admission/noderestriction`. See
 //! <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/#noderestriction>.
@@ -17,6 +17,7 @@ use well_known::wireguard::NodeState;
 use super::certificate_signer::{new_certificate_request, signer_name};
 use super::{MutatingPlugin, ValidatingPlugin};
 use crate::admission::AdmissionAttributes;
+use crate::authorization::removed_nodes::{self, REMOVED_MESSAGE};
 use crate::request::Request;
 
 const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
@@ -42,6 +43,9 @@ const RESTRICTED_LABEL_NAMESPACE: &str = "node-restriction.kubernetes.io";
 
 /// Ties a local volume, and so its pods and their Secrets, to a node.
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
+
+/// The size limit of a Host that a worker writes. Every control-plane host caches them all.
+const MAX_HOST_BYTES: usize = 32 << 10;
 
 /// The annotations in which a node reports on itself. Ironclad's others are an administrator's.
 const REPORT_ANNOTATIONS: [&str; 3] = ["ironclad.io/ca-bundle", "ironclad.io/host", WIREGUARD];
@@ -78,10 +82,15 @@ async fn validate_registration(attrs: &AdmissionAttributes<'_>) -> Result<(), Ap
         return Ok(());
     };
 
-    let config_maps = attrs.storage.resource("", "v1", "configmaps");
-    let removed = attrs.storage.get_consistent(&config_maps, "kube-system", REMOVED_NODES).await?;
-    if removed.is_some_and(|removed| removed.parse()["data"].has(node)) {
-        return Err(attrs.forbidden(crate::authorization::node::REMOVED_MESSAGE));
+    // Unlike the cache alone, these reads are current, and fail if a record is undecodable.
+    let storage = attrs.storage;
+    let hosts = storage.resource(kinds::GROUP, kinds::VERSION, "hosts");
+    storage.get_consistent(&hosts, "", node).await?;
+    let config_maps = storage.resource("", "v1", "configmaps");
+    storage.check_decodable(&config_maps, "kube-system", Some(REMOVED_NODES))?;
+
+    if removed_nodes::is_recorded(&storage.cache, node) {
+        return Err(attrs.forbidden(REMOVED_MESSAGE));
     }
     Ok(())
 }
@@ -121,6 +130,7 @@ fn admit(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
             "can only access CSINode with the same name as the requesting node".to_owned(),
         )),
         ("resource.k8s.io", "resourceslices", None) => admit_resource_slice(attrs, node),
+        (kinds::GROUP, "hosts", _) => admit_host(attrs, node),
         _ => Ok(()),
     };
 
@@ -140,6 +150,25 @@ fn target_name<'a>(attrs: &'a AdmissionAttributes<'_>) -> &'a str {
         "" => apimachinery::meta::name(attrs.object),
         name => name,
     }
+}
+
+/// A node may write only the status of its own Host, and only if that is a worker's.
+fn admit_host(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
+    let is_status = attrs.request.subresource == Some(Subresource::Status);
+    let is_worker = attrs.old.is_some_and(|old| old["spec"]["role"].text() != "ControlPlane");
+    if !is_status || !is_worker || target_name(attrs) != node {
+        return Err(Denial(format!(
+            "node {node:?} can only update the status of its own worker Host"
+        )));
+    }
+
+    if !attrs.object["status"]["storeRole"].text().is_empty() {
+        return Err(Denial(format!("node {node:?} is not a member of the store")));
+    }
+    if attrs.object.to_bytes().len() > MAX_HOST_BYTES {
+        return Err(Denial(format!("a Host can have at most {MAX_HOST_BYTES} bytes")));
+    }
+    Ok(())
 }
 
 fn spec_node_name(pod: &Value) -> &str {

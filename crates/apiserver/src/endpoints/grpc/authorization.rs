@@ -257,14 +257,14 @@ impl CallAuthorizer {
         }
     }
 
-    /// Authorizes a node's download of a release, which goes with reading the plan of the upgrade.
+    /// Authorizes a node's download of a release, which goes with reading the ClusterUpgrade.
     pub(super) async fn authorize_release_download(&self, user: &User) -> Result<(), ApiError> {
         let attributes = Attributes {
             verb: "get",
-            version: "v1",
-            resource: "configmaps",
-            namespace: "kube-public",
-            name: "ironclad-upgrade",
+            group: kinds::GROUP,
+            version: kinds::VERSION,
+            resource: "clusterupgrades",
+            name: kinds::cluster_upgrade::NAME,
             ..Attributes::default()
         };
         audit_details::record_grpc_operation(&attributes, None)?;

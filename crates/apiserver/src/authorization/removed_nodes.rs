@@ -1,0 +1,59 @@
+//! Which nodes an administrator has removed: those whose Host has `spec.removed`.
+//!
+//! Release 0.2.0 kept them in a ConfigMap, which counts for as long as it exists. The host agent
+//! copies it to the Hosts, but only after the API server has begun to serve.
+
+use auth::node_component::REMOVED_NODES;
+
+use crate::storage::cacher::WatchCache;
+use crate::storage::cacher::watcher_index::WatchScope;
+
+const HOSTS: &str = "ironclad.io/hosts";
+
+/// Why a removed node's request is rejected.
+pub(crate) const REMOVED_MESSAGE: &str = "this node was removed from the cluster. To add it again, \
+     run the command that 'ironclad token create' prints";
+
+fn legacy_key() -> String {
+    format!("kube-system/{REMOVED_NODES}")
+}
+
+/// Returns whether the removal of `node` has at least begun.
+pub(crate) fn is_recorded(cache: &WatchCache, node: &str) -> bool {
+    let host = cache.resource(HOSTS).get(node);
+    let legacy = cache.resource("configmaps").get(&legacy_key());
+
+    host.is_some_and(|entry| entry.parsed()["spec"]["removed"].as_bool() == Some(true))
+        || legacy.is_some_and(|entry| entry.parsed()["data"].has(node))
+}
+
+/// Returns whether `ironclad node delete` has removed `node`. Until its Node is deleted, it still
+/// needs its rights for the drain.
+pub(crate) fn is_removed(cache: &WatchCache, node: &str) -> bool {
+    is_recorded(cache, node)
+        && cache
+            .resource("minions")
+            .get(node)
+            .is_none_or(|entry| apimachinery::meta::deletion_timestamp(&entry.parse()).is_some())
+}
+
+/// Returns once [`is_removed`] holds for `node`.
+pub(crate) async fn wait_until_removed(cache: &WatchCache, node: &str) {
+    let next_change = |resource: &str, key: &str| {
+        let objects = cache.resource(resource);
+        objects.register_idle(i64::MAX, &WatchScope::Keys(key.into()))
+    };
+
+    loop {
+        // Registering first leaves no gap in which a change is missed.
+        let changes = [
+            next_change("minions", node),
+            next_change(HOSTS, node),
+            next_change("configmaps", &legacy_key()),
+        ];
+        if is_removed(cache, node) {
+            return;
+        }
+        let _changed_or_relisted = futures::future::select_all(changes.into_iter().flatten()).await;
+    }
+}
