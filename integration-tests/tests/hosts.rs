@@ -13,6 +13,8 @@ use integration_tests::processes::repo_path;
 use integration_tests::systemd::{self, SystemdHost};
 use integration_tests::{binary_path, vm};
 
+use crate::cluster::rolling_upgrade::OLD_BINARY_VARIABLE;
+
 /// The root filesystem in the cache directory.
 const DEBIAN_13: &str = "ironclad-debian13";
 
@@ -123,7 +125,7 @@ pub(crate) fn trials() -> Vec<Trial> {
 
     let mut upgrade_missing = systemd::missing_prerequisites();
     let tools = ["openssl", "python3", "strip", "tcpdump", "wireguard-go"];
-    upgrade_missing.extend(tools.into_iter().filter(|it| vm::which(it).is_none()));
+    upgrade_missing.extend(tools.into_iter().filter(|tool| vm::which(tool).is_none()));
     trials.extend(host::trials_unless_missing(
         &upgrade_missing,
         vec![
@@ -138,6 +140,13 @@ pub(crate) fn trials() -> Vec<Trial> {
             }),
         ],
     ));
+
+    let name = "root_node_upgrade_drill_from_an_older_build";
+    let trial = host::trial_unless_missing(&upgrade_missing, name, || {
+        run_on_hosts_from(systemd::debian_root, 4, "upgrade-from-0.2.0.sh", "")
+    });
+    trials
+        .push(trial.requires(OLD_BINARY_VARIABLE, std::env::var_os(OLD_BINARY_VARIABLE).is_some()));
 
     let mut storage_missing = missing.clone();
     storage_missing.extend(host::missing_kubectl());

@@ -44,6 +44,9 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_one_process_runs_pods_through_an_upgrade", || {
                 run_in_namespaces(&format!("install_one_process {UPGRADE}"))
             }),
+            ("root_services_report_frozen_daemons", || {
+                run_in_namespaces("install notice_frozen_daemons")
+            }),
             ("root_services_apply_and_revert_changes", || {
                 run_in_namespaces(&format!("install {CHANGES}"))
             }),

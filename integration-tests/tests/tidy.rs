@@ -122,7 +122,7 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("host", &["apimachinery", "auth", "client", "daemon", "wire"]),
-    ("membership", &["auth", "daemon", "host", "store", "wire"]),
+    ("membership", &["auth", "client", "daemon", "host", "store", "wire"]),
     ("manifests", &["apimachinery", "auth", "client", "daemon", "host", "oci", "wire"]),
     ("pki", &["auth", "client", "daemon", "host", "membership", "store", "storage-format"]),
     (
@@ -139,12 +139,11 @@ const CRATES: &[(&str, &[&str])] = &[
             "storage-format",
         ],
     ),
-    ("upgrade", &["backup", "client", "daemon", "host", "membership", "oci", "store"]),
+    ("upgrade", &["auth", "backup", "client", "daemon", "host", "membership", "oci", "store"]),
     ("migrate", &["apimachinery", "auth", "daemon", "host", "store", "wire", "storage-format"]),
     (
         "host-agent",
         &[
-            "auth",
             "backup",
             "client",
             "daemon",
@@ -165,6 +164,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "host-agent",
             "manifests",
             "membership",
+            "operations",
             "pki",
             "upgrade",
             "apimachinery",

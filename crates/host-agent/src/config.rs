@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 pub struct Config {
     /// The host's data directory.
     pub data_dir: PathBuf,
+    /// The directory of the host's store member, if it has one.
+    pub store_dir: Option<PathBuf>,
     /// The API servers, starting with the host's own if it has one.
     pub server: ServerUrls,
     /// The administrator's certificate on a control-plane host, and the node's on a worker.

@@ -14,6 +14,7 @@ use host::{apiserver_endpoints, cluster_info};
 use k8s_openapi::api::core::v1::ConfigMap;
 use manifests::packaged_crds::{self, GATEWAY_API, SNAPSHOT_API};
 use membership::members;
+use membership::turns::Turns;
 use pki::{admin_credentials, issue, key_rotation};
 
 use crate::config::Config;
@@ -167,8 +168,12 @@ impl ControlPlaneAgent {
         self.connections.own_api_server.clone()
     }
 
+    pub(crate) fn own_member(&self) -> Option<Channel> {
+        self.connections.own_member.clone()
+    }
+
     /// Returns when a certificate is due, or when the host has applied a step of a key rotation.
-    pub(crate) async fn wait_for_credentials(&self, ctx: &Context) -> Reload {
+    pub(crate) async fn wait_for_credentials(&self, turns: &Turns, ctx: &Context) -> Reload {
         if let Err(error) = issue::confirm_renewal(&self.data_dir) {
             tracing::warn!(error = format!("{error:#}"), "failed to confirm the renewal");
         }
@@ -183,7 +188,8 @@ impl ControlPlaneAgent {
 
         // A step counts as done only once this host's own API server works with it.
         let api = self.own_api_server();
-        let step = key_rotation::wait_for_step(&self.data_dir, self.node_name.as_deref(), api, ctx);
+        let step =
+            key_rotation::wait_for_step(&self.data_dir, self.node_name.as_deref(), api, turns, ctx);
 
         tokio::select! {
             () = certificates_due => Reload::CertificatesDue,

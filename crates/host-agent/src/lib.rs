@@ -1,6 +1,6 @@
 //! The daemon for host maintenance. It does the same however the host's daemons are run.
 //!
-//! On every host, it follows the list of API servers, and notices when the daemons must restart:
+//! On every host, it probes the daemons and reports in its `Host`. It follows the list of API servers, and notices when the daemons must restart:
 //! for renewed certificates, a step of a key rotation, a changed address, or a changed
 //! cluster-wide setting. It does not restart them itself,
 //! but returns a [`Reload`] to the launcher. It also configures [`firewalld`], and does the host's
@@ -15,28 +15,44 @@ mod config;
 mod control_plane;
 pub mod firewalld;
 mod node_role;
+mod registration;
 mod reload;
 mod shared_settings;
+mod status;
 mod worker;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
+use client::{Cache, Client, InformerSpec};
 use daemon::{Channel, Context};
 use host::data_dir::DataDir;
 use host::facts::Role;
 use host::node_address::AddressDetector;
+use kinds::host::{Host, are_running};
+use membership::turns::{Participant, Turns};
 use pki::credentials::NodeCredentials;
+use tokio::sync::watch;
 
 pub use config::Config;
 pub use control_plane::Connections;
 use control_plane::ControlPlaneAgent;
+use registration::{Peers, Registration};
 pub use reload::Reload;
+use status::Reporter;
+pub use status::{ProbeResult, Prober};
 use worker::WorkerAgent;
 
 /// A started host agent.
 pub struct HostAgent {
     config: Config,
     role: RoleAgent,
+    /// Any API server, as an administrator or as the worker's Node.
+    client: Client,
+    /// Has all Hosts, or on a worker its own.
+    hosts: Cache,
+    turns: Turns,
+    probe_results: watch::Sender<ProbeResult>,
 }
 
 enum RoleAgent {
@@ -54,9 +70,7 @@ impl HostAgent {
             Role::ControlPlane => Self::start_with(config, Connections::open(config, ctx)?, ctx),
             Role::Worker => {
                 let agent = WorkerAgent::start(config, ctx)?;
-                firewalld::start(config, ctx);
-                start_upgrade_agent(config, agent.node_channel(), None, ctx);
-                Ok(Self { config: config.clone(), role: RoleAgent::Worker(agent) })
+                Ok(Self::start_shared(config, agent.node_channel(), RoleAgent::Worker(agent), ctx))
             }
         }
     }
@@ -72,9 +86,75 @@ impl HostAgent {
     ) -> anyhow::Result<Self> {
         let api_server = connections.api_server.clone();
         let agent = ControlPlaneAgent::start(config, connections, ctx)?;
+        Ok(Self::start_shared(config, api_server, RoleAgent::ControlPlane(Box::new(agent)), ctx))
+    }
+
+    /// Starts the tasks that every host has.
+    fn start_shared(config: &Config, api_server: Channel, role: RoleAgent, ctx: &Context) -> Self {
         firewalld::start(config, ctx);
-        start_upgrade_agent(config, api_server, Some(agent.own_api_server()), ctx);
-        Ok(Self { config: config.clone(), role: RoleAgent::ControlPlane(Box::new(agent)) })
+        let data_dir = DataDir::new(Some(&config.data_dir));
+        let client = Client::new(api_server, "ironclad-host-agent");
+        let host = registration::own_host(config);
+
+        let mut visible = InformerSpec::<Host>::all();
+        if !host.is_control_plane() {
+            visible = visible.fields(&format!("metadata.name={}", host.name()));
+        }
+        let participant = Participant {
+            address: host.spec.member_address.map(|address| address.to_string()),
+            data_dir: data_dir.clone(),
+            is_restarting: upgrade::is_installing,
+        };
+
+        let agent = Self {
+            config: config.clone(),
+            role,
+            hosts: Cache::builder(client.clone()).kind(visible).start(ctx),
+            turns: Turns::new(client.clone(), participant),
+            client,
+            probe_results: watch::Sender::default(),
+        };
+
+        let sources =
+            upgrade::agent::Sources { servers: config.server.clone(), tls: config.tls.clone() };
+        let environment = upgrade::agent::Environment {
+            host,
+            data_dir,
+            client: agent.client.clone(),
+            own_api_server: agent.own_api_server(),
+            sources,
+            hosts: agent.hosts.clone(),
+            turns: agent.turns.clone(),
+            store_dir: config.store_dir.clone(),
+        };
+        upgrade::agent::start(environment, ctx);
+        agent
+    }
+
+    /// Starts to probe the daemons, and to report in the host's `Host`. Call this once.
+    pub fn start_reporting(&self, prober: impl Prober, ctx: &Context) {
+        let registration = match &self.role {
+            RoleAgent::Worker(_) => None,
+            RoleAgent::ControlPlane(agent) => {
+                let peers = match agent.own_member() {
+                    Some(store) => Peers::Members(store),
+                    None if self.config.store_dir.is_some() => Peers::None,
+                    None => Peers::Unknown,
+                };
+                let own = registration::own_host(&self.config);
+                Some(Registration { own, peers, is_registered: false })
+            }
+        };
+
+        let reporter = Reporter {
+            config: self.config.clone(),
+            client: self.client.clone(),
+            hosts: self.hosts.clone(),
+            registration,
+            results: self.probe_results.clone(),
+            clock: ctx.clock.clone(),
+        };
+        ctx.tasks.spawn_loop("host status", reporter.run(prober));
     }
 
     /// Returns the channel for [`api_vip::start`], or `None` on a worker.
@@ -103,7 +183,9 @@ impl HostAgent {
         let Config { host, cluster, .. } = &self.config;
         let credentials_changed = async {
             match &self.role {
-                RoleAgent::ControlPlane(agent) => agent.wait_for_credentials(ctx).await,
+                RoleAgent::ControlPlane(agent) => {
+                    agent.wait_for_credentials(&self.turns, ctx).await
+                }
                 RoleAgent::Worker(agent) => agent.wait_for_credentials(ctx).await,
             }
         };
@@ -113,7 +195,7 @@ impl HostAgent {
                 RoleAgent::ControlPlane(agent) => agent.own_api_server(),
                 RoleAgent::Worker(agent) => agent.node_channel(),
             };
-            shared_settings::wait_for_change(&self.config, channel).await;
+            shared_settings::wait_for_change(&self.config, channel, &self.turns).await;
         };
 
         // Without a node or other hosts, nothing depends on the host's address.
@@ -124,18 +206,21 @@ impl HostAgent {
             reason = credentials_changed => reason,
             () = settings_changed => Reload::SettingsChanged,
             () = detector.wait_for_change(&host.detected), if uses_address => Reload::AddressChanged,
+            never = self.end_turns() => match never {},
         }
     }
-}
 
-fn start_upgrade_agent(
-    config: &Config,
-    api_server: Channel,
-    own_api_server: Option<Channel>,
-    ctx: &Context,
-) {
-    let sources =
-        upgrade::agent::Sources { servers: config.server.clone(), tls: config.tls.clone() };
-    let connections = upgrade::agent::Connections { api_server, own_api_server, sources };
-    upgrade::agent::start(&DataDir::new(Some(&config.data_dir)), &config.host, connections, ctx);
+    /// Ends this host's turn to restart whenever a new probe finds that its daemons run.
+    async fn end_turns(&self) -> Infallible {
+        let mut results = self.probe_results.subscribe();
+        loop {
+            // We hold the sender, so the channel stays open.
+            let _probed = results.changed().await;
+            let is_healthy = are_running(&results.borrow_and_update().daemons);
+
+            if is_healthy && let Err(error) = self.turns.end().await {
+                tracing::info!(%error, "failed to end this host's turn to restart, will retry");
+            }
+        }
+    }
 }

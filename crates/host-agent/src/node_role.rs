@@ -4,10 +4,9 @@
 
 use std::time::Duration;
 
-use auth::node_component::REMOVED_NODES;
 use client::{Client, Patch};
 use daemon::{Backoff, Channel, Context};
-use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
@@ -31,15 +30,7 @@ pub(crate) async fn mark_control_plane(name: String, channel: Channel, ctx: Cont
 
 /// Adds the label, unless the Node has it with any value.
 async fn add_label(client: &Client, name: &str) -> Result<(), client::Error> {
-    let node = client.get::<Node>("", name).await;
-
-    // A control-plane host joins without the CSR that lets a removed worker register again.
-    if node.as_ref().is_err_and(client::Error::is_not_found) {
-        let patch = Patch::Merge(json!({"data": {name: null}}));
-        client.patch::<ConfigMap>("kube-system", REMOVED_NODES, patch).await?;
-    }
-
-    let labels = node?.metadata.labels.unwrap_or_default();
+    let labels = client.get::<Node>("", name).await?.metadata.labels.unwrap_or_default();
     if labels.contains_key(CONTROL_PLANE_LABEL) {
         return Ok(());
     }

@@ -33,6 +33,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         ("root_node_readiness_waits_for_a_pod_sandbox", readiness_waits_for_a_sandbox),
         ("root_node_readiness_does_not_wait_for_an_external_cni", external_cni_is_not_awaited),
         ("root_node_status_reports_failures", status_reports_failures),
+        ("root_node_status_notices_frozen_children", frozen_children_are_not_healthy),
         ("root_node_down_stops_containers_and_keeps_data", down_stops_containers),
         ("root_node_support_bundle_has_no_secrets", bundle_has_no_secrets),
     ])
@@ -215,6 +216,29 @@ fn status_reports_failures() -> anyhow::Result<()> {
 
     cluster.run_cli(&["down"])?;
     expect_error(cluster.run_cli(&["status"]), "is stopped. Start it with 'ironclad up")
+}
+
+/// In one process, only DNS and the Ingress controller can freeze by themselves.
+fn frozen_children_are_not_healthy() -> anyhow::Result<()> {
+    let cluster = Cluster::with_node()?;
+    cluster.up()?;
+    let wait_for_host = |summary: &str| {
+        eventually_blocking(Duration::from_secs(60), summary, || {
+            let table = cluster.run_cli(&["get", "hosts"])?;
+            ensure!(table.contains(summary), "{table}");
+            Ok(())
+        })
+    };
+    wait_for_host("9/9")?;
+
+    let children = format!("^ironclad-(dns|ingress) --plan {}", cluster.dir().display());
+    host::output("pkill", &["-STOP", "--full", &children])?;
+    let noticed = wait_for_host("7/9 (not dns, ingress)")
+        .and_then(|()| wait_for_status(&cluster, "ingress", "failed"));
+    host::output("pkill", &["-CONT", "--full", &children])?;
+    noticed?;
+
+    wait_for_host("9/9")
 }
 
 fn down_stops_containers() -> anyhow::Result<()> {

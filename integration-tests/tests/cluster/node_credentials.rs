@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use auth::cert_dir::{read_pair, write_pair};
-use auth::node_component::{DNS_USER, PROXY_USER, REMOVED_NODES};
+use auth::node_component::{DNS_USER, PROXY_USER};
 use auth::pki::{CertKeyPair, Subject};
 use client::client::{DeleteOptions, Kind, Scope};
 use client::{Client, Patch};
@@ -393,15 +393,22 @@ async fn stop_working_when_the_node_is_deleted(fixture: Fixture) -> anyhow::Resu
     Ok(())
 }
 
+async fn record_removal(admin: &Client, name: &str) -> anyhow::Result<()> {
+    let metadata = json!({"name": name});
+    let spec = json!({"removed": true});
+    let body =
+        json!({"apiVersion": "ironclad.io/v1", "kind": "Host", "metadata": metadata, "spec": spec});
+    admin.patch::<kinds::Host>("", name, Patch::Apply { body, force: true }).await?;
+    Ok(())
+}
+
 async fn watch_ends_when_the_node_is_removed(fixture: Fixture) -> anyhow::Result<()> {
     let node = fixture.register("elsewhere", &[]).await?;
     let own_pods = Scope { fields: "spec.nodeName=elsewhere".into(), ..Scope::default() };
     let (_, revision) = node.list::<Pod>(&own_pods).await?;
     let mut watch = node.watch_raw(&Kind::of::<Pod>(), &own_pods, revision).await?;
 
-    let metadata = json!({"namespace": "kube-system", "name": REMOVED_NODES});
-    let record = json!({"metadata": metadata, "data": {"elsewhere": "removed"}});
-    create::<ConfigMap>(&fixture.admin, record).await?;
+    record_removal(&fixture.admin, "elsewhere").await?;
     fixture.admin.delete::<Node>("", "elsewhere", DeleteOptions::default()).await?;
     fixture.create_pod("later").await?;
 
@@ -443,9 +450,7 @@ async fn removed_node_loses_its_tunnel_and_its_downloads(fixture: Fixture) -> an
     ensure!(status.contains("101"), "{status}");
 
     // The pod stays, as it does after `kubectl delete node`.
-    let metadata = json!({"namespace": "kube-system", "name": REMOVED_NODES});
-    let record = json!({"metadata": metadata, "data": {"elsewhere": "removed"}});
-    create::<ConfigMap>(&fixture.admin, record).await?;
+    record_removal(&fixture.admin, "elsewhere").await?;
     fixture.admin.delete::<Node>("", "elsewhere", DeleteOptions::default()).await?;
 
     let closed = tokio::time::timeout(WATCH_TIMEOUT, tunnel.read_to_end(&mut Vec::new())).await;

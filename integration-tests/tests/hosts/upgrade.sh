@@ -11,13 +11,15 @@ else
     format=deb start=(install --one-process) join=(install --one-process)
 fi
 
-upgrade() { on n1 ironclad cluster upgrade "$@"; }
+# The command runs outside the hosts, with only a kubeconfig.
+client() { env -i KUBECONFIG="$SCRATCH/kubeconfig" "$SCRATCH/binary" "$@"; }
+upgrade() { client cluster upgrade "$@"; }
 
-# as_worker PATH CURL_FLAG...: prints the headers of a response to the worker's credentials.
-as_worker() {
+# send_as CERTIFICATE PATH CURL_FLAG...: prints the headers of a response to one of a host's credentials.
+send_as() {
     local pki=/var/lib/ironclad/pki
-    curl --silent --dump-header - --output /dev/null --cacert $pki/ca.crt --cert $pki/node.crt --key $pki/node.key \
-        "${@:2}" "https://10.83.0.1:6443$1"
+    curl --silent --dump-header - --output /dev/null --cacert $pki/ca.crt --cert "$pki/$1.crt" --key "$pki/$1.key" \
+        "${@:3}" "https://10.83.0.1:6443$2"
 }
 
 prepare_releases
@@ -41,10 +43,11 @@ run on n2 ironclad "${join[@]}" $(join_flags)
 on n1 create_pod web '' ''
 on n1 wait_until_ready pod/web
 before=$(containers)
+on n1 ironclad kubeconfig --server 10.83.0.1 >"$SCRATCH/kubeconfig"
 
 echo "# a dry run changes nothing"
 eventually prints 'step 2: n2 \(worker\), 0.1.9 to 0.2.0' upgrade $RELEASES/0.2.0 --dry-run
-fails on n1 ironclad get -n kube-public configmap ironclad-upgrade
+fails client get clusterupgrade cluster
 
 echo "# releases that are not what the key has signed"
 sign 0.2.1 foreign
@@ -76,25 +79,23 @@ prints '-upgrade.tar.gz' on n1 ironclad backup list
 
 echo "# a host checks the signature itself, whatever the plan says"
 sign 0.2.1 foreign
-on n1 ironclad get -n kube-public configmap ironclad-upgrade -o 'jsonpath={.data.plan}' | python3 -c '
+client delete clusterupgrade cluster
+python3 -c '
 import base64, json, sys
-plan = json.load(sys.stdin)
-plan.update(id="forged", stage={"Turn": {"role": "worker", "hosts": ["n2"]}})
-plan["goal"]["Install"]["release"]["signature"] = base64.b64encode(open(sys.argv[1], "rb").read()).decode()
-metadata = {"namespace": "kube-public", "name": "ironclad-upgrade"}
-json.dump({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"plan": json.dumps(plan)}}, sys.stdout)
-' "$SCRATCH/releases/0.2.1/SHA256SUMS.sig" >"$SCRATCH/plan.json"
-on n1 ironclad delete -n kube-public configmap ironclad-upgrade
-on n1 ironclad apply -f - <"$SCRATCH/plan.json"
+release = {"checksums": open(sys.argv[1]).read(), "signature": base64.b64encode(open(sys.argv[1] + ".sig", "rb").read()).decode()}
+json.dump({"apiVersion": "ironclad.io/v1", "kind": "ClusterUpgrade", "metadata": {"name": "cluster"}, "spec": {"release": release}}, sys.stdout)
+' "$SCRATCH/releases/0.2.1/SHA256SUMS" | client apply -f -
+eventually prints Failed client get clusterupgrade cluster
+cluster=/apis/ironclad.io/v1/clusterupgrades/cluster
+forged='{"status": {"phase": "Installing", "step": 1, "hosts": [{"name": "n2", "role": "Worker", "step": 1, "from": "a", "to": "b"}]}}'
+patch=(--request PATCH --header 'Content-Type: application/merge-patch+json' --data "$forged")
+prints ' 200' on n1 send_as admin $cluster/status "${patch[@]}"
 rejects 'has failed: n2: the release is not signed with a key that it trusts' upgrade
 
 echo "# a worker can only read"
-config_maps=/api/v1/namespaces/kube-public/configmaps
-patch=(--request PATCH --header 'Content-Type: application/merge-patch+json' --data '{"data": {"n1": ""}}')
-prints ' 200' on n2 as_worker $config_maps/ironclad-upgrade
-prints ' 403' on n2 as_worker $config_maps/ironclad-upgrade "${patch[@]}"
-prints ' 403' on n2 as_worker $config_maps/ironclad-hosts "${patch[@]}"
-head -c 5 /dev/zero | prints 'grpc-status: 7' on n2 as_worker /ironclad.api.v1.Blobs/Delete \
+prints ' 200' on n2 send_as node $cluster
+prints ' 403' on n2 send_as node $cluster/status "${patch[@]}"
+head -c 5 /dev/zero | prints 'grpc-status: 7' on n2 send_as node /ironclad.api.v1.Blobs/Delete \
     --header 'Content-Type: application/grpc' --data-binary @-
 
 echo "# a release that hangs with the daemons stopped"
@@ -122,6 +123,7 @@ echo "# the upgrade"
 run on n1 ironclad restart --set backup.keep=1
 run upgrade $RELEASES/0.2.0
 all_run 0.2.0
+eventually prints '^n2 +ok +[0-9/]+ +0.2.0' client status
 prints '^2$' grep -c -- -upgrade.tar.gz < <(on n1 ironclad backup list)
 prints 'No host needs the upgrade' upgrade $RELEASES/0.2.0
 rejects 'n1: it runs 0.2.0, which is newer than 0.1.9' upgrade $RELEASES/0.1.9

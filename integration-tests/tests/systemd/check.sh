@@ -177,6 +177,33 @@ survive_crash() {
     eventually ironclad status
 }
 
+# daemon_is DAEMON STATE: checks the Host's status.
+daemon_is() {
+    ironclad get host vm -o "jsonpath={.status.daemons[?(@.name==\"$1\")].state}" | grep -x "$2"
+}
+
+# A frozen daemon still accepts connections, and systemd calls it active until its watchdog fires.
+notice_frozen_daemons() {
+    local daemons=(scheduler controller-manager node-agent proxy dns ingress) pids=() daemon report
+    for daemon in "${daemons[@]}"; do
+        eventually daemon_is "$daemon" Healthy
+        pids+=("$(main_pid "$daemon")")
+    done
+
+    kill -STOP "${pids[@]}"
+    for daemon in "${daemons[@]}"; do eventually daemon_is "$daemon" Failed; done
+    kill -CONT "${pids[@]}"
+    eventually daemon_is ingress Healthy
+
+    # Without these, no Host can be read or written.
+    pids=("$(main_pid store)" "$(main_pid apiserver)" "$(main_pid host-agent)")
+    kill -STOP "${pids[@]}"
+    report=$(ironclad status) || true
+    kill -CONT "${pids[@]}" || true
+    [ "$(grep -Ec '^(store|API server|host agent) +failed' <<<"$report")" = 3 ]
+    eventually ironclad status
+}
+
 apply_edit() {
     printf '[node-agent]\npods_max = 50\n' >/etc/ironclad/ironclad.toml
     run ironclad install

@@ -120,7 +120,7 @@ pub(super) fn fail_over() -> anyhow::Result<()> {
     let call_virtual_ip = format!("curl -sfk --max-time 2 https://{VIRTUAL_IP}:6443/readyz");
     worker.wait_for(&call_virtual_ip)?;
 
-    for (service, symptom) in [("store", "?"), ("apiserver", "the API server does not respond")] {
+    for (service, symptom) in [("store", "?"), ("apiserver", "apiserver is failed")] {
         first.must(&format!("systemctl stop ironclad-{service}"))?;
         third
             .wait_for(&format!("ironclad cluster status | grep 10.83.0.1 | grep -F '{symptom}'"))?;

@@ -17,21 +17,35 @@ struct EntryPoint {
 
 const ENTRY_POINTS: &[EntryPoint] = &[
     EntryPoint { name: "store", main: store::cmd::main },
-    EntryPoint { name: "apiserver", main: apiserver::main },
-    EntryPoint { name: "scheduler", main: scheduler::main },
-    EntryPoint { name: "controller-manager", main: controller_manager::main },
-    EntryPoint { name: "proxy", main: proxy::main },
-    EntryPoint { name: "dns", main: dns::main },
-    EntryPoint { name: "node-agent", main: node_agent::main },
-    EntryPoint { name: "ingress", main: ingress::main },
+    EntryPoint { name: "apiserver", main: || run_daemon("apiserver", apiserver::run) },
+    EntryPoint { name: "scheduler", main: || run_daemon("scheduler", scheduler::run) },
+    EntryPoint {
+        name: "controller-manager",
+        main: || run_daemon("controller-manager", controller_manager::run),
+    },
+    EntryPoint { name: "proxy", main: || run_daemon("proxy", proxy::run) },
+    EntryPoint { name: "dns", main: || run_daemon("dns", dns::run) },
+    EntryPoint { name: "node-agent", main: || run_daemon("node-agent", node_agent::run) },
+    EntryPoint { name: "ingress", main: || run_daemon("ingress", ingress::run) },
     EntryPoint {
         name: "host-agent",
-        main: || daemon::start("host-agent", crate::systemd::host_agent::run),
+        main: || run_daemon("host-agent", crate::systemd::host_agent::run),
     },
     EntryPoint { name: "prepare", main: crate::systemd::prepare::main },
     EntryPoint { name: "installer", main: crate::installer::main },
     EntryPoint { name: "pki", main: auth::pki_command::main },
 ];
+
+/// Runs a daemon as a process of its own, which the host agent can probe.
+fn run_daemon<C: daemon::Config, R: Future<Output = anyhow::Result<()>>>(
+    name: &'static str,
+    run: fn(C, daemon::Context) -> R,
+) -> ExitCode {
+    daemon::start(name, |config, ctx| {
+        crate::status::serve_readiness(&ctx);
+        run(config, ctx)
+    })
+}
 
 /// Returns the names of the entry points, without the `ironclad-` prefix.
 pub fn names() -> impl Iterator<Item = &'static str> {

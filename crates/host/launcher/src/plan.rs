@@ -339,6 +339,10 @@ impl Planner<'_> {
 
         host_agent::Config {
             data_dir: self.settings.data_dir.dir().to_owned(),
+            store_dir: match self.host.role {
+                Role::ControlPlane => self.settings.store_dir(),
+                Role::Worker => None,
+            },
             server: self.api_servers(),
             tls: self.tls(if self.host.role == Role::Worker { NODE_CERT } else { ADMIN_CERT }),
             host: self.host.clone(),

@@ -22,6 +22,7 @@ use host_agent::{HostAgent, api_vip};
 use crate::config::HostConfig;
 use crate::plan::{Daemon, HostPlan};
 use crate::progress::Progress;
+use crate::status::HostProber;
 use crate::{node_state, readiness, settings_snapshot, startup};
 use control_plane::ControlPlane;
 use supervisor::supervise;
@@ -198,6 +199,11 @@ fn start_host_agent(
         Some(local) => HostAgent::start_with(&plan.host_agent, local.agent_connections(), ctx)?,
         None => HostAgent::start(&plan.host_agent, ctx)?,
     };
+
+    let supervised = progress.clone();
+    let prober =
+        HostProber::of_process(plan, move || supervised.report(true), agent.own_api_server());
+    agent.start_reporting(prober, ctx);
 
     if let Some((address, channel)) = plan.settings.cluster.api_vip.zip(agent.own_api_server()) {
         supervise("api-vip", progress, ctx, move |daemon_ctx| {

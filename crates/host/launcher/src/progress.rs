@@ -12,6 +12,7 @@ use host::connection::local_admin_channel;
 use host::data_dir::DataDir;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use k8s_openapi::api::core::v1::{Node, Pod};
+use operations::summary::{NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
 use tokio::sync::watch;
 
 /// Redraw interval during startup.
@@ -19,9 +20,6 @@ const STARTUP_REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Redraw interval once the cluster is ready.
 const READY_REDRAW_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Maximum number of restarted pods named in the summary.
-const MAX_NAMED_PODS: usize = 3;
 
 /// After this many exits, which take about 13 seconds, a daemon that is down is in a crash loop.
 const CRASH_LOOP_RESTARTS: u32 = 7;
@@ -267,42 +265,6 @@ fn component_lines(components: &[Component], now: Duration) -> Vec<String> {
     components.iter().map(line).collect()
 }
 
-/// The summary of a node.
-#[derive(Debug, Default)]
-pub struct NodeSummary {
-    pub(crate) name: String,
-    /// Whether its Ready condition is true.
-    pub ready: bool,
-}
-
-/// The summary of a pod.
-#[derive(Debug, Default)]
-pub struct PodSummary {
-    name: String,
-    phase: String,
-    restarts: i32,
-}
-
-impl From<&Node> for NodeSummary {
-    fn from(node: &Node) -> Self {
-        let conditions = node.status.iter().flat_map(|s| s.conditions.iter().flatten());
-        let ready = conditions.into_iter().any(|c| c.type_ == "Ready" && c.status == "True");
-        Self { name: node.metadata.name.clone().unwrap_or_default(), ready }
-    }
-}
-
-impl From<&Pod> for PodSummary {
-    fn from(pod: &Pod) -> Self {
-        let status = pod.status.clone().unwrap_or_default();
-        let containers = status.container_statuses.unwrap_or_default();
-        Self {
-            name: pod.metadata.name.clone().unwrap_or_default(),
-            phase: status.phase.unwrap_or_default(),
-            restarts: containers.iter().map(|c| c.restart_count).sum(),
-        }
-    }
-}
-
 /// Watches nodes and pods. Returns `None` on a worker, which may not.
 fn watch_cluster(data_dir: &DataDir, ctx: &Context) -> Option<Cache> {
     let client = Client::new(local_admin_channel(data_dir).ok()?, "ironclad");
@@ -334,47 +296,6 @@ fn status_line(nodes: &[NodeSummary], pods: &[PodSummary], components: &[Compone
     }
 
     segments.join(" · ")
-}
-
-/// Formats how many nodes are Ready.
-pub fn nodes_line(nodes: &[NodeSummary]) -> String {
-    match nodes {
-        [] => "no nodes".to_owned(),
-        [only] => format!("node {} {}", only.name, if only.ready { "Ready" } else { "NotReady" }),
-        all_nodes => {
-            let ready = all_nodes.iter().filter(|n| n.ready).count();
-            format!("{ready} of {} nodes Ready", all_nodes.len())
-        }
-    }
-}
-
-/// Formats the number of pods in each state.
-pub fn pods_line(pods: &[PodSummary]) -> String {
-    let mut counts = Vec::new();
-    for phase in ["Running", "Pending", "Failed", "Unknown", "Succeeded"] {
-        let count = pods.iter().filter(|p| p.phase == phase).count();
-        if count > 0 || phase == "Running" {
-            counts.push(format!("{count} {}", phase.to_lowercase()));
-        }
-    }
-
-    format!("pods {}", counts.join(", "))
-}
-
-/// Names the pods with the most container restarts.
-pub fn restarts_line(pods: &[PodSummary]) -> Option<String> {
-    let mut restarted: Vec<&PodSummary> = pods.iter().filter(|p| p.restarts > 0).collect();
-    restarted.sort_by_key(|p| (std::cmp::Reverse(p.restarts), &p.name));
-
-    let named: Vec<String> = restarted
-        .iter()
-        .take(MAX_NAMED_PODS)
-        .map(|p| format!("{} ×{}", p.name, p.restarts))
-        .collect();
-
-    let more = restarted.len().saturating_sub(MAX_NAMED_PODS);
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    (!named.is_empty()).then(|| format!("restarted {}{more}", named.join(", ")))
 }
 
 /// Writes to standard output, ignoring errors: a closed terminal or full disk must not stop the

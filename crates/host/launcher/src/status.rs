@@ -1,10 +1,12 @@
 //! Finds out whether each component of this host works, for `ironclad status` and for readiness.
 //!
 //! The daemons' own reports come from the process of `up` or `join`, or from systemd. Real requests
-//! then test the API server, the store, the node, cluster DNS, the proxy and the pod network.
+//! then test each daemon (`probes`, which also fill the Host's status), the node and the pod network.
 
 mod dns_query;
 mod encryption;
+mod probes;
+mod timeouts;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,6 +17,7 @@ use client::Client;
 use client::client::Scope;
 use daemon::Channel;
 use daemon::net::http_client::HttpEndpoint;
+use daemon::net::tls::ClientTls;
 use host::commands;
 use host::component_status::{self, ComponentStatus, DaemonReport, NodeProbes, State, names};
 use host::connection::{connection_failure, local_admin_channel};
@@ -25,8 +28,10 @@ use host::layout::{self, Layout};
 use host::settings::Overrides;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeCondition};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kinds::{ClusterUpgrade, cluster_upgrade};
 pub use manifests::helm::failed_charts;
 use membership::members;
+use operations::summary::{NodeSummary, missing_tunnels};
 use pki::credentials::{NODE_CERT, NodeCredentials, PROXY};
 use wire::apiserver::StatsRequest;
 use wire::apiserver::node_client::NodeClient;
@@ -34,12 +39,9 @@ use wire::apiserver::node_client::NodeClient;
 use crate::config::HostConfig;
 use crate::plan::HostPlan;
 use crate::settings_snapshot;
-
-/// Time limit of a request to the API server. It allows for a failover to another one.
-const API_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// Time limit of a DNS query or a connection to a Service.
-const NETWORK_TIMEOUT: Duration = Duration::from_secs(2);
+use probes::DaemonProbes;
+pub(crate) use probes::{HostProber, serve_readiness};
+use timeouts::{API_TIMEOUT, NETWORK_TIMEOUT, with_timeout};
 
 /// Time limit for starting and removing a sandbox, which is slow on an overloaded host.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(120);
@@ -67,6 +69,7 @@ impl HostStatus {
     pub async fn collect(data_dir: &DataDir) -> Self {
         let report = daemon_report(data_dir).await;
         let mut status = Self { components: report.components, awaits_cni: false };
+        DaemonProbes::new(data_dir).correct(&mut status.components).await;
         status.probe_components(data_dir, report.node.as_ref()).await;
 
         status.check_store_members(data_dir).await;
@@ -175,27 +178,15 @@ impl HostStatus {
             self.check_node(&api, node).await;
         }
 
-        let name = format!("kubernetes.default.svc.{}", node.cluster_domain);
-        let dns = async {
-            let address = node.dns_address?;
-            let server = SocketAddr::new(address, dns_query::DNS_PORT);
-            let result = with_timeout(NETWORK_TIMEOUT, dns_query::resolve(server, &name)).await;
-            let result = result.with_context(|| format!("{address} does not resolve {name}"));
-            Some(result.map(|()| format!("{address} resolves {name}")))
-        };
-
         // An API server that listens only on loopback is not an endpoint of the Service.
         let proxy = async {
             let address = node.api_service.filter(|_| !known_endpoints.is_empty())?;
             Some(check_proxy(address, &known_endpoints).await)
         };
 
-        let (dns, proxy) = tokio::join!(dns, proxy);
-        if let Some(result) = dns {
-            self.record(names::DNS, result);
-        }
-        if let Some(proxy) = proxy {
-            self.set(names::PROXY, proxy.state, proxy.detail);
+        let (dns, proxy) = tokio::join!(probes::probe_dns(node), proxy);
+        for row in dns.into_iter().chain(proxy) {
+            self.set(&row.name, row.state, row.detail);
         }
     }
 
@@ -273,7 +264,7 @@ impl HostStatus {
         };
         self.components.extend(encryption);
 
-        let is_ready = |node: &&Node| crate::progress::NodeSummary::from(*node).ready;
+        let is_ready = |node: &&Node| NodeSummary::from(*node).ready;
         let peers = nodes.iter().filter(|node| !is_local(node)).filter(is_ready);
         let peers: Vec<&Node> = peers.take(POD_NETWORK_PEERS_MAX).collect();
         let Some(local) = nodes.iter().find(is_local).filter(|_| !peers.is_empty()) else { return };
@@ -299,8 +290,8 @@ impl HostStatus {
 
     /// Reports a cluster upgrade that is running or has failed.
     async fn check_upgrade(&mut self, data_dir: &DataDir) {
-        if let Some(own_step) = upgrade::status::of_host(data_dir) {
-            return self.components.push(own_step);
+        if let Some(step) = upgrade::installer_progress(data_dir) {
+            return self.set("upgrade", State::Warning, format!("this host: {step}"));
         }
 
         // Another row reports an API server that does not work.
@@ -308,8 +299,21 @@ impl HostStatus {
         if self.components.iter().any(works)
             && let Ok(api) = ApiAccess::open(data_dir)
         {
-            match with_timeout(API_TIMEOUT, upgrade::status::of_cluster(api.channel)).await {
-                Ok(row) => self.components.extend(row),
+            let client = Client::new(api.channel, "ironclad");
+            let read = async {
+                match client.get::<ClusterUpgrade>("", cluster_upgrade::NAME).await {
+                    Err(error) if error.is_not_found() => Ok(None),
+                    found => Ok(Some(found?)),
+                }
+            };
+
+            match with_timeout(API_TIMEOUT, read).await {
+                Ok(None) => {}
+                Ok(Some(upgrade)) => {
+                    let state = if upgrade.has_failed() { State::Degraded } else { State::Warning };
+                    let row = |notice| ComponentStatus::new("upgrade", state, notice);
+                    self.components.extend(upgrade.notice().map(row));
+                }
                 Err(error) => self.set("upgrade", State::Warning, format!("unknown: {error:#}")),
             }
         }
@@ -348,24 +352,18 @@ async fn undecodable_values(data_dir: &DataDir) -> Option<String> {
     Some(body.strip_prefix("internal server error: ")?.trim_end().to_owned())
 }
 
-/// Connects to the `kubernetes` Service at `address`, whose backends are `endpoints`.
+/// Sends a request to the `kubernetes` Service at `address`, whose backends are `endpoints`.
 async fn check_proxy(address: SocketAddr, endpoints: &[SocketAddr]) -> ComponentStatus {
     let status = |state, detail: String| ComponentStatus::new(names::PROXY, state, detail);
-    let connect = |address: SocketAddr| {
-        with_timeout(
-            NETWORK_TIMEOUT,
-            async move { Ok(tokio::net::TcpStream::connect(address).await?) },
-        )
-    };
-
-    let Err(error) = connect(address).await else {
+    let Err(error) = request_livez(address).await else {
         return status(State::Ok, format!("{address} leads to the API server"));
     };
 
-    // If direct connections to the endpoints fail too, the proxy is not the cause.
-    let direct = futures::future::join_all(endpoints.iter().copied().map(connect)).await;
-    if direct.iter().all(Result::is_err) {
-        let endpoints: Vec<String> = endpoints.iter().map(ToString::to_string).collect();
+    // If a direct request to an endpoint fails too, the proxy is not the cause.
+    let direct = futures::future::join_all(endpoints.iter().copied().map(request_livez)).await;
+    let silent = endpoints.iter().zip(direct).filter(|(_, result)| result.is_err());
+    let endpoints = Vec::from_iter(silent.map(|(endpoint, _)| endpoint.to_string()));
+    if !endpoints.is_empty() {
         let detail = format!(
             "this host cannot reach the API server's advertised address {}",
             endpoints.join(", ")
@@ -374,6 +372,15 @@ async fn check_proxy(address: SocketAddr, endpoints: &[SocketAddr]) -> Component
     }
 
     status(State::Failed, format!("cannot connect to {address}: {}", connection_failure(&error)))
+}
+
+/// Succeeds with any response. Nothing is sent that the server's identity would have to protect.
+async fn request_livez(address: SocketAddr) -> anyhow::Result<()> {
+    let url = format!("https://{address}/livez");
+    let tls = ClientTls::default();
+    let endpoint =
+        HttpEndpoint { url: &url, dialer: None, tls: Some(&tls), insecure_skip_verify: true };
+    endpoint.request(http::Method::GET, &[], Vec::new(), NETWORK_TIMEOUT).await.map(drop)
 }
 
 /// What a Node's conditions mean.
@@ -412,13 +419,6 @@ fn evaluate_node(node: &NodeProbes, conditions: &[NodeCondition]) -> NodeVerdict
         Some(problem) => verdict(State::Degraded, format!("{name} has {problem}")),
         None => verdict(State::Ok, format!("{name} is Ready")),
     }
-}
-
-/// Returns a node's report of the API servers to which it has no tunnel, if there are any.
-#[must_use]
-pub fn missing_tunnels(conditions: &[NodeCondition]) -> Option<&str> {
-    let condition = conditions.iter().find(|condition| condition.type_ == "TunnelUnavailable")?;
-    condition.message.as_deref().filter(|_| condition.status == "True")
 }
 
 /// This host's connections to the API server: as the administrator, or as a worker's components.
@@ -484,13 +484,6 @@ impl ApiAccess {
     }
 }
 
-async fn with_timeout<T>(
-    timeout: Duration,
-    work: impl Future<Output = anyhow::Result<T>>,
-) -> anyhow::Result<T> {
-    tokio::time::timeout(timeout, work).await.ok().context("timed out")?
-}
-
 /// Asks the process of `up` or `join` about its daemons, or systemd about the services.
 async fn daemon_report(data_dir: &DataDir) -> DaemonReport {
     let overall_report = |state, detail: String| DaemonReport {
@@ -518,14 +511,19 @@ async fn daemon_report(data_dir: &DataDir) -> DaemonReport {
     }
 }
 
-/// Builds the report of a host with one systemd service per daemon. A service becomes active only
-/// when its daemon reports that it is ready.
-async fn service_report(data_dir: &DataDir) -> anyhow::Result<DaemonReport> {
-    // The error may quote a secret from the file, and this report goes into support bundles.
+/// Returns the plan of a host with one systemd service per daemon.
+pub(crate) fn service_plan(data_dir: &DataDir) -> anyhow::Result<HostPlan> {
+    // The error may quote a secret from the file, and the report goes into support bundles.
     let config = HostConfig::load(data_dir, &Overrides::default()).ok();
     let config = config.or_else(|| settings_snapshot::load_applied(data_dir));
     let config = config.context("the configuration is invalid. See 'ironclad config show'")?;
-    let plan = HostPlan::new(&config, HostFacts::observe(&config.settings)?, Layout::UnitPerDaemon);
+    Ok(HostPlan::new(&config, HostFacts::observe(&config.settings)?, Layout::UnitPerDaemon))
+}
+
+/// Builds the report of a host with one systemd service per daemon. A service becomes active only
+/// when its daemon reports that it is ready.
+async fn service_report(data_dir: &DataDir) -> anyhow::Result<DaemonReport> {
+    let plan = service_plan(data_dir)?;
     let installed = layout::installed_services(data_dir);
     let mut report = DaemonReport { is_complete: true, ..DaemonReport::default() };
 

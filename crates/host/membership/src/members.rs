@@ -17,6 +17,7 @@ use host::data_dir::{DataDir, write_if_changed};
 use host::recorded_members::{
     self, ADDRESS_FILE, PEER_PORT, client_url, host, member_host, own_address, recorded_members,
 };
+use kinds::host::StoreRole;
 use shell::command;
 use tonic::Code;
 use wire::etcdserverpb::cluster_client::ClusterClient;
@@ -85,6 +86,16 @@ pub async fn poll_members(store: Channel, data_dir: DataDir) {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns the addresses of all members, as a quorum confirms them.
+///
+/// # Errors
+/// If the request fails.
+pub async fn addresses(store: Channel) -> anyhow::Result<BTreeSet<IpAddr>> {
+    let request = MemberListRequest { linearizable: true };
+    let members = ClusterClient::new(store).member_list(request).await?.into_inner().members;
+    Ok(members.iter().filter_map(|member| member_host(member).parse().ok()).collect())
 }
 
 /// Returns a membership client for the store at `address`.
@@ -333,8 +344,8 @@ pub enum MemberStatusError {
 /// The status that a member reports.
 #[derive(Debug)]
 pub struct MemberStatus {
-    /// `leader`, `follower` or `learner`.
-    pub role: &'static str,
+    /// Its role in the Raft cluster.
+    pub role: StoreRole,
     /// The Ironclad release that the member runs.
     pub version: String,
     /// The ID of its Raft cluster, which a reset or restore changes.
@@ -390,9 +401,9 @@ async fn read_status(data_dir: &DataDir, address: &str) -> anyhow::Result<Member
     let header = status.header.unwrap_or_default();
     let is_leader = header.member_id == status.leader;
     let role = match (status.is_learner, is_leader) {
-        (true, _) => "learner",
-        (_, true) => "leader",
-        _ => "follower",
+        (true, _) => StoreRole::Learner,
+        (_, true) => StoreRole::Leader,
+        _ => StoreRole::Follower,
     };
 
     let release = headers.get(store::RELEASE_HEADER).and_then(|text| text.to_str().ok());

@@ -3,7 +3,7 @@
 //!
 //! The record is a ConfigMap. Its contents are encrypted and authenticated with the CA's key, so the
 //! store never sees a private key, and permission to write ConfigMaps does not add a CA. The hosts
-//! take turns: each writes the files of the current step, restarts, and acknowledges the step.
+//! take turns ([`Turns`]): each writes the files of the current step, restarts, and acknowledges the step.
 //! See `docs/adr/0026-certificate-rotation.md`.
 
 use std::collections::BTreeMap;
@@ -20,6 +20,7 @@ use daemon::{Channel, Context};
 use host::data_dir::DataDir;
 use host::recorded_members;
 use k8s_openapi::api::core::v1::ConfigMap;
+use membership::turns::Turns;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -66,7 +67,7 @@ pub(crate) struct Rotation {
     pub(crate) step: Step,
     /// Increases with every step of every rotation, so that an old record cannot be replayed.
     pub(crate) serial: i64,
-    /// The control-plane hosts, in the order in which they restart.
+    /// The control-plane hosts, which must all acknowledge each step.
     pub(crate) hosts: Vec<String>,
 }
 
@@ -124,7 +125,7 @@ pub(crate) struct Record {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HostAction {
     Nothing,
-    /// Write the files of the step, and restart.
+    /// Wait for the turn, write the files of the step, and restart.
     Apply,
     /// Report that the host runs with the files of the step.
     Acknowledge,
@@ -159,7 +160,7 @@ impl Record {
         time.parse().ok().filter(|_| serial.parse() == Ok(self.rotation.serial))
     }
 
-    /// Returns the host whose turn it is, or `None` if all have acknowledged the step.
+    /// Returns a host that has yet to acknowledge the step, or `None` if all have.
     pub(crate) fn next_host(&self) -> Option<&str> {
         let mut hosts = self.rotation.hosts.iter().map(String::as_str);
         hosts.find(|host| self.acknowledged_at(host).is_none())
@@ -169,7 +170,9 @@ impl Record {
     pub(crate) fn action(&self, host: &str, running_serial: i64) -> HostAction {
         if running_serial == self.rotation.serial && self.acknowledged_at(host).is_none() {
             HostAction::Acknowledge
-        } else if running_serial < self.rotation.serial && self.next_host() == Some(host) {
+        } else if running_serial < self.rotation.serial
+            && self.rotation.hosts.iter().any(|listed| listed == host)
+        {
             HostAction::Apply
         } else {
             HostAction::Nothing
@@ -251,6 +254,7 @@ pub async fn wait_for_step(
     data_dir: &DataDir,
     node: Option<&str>,
     channel: Channel,
+    turns: &Turns,
     ctx: &Context,
 ) {
     let pki = data_dir.pki();
@@ -270,7 +274,12 @@ pub async fn wait_for_step(
         let action = record.action(&host_name(data_dir), running_serial);
         match action {
             HostAction::Nothing => {}
-            HostAction::Apply => record.apply(&pki)?,
+            HostAction::Apply => {
+                // After a failure to get it, the record is read again.
+                let turn = turns.try_acquire().await?;
+                record.apply(&pki)?;
+                turn.keep_until_restart();
+            }
             HostAction::Acknowledge => record.acknowledge(&client, data_dir, node).await?,
         }
         Ok(action)
@@ -283,7 +292,7 @@ pub async fn wait_for_step(
             Ok(_shutting_down) => std::future::pending().await,
             Err(error) => {
                 let error = format!("{error:#}");
-                tracing::info!(error, "failed to follow the key rotation, will retry");
+                tracing::info!(error, "cannot follow the key rotation yet, will retry");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
@@ -344,14 +353,14 @@ mod tests {
     }
 
     #[test]
-    fn hosts_restart_one_at_a_time_and_ignore_replayed_records() {
+    fn hosts_apply_each_step_once_and_ignore_replayed_records() {
         use HostAction::{Acknowledge, Apply, Nothing};
         let dir = tempfile::tempdir().unwrap();
         let rotation = ca_rotation(&CertDir::open(dir.path(), NOW).unwrap(), Step::Sign);
 
         for (first_acknowledged, host, running_serial, expected) in [
             ("6 1", "a", 6, Apply),
-            ("6 1", "fd00::2", 6, Nothing),
+            ("6 1", "unlisted", 6, Nothing),
             ("6 1", "a", 7, Acknowledge),
             ("7 1", "a", 7, Nothing),
             ("7 1", "fd00::2", 6, Apply),

@@ -1,191 +1,254 @@
-//! The host agent's part: reports this host's release, and starts the installer at the host's turn.
+//! The host agent's part: reports this host's release, and starts the installer at the host's step.
 
+pub(crate) mod decision;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
-use client::{Cache, Client};
-use daemon::{Channel, Context};
+use anyhow::{Context as _, ensure};
+use backup::CreateOptions;
+use backup::encryption::Encryption;
+use backup::name::Trigger;
+use client::operation::{self, Next, Operation};
+use client::{Cache, Client, InformerSpec, Patch};
+use daemon::{Backoff, Channel, Context};
 use host::data_dir::DataDir;
-use host::facts::{HostFacts, Role};
 use host::settings::Settings;
-use membership::members;
+use kinds::cluster_upgrade::{ClusterUpgrade, NAME};
+use kinds::condition::printable;
+use kinds::host::{Host, HostRelease, HostUpgradePhase, UpgradeProgress};
+use membership::turns::Turns;
+use parking_lot::Mutex;
+use serde_json::json;
 use tokio::time::Instant;
 
+use crate::coordinator::Coordinator;
 pub use crate::distribution::Sources;
-use crate::installation::Installation;
+use crate::installation::{self, Installation};
 use crate::installer::{INVALID_SETTINGS, launch};
-use crate::job::{self, Job, JobDir};
-use crate::plan::{Change, Goal, Plan, Stage};
-use crate::records::{self, PlanRecord};
-use crate::report::{Host, HostReport, Phase, Progress, ReleaseInfo};
-use crate::{coordinator, distribution};
+use crate::job::{self, Job, JobDir, Progress, ReleaseInfo};
+use crate::plan::{Assignment, Change, StepTimer, Task};
+use crate::{distribution, legacy};
+use decision::{BUSY_INTERVAL, Installer, Observed, Publication, Report, Step};
 
-/// The interval between looks at the host's files during an upgrade, and otherwise.
-const BUSY_INTERVAL: Duration = Duration::from_millis(500);
-const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// An unchanged report is sent again after this long, in case a restore or a new Node has lost it.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
+/// The interval between deletions of old packages.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(300);
 
 /// How long an installer gets to take its lock, before it is started again.
 const LAUNCH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How the agent reaches the cluster.
-pub struct Connections {
+/// The longest wait before a failed step is repeated, such as one that did not get the turn.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// How long a report may take. An API server that restarts may leave it unanswered.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// What the agent needs from the host agent.
+pub struct Environment {
+    /// This host, as it registers itself.
+    pub host: Host,
+    /// Its data directory.
+    pub data_dir: DataDir,
     /// Any API server, as an administrator or as the worker's Node.
-    pub api_server: Channel,
+    pub client: Client,
     /// Only this host's API server. `None` on a worker.
     pub own_api_server: Option<Channel>,
     /// Each API server by itself.
     pub sources: Sources,
+    /// Has all Hosts, or on a worker its own.
+    pub hosts: Cache,
+    /// The turn to restart.
+    pub turns: Turns,
+    /// The directory of the host's store member, unless the store is external.
+    pub store_dir: Option<PathBuf>,
 }
 
 /// Starts the tasks, which run until shutdown.
-pub fn start(data_dir: &DataDir, host: &HostFacts, connections: Connections, ctx: &Context) {
-    let client = Client::new(connections.api_server.clone(), "ironclad-upgrade");
-    let plans = records::watch_plan(&client, ctx);
+pub fn start(environment: Environment, ctx: &Context) {
+    let Environment { client, hosts, data_dir, .. } = &environment;
+    let identity = environment.store_dir.as_deref().and_then(store::offline::member_identity);
+    let store_id = identity.map(|identity| format!("{:x}", identity.cluster));
 
-    if host.role == Role::ControlPlane {
-        let coordinator = coordinator::run(client.clone(), plans.clone(), ctx.clone());
-        ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(coordinator));
+    let is_control_plane = environment.host.is_control_plane();
+    let mut visible = InformerSpec::<ClusterUpgrade>::all();
+    if !is_control_plane {
+        visible = visible.fields(&format!("metadata.name={NAME}"));
+    }
+    let upgrades = Cache::builder(client.clone())
+        .kind(visible)
+        .kind(legacy::informer(environment.host.spec.role))
+        .start(ctx);
+
+    if is_control_plane {
+        let coordinator = Coordinator {
+            client: client.clone(),
+            upgrades: upgrades.clone(),
+            hosts: hosts.clone(),
+            data_dir: data_dir.clone(),
+            store_id: store_id.clone(),
+            clock: ctx.clock.clone(),
+            timer: StepTimer::default(),
+        };
+        let migration = legacy::Migration::new(client, &upgrades, hosts, data_dir, &ctx.clock);
+        ctx.tasks.spawn(run(Arc::new(coordinator), [upgrades.clone(), hosts.clone()], ctx.clone()));
+        ctx.tasks.spawn(run(Arc::new(migration), [upgrades.clone(), hosts.clone()], ctx.clone()));
     }
 
-    let agent = Agent {
+    let caches = [upgrades.clone(), hosts.clone()];
+    let agent = Arc::new(Agent {
         dir: JobDir::of(data_dir),
-        data_dir: data_dir.clone(),
-        host: host.clone(),
-        connections,
-        client,
+        environment,
+        upgrades,
+        store_id,
         ctx: ctx.clone(),
-        preparation: None,
-        published: None,
-        launched_at: None,
-    };
-    ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(agent.run(plans)));
+        memory: Mutex::default(),
+    });
+
+    let agent_ctx = ctx.clone();
+    ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(async move {
+        // The runner waits for the caches, but an interrupted installer must not.
+        while !caches.iter().all(Cache::is_synced) {
+            let _retried = operation::advance(&*agent, &()).await;
+            tokio::time::sleep(BUSY_INTERVAL).await;
+        }
+        run(agent, caches, agent_ctx).await;
+    }));
 }
 
+async fn run<O: Operation>(operation: Arc<O>, caches: [Cache; 2], ctx: Context) {
+    operation::run(operation, &caches.each_ref(), &ctx).await;
+}
+
+/// The operation that does this host's part.
 struct Agent {
-    data_dir: DataDir,
+    environment: Environment,
     dir: JobDir,
-    host: HostFacts,
-    connections: Connections,
-    client: Client,
+    upgrades: Cache,
+    store_id: Option<String>,
     ctx: Context,
-    /// The progress before there is a job. After a restart, the preparation is simply repeated.
-    preparation: Option<Progress>,
-    published: Option<HostReport>,
+    memory: Mutex<Memory>,
+}
+
+/// What a restart may forget. The steps are then simply repeated.
+#[derive(Default)]
+struct Memory {
+    /// The progress before there is a job.
+    preparation: Option<UpgradeProgress>,
+    staged_for: Option<String>,
+    /// The last report in the form of 0.2.0, and the ID of the plan at that time.
+    legacy_report: Option<(String, Report)>,
     launched_at: Option<Instant>,
+    cleaned_at: Option<Instant>,
+}
+
+impl Operation for Agent {
+    const NAME: &'static str = "host-upgrade";
+
+    type Id = ();
+    /// The assignment, and the UID of the Host.
+    type Revision = (Option<Assignment>, Option<String>);
+    type Observed = Observed;
+    type Step = Step;
+    type Error = anyhow::Error;
+
+    fn outstanding(&self) -> BTreeMap<(), Self::Revision> {
+        let uid = self.stored_host().and_then(|host| host.metadata.uid.clone());
+        [((), (self.assignment(), uid))].into()
+    }
+
+    async fn observe(&self, (): &()) -> anyhow::Result<Observed> {
+        let assignment = self.assignment();
+        if let Some(Assignment { uid, .. }) = &assignment {
+            self.memory.lock().preparation.take_if(|progress| progress.uid != *uid);
+        }
+
+        let report = self.describe_host()?;
+        let upgrade = self.upgrades.get::<ClusterUpgrade>("", NAME);
+        let is_running = upgrade.is_some_and(|upgrade| !upgrade.is_finished())
+            || legacy::is_plan_running(&self.upgrades);
+        let cleaned_at = *self.memory.lock().cleaned_at.get_or_insert_with(Instant::now);
+        let staged_for = self.memory.lock().staged_for.clone();
+
+        Ok(Observed {
+            role: self.environment.host.spec.role,
+            publication: self.publication(&report),
+            installer: self.installer(&report),
+            report,
+            assignment,
+            staged_for,
+            is_cleanup_due: !is_running && cleaned_at.elapsed() > CLEANUP_INTERVAL,
+        })
+    }
+
+    fn next_step(observed: &Observed) -> Next<Step> {
+        decision::next_step(observed)
+    }
+
+    async fn perform(&self, observed: &Observed, step: Step) -> anyhow::Result<()> {
+        let assignment = || observed.assignment.as_ref().context("the host has no assignment");
+
+        // The cause of a failure may pass. Otherwise the coordinators end the upgrade with it.
+        let (phase, result) = match step {
+            Step::Publish => return self.publish(&observed.report).await,
+            Step::StartInstaller => return self.start_installer().await,
+            Step::Confirm => return Ok(std::fs::write(self.dir.confirmation(), "")?),
+            Step::CleanUp => return self.clean_up().await,
+            Step::Announce(phase, message) => {
+                self.announce(assignment()?, phase, &message);
+                return Ok(());
+            }
+            Step::Prepare => (HostUpgradePhase::Copying, self.prepare(assignment()?).await),
+            Step::Stage(change) => {
+                (HostUpgradePhase::Prepared, self.stage(assignment()?, &change).await)
+            }
+            Step::CreateJob(change) => {
+                let from = &observed.report.release;
+                (HostUpgradePhase::Prepared, self.create_job(assignment()?, &change, from).await)
+            }
+        };
+
+        if let Err(error) = &result {
+            self.announce(assignment()?, phase, &format!("{error:#}"));
+        }
+        result
+    }
+
+    fn backoff(&self, (): &()) -> Backoff {
+        Backoff::new(BUSY_INTERVAL, MAX_RETRY_DELAY)
+    }
 }
 
 impl Agent {
-    async fn run(mut self, plans: Cache) {
-        let mut changes = plans.changes();
-        let mut refreshed_at = Instant::now();
-
-        loop {
-            let record = PlanRecord::cached(&plans).ok().flatten();
-            let plan = record.map(|record| record.plan).filter(Plan::is_running);
-            if refreshed_at.elapsed() > REFRESH_INTERVAL && plan.is_none() {
-                refreshed_at = Instant::now();
-                self.refresh().await;
-            }
-
-            let plan = plan.filter(|plan| plan.involves(self.host.role, &self.host.node_name));
-            let outcome = self.sync(plan.as_ref()).await;
-            if let Err(error) = &outcome {
-                let error = format!("{error:#}");
-                tracing::debug!(error, "failed to report the host's release, will retry");
-            }
-
-            let is_busy = plan.is_some() || self.dir.is_unfinished();
-            let interval = if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL };
-            if let Ok(Err(_)) = tokio::time::timeout(interval, changes.changed()).await {
-                return;
-            }
-        }
+    fn stored_host(&self) -> Option<Arc<Host>> {
+        self.environment.hosts.get("", self.environment.host.name())
     }
 
-    async fn refresh(&mut self) {
-        self.published = None;
-
-        // A plan may have ended during this host's download.
-        if !self.dir.is_unfinished() {
-            let _best_effort = job::remove(&self.dir.staging());
-        }
-        if let Some(own) = self.connections.own_api_server.clone()
-            && let Err(error) = distribution::delete_unused(&self.data_dir, own).await
-        {
-            tracing::warn!(%error, "failed to delete the packages of an earlier upgrade");
-        }
+    fn assignment(&self) -> Option<Assignment> {
+        let host = &self.environment.host;
+        let upgrade = self.upgrades.get::<ClusterUpgrade>("", NAME);
+        upgrade
+            .and_then(|upgrade| self.assignment_in(&upgrade))
+            .or_else(|| legacy::cached_plan(&self.upgrades)?.assignment(host))
     }
 
-    /// Does what the job or `plan` needs from this host now, and reports the result.
-    async fn sync(&mut self, plan: Option<&Plan>) -> anyhow::Result<()> {
-        if self.dir.is_unfinished() {
-            return self.accompany_installer().await;
+    fn assignment_in(&self, upgrade: &ClusterUpgrade) -> Option<Assignment> {
+        // A worker may have the name of a control-plane host that runs no node.
+        let host = &self.environment.host;
+        if self.stored_host()?.spec.role != host.spec.role {
+            return None;
         }
-
-        if let Some(plan) = plan
-            && !launch::is_running(&self.dir)
-            && let Err(error) = self.follow(plan).await
-        {
-            // The cause may pass. Otherwise the coordinators end the plan with this message.
-            let is_copying = plan.stage == Stage::Distributing;
-            let phase = if is_copying { Phase::Copying } else { Phase::Prepared };
-            self.preparation = Some(Progress::new(&plan.id, phase, &format!("{error:#}")));
-
-            self.publish().await?;
-            tokio::time::sleep(IDLE_INTERVAL).await;
-        }
-        self.publish().await
-    }
-
-    /// Keeps the installer running, and tells it when the new release has reached the cluster.
-    async fn accompany_installer(&mut self) -> anyhow::Result<()> {
-        let is_due = self.launched_at.is_none_or(|time| time.elapsed() > LAUNCH_INTERVAL);
-        if is_due && !launch::is_running(&self.dir) {
-            self.launched_at = Some(Instant::now());
-            if let Err(error) = launch::start(&self.data_dir, &self.ctx).await {
-                tracing::error!(error = format!("{error:#}"), "failed to start the installer");
-            }
-        }
-
-        let Some(job) = self.dir.read()?.filter(|job| job.awaits_confirmation) else {
-            return self.publish().await;
-        };
-        self.published = None;
-        self.publish().await?;
-
-        if self.published.as_ref().is_some_and(|report| report.current.version == job.to) {
-            std::fs::write(self.dir.confirmation(), "")?;
-        }
-        Ok(())
-    }
-
-    async fn publish(&mut self) -> anyhow::Result<()> {
-        let report = self.observe()?;
-        if self.published.as_ref() == Some(&report) {
-            return Ok(());
-        }
-
-        self.published = None;
-        let host = Host { name: self.host.node_name.clone(), role: self.host.role, report };
-        records::publish(&self.client, &host).await?;
-        self.published = Some(host.report);
-        Ok(())
-    }
-
-    async fn announce(&mut self, plan: &Plan, phase: Phase, message: &str) -> anyhow::Result<()> {
-        self.preparation = Some(Progress::new(&plan.id, phase, message));
-        self.publish().await
+        Assignment::of(upgrade, host.name(), self.store_id.as_deref())
     }
 
     /// Describes this host from its own files.
-    fn observe(&self) -> anyhow::Result<HostReport> {
-        let detected = Installation::detect(&self.data_dir);
+    fn describe_host(&self) -> anyhow::Result<Report> {
+        let data_dir = &self.environment.data_dir;
+        let detected = Installation::detect(data_dir);
         let installation = detected.as_ref().unwrap_or(&Installation::Deb);
         let version = installation.running_version()?;
-        let keys = installation.trusted_keys(&self.data_dir);
+        let keys = installation.trusted_keys(data_dir);
 
         // The job is over only when the previous release is in its place.
         let is_unfinished = self.dir.is_unfinished();
@@ -195,121 +258,229 @@ impl Agent {
 
         // The error may quote a secret from the file.
         let obstacle = obstacle
-            .or_else(|| Settings::load(&self.data_dir).err().map(|_| INVALID_SETTINGS.to_owned()));
+            .or_else(|| Settings::load(data_dir).err().map(|_| INVALID_SETTINGS.to_owned()));
 
-        let mut progress = job.ok().flatten().map(|job| job.progress);
-        if let Some(progress) = progress.as_mut().filter(|_| is_unfinished) {
+        let mut progress = job.ok().flatten().map(|job| UpgradeProgress::from(job.progress));
+        if is_unfinished && let Some(progress) = &mut progress {
             progress.phase = match progress.phase {
-                Phase::Done => Phase::Installing,
-                Phase::Failed => Phase::Reverting,
+                HostUpgradePhase::Done => HostUpgradePhase::Installing,
+                HostUpgradePhase::Failed => HostUpgradePhase::Reverting,
                 other => other,
             };
         }
 
-        Ok(HostReport {
+        let release = HostRelease {
             previous: self.dir.previous_release(&version),
-            current: ReleaseInfo { version, store_format: store::data_format() },
-            package: installation.package_type(),
-            keys: keys.unwrap_or_default(),
-            obstacle,
-            has_node: self.host.has_node,
-            member_address: self.host.member_address,
-            progress: self.preparation.clone().or(progress),
-        })
-    }
-
-    /// Does this host's part of the current stage of `plan`, unless it has been done.
-    async fn follow(&mut self, plan: &Plan) -> anyhow::Result<()> {
-        self.preparation.take_if(|progress| progress.plan != plan.id);
-        let report = self.observe()?;
-        let is_reached = plan.goal.is_reached_by(&report);
-
-        match report.progress_with(&plan.id).map(|progress| progress.phase) {
-            // A backup from the middle of an upgrade has its plan, which must not go on by itself.
-            Some(Phase::Done) if !is_reached => {
-                let message = "it has gone back to another release since its turn";
-                return self.announce(plan, Phase::Failed, message).await;
-            }
-            Some(Phase::Done | Phase::Failed) => return Ok(()),
-            Some(Phase::Prepared) if plan.stage == Stage::Distributing => return Ok(()),
-            _ => {}
-        }
-
-        let change = (!is_reached).then(|| plan.goal.change_for(self.host.role, &report));
-        match change.transpose() {
-            Err(rejection) => self.announce(plan, Phase::Failed, &rejection.to_string()).await,
-            Ok(_) if plan.stage == Stage::Distributing => self.copy_packages(plan).await,
-            Ok(None) => self.announce(plan, Phase::Done, "needs no change").await,
-            Ok(Some(change)) => self.create_job(plan, change, report.current).await,
-        }
-    }
-
-    async fn copy_packages(&mut self, plan: &Plan) -> anyhow::Result<()> {
-        let own = self.connections.own_api_server.clone().context("it has no API server")?;
-        let Goal::Install { files, .. } = &plan.goal else {
-            return self.announce(plan, Phase::Prepared, "has its previous release").await;
+            version: version.to_string(),
+            store_format: store::data_format(),
+            package_format: installation.package_format(),
+            architecture: installation::architecture(),
+            trusted_keys: keys.unwrap_or_default(),
+            obstacle: obstacle.as_deref().map(printable),
         };
+        Ok(Report { release, progress: self.memory.lock().preparation.clone().or(progress) })
+    }
 
-        for digest in files {
-            let copied = self.connections.sources.replicate(digest, own.clone()).await;
+    fn installer(&self, report: &Report) -> Installer {
+        let is_running = launch::is_running(&self.dir);
+        if !self.dir.is_unfinished() {
+            return if is_running { Installer::Running } else { Installer::Absent };
+        }
+
+        let launched_at = self.memory.lock().launched_at;
+        if !is_running && launched_at.is_none_or(|time| time.elapsed() > LAUNCH_INTERVAL) {
+            return Installer::NeedsStart;
+        }
+
+        let awaits_this_release = self.dir.read().ok().flatten().is_some_and(|job| {
+            job.awaits_confirmation && job.to.to_string() == report.release.version
+        });
+        if awaits_this_release && !self.dir.confirmation().exists() {
+            return Installer::NeedsConfirmation;
+        }
+        Installer::Running
+    }
+
+    /// Returns whether this host's Host has `report`, or `None` if it has no Host to write to.
+    fn is_in_host(&self, report: &Report) -> Option<bool> {
+        let role = self.environment.host.spec.role;
+        let stored = self.stored_host().filter(|stored| stored.spec.role == role)?;
+        let status = &stored.status;
+        Some(status.release.as_ref() == Some(&report.release) && status.upgrade == report.progress)
+    }
+
+    /// Returns `report` with the ID of the plan of 0.2.0, if there is one that needs it.
+    fn legacy_report(&self, report: &Report) -> Option<(String, Report)> {
+        Some((legacy::cached_plan(&self.upgrades)?.id, report.clone()))
+    }
+
+    fn publication(&self, report: &Report) -> Publication {
+        let legacy = self.legacy_report(report);
+        let is_in_legacy = legacy.map(|wanted| self.memory.lock().legacy_report == Some(wanted));
+
+        match [self.is_in_host(report), is_in_legacy] {
+            [None, None] => Publication::Impossible,
+            places if places.contains(&Some(false)) => Publication::Outdated,
+            _ => Publication::Current,
+        }
+    }
+
+    async fn publish(&self, report: &Report) -> anyhow::Result<()> {
+        let Environment { client, host, .. } = &self.environment;
+        let Report { release, progress } = report;
+
+        let write = async {
+            if let Some(written) = self.legacy_report(report) {
+                legacy::publish(client, host, release, progress.as_ref()).await?;
+                self.memory.lock().legacy_report = Some(written);
+            }
+            if self.is_in_host(report) == Some(false) {
+                let patch = json!({"status": {"release": release, "upgrade": progress}});
+                client.patch_status::<Host>("", host.name(), Patch::Merge(patch)).await?;
+            }
+            anyhow::Ok(())
+        };
+        let written = tokio::time::timeout(PUBLISH_TIMEOUT, write).await;
+        written.map_err(anyhow::Error::from).flatten().context("cannot report the host's release")
+    }
+
+    fn announce(&self, assignment: &Assignment, phase: HostUpgradePhase, message: &str) {
+        let progress = Progress::new(&assignment.uid, phase, message);
+        self.memory.lock().preparation = Some(progress.into());
+    }
+
+    async fn start_installer(&self) -> anyhow::Result<()> {
+        self.memory.lock().launched_at = Some(Instant::now());
+        let started = launch::start(&self.environment.data_dir, &self.ctx).await;
+        started.context("cannot start the installer")
+    }
+
+    async fn clean_up(&self) -> anyhow::Result<()> {
+        {
+            let mut memory = self.memory.lock();
+            memory.cleaned_at = Some(Instant::now());
+            memory.staged_for = None;
+        }
+
+        // An upgrade may have ended during this host's download.
+        job::remove(&self.dir.staging())?;
+        let Some(own) = self.environment.own_api_server.clone() else { return Ok(()) };
+        let deleted = distribution::delete_unused(&self.environment.data_dir, own).await;
+        deleted.context("cannot delete the packages of an earlier upgrade")
+    }
+
+    async fn prepare(&self, assignment: &Assignment) -> anyhow::Result<()> {
+        let Task::Prepare { packages, takes_backup } = &assignment.task else { return Ok(()) };
+        let own = self.environment.own_api_server.clone().context("it has no API server")?;
+        for digest in packages {
+            let copied = self.environment.sources.replicate(digest, own.clone()).await;
             copied.context("cannot copy a package")?;
         }
-        self.announce(plan, Phase::Prepared, "has the packages").await
+
+        let mut message = "is prepared".to_owned();
+        if *takes_backup {
+            let data_dir = self.environment.data_dir.clone();
+            match self.ctx.tasks.spawn_blocking(move || back_up(&data_dir)).await? {
+                Ok(outcome) => message = format!("{message}, and {outcome}"),
+                Err(error) => {
+                    let message =
+                        format!("cannot take a backup, so nothing was changed: {error:#}");
+                    self.announce(assignment, HostUpgradePhase::Failed, &message);
+                    return Ok(());
+                }
+            }
+        }
+
+        self.announce(assignment, HostUpgradePhase::Prepared, &message);
+        Ok(())
     }
 
-    async fn create_job(
-        &mut self,
-        plan: &Plan,
-        change: Change,
-        from: ReleaseInfo,
-    ) -> anyhow::Result<()> {
-        let installation = Installation::detect(&self.data_dir)?;
-        self.check_members(plan).await?;
+    async fn stage(&self, assignment: &Assignment, change: &Change) -> anyhow::Result<()> {
+        self.memory.lock().staged_for = None;
         self.dir.reset()?;
 
-        let package = match &change {
-            Change::RollBack(_) => self.dir.previous().join(installation.saved_name()),
-            Change::Install(_, package) => {
-                let message = format!("downloading {}", package.name);
-                self.announce(plan, Phase::Prepared, &message).await?;
+        if let Change::Install(_, package) = change {
+            let message = format!("downloading {}", package.name);
+            self.announce(assignment, HostUpgradePhase::Prepared, &message);
+            self.publish(&self.describe_host()?).await?;
 
-                let path = self.dir.staging().join(&package.name);
-                let downloaded = self.connections.sources.download(&package.digest, &path).await;
-                downloaded.with_context(|| format!("cannot download {}", package.name))?;
-                path
-            }
-        };
+            let path = self.dir.staging().join(&package.name);
+            let downloaded = self.environment.sources.download(&package.digest, &path).await;
+            downloaded.with_context(|| format!("cannot download {}", package.name))?;
+        }
 
         let dir = self.dir.clone();
         self.ctx.tasks.spawn_blocking(move || launch::copy_binary(&dir)).await??;
+        self.memory.lock().staged_for = Some(assignment.uid.clone());
+        Ok(())
+    }
 
-        // The download may have taken minutes.
-        self.check_members(plan).await?;
-        let latest = PlanRecord::read(&self.client).await?;
-        ensure!(latest.is_some_and(|latest| latest.plan == *plan), "the plan has changed");
+    async fn create_job(
+        &self,
+        assignment: &Assignment,
+        change: &Change,
+        from: &HostRelease,
+    ) -> anyhow::Result<()> {
+        let installation = Installation::detect(&self.environment.data_dir)?;
+        let package = match change {
+            Change::Install(_, package) => self.dir.staging().join(&package.name),
+            Change::RollBack(_) => self.dir.previous().join(installation.saved_name()),
+        };
+
+        // From here on, the unfinished job keeps the turn.
+        let turns = &self.environment.turns;
+        let mut turn = Some(turns.try_acquire().await?);
+        ensure!(self.is_still_assigned(assignment).await?, "the upgrade has changed");
+
+        // A host of 0.2.0 would never end its turn.
+        if matches!(change, Change::RollBack(_)) && legacy::is_previous_release(from) {
+            drop(turn.take());
+            turns.end().await?;
+        }
 
         let to = change.version().clone();
+        let message = format!("installing {to}");
         self.dir.write(&Job {
-            progress: Progress::new(&plan.id, Phase::Installing, &format!("installing {to}")),
+            progress: Progress::new(&assignment.uid, HostUpgradePhase::Installing, &message),
             installation,
             package,
-            from,
+            from: ReleaseInfo {
+                version: from.version.parse()?,
+                store_format: from.store_format.clone(),
+            },
             to,
-            timeout_s: plan.host_timeout_s,
+            timeout_s: assignment.host_timeout_s,
             awaits_confirmation: false,
         })?;
-        self.preparation = None;
+
+        let mut memory = self.memory.lock();
+        memory.preparation = None;
+        memory.staged_for = None;
         Ok(())
     }
 
-    /// Restarting one member of the store while another is down could cost the quorum.
-    async fn check_members(&self, plan: &Plan) -> anyhow::Result<()> {
-        for address in plan.members.iter().filter(|_| self.host.role == Role::ControlPlane) {
-            let member = members::probe(&self.data_dir, address.clone()).await;
-            if !member.state.is_ok_and(|state| state.has_leader) {
-                bail!("waiting for the store on {address}");
-            }
-        }
-        Ok(())
+    /// Asks the API server, because the cache may not have seen an abort yet.
+    async fn is_still_assigned(&self, assignment: &Assignment) -> anyhow::Result<bool> {
+        let Environment { client, host, .. } = &self.environment;
+        let latest = match client.get::<ClusterUpgrade>("", NAME).await {
+            Ok(upgrade) if upgrade.uid() == assignment.uid => self.assignment_in(&upgrade),
+            _ => legacy::read_plan(client).await?.and_then(|plan| plan.assignment(host)),
+        };
+        Ok(latest.as_ref() == Some(assignment))
     }
+}
+
+/// Takes a backup with the release that runs now, which can therefore restore it.
+fn back_up(data_dir: &DataDir) -> anyhow::Result<String> {
+    let settings = Settings::load(data_dir)?;
+    if settings.store_dir().is_none() {
+        return Ok("took no backup, because the store is external".to_owned());
+    }
+    if !settings.backup.before_upgrade {
+        return Ok("took no backup, because backup.before_upgrade is false".to_owned());
+    }
+
+    let encryption = Encryption::from_config(&settings.backup);
+    let options = CreateOptions { trigger: Trigger::Upgrade, output: None, encryption };
+    Ok(format!("took a backup: {}", backup::create(&settings, &options)?.path.display()))
 }

@@ -8,14 +8,12 @@ use daemon::net::tls::TlsFiles;
 use daemon::{Channel, Disk as _, ServerUrls, SystemDisk};
 use futures::{StreamExt as _, TryStreamExt as _};
 use host::data_dir::DataDir;
+use kinds::cluster_upgrade::PACKAGE_STORE;
 use oci::Digest;
-use oci::blob_store::{BlobStore, BlobStream, CHUNK_BYTES};
+use oci::blob_store::{BlobStore, BlobStream};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
-use tokio_util::io::ReaderStream;
 use tonic::Status;
-
-const STORE: &str = "cluster_upgrade";
 
 /// A download ends at this size, because the signature does not cover sizes.
 const MAX_PACKAGE_BYTES: usize = 2 << 30;
@@ -28,18 +26,7 @@ const RETENTION_SECONDS: u64 = 3600;
 
 /// Returns the store of the API server behind `channel`.
 fn store_of(channel: Channel) -> BlobStore {
-    BlobStore::new(channel, "", STORE)
-}
-
-/// Uploads `file` to an API server, unless that has it. The server verifies the digest.
-pub(crate) async fn upload(channel: Channel, file: &Path, digest: &Digest) -> anyhow::Result<()> {
-    let store = store_of(channel);
-    if store.stat(digest).await.is_ok() {
-        return Ok(());
-    }
-
-    let chunks = ReaderStream::with_capacity(tokio::fs::File::open(file).await?, CHUNK_BYTES);
-    store.put_copy(digest, chunks.map_err(Status::from).boxed()).await.map_err(plain)
+    BlobStore::new(channel, "", PACKAGE_STORE)
 }
 
 fn plain(status: Status) -> anyhow::Error {
@@ -113,7 +100,7 @@ fn unless_stalled(chunks: BlobStream) -> BlobStream {
 /// Has this host's API server delete the packages and uploads that have not been used lately.
 pub(crate) async fn delete_unused(data_dir: &DataDir, own: Channel) -> anyhow::Result<()> {
     let store = store_of(own);
-    for file in SystemDisk.list(&data_dir.releases_dir().join(STORE))? {
+    for file in SystemDisk.list(&data_dir.releases_dir().join(PACKAGE_STORE))? {
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         store.delete(&name, RETENTION_SECONDS).await.map_err(plain)?;
     }

@@ -12,10 +12,11 @@ use daemon::{Disk as _, SystemDisk};
 use host::data_dir::{DataDir, write_if_changed};
 use host::layout::Layout;
 use host::process::THIS_EXECUTABLE;
+use kinds::host::{MAX_TRUSTED_KEYS, PackageFormat};
 use nix::unistd::{AccessFlags, access, getppid};
 use serde::{Deserialize, Serialize};
 
-use crate::release::{Format, PackageType, ReleaseKey, Version};
+use crate::release::{self, Version};
 use crate::subprocess;
 
 /// Exists while the Debian package is installed.
@@ -29,9 +30,6 @@ const PACKAGED_KEY: &str = "share/ironclad/release.pub";
 
 /// The directory, in the configuration directory, whose keys replace the packaged one.
 const KEYS_DIR: &str = "release-keys";
-
-/// More keys would not fit into a report.
-const MAX_KEYS: usize = 16;
 
 /// The files and directories of a tarball, apart from the man pages. `share/ironclad` is not ours
 /// as a whole: with the prefix `~/.local`, it is also the data directory.
@@ -89,7 +87,7 @@ fn is_protected(prefix: &Path) -> bool {
     const WORLD_WRITABLE: u32 = 0o002;
 
     prefix.join(BINARY).ancestors().all(|path| {
-        path.metadata().is_ok_and(|it| it.uid() == 0 && it.mode() & WORLD_WRITABLE == 0)
+        path.metadata().is_ok_and(|file| file.uid() == 0 && file.mode() & WORLD_WRITABLE == 0)
     })
 }
 
@@ -97,6 +95,11 @@ fn is_protected(prefix: &Path) -> bool {
 pub(crate) fn is_same_build(first: &Path, second: &Path) -> bool {
     let size = |path: &Path| path.metadata().map(|file| file.len()).ok();
     size(first).is_some() && size(first) == size(second)
+}
+
+/// Returns Debian's name of this host's architecture.
+pub(crate) fn architecture() -> String {
+    std::env::consts::ARCH.replace("x86_64", "amd64").replace("aarch64", "arm64")
 }
 
 impl Installation {
@@ -139,12 +142,8 @@ impl Installation {
         self.prefix().join(BINARY)
     }
 
-    pub(crate) fn package_type(&self) -> PackageType {
-        let architecture = std::env::consts::ARCH.replace("x86_64", "amd64");
-        PackageType {
-            format: if *self == Self::Deb { Format::Deb } else { Format::Tarball },
-            architecture: architecture.replace("aarch64", "arm64"),
-        }
+    pub(crate) fn package_format(&self) -> PackageFormat {
+        if *self == Self::Deb { PackageFormat::Deb } else { PackageFormat::Tarball }
     }
 
     /// Returns the version under which the running binary was packaged, or else its own.
@@ -155,17 +154,21 @@ impl Installation {
     }
 
     /// Returns the operator's keys or, if there are none, the key of the installed release.
-    pub(crate) fn trusted_keys(&self, data_dir: &DataDir) -> anyhow::Result<Vec<ReleaseKey>> {
+    pub(crate) fn trusted_keys(&self, data_dir: &DataDir) -> anyhow::Result<Vec<String>> {
         let dir = data_dir.config_dir().unwrap_or_else(|| data_dir.dir().to_owned()).join(KEYS_DIR);
         let listed = SystemDisk.list(&dir);
         let mut files = listed.with_context(|| format!("cannot list {}", dir.display()))?;
-        ensure!(files.len() <= MAX_KEYS, "{} has more than {MAX_KEYS} files", dir.display());
+        ensure!(
+            files.len() <= MAX_TRUSTED_KEYS,
+            "{} has more than {MAX_TRUSTED_KEYS} files",
+            dir.display()
+        );
         if files.is_empty() {
             files.extend(Some(self.prefix().join(PACKAGED_KEY)).filter(|file| file.exists()));
         }
 
         let read = |file: &PathBuf| {
-            let key = fs::read_to_string(file).ok().and_then(|pem| ReleaseKey::from_pem(&pem));
+            let key = fs::read_to_string(file).ok().and_then(|pem| release::key_from_pem(&pem));
             key.with_context(|| format!("{} is not an ECDSA P-256 public key", file.display()))
         };
         files.iter().map(read).collect()

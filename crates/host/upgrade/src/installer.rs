@@ -14,13 +14,13 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, ensure};
 use host::data_dir::DataDir;
 use host::layout::Layout;
+use kinds::host::HostUpgradePhase as Phase;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, umask};
 use tokio::time::Instant;
 
 use crate::installation::is_same_build;
-use crate::job::{self, Job, JobDir, SAVED_RELEASE_FILE, SavedRelease};
-use crate::report::{Phase, Progress};
+use crate::job::{self, Job, JobDir, Progress, SAVED_RELEASE_FILE, SavedRelease};
 use crate::subprocess;
 
 /// The argument, after the data directory, with which the installer asks the new binary to wait
@@ -135,8 +135,11 @@ impl Installer<'_> {
 
         self.job.installation.save(&partial)?;
         fs::hard_link(self.dir.installer(), partial.join(SAVED_BINARY))?;
-        let saved =
-            SavedRelease { release: self.job.from.clone(), replaced_by: self.job.to.clone() };
+        let saved = SavedRelease {
+            release: self.job.from.clone(),
+            replaced_by: self.job.to.clone(),
+            has_upgrade_api: true,
+        };
         fs::write(partial.join(SAVED_RELEASE_FILE), serde_json::to_vec(&saved)?)?;
 
         let staging = fs::File::open(self.dir.staging())?;
@@ -251,7 +254,7 @@ impl Installer<'_> {
 mod tests {
     use super::*;
     use crate::installation::Installation;
-    use crate::report::ReleaseInfo;
+    use crate::job::ReleaseInfo;
 
     #[test]
     fn failed_save_frees_its_disk_space_and_changes_nothing() {

@@ -1,4 +1,4 @@
-//! This host's part in a plan, as files through which the agent and the installer talk.
+//! This host's part in an upgrade, as files through which the agent and the installer talk.
 //!
 //! - `upgrade/job.json`: the agent creates it, and from then on only the installer writes it.
 //! - `upgrade/installer`: a copy of the binary that ran when the job began.
@@ -12,12 +12,13 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use daemon::{Disk as _, SystemDisk};
 use host::data_dir::DataDir;
+use kinds::condition::printable;
+use kinds::host::{HostUpgradePhase, PreviousRelease, UpgradeProgress};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::installation::Installation;
 use crate::release::Version;
-use crate::report::{Progress, ReleaseInfo};
 
 /// The file in `saved/` and `previous/` that has a [`SavedRelease`].
 pub(crate) const SAVED_RELEASE_FILE: &str = "release.json";
@@ -37,11 +38,59 @@ pub(crate) struct Job {
     pub(crate) awaits_confirmation: bool,
 }
 
+/// How far a job is.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Progress {
+    /// The UID of the upgrade.
+    pub(crate) plan: String,
+    pub(crate) phase: HostUpgradePhase,
+    /// What the host is doing, or why it has failed.
+    pub(crate) message: String,
+}
+
+impl Progress {
+    pub(crate) fn new(uid: &str, phase: HostUpgradePhase, message: &str) -> Self {
+        Self { plan: uid.to_owned(), phase, message: printable(message) }
+    }
+}
+
+impl From<Progress> for UpgradeProgress {
+    fn from(Progress { plan, phase, message }: Progress) -> Self {
+        Self { uid: plan, phase, message }
+    }
+}
+
+/// A release that a host has run.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ReleaseInfo {
+    pub(crate) version: Version,
+    /// Its [`store::data_format`].
+    pub(crate) store_format: String,
+}
+
 /// Describes a saved release.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SavedRelease {
     pub(crate) release: ReleaseInfo,
     pub(crate) replaced_by: Version,
+    /// See [`PreviousRelease::has_upgrade_api`].
+    #[serde(default)]
+    pub(crate) has_upgrade_api: bool,
+}
+
+/// Returns whether this host's installer has a job, and may restart the daemons at any time.
+#[must_use]
+pub fn is_installing(data_dir: &DataDir) -> bool {
+    JobDir::of(data_dir).is_unfinished()
+}
+
+/// Returns what this host's installer is doing, if it has a job. This needs no API server.
+#[must_use]
+pub fn installer_progress(data_dir: &DataDir) -> Option<String> {
+    if !is_installing(data_dir) {
+        return None;
+    }
+    Some(JobDir::of(data_dir).read().ok()??.progress.message)
 }
 
 /// The files of the job and of the previous release.
@@ -108,9 +157,13 @@ impl JobDir {
     }
 
     /// Returns the release that an upgrade to `current` has replaced.
-    pub(crate) fn previous_release(&self, current: &Version) -> Option<ReleaseInfo> {
+    pub(crate) fn previous_release(&self, current: &Version) -> Option<PreviousRelease> {
         let saved: SavedRelease = read_json(&self.previous().join(SAVED_RELEASE_FILE)).ok()??;
-        (saved.replaced_by == *current).then_some(saved.release)
+        (saved.replaced_by == *current).then(|| PreviousRelease {
+            version: saved.release.version.into(),
+            store_format: saved.release.store_format,
+            has_upgrade_api: saved.has_upgrade_api,
+        })
     }
 }
 

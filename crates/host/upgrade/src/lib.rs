@@ -1,25 +1,21 @@
-//! `ironclad cluster upgrade`: moves all hosts to a signed release, and back, like k0s' Autopilot.
+//! Carries out a `ClusterUpgrade`: moves all hosts to a signed release, and back, like k0s' Autopilot.
 //!
-//! The [`command`] checks the hosts' reports, uploads the `release`, and writes a `plan`. From then
-//! on, the [`agent`] of each host does the work. On control-plane hosts it also runs a
-//! `coordinator`, which gives the hosts their turns. At its turn, a host downloads its package
-//! (`distribution`), and leaves a `job` to the [`installer`], a process of the old release that
-//! outlives the daemons.
+//! The `coordinator` on each control-plane host checks the `release` and the hosts, writes the
+//! `plan`, and advances it. The [`agent`] of each host reports its release. At its step, it downloads
+//! its package (`distribution`), waits for its turn to restart, and leaves a `job` to the
+//! [`installer`], a process of the old release that outlives the daemons.
 //!
-//! See `docs/adr/0041-cluster-upgrade.md`.
+//! [`legacy`] speaks the protocol of release 0.2.0. See `docs/adr/0041-cluster-upgrade.md`.
 
 pub mod agent;
-pub mod command;
 mod coordinator;
 mod distribution;
 pub mod installation;
 pub mod installer;
 mod job;
+pub mod legacy;
 mod plan;
-mod records;
 mod release;
-mod report;
-pub mod status;
 mod subprocess;
 
-pub use records::{ControlPlaneHost, control_plane_hosts};
+pub use job::{installer_progress, is_installing};

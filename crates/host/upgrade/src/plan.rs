@@ -1,75 +1,38 @@
-//! The plan of an upgrade, and the decisions that follow from it and from the hosts' reports.
+//! The rules of an upgrade: what a host accepts, in which order the hosts go, and when a step ends.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use host::facts::Role;
+use kinds::cluster_upgrade::{
+    ClusterUpgrade, ClusterUpgradeSpec, Package, SignedRelease, UpgradePhase,
+};
+use kinds::host::{Host, HostRelease, HostRole, HostUpgradePhase, UpgradeProgress};
 use oci::Digest;
-use serde::{Deserialize, Serialize};
 
-use crate::release::{Package, Release, ReleaseError, Version};
-use crate::report::{Host, HostReport, Phase, ReleaseInfo};
+use crate::release::{self, ReleaseError, Version};
 
 /// How long a step may take beyond the installation and its reversal: downloads, mostly.
 const STEP_ALLOWANCE: Duration = Duration::from_secs(20 * 60);
 
-/// The least time that a host gets to notice its turn. Its API server may just have restarted.
+/// The least time that a host gets to notice its step. Its API server may just have restarted.
 const MIN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An upgrade or a rollback. Other releases read it, so add only optional fields.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Plan {
-    /// Random. Each attempt has its own.
-    pub(crate) id: String,
-    pub(crate) goal: Goal,
-    pub(crate) stage: Stage,
-    /// The names of the control-plane hosts.
-    pub(crate) control_plane: BTreeSet<String>,
-    /// The addresses of the store members that must work before one of them restarts.
-    pub(crate) members: Vec<String>,
-    /// The hosts that are left alone.
-    pub(crate) skipped: BTreeSet<String>,
-    /// How many workers upgrade at once.
-    pub(crate) batch_size: usize,
-    /// How long a host may take to become ready, in seconds.
-    pub(crate) host_timeout_s: u32,
-}
-
 /// What the hosts are to run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Goal {
     Install {
         version: Version,
-        release: Release,
-        /// The packages that were uploaded.
-        files: BTreeSet<Digest>,
+        release: SignedRelease,
         allow_downgrade: bool,
     },
     /// The hosts that run this version return to their previous one.
-    RollBack { from: Version },
-}
-
-/// How far the cluster is.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Stage {
-    /// Each control-plane host gets all packages, so that any of them can serve the others.
-    Distributing,
-    /// It is the turn of these hosts.
-    Turn {
-        role: Role,
-        hosts: BTreeSet<String>,
+    RollBack {
+        from: Version,
     },
-    Done,
-    Failed {
-        reason: String,
-    },
-    /// The operator has stopped it, or has dismissed its failure.
-    Aborted,
 }
 
 /// What one host must do to reach a goal.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Change {
     Install(Version, Package),
     RollBack(Version),
@@ -98,48 +61,76 @@ pub(crate) enum Rejection {
         "{0} cannot read the store's files any more. Restore the backup from before the upgrade \
          with that release instead"
     )]
-    StoreFormat(Version),
+    StoreFormat(String),
 }
 
 impl Goal {
-    pub(crate) fn is_reached_by(&self, report: &HostReport) -> bool {
+    /// Reads a spec, without checking the signature.
+    pub(crate) fn of(spec: &ClusterUpgradeSpec) -> Result<Self, ReleaseError> {
+        let Some(release) = spec.release.clone() else {
+            let from = release::parse_version(spec.rollback_from.as_deref().unwrap_or_default())?;
+            return Ok(Self::RollBack { from });
+        };
+
+        let version = release::version(&release)?;
+        Ok(Self::Install { version, release, allow_downgrade: spec.allow_downgrade })
+    }
+
+    pub(crate) fn version(&self) -> &Version {
+        let (Self::Install { version, .. } | Self::RollBack { from: version }) = self;
+        version
+    }
+
+    /// Returns whether a host that runs the version `running` needs no change.
+    pub(crate) fn is_reached_by(&self, running: &str) -> bool {
         match self {
-            Self::Install { version, .. } => report.current.version == *version,
-            Self::RollBack { from } => report.current.version != *from,
+            Self::Install { version, .. } => version.to_string() == running,
+            Self::RollBack { from } => from.to_string() != running,
         }
     }
 
-    /// Decides whether a host accepts the goal. The command calls this with each report, to fail
+    /// Decides whether a host accepts the goal. The coordinator calls this with each report, to fail
     /// early. Each host calls it with its own files, and trusts nothing else.
-    pub(crate) fn change_for(&self, role: Role, report: &HostReport) -> Result<Change, Rejection> {
-        if let Some(obstacle) = &report.obstacle {
+    pub(crate) fn change_for(
+        &self,
+        role: HostRole,
+        host: &HostRelease,
+    ) -> Result<Change, Rejection> {
+        if let Some(obstacle) = &host.obstacle {
             return Err(Rejection::Obstacle(obstacle.clone()));
         }
-        let current = &report.current;
 
-        let Self::Install { version, release, allow_downgrade, .. } = self else {
-            let ReleaseInfo { version, store_format } =
-                report.previous.clone().ok_or(Rejection::NoPrevious)?;
-            if role == Role::ControlPlane && store_format != current.store_format {
-                return Err(Rejection::StoreFormat(version));
+        let Self::Install { version, release, allow_downgrade } = self else {
+            let previous = host.previous.as_ref().ok_or(Rejection::NoPrevious)?;
+            if role == HostRole::ControlPlane && previous.store_format != host.store_format {
+                return Err(Rejection::StoreFormat(previous.version.clone()));
             }
-            return Ok(Change::RollBack(version));
+            return Ok(Change::RollBack(release::parse_version(&previous.version)?));
         };
 
-        let package = release.verified_package(&report.keys, version, &report.package)?;
-        if *version < current.version && !allow_downgrade {
-            let current = current.version.clone();
+        let package = release::verified_package(release, version, host)?;
+        let current = release::parse_version(&host.version)?;
+        if *version < current && !allow_downgrade {
             return Err(ReleaseError::Downgrade { current, release: version.clone() }.into());
         }
         Ok(Change::Install(version.clone(), package))
     }
 
-    /// Returns the order of the hosts. No worker may be newer than an API server.
-    fn order(&self) -> [Role; 2] {
-        match self {
-            Self::Install { allow_downgrade: false, .. } => [Role::ControlPlane, Role::Worker],
-            _ => [Role::Worker, Role::ControlPlane],
+    /// Divides hosts into steps: one control-plane host, or up to `batch_size` workers. No worker may
+    /// be newer than an API server.
+    pub(crate) fn steps<'a>(&self, hosts: &[&'a Host], batch_size: usize) -> Vec<Vec<&'a Host>> {
+        let mut order = [(HostRole::ControlPlane, 1), (HostRole::Worker, batch_size.max(1))];
+        if !matches!(self, Self::Install { allow_downgrade: false, .. }) {
+            order.reverse();
         }
+
+        let mut steps = Vec::new();
+        for (role, size) in order {
+            let of_role =
+                Vec::from_iter(hosts.iter().copied().filter(|host| host.spec.role == role));
+            steps.extend(of_role.chunks(size).map(<[_]>::to_vec));
+        }
+        steps
     }
 }
 
@@ -152,92 +143,120 @@ impl fmt::Display for Goal {
     }
 }
 
-impl Plan {
-    pub(crate) fn is_running(&self) -> bool {
-        matches!(self.stage, Stage::Distributing | Stage::Turn { .. })
-    }
+/// What a running upgrade needs from one host now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Assignment {
+    /// Identifies the upgrade in the host's reports.
+    pub(crate) uid: String,
+    pub(crate) goal: Goal,
+    pub(crate) task: Task,
+    pub(crate) host_timeout_s: u32,
+}
 
-    /// Returns whether the current stage needs something from a host.
-    pub(crate) fn involves(&self, role: Role, name: &str) -> bool {
-        match &self.stage {
-            Stage::Distributing => role == Role::ControlPlane && self.control_plane.contains(name),
-            Stage::Turn { role: current, hosts } => role == *current && hosts.contains(name),
-            _ => false,
-        }
-    }
+/// The part of an upgrade that a host is asked for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Task {
+    /// Copy all packages, so that this host's API server can serve the others.
+    Prepare {
+        packages: Vec<Digest>,
+        takes_backup: bool,
+    },
+    Install,
+}
 
-    /// Returns how long one stage may last. A host that loses power reports nothing.
-    pub(crate) fn stage_timeout(&self) -> Duration {
-        2 * Duration::from_secs(self.host_timeout_s.into()) + STEP_ALLOWANCE
-    }
-
-    /// Returns how long a host may take to begin its turn.
-    fn response_timeout(&self) -> Duration {
-        Duration::from_secs(self.host_timeout_s.into()).max(MIN_RESPONSE_TIMEOUT)
-    }
-
-    /// Returns the hosts that have yet to reach the goal, in the batches in which they will.
-    pub(crate) fn batches<'a>(&self, hosts: &'a [Host]) -> Vec<Vec<&'a Host>> {
-        let is_pending = |host: &&Host| {
-            let phase = host.report.progress_with(&self.id).map(|progress| progress.phase);
-            !self.skipped.contains(&host.name)
-                && !self.goal.is_reached_by(&host.report)
-                && phase != Some(Phase::Done)
-        };
-
-        let mut batches = Vec::new();
-        for role in self.goal.order() {
-            let pending =
-                Vec::from_iter(hosts.iter().filter(|h| h.role == role).filter(is_pending));
-            let size = if role == Role::Worker { self.batch_size.max(1) } else { 1 };
-            batches.extend(pending.chunks(size).map(<[_]>::to_vec));
-        }
-        batches
-    }
-
-    /// Returns the stage that follows the current one, or `None` while that is still going on.
-    pub(crate) fn next_stage(&self, hosts: &[Host], elapsed: Duration) -> Option<Stage> {
-        if !self.is_running() {
+impl Assignment {
+    /// Returns what `upgrade` needs from the host `name`. A control-plane host passes the ID of its
+    /// store, so that it ignores an upgrade from a backup.
+    pub(crate) fn of(upgrade: &ClusterUpgrade, name: &str, store_id: Option<&str>) -> Option<Self> {
+        let ClusterUpgrade { spec, status, .. } = upgrade;
+        if spec.abort || is_restored(upgrade, store_id) || !upgrade.active_hosts().contains(&name) {
             return None;
         }
 
+        let task = match status.phase {
+            UpgradePhase::Preparing => Task::Prepare {
+                packages: status.packages.iter().map(|package| package.digest.clone()).collect(),
+                takes_backup: status.preparing_hosts.first().is_some_and(|first| first == name),
+            },
+            _ => Task::Install,
+        };
+        Some(Self {
+            uid: upgrade.uid().to_owned(),
+            goal: Goal::of(spec).ok()?,
+            task,
+            host_timeout_s: spec.host_timeout_seconds,
+        })
+    }
+}
+
+/// Returns whether the store was restored or reset since `upgrade` has started.
+pub(crate) fn is_restored(upgrade: &ClusterUpgrade, store_id: Option<&str>) -> bool {
+    upgrade.status.store_id.as_deref().zip(store_id).is_some_and(|(then, now)| then != now)
+}
+
+/// One step of a running upgrade.
+#[derive(Debug)]
+pub(crate) struct StepState<'a> {
+    /// The phase that completes the step: `Prepared` or `Done`.
+    pub(crate) wanted: HostUpgradePhase,
+    /// The step's hosts, and what each has reported about this upgrade.
+    pub(crate) reports: Vec<(&'a str, Option<&'a UpgradeProgress>)>,
+    pub(crate) elapsed: Duration,
+    pub(crate) host_timeout_s: u32,
+}
+
+/// How a step has ended.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum StepOutcome {
+    Complete,
+    Failed(String),
+}
+
+impl StepState<'_> {
+    /// Returns `None` while the step goes on. A host that loses power reports nothing.
+    pub(crate) fn outcome(&self) -> Option<StepOutcome> {
+        let host_timeout = Duration::from_secs(self.host_timeout_s.into());
+        let response_timeout = host_timeout.max(MIN_RESPONSE_TIMEOUT);
+        let is_response_overdue =
+            self.wanted == HostUpgradePhase::Done && self.elapsed > response_timeout;
         let mut unfinished = Vec::new();
-        for host in hosts.iter().filter(|host| self.involves(host.role, &host.name)) {
-            let Some(progress) = host.report.progress_with(&self.id) else {
-                if matches!(self.stage, Stage::Turn { .. }) && elapsed > self.response_timeout() {
-                    let reason = format!(
-                        "{} has not responded for {}s. If it is down, leave it out with --skip",
-                        host.name,
-                        self.response_timeout().as_secs()
-                    );
-                    return Some(Stage::Failed { reason });
-                }
 
-                unfinished.push(format!("{} (no response)", host.name));
-                continue;
-            };
-
-            match progress.phase {
-                Phase::Failed => {
-                    let reason = format!("{}: {}", host.name, progress.message);
-                    return Some(Stage::Failed { reason });
+        for (name, progress) in &self.reports {
+            match progress {
+                None if is_response_overdue => {
+                    return Some(StepOutcome::Failed(format!(
+                        "{name} has not responded for {}s. If it is down, leave it out with --skip",
+                        response_timeout.as_secs()
+                    )));
                 }
-                Phase::Done => {}
-                Phase::Prepared if self.stage == Stage::Distributing => {}
-                _ => unfinished.push(format!("{} ({})", host.name, progress.message)),
+                None => unfinished.push(format!("{name} (no response)")),
+                Some(UpgradeProgress { phase: HostUpgradePhase::Failed, message, .. }) => {
+                    return Some(StepOutcome::Failed(format!("{name}: {message}")));
+                }
+                Some(progress)
+                    if [self.wanted, HostUpgradePhase::Done].contains(&progress.phase) => {}
+                Some(progress) => unfinished.push(format!("{name} ({})", progress.message)),
             }
         }
 
-        if let Some(host) = unfinished.first() {
-            let timeout = self.stage_timeout();
-            let reason = format!("waited {} minutes for {host}", timeout.as_secs() / 60);
-            return (elapsed > timeout).then_some(Stage::Failed { reason });
-        }
+        let Some(host) = unfinished.first() else { return Some(StepOutcome::Complete) };
+        let timeout = 2 * host_timeout + STEP_ALLOWANCE;
+        let reason = format!("waited {} minutes for {host}", timeout.as_secs() / 60);
+        (self.elapsed > timeout).then_some(StepOutcome::Failed(reason))
+    }
+}
 
-        Some(self.batches(hosts).first().map_or(Stage::Done, |batch| Stage::Turn {
-            role: batch[0].role,
-            hosts: batch.iter().map(|host| host.name.clone()).collect(),
-        }))
+/// Measures how long an upgrade has been at one step. Each coordinator has its own, because the
+/// hosts' clocks may differ.
+#[derive(Debug, Default)]
+pub(crate) struct StepTimer(parking_lot::Mutex<Option<(String, Duration)>>);
+
+impl StepTimer {
+    /// Returns the time since the first call with this `step`. `now` is monotonic.
+    pub(crate) fn elapsed(&self, step: String, now: Duration) -> Duration {
+        let mut current = self.0.lock();
+        current.take_if(|(timed, _)| *timed != step);
+        now.saturating_sub(current.get_or_insert((step, now)).1)
     }
 }
 

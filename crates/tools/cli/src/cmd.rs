@@ -4,6 +4,7 @@ pub(crate) mod apply;
 pub(crate) mod backup;
 pub(crate) mod certificate;
 pub(crate) mod cluster;
+mod cluster_health;
 pub(crate) mod cluster_status;
 mod cluster_upgrade;
 pub(crate) mod completion;

@@ -1,4 +1,4 @@
-//! Makes host commands, such as `status`, find the cluster that client commands find.
+//! Makes host commands, such as `doctor`, find the cluster that client commands find.
 //!
 //! If `--data-dir` is missing and `KUBECONFIG` selects a cluster on this host, the flag is added to
 //! the command line. A variable is easily forgotten, so it never decides where data is created or
@@ -68,7 +68,7 @@ fn host_command(mut command: &Command, mut matches: &ArgMatches) -> Option<HostC
         _ if matches.contains_id("data_dir") => return None,
         _ if has_flag("purge") && matches.get_flag("purge") => Access::Destroy,
         ["restore"] | ["backup", "restore"] | ["cluster", "reset"] => Access::Destroy,
-        ["status" | "doctor" | "down" | "restart" | "kubeconfig"]
+        ["doctor" | "down" | "restart" | "kubeconfig"]
         | ["backup" | "certificate" | "cluster" | "config" | "secrets-encrypt", _] => Access::Use,
         _ => Access::Create,
     };
@@ -122,7 +122,8 @@ mod tests {
     #[test]
     fn commands_are_classified_by_what_they_do_to_data() {
         for (line, expected) in [
-            ("status", Some(Access::Use)),
+            ("status", None),
+            ("doctor", Some(Access::Use)),
             ("stop", Some(Access::Use)),
             ("backup create", Some(Access::Use)),
             ("up", Some(Access::Create)),

@@ -3,11 +3,10 @@
 
 use anyhow::{Context as _, ensure};
 use auth::cert_dir::write_pair;
-use auth::node_component::REMOVED_NODES;
 use auth::pki::Subject;
 use client::client::DeleteOptions;
 use integration_tests::{Cluster, host};
-use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use testkit::wait::eventually;
 
@@ -55,8 +54,7 @@ pub(super) async fn worker() -> anyhow::Result<()> {
     }))?;
     admin.create(&unmanaged).await?;
     expect_error(cluster.run_cli(&["node", "delete", "kubernetes"]), "has no controller")?;
-    let removed = admin.get::<ConfigMap>("kube-system", REMOVED_NODES).await?;
-    ensure!(removed.data.is_some_and(|names| names.contains_key("kubernetes")));
+    ensure!(admin.get::<kinds::Host>("", "kubernetes").await?.spec.removed);
 
     let immediately = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
     admin.delete::<Pod>("default", "unmanaged", immediately).await?;

@@ -3,10 +3,9 @@
 use host::component_status::{ComponentStatus, State};
 use host::data_dir::DataDir;
 use k8s_openapi::api::core::v1::Node;
+use operations::summary::NodeSummary;
 use proxy::pod_network::wireguard_state;
 use proxy::wireguard::{self, Phase, PodEncryption};
-
-use crate::progress::NodeSummary;
 
 const COMPONENT: &str = "pod encryption";
 
@@ -24,7 +23,7 @@ pub(super) fn status(
     let find = |name: &str| nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name));
     let others_in = |is_wanted: fn(Option<Phase>) -> bool| {
         let matching =
-            nodes.iter().filter(|node| is_wanted(wireguard_state(node).map(|it| it.phase)));
+            nodes.iter().filter(|node| is_wanted(wireguard_state(node).map(|state| state.phase)));
         let names = matching.filter_map(|node| node.metadata.name.as_deref());
         Vec::from_iter(names.filter(|other| *other != name).take(NAMES_MAX)).join(", ")
     };

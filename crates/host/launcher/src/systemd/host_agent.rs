@@ -14,6 +14,7 @@ use host_agent::{Config, HostAgent, api_vip};
 
 use super::prepare::RESTART_OUTDATED;
 use crate::startup;
+use crate::status::{self, HostProber};
 
 const RETRY_INITIAL: Duration = Duration::from_secs(5);
 const RETRY_MAX: Duration = Duration::from_secs(300);
@@ -29,6 +30,13 @@ pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
         credentials.register_metrics(&ctx.metrics);
     }
 
+    let data_dir = DataDir::new(Some(&config.data_dir));
+    let plan = status::service_plan(&data_dir).ok();
+    agent.start_reporting(
+        HostProber::of_services(&data_dir, plan.as_ref(), agent.own_api_server()),
+        &ctx,
+    );
+
     let metrics_listen = config.backup.metrics_listen;
     daemon::net::health_endpoints::serve_metrics("backup.metrics_listen", metrics_listen, &ctx);
     ctx.health.started();
@@ -41,7 +49,7 @@ pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
         }
 
         let reason = agent.wait_for_reload(&ctx).await;
-        startup::wait_for_valid_settings(&DataDir::new(Some(&config.data_dir))).await;
+        startup::wait_for_valid_settings(&data_dir).await;
         tracing::info!(%reason, "reloading");
     };
     ctx.shutdown.run_until_cancelled(maintenance).await;

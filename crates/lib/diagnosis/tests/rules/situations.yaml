@@ -423,17 +423,18 @@ situations:
 # Upgrades
 - note: "Upgrading … is being upgraded … ironclad cluster upgrade"
   ask: Node//n1
-  objects: {ConfigMap/kube-public/ironclad-upgrade: {data: {plan: '{"id": "a", "stage": {"Turn": {"role": "worker", "hosts": ["n1"]}}}'}}}
+  objects: {ClusterUpgrade.ironclad.io//cluster: {status: {phase: Installing, step: 1, hosts: [{name: n1, role: Worker, step: 1, from: a, to: b}]}}}
 - quiet: The turn of another host
   never: Upgrading
   ask: Node//n1
-  objects: {ConfigMap/kube-public/ironclad-upgrade: {data: {plan: '{"stage": {"Turn": {"role": "worker", "hosts": ["n2"]}}}'}}}
+  objects: {ClusterUpgrade.ironclad.io//cluster: {status: {phase: Installing, step: 1, hosts: [{name: n1, role: Worker, step: 2, from: a, to: b}]}}}
 - alarm: "UpgradeFailed … has failed: n1: rolled back to 0.1.0 … --rollback"
   ask: Node//n1
-  objects: {ConfigMap/kube-public/ironclad-upgrade: {data: {plan: '{"stage": {"Failed": {"reason": "n1: rolled back to 0.1.0"}}}'}}}
+  objects: {ClusterUpgrade.ironclad.io//cluster: {status: {phase: Failed, conditions: [
+    {type: Succeeded, status: "False", reason: HostFailed, message: "n1: rolled back to 0.1.0", lastTransitionTime: "2026-01-01T00:00:00Z"}]}}}
 - quiet: An upgrade whose failure was dismissed
   ask: Node//n1
-  objects: {ConfigMap/kube-public/ironclad-upgrade: {data: {plan: '{"stage": "Aborted"}'}}}
+  objects: {ClusterUpgrade.ironclad.io//cluster: {spec: {abort: true}, status: {phase: Failed}}}
 # WireGuard
 - alarm: "PodEncryption … no WireGuard handshake with gone, so pod traffic is not encrypted … UDP 51871"
   ask: Node//n1

@@ -1,31 +1,16 @@
-//! `ironclad cluster status`: shows control-plane hosts, leaders and certificate expiry.
-
-use std::time::Duration;
+//! `ironclad cluster status` on a control-plane host, which also works without a quorum, and knows
+//! when the host's certificates expire. Elsewhere, `cluster_health` shows what the hosts have reported.
 
 use anyhow::{Context as _, anyhow};
 use client::Client;
-use client::client::Scope;
-use daemon::outln;
-use jiff::Timestamp;
-use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Node, Pod};
-
-use crate::context::ClusterFlags;
-use crate::printers::Table;
-use daemon::block_on;
+use daemon::{block_on, outln};
 use host::data_dir::DataDir;
-use launcher::progress::{NodeSummary, PodSummary, nodes_line, pods_line};
+use jiff::Timestamp;
+use kinds::Host;
 use membership::members::{self, MemberReport};
 
-/// The leader election Leases and their display names.
-const LEADER_LEASES: [(&str, &str); 2] =
-    [("kube-scheduler", "scheduler"), ("kube-controller-manager", "controllers")];
-
-/// Time limit of each group of requests to the API server.
-const API_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Time limit of a connection to the API server of each host.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+use super::cluster_health::{self, Member, daemon_problems, print_members, within_timeout};
+use crate::context::ClusterFlags;
 
 /// Arguments of `cluster status`.
 #[derive(Debug, clap::Args)]
@@ -38,33 +23,27 @@ pub(crate) struct StatusArgs {
 pub(crate) fn main(args: &StatusArgs) -> anyhow::Result<()> {
     daemon::net::tls::install_provider();
     let selected = args.target.selection().resolve()?;
-    let data_dir = selected.local.as_ref().context(
-        "'cluster status' needs the cluster's data directory. Run it with sudo on a control-plane \
-         host, and pass --data-dir if the cluster does not use the default.",
-    )?;
+    let Some(data_dir) = &selected.local else {
+        return block_on(cluster_health::show_control_plane(&args.target));
+    };
 
     backup::recovery::check_not_left_behind(data_dir)?;
 
     block_on(async {
-        let mut members = members::member_reports(data_dir).await?;
-        if let Some(error) = lost_quorum_error(&members, data_dir) {
-            print_members(&members, &[]);
+        let reports = members::member_reports(data_dir).await?;
+        let print_stores = || print_members(&members_of(&reports, &[]), &[]);
+        if let Some(error) = lost_quorum_error(&reports, data_dir) {
+            print_stores();
             return Err(error);
         }
 
-        add_api_server_errors(&mut members, data_dir).await?;
-
-        let leaders = within_timeout(async {
+        let opened = within_timeout(async {
             let client = Client::new(selected.open().await?.0, "ironclad");
-            Ok((lease_holders(&client).await?, client))
+            Ok((cluster_health::list_hosts(&client).await?, client))
         });
-        let (leaders, client) = leaders.await.inspect_err(|_| print_members(&members, &[]))?;
-
-        print_members(&members, &leaders);
-        if members.is_empty() {
-            outln!("Single-host control plane that other hosts cannot join.");
-        }
-        within_timeout(print_summary(&client)).await?;
+        let (hosts, client) = opened.await.inspect_err(|_| print_stores())?;
+        let members = members_of(&reports, &hosts);
+        within_timeout(cluster_health::print_control_plane(&client, &members)).await?;
 
         let CertificateExpiry { expiry, file } = earliest_expiry(data_dir)?;
         let days = (expiry - daemon::Clock::system().now().as_second()) / 86_400;
@@ -75,27 +54,27 @@ pub(crate) fn main(args: &StatusArgs) -> anyhow::Result<()> {
     })
 }
 
-async fn within_timeout<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let result = tokio::time::timeout(API_TIMEOUT, work).await.ok();
-    result.context("the API server does not respond. See 'ironclad status'")?
-}
+/// Returns each member as it has just responded, with what its Host says about the other daemons.
+fn members_of(reports: &[MemberReport], hosts: &[Host]) -> Vec<Member> {
+    let member = |MemberReport { address, state }: &MemberReport| {
+        let mut member =
+            Member { address: address.clone(), role: None, version: None, problems: Vec::new() };
+        match state {
+            Err(error) => member.problems.push(error.to_string()),
+            Ok(status) => {
+                member.role = Some(status.role);
+                member.version = Some(status.version.clone());
+                member.problems.clone_from(&status.errors);
 
-/// Adds to each working member's errors that the API server on its host does not respond, if so.
-async fn add_api_server_errors(
-    members: &mut [MemberReport],
-    data_dir: &DataDir,
-) -> anyhow::Result<()> {
-    let port = host::settings::Settings::load(data_dir)?.cluster.api_listen.port();
-
-    let probe = async |member: &mut MemberReport| {
-        let connect = tokio::net::TcpStream::connect((member.address.as_str(), port));
-        let is_serving = matches!(tokio::time::timeout(CONNECT_TIMEOUT, connect).await, Ok(Ok(_)));
-        if let (Ok(state), false) = (&mut member.state, is_serving) {
-            state.errors.push("the API server does not respond".to_owned());
+                let host =
+                    hosts.iter().find(|host| host.spec.member_address == address.parse().ok());
+                let unknown = || vec!["only its store was checked".to_owned()];
+                member.problems.extend(host.map_or_else(unknown, daemon_problems));
+            }
         }
+        member
     };
-    futures::future::join_all(members.iter_mut().map(probe)).await;
-    Ok(())
+    reports.iter().map(member).collect()
 }
 
 /// Returns the error that says what to do, if there are several members and none has a leader.
@@ -113,64 +92,6 @@ fn lost_quorum_error(members: &[MemberReport], data_dir: &DataDir) -> Option<any
         members.len() / 2 + 1,
         members.len()
     ))
-}
-
-fn print_members(members: &[MemberReport], leaders: &[Leader]) {
-    let heading = ["HOST", "STORE", "LEADER OF", "VERSION", "HEALTH"].map(str::to_owned).to_vec();
-    let rows = members.iter().map(|member| member_row(member, leaders));
-    let rows: Vec<Vec<String>> = std::iter::once(heading).chain(rows).collect();
-
-    if !members.is_empty() {
-        daemon::print_stdout(&Table::default().format_rows(&rows));
-    }
-}
-
-async fn print_summary(client: &Client) -> anyhow::Result<()> {
-    let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
-    let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
-
-    outln!("\n{}", nodes_line(&nodes.iter().map(NodeSummary::from).collect::<Vec<_>>()));
-    outln!("{}", pods_line(&pods.iter().map(PodSummary::from).collect::<Vec<_>>()));
-    Ok(())
-}
-
-/// The elected instance of a control plane component.
-struct Leader {
-    /// The component's display name.
-    component: &'static str,
-    /// The holder of its Lease. `up` and `join` use the host's address as the identity.
-    holder: String,
-}
-
-/// Returns the leader of each component that has a Lease.
-async fn lease_holders(client: &Client) -> anyhow::Result<Vec<Leader>> {
-    let mut holders = Vec::new();
-    for (lease, component) in LEADER_LEASES {
-        match client.get::<Lease>("kube-system", lease).await {
-            Ok(lease) => {
-                let holder = lease.spec.and_then(|spec| spec.holder_identity);
-                holders.push(Leader { component, holder: holder.unwrap_or_default() });
-            }
-            // A single-host cluster may run without leader election.
-            Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(error).context("cannot read the leader election Leases"),
-        }
-    }
-
-    Ok(holders)
-}
-
-fn member_row(member: &MemberReport, leaders: &[Leader]) -> Vec<String> {
-    let led_components = leaders.iter().filter(|leader| leader.holder == member.address);
-    let led_components: Vec<&str> = led_components.map(|leader| leader.component).collect();
-    let (role, version, health) = match &member.state {
-        Ok(state) if state.errors.is_empty() => {
-            (state.role, state.version.clone(), "ok".to_owned())
-        }
-        Ok(state) => (state.role, state.version.clone(), state.errors.join(", ")),
-        Err(error) => ("?", "?".to_owned(), error.to_string()),
-    };
-    vec![member.address.clone(), role.to_owned(), led_components.join(", "), version, health]
 }
 
 /// When a certificate expires. Ordered by time.

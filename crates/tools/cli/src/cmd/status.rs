@@ -1,22 +1,22 @@
-//! `ironclad status`: shows whether each component on this host works.
+//! `ironclad status`: shows whether each component on this host works, and what the other hosts have
+//! reported. Without a cluster on this host, `cluster_health` shows only the reports.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use client::Client;
-use client::client::Scope;
 use host::component_status::{ComponentStatus, State, names};
 use host::connection::local_admin_channel;
 use host::data_dir::DataDir;
+use host::facts::HostFacts;
 use host::layout::Layout;
-use k8s_openapi::api::core::v1::{Node, Pod};
-use launcher::progress::{NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
 use launcher::status::HostStatus;
 use operations::history::{History, HistoryError};
 use volume_controller::summary;
 use wire::apiserver::ListChangesRequest;
 
+use super::cluster_health::{self, Report};
+use crate::context::ClusterFlags;
 use crate::printers::Table;
 
 /// How long listing the cluster's nodes and pods may take.
@@ -24,29 +24,45 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `status`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "The exit code is 0 only if every enabled component works and, on a \
-         control-plane host, all nodes are Ready.
+#[command(
+    after_help = "The exit code is 0 only if every enabled component works and, except on a \
+         worker, all hosts and nodes are Ready. Away from the cluster's hosts, a kubeconfig is enough.
 
 To look closer:
   ironclad why             Workloads, nodes and connections
   ironclad cluster status  The control plane's members and quorum
-  ironclad doctor          This host's requirements, also while the cluster is stopped")]
+  ironclad doctor          This host's requirements, also while the cluster is stopped"
+)]
 pub(crate) struct Args {
-    /// Data directory of the cluster [default: /var/lib/ironclad for root]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    target: ClusterFlags,
 }
 
-/// The status of a running host.
-pub(crate) struct Report {
-    pub(crate) text: String,
-    /// The names of whatever does not work.
-    problems: Vec<String>,
+/// Returns the data directory of the selected cluster, or `None` if that runs on other hosts.
+fn local_data_dir(target: &ClusterFlags) -> anyhow::Result<Option<DataDir>> {
+    let selection = target.selection();
+    let own = DataDir::new(selection.data_dir.as_deref());
+    let has_flag = selection.kubeconfig.is_some() || selection.context.is_some();
+
+    let has_variable = !selection.explicit_files().is_empty();
+    if !has_flag && !has_variable && (selection.data_dir.is_some() || own.has_cluster()) {
+        return Ok(Some(own));
+    }
+
+    match selection.resolve() {
+        Ok(selected) => Ok(selected.local),
+        Err(error) if has_flag => Err(error),
+        // KUBECONFIG is often set before the cluster exists.
+        Err(_) => Ok(Some(own)),
+    }
 }
 
 /// Runs the command.
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
-    let data_dir = DataDir::new(args.data_dir.as_deref());
+    daemon::net::tls::install_provider();
+    let Some(data_dir) = local_data_dir(&args.target)? else {
+        return cluster_health::show_status(&args.target);
+    };
     let Report { text, problems } = report(&data_dir)?;
     daemon::print_stdout(&text);
 
@@ -88,8 +104,8 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
             )
         }
         None if data_dir.has_cluster() => {
-            if let Some(step) = upgrade::status::of_host(data_dir) {
-                bail!("the daemons are stopped during an upgrade of {}.", step.detail);
+            if let Some(step) = upgrade::installer_progress(data_dir) {
+                bail!("the daemons are stopped during an upgrade of this host: {step}.");
             }
             bail!(
                 "the cluster in {dir} is stopped. Start it with '{}'.",
@@ -106,7 +122,8 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
         let mut components = HostStatus::collect(data_dir).await.components;
 
         // A worker may not list volumes, and the table already shows a failed API server.
-        let is_api_up = components.iter().any(|it| it.name == names::API_SERVER && it.is_healthy());
+        let is_api_up =
+            components.iter().any(|row| row.name == names::API_SERVER && row.is_healthy());
         if is_api_up {
             components.extend(optional_rows(volume_backups(data_dir)).await);
             components.extend(optional_rows(pushed_images(data_dir)).await);
@@ -171,34 +188,20 @@ fn log_location(data_dir: &DataDir) -> String {
     data_dir.log_file().display().to_string()
 }
 
-/// Returns whether a Ready node reports that it has no tunnel to an API server.
-fn lacks_tunnel(node: &Node) -> bool {
-    let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref());
-    NodeSummary::from(node).ready
-        && conditions.and_then(launcher::status::missing_tunnels).is_some()
-}
-
-/// Adds the numbers of nodes and pods in the whole cluster.
+/// Adds the other hosts, and the numbers of nodes and pods in the whole cluster.
 async fn add_summary(data_dir: &DataDir, report: &mut Report) -> anyhow::Result<()> {
     let client = Client::new(local_admin_channel(data_dir)?, "ironclad");
-    let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
-    let without_tunnel = nodes.iter().filter(|node| lacks_tunnel(node)).count();
-    let nodes: Vec<NodeSummary> = nodes.iter().map(NodeSummary::from).collect();
-    report.text += &format!("\n{}\n", nodes_line(&nodes));
 
-    if without_tunnel > 0 {
-        report.problems.push(format!("the tunnels of {without_tunnel} of {} nodes", nodes.len()));
+    // This host was just probed. One that has never reported may run 0.2.0, and has only its Node.
+    if let Ok(own) =
+        host::settings::Settings::load(data_dir).and_then(|settings| HostFacts::observe(&settings))
+    {
+        let mut others = cluster_health::list_hosts(&client).await?;
+        others.retain(|host| host.name() != own.node_name && host.status.heartbeat_time.is_some());
+        if !others.is_empty() {
+            report.text += "\n";
+            report.add_hosts(&others);
+        }
     }
-
-    let not_ready = nodes.iter().filter(|node| !node.ready).count();
-    if not_ready > 0 {
-        report.problems.push(format!("{not_ready} of {} nodes", nodes.len()));
-    }
-
-    let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
-    let pods: Vec<PodSummary> = pods.iter().map(PodSummary::from).collect();
-    for line in std::iter::once(pods_line(&pods)).chain(restarts_line(&pods)) {
-        report.text += &format!("{line}\n");
-    }
-    Ok(())
+    report.add_nodes_and_pods(&client).await
 }

@@ -8,16 +8,15 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use auth::node_component::REMOVED_NODES;
 use client::client::{DeleteOptions, Scope};
 use client::local_volumes::claim_key;
 use client::{Client, Patch};
 use daemon::{Clock, outln};
-use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeSelectorTerm, PersistentVolume};
+use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PersistentVolume};
+use kinds::host::{Host, HostSpec};
 use membership::{leave, members};
 use operations::drain::{self, DrainError};
 use shell::command;
-use upgrade::{ControlPlaneHost, control_plane_hosts};
 use volume_controller::{Volume, summary};
 use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
@@ -33,6 +32,8 @@ struct Removal<'a> {
     /// The command's argument: a node's name, or the address of a store member.
     name: &'a str,
     has_node: bool,
+    /// Whether its Host is in the control plane.
+    is_control_plane: bool,
     /// The address of its store member.
     member: Option<IpAddr>,
 }
@@ -46,7 +47,7 @@ impl Removal<'_> {
 
 /// The control plane, as far as no worker has a say in it.
 struct ControlPlane {
-    hosts: BTreeMap<String, ControlPlaneHost>,
+    hosts: BTreeMap<String, HostSpec>,
     /// The members of the store, if it has several and this host has one of them.
     members: BTreeSet<IpAddr>,
     /// Those of them that do not respond.
@@ -55,7 +56,9 @@ struct ControlPlane {
 
 impl ControlPlane {
     async fn observe(session: &Session) -> anyhow::Result<Self> {
-        let hosts = control_plane_hosts(&session.client).await?;
+        let (hosts, _) = session.client.list::<Host>(&Scope::default()).await?;
+        let hosts = hosts.into_iter().filter(Host::is_control_plane);
+        let hosts = hosts.map(|host| (host.name().to_owned(), host.spec)).collect();
         let mut this = Self { hosts, members: BTreeSet::new(), silent_members: BTreeSet::new() };
         let Some(data_dir) = &session.local else { return Ok(this) };
 
@@ -76,7 +79,7 @@ impl ControlPlane {
 
     /// Returns the control-plane host called `name`. A worker may have taken the name of one that
     /// runs no node.
-    fn host(&self, name: &str, node: Option<&Node>) -> Option<&ControlPlaneHost> {
+    fn host(&self, name: &str, node: Option<&Node>) -> Option<&HostSpec> {
         self.hosts.get(name).filter(|host| host.has_node || node.is_none())
     }
 
@@ -190,9 +193,8 @@ async fn plan<'a>(
     }
 
     if node.is_none() && !args.drain.force {
-        let removed = session.client.get::<ConfigMap>("kube-system", REMOVED_NODES).await;
-        let removed = optional(removed)?.and_then(|config_map| config_map.data);
-        let was_removed = removed.is_some_and(|names| names.contains_key(name));
+        let host = optional(session.client.get::<Host>("", name).await)?;
+        let was_removed = host.is_some_and(|host| host.spec.removed);
 
         // A worker can name itself after a member's address, or after a host that has no node.
         let had_own_node = control_plane.hosts.get(name).is_some_and(|host| host.has_node);
@@ -208,7 +210,8 @@ async fn plan<'a>(
         );
     }
 
-    Ok(Removal { name, has_node: node.is_some(), member })
+    let is_control_plane = control_plane.host(name, node.as_ref()).is_some();
+    Ok(Removal { name, has_node: node.is_some(), is_control_plane, member })
 }
 
 async fn remove(session: &Session, removal: &Removal<'_>, args: &DeleteArgs) -> anyhow::Result<()> {
@@ -241,6 +244,11 @@ async fn remove(session: &Session, removal: &Removal<'_>, args: &DeleteArgs) -> 
     }
 
     delete_node(&session.client, name).await?;
+    if removal.is_control_plane {
+        let spec = HostSpec { removed: true, ..HostSpec::default() };
+        let patch = Patch::Merge(serde_json::json!({"spec": spec}));
+        session.client.patch::<Host>("", name, patch).await?;
+    }
     outln!("node/{name} removed");
 
     // The pod garbage collector would do this after a minute.
@@ -316,17 +324,18 @@ fn is_bound(volume: &PersistentVolume) -> bool {
 
 /// Keeps a node from registering again with the certificate that it has.
 async fn record_removal(client: &Client, name: &str) -> Result<(), client::Error> {
-    let mut removed = ConfigMap::default();
-    removed.metadata.namespace = Some("kube-system".to_owned());
-    removed.metadata.name = Some(REMOVED_NODES.to_owned());
-    if let Err(error) = client.create(&removed).await
-        && !error.is_already_exists()
-    {
-        return Err(error);
+    let patch = || Patch::Merge(serde_json::json!({"spec": {"removed": true}}));
+    if optional(client.patch::<Host>("", name, patch()).await)?.is_some() {
+        return Ok(());
     }
 
-    let patch = Patch::Merge(serde_json::json!({"data": {name: "removed"}}));
-    client.patch::<ConfigMap>("kube-system", REMOVED_NODES, patch).await.map(drop)
+    let removed = Host::new(name, HostSpec { removed: true, ..HostSpec::default() });
+    match client.create(&removed).await {
+        Err(error) if error.is_already_exists() => {
+            client.patch::<Host>("", name, patch()).await.map(drop)
+        }
+        created => created.map(drop),
+    }
 }
 
 /// Deletes a Node. If its member was the store's leader, the others are electing a new one.
@@ -368,8 +377,11 @@ mod tests {
 
     #[test]
     fn store_member_follows_from_the_control_plane_record_and_not_from_node_status() {
-        let host =
-            |number, has_node| ControlPlaneHost { member_address: Some(address(number)), has_node };
+        let host = |number, has_node| HostSpec {
+            member_address: Some(address(number)),
+            has_node,
+            ..HostSpec::default()
+        };
         let hosts = [("n1", host(1, true)), ("no-node", host(2, false)), ("left", host(9, true))];
         let mut control_plane = ControlPlane {
             hosts: hosts.map(|(name, host)| (name.to_owned(), host)).into(),
@@ -414,8 +426,12 @@ mod tests {
                 members: (1..=members).map(address).collect(),
                 silent_members: silent.iter().copied().map(address).collect(),
             };
-            let removal =
-                |host: &u8| Removal { name: "", has_node: true, member: Some(address(*host)) };
+            let removal = |host: &u8| Removal {
+                name: "",
+                has_node: true,
+                is_control_plane: true,
+                member: Some(address(*host)),
+            };
 
             let result = control_plane.check_quorum(&Vec::from_iter(departing.iter().map(removal)));
             assert_eq!(result.is_ok(), is_allowed, "{members} {silent:?} {departing:?}");

@@ -4,14 +4,13 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use kinds::cluster_upgrade::{MAX_CHECKSUMS_BYTES, Package, SignedRelease};
 use oci::blob_store::CHUNK_BYTES;
 use tempfile::TempDir;
 
 use super::download::{client_builder, download};
-use crate::release::{Package, Release};
-
-/// The checksums become part of the plan, which every host watches.
-const MAX_CHECKSUMS_BYTES: u64 = 64 << 10;
 
 /// The files of one release.
 pub(super) enum Source {
@@ -42,7 +41,7 @@ impl Source {
         Ok(path)
     }
 
-    pub(super) async fn release(&self) -> anyhow::Result<Release> {
+    pub(super) async fn release(&self) -> anyhow::Result<SignedRelease> {
         let read = async |name| {
             let path = self.fetch(name).await?;
             let bytes = read_small(&path);
@@ -53,7 +52,8 @@ impl Source {
 
         let checksums =
             String::from_utf8(read("SHA256SUMS").await?).context("SHA256SUMS is not text")?;
-        Ok(Release::new(checksums, &read("SHA256SUMS.sig").await?))
+        let signature = BASE64_STANDARD.encode(read("SHA256SUMS.sig").await?);
+        Ok(SignedRelease { checksums, signature })
     }
 
     /// Returns the path of a package that has the signed checksum.
@@ -78,6 +78,6 @@ impl Source {
 }
 
 fn read_small(path: &Path) -> anyhow::Result<Vec<u8>> {
-    ensure!(path.metadata()?.len() <= MAX_CHECKSUMS_BYTES, "it is too large");
+    ensure!(path.metadata()?.len() <= MAX_CHECKSUMS_BYTES as u64, "it is too large");
     Ok(std::fs::read(path)?)
 }

@@ -1,0 +1,36 @@
+#!/bin/bash
+# Three control-plane hosts and a worker of release 0.2.0, whose binary is $IRONCLAD_OLD_BINARY, upgrade to this build with
+# their own command. The worker goes last, so only upgraded hosts are left to give it its turn.
+source "$(dirname "$0")/releases.sh"
+
+prepare_releases
+strip -o "$SCRATCH/old" "$IRONCLAD_OLD_BINARY"
+create_release 0.2.0 tarball <"$SCRATCH/old"
+create_release 0.3.0 tarball <"$SCRATCH/binary"
+
+for host in n1 n2 n3 n4; do install_release $host 0.2.0 tarball; done
+run on n1 ironclad up --detach
+# shellcheck disable=SC2046
+for host in n2 n3; do run on $host ironclad join --detach $(join_flags --control-plane); done
+# shellcheck disable=SC2046
+run on n4 ironclad join --detach $(join_flags)
+on n1 create_pod web '' ''
+on n1 wait_until_ready pod/web
+on n1 ironclad node delete gone --force
+before=$(containers)
+
+eventually on n2 ironclad cluster upgrade $RELEASES/0.3.0 --dry-run
+run on n2 ironclad cluster upgrade $RELEASES/0.3.0
+all_run 0.3.0
+test "$(containers)" = "$before"
+
+echo "# the records have moved to the Hosts"
+for host in n1 n2 n3; do eventually prints "^$host +ControlPlane +True +9/9 +0.3.0 +(Leader|Follower)" on n1 ironclad get hosts; done
+eventually prints '^n4 +Worker +True' on n1 ironclad get hosts
+prints true on n1 field host/gone .spec.removed
+
+echo "# only the old command can go back"
+rejects "run that release's command" on n1 ironclad cluster upgrade --rollback
+run on n1 /var/lib/ironclad/upgrade/previous/ironclad cluster upgrade --rollback
+all_run 0.2.0
+test "$(containers)" = "$before"
