@@ -16,6 +16,8 @@ mod job;
 pub mod legacy;
 mod plan;
 mod release;
+#[cfg(test)]
+mod simulation;
 mod subprocess;
 
 pub use job::{installer_progress, is_installing};
