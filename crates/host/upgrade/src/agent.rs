@@ -292,10 +292,14 @@ impl Agent {
             return Installer::NeedsStart;
         }
 
+        // The installer deletes the confirmation when it is done, and must not find a new one.
+        let is_confirmed = self.dir.confirmation().exists();
         let awaits_this_release = self.dir.read().ok().flatten().is_some_and(|job| {
-            job.awaits_confirmation && job.to.to_string() == report.release.version
+            job.awaits_confirmation
+                && job.progress.phase == HostUpgradePhase::Installing
+                && job.to.to_string() == report.release.version
         });
-        if awaits_this_release && !self.dir.confirmation().exists() {
+        if awaits_this_release && !is_confirmed {
             return Installer::NeedsConfirmation;
         }
         Installer::Running
