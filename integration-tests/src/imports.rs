@@ -1,24 +1,44 @@
-//! Finds import cycles between the top-level modules of a crate.
+//! Finds import cycles between sibling modules, at every level of a crate.
 //!
-//! The analysis is textual. It follows paths that start at the crate root, written with `crate::` or
-//! with enough `super::` segments, and resolves the root's own `use` declarations. Comments and unit
-//! tests are ignored, and so are items that are defined in the crate root itself.
+//! The analysis is textual. It follows paths that lead through the siblings' parent, written with
+//! `crate::` or with enough `super::` segments, and resolves the parent's own `use` declarations.
+//! Comments and unit tests are ignored, and so are items that are defined in the parent itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::source::Source;
 
-/// For each top-level module, the other top-level modules that it uses.
+/// For each child of one module, the other children that it or its descendants use.
 type ImportGraph = BTreeMap<String, BTreeSet<String>>;
 
-/// Returns each group of top-level modules that all depend on one another, directly or indirectly.
+/// Returns each group of sibling modules that all depend on one another, directly or indirectly,
+/// in the form `a b` at the crate root, and `parent::{a b}` below it.
 ///
 /// `sources` are the files of one crate.
 #[must_use]
-pub fn cycles(sources: &[&Source]) -> BTreeSet<BTreeSet<String>> {
-    let graph = import_graph(sources);
+pub fn cycles(sources: &[&Source]) -> Vec<String> {
+    let mut parents = BTreeSet::new();
+    for path in sources.iter().map(|source| module_path(source)) {
+        parents.extend((0..path.len()).map(|depth| path[..depth].to_vec()));
+    }
+
+    let mut found = Vec::new();
+    for parent in parents {
+        for cycle in cycles_of(&import_graph(sources, &parent)) {
+            let names = Vec::from_iter(cycle).join(" ");
+            found.push(if parent.is_empty() {
+                names
+            } else {
+                format!("{}::{{{names}}}", parent.join("::"))
+            });
+        }
+    }
+    found
+}
+
+fn cycles_of(graph: &ImportGraph) -> BTreeSet<BTreeSet<String>> {
     let reachable: BTreeMap<&String, BTreeSet<&String>> =
-        graph.keys().map(|module| (module, reachable_from(&graph, module))).collect();
+        graph.keys().map(|module| (module, reachable_from(graph, module))).collect();
 
     let cycle_of = |module: &String| -> BTreeSet<String> {
         let leads_back = |other: &&&String| reachable[**other].contains(module);
@@ -40,19 +60,24 @@ fn reachable_from<'a>(graph: &'a ImportGraph, start: &String) -> BTreeSet<&'a St
     reached
 }
 
-fn import_graph(sources: &[&Source]) -> ImportGraph {
+fn import_graph(sources: &[&Source], parent: &[&str]) -> ImportGraph {
+    let depth = parent.len();
+    let subtree = sources.iter().filter(|source| module_path(source).starts_with(parent));
     let (roots, files): (Vec<&Source>, Vec<&Source>) =
-        sources.iter().partition(|source| matches!(module_path(source)[..], ["lib" | "main"]));
+        subtree.partition(|source| module_path(source).len() == depth);
 
+    let child_of = |source: &Source| module_path(source)[depth].to_owned();
     let mut graph: ImportGraph =
-        files.iter().map(|source| (module_path(source)[0].to_owned(), BTreeSet::new())).collect();
+        files.iter().map(|source| (child_of(source), BTreeSet::new())).collect();
 
-    // A name at the crate root is either a module or an item that the root imports from one.
+    // A name in the parent is either a module or an item that the parent imports from one.
+    let parent_path =
+        String::from_iter(["crate"].iter().chain(parent).map(|name| format!("{name}::")));
     let mut module_of: BTreeMap<String, String> =
         graph.keys().map(|module| (module.clone(), module.clone())).collect();
     for code in roots.into_iter().map(code) {
         for module in graph.keys() {
-            for prefix in [format!("use {module}::"), format!("use crate::{module}::")] {
+            for prefix in [format!("use {module}::"), format!("use {parent_path}{module}::")] {
                 for item in names_after(&code, &prefix) {
                     module_of.entry(item.to_owned()).or_insert_with(|| module.clone());
                 }
@@ -61,22 +86,24 @@ fn import_graph(sources: &[&Source]) -> ImportGraph {
     }
 
     for source in files {
-        let path = module_path(source);
+        let child = child_of(source);
         let code = code(source);
-        let mut names = names_after(&code, "crate::");
-        names.extend(names_after(&code, &"super::".repeat(path.len())));
+        let mut names = names_after(&code, &parent_path);
+        names.extend(names_after(&code, &"super::".repeat(module_path(source).len() - depth)));
 
         let used = names.into_iter().filter_map(|name| module_of.get(name));
-        let used = used.filter(|module| *module != path[0]).cloned();
-        graph.entry(path[0].to_owned()).or_default().extend(used);
+        let used = Vec::from_iter(used.filter(|module| **module != child).cloned());
+        graph.entry(child).or_default().extend(used);
     }
     graph
 }
 
-/// Returns the module path of a file: `["a", "b"]` for `src/a/b.rs`.
+/// Returns the module path of a file: `["a", "b"]` for `src/a/b.rs`, and `[]` for the crate root.
 fn module_path(source: &Source) -> Vec<&str> {
-    let relative = source.path.split_once("/src/").map_or("", |(_, relative)| relative);
-    relative.trim_end_matches(".rs").split('/').collect()
+    match source.path.split_once("/src/").map_or("", |(_, relative)| relative) {
+        "lib.rs" | "main.rs" => Vec::new(),
+        relative => relative.trim_end_matches(".rs").split('/').collect(),
+    }
 }
 
 /// Returns a file's text without comment lines and unit tests.
@@ -95,6 +122,11 @@ fn names_after<'a>(code: &'a str, prefix: &str) -> Vec<&'a str> {
 
     let mut names = Vec::new();
     for (start, _) in code.match_indices(prefix) {
+        // This is the end of a longer path, which leads elsewhere.
+        if code[..start].ends_with("::") {
+            continue;
+        }
+
         let path = &code[start + prefix.len()..];
         if !path.starts_with('{') {
             names.push(first_segment(path));
@@ -129,8 +161,7 @@ mod tests {
         };
         let sources: Vec<Source> = files.iter().map(source).collect();
 
-        let cycles = cycles(&sources.iter().collect::<Vec<_>>());
-        cycles.into_iter().map(|cycle| Vec::from_iter(cycle).join(" ")).collect()
+        cycles(&sources.iter().collect::<Vec<_>>())
     }
 
     #[test]
@@ -145,6 +176,18 @@ mod tests {
         ]);
 
         assert_eq!(cycles, ["a b c"]);
+    }
+
+    #[test]
+    fn cycles_are_found_between_nested_modules() {
+        let cycles = cycles_in(&[
+            ("outer", "use b::Thing;"),
+            ("outer/a/inner", "use crate::outer::Thing;"),
+            ("outer/b", "use super::a::f;"),
+            ("outer/leaf", "use super::super::a;"),
+        ]);
+
+        assert_eq!(cycles, ["outer::{a b}"]);
     }
 
     #[test]

@@ -227,6 +227,33 @@ const CONFINED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
 ];
 
+/// The import cycles between nested modules that remain. Remove a row with its cycle, and add none.
+const KNOWN_CYCLES: &[&str] = &[
+    "crates/apiserver: admission::{configuration plugins}",
+    "crates/apiserver: controllers::{bootstrap endpoint_reconciler}",
+    "crates/apiserver: endpoints::rest::{list response}",
+    "crates/apiserver: registry::{create delete resources subresource update}",
+    "crates/apiserver: storage::{batch etcd pager}",
+    "crates/host/launcher: process::{children supervisor}",
+    "crates/ingress: data_plane::{endpoint_health pool}",
+    "crates/ingress: routing::{filter route}",
+    "crates/lib/api: validation::admissionregistration::{policy webhook}",
+    "crates/lib/api: validation::core::{env volumes}",
+    "crates/lib/api: validation::core::{pod pod_update}",
+    "crates/lib/api: validation::{apps core}",
+    "crates/lib/apimachinery: codec::{json protobuf}",
+    "crates/lib/diagnosis: rules::{connection network_policy service sockets}",
+    "crates/lib/diagnosis: rules::{pod storage}",
+    "crates/node-agent: pod::{admission eviction resources runtime_config}",
+    "crates/node-agent: pod::{restart sync}",
+    "crates/node-agent: runtime::containerd::{cgroup_driver process}",
+    "crates/proxy: proxier::nftables::{base_chains expr network_policy}",
+    "crates/scheduler: config::{kube_scheduler plugin_args}",
+    "crates/scheduler: framework::{pod_claims pod_info}",
+    "crates/store: server::{join salvage startup}",
+    "crates/tools/compose: convert::{ports service}",
+];
+
 /// Module names that are too generic.
 const GENERIC_NAMES: &[&str] = &["common", "core", "util", "utils", "helpers", "misc", "types"];
 
@@ -314,7 +341,7 @@ fn targets_that_disable_tests_have_none() {
 }
 
 #[test]
-fn top_level_modules_have_no_import_cycles() {
+fn modules_have_no_new_import_cycles() {
     let sources = sources();
     let mut crates: BTreeMap<&str, Vec<&Source>> = BTreeMap::new();
     for source in sources.iter().filter(|source| source.is_production()) {
@@ -326,14 +353,16 @@ fn top_level_modules_have_no_import_cycles() {
     let mut violations = BTreeSet::new();
     for (name, sources) in crates {
         for cycle in imports::cycles(&sources) {
-            violations.insert(format!("{name}: {}", Vec::from_iter(cycle).join(" ")));
+            violations.insert(format!("{name}: {cycle}"));
         }
     }
 
-    assert!(
-        violations.is_empty(),
-        "import cycles; move the shared items to a lower module: {violations:#?}"
-    );
+    let known = BTreeSet::from_iter(KNOWN_CYCLES.iter().map(|cycle| (*cycle).to_owned()));
+    let new = Vec::from_iter(violations.difference(&known).cloned());
+    assert_no_violations("import cycles; move the shared items to a lower module", &new);
+
+    let gone = Vec::from_iter(known.difference(&violations).cloned());
+    assert_no_violations("rows of KNOWN_CYCLES to remove", &gone);
 }
 
 #[test]

@@ -1,6 +1,9 @@
 //! The network endpoints of the API server: Kubernetes REST, Ironclad gRPC and the OCI
 //! distribution API, behind one filter chain.
 //!
+//! The front ends depend on the filters, and both on `message`, `query`, `negotiation`, `errors` and
+//! `request_info`. Nothing depends on a front end.
+//!
 //! Upstream: `k8s.io/apiserver/pkg/endpoints`.
 
 use std::sync::Arc;
@@ -13,17 +16,23 @@ pub(crate) mod aggregator;
 mod audit_details;
 pub(crate) mod discovery;
 mod distribution;
+mod distribution_path;
 pub(crate) mod encryption;
+mod errors;
 pub(crate) mod filters;
 pub(crate) mod grpc;
 pub(crate) mod health;
+mod message;
+pub(crate) mod negotiation;
 pub(crate) mod node_tunnel;
+pub(crate) mod query;
 pub(crate) mod request_info;
 pub(crate) mod rest;
 pub(crate) mod streaming;
 
 use crate::image_registry::ImageRegistry;
-use filters::{FilterChain, Handler, HttpRequest};
+use filters::{FilterChain, Handler};
+use message::HttpRequest;
 use request_info::{RequestInfo, RequestTarget, RestRequestInfo};
 use rest::RestHandler;
 

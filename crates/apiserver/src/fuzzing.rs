@@ -13,9 +13,10 @@ use crate::admission::configuration::PluginConfigurations;
 use crate::authentication::configuration::{CompiledConfiguration, ServerSettings};
 use crate::authentication::jwt;
 use crate::endpoints::filters::grpc_outline::CallOutline;
+use crate::endpoints::negotiation;
+use crate::endpoints::query::Query;
 use crate::endpoints::request_info;
-use crate::endpoints::rest::query::Query;
-use crate::endpoints::rest::{negotiation, options};
+use crate::endpoints::rest::options;
 use crate::endpoints::streaming::{portforward, remotecommand, spdy, upgrade};
 use crate::registry::list;
 

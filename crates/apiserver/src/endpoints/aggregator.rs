@@ -28,8 +28,8 @@ use tonic::body::Body;
 use crate::egress::node_dialer::NodeDialer;
 use crate::egress::service_resolver::Backend;
 use crate::egress::{service_resolver, webhook};
+use crate::endpoints::message::{HttpResponse, full_response};
 use crate::endpoints::request_info::{RequestTarget, parse};
-use crate::endpoints::rest::{HttpResponse, full_response};
 use crate::endpoints::streaming::proxy::proxy_request;
 
 pub(crate) mod controller;

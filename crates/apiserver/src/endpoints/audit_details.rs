@@ -133,7 +133,8 @@ pub(super) fn record_outcome(request: &Request, outcome: &Outcome) {
     };
 
     if let Outcome::Object { object, created: true } = outcome {
-        context.set_created_name(&super::grpc::projection::item_reply(&object.json).name);
+        let created = apimachinery::codec::json::parse_stored(&object.json).unwrap_or_default();
+        context.set_created_name(apimachinery::meta::name(&created));
     }
     if !context.records(Level::RequestResponse) {
         return;

@@ -16,10 +16,10 @@ use daemon::version::{GIT_VERSION, KUBERNETES_MINOR};
 use http::StatusCode;
 use sha2::{Digest as _, Sha256};
 
+use super::message::{HttpResponse, full_response};
+use super::negotiation::{self, ResponseTransform};
+use super::query::Query;
 use super::request_info::RequestTarget;
-use super::rest::negotiation::{self, ResponseTransform};
-use super::rest::query::Query;
-use super::rest::{HttpResponse, full_response, response};
 use crate::endpoints::aggregator::{Aggregator, RemoteApiService};
 use crate::endpoints::health::HealthChecker;
 use crate::metrics::Metrics;
@@ -270,7 +270,7 @@ fn encode_response(value: &Value, format: Format) -> HttpResponse {
     match (format, apimachinery::schema::find_type(&name)) {
         (Format::Protobuf, Some(ty)) => full_response(
             StatusCode::OK,
-            response::PROTOBUF,
+            negotiation::PROTOBUF,
             apimachinery::codec::protobuf::encode(value, ty),
         ),
         (Format::Yaml, _) => full_response(

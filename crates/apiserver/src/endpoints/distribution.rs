@@ -7,7 +7,6 @@
 
 mod blobs;
 mod manifests;
-pub(crate) mod path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http::request::Parts;
@@ -16,11 +15,10 @@ use oci::registry::Repository;
 use serde_json::json;
 use tonic::body::Body as HttpBody;
 
-use super::filters::{HttpRequest, drain};
-use super::rest::query::Query;
-use super::rest::{HttpResponse, full_response};
+use super::distribution_path::{DistributionPath, Endpoint};
+use super::message::{HttpRequest, HttpResponse, drain, full_response};
+use super::query::Query;
 use crate::image_registry::{ErrorCode, ImageRegistry, NamespaceBlobs, RegistryError};
-use path::{DistributionPath, Endpoint};
 
 const DIGEST_HEADER: &str = "docker-content-digest";
 

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use storage_format::encryption::protocol::{Command, KeySource, ServerStatus};
 use tonic::body::Body;
 
-use super::rest::{HttpResponse, full_response};
+use super::message::{HttpResponse, full_response};
 use crate::controllers::endpoint_reconciler::MASTER_LEASES_PREFIX;
 use crate::history::History;
 use crate::storage::Storage;

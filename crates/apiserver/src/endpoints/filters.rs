@@ -21,10 +21,9 @@ use tower::util::BoxCloneSyncService;
 use tower::{Layer, Service, ServiceBuilder, ServiceExt as _};
 
 use super::aggregator::Aggregator;
-use super::grpc::to_grpc_status;
+use super::errors::{error_response, to_grpc_status};
+use super::message::{HttpRequest, HttpResponse, drain};
 use super::request_info::RequestInfo;
-use super::rest::HttpResponse;
-use super::rest::response::error_response;
 use crate::audit::Auditor;
 use crate::authentication::Authenticator;
 use crate::authorization::Authorizer;
@@ -47,9 +46,7 @@ mod request_id;
 mod request_info;
 
 pub(crate) use authentication::request_user;
-pub(crate) use body_limit::{BODY_TIMEOUT, BufferedBody, body_timeout_error, drain};
-
-pub(crate) type HttpRequest = http::Request<HttpBody>;
+pub(crate) use body_limit::{BODY_TIMEOUT, BufferedBody, body_timeout_error};
 
 /// A type-erased HTTP service. Errors are responses.
 pub(crate) type Handler = BoxCloneSyncService<HttpRequest, HttpResponse, Infallible>;

@@ -6,10 +6,8 @@ use std::sync::Arc;
 
 use apimachinery::Subresource;
 use apimachinery::error::ApiError;
-use apimachinery::value::Value;
 use auth::User;
 use bytes::Bytes;
-use daemon::net::channel::SHARED_FAILURE_KEY;
 use futures::{Stream, StreamExt as _};
 use tonic::service::Routes;
 use tonic::{Request as Call, Response as Reply, Status, Streaming};
@@ -18,6 +16,7 @@ use wire::apiserver::objects_server::Objects;
 
 use super::aggregator::Aggregator;
 use super::audit_details;
+use super::errors::{bounded_status, to_grpc_status};
 use super::filters::{BODY_TIMEOUT, body_timeout_error, request_user};
 use crate::audit;
 use crate::egress::node_client::NodeConnections;
@@ -28,7 +27,6 @@ use crate::request::{
     Action, Body, DeleteOptions, FieldValidation, Format, ListOptions, PatchType, Request,
     WatchOptions, WriteOptions,
 };
-use crate::storage::etcd::store_unavailable;
 use authorization::{CallAuthorizer, ObjectCall};
 pub(crate) use blobs::release_store;
 
@@ -124,53 +122,6 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
         .add_service(reflection)
         .add_service(health)
         .prepare()
-}
-
-/// A `Status` larger than this is truncated. It is sent twice in headers, and clients accept only
-/// 16 KiB of headers.
-const MAX_STATUS_BYTES: usize = 4 << 10;
-const TRUNCATED_MESSAGE_CHARS: usize = 600;
-
-/// Converts an API error to a gRPC status that carries the Kubernetes `Status` in its metadata.
-pub(crate) fn to_grpc_status(error: &ApiError) -> Status {
-    use tonic::Code;
-    let code = match error.status().0 {
-        400 | 405 | 406 | 413 | 415 | 422 => Code::InvalidArgument,
-        401 => Code::Unauthenticated,
-        403 => Code::PermissionDenied,
-        404 => Code::NotFound,
-        409 if matches!(error, ApiError::AlreadyExists { .. }) => Code::AlreadyExists,
-        409 => Code::Aborted,
-        410 => Code::OutOfRange,
-        429 => Code::ResourceExhausted,
-        503 => Code::Unavailable,
-        504 => Code::DeadlineExceeded,
-        _ => Code::Internal,
-    };
-
-    let body = bounded_status(error);
-    let mut status = Status::new(code, body.str_at(&["message"]).unwrap_or_default());
-    let value = tonic::metadata::MetadataValue::from_bytes(&body.to_bytes());
-    status.metadata_mut().insert_bin("ironclad-status-bin", value);
-
-    if code == Code::Unavailable && *error != store_unavailable() {
-        status.metadata_mut().insert(SHARED_FAILURE_KEY, 1.into());
-    }
-
-    status
-}
-
-/// Returns the Kubernetes `Status` of an error, truncated if it exceeds `MAX_STATUS_BYTES`.
-fn bounded_status(error: &ApiError) -> Value {
-    let mut body = error.to_status();
-    if body.to_bytes().len() > MAX_STATUS_BYTES {
-        let message: String =
-            error.message().chars().take(TRUNCATED_MESSAGE_CHARS).chain(" …".chars()).collect();
-        body.set("message", message.as_str());
-        body.remove_at(&["details", "causes"]);
-    }
-
-    body
 }
 
 /// Takes the objects of the next list chunk from `entries`.

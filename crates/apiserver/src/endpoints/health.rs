@@ -15,8 +15,8 @@ use tokio::sync::{Mutex, watch};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::endpoints::rest::query::Query;
-use crate::endpoints::rest::{HttpResponse, full_response};
+use crate::endpoints::message::{HttpResponse, full_response};
+use crate::endpoints::query::Query;
 use crate::storage::Storage;
 use crate::storage::etcd::StoreError;
 

@@ -11,7 +11,7 @@ use http::StatusCode;
 use http::request::Parts;
 use prometheus_client::metrics::gauge::Gauge;
 
-use super::rest::HttpResponse;
+use super::message::HttpResponse;
 use super::streaming::upgrade;
 use crate::authorization::removed_nodes::wait_until_removed;
 use crate::egress::node_dialer::NodeDialer;

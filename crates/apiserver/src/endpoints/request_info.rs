@@ -7,8 +7,8 @@ use std::sync::Arc;
 use apimachinery::Subresource;
 use http::{HeaderMap, Method, Uri, header};
 
-use super::distribution::path::DistributionPath;
-use super::rest::query::Query;
+use super::distribution_path::DistributionPath;
+use super::query::Query;
 use crate::authorization::rbac::Attributes;
 
 /// What is known about a request before its body is read.

@@ -8,18 +8,20 @@ use std::sync::Arc;
 use api::field_selector::FieldSelector;
 use api::resource::Resource;
 use apimachinery::error::ApiError;
-use bytes::Bytes;
 use http::request::Parts;
-use http::{Method, Response, StatusCode, header};
-use http_body_util::Full;
+use http::{Method, StatusCode, header};
 use storage_format::encryption;
 use tonic::body::Body as HttpBody;
 
 use super::aggregator::Aggregator;
 use super::audit_details;
 use super::discovery::Discovery;
-use super::filters::{self, BufferedBody, HttpRequest, request_user};
+use super::errors::error_response;
+use super::filters::{self, BufferedBody, request_user};
+use super::message::{HttpRequest, HttpResponse, full_response};
+use super::negotiation;
 use super::node_tunnel::TunnelHandler;
+use super::query::Query;
 use super::request_info::{RequestTarget, ResourcePath, RestRequestInfo, Verb};
 use super::streaming::StreamingHandler;
 use crate::endpoints::discovery::cache::revalidate;
@@ -30,17 +32,12 @@ use crate::registry::{Outcome, Registry};
 use crate::request::{Action, Body, Request};
 
 mod list;
-pub(crate) mod negotiation;
 pub(crate) mod options;
 mod pretty;
-pub(crate) mod query;
-pub(crate) mod response;
+mod response;
 mod watch;
 
-use query::Query;
 use watch::EncodedEventCache;
-
-pub(crate) type HttpResponse = Response<HttpBody>;
 
 /// Serves the REST requests that have passed the filter chain.
 #[derive(Debug)]
@@ -97,7 +94,7 @@ impl RestHandler {
                     );
                 }
 
-                response::error_response(&error, accept(&parts))
+                error_response(&error, accept(&parts))
             }
         }
     }
@@ -249,7 +246,7 @@ impl RestHandler {
                 }
                 response
             }
-            Err(error) => response::error_response(&error, accept(parts)),
+            Err(error) => error_response(&error, accept(parts)),
         };
         response::add_warning_headers(&mut response, &request.warnings);
 
@@ -352,17 +349,4 @@ fn parse_action(
             options: options::delete_options(query, body()?, content_type)?,
         },
     })
-}
-
-/// Builds a response with a complete in-memory body.
-pub(crate) fn full_response(
-    code: StatusCode,
-    content_type: &'static str,
-    body: impl Into<Bytes>,
-) -> HttpResponse {
-    let mut response = Response::new(HttpBody::new(Full::new(body.into())));
-    *response.status_mut() = code;
-    let value = header::HeaderValue::from_static(content_type);
-    response.headers_mut().insert(header::CONTENT_TYPE, value);
-    response
 }

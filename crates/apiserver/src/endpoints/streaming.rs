@@ -20,9 +20,9 @@ use http_body_util::StreamBody;
 use tonic::body::Body as HttpBody;
 use wire::apiserver::LogsRequest;
 
+use super::message::HttpResponse;
+use super::query::Query;
 use super::request_info::{RequestTarget, RestRequestInfo, StreamingSubresource};
-use super::rest::HttpResponse;
-use super::rest::query::Query;
 use crate::egress::node_client::{NodeConnections, agent_error};
 use crate::endpoints::streaming::location::locate_container_if_scheduled;
 use crate::registry::Registry;

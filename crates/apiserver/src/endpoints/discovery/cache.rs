@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use crate::endpoints::aggregator::RemoteApiService;
-use crate::endpoints::rest::{HttpResponse, full_response};
+use crate::endpoints::message::{HttpResponse, full_response};
 
 /// An unused document is dropped after one to two of these periods. With many CRDs, the OpenAPI
 /// documents take tens of megabytes.

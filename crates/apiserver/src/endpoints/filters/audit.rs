@@ -18,8 +18,8 @@ use super::request_id::AUDIT_ID;
 use super::{Filter, HttpRequest, HttpResponse, Next, reject, request_user};
 use crate::audit::{self, Auditor, Operation, Origin};
 use crate::endpoints::audit_details;
+use crate::endpoints::errors::FailureStatus;
 use crate::endpoints::request_info::RequestInfo;
-use crate::endpoints::rest::response::FailureStatus;
 
 /// Maximum number of addresses that are recorded from forwarding headers.
 const MAX_FORWARDED_ADDRESSES: usize = 16;

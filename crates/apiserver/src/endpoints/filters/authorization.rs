@@ -14,7 +14,7 @@ use auth::identity::UNAUTHENTICATED;
 use super::{Filter, HttpRequest, HttpResponse, Next, reject, request_user};
 use crate::authorization::Authorizer;
 use crate::authorization::rbac::Attributes;
-use crate::endpoints::distribution::path::DistributionPath;
+use crate::endpoints::distribution_path::DistributionPath;
 use crate::endpoints::request_info::{GrpcMethodKind, RequestInfo, RequestTarget, RestRequestInfo};
 
 pub(super) struct Authorization {

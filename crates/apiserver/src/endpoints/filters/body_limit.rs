@@ -11,15 +11,13 @@ use apimachinery::error::ApiError;
 use auth::identity::UNAUTHENTICATED;
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures::{FutureExt as _, StreamExt as _};
-use http::{HeaderMap, header};
-use http_body::Body as _;
 use http_body_util::{BodyExt as _, BodyStream, Full, LengthLimitError, Limited, StreamBody};
 use prost::Message as _;
 
 use super::flow_control::{SharedTicket, Ticket};
 use super::{Filter, HttpBody, HttpRequest, HttpResponse, Next, reject, request_user};
 use crate::endpoints::aggregator::Aggregator;
-use crate::endpoints::grpc::to_grpc_status;
+use crate::endpoints::errors::to_grpc_status;
 use crate::endpoints::request_info::{
     GrpcMethodKind, RequestInfo, RequestTarget, RestRequestInfo, Verb,
 };
@@ -46,11 +44,6 @@ const MAX_BODY_BYTES: usize = 3 << 20;
 
 /// How long a client may take to send its body.
 pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Maximum number of bytes drained from the body of a rejected request.
-const MAX_DRAIN_BYTES: usize = 256 << 10;
-/// Maximum time spent draining the body of a rejected request.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The complete body of a request, as a request extension.
 #[derive(Debug, Clone)]
@@ -219,21 +212,6 @@ fn check_batch_size(body: &[u8]) -> Result<(), ApiError> {
     }
 
     Ok(())
-}
-
-/// Drains the body of a rejected request. Otherwise the connection is closed after the response,
-/// and the client's next request on it fails.
-pub(crate) async fn drain(headers: &HeaderMap, body: HttpBody) {
-    // Reading would ask a client that sent `Expect: 100-continue` for its body.
-    if body.is_end_stream() || headers.contains_key(header::EXPECT) {
-        return;
-    }
-
-    let mut body = Limited::new(body, MAX_DRAIN_BYTES);
-    let draining = async { while let Some(Ok(_)) = body.frame().await {} };
-
-    // A body that is too large or too slow still costs the client its connection.
-    let _ = tokio::time::timeout(DRAIN_TIMEOUT, draining).await;
 }
 
 /// Returns the error for a body that did not arrive within [`BODY_TIMEOUT`].

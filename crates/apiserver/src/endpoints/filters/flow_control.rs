@@ -23,7 +23,7 @@ use super::grpc_outline::CallOutline;
 use super::guarded_body::{self, Release};
 use super::{Filter, HttpBody, HttpRequest, HttpResponse, Next, reject, request_user};
 use crate::authorization::rbac::Attributes;
-use crate::endpoints::grpc::to_grpc_status;
+use crate::endpoints::errors::to_grpc_status;
 use crate::endpoints::request_info::{GrpcMethodKind, RequestInfo, RestRequestInfo, Verb};
 use crate::flow_control::{BodyMemory, Flow, FlowController, RequestShape, Seat, WatchMemory};
 

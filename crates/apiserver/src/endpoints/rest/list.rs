@@ -17,9 +17,9 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use memchr::memmem::Finder;
 
-use super::negotiation::{Accepted, ResponseTransform, not_acceptable};
-use super::query::Query;
 use super::{HttpBody, HttpResponse, full_response, response};
+use crate::endpoints::negotiation::{Accepted, PROTOBUF, ResponseTransform, not_acceptable};
+use crate::endpoints::query::Query;
 use crate::request::{Format, List};
 use crate::storage::cacher::entry::Entry;
 
@@ -197,7 +197,7 @@ async fn protobuf_list(
     let bytes = prost::encoding::bytes::encoded_len_repeated(ITEMS_FIELD, &messages);
     let head = protobuf::encode_prefix(envelope, list_type, bytes);
     let write = |message: Bytes, out: &mut Vec<u8>| protobuf::put_bytes(ITEMS_FIELD, &message, out);
-    Ok(stream_items(response::PROTOBUF, head, messages, protobuf::ENVELOPE_TRAILER, write))
+    Ok(stream_items(PROTOBUF, head, messages, protobuf::ENVELOPE_TRAILER, write))
 }
 
 /// Streams `head`, each item as encoded by `write`, and `tail`. A response that fits in one chunk

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{Method, header};
 
-use super::query::Query;
-use super::{negotiation, response};
+use super::response;
+use crate::endpoints::negotiation;
+use crate::endpoints::query::Query;
 use crate::registry::list::list_option_errors;
 use crate::request::{
     DeleteOptions, FieldValidation, ListOptions, PatchType, WatchOptions, WriteOptions,

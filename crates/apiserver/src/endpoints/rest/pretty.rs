@@ -7,8 +7,8 @@ use http::{HeaderMap, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 
-use super::query::Query;
 use super::{HttpBody, HttpResponse};
+use crate::endpoints::query::Query;
 
 /// How much input is indented at a time. With `MAX_INDENT_LEVELS`, this bounds the buffered output.
 const INPUT_CHUNK_BYTES: usize = 8 << 10;

@@ -10,9 +10,10 @@ use bytes::Bytes;
 use daemon::Clock;
 use http::{HeaderValue, StatusCode, header};
 
-use super::negotiation::{Accepted, ResponseTransform};
-use super::query::Query;
 use super::{HttpResponse, full_response, list};
+use crate::endpoints::errors::{STATUS_TYPE, encode_status};
+use crate::endpoints::negotiation::{Accepted, PROTOBUF, ResponseTransform};
+use crate::endpoints::query::Query;
 use crate::registry::Outcome;
 use crate::registry::watch::WatchEvent;
 use crate::request::{Format, Request, Warnings};
@@ -28,42 +29,8 @@ pub(crate) enum IncludeObject {
     Object,
 }
 
-/// Renders an error as a `Status` response.
-pub(crate) fn error_response(error: &ApiError, accept: Option<&str>) -> HttpResponse {
-    let (code, _) = error.status();
-    let format = super::negotiation::negotiate_plain_format(accept).unwrap_or(Format::Json);
-    let status = error.to_status();
-    let mut response = encode_status(&status, code, format);
-    response.extensions_mut().insert(FailureStatus(status));
-
-    if let Some(seconds) = error.retry_after_s() {
-        response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
-    }
-
-    response
-}
-
-/// The `Status` of an error response, as a response extension for the audit log.
-#[derive(Debug, Clone)]
-pub(crate) struct FailureStatus(pub(crate) Value);
-
-fn encode_status(status: &Value, code: u16, format: Format) -> HttpResponse {
-    let code = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    match format {
-        Format::Json => full_response(code, "application/json", status.to_bytes()),
-        Format::Yaml => full_response(code, "application/yaml", yaml::encode(status)),
-        Format::Protobuf => match apimachinery::schema::find_type(STATUS_TYPE) {
-            Some(ty) => full_response(code, PROTOBUF, protobuf::encode(status, ty)),
-            None => full_response(code, "application/json", status.to_bytes()),
-        },
-    }
-}
-
-const STATUS_TYPE: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Status";
-
 /// The schema name of `PartialObjectMetadata`. Appending `List` gives that of its list.
 pub(super) const PARTIAL_TYPE: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.PartialObjectMetadata";
-pub(crate) const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
 /// Maximum total number of warning characters in a response.
 const MAX_TOTAL_WARNING_CHARS: usize = 4096;

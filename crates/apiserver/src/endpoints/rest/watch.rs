@@ -17,10 +17,10 @@ use parking_lot::Mutex;
 use tokio::time::{Interval, Sleep};
 use tokio_tungstenite::tungstenite::Message;
 
-use super::negotiation::{Accepted, ResponseTransform};
-use super::query::Query;
 use super::response::{self, IncludeObject};
 use super::{HttpBody, HttpResponse};
+use crate::endpoints::negotiation::{Accepted, ResponseTransform};
+use crate::endpoints::query::Query;
 use crate::endpoints::streaming::upgrade;
 use crate::flow_control::WatchMemory;
 use crate::registry::watch::{WatchEvent, Watcher};

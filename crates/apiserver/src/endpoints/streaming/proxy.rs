@@ -26,8 +26,8 @@ use super::upgrade;
 use crate::egress::node_client::{NodeConnections, agent_error};
 use crate::egress::node_dialer::NodeDialer;
 use crate::egress::service_resolver::{self, Backend, is_finished, items_at, join_host_port};
-use crate::endpoints::rest::query::Query;
-use crate::endpoints::rest::{HttpResponse, full_response};
+use crate::endpoints::message::{HttpResponse, full_response};
+use crate::endpoints::query::Query;
 use crate::request::Request;
 use crate::storage::Storage;
 

@@ -20,7 +20,7 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use crate::endpoints::rest::{HttpResponse, full_response};
+use crate::endpoints::message::{HttpResponse, full_response};
 
 /// Maximum size of a WebSocket message. Clients normally send about 32 KiB at a time.
 const MAX_MESSAGE_BYTES: usize = 4 << 20;

@@ -7,6 +7,8 @@ use apimachinery::error::ApiError;
 use crate::endpoints::request_info::Verb;
 use crate::request::{Format, PatchType};
 
+pub(crate) const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
+
 /// The representation that the `as=` parameter of an `Accept` clause requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ResponseTransform {
