@@ -44,7 +44,7 @@ BASIC_TEST_PACKAGES=(curl etcd-client iproute2 openssl procps)
 # Tools and reference implementations for the gate. A test that lacks one is skipped.
 TEST_PACKAGES=(age etcd-server libfaketime protobuf-compiler-grpc python3-grpcio python3-kubernetes)
 # Additional ones for the tests that need root.
-ROOT_TEST_PACKAGES=(busybox-static chromium chromium-driver conntrack crun debootstrap iptables systemd)
+ROOT_TEST_PACKAGES=(busybox-static chromium chromium-driver conntrack crun debootstrap dnsmasq-base iptables pebble systemd)
 # Additional ones for `deploy/test.sh --full`. Keep any edition of Docker that is already installed.
 FULL_TEST_PACKAGES=(ansible-core apparmor buildah cpio ipvsadm jq openssh-client prometheus qemu-system-x86 secilc tcpdump
   wireguard-go)

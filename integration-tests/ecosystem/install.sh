@@ -22,7 +22,7 @@ build_go() {
   CGO_ENABLED=0 go -C "$1" build -trimpath -gcflags=all='-N -l' -ldflags '-s -w' -o "$go_dir/bin/" work tool
 }
 
-[ "$(id -u)" -ne 0 ] || install_missing buildah docker-registry git knot pebble postgresql redis-server skopeo
+[ "$(id -u)" -ne 0 ] || install_missing buildah docker-registry git knot postgresql redis-server skopeo
 fetch ecosystem-conda from_conda argocd-cli=3.4.3 opentofu=1.11.5 terraform-provider-kubernetes=3.1.0 traefik=3.7.1
 fetch compose from_conda docker-compose=5.5.1
 fetch ansible from_pypi ansible==12.3.0 kubernetes==36.0.3 jsonpatch==1.33

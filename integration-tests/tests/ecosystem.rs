@@ -27,6 +27,7 @@ const SOFTWARE: &[(&str, &[&str])] = &[
     ("gateway-api", &["ironclad-ecosystem-go/bin/gateway-conformance"]),
     ("helm-chart", &[]),
     ("helm-chart-tenants", &[]),
+    ("https-route", &["/usr/bin/pebble", "/usr/sbin/dnsmasq"]),
     ("kube-state-metrics", &["ironclad-ecosystem-go/bin/kube-state-metrics"]),
     ("kueue", &["ironclad-ecosystem-go/bin/kueue"]),
     ("metrics-server", &["ironclad-ecosystem-go/bin/metrics-server"]),
