@@ -1,11 +1,10 @@
-//! Container images: pulling, registry credentials, import, unpacking and garbage collection,
+//! Container images: pulling, import, unpacking and garbage collection,
 //! and the blobs that the node keeps for the cluster's registry.
 //!
 //! Upstream: `pkg/kubelet/images`.
 
 pub mod builtin;
 pub(crate) mod content;
-pub mod credentials;
 pub(crate) mod gc;
 pub mod import;
 pub(crate) mod puller;

@@ -19,6 +19,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
+use oci::credentials::RegistryCredentials;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 use wire::cri;
@@ -196,15 +197,6 @@ pub enum AttachStreams {
     Stdin,
     /// Stdin, stdout and, unless the container has a TTY, stderr.
     StdinAndOutput,
-}
-
-/// The login for an image registry.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RegistryCredentials {
-    /// The user name.
-    pub username: String,
-    /// The password or access token.
-    pub password: String,
 }
 
 /// A CRI client. Clones share the connection.

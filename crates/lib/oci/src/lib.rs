@@ -10,8 +10,10 @@
 //!
 //! [OCI image specification]: https://github.com/opencontainers/image-spec
 
+pub mod archive;
 pub mod blob_server;
 pub mod blob_store;
+pub mod credentials;
 mod digest;
 pub mod manifest;
 pub mod reference;

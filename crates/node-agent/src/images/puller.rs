@@ -17,6 +17,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use base64::Engine as _;
 use daemon::KeyedMutex;
 use oci::Descriptor;
+use oci::credentials::RegistryCredentials;
 use oci::reference::{canonical_reference, normalize_reference, repository_of};
 use oci::registry::{HOST, PushedImage};
 use sha2::{Digest as _, Sha256};
@@ -27,7 +28,6 @@ use wire::apiserver::image_sources_client::ImageSourcesClient;
 use wire::apiserver::{ImageLocation, PodImage, ReadImageRequest};
 
 use crate::images::content::{self, with_lease};
-use crate::images::credentials::RegistryCredentials;
 use crate::images::transfer::{ImageContents, Source};
 use crate::images::unpack;
 use crate::runtime::containerd::snapshots::Snapshots;

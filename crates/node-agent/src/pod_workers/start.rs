@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Container as ContainerSpec, ObjectReference, Pod, Secret, Service,
 };
 use k8s_openapi::api::node::v1::RuntimeClass;
+use oci::credentials::credentials_for_image;
 use oci::registry::PushedImage;
 use parking_lot::Mutex;
 use wire::apiserver::PodImage;
@@ -24,7 +25,6 @@ use crate::cm::device_manager::{ContainerRef, DeviceManager};
 use crate::cm::dra::DraManager;
 use crate::cm::state::AssignmentState;
 use crate::events::object_ref;
-use crate::images::credentials::credentials_for_image;
 use crate::images::puller::{ImagePuller, Pull, RegistryOutage};
 use crate::pod::env::{EnvSources, build_environment};
 use crate::pod::expansion::ArgumentExpander;

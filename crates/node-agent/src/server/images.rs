@@ -9,6 +9,8 @@ use containerd_client::services::v1 as containerd;
 use containerd_client::services::v1::content_client::ContentClient;
 use daemon::Context;
 use futures::Stream;
+use oci::archive::Archive;
+use oci::credentials::RegistryCredentials;
 use oci::reference::is_valid_reference;
 use oci::registry::PushedImage;
 use tokio::io::AsyncWriteExt as _;
@@ -21,8 +23,7 @@ use wire::apiserver::images_server::{Images, ImagesServer};
 
 use crate::images::content::with_namespace_and_timeout;
 use crate::images::gc;
-use crate::images::import::{Archive, import};
-use crate::runtime::RegistryCredentials;
+use crate::images::import::import;
 use crate::runtime::Runtime;
 use crate::server::runtime_error_to_status;
 

@@ -8,7 +8,8 @@ use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use node_agent::images::builtin::DEMO;
-use node_agent::images::import::{Archive, pack};
+use node_agent::images::import::pack;
+use oci::archive::Archive;
 
 /// The first byte of a TLS connection.
 const TLS_HANDSHAKE: u8 = 0x16;

@@ -22,7 +22,7 @@ use flate2::read::GzDecoder;
 use futures::{StreamExt as _, TryStreamExt as _};
 use indicatif::{ProgressBar, ProgressStyle};
 use k8s_openapi::api::core::v1::Node;
-use node_agent::images::credentials::{RegistryCredentials, credentials_from_auth_file};
+use oci::credentials::{RegistryCredentials, credentials_from_auth_file};
 use oci::registry::PushedImage;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

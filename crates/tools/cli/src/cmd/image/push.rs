@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use daemon::outln;
-use node_agent::images::import::Archive;
+use oci::archive::Archive;
 use oci::registry::{HOST, PushedImage, Version};
 
 use super::engine::{Engine, EngineFlag};

@@ -12,7 +12,7 @@ use flate2::write::GzEncoder;
 use http::{Method, Request, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
-use node_agent::images::import::{Archive, Blob};
+use oci::archive::{Archive, Blob};
 use oci::manifest::{MANIFEST_TYPE, MAX_MANIFEST_BYTES};
 use oci::registry::{PushedImage, Repository, Version};
 use oci::{Descriptor, Digest, Manifest};

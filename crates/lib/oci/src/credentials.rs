@@ -5,10 +5,18 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Secret;
-use oci::reference::normalize_reference;
 use serde_json::Value;
 
-pub use crate::runtime::RegistryCredentials;
+use crate::reference::normalize_reference;
+
+/// The login for an image registry.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RegistryCredentials {
+    /// The user name.
+    pub username: String,
+    /// The password or access token.
+    pub password: String,
+}
 
 /// Returns the credentials that match `image`, most specific first.
 #[must_use]
