@@ -1,8 +1,9 @@
 """Example gRPC client for the API server. Usage: objects.py SERVER CA CERT KEY
 
-    python3 objects.py 127.0.0.1:6443 pki/ca.crt pki/admin.crt pki/admin.key
+    python3 objects.py 127.0.0.1:6443 ca.crt client.crt client.key
 
-docs/grpc.md explains how to generate the package apiserver. crates/lib/client/examples/objects.rs does the same in Rust.
+docs/grpc.md explains how to get those files and to generate the package apiserver.
+crates/lib/client/examples/objects.rs does the same in Rust.
 """
 
 import json

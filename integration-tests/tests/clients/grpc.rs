@@ -20,6 +20,7 @@ pub(crate) fn trials() -> Vec<Trial> {
 
     vec![
         host::trial("grpc_objects_examples_match_docs", objects_examples)
+            .requires("kubectl", vm::which("kubectl").is_some())
             .requires(python_modules, has_python_modules),
         with_node("root_node_grpc_python_example_deploys", python_example)
             .requires(python_modules, has_python_modules),
@@ -47,12 +48,12 @@ fn run_script(cluster: &Cluster, script: &str) -> anyhow::Result<String> {
     host::output("cp", &["-r", &examples, &copy.path().display().to_string()])?;
 
     // Debian's Python packages belong to the system interpreter.
-    let script = format!("python3() {{ /usr/bin/python3 \"$@\"; }}\n{script}");
+    let python = r#"python3() { /usr/bin/python3 "$@"; }"#;
+    let script = format!("{python}\n{}{script}", block_after("## Get the credentials")?);
     let output = Command::new("bash")
-        .args(["-euo", "pipefail", "-c", &script.replace("127.0.0.1:6443", &cluster.address())])
+        .args(["-euo", "pipefail", "-c", &script])
         .current_dir(copy.path().join("grpc"))
         .env("PROTO", repo_path("proto"))
-        .env("DATA", cluster.dir())
         .env("KUBECONFIG", cluster.dir().join("admin.kubeconfig"))
         .output()?;
 

@@ -1,7 +1,7 @@
 //! Calls the API server over gRPC using only the generated stubs.
 //!
-//! Usage: `objects SERVER CA CERT KEY`, for example `objects https://127.0.0.1:6443 pki/ca.crt
-//! pki/admin.crt pki/admin.key`. See `docs/grpc.md` for details and `docs/examples/grpc/objects.py` for
+//! Usage: `objects SERVER CA CERT KEY`, for example `objects https://127.0.0.1:6443 ca.crt
+//! client.crt client.key`. See `docs/grpc.md` for details and `docs/examples/grpc/objects.py` for
 //! the Python equivalent.
 
 use anyhow::{Context as _, bail};
