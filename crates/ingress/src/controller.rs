@@ -47,6 +47,10 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The readiness check of a worker that has all ports of its Gateways, and when it first applies.
+const GATEWAY_PORTS_CHECK: &str = "gateway-ports";
+const STARTUP_GRACE: Duration = Duration::from_secs(1);
+
 /// How long a worker keeps its table while the copy of a newly named Secret is on its way.
 const COPY_WAIT: Duration = Duration::from_secs(1);
 
@@ -91,6 +95,7 @@ pub(crate) async fn run(config: &Config, client: &Client, ctx: &Context) -> anyh
             result = serve(config, client, &serve_metrics, &scope) => return result,
             changed = async { changes.wait_for(|_| !is_selected()).await.map(drop) } => changed?,
         }
+        ctx.health.set_ready(GATEWAY_PORTS_CHECK);
         tracing::info!("this node is no longer selected to serve routes");
     }
 }
@@ -145,6 +150,9 @@ async fn serve(
             if !serving.bind_errors.is_empty() {
                 next_run = next_run.min(BIND_RETRY_INTERVAL);
             }
+            if config.role == Role::Worker {
+                serving.update_readiness(ctx);
+            }
             report_sockets(
                 config,
                 &serving.bind_errors,
@@ -165,12 +173,26 @@ struct Serving {
     plane: Arc<DataPlane>,
     sockets: Sockets,
     bind_errors: BTreeMap<SocketId, BindError>,
+    started: Instant,
 }
 
 impl Serving {
     fn start(config: &Config, ctx: &Context) -> anyhow::Result<Self> {
         let plane = DataPlane::start(config, ctx)?;
-        Ok(Self { sockets: Sockets::new(config, &plane)?, plane, bind_errors: BTreeMap::new() })
+        let sockets = Sockets::new(config, &plane)?;
+        Ok(Self { sockets, plane, bind_errors: BTreeMap::new(), started: Instant::now() })
+    }
+
+    /// Fails the readiness check while another process has the port of a Gateway.
+    fn update_readiness(&self, ctx: &Context) {
+        // A restart waits until the new process is ready once. A local user must not block that.
+        let is_starting = self.started.elapsed() < STARTUP_GRACE;
+
+        if !is_starting && self.bind_errors.keys().any(|socket| !socket.is_shared()) {
+            ctx.health.set_not_ready(GATEWAY_PORTS_CHECK);
+        } else {
+            ctx.health.set_ready(GATEWAY_PORTS_CHECK);
+        }
     }
 
     fn set_table(&mut self, table: RoutingTable) {

@@ -79,6 +79,8 @@ pub(crate) struct Sources<'a> {
     pub(crate) cluster_domain: &'a str,
     /// The sockets that this host has failed to bind.
     pub(crate) unbound: &'a BTreeSet<SocketId>,
+    /// The hosts whose Ingress controller does not work.
+    pub(crate) failing_hosts: &'a BTreeSet<String>,
     pub(crate) memos: &'a Memos,
     pub(crate) dependencies: &'a Dependencies,
 }
@@ -158,6 +160,10 @@ impl<'a> Inputs<'a> {
     pub(crate) fn service(&self, key: &Key) -> Option<Arc<Service>> {
         self.sources.dependencies.record("Service", key);
         self.sources.core.get_by_key(key)
+    }
+
+    pub(crate) fn is_failing_host(&self, name: &str) -> bool {
+        self.sources.failing_hosts.contains(name)
     }
 
     pub(crate) fn is_unbound(&self, socket: SocketId) -> bool {

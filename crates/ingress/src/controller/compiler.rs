@@ -37,6 +37,8 @@ pub(crate) struct ClusterView {
     pub(crate) core: Option<Cache>,
     pub(crate) gateway_api: Cache,
     pub(crate) dependencies: Arc<Dependencies>,
+    /// The hosts whose Ingress controller does not work, according to their agents.
+    pub(crate) failing_hosts: BTreeSet<String>,
 }
 
 #[derive(Default)]
@@ -150,6 +152,7 @@ impl Compiler {
             node_name: &self.node_name,
             cluster_domain: &self.cluster_domain,
             unbound: &self.unbound,
+            failing_hosts: &view.failing_hosts,
             memos: &self.memos,
             dependencies: &view.dependencies,
         };

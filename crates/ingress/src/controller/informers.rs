@@ -1,6 +1,7 @@
 //! The controller's informers. They start in stages, so that a cluster that does not use the
 //! controller pays little for it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use client::client::Object;
@@ -10,6 +11,7 @@ use daemon::Context;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use kinds::host::{DaemonState, Host};
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
 use well_known::ingress_nodes;
@@ -37,6 +39,9 @@ pub(super) struct Informers {
     base: Cache,
     /// Starts with the first Ingress or Gateway of this controller.
     core: Option<Cache>,
+    /// Starts with `core` on a control-plane host. Nothing waits for it, because an API server of
+    /// 0.2.0 does not serve Hosts.
+    hosts: Option<Cache>,
     gateway_api: GatewayInformers,
     /// Replaces `gateway_api` once it has synced.
     pending: Option<GatewayInformers>,
@@ -79,6 +84,18 @@ impl KindSelection<'_> {
     }
 }
 
+/// Returns whether a host's agent has seen its Ingress controller fail, or lack a port. A report
+/// that is missing or stale stops no traffic.
+fn is_failing(host: &Host) -> bool {
+    let state = host.daemon("ingress").map(|daemon| daemon.state);
+    matches!(state, Some(DaemonState::Degraded | DaemonState::Failed))
+}
+
+fn failing_hosts(cache: &Cache) -> BTreeSet<String> {
+    let hosts = cache.list::<Host>();
+    hosts.iter().filter(|host| is_failing(host)).map(|host| host.name().to_owned()).collect()
+}
+
 impl Informers {
     /// Starts the first stage, and waits for it. `wake` is notified of each change that matters.
     pub(super) async fn start(
@@ -96,6 +113,7 @@ impl Informers {
         let informers = Self {
             base,
             core: None,
+            hosts: None,
             gateway_api: GatewayInformers { kinds: Vec::new(), cache: Cache::fake(), _stop: None },
             pending: None,
             dependencies: Arc::default(),
@@ -150,11 +168,13 @@ impl Informers {
             let core = self.start_core();
             core.wait_for_sync().await;
             self.core = Some(core);
+            self.hosts = (self.role == Role::ControlPlane).then(|| self.start_hosts());
         }
 
         ClusterView {
             base: self.base.clone(),
             core: self.core.clone(),
+            failing_hosts: self.hosts.as_ref().map(failing_hosts).unwrap_or_default(),
             gateway_api: self.gateway_api.cache.clone(),
             dependencies: self.dependencies.clone(),
         }
@@ -258,6 +278,16 @@ impl Informers {
             always.contains(change.key) || services.any(is_used)
         });
         core
+    }
+
+    fn start_hosts(&self) -> Cache {
+        let spec = InformerSpec::<Host>::all().skip_undecodable().project(&["status.daemons"]);
+        let hosts = Cache::builder(self.client.clone()).kind(spec).start(&self.ctx);
+
+        self.wake_on(&hosts, "Host", |change| {
+            change.old_as().is_some_and(is_failing) != change.new_as().is_some_and(is_failing)
+        });
+        hosts
     }
 
     fn wake_on(

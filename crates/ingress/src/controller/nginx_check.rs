@@ -6,6 +6,7 @@ use client::{Cache, Client, InformerSpec, Key};
 use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use std::collections::BTreeSet;
 
 use super::compiler::{ClusterView, Compiler};
 use crate::acme::AcmeStatus;
@@ -58,6 +59,7 @@ pub async fn check_nginx(
         core: Some(core),
         gateway_api: Cache::fake(),
         dependencies: Default::default(),
+        failing_hosts: BTreeSet::new(),
     };
     let mut compiler = Compiler::new(&Config { nginx_class: true, ..Config::default() });
     let output = compiler.compile(&view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);

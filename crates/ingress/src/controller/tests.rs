@@ -1,6 +1,6 @@
 //! Tests of what lasts from one compilation, and from one process, to the next.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use client::client::Object;
@@ -95,6 +95,10 @@ impl Api {
         );
     }
 
+    fn names_of(&self, kind: &str) -> BTreeSet<String> {
+        self.0.keys().filter(|(other, _)| other == kind).map(|(_, key)| key.name.clone()).collect()
+    }
+
     fn add<T: Object>(&self, cache: Cache, spec: InformerSpec<T>) -> Cache {
         let objects = self.0.iter().filter(|((kind, _), _)| kind == T::KIND);
         cache.with_objects(
@@ -127,6 +131,7 @@ impl Api {
                 ConfigMap
             ),
             dependencies: Arc::default(),
+            failing_hosts: self.names_of("FailingHost"),
         };
 
         let output = compiler.compile(&view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);
@@ -375,4 +380,20 @@ fn pattern_takes_no_prefix_that_has_capital_letters() {
     };
     let rule = table.ports[&SocketId::Http].find(query).unwrap().unwrap();
     assert_eq!(&*rule.route.origin.namespace, "victim");
+}
+
+#[test]
+fn host_whose_controller_fails_gets_no_gateway_traffic_until_it_recovers() {
+    let mut api = Api::new();
+    api.put_gateway("victim", "TCP", 9000, 30_001);
+    let is_ready = |api: &mut Api| {
+        api.restart();
+        api.slice("victim")["endpoints"][1]["conditions"]["ready"] == true
+    };
+
+    api.put("FailingHost", "", "n2", json!({}));
+    assert!(!is_ready(&mut api));
+
+    api.0.retain(|(kind, _), _| kind != "FailingHost");
+    assert!(is_ready(&mut api));
 }

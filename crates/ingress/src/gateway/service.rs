@@ -5,7 +5,9 @@
 //! that port, and never binds one that a tenant has chosen.
 //!
 //! Any user of a host can bind such a port first. The controller of that host then sets
-//! `serving: false` on its own endpoint, and those of the other hosts leave that as it is.
+//! `serving: false` on its own endpoint, and those of the other hosts leave that as it is. A worker
+//! cannot write, so it fails its readiness check instead, which its Host reports. So does a host
+//! whose controller is not running.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -221,7 +223,7 @@ impl<'a> GatewayService<'a> {
             let conditions = if lacks_socket(name) {
                 json!({"ready": false, "serving": false})
             } else {
-                json!({"ready": node.is_ready})
+                json!({"ready": node.is_ready && !inputs.is_failing_host(name)})
             };
             Some(json!({"addresses": [address], "nodeName": name, "conditions": conditions}))
         });

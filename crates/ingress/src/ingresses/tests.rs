@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::{Value, from_value, json};
+use std::collections::BTreeSet;
 
 use super::*;
 use crate::acme::AcmeStatus;
@@ -81,6 +82,7 @@ impl Cluster {
             core: Some(core),
             gateway_api: Cache::fake(),
             dependencies: Arc::default(),
+            failing_hosts: BTreeSet::new(),
         };
         self.output =
             self.compiler.compile(&view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);
