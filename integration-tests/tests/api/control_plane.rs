@@ -291,9 +291,9 @@ async fn compressed_objects_survive_sigkill() {
 
     let has_compressed_snapshot = || {
         let files = cluster.dir().join("store/snapshots").read_dir().unwrap().flatten();
-        files
-            .filter(|file| file.path().extension().is_some())
-            .any(|file| std::fs::read(file.path()).is_ok_and(|it| it.starts_with(b"ICSNP\n\x04")))
+        files.filter(|file| file.path().extension().is_some()).any(|file| {
+            std::fs::read(file.path()).is_ok_and(|bytes| bytes.starts_with(b"ICSNP\n\x04"))
+        })
     };
 
     let mut created = Vec::new();

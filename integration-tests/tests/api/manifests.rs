@@ -98,7 +98,8 @@ async fn apply_creates_a_crd_and_its_objects_and_can_be_repeated() {
     let fixture = Fixture::start().await;
 
     let first = fixture.apply(None, CRD_AND_OBJECT).await.unwrap().objects;
-    let namespaces: Vec<_> = first.iter().map(|it| &it.key.as_ref().unwrap().namespace).collect();
+    let namespaces: Vec<_> =
+        first.iter().map(|object| &object.key.as_ref().unwrap().namespace).collect();
     assert_eq!(namespaces, ["", "default"]);
     assert!(first.iter().all(|object| object.created), "{first:?}");
 

@@ -177,7 +177,7 @@ async fn matches_a_watch() -> anyhow::Result<()> {
         eventually("the history equals the watch", async || {
             let (changes, gaps) = history(&servers, index).await?;
             let recorded: BTreeMap<_, _> =
-                changes.iter().map(|it| (it.id, recorded_write(it))).collect();
+                changes.iter().map(|change| (change.id, recorded_write(change))).collect();
             let seen = seen.lock();
 
             let differing = seen.iter().find(|(id, write)| recorded.get(id) != Some(write));
@@ -212,7 +212,10 @@ async fn marks_compacted_changes() -> anyhow::Result<()> {
     };
     let summary = |changes: &[Change]| {
         let writes = changes.iter().map(recorded_write);
-        writes.map(|it| format!("{:?} {}", it.operation, it.name)).collect::<Vec<_>>().join(", ")
+        writes
+            .map(|write| format!("{:?} {}", write.operation, write.name))
+            .collect::<Vec<_>>()
+            .join(", ")
     };
 
     // A compaction while nothing changes leaves no gap.

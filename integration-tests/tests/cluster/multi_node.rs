@@ -557,7 +557,7 @@ fn check_udp_reply_source(pods: &[Value], near: &NetnsHost) -> anyhow::Result<()
     let client = run_in_netns(&format!("/proc/{}/ns/net", pid.trim()), open)??;
     let server = run_in_netns(near.namespace().trim_start_matches("--net="), open)??;
 
-    [&client, &server].into_iter().try_for_each(|it| it.set_read_timeout(Some(LAG_MAX)))?;
+    [&client, &server].into_iter().try_for_each(|stream| stream.set_read_timeout(Some(LAG_MAX)))?;
     client.connect((format!("{}.2", NEAR.1), server.local_addr()?.port()))?;
     client.send(b"?")?;
     server.send_to(b"!", server.recv_from(&mut [0]).context("no request received")?.1)?;

@@ -90,8 +90,9 @@ async fn check_last_changes_authorization(
     create::<ServiceAccount>(admin, 0, json!({})).await?;
 
     for (client, wanted) in [(admin, written), (scheduler, Some("0".to_owned()))] {
-        let secrets = client.last_changes().await?.into_iter().find(|it| it.kind == "Secret");
-        let changed = secrets.map(|it| it.changed.to_string());
+        let secrets =
+            client.last_changes().await?.into_iter().find(|change| change.kind == "Secret");
+        let changed = secrets.map(|change| change.changed.to_string());
         ensure!(changed == wanted, "Secrets changed at {changed:?}, not at {wanted:?}");
     }
 

@@ -46,7 +46,7 @@ impl EncryptionStatus {
     /// Summarizes the state of the servers that responded.
     #[must_use]
     pub fn summary(&self) -> Summary {
-        let statuses = Vec::from_iter(self.servers.iter().flat_map(|it| it.status.clone()));
+        let statuses = Vec::from_iter(self.servers.iter().flat_map(|server| server.status.clone()));
 
         if statuses.iter().all(|status| status.write_keys.is_empty()) {
             Summary::Disabled
@@ -135,7 +135,8 @@ fn newest_key(statuses: &[ServerStatus]) -> Option<&String> {
 
 /// Returns the key of an unfinished rotation, if it has reached every server.
 fn resumable_key(statuses: &[ServerStatus]) -> Option<&String> {
-    let is_everywhere = |name: &&String| statuses.iter().all(|it| it.managed_keys.contains(name));
+    let is_everywhere =
+        |name: &&String| statuses.iter().all(|status| status.managed_keys.contains(name));
     newest_key(statuses).filter(is_everywhere).filter(|_| !is_settled(statuses))
 }
 
@@ -221,7 +222,8 @@ impl Rotation {
     /// Fails if a host has joined or left. A new one may have copied the keys before the last step.
     async fn check_same_servers(&self) -> anyhow::Result<()> {
         let (servers, _) = self.control_plane.all_working().await?;
-        let urls = |servers: &[ApiServer]| Vec::from_iter(servers.iter().map(|it| it.url.clone()));
+        let urls =
+            |servers: &[ApiServer]| Vec::from_iter(servers.iter().map(|server| server.url.clone()));
 
         ensure!(
             urls(&servers) == urls(&self.servers),
@@ -367,7 +369,11 @@ mod tests {
             source: KeySource::Managed,
             write_keys: Vec::new(),
             digest: keys.to_owned(),
-            managed_keys: keys.split(' ').filter(|it| *it != "identity").map(Into::into).collect(),
+            managed_keys: keys
+                .split(' ')
+                .filter(|key| *key != "identity")
+                .map(Into::into)
+                .collect(),
             accepts_plaintext: keys.contains("identity"),
             error: None,
             store_members: Default::default(),

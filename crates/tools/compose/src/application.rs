@@ -32,7 +32,10 @@ pub struct Application {
 impl Application {
     /// Returns all objects, in the order in which they should be created.
     pub fn objects(&self) -> impl Iterator<Item = &Value> {
-        let services = self.services.iter().flat_map(|it| it.objects.iter().chain([&it.workload]));
+        let services = self
+            .services
+            .iter()
+            .flat_map(|service| service.objects.iter().chain([&service.workload]));
         self.shared.iter().chain(services)
     }
 }

@@ -87,8 +87,9 @@ pub fn convert(project: &Project, options: &Options) -> Result<Application, Reje
 
     let mut shared = network::policies(&models, &scope);
     shared.extend(scope.definitions.used_objects());
-    let services =
-        Vec::from_iter(in_start_order(&models).into_iter().map(|it| write_service(it, &scope)));
+    let services = Vec::from_iter(
+        in_start_order(&models).into_iter().map(|model| write_service(model, &scope)),
+    );
 
     let mut application = Application { shared, services, warnings: Vec::new() };
     check_unique_names(&application, &root);
@@ -100,7 +101,7 @@ pub fn convert(project: &Project, options: &Options) -> Result<Application, Reje
 /// Returns the services without a profile, those of the enabled ones, and what named ones depend on.
 #[must_use]
 pub fn enabled_services<'a>(project: &'a Project, options: &Options) -> BTreeSet<&'a str> {
-    let Some(Content::Map(services)) = project.document.get("services").map(|it| &it.content)
+    let Some(Content::Map(services)) = project.document.get("services").map(|node| &node.content)
     else {
         return BTreeSet::new();
     };
@@ -109,14 +110,14 @@ pub fn enabled_services<'a>(project: &'a Project, options: &Options) -> BTreeSet
         profiles.extend(project.variables.get("COMPOSE_PROFILES").unwrap_or_default().split(','));
     }
 
-    let is_enabled = |service: &Node| match service.get("profiles").map(|it| &it.content) {
+    let is_enabled = |service: &Node| match service.get("profiles").map(|node| &node.content) {
         Some(Content::List(own)) if !own.is_empty() && !profiles.contains(&"*") => {
-            own.iter().filter_map(Node::text).any(|it| profiles.contains(&it))
+            own.iter().filter_map(Node::text).any(|profile| profiles.contains(&profile))
         }
         _ => true,
     };
     let mut enabled = BTreeSet::from_iter(
-        services.iter().filter(|(_, it)| is_enabled(it)).map(|(name, _)| name.as_str()),
+        services.iter().filter(|(_, service)| is_enabled(service)).map(|(name, _)| name.as_str()),
     );
 
     let mut named = Vec::from_iter(&options.services);
@@ -124,7 +125,7 @@ pub fn enabled_services<'a>(project: &'a Project, options: &Options) -> BTreeSet
         if let Some((name, service)) = services.get_key_value(name)
             && enabled.insert(name)
             && let Some(Content::Map(dependencies)) =
-                service.get("depends_on").map(|it| &it.content)
+                service.get("depends_on").map(|node| &node.content)
         {
             named.extend(dependencies.keys());
         }
@@ -134,11 +135,12 @@ pub fn enabled_services<'a>(project: &'a Project, options: &Options) -> BTreeSet
 
 /// Checks `depends_on`, and applies what it and `links` say about the other service.
 fn resolve_dependencies(models: &mut [ServiceModel<'_>]) {
-    let links = Vec::from_iter(models.iter().flat_map(|it| it.links.clone()));
+    let links = Vec::from_iter(models.iter().flat_map(|model| model.links.clone()));
     let mut awaited = BTreeSet::new();
 
     for link in links {
-        let Some(target) = models.iter_mut().find(|it| it.compose_name == link.service) else {
+        let Some(target) = models.iter_mut().find(|model| model.compose_name == link.service)
+        else {
             if link.is_required {
                 link.item.error(format_args!(
                     "there is no service {:?} in the enabled profiles",
@@ -189,9 +191,10 @@ fn in_start_order<'m, 'a>(models: &'m [ServiceModel<'a>]) -> Vec<&'m ServiceMode
     let mut sorted = Vec::new();
 
     while let Some(first) = pending.first() {
-        let is_pending = |name: &str| pending.iter().any(|it| it.compose_name == name);
-        let next =
-            pending.iter().position(|it| !it.links.iter().any(|link| is_pending(link.service)));
+        let is_pending = |name: &str| pending.iter().any(|model| model.compose_name == name);
+        let next = pending
+            .iter()
+            .position(|model| !model.links.iter().any(|link| is_pending(link.service)));
         if next.is_none() {
             first.item.error("it depends on a cycle of depends_on");
         }
@@ -213,7 +216,7 @@ fn write_service(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Service {
         is_database: model.is_database(),
         workload: workload::write(model, scope),
         objects,
-        build: model.build.as_ref().map(|it| it.command.clone()),
+        build: model.build.as_ref().map(|build| build.command.clone()),
         dependencies: model.links.iter().map(dependency).collect(),
     }
 }

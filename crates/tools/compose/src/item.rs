@@ -85,9 +85,10 @@ impl<'a> Item<'a> {
 
     /// Parses a duration such as `1m30s`, and rounds it up to seconds.
     pub(crate) fn seconds(&self) -> Option<u32> {
-        let duration =
-            apimachinery::time::parse_duration(self.text()?).filter(|it| !it.is_negative());
-        self.expect(duration, "a duration such as 1m30s").map(|it| it.as_secs_f64().ceil() as u32)
+        let duration = apimachinery::time::parse_duration(self.text()?)
+            .filter(|duration| !duration.is_negative());
+        self.expect(duration, "a duration such as 1m30s")
+            .map(|duration| duration.as_secs_f64().ceil() as u32)
     }
 
     /// Parses a size such as `512m`, and returns it as a Kubernetes quantity.
@@ -135,9 +136,10 @@ impl<'a> Item<'a> {
 pub(crate) fn parse_size(text: &str) -> Option<String> {
     let text = text.trim().to_ascii_lowercase();
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let power =
-        ["", "k", "m", "g", "t"].iter().position(|it| *it == unit.trim_end_matches(['b', 'i']))?;
-    let bytes = (number.trim().parse::<f64>().ok().filter(|it| *it >= 0.0)?
+    let power = ["", "k", "m", "g", "t"]
+        .iter()
+        .position(|prefix| *prefix == unit.trim_end_matches(['b', 'i']))?;
+    let bytes = (number.trim().parse::<f64>().ok().filter(|number| *number >= 0.0)?
         * (1_u64 << (10 * power)) as f64) as u64;
 
     let units = [(30, "Gi"), (20, "Mi"), (10, "Ki"), (0, "")];
@@ -155,7 +157,11 @@ impl<'a> Fields<'a> {
     /// Returns a field that is set and not null.
     pub(crate) fn get(&self, key: &'static str) -> Option<Item<'a>> {
         self.known.borrow_mut().insert(key);
-        self.item.node.get(key).map(|node| self.item.child(key, node)).filter(|it| !it.is_null())
+        self.item
+            .node
+            .get(key)
+            .map(|node| self.item.child(key, node))
+            .filter(|item| !item.is_null())
     }
 
     pub(crate) fn text(&self, key: &'static str) -> Option<&'a str> {
@@ -168,7 +174,7 @@ impl<'a> Fields<'a> {
     }
 
     pub(crate) fn is_true(&self, key: &'static str) -> bool {
-        self.get(key).and_then(|it| it.boolean()).unwrap_or(false)
+        self.get(key).and_then(|item| item.boolean()).unwrap_or(false)
     }
 
     pub(crate) fn number<T: FromStr>(&self, key: &'static str) -> Option<T> {
@@ -180,7 +186,7 @@ impl<'a> Fields<'a> {
     }
 
     pub(crate) fn list(&self, key: &'static str) -> Vec<Item<'a>> {
-        self.get(key).map(|it| it.list()).unwrap_or_default()
+        self.get(key).map(|item| item.list()).unwrap_or_default()
     }
 
     pub(crate) fn texts(&self, key: &'static str) -> Vec<&'a str> {
@@ -188,11 +194,11 @@ impl<'a> Fields<'a> {
     }
 
     pub(crate) fn entries(&self, key: &'static str) -> Vec<(&'a str, Item<'a>)> {
-        self.get(key).map(|it| it.entries()).unwrap_or_default()
+        self.get(key).map(|item| item.entries()).unwrap_or_default()
     }
 
     pub(crate) fn fields(&self, key: &'static str) -> Option<Self> {
-        self.get(key).map(|it| it.fields())
+        self.get(key).map(|item| item.fields())
     }
 
     /// Accepts fields that make no difference on a cluster, such as `version`.

@@ -78,7 +78,7 @@ fn find_files(dir: &Path) -> Vec<PathBuf> {
         EXTENSIONS
             .iter()
             .map(|extension| dir.join(format!("{stem}.{extension}")))
-            .find(|it| it.is_file())
+            .find(|path| path.is_file())
     };
     let in_dir = |dir: &Path| {
         let file = FILE_STEMS.iter().find_map(|stem| existing(dir, stem))?;
@@ -103,7 +103,7 @@ impl Project {
         let problems = Problems::default();
         let loader = Loader { working_dir: &options.working_dir, problems: &problems };
         let absolute = |paths: &[PathBuf]| {
-            Vec::from_iter(paths.iter().map(|it| join(&options.working_dir, it)))
+            Vec::from_iter(paths.iter().map(|path| join(&options.working_dir, path)))
         };
         let environment = Variables(options.environment.clone());
 
@@ -116,12 +116,15 @@ impl Project {
             let listed = variables
                 .get("COMPOSE_FILE")
                 .map(|list| Vec::from_iter(std::env::split_paths(list)));
-            files = listed.map_or_else(|| find_files(&options.working_dir), |it| absolute(&it));
+            files =
+                listed.map_or_else(|| find_files(&options.working_dir), |files| absolute(&files));
         }
         let Some(dir) = files.first().map(|file| parent(file).to_owned()) else {
             let message = "there is none in this directory or above it. Name one with --file";
             problems.error(&loader.whole_file(&options.working_dir.join("compose.yaml")), message);
-            return Err(Rejected(problems.check().err().map(|it| it.0).unwrap_or_default()));
+            return Err(Rejected(
+                problems.check().err().map(|rejected| rejected.0).unwrap_or_default(),
+            ));
         };
 
         let mut variables = loader.variables(&environment, &absolute(&options.env_files), &dir);
@@ -151,7 +154,7 @@ impl Project {
     /// Returns the names of the workloads of all services, including those of other profiles.
     #[must_use]
     pub fn service_names(&self) -> Vec<String> {
-        match self.document.get("services").map(|it| &it.content) {
+        match self.document.get("services").map(|node| &node.content) {
             Some(Content::Map(services)) => {
                 services.keys().map(|name| Self::workload_name(name)).collect()
             }
@@ -162,15 +165,16 @@ impl Project {
     /// Returns the claims of the volumes that are `external`, by their key and by their `name`.
     #[must_use]
     pub fn external_claims(&self) -> Vec<String> {
-        let Some(Content::Map(volumes)) = self.document.get("volumes").map(|it| &it.content) else {
+        let Some(Content::Map(volumes)) = self.document.get("volumes").map(|node| &node.content)
+        else {
             return Vec::new();
         };
 
-        let external = volumes
-            .iter()
-            .filter(|(_, it)| it.get("external").is_some_and(|it| it.text() != Some("false")));
-        let names = external.flat_map(|(key, it)| {
-            it.get("name").and_then(Node::text).into_iter().chain([key.as_str()])
+        let external = volumes.iter().filter(|(_, volume)| {
+            volume.get("external").is_some_and(|external| external.text() != Some("false"))
+        });
+        let names = external.flat_map(|(key, volume)| {
+            volume.get("name").and_then(Node::text).into_iter().chain([key.as_str()])
         });
         names.map(dns_label).collect()
     }
@@ -194,7 +198,7 @@ impl Loader<'_> {
 
     /// Adds the variables of `files`, or else of `.env` in `dir`, to those of `environment`.
     fn variables(&self, environment: &Variables, files: &[PathBuf], dir: &Path) -> Variables {
-        let default = Some(dir.join(".env")).filter(|it| files.is_empty() && it.is_file());
+        let default = Some(dir.join(".env")).filter(|path| files.is_empty() && path.is_file());
         let mut all = environment.clone();
 
         for path in files.iter().chain(&default) {
@@ -244,7 +248,9 @@ impl Loader<'_> {
 
         let mut documents =
             document::parse(&text, file, variables, self.problems).unwrap_or_default();
-        for services in documents.iter_mut().filter_map(|it| it.get_mut("services")?.map_mut()) {
+        for services in
+            documents.iter_mut().filter_map(|document| document.get_mut("services")?.map_mut())
+        {
             services.values_mut().for_each(normalize_service);
         }
         documents
@@ -296,12 +302,14 @@ impl Loader<'_> {
         let file = extends
             .get("file")
             .and_then(Node::text)
-            .map(|it| join(&extends.location.file.base_dir, it));
+            .map(|file| join(&extends.location.file.base_dir, file));
         let other = file.and_then(|file| self.parse(&file, parent(&file), variables).pop());
         let document = other.as_ref().unwrap_or(document);
 
-        let base =
-            document.get("services").and_then(|it| it.get(name)).filter(|_| depth < MAX_NESTING);
+        let base = document
+            .get("services")
+            .and_then(|services| services.get(name))
+            .filter(|_| depth < MAX_NESTING);
         let Some(base) = base else {
             let message =
                 format!("extends: the service {name:?} does not exist, or extends this one");

@@ -79,7 +79,7 @@ impl Problems {
     /// Returns the warnings, in the order of their lines, unless there is an error.
     pub(crate) fn check(&self) -> Result<Vec<Problem>, Rejected> {
         let all = Vec::from_iter(self.0.borrow().iter().cloned());
-        if all.iter().any(|it| it.severity == Severity::Error) {
+        if all.iter().any(|problem| problem.severity == Severity::Error) {
             Err(Rejected(all))
         } else {
             Ok(all)

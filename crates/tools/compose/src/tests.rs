@@ -21,9 +21,9 @@ fn convert_files(files: &[(&str, &str)]) -> Result<Application, Rejected> {
 }
 
 fn find(application: &Application, kind: &str, name: &str) -> Value {
-    let object = application.objects().find(|it| {
-        let own = it["metadata"]["name"].as_str().unwrap();
-        it["kind"] == kind && (own == name || (kind == "Secret" && own.starts_with(name)))
+    let object = application.objects().find(|manifest| {
+        let own = manifest["metadata"]["name"].as_str().unwrap();
+        manifest["kind"] == kind && (own == name || (kind == "Secret" && own.starts_with(name)))
     });
     object.unwrap_or_else(|| panic!("no {kind} {name}")).clone()
 }
@@ -67,10 +67,10 @@ fn problems_name_their_line_and_an_alternative() {
         ("command: [", "invalid YAML"),
     ] {
         let file = format!("services:\n  web:\n    image: web\n    {field}\n");
-        let problems =
-            convert_files(&[("compose.yaml", &file)]).map_or_else(|it| it.0, |it| it.warnings);
+        let problems = convert_files(&[("compose.yaml", &file)])
+            .map_or_else(|rejected| rejected.0, |application| application.warnings);
         assert!(
-            problems.iter().any(|it| it.to_string().contains(expected)),
+            problems.iter().any(|problem| problem.to_string().contains(expected)),
             "{field}: {problems:#?}"
         );
     }

@@ -180,7 +180,8 @@ impl Cluster {
             loop {
                 let host = host.clone();
                 let result = tasks.spawn_blocking(move || read(host.as_ref())).await;
-                publisher.send_replace(Arc::new(Some(result.unwrap_or_else(|it| Err(it.into())))));
+                publisher
+                    .send_replace(Arc::new(Some(result.unwrap_or_else(|error| Err(error.into())))));
                 tokio::time::sleep(HOST_INTERVAL).await;
             }
         }))

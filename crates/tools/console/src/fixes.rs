@@ -116,7 +116,8 @@ fn change_object(catalog: &Catalog, command: &Command) -> Option<ActionButton> {
     };
 
     // Without a group, a built-in kind is meant, and not a CRD of the same name.
-    let resource = catalog.resources.iter().filter(is_named).max_by_key(|it| it.is_built_in())?;
+    let resource =
+        catalog.resources.iter().filter(is_named).max_by_key(|resource| resource.is_built_in())?;
     let button =
         |action| ActionButton::new(action, &resource.id, Key::new(command.namespace, name));
 

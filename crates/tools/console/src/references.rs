@@ -91,7 +91,8 @@ pub(crate) fn containers(spec: &Value) -> impl Iterator<Item = &Value> {
 pub(crate) fn references(object: &Value) -> Vec<Reference<'_>> {
     let spec = &pod_template(object)["spec"];
     let roots = [(object, fields_of(object["kind"].text())), (spec, POD_FIELDS)];
-    let roots = roots.into_iter().chain(containers(spec).map(|it| (it, CONTAINER_FIELDS)));
+    let roots =
+        roots.into_iter().chain(containers(spec).map(|container| (container, CONTAINER_FIELDS)));
 
     let mut found = Vec::new();
     for (root, fields) in roots {
@@ -155,7 +156,9 @@ mod tests {
         ] {
             let object = Object::from_yaml(&format!("{{metadata: {{namespace: shop}}, {yaml}}}"));
             let found = references(&object.value).into_iter();
-            let found = found.map(|it| format!("{} {}/{}", it.kind, it.namespace, it.name));
+            let found = found.map(|reference| {
+                format!("{} {}/{}", reference.kind, reference.namespace, reference.name)
+            });
 
             assert_eq!(found.collect::<Vec<_>>().join(", "), expected);
         }

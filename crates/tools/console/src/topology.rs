@@ -254,8 +254,9 @@ fn link_ingress<'a>(ingress: &'a Object, services: &HashMap<&str, &Vertex<'a>>) 
 
     // The map shows one namespace.
     let references = spec["rules"].items().iter().flat_map(|rule| rule["backendRefs"].items());
-    let local =
-        references.filter(|it| it["namespace"].as_str().is_none_or(|it| it == ingress.namespace));
+    let local = references.filter(|reference| {
+        reference["namespace"].as_str().is_none_or(|namespace| namespace == ingress.namespace)
+    });
     names.extend(local.filter_map(|reference| reference["name"].as_str()));
 
     let health_of =
@@ -290,11 +291,12 @@ fn add_route_problems<'a>(mut route: Vertex<'a>, events: &[&Object]) -> Vertex<'
 
     // The controller records `Resolved`, with the reason in the message, when a problem ends.
     let own = events.iter().map(|event| &event.value);
-    let own: Vec<_> = own.filter(|it| it["involvedObject"]["uid"].text() == route.uid()).collect();
+    let own: Vec<_> =
+        own.filter(|event| event["involvedObject"]["uid"].text() == route.uid()).collect();
     for (reason, health, summary) in ROUTE_PROBLEMS {
-        let related = own
-            .iter()
-            .filter(|it| it["reason"].text() == reason || it["message"].text().starts_with(reason));
+        let related = own.iter().filter(|event| {
+            event["reason"].text() == reason || event["message"].text().starts_with(reason)
+        });
         let latest = related.max_by_key(|event| event["lastTimestamp"].text());
         if latest.is_some_and(|event| event["reason"].text() == reason) {
             route.status = route.status.health.max(health).with(summary);

@@ -96,7 +96,7 @@ pub(super) async fn worker_serves_while_it_is_selected() -> anyhow::Result<()> {
         let list: Value = serde_json::from_str(&read(copies)?)?;
         let items = list["items"].as_array().context("no items")?;
         let mut keys = Vec::from_iter(
-            items.iter().filter_map(|it| it["data"].as_object()).flat_map(|it| it.keys()),
+            items.iter().filter_map(|item| item["data"].as_object()).flat_map(|data| data.keys()),
         );
         keys.sort();
         ensure!(keys == ["auth", "claims.json", "state.json"], "{list}");

@@ -111,7 +111,8 @@ impl ManifestFiles {
                 let file_name = file.display().to_string();
                 let objects = apimachinery::manifest::parse(&text)
                     .map_err(|error| anyhow!("error parsing {file_name}: {}", error.message()))?;
-                all_objects.extend(objects.into_iter().map(|it| (file_name.clone(), it.object)));
+                all_objects
+                    .extend(objects.into_iter().map(|parsed| (file_name.clone(), parsed.object)));
             }
         }
 

@@ -185,7 +185,8 @@ async fn down(args: &Args, flags: &DownArgs) -> anyhow::Result<()> {
     };
     let deployed = args.open(&flags.project).await?;
     let mut objects = deployed.list().await?;
-    objects.retain(|it| !it.is_claim() || external.iter().all(|name| name != it.name()));
+    objects
+        .retain(|object| !object.is_claim() || external.iter().all(|name| name != object.name()));
 
     if objects.is_empty() {
         eprintln!(

@@ -193,7 +193,7 @@ pub(crate) fn history(args: &HistoryArgs) -> anyhow::Result<()> {
             Some(id) => history
                 .get(id, None)
                 .await
-                .map(|it| Changes { changes: vec![it], gaps: Vec::new() }),
+                .map(|change| Changes { changes: vec![change], gaps: Vec::new() }),
             None => history.list(request).await,
         };
         print_changes(args, &object, listed.map_err(for_user)?, shows_diffs);
@@ -491,7 +491,8 @@ fn format_plan(plan: &UndoPlan) -> String {
     let mut text = match undelete.objects.as_slice() {
         [_] => format!("Undoing it creates:\n{}", format_diff(&undelete.diff)),
         objects => {
-            let names: String = objects.iter().map(|it| format!("  {}\n", it.name)).collect();
+            let names: String =
+                objects.iter().map(|object| format!("  {}\n", object.name)).collect();
             format!("Undoing it creates {} objects:\n{names}", objects.len())
         }
     };

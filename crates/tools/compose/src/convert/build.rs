@@ -76,7 +76,7 @@ impl BuildModel {
         Some(Self {
             exposed_ports: exposed
                 .filter_map(|port| port.trim_end_matches("/tcp").parse().ok())
-                .filter(|it| *it > 0)
+                .filter(|port| *port > 0)
                 .collect(),
             has_health_check: instructions("HEALTHCHECK").any(|rest| rest != "NONE"),
             configuration: context.as_ref().map(configuration_files).unwrap_or_default(),
@@ -125,7 +125,7 @@ fn flags(fields: &Fields<'_>, scope: &Scope<'_>) -> Vec<String> {
         }
     }
 
-    flags.extend(fields.list("secrets").iter().filter_map(|it| secret_flag(it, scope)));
+    flags.extend(fields.list("secrets").iter().filter_map(|secret| secret_flag(secret, scope)));
     flags
 }
 
@@ -144,7 +144,9 @@ fn configuration_files(context: &PathBuf) -> Vec<Vec<u8>> {
     let is_configuration = |entry: &std::fs::DirEntry| {
         let name = entry.file_name().to_string_lossy().into_owned();
         (name.ends_with("conf") || name.ends_with(".cfg") || name == "Caddyfile")
-            && entry.metadata().is_ok_and(|it| it.is_file() && it.len() <= MAX_CONFIGURATION_BYTES)
+            && entry.metadata().is_ok_and(|metadata| {
+                metadata.is_file() && metadata.len() <= MAX_CONFIGURATION_BYTES
+            })
     };
 
     let entries = std::fs::read_dir(context).into_iter().flatten().flatten();

@@ -53,10 +53,12 @@ fn is_sensitive(name: &str, value: &str) -> bool {
 
 fn read_env_file(entry: &Item<'_>, project: &Project, earlier: &Variables) -> Option<Variables> {
     let fields = entry.is_mapping().then(|| entry.fields());
-    let path = fields.as_ref().map_or_else(|| entry.text(), |it| it.required("path"))?;
-    let is_required =
-        fields.iter().filter_map(|it| it.get("required")).all(|it| it.boolean() != Some(false));
-    let is_raw = fields.iter().any(|it| it.text("format") == Some("raw"));
+    let path = fields.as_ref().map_or_else(|| entry.text(), |fields| fields.required("path"))?;
+    let is_required = fields
+        .iter()
+        .filter_map(|fields| fields.get("required"))
+        .all(|required| required.boolean() != Some(false));
+    let is_raw = fields.iter().any(|fields| fields.text("format") == Some("raw"));
 
     let file = entry.resolve(path);
     let known =
@@ -184,7 +186,7 @@ fn hook(fields: &Fields<'_>, key: &'static str) -> Option<Value> {
     hooks
         .iter()
         .skip(1)
-        .for_each(|it| it.error("only one hook is supported. Join the commands with sh -c"));
+        .for_each(|hook| hook.error("only one hook is supported. Join the commands with sh -c"));
 
     let hook = hooks.first()?.fields();
     hook.unsupported(
@@ -202,7 +204,7 @@ fn add_probes(container: &mut Value, check: &Fields<'_>) {
     let positive = |key| check.seconds(key).filter(|seconds| *seconds > 0);
     let interval = positive("interval").unwrap_or(DEFAULT_INTERVAL_SECONDS);
     let timeout = positive("timeout").unwrap_or(DEFAULT_TIMEOUT_SECONDS);
-    let retries = check.number("retries").filter(|it| *it > 0).unwrap_or(DEFAULT_RETRIES);
+    let retries = check.number("retries").filter(|retries| *retries > 0).unwrap_or(DEFAULT_RETRIES);
     let startup_seconds = positive("start_period").unwrap_or(0).max(MIN_STARTUP_SECONDS);
     let startup_period = positive("start_interval").unwrap_or(2);
 
@@ -220,7 +222,7 @@ fn add_probes(container: &mut Value, check: &Fields<'_>) {
     };
     let command = match words.split_first() {
         Some((&"CMD", command)) if !command.is_empty() => {
-            Vec::from_iter(command.iter().map(|it| escape_dollars(it)))
+            Vec::from_iter(command.iter().map(|argument| escape_dollars(argument)))
         }
         Some((&"CMD-SHELL", line)) => {
             vec!["/bin/sh".to_owned(), "-c".to_owned(), escape_dollars(&line.join(" "))]
@@ -322,8 +324,9 @@ pub(super) fn read_pod(fields: &Fields<'_>) -> Value {
     let host_network = is_host("network_mode", &["bridge", "default", "none"]);
     let host_pid = is_host("pid", &[]);
 
-    let groups =
-        Vec::from_iter(fields.list("group_add").iter().filter_map(|it| numeric_id(it, it.text()?)));
+    let groups = Vec::from_iter(
+        fields.list("group_add").iter().filter_map(|group| numeric_id(group, group.text()?)),
+    );
     json!({
         // Docker gives a container neither credentials nor variables such as REDIS_PORT.
         "automountServiceAccountToken": false, "enableServiceLinks": false,
@@ -341,8 +344,8 @@ pub(super) fn read_pod(fields: &Fields<'_>) -> Value {
 
 /// Warns of one of Swarm's templates, such as `{{.Task.Slot}}`, and returns whether there is one.
 fn check_template(item: &Item<'_>, text: &str) -> bool {
-    let has_template =
-        text.contains("{{") && [".Node.", ".Service.", ".Task."].iter().any(|it| text.contains(it));
+    let has_template = text.contains("{{")
+        && [".Node.", ".Service.", ".Task."].iter().any(|prefix| text.contains(prefix));
     if has_template {
         item.warn(
             "Swarm's templates are not expanded. Use the downward API in the converted manifest",
@@ -388,11 +391,14 @@ fn host_aliases(fields: &Fields<'_>) -> Vec<Value> {
     let Some(hosts) = fields.get("extra_hosts") else { return Vec::new() };
     let entries = if hosts.is_mapping() {
         Vec::from_iter(
-            hosts.entries().into_iter().map(|(name, it)| (it.text().map(|ip| (name, ip)), it)),
+            hosts
+                .entries()
+                .into_iter()
+                .map(|(name, address)| (address.text().map(|ip| (name, ip)), address)),
         )
     } else {
         let split = |text| str::split_once(text, '=').or(str::split_once(text, ':'));
-        Vec::from_iter(hosts.list().into_iter().map(|it| (it.text().and_then(split), it)))
+        Vec::from_iter(hosts.list().into_iter().map(|entry| (entry.text().and_then(split), entry)))
     };
 
     let mut aliases = BTreeMap::<IpAddr, Vec<String>>::new();

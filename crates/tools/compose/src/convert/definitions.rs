@@ -49,7 +49,7 @@ pub(super) struct Definitions<'a> {
 /// Returns whether a definition refers to something that exists, and the name of that.
 fn external_name<'a>(fields: &Fields<'a>, key: &'a str) -> (bool, &'a str) {
     let legacy = fields.get("external").filter(Item::is_mapping);
-    let legacy_name = legacy.as_ref().and_then(|it| it.fields().text("name"));
+    let legacy_name = legacy.as_ref().and_then(|legacy| legacy.fields().text("name"));
     let is_external = legacy.is_some() || fields.is_true("external");
 
     fields.unsupported(Warning, &["labels"], "Label the object with kubectl");
@@ -117,7 +117,8 @@ impl<'a> Definitions<'a> {
 
         // Naming a volume as Docker does by default changes nothing.
         let default_name = dns_label(&format!("{}_{key}", self.project.name));
-        let name = fields.text("name").filter(|it| dns_label(it) != default_name).unwrap_or(name);
+        let name =
+            fields.text("name").filter(|name| dns_label(name) != default_name).unwrap_or(name);
 
         let advice =
             "Name a StorageClass with x-ironclad.storage_class, or create a claim and set external";
@@ -127,8 +128,8 @@ impl<'a> Definitions<'a> {
         }
 
         let extension = fields.fields("x-ironclad");
-        let size = extension.as_ref().and_then(|it| it.get("size")?.size());
-        let class = extension.as_ref().and_then(|it| it.text("storage_class"));
+        let size = extension.as_ref().and_then(|extension| extension.get("size")?.size());
+        let class = extension.as_ref().and_then(|extension| extension.text("storage_class"));
         if !is_external {
             self.mark_used(self.claim_object(name, size, class), name, user);
         }
@@ -197,9 +198,10 @@ impl<'a> Definitions<'a> {
             };
 
         let content = content.inspect_err(|message| fields.item.error(message)).ok()?;
-        fields
-            .item
-            .expect(Some(content).filter(|it| it.len() as u64 <= MAX_DATA_BYTES), "at most 1 MB")
+        fields.item.expect(
+            Some(content).filter(|content| content.len() as u64 <= MAX_DATA_BYTES),
+            "at most 1 MB",
+        )
     }
 
     /// Returns the flag with which a build reads a secret.
@@ -230,7 +232,7 @@ impl<'a> Definitions<'a> {
         fields.accept(&["attachable"]);
         let advice = "Pods get their addresses from the cluster. Connect by the service's name";
         fields.unsupported(Warning, &["driver_opts", "enable_ipv4", "enable_ipv6"], advice);
-        if fields.get("ipam").is_some_and(|it| !it.entries().is_empty()) {
+        if fields.get("ipam").is_some_and(|ipam| !ipam.entries().is_empty()) {
             fields.unsupported(Warning, &["ipam"], advice);
         }
         if fields.text("driver").is_some_and(|driver| !matches!(driver, "bridge" | "overlay")) {

@@ -95,14 +95,14 @@ impl<'a> Deploy<'a> {
     pub(super) fn read(service: &Fields<'a>, extension: Option<&Fields<'a>>) -> Self {
         let mut deploy = Self {
             replicas: service.number("scale").unwrap_or(1),
-            is_one_shot: extension.is_some_and(|it| it.is_true("job")),
+            is_one_shot: extension.is_some_and(|extension| extension.is_true("job")),
             resources: json!({
                 "limits": {
-                    "cpu": service.get("cpus").and_then(|it| cpu_quantity(&it)),
-                    "memory": service.get("mem_limit").and_then(|it| it.size()),
-                    GPU_RESOURCE: service.get("gpus").map(|it| one_gpu(&it)),
+                    "cpu": service.get("cpus").and_then(|cpus| cpu_quantity(&cpus)),
+                    "memory": service.get("mem_limit").and_then(|limit| limit.size()),
+                    GPU_RESOURCE: service.get("gpus").map(|gpus| one_gpu(&gpus)),
                 },
-                "requests": {"memory": service.get("mem_reservation").and_then(|it| it.size())},
+                "requests": {"memory": service.get("mem_reservation").and_then(|reservation| reservation.size())},
             }),
             ..Self::default()
         };
@@ -170,9 +170,9 @@ impl<'a> Deploy<'a> {
             );
         }
         fields.unsupported(Warning, &["rollback_config"], "A rollback uses update_config");
-        fields.fields("resources").iter().for_each(|it| self.read_resources(it));
-        fields.fields("placement").iter().for_each(|it| self.read_placement(it));
-        fields.fields("update_config").iter().for_each(|it| self.read_update(it));
+        fields.fields("resources").iter().for_each(|resources| self.read_resources(resources));
+        fields.fields("placement").iter().for_each(|placement| self.read_placement(placement));
+        fields.fields("update_config").iter().for_each(|update| self.read_update(update));
 
         if let Some(policy) = fields.fields("restart_policy") {
             let condition = policy.text("condition");
@@ -217,7 +217,7 @@ impl<'a> Deploy<'a> {
                     "the capability gpu",
                 );
 
-                let count = device.text("count").and_then(|it| it.parse().ok());
+                let count = device.text("count").and_then(|count| count.parse().ok());
                 self.resources["limits"][GPU_RESOURCE] =
                     count.unwrap_or_else(|| one_gpu(&device.item)).into();
             }
@@ -228,7 +228,8 @@ impl<'a> Deploy<'a> {
         self.node_requirements
             .extend(fields.list("constraints").iter().filter_map(node_requirement));
         for preference in fields.list("preferences").iter().map(Item::fields) {
-            let label = preference.text("spread").and_then(|it| it.strip_prefix("node.labels."));
+            let label =
+                preference.text("spread").and_then(|spread| spread.strip_prefix("node.labels."));
             self.spread_labels.extend(preference.item.expect(label, "spread: node.labels.NAME"));
         }
 

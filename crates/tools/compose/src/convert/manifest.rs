@@ -22,7 +22,7 @@ fn prune(value: &mut Value) {
         }
         Value::Object(map) => map.retain(|key, value| {
             prune(value);
-            let is_empty_object = value.as_object().is_some_and(|it| it.is_empty());
+            let is_empty_object = value.as_object().is_some_and(|members| members.is_empty());
             let is_meaningful = KEPT_WHEN_EMPTY.contains(&key.as_str());
             !value.is_null() && *value != json!([]) && (!is_empty_object || is_meaningful)
         }),
@@ -92,7 +92,7 @@ impl Owner<'_> {
     /// Uses `data`, because an apply cannot remove a key that was written as `stringData`.
     pub(super) fn secret(self, name: &str, files: &BTreeMap<String, Vec<u8>>) -> Value {
         let data: BTreeMap<_, _> =
-            files.iter().map(|(key, it)| (key, BASE64_STANDARD.encode(it))).collect();
+            files.iter().map(|(key, file)| (key, BASE64_STANDARD.encode(file))).collect();
         self.versioned("Secret", name, json!({"data": data}))
     }
 }

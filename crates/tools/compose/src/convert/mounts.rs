@@ -189,22 +189,23 @@ impl<'a> Mount<'a> {
 
     fn from_file(item: &Item<'a>, kind: FileKind) -> Option<Self> {
         let fields = item.is_mapping().then(|| item.fields());
-        let target = fields.as_ref().and_then(|it| it.text("target"));
-        let mode = fields.as_ref().and_then(|it| it.get("mode")).and_then(|mode| {
+        let target = fields.as_ref().and_then(|fields| fields.text("target"));
+        let mode = fields.as_ref().and_then(|fields| fields.get("mode")).and_then(|mode| {
             let text = mode.text()?;
             let radix = if text.starts_with('0') { 8 } else { 10 };
             let number = u32::from_str_radix(text.trim_start_matches("0o"), radix).ok();
-            mode.expect(number.filter(|it| *it <= 0o777), "a mode such as 0440")
+            mode.expect(number.filter(|mode| *mode <= 0o777), "a mode such as 0440")
         });
-        fields.iter().for_each(|it| {
-            it.unsupported(
+        fields.iter().for_each(|fields| {
+            fields.unsupported(
                 Warning,
                 &["uid", "gid"],
                 "The file belongs to root, so let others read it",
             )
         });
 
-        let name = fields.as_ref().map_or_else(|| item.text(), |it| it.required("source"))?;
+        let name =
+            fields.as_ref().map_or_else(|| item.text(), |fields| fields.required("source"))?;
         let dir = Path::new(if kind == FileKind::Secret { "/run/secrets" } else { "/" });
         let target = dir.join(target.unwrap_or(name)).display().to_string();
         Some(Self {
@@ -256,9 +257,9 @@ fn read_tree(
         .map(|entry| Ok(entry?.file_name()))
         .collect::<std::io::Result<Vec<_>>>()?;
     names.sort();
-    for name in
-        names.iter().filter(|name| *name != ".git" && !PLACEHOLDERS.iter().any(|it| name == it))
-    {
+    for name in names.iter().filter(|name| {
+        *name != ".git" && !PLACEHOLDERS.iter().any(|placeholder| name == placeholder)
+    }) {
         if !read_tree(&path.join(name), &relative.join(name), files, remaining)? {
             return Ok(false);
         }
@@ -296,13 +297,19 @@ impl<'a> Mounts<'a> {
         all.extend(
             fields
                 .get("shm_size")
-                .map(|it| Mount::new(&it, Source::Memory { size: it.size() }, "/dev/shm")),
+                .map(|item| Mount::new(&item, Source::Memory { size: item.size() }, "/dev/shm")),
         );
         all.extend(
-            fields.list("secrets").iter().filter_map(|it| Mount::from_file(it, FileKind::Secret)),
+            fields
+                .list("secrets")
+                .iter()
+                .filter_map(|secret| Mount::from_file(secret, FileKind::Secret)),
         );
         all.extend(
-            fields.list("configs").iter().filter_map(|it| Mount::from_file(it, FileKind::Config)),
+            fields
+                .list("configs")
+                .iter()
+                .filter_map(|config| Mount::from_file(config, FileKind::Config)),
         );
 
         // An override replaces the mount at the same path. A directory precedes what is inside it.
@@ -323,7 +330,7 @@ impl<'a> Converter<'a, '_> {
         match &mount.source {
             Source::Named(name) => {
                 let may_have_files =
-                    self.build.is_some() || PROGRAM_DIRS.iter().any(|it| target.starts_with(it));
+                    self.build.is_some() || PROGRAM_DIRS.iter().any(|dir| target.starts_with(dir));
                 let claim = definitions.claim(name, item)?;
                 let is_new = !self.scope.options.claims.contains(&claim);
                 if is_new && may_have_files && !mount.is_read_only && !mount.is_database_dir() {
@@ -365,7 +372,10 @@ impl<'a> Converter<'a, '_> {
                 let items =
                     file.content.is_empty().then(|| json!([{"key": file.key, "path": file.key}]));
                 let mut volume = file_volume(*kind, &file.object_name, json!(items));
-                volume.as_object_mut()?.values_mut().for_each(|it| it["defaultMode"] = json!(mode));
+                volume
+                    .as_object_mut()?
+                    .values_mut()
+                    .for_each(|source| source["defaultMode"] = json!(mode));
                 self.attach(mount, name, volume, Some(&file.key));
                 self.mounts.contents.push(file.content);
             }
@@ -515,8 +525,9 @@ impl<'a> Converter<'a, '_> {
         }
 
         self.add_mount_points(mount, &mut files);
-        let is_secret =
-            files.iter().any(|file| SENSITIVE_SUFFIXES.iter().any(|it| file.path.ends_with(it)));
+        let is_secret = files
+            .iter()
+            .any(|file| SENSITIVE_SUFFIXES.iter().any(|suffix| file.path.ends_with(suffix)));
 
         let mut data = BTreeMap::new();
         let mut items = Vec::new();
@@ -526,7 +537,7 @@ impl<'a> Converter<'a, '_> {
             items.push(json!({"key": key, "path": file.path, "mode": file.is_executable.then_some(EXECUTABLE_MODE)}));
             data.insert(key, file.content);
         }
-        if items.iter().all(|it| it["key"] == it["path"] && it["mode"].is_null()) {
+        if items.iter().all(|item| item["key"] == item["path"] && item["mode"].is_null()) {
             items.clear();
         }
 

@@ -96,9 +96,9 @@ fn name_services(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Vec<Value> {
         .aliases
         .iter()
         .chain([&model.compose_name])
-        .filter(|it| !it.eq_ignore_ascii_case(&model.name));
+        .filter(|alias| !alias.eq_ignore_ascii_case(&model.name));
     let (valid, others): (Vec<&str>, Vec<&str>) =
-        names.partition(|it| validate_dns1035_label(it).is_empty());
+        names.partition(|name| validate_dns1035_label(name).is_empty());
     let mut services = vec![service(&model.name, &ports, &others)];
     services.extend(valid.iter().map(|alias| service(alias, &ports, &[])));
 
@@ -122,7 +122,7 @@ fn is_ingress_port(port: Port, publication: Publication) -> bool {
 
 /// Rejects a project that needs a port of the nodes twice. Host names need ports 80 and 443.
 pub(super) fn check_node_ports(models: &[ServiceModel<'_>]) {
-    let has_host_names = models.iter().any(|it| !it.ports.hosts.is_empty());
+    let has_host_names = models.iter().any(|model| !model.ports.hosts.is_empty());
     let mut publishers = BTreeMap::new();
 
     for model in models {
@@ -189,7 +189,7 @@ fn ingress(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Option<Value> {
     };
 
     if first.port.is_none()
-        && model.ports.known().iter().filter(|it| it.protocol == "TCP").count() > 1
+        && model.ports.known().iter().filter(|port| port.protocol == "TCP").count() > 1
     {
         model.item.warn(format_args!(
             "{0} leads to port {main_port}. For another, write {0}:PORT",

@@ -58,8 +58,8 @@ pub(super) struct Ports<'a> {
 fn parse_range(item: &Item<'_>, text: &str) -> Option<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let range = first.parse().ok().zip(last.parse().ok()).map(|(first, last)| first..=last);
-    let range = range.filter(|it: &RangeInclusive<u16>| {
-        *it.start() > 0 && (1..=MAX_RANGE_PORTS).contains(&it.len())
+    let range = range.filter(|range: &RangeInclusive<u16>| {
+        *range.start() > 0 && (1..=MAX_RANGE_PORTS).contains(&range.len())
     });
     item.expect(
         range,
@@ -69,7 +69,7 @@ fn parse_range(item: &Item<'_>, text: &str) -> Option<RangeInclusive<u16>> {
 
 fn parse_protocol(item: &Item<'_>, text: &str) -> Option<&'static str> {
     item.expect(
-        ["TCP", "UDP", "SCTP"].into_iter().find(|it| it.eq_ignore_ascii_case(text)),
+        ["TCP", "UDP", "SCTP"].into_iter().find(|protocol| protocol.eq_ignore_ascii_case(text)),
         "the protocol tcp or udp",
     )
 }
@@ -124,7 +124,7 @@ impl<'a> Ports<'a> {
             }
         }
 
-        if let Some(hosts) = extension.and_then(|it| it.get("host")) {
+        if let Some(hosts) = extension.and_then(|extension| extension.get("host")) {
             for item in if hosts.short_form().is_some() { vec![hosts] } else { hosts.list() } {
                 let host = format!("{service}={}", item.text().unwrap_or_default()).parse().ok();
                 ports
@@ -162,7 +162,10 @@ impl<'a> Ports<'a> {
             range => Some(parse_range(item, range)?),
         };
         item.expect(
-            published.as_ref().is_none_or(|it| it.len() >= targets.len()).then_some(()),
+            published
+                .as_ref()
+                .is_none_or(|published| published.len() >= targets.len())
+                .then_some(()),
             "ranges of the same length",
         )?;
 
@@ -192,7 +195,7 @@ impl<'a> Ports<'a> {
             .iter()
             .chain(&self.guessed)
             .copied()
-            .chain(self.hosts.iter().filter_map(|it| it.port));
+            .chain(self.hosts.iter().filter_map(|host| host.port));
         numbers.map(Port::tcp).chain(self.declared.iter().copied()).collect()
     }
 
@@ -200,16 +203,16 @@ impl<'a> Ports<'a> {
     pub(super) fn main(&self) -> Option<u16> {
         let on_port_80 =
             self.published.iter().filter(|(.., how)| *how == Publication::AllNodes(80));
-        let usual = self.declared.iter().filter(|it| HTTP_PORTS.contains(&it.number));
+        let usual = self.declared.iter().filter(|port| HTTP_PORTS.contains(&port.number));
         let declared = on_port_80
             .map(|(_, port, _)| port)
             .chain(usual)
             .chain(&self.declared)
-            .find(|it| it.protocol == "TCP");
+            .find(|port| port.protocol == "TCP");
         let for_host = self.hosts.iter().find_map(|host| host.port);
         let guess = self.guessed.first().filter(|_| !self.hosts.is_empty());
 
-        for_host.or(declared.map(|it| it.number)).or(self.mentioned.first().or(guess).copied())
+        for_host.or(declared.map(|port| port.number)).or(self.mentioned.first().or(guess).copied())
     }
 
     /// Records each `name:PORT` in `text`.
@@ -223,7 +226,7 @@ impl<'a> Ports<'a> {
                 after.split_at(after.find(|c: char| !c.is_ascii_digit()).unwrap_or(after.len()));
 
             // In `postgres://db:123@host`, that is a user and a password.
-            let Some(port) = digits.parse().ok().filter(|it| *it > 0) else { continue };
+            let Some(port) = digits.parse().ok().filter(|port| *port > 0) else { continue };
             if rest.starts_with(|c: char| c.is_alphabetic() || "@.".contains(c)) {
                 continue;
             }
@@ -245,14 +248,14 @@ impl<'a> Ports<'a> {
 
 /// Finds the ports that the file does not declare. A Service needs one to get a stable address.
 pub(super) fn add_mentioned(models: &mut [ServiceModel<'_>]) {
-    let contents = models.iter().flat_map(|it| {
-        it.configuration.iter().chain(it.build.iter().flat_map(|it| &it.configuration))
+    let contents = models.iter().flat_map(|model| {
+        model.configuration.iter().chain(model.build.iter().flat_map(|build| &build.configuration))
     });
     let lines = contents.flat_map(|content| str::from_utf8(content).unwrap_or_default().lines());
     let text = Vec::from_iter(lines.filter(|line| !line.trim_start().starts_with('#'))).join("\n");
 
     for model in models {
-        model.ports.guessed.extend(model.build.iter().flat_map(|it| &it.exposed_ports));
+        model.ports.guessed.extend(model.build.iter().flat_map(|build| &build.exposed_ports));
         for name in model.aliases.iter().chain([&model.compose_name]) {
             model.ports.add_mentions(name, &text);
         }

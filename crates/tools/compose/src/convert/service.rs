@@ -132,11 +132,11 @@ impl<'a> ServiceModel<'a> {
         let image = fields.text("image");
         let mut builders = earlier.iter().filter(|other| image.is_some() && other.image == image);
         let build = BuildModel::read(&fields, &name, scope)
-            .or_else(|| builders.find_map(|it| it.build.clone()));
+            .or_else(|| builders.find_map(|builder| builder.build.clone()));
         if image.is_none() && fields.get("build").is_none() {
             item.error("expected image or build");
         }
-        if let Some(image) = image.filter(|it| !oci::reference::is_valid_reference(it)) {
+        if let Some(image) = image.filter(|image| !oci::reference::is_valid_reference(image)) {
             item.error(format_args!("{image:?} is not a valid image name"));
         }
 
@@ -145,7 +145,7 @@ impl<'a> ServiceModel<'a> {
         let secret = environment.add_to(&mut container, owner);
         let mounts = Mounts::read(&fields, owner, build.as_ref(), scope);
         let has_health_check = container["readinessProbe"].is_object();
-        if !has_health_check && build.as_ref().is_some_and(|it| it.has_health_check) {
+        if !has_health_check && build.as_ref().is_some_and(|build| build.has_health_check) {
             item.warn(
                 "the Dockerfile's HEALTHCHECK does not run. Copy it to healthcheck in this file",
             );
@@ -182,7 +182,7 @@ impl<'a> ServiceModel<'a> {
         let test = model.container["readinessProbe"]["exec"].to_string();
         let names_itself = [format!("//{compose_name}"), format!(" {compose_name}:")]
             .iter()
-            .any(|it| test.contains(it));
+            .any(|pattern| test.contains(pattern));
         if names_itself && model.pod["hostname"].is_null() && !model.is_stateful() {
             model.pod["hostname"] = model.name.as_str().into();
         }
@@ -247,7 +247,8 @@ fn read_links<'a>(fields: &Fields<'a>) -> Vec<Link<'a>> {
         if settings.is_true("restart") {
             settings.unsupported(Warning, &["restart"], "The service must reconnect by itself");
         }
-        let is_required = settings.get("required").is_none_or(|it| it.boolean() != Some(false));
+        let is_required =
+            settings.get("required").is_none_or(|required| required.boolean() != Some(false));
         links.push(Link { item, service, condition, is_required, alias: None });
     }
 

@@ -53,7 +53,7 @@ impl ServiceModel<'_> {
         let is_tool =
             ["exporter", "express", "admin", "backup", "commander", "insight", "postgrest"]
                 .iter()
-                .any(|it| name.contains(it));
+                .any(|word| name.contains(word));
         !is_tool && name.split('/').any(|part| images.iter().any(|image| part.starts_with(image)))
     }
 
@@ -66,7 +66,8 @@ impl ServiceModel<'_> {
 
     /// Returns whether it runs a database server. A client of the same image has another entrypoint.
     pub(super) fn is_database(&self) -> bool {
-        let has_data_dir = self.mounts.claims.iter().any(|it| it.is_writable && it.is_database_dir);
+        let has_data_dir =
+            self.mounts.claims.iter().any(|usage| usage.is_writable && usage.is_database_dir);
         let command = &self.container["command"];
         let is_server = self.runs_any_of(&DATABASE_IMAGES)
             && (command.is_null() || command.to_string().contains("-server"));
@@ -76,7 +77,7 @@ impl ServiceModel<'_> {
     /// Returns whether an old pod must be gone before its replacement starts.
     pub(super) fn is_stateful(&self) -> bool {
         let has_data =
-            self.mounts.writes_to_host || self.mounts.claims.iter().any(|it| it.is_writable);
+            self.mounts.writes_to_host || self.mounts.claims.iter().any(|usage| usage.is_writable);
         let may_overlap =
             self.deploy.order == Some(UpdateOrder::StartFirst) || self.deploy.replicas > 1;
         has_data && (self.is_database() || !may_overlap)
@@ -93,7 +94,7 @@ impl ServiceModel<'_> {
 pub(super) fn check_shared_volumes(models: &[ServiceModel<'_>]) {
     let mut writers = BTreeMap::new();
     for model in models.iter().filter(|model| model.is_database()) {
-        let mut claims = model.mounts.claims.iter().filter(|it| it.is_writable).peekable();
+        let mut claims = model.mounts.claims.iter().filter(|usage| usage.is_writable).peekable();
         if claims.peek().is_none()
             && !model.mounts.writes_to_host
             && !model.runs_any_of(&CACHE_IMAGES)
@@ -105,8 +106,8 @@ pub(super) fn check_shared_volumes(models: &[ServiceModel<'_>]) {
         }
 
         // Two databases may well share a directory for sockets or dumps.
-        let has_data_dir = model.mounts.claims.iter().any(|it| it.is_database_dir);
-        for usage in claims.filter(|it| it.is_database_dir || !has_data_dir) {
+        let has_data_dir = model.mounts.claims.iter().any(|usage| usage.is_database_dir);
+        for usage in claims.filter(|usage| usage.is_database_dir || !has_data_dir) {
             // Each node has its own directory.
             let deploy = &model.deploy;
             let is_pinned = !deploy.node_requirements.is_empty() && deploy.replicas == 1;
@@ -116,7 +117,7 @@ pub(super) fn check_shared_volumes(models: &[ServiceModel<'_>]) {
 
             let other = writers
                 .insert(&usage.claim, model.compose_name)
-                .filter(|it| *it != model.compose_name);
+                .filter(|other| *other != model.compose_name);
             if let Some(other) = other {
                 usage.item.error(format_args!(
                     "the database {other} writes to this volume too. Give each its own"
@@ -141,7 +142,7 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
     let mut template = pod_template(model, scope);
     let mut annotations = Value::from_iter(deploy.annotations.iter().copied());
 
-    if deploy.is_global && model.mounts.claims.iter().any(|it| !it.is_on_host()) {
+    if deploy.is_global && model.mounts.claims.iter().any(|usage| !usage.is_on_host()) {
         model.item.error(
             "a volume is on one node, so a global service cannot mount it. Use a path on the nodes",
         );
@@ -155,7 +156,7 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
 
     let (api_version, kind, mut spec) = if deploy.is_one_shot {
         template["spec"]["restartPolicy"] = "Never".into();
-        let count = Some(deploy.replicas).filter(|it| *it != 1);
+        let count = Some(deploy.replicas).filter(|replicas| *replicas != 1);
         (
             "batch/v1",
             "Job",

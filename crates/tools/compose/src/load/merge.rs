@@ -26,12 +26,12 @@ const REPLACED_LISTS: [&str; 3] = ["command", "entrypoint", "test"];
 
 /// Turns the short forms of a service into those that can be merged.
 pub(super) fn normalize_service(service: &mut Node) {
-    if let Some(build) = service.get_mut("build").filter(|it| it.text().is_some()) {
+    if let Some(build) = service.get_mut("build").filter(|build| build.text().is_some()) {
         build.content =
             Content::Map([("context".to_owned(), build.with(build.content.clone()))].into());
     }
     for key in LISTS {
-        if let Some(field) = service.get_mut(key).filter(|it| it.text().is_some()) {
+        if let Some(field) = service.get_mut(key).filter(|field| field.text().is_some()) {
             field.content = Content::List(vec![field.with(field.content.clone())]);
         }
     }

@@ -35,7 +35,9 @@ pub(super) async fn run(context: &ActionContext<'_>) -> Result<Reply, ActionErro
     let catalog = context.cluster.catalog().borrow().clone();
     let objects = parse(&catalog, &yaml, default_namespace(context))?;
     let is_new_namespace = |name: &str| {
-        objects.iter().any(|it| it.resource.id == "namespaces" && meta::name(&it.value) == name)
+        objects
+            .iter()
+            .any(|object| object.resource.id == "namespaces" && meta::name(&object.value) == name)
     };
 
     let mut previews = Vec::new();
@@ -127,7 +129,8 @@ fn parse<'a>(
     yaml: &str,
     namespace: &str,
 ) -> Result<Vec<NewObject<'a>>, ActionError> {
-    let documents = manifest::parse(yaml).map_err(|it| ActionError::InvalidYaml(it.to_string()))?;
+    let documents =
+        manifest::parse(yaml).map_err(|error| ActionError::InvalidYaml(error.to_string()))?;
     if !(1..=MAX_OBJECTS).contains(&documents.len()) {
         return Err(ActionError::InvalidYaml(format!("it must have 1 to {MAX_OBJECTS} objects")));
     }

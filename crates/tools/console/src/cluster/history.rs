@@ -115,7 +115,7 @@ async fn read_if_changed(
         let listed =
             history.list(pb::ListChangesRequest { versions: false, ..request.clone() }).await?;
         let known_ids = last.entries.iter().map(|entry| entry.change.id);
-        if listed.gaps == last.gaps && listed.changes.iter().map(|it| it.id).eq(known_ids) {
+        if listed.gaps == last.gaps && listed.changes.iter().map(|change| change.id).eq(known_ids) {
             return Ok(None);
         }
     }

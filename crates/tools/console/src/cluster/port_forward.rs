@@ -85,7 +85,9 @@ pub(crate) async fn start(
 /// Closes a forwarded port and its connections.
 pub(crate) fn stop(cluster: &Cluster, local_port: u16) {
     cluster.forwards.send_modify(|forwards| {
-        for forward in Arc::make_mut(forwards).extract_if(.., |it| it.local_port == local_port) {
+        for forward in
+            Arc::make_mut(forwards).extract_if(.., |forward| forward.local_port == local_port)
+        {
             forward.task.abort();
         }
     });
@@ -105,7 +107,8 @@ async fn serve(cluster: Arc<Cluster>, target: Target, mut listener: TcpListener,
 
 fn record_result(cluster: &Cluster, local_port: u16, error: Option<ForwardError>) {
     cluster.forwards.send_modify(|forwards| {
-        let forward = Arc::make_mut(forwards).iter_mut().find(|it| it.local_port == local_port);
+        let forward =
+            Arc::make_mut(forwards).iter_mut().find(|forward| forward.local_port == local_port);
         if let Some(forward) = forward {
             forward.failure = error.map(|error| error.to_string());
         }
@@ -156,7 +159,7 @@ async fn resolve(cluster: &Cluster, target: &Target) -> Result<Start, ForwardErr
     let service = parse_json(&cluster.client.get_raw(kind, namespace, name).await?)?;
     let selector = LabelSelector::from_map(&service["spec"]["selector"]);
     let mut ports = service["spec"]["ports"].items().iter();
-    let service_port = ports.find(|it| it["port"].as_int() == Some((*port).into()));
+    let service_port = ports.find(|declared| declared["port"].as_int() == Some((*port).into()));
     let target_port = &service_port.filter(|_| !selector.is_empty());
     let target_port = &target_port.ok_or(ForwardError::NoBackend)?["targetPort"];
 
@@ -182,7 +185,9 @@ async fn resolve(cluster: &Cluster, target: &Target) -> Result<Start, ForwardErr
 
 /// Resolves a `targetPort`, which is a number or the name of a container port.
 fn port_number(pod: &Value, port: &Value) -> Option<u32> {
-    let mut ports = pod["spec"]["containers"].items().iter().flat_map(|it| it["ports"].items());
-    let named = ports.find(|it| it["name"] == *port).map(|it| &it["containerPort"]);
+    let mut ports =
+        pod["spec"]["containers"].items().iter().flat_map(|container| container["ports"].items());
+    let named =
+        ports.find(|declared| declared["name"] == *port).map(|declared| &declared["containerPort"]);
     named.unwrap_or(port).as_int()?.try_into().ok()
 }

@@ -91,7 +91,10 @@ impl Bounds {
 
         Self {
             request: all.iter().map(|bounds| bounds.request).sum(),
-            limit: Usage { cores: limit(|it| it.limit.cores), bytes: limit(|it| it.limit.bytes) },
+            limit: Usage {
+                cores: limit(|bounds| bounds.limit.cores),
+                bytes: limit(|bounds| bounds.limit.bytes),
+            },
         }
     }
 }
@@ -135,7 +138,8 @@ pub(crate) struct CurrentUsage {
 impl CurrentUsage {
     fn parts(&self, object: &Object) -> Option<impl Iterator<Item = &(String, Usage)>> {
         // A container that has exited is reported with zeros.
-        let is_running = |parts: &&Vec<(String, Usage)>| parts.iter().any(|(_, it)| it.bytes > 0.0);
+        let is_running =
+            |parts: &&Vec<(String, Usage)>| parts.iter().any(|(_, usage)| usage.bytes > 0.0);
         Some(self.parts.get(&object.key()).filter(is_running)?.iter())
     }
 
@@ -167,7 +171,8 @@ pub(super) async fn current(cluster: Arc<Cluster>, query: Query) -> Result<Curre
         let metrics = parse_json(&object)?;
         let own = metrics.has("usage").then_some(&metrics);
         let usages = metrics["containers"].items().iter().chain(own);
-        let usages = usages.map(|it| (it["name"].text().to_owned(), Usage::parse(&it["usage"])));
+        let usages =
+            usages.map(|usage| (usage["name"].text().to_owned(), Usage::parse(&usage["usage"])));
         parts.insert(Key::new(object.namespace, object.name), usages.collect());
     }
 

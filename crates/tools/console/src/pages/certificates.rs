@@ -22,7 +22,7 @@ pub(super) fn render(frame: &mut Frame, route: &Route) -> Markup {
     let secrets = secret_table(frame, &route.namespace);
     let host = frame.cluster.host_certificates().map(|feed| frame.await_feed(feed));
     let components =
-        from_host(host.as_deref(), "ironclad certificate list", |it| host_table(frame, it));
+        from_host(host.as_deref(), "ironclad certificate list", |table| host_table(frame, table));
 
     let subtitle =
         format!("The TLS Secrets of {}, and the cluster's own", describe_scope(&route.namespace));
@@ -48,16 +48,18 @@ fn secret_table(frame: &mut Frame, namespace: &str) -> Markup {
     let users = lists.iter().flat_map(|list| list.iter());
     let users: Vec<_> = users.map(|user| (user, references(&user.value))).collect();
     let used_by = |secret: &Object| {
-        let found = users.iter().filter(|(_, named)| named.iter().any(|it| it.is(secret)));
+        let found =
+            users.iter().filter(|(_, named)| named.iter().any(|reference| reference.is(secret)));
         lines(
             found
                 .take(MAX_NAMES)
-                .map(|(it, _)| link_by_kind(frame, it.kind(), &it.namespace, &it.name)),
+                .map(|(user, _)| link_by_kind(frame, user.kind(), &user.namespace, &user.name)),
         )
     };
 
     let mut secrets: Vec<&Object> = snapshot.iter().collect();
-    secrets.sort_by_key(|secret| secret.certificate.as_ref().map(|it| it.expires));
+    secrets
+        .sort_by_key(|secret| secret.certificate.as_ref().map(|certificate| certificate.expires));
 
     let rows = html! {
         @for secret in secrets.iter().take(MAX_ROWS) {

@@ -71,12 +71,13 @@ impl Metric {
     pub(super) fn describe(self, bounds: Bounds) -> String {
         let bounds = [("request", self.of(bounds.request)), ("limit", self.of(bounds.limit))];
         let set = bounds.into_iter().filter(|(_, amount)| *amount > 0.0);
-        super::facts::join(set.map(|(name, it)| format!("{name} {}", self.format(it))), " · ")
+        super::facts::join(set.map(|(name, value)| format!("{name} {}", self.format(value))), " · ")
     }
 
     /// Renders usage with a bar that ends at the limit, or else the request, and marks the request.
     pub(super) fn meter(self, used: Usage, bounds: Bounds) -> Markup {
-        let [used, request, limit] = [used, bounds.request, bounds.limit].map(|it| self.of(it));
+        let [used, request, limit] =
+            [used, bounds.request, bounds.limit].map(|usage| self.of(usage));
         html! {
             span.meter.(self.title().to_lowercase()) title=(self.describe(bounds)) {
                 span { (self.format(used)) } (bar(used, request, limit))

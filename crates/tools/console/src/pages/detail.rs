@@ -59,7 +59,8 @@ pub(super) fn render(frame: &mut Frame, route: &Route, resource: &Resource, name
     };
 
     let related = related_pods(frame, &snapshot, object);
-    let pods = related.as_ref().map(|it| it.pods.as_ref()).filter(|_| resource.info.namespaced);
+    let pods =
+        related.as_ref().map(|related| related.pods.as_ref()).filter(|_| resource.info.namespaced);
     let tab = route.parameter("tab");
     let body = match (tab, pods) {
         ("events", _) => event_tab(frame, object, pods),

@@ -82,5 +82,6 @@ pub(super) fn lines<T: Render>(items: impl IntoIterator<Item = T>) -> Markup {
 pub(super) fn selector(selector: &Value, everything: &str) -> String {
     let parsed = apimachinery::selector::LabelSelector::from_object(selector).ok();
     let parsed = parsed.filter(|parsed| !selector.is_null() && !parsed.is_empty());
-    parsed.map_or(everything.to_owned(), |it| truncate(&it.to_string(), MAX_VALUE_CHARS))
+    parsed
+        .map_or(everything.to_owned(), |selector| truncate(&selector.to_string(), MAX_VALUE_CHARS))
 }

@@ -108,8 +108,9 @@ fn groups(frame: &mut Frame, route: &Route, all: &[&pb::Finding]) -> Markup {
     let search = route.parameter("q").to_lowercase();
     let matching = all.iter().copied().filter(|finding| {
         let objects = finding.affected.iter().chain(&finding.root);
-        let names: Vec<_> =
-            objects.map(|it| format!("{} {}/{}", it.kind, it.namespace, it.name)).collect();
+        let names: Vec<_> = objects
+            .map(|object| format!("{} {}/{}", object.kind, object.namespace, object.name))
+            .collect();
         let text =
             format!("{} {} {}", finding.cause, finding.reason, names.join(" ")).to_lowercase();
         search.split_whitespace().all(|word| text.contains(word))
@@ -131,7 +132,7 @@ fn groups(frame: &mut Frame, route: &Route, all: &[&pb::Finding]) -> Markup {
         nav.segments aria-label="Filter by severity" {
             (segment(route, "severity", "", &html! { "All" span.muted { (matching.len()) } }))
             @for health in [Health::Failing, Health::Degraded] {
-                @let total = matching.iter().filter(|it| severity(it) == health).count();
+                @let total = matching.iter().filter(|finding| severity(finding) == health).count();
                 @let label = html! { (health_icon(health)) (health.name()) span.muted { (total) } };
                 (segment(route, "severity", health.name(), &label))
             }

@@ -19,14 +19,18 @@ pub(super) struct Rollout<'a> {
 impl<'a> Rollout<'a> {
     pub(super) fn new(object: &'a Object) -> Option<Self> {
         let value = &object.value;
-        let annotated = meta::annotation(value, REVISION_ANNOTATION).and_then(|it| it.parse().ok());
+        let annotated =
+            meta::annotation(value, REVISION_ANNOTATION).and_then(|revision| revision.parse().ok());
         let containers =
             &value.get("data").unwrap_or(value)["spec"]["template"]["spec"]["containers"];
 
         Some(Self {
             object,
             revision: value["revision"].as_int().or(annotated)?,
-            images: join(items(containers).iter().map(|it| plain(&it["image"])), ", "),
+            images: join(
+                items(containers).iter().map(|container| plain(&container["image"])),
+                ", ",
+            ),
         })
     }
 }

@@ -27,7 +27,7 @@ const FINAL_REASONS: [&str; 4] =
 /// Returns the URLs of an Ingress, or the public addresses of a Service.
 fn addresses(object: &LiveObject) -> Vec<String> {
     if let Ok(ingress) = client::json::from_value::<Ingress>(object.json.clone()) {
-        let rules = ingress.spec.into_iter().flat_map(|it| it.rules).flatten();
+        let rules = ingress.spec.into_iter().flat_map(|spec| spec.rules).flatten();
         return rules.filter_map(|rule| Some(format!("https://{}", rule.host?))).collect();
     }
 
@@ -36,8 +36,9 @@ fn addresses(object: &LiveObject) -> Vec<String> {
     else {
         return Vec::new();
     };
-    let first = status.and_then(|it| it.load_balancer?.ingress?.into_iter().next());
-    let host = match first.and_then(|it| it.ip.or(it.hostname)) {
+    let first =
+        status.and_then(|load_balancer| load_balancer.load_balancer?.ingress?.into_iter().next());
+    let host = match first.and_then(|entry| entry.ip.or(entry.hostname)) {
         Some(ip) if ip.contains(':') => format!("[{ip}]"),
         None if spec.type_.as_deref() == Some("LoadBalancer") => "<pending>".to_owned(),
         host => host.unwrap_or("<any node>".to_owned()),
@@ -73,7 +74,7 @@ async fn is_reachable(deployed: &Deployed, object: &LiveObject) -> anyhow::Resul
     }
 
     let current = deployed.get(&object.json).await?;
-    Ok(current.is_some_and(|it| it.json["status"]["loadBalancer"]["ingress"].is_array()))
+    Ok(current.is_some_and(|ingress| ingress.json["status"]["loadBalancer"]["ingress"].is_array()))
 }
 
 /// Waits for certificates and published ports. Fails with the cause if one does not work.
@@ -96,14 +97,15 @@ pub(super) async fn wait(deployed: &Deployed, timeout: Duration) -> anyhow::Resu
                 break;
             }
 
-            let is_final = |it: &Finding| {
-                FINAL_REASONS.contains(&it.reason.as_str()) && it.severity() >= Health::Degraded
+            let is_final = |finding: &Finding| {
+                FINAL_REASONS.contains(&finding.reason.as_str())
+                    && finding.severity() >= Health::Degraded
             };
             let has_settled = started_at.elapsed() > SETTLE_TIME;
             if has_settled && diagnosis.findings.iter().any(is_final) {
                 diagnosis.findings.retain(is_final);
             } else if has_settled
-                && diagnosis.findings.iter().any(|it| it.cause.contains("--acme-email"))
+                && diagnosis.findings.iter().any(|finding| finding.cause.contains("--acme-email"))
             {
                 eprintln!(
                     "warning: browsers will not trust {}. For a certificate, run 'ironclad \

@@ -59,10 +59,11 @@ pub(super) fn id(object: &Value) -> String {
 /// Returns the claims and host paths that a pod's `spec` can write to, each with its mount path.
 pub(super) fn writable_mounts(spec: &Value) -> BTreeMap<&str, &str> {
     let items = |list| Value::as_array(list).into_iter().flatten();
-    let mounts = items(&spec["containers"][0]["volumeMounts"]).filter(|it| it["readOnly"] != true);
+    let mounts =
+        items(&spec["containers"][0]["volumeMounts"]).filter(|mount| mount["readOnly"] != true);
 
     let with_source = mounts.filter_map(|mount| {
-        let volume = items(&spec["volumes"]).find(|it| it["name"] == mount["name"])?;
+        let volume = items(&spec["volumes"]).find(|volume| volume["name"] == mount["name"])?;
         let source = volume["persistentVolumeClaim"]["claimName"]
             .as_str()
             .or(volume["hostPath"]["path"].as_str());
@@ -73,7 +74,11 @@ pub(super) fn writable_mounts(spec: &Value) -> BTreeMap<&str, &str> {
 
 /// Returns the Compose service of a pod.
 pub(super) fn service_of(pod: &Pod) -> &str {
-    pod.metadata.labels.as_ref().and_then(|it| it.get(labels::SERVICE)).map_or("", String::as_str)
+    pod.metadata
+        .labels
+        .as_ref()
+        .and_then(|labels| labels.get(labels::SERVICE))
+        .map_or("", String::as_str)
 }
 
 impl LiveObject {
@@ -101,7 +106,7 @@ impl LiveObject {
     /// Returns whether a condition is true.
     pub(super) fn has_condition(&self, name: &str) -> bool {
         let mut conditions = self.json["status"]["conditions"].as_array().into_iter().flatten();
-        conditions.any(|it| it["type"] == name && it["status"] == "True")
+        conditions.any(|condition| condition["type"] == name && condition["status"] == "True")
     }
 
     /// Returns whether it must be deleted before `desired` can take effect.
@@ -147,7 +152,7 @@ impl Deployed {
             let (objects, _) = self.session.client.list_raw(&resource, &scope).await?;
             objects
                 .iter()
-                .map(|it| LiveObject::parse(resource.clone(), it))
+                .map(|listed| LiveObject::parse(resource.clone(), listed))
                 .collect::<anyhow::Result<Vec<_>>>()
         };
         Ok(try_join_all(WORKLOADS.iter().chain(&OTHER_RESOURCES).map(list)).await?.concat())
@@ -183,8 +188,8 @@ impl Deployed {
     pub(super) async fn check(&self, manifest: &Value) -> anyhow::Result<()> {
         // These are not updated in place.
         let live = self.get(manifest).await?;
-        if live.is_some_and(|it| {
-            it.is_claim() || it.json["kind"] == "Job" || it.is_in_the_way_of(manifest)
+        if live.is_some_and(|object| {
+            object.is_claim() || object.json["kind"] == "Job" || object.is_in_the_way_of(manifest)
         }) {
             return Ok(());
         }
@@ -214,11 +219,13 @@ impl Deployed {
         for resource in [Kind::of::<ReplicaSet>(), Kind::of::<ControllerRevision>()] {
             let (revisions, _) = self.session.client.list_raw(&resource, &self.pod_scope()).await?;
             let is_named = |name: &str| {
-                revisions.iter().any(|it| String::from_utf8_lossy(&it.json).contains(name))
+                revisions
+                    .iter()
+                    .any(|revision| String::from_utf8_lossy(&revision.json).contains(name))
             };
-            unused.retain(|it| {
-                !matches!(it.json["kind"].as_str(), Some("Secret" | "ConfigMap"))
-                    || !is_named(it.name())
+            unused.retain(|object| {
+                !matches!(object.json["kind"].as_str(), Some("Secret" | "ConfigMap"))
+                    || !is_named(object.name())
             });
         }
         Ok(())
@@ -229,21 +236,21 @@ impl Deployed {
         let mut live = self.get(manifest).await?;
 
         // A claim that is being deleted would be lost as soon as its pods stop.
-        if let Some(live) = live
-            .as_ref()
-            .filter(|it| it.is_claim() && it.json["metadata"]["deletionTimestamp"].is_string())
-        {
+        if let Some(live) = live.as_ref().filter(|object| {
+            object.is_claim() && object.json["metadata"]["deletionTimestamp"].is_string()
+        }) {
             bail!(
                 "the volume {} is being deleted. Run 'ironclad compose down' to let that finish",
                 live.name()
             );
         }
-        if let Some(claim) = live.take_if(|it| it.is_claim()) {
+        if let Some(claim) = live.take_if(|object| object.is_claim()) {
             return self.grow_claim(claim, manifest).await;
         }
 
-        let is_outdated = |it: &mut LiveObject| {
-            it.is_in_the_way_of(manifest) || it.json["metadata"]["deletionTimestamp"].is_string()
+        let is_outdated = |object: &mut LiveObject| {
+            object.is_in_the_way_of(manifest)
+                || object.json["metadata"]["deletionTimestamp"].is_string()
         };
         if let Some(outdated) = live.take_if(is_outdated) {
             self.delete(&outdated).await?;
@@ -261,7 +268,7 @@ impl Deployed {
 
         // The template of a Job is immutable, so a changed one-shot service runs again as a new Job.
         if result.as_ref().is_err_and(client::Error::is_invalid)
-            && let Some(job) = live.take_if(|it| it.json["kind"] == "Job")
+            && let Some(job) = live.take_if(|object| object.json["kind"] == "Job")
         {
             self.delete(&job).await?;
             result = self.session.client.patch_raw(&resource, &key, patch).await;
@@ -274,7 +281,7 @@ impl Deployed {
         // Controllers write the status meanwhile, so the resource version says nothing.
         let differs_in = |fields: &[&str]| {
             live.as_ref().is_none_or(|old| {
-                fields.iter().any(|it| old.json.pointer(it) != object.json.pointer(it))
+                fields.iter().any(|field| old.json.pointer(field) != object.json.pointer(field))
             })
         };
         if differs_in(&["/spec", "/data", "/binaryData"]) {
@@ -322,7 +329,8 @@ impl Deployed {
 
     /// Deletes objects. Workloads are first, so that no pod runs without its NetworkPolicies.
     pub(super) async fn delete_all(&self, objects: Vec<LiveObject>) -> anyhow::Result<()> {
-        let (workloads, others): (Vec<_>, Vec<_>) = objects.iter().partition(|it| it.is_workload());
+        let (workloads, others): (Vec<_>, Vec<_>) =
+            objects.iter().partition(|object| object.is_workload());
         for group in [workloads, others] {
             try_join_all(group.into_iter().map(|object| self.delete(object))).await?;
         }

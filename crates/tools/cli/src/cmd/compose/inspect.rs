@@ -55,7 +55,7 @@ pub(super) struct LogsArgs {
 async fn select(deployed: &Deployed, services: &[String]) -> anyhow::Result<BTreeSet<String>> {
     let objects = deployed.list().await?;
     let all = BTreeSet::from_iter(
-        objects.iter().filter(|it| it.is_workload()).map(|it| it.name().to_owned()),
+        objects.iter().filter(|object| object.is_workload()).map(|object| object.name().to_owned()),
     );
     ensure!(
         !all.is_empty(),
@@ -92,7 +92,7 @@ pub(super) async fn ps(deployed: &Deployed, args: &PsArgs) -> anyhow::Result<()>
             row.push(
                 pod.spec
                     .as_ref()
-                    .and_then(|it| it.node_name.clone())
+                    .and_then(|spec| spec.node_name.clone())
                     .unwrap_or("<none>".to_owned()),
             );
             rows.push(row);
@@ -104,7 +104,7 @@ pub(super) async fn ps(deployed: &Deployed, args: &PsArgs) -> anyhow::Result<()>
     daemon::print_stdout(&Table::default().format_rows(&rows));
 
     let mut objects = deployed.list().await?;
-    objects.retain(|it| it.service().is_some_and(|name| services.contains(name)));
+    objects.retain(|object| object.service().is_some_and(|name| services.contains(name)));
     addresses::print(&objects);
     Ok(())
 }
@@ -125,8 +125,12 @@ pub(super) async fn logs(deployed: &Deployed, args: &LogsArgs) -> anyhow::Result
             .unwrap_or(0);
 
         for pod in pods.iter().filter(|pod| services.contains(service_of(pod))) {
-            let status = pod.status.as_ref().and_then(|it| it.container_statuses.as_ref()?.first());
-            if !status.and_then(|it| it.container_id.clone()).is_some_and(|id| seen.insert(id)) {
+            let status =
+                pod.status.as_ref().and_then(|status| status.container_statuses.as_ref()?.first());
+            if !status
+                .and_then(|container| container.container_id.clone())
+                .is_some_and(|id| seen.insert(id))
+            {
                 continue;
             }
 

@@ -62,7 +62,7 @@ fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     let lists = pod
         .status
         .iter()
-        .flat_map(|it| it.init_container_statuses.iter().chain(&it.container_statuses));
+        .flat_map(|status| status.init_container_statuses.iter().chain(&status.container_statuses));
     lists.flatten()
 }
 
@@ -72,19 +72,19 @@ fn waiting_reason(container: &ContainerStatus) -> Option<&str> {
 
 fn has_failed(container: &ContainerStatus) -> bool {
     waiting_reason(container)
-        .is_some_and(|it| it == "CrashLoopBackOff" || FATAL_REASONS.contains(&it))
+        .is_some_and(|reason| reason == "CrashLoopBackOff" || FATAL_REASONS.contains(&reason))
 }
 
 fn has_completed_before(container: &ContainerStatus) -> bool {
     container
         .last_state
         .as_ref()
-        .and_then(|it| it.terminated.as_ref())
-        .is_some_and(|it| it.exit_code == 0)
+        .and_then(|state| state.terminated.as_ref())
+        .is_some_and(|terminated| terminated.exit_code == 0)
 }
 
 fn is_running(container: &ContainerStatus) -> bool {
-    container.state.as_ref().is_some_and(|it| it.running.is_some())
+    container.state.as_ref().is_some_and(|state| state.running.is_some())
 }
 
 /// Returns whether a workload has rolled out or completed. Fails if it never will.
@@ -114,15 +114,19 @@ pub(super) async fn start_all(
     timeout: Duration,
 ) -> anyhow::Result<()> {
     // Every name must resolve before a container starts, because proxies resolve theirs only once.
-    let services =
-        application.services.iter().flat_map(|it| &it.objects).filter(|it| it["kind"] == "Service");
+    let services = application
+        .services
+        .iter()
+        .flat_map(|service| &service.objects)
+        .filter(|manifest| manifest["kind"] == "Service");
     let new_services =
-        services.filter(|manifest| existing.iter().all(|it| id(&it.json) != id(manifest)));
+        services.filter(|manifest| existing.iter().all(|object| id(&object.json) != id(manifest)));
     for manifest in application.shared.iter().chain(new_services) {
         deployed.apply(manifest).await.with_context(|| format!("cannot apply {}", id(manifest)))?;
     }
 
-    let blocked = application.services.iter().map(|it| (it.name.as_str(), Progress::Blocked));
+    let blocked =
+        application.services.iter().map(|service| (service.name.as_str(), Progress::Blocked));
     let startup = Startup {
         deployed,
         application,
@@ -146,7 +150,7 @@ impl<'a> Startup<'a> {
 
     async fn start(&self, service: &'a Service) -> anyhow::Result<()> {
         let name = &service.name;
-        while !service.dependencies.iter().all(|it| self.is_met(it)) {
+        while !service.dependencies.iter().all(|dependency| self.is_met(dependency)) {
             sleep(POLL_INTERVAL).await;
         }
 
@@ -202,8 +206,9 @@ impl<'a> Startup<'a> {
     async fn wait_for_volumes(&self, service: &Service) -> anyhow::Result<()> {
         let own = writable_mounts(&service.workload["spec"]["template"]["spec"]);
         let is_former_user = |pod: &Pod| {
-            let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
-            let other = self.application.services.iter().find(|it| it.name == service_of(pod));
+            let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+            let other =
+                self.application.services.iter().find(|service| service.name == service_of(pod));
             let Some(other) = other.filter(|_| !matches!(phase, Some("Succeeded" | "Failed")))
             else {
                 return false;
@@ -211,7 +216,9 @@ impl<'a> Startup<'a> {
 
             let kept = writable_mounts(&other.workload["spec"]["template"]["spec"]);
             let spec = serde_json::json!(pod.spec);
-            writable_mounts(&spec).keys().any(|it| own.contains_key(it) && !kept.contains_key(it))
+            writable_mounts(&spec)
+                .keys()
+                .any(|claim| own.contains_key(claim) && !kept.contains_key(claim))
         };
 
         while !own.is_empty() && self.deployed.pods().await?.iter().any(is_former_user) {
@@ -232,10 +239,10 @@ impl<'a> Startup<'a> {
         }
 
         // A service changes its kind when it gains a volume, for example.
-        let is_replaced = |it: &&LiveObject| {
-            it.is_workload()
-                && it.name() == service.name
-                && it.json["kind"] != service.workload["kind"]
+        let is_replaced = |object: &&LiveObject| {
+            object.is_workload()
+                && object.name() == service.name
+                && object.json["kind"] != service.workload["kind"]
         };
         for workload in self.existing.iter().filter(is_replaced) {
             self.deployed.delete(workload).await?;
@@ -282,21 +289,24 @@ impl<'a> Startup<'a> {
 
             if let Some(reason) = containers
                 .iter()
-                .filter_map(|it| waiting_reason(it))
-                .find(|it| FATAL_REASONS.contains(it))
+                .filter_map(|container| waiting_reason(container))
+                .find(|reason| FATAL_REASONS.contains(reason))
             {
                 bail!("a container is in {reason}");
             }
 
             ensure!(
-                !containers.iter().any(|it| !it.ready && has_completed_before(it)),
+                !containers
+                    .iter()
+                    .any(|container| !container.ready && has_completed_before(container)),
                 "it has finished, and was restarted. If it should run once, set \
                  x-ironclad.job: true"
             );
 
             // It may crash only because another service is not ready yet, so then it gets another try.
-            let stopped = containers.iter().filter(|it| !it.ready && !is_running(it));
-            let restarts = stopped.map(|it| it.restart_count).max().unwrap_or(0);
+            let stopped =
+                containers.iter().filter(|container| !container.ready && !is_running(container));
+            let restarts = stopped.map(|container| container.restart_count).max().unwrap_or(0);
             if self.is_another_starting(service) {
                 tolerated_restarts = tolerated_restarts.max(restarts);
             }
@@ -333,10 +343,13 @@ impl<'a> Startup<'a> {
         let progress = all.entry(&service.name).or_insert(Progress::Starting);
 
         *progress = match *progress {
-            _ if containers.iter().any(|it| it.restart_count > 0 && !it.ready) => {
+            _ if containers
+                .iter()
+                .any(|container| container.restart_count > 0 && !container.ready) =>
+            {
                 Progress::Crashing
             }
-            _ if !containers.iter().any(|it| is_running(it)) => Progress::Starting,
+            _ if !containers.iter().any(|container| is_running(container)) => Progress::Starting,
             Progress::Running { since } => Progress::Running { since },
             _ => Progress::Running { since: Instant::now() },
         };

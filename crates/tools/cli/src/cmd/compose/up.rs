@@ -70,14 +70,16 @@ pub(super) async fn run(args: &Args, flags: &UpArgs) -> anyhow::Result<()> {
 
     let known = project.service_names();
     let is_orphan = |object: &LiveObject| {
-        object.service().is_some_and(|it| !known.iter().any(|name| name == it))
+        object.service().is_some_and(|service| !known.iter().any(|name| name == service))
     };
     if flags.remove_orphans {
         deployed
-            .delete_all(existing.extract_if(.., |it| is_orphan(it) && !it.is_claim()).collect())
+            .delete_all(
+                existing.extract_if(.., |object| is_orphan(object) && !object.is_claim()).collect(),
+            )
             .await?;
     }
-    for workload in existing.iter().filter(|it| it.is_workload()) {
+    for workload in existing.iter().filter(|object| object.is_workload()) {
         check_volumes(workload, is_orphan(workload), &application)?;
         if is_orphan(workload) {
             eprintln!(
@@ -111,28 +113,37 @@ fn plan(
         profiles: args.profile.clone(),
         services: flags.services.clone(),
         hosts: Vec::new(),
-        claims: existing.iter().filter(|it| it.is_claim()).map(|it| it.name().to_owned()).collect(),
+        claims: existing
+            .iter()
+            .filter(|object| object.is_claim())
+            .map(|claim| claim.name().to_owned())
+            .collect(),
     };
     let enabled = compose::enabled_services(project, &options);
 
+    let remembered = existing
+        .iter()
+        .filter_map(|object| object.json["metadata"]["annotations"][COMPOSE_HOSTS].as_str());
     let remembered =
-        existing.iter().filter_map(|it| it.json["metadata"]["annotations"][COMPOSE_HOSTS].as_str());
-    let remembered =
-        remembered.flat_map(str::split_whitespace).filter_map(|it| it.parse::<Host>().ok());
+        remembered.flat_map(str::split_whitespace).filter_map(|text| text.parse::<Host>().ok());
     let is_current = |host: &Host| {
         enabled.contains(host.service.as_str())
-            && flags.host.iter().all(|it| it.service != host.service)
+            && flags.host.iter().all(|flag| flag.service != host.service)
     };
     options.hosts = remembered.filter(is_current).chain(flags.host.clone()).collect();
 
     let mut application = convert(project, &options)?;
     for service in &mut application.services {
-        let hosts =
-            options.hosts.iter().filter(|it| Project::workload_name(&it.service) == service.name);
+        let hosts = options
+            .hosts
+            .iter()
+            .filter(|host| Project::workload_name(&host.service) == service.name);
         let hosts = Vec::from_iter(hosts.map(Host::to_string)).join(" ");
 
-        if let Some(ingress) =
-            service.objects.iter_mut().find(|it| it["kind"] == "Ingress" && !hosts.is_empty())
+        if let Some(ingress) = service
+            .objects
+            .iter_mut()
+            .find(|manifest| manifest["kind"] == "Ingress" && !hosts.is_empty())
         {
             ingress["metadata"]["annotations"][COMPOSE_HOSTS] = hosts.into();
         }
@@ -140,13 +151,14 @@ fn plan(
 
     // Each service follows its dependencies, so one pass from the end finds them all.
     let mut selected =
-        BTreeSet::from_iter(flags.services.iter().map(|it| Project::workload_name(it)));
+        BTreeSet::from_iter(flags.services.iter().map(|name| Project::workload_name(name)));
     for service in application.services.iter().rev() {
         if selected.contains(&service.name) {
-            selected.extend(service.dependencies.iter().map(|it| it.service.clone()));
+            selected
+                .extend(service.dependencies.iter().map(|dependency| dependency.service.clone()));
         }
     }
-    application.services.retain(|it| selected.is_empty() || selected.contains(&it.name));
+    application.services.retain(|service| selected.is_empty() || selected.contains(&service.name));
     Ok(application)
 }
 
@@ -170,7 +182,7 @@ async fn ensure_namespace(session: &Session) -> anyhow::Result<()> {
 async fn foreign_platform(session: &Session) -> Option<String> {
     let (nodes, _) = session.client.list::<Node>(&Scope::default()).await.ok()?;
     let architectures = BTreeSet::from_iter(
-        nodes.into_iter().filter_map(|it| Some(it.status?.node_info?.architecture)),
+        nodes.into_iter().filter_map(|node| Some(node.status?.node_info?.architecture)),
     );
 
     let first = architectures
@@ -185,7 +197,7 @@ fn image_of(service: &mut Service) -> &mut Value {
 
 /// Names each image that was pushed earlier by its digest, so that a tag that has moved is deployed.
 async fn pin_pushed_images(session: &Session, application: &mut Application) -> anyhow::Result<()> {
-    for service in application.services.iter_mut().filter(|it| it.build.is_none()) {
+    for service in application.services.iter_mut().filter(|service| service.build.is_none()) {
         let Some(image) = image_of(service).as_str().and_then(PushedImage::parse) else { continue };
 
         match RepositoryClient::new(session.channel(), image.repository.clone())
@@ -260,7 +272,7 @@ async fn check_external_objects(
     let volumes = application
         .services
         .iter()
-        .filter_map(|it| it.workload["spec"]["template"]["spec"]["volumes"].as_array());
+        .filter_map(|service| service.workload["spec"]["template"]["spec"]["volumes"].as_array());
 
     for volume in volumes.flatten() {
         let Some((kind, name)) = REFERENCES
@@ -269,7 +281,10 @@ async fn check_external_objects(
         else {
             continue;
         };
-        if application.objects().any(|it| it["kind"] == *kind && it["metadata"]["name"] == name) {
+        if application
+            .objects()
+            .any(|manifest| manifest["kind"] == *kind && manifest["metadata"]["name"] == name)
+        {
             continue;
         }
 
@@ -293,7 +308,9 @@ fn check_volumes(
     application: &Application,
 ) -> anyhow::Result<()> {
     let name = workload.name();
-    if workload.json["kind"] == "Job" || application.services.iter().any(|it| it.name == name) {
+    if workload.json["kind"] == "Job"
+        || application.services.iter().any(|service| service.name == name)
+    {
         return Ok(());
     }
 
@@ -324,7 +341,9 @@ fn unused_objects(mut existing: Vec<LiveObject>, application: &Application) -> V
     let wanted = BTreeSet::from_iter(application.objects().map(id));
 
     // A workload of another kind was deleted before its replacement started.
-    existing.retain(|it| !it.is_claim() && !it.is_workload() && !wanted.contains(&id(&it.json)));
-    existing.retain(|it| it.service().map_or(is_whole_project, is_applied));
+    existing.retain(|object| {
+        !object.is_claim() && !object.is_workload() && !wanted.contains(&id(&object.json))
+    });
+    existing.retain(|object| object.service().map_or(is_whole_project, is_applied));
     existing
 }

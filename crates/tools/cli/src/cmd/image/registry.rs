@@ -70,7 +70,8 @@ fn find_manifest(archive: &Archive, descriptor: &Descriptor) -> Option<LocalMani
         });
     }
 
-    let is_image = |child: &&Descriptor| child.platform.as_ref().is_none_or(|it| it.os == "linux");
+    let is_image =
+        |child: &&Descriptor| child.platform.as_ref().is_none_or(|platform| platform.os == "linux");
     let candidates =
         manifest.child_for_host().into_iter().chain(manifest.children().iter().filter(is_image));
     Vec::from_iter(candidates).into_iter().find_map(|child| find_manifest(archive, child))
@@ -107,7 +108,7 @@ fn upload_body(blob: &Blob, compress: bool, sent_bytes: Arc<AtomicU64>) -> Body 
 
     // An HTTP/2 server limits the number of empty frames.
     let has_data = |frame: &std::io::Result<Frame<Bytes>>| {
-        !frame.as_ref().is_ok_and(|it| it.data_ref().is_some_and(Bytes::is_empty))
+        !frame.as_ref().is_ok_and(|frame| frame.data_ref().is_some_and(Bytes::is_empty))
     };
     Body::new(StreamBody::new(futures::stream::iter(frames.filter(has_data))))
 }
@@ -190,8 +191,8 @@ impl RepositoryClient {
         // A push reports what is wrong, and replaces a manifest that was lost.
         let Ok(Some(json)) = self.get_manifest(tag).await else { return Ok(None) };
         let manifest = serde_json::from_slice::<Manifest>(&json).ok();
-        let Some(manifest) =
-            manifest.filter(|it| it.config.as_ref().is_some_and(|it| it.digest == *id))
+        let Some(manifest) = manifest
+            .filter(|manifest| manifest.config.as_ref().is_some_and(|config| config.digest == *id))
         else {
             return Ok(None);
         };

@@ -86,12 +86,12 @@ pub(super) async fn find_job_pod(
     }
 
     let job_uid = job_uid.or(pods.first().and_then(DeletedPod::job_uid)).map(str::to_owned);
-    pods.retain(|it| {
-        it.job_uid() == job_uid.as_deref() && !it.pod["spec"]["nodeName"].text().is_empty()
+    pods.retain(|pod| {
+        pod.job_uid() == job_uid.as_deref() && !pod.pod["spec"]["nodeName"].text().is_empty()
     });
-    pods.sort_by_key(|it| meta::creation_timestamp(&it.pod).map(str::to_owned));
+    pods.sort_by_key(|pod| meta::creation_timestamp(&pod.pod).map(str::to_owned));
 
     let last = pods.pop();
-    let siblings = pods.iter().map(|it| meta::name(&it.pod).to_owned()).collect();
+    let siblings = pods.iter().map(|sibling| meta::name(&sibling.pod).to_owned()).collect();
     Ok(last.map(|last| DeletedPod { siblings, ..last }))
 }

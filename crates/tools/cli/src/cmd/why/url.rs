@@ -57,7 +57,8 @@ impl Trace {
         let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
         let addresses =
             Vec::from_iter(self.attempt("DNS", tokio::net::lookup_host((host, port))).await?);
-        let listed = Vec::from_iter(addresses.iter().map(|it| it.ip().to_string())).join(", ");
+        let listed =
+            Vec::from_iter(addresses.iter().map(|address| address.ip().to_string())).join(", ");
         self.record("DNS", Health::Healthy, format_args!("{host} resolves to {listed}"));
 
         let stream =
@@ -118,7 +119,7 @@ fn rules(route: &Value) -> Vec<Rule<'_>> {
             is_exact: path["pathType"].text() == "Exact",
         }));
 
-        for path in items(rule, &["matches"]).iter().map(|it| &it["path"]) {
+        for path in items(rule, &["matches"]).iter().map(|rule| &rule["path"]) {
             let is_exact = path["type"].text() == "Exact";
             let hosts = hosts.iter().copied().chain(hosts.is_empty().then_some(""));
             rules.extend(hosts.map(|host| Rule { host, path: path["value"].text(), is_exact }));
@@ -133,7 +134,7 @@ impl Rule<'_> {
     fn specificity(self, host: &str, path: &str) -> Option<Specificity> {
         let is_exact_host = self.host.eq_ignore_ascii_case(host);
         let is_wildcard = self.host.is_empty()
-            || self.host.strip_prefix('*').is_some_and(|it| host.ends_with(it));
+            || self.host.strip_prefix('*').is_some_and(|suffix| host.ends_with(suffix));
 
         let literal = self.path.split(['(', '[', '*', '$']).next()?;
         let prefix = literal.trim_end_matches(['/', '.']);
@@ -191,7 +192,7 @@ pub(super) async fn trace(
     let best = routes
         .iter()
         .filter_map(|(resource, route)| Some((rate(route)?, resource, route)))
-        .max_by_key(|it| it.0);
+        .max_by_key(|rated| rated.0);
     match best {
         Some((_, resource, route)) => {
             let key = Key::new(meta::namespace(route), meta::name(route));

@@ -19,8 +19,8 @@ pub(super) fn allocation(node: &Object, pods: &Snapshot) -> Markup {
     let has_exited =
         |pod: &&Object| ["Succeeded", "Failed"].contains(&pod.value["status"]["phase"].text());
     let bounds: Vec<Bounds> = pods.iter().filter(|pod| !has_exited(pod)).map(Bounds::of).collect();
-    let requests: Usage = bounds.iter().map(|it| it.request).sum();
-    let limits: Usage = bounds.iter().map(|it| it.limit).sum();
+    let requests: Usage = bounds.iter().map(|bounds| bounds.request).sum();
+    let limits: Usage = bounds.iter().map(|bounds| bounds.limit).sum();
     let allocatable = &node.value["status"]["allocatable"];
 
     let rows = html! {

@@ -168,12 +168,13 @@ fn intermediate_controllers(
     let present = frame.list(resource, &key.namespace);
     let present = present.iter().filter(|object| {
         let owner = apimachinery::meta::controller(&object.value);
-        owner.is_some_and(|it| it["kind"].text() == kind && it["name"].text() == key.name)
+        owner.is_some_and(|owner| owner["kind"].text() == kind && owner["name"].text() == key.name)
     });
 
     let owner = format!("{kind}/{}", key.name);
     let journal = frame.journal(deletions(resource, &key.namespace, ""));
-    let deleted = history::entries(&journal).iter().filter(|it| it.change.controller == owner);
+    let deleted =
+        history::entries(&journal).iter().filter(|entry| entry.change.controller == owner);
 
     let deleted = deleted.map(|entry| format!("{}/{}", entry.change.kind, entry.key.name));
     present.map(|object| format!("{}/{}", object.kind(), object.name)).chain(deleted).collect()

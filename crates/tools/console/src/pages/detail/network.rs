@@ -154,7 +154,7 @@ pub(super) fn gateway(frame: &Frame, gateway: &Object) -> Markup {
                 td { strong { (plain(&listener["name"])) } }
                 td {
                     (plain(&listener["protocol"])) " on " (plain(&listener["port"]))
-                    (lines(certificates.map(|it| reference(frame, gateway, it, "Secret"))))
+                    (lines(certificates.map(|certificate| reference(frame, gateway, certificate, "Secret"))))
                 }
                 td { (plain_or(&listener["hostname"], "Any host")) }
                 td { (status.map(|status| plain(&status["attachedRoutes"])).unwrap_or_default()) }
@@ -178,7 +178,7 @@ pub(super) fn route(frame: &Frame, route: &Object) -> Markup {
         @for rule in items(&route.value["spec"]["rules"]) {
             tr {
                 td.wrap { (lines(items(&rule["matches"]).iter().map(route_match))) }
-                td { (lines(items(&rule["filters"]).iter().map(|it| plain(&it["type"])))) }
+                td { (lines(items(&rule["filters"]).iter().map(|filter| plain(&filter["type"])))) }
                 td { (lines(items(&rule["backendRefs"]).iter().map(backend))) }
             }
         }
@@ -188,7 +188,7 @@ pub(super) fn route(frame: &Frame, route: &Object) -> Markup {
     let parents = html! {
         @for parent in items(&route.value["spec"]["parentRefs"]) {
             @let is_same = |status: &&Value| {
-                ["name", "sectionName"].iter().all(|it| status["parentRef"][it] == parent[it])
+                ["name", "sectionName"].iter().all(|field| status["parentRef"][field] == parent[field])
             };
             tr {
                 td { (reference(frame, route, parent, "Gateway")) }
@@ -216,7 +216,8 @@ fn route_match(rule: &Value) -> Markup {
 pub(super) fn network_policy(policy: &Object) -> Markup {
     let spec = &policy.value["spec"];
     let direction = |policy_type: &str, title: &str, peers_field: &str| {
-        let is_restricted = spec["policyTypes"].items().iter().any(|it| it.text() == policy_type);
+        let is_restricted =
+            spec["policyTypes"].items().iter().any(|listed| listed.text() == policy_type);
         let rules = items(&spec[&policy_type.to_lowercase()]);
         let rows = html! {
             @for rule in rules {

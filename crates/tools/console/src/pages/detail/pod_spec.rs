@@ -44,7 +44,8 @@ fn container_section(
     usage: Option<&CurrentUsage>,
 ) -> Markup {
     let name = container["name"].text();
-    let status = health::container_statuses(&object.value).find(|it| it["name"].text() == name);
+    let status =
+        health::container_statuses(&object.value).find(|status| status["name"].text() == name);
     let used = usage.and_then(|usage| usage.of_container(object, name));
     let bounds = Bounds::of_container(container);
 
@@ -141,7 +142,8 @@ fn environment(frame: &Frame, namespace: &str, container: &Value) -> Markup {
         }
     };
 
-    let imports = items(&container["envFrom"]).iter().map(|it| html! { "All of " (source(it)) });
+    let imports =
+        items(&container["envFrom"]).iter().map(|import| html! { "All of " (source(import)) });
     let variables = items(&container["env"]).iter().map(|variable| {
         html! {
             code { (plain(&variable["name"])) "=" (plain(&variable["value"])) }
@@ -214,12 +216,15 @@ pub(super) fn settings(frame: &Frame, object: &Object) -> Markup {
     let account =
         link_by_kind(frame, "ServiceAccount", &object.namespace, spec["serviceAccountName"].text());
     // Admission gives every pod two such tolerations.
-    let is_default = |it: &&Value| {
-        it["key"].text().starts_with("node.kubernetes.io/") && it.has("tolerationSeconds")
+    let is_default = |toleration: &&Value| {
+        toleration["key"].text().starts_with("node.kubernetes.io/")
+            && toleration.has("tolerationSeconds")
     };
-    let tolerations = items(&spec["tolerations"]).iter().filter(|it| !is_default(it));
     let tolerations =
-        tolerations.map(|it| join([plain_or(&it["key"], "any taint"), plain(&it["value"])], "="));
+        items(&spec["tolerations"]).iter().filter(|toleration| !is_default(toleration));
+    let tolerations = tolerations.map(|toleration| {
+        join([plain_or(&toleration["key"], "any taint"), plain(&toleration["value"])], "=")
+    });
     let spread = items(&spec["topologySpreadConstraints"]).iter();
 
     Facts::default()
@@ -237,7 +242,7 @@ pub(super) fn settings(frame: &Frame, object: &Object) -> Markup {
             ],
         )
         .with("Affinity", lines(spec["affinity"].members().map(|(kind, _)| kind)))
-        .with("Spread over", lines(spread.map(|it| plain(&it["topologyKey"]))))
+        .with("Spread over", lines(spread.map(|constraint| plain(&constraint["topologyKey"]))))
         .with("Tolerates", lines(tolerations))
         .card("Pod settings")
 }

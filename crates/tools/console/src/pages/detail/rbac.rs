@@ -74,11 +74,11 @@ fn granted_rules(frame: &mut Frame, binding: &Object) -> Markup {
 
 /// Renders what the bindings that name a ServiceAccount grant it.
 pub(super) fn permissions(frame: &mut Frame, account: &Object) -> Markup {
-    let lists = ["rolebindings", "clusterrolebindings"].map(|it| {
-        frame.list_complete(&format!("{it}.rbac.authorization.k8s.io"), &account.namespace)
+    let lists = ["rolebindings", "clusterrolebindings"].map(|kind| {
+        frame.list_complete(&format!("{kind}.rbac.authorization.k8s.io"), &account.namespace)
     });
     let bindings = lists.iter().flat_map(|list| list.iter()).filter(|binding| {
-        crate::references::references(&binding.value).iter().any(|it| it.is(account))
+        crate::references::references(&binding.value).iter().any(|reference| reference.is(account))
     });
 
     html! { @for binding in bindings.take(MAX_ENTRIES) { (granted_rules(frame, binding)) } }

@@ -75,8 +75,10 @@ pub(super) fn render(frame: &mut Frame, object: &Object) -> Markup {
     }
 
     let unreadable = resources.iter().zip(&lists).filter(|(_, list)| list.error.is_some());
-    let unreadable =
-        join(unreadable.flat_map(|(id, _)| frame.catalog.get(id)).map(|it| it.title()), ", ");
+    let unreadable = join(
+        unreadable.flat_map(|(id, _)| frame.catalog.get(id)).map(|resource| resource.title()),
+        ", ",
+    );
 
     card(
         "Used by",
@@ -113,7 +115,7 @@ fn purposes(user: &Object, object: &Object) -> String {
 
     let template = pod_template(&object.value);
     if template["spec"].has("containers")
-        && pod_selector(&user.value).is_some_and(|it| it.matches(template))
+        && pod_selector(&user.value).is_some_and(|selector| selector.matches(template))
     {
         return if object.kind() == "Pod" { "selects it" } else { "selects its pods" }.to_owned();
     }

@@ -78,11 +78,12 @@ fn duration(frame: &Frame, job: &Object) -> String {
     let time = |value: &Value| apimachinery::time::parse(value.text());
     let status = &job.value["status"];
     let failed = apimachinery::meta::condition(&job.value, "Failed");
-    let end =
-        time(&status["completionTime"]).or(failed.and_then(|it| time(&it["lastTransitionTime"])));
+    let end = time(&status["completionTime"])
+        .or(failed.and_then(|condition| time(&condition["lastTransitionTime"])));
 
-    let seconds = time(&status["startTime"]).map(|it| end.unwrap_or(frame.now).duration_since(it));
-    seconds.map(|it| apimachinery::time::human_duration(it.as_secs())).unwrap_or_default()
+    let seconds =
+        time(&status["startTime"]).map(|start| end.unwrap_or(frame.now).duration_since(start));
+    seconds.map(|seconds| apimachinery::time::human_duration(seconds.as_secs())).unwrap_or_default()
 }
 
 pub(super) fn schedule(frame: &Frame, cron_job: &Object) -> Markup {
@@ -92,9 +93,11 @@ pub(super) fn schedule(frame: &Frame, cron_job: &Object) -> Markup {
     // Without a time zone, the schedule is in that of the controller manager, which is unknown.
     let zone = spec["timeZone"].as_str().and_then(|name| TimeZone::get(name).ok());
     let schedule = Schedule::parse(spec["schedule"].text()).ok();
-    let schedule = schedule
-        .filter(|it| it.interval_seconds().is_none() && spec["suspend"].as_bool() != Some(true));
-    let next = schedule.and_then(|it| it.next(frame.now, zone.as_ref().unwrap_or(&TimeZone::UTC)));
+    let schedule = schedule.filter(|schedule| {
+        schedule.interval_seconds().is_none() && spec["suspend"].as_bool() != Some(true)
+    });
+    let next = schedule
+        .and_then(|schedule| schedule.next(frame.now, zone.as_ref().unwrap_or(&TimeZone::UTC)));
     let next = html! {
         @if let Some(next) = next {
             "in " (apimachinery::time::human_duration(next.duration_since(frame.now).as_secs()))
@@ -150,7 +153,7 @@ pub(super) fn autoscaler(frame: &Frame, autoscaler: &Object) -> Markup {
     let rows = html! {
         @for metric in items(&spec["metrics"]) {
             @let mut reported = items(&status["currentMetrics"]).iter();
-            @let current = reported.find(|it| metric_name(it) == metric_name(metric));
+            @let current = reported.find(|status| metric_name(status) == metric_name(metric));
             tr {
                 td { strong { (metric_name(metric)) } }
                 td { (metric_value(&metric_source(current.unwrap_or(metric))["current"])) }
