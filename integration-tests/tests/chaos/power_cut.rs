@@ -103,7 +103,7 @@ fn keeps_move_steps() -> anyhow::Result<()> {
         check_durable(&disk, &root).context("the received copy")?;
     }
 
-    store.seal(&volume("pvc-1"))?;
+    store.seal(&volume("pvc-1"), "next move")?;
     check_durable(&disk, &root).context("the sealed source")?;
     store.discard("pvc-1", "next move")?;
     check_durable(&disk, &root).context("the deleted source")

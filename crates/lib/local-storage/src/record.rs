@@ -98,8 +98,12 @@ pub(crate) struct Record {
     pub(crate) state: State,
     /// What distinguished a plain directory from another one at its path, when it was last used.
     pub(crate) identity: Option<String>,
-    /// The operation that filled the volume. It may overwrite or delete it until a pod uses it.
+    /// The operation that filled the volume. It may delete it until a pod uses it.
     pub(crate) operation: Option<String>,
+    /// The move that has sealed the volume. No other move may unseal, overwrite or delete it. If the
+    /// volume is not sealed, this move was cancelled and may not seal it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sealed_by: Option<String>,
     /// Whether the image has grown, and its file system has not yet.
     pub(crate) is_growth_pending: bool,
     /// The volume that a snapshot was taken of.
@@ -138,11 +142,17 @@ impl Record {
             state: State::Ready,
             identity: None,
             operation: None,
+            sealed_by: None,
             is_growth_pending: false,
             source: None,
             created_seconds: 0,
             deletion: None,
         }
+    }
+
+    /// Returns whether the volume is sealed, by `operation` or by 0.2.0, which named none.
+    pub(crate) fn is_sealed_by(&self, operation: &str) -> bool {
+        self.state == State::Sealed && self.sealed_by.iter().all(|sealer| sealer == operation)
     }
 
     /// Returns `false` if an administrator has written a PersistentVolume for a directory that is

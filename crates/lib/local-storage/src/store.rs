@@ -319,10 +319,8 @@ impl VolumeStore {
         }
 
         let has_data = self.find_problem(&mut record)?.is_none();
-        if has_data
-            && record.state == State::Ready
-            && record.operation.as_deref() != Some(operation)
-        {
+        let is_replaceable = record.state == State::Filling || record.is_sealed_by(operation);
+        if has_data && !is_replaceable {
             return Err(Error::Occupied(record.path));
         }
         if has_data && record.state != State::Filling && self.is_in_use(&record)? {
@@ -409,33 +407,46 @@ impl VolumeStore {
     /// Keeps further pods from using a volume, before it moves away.
     ///
     /// # Errors
-    /// If the data is missing or incomplete.
-    pub fn seal(&self, volume: &LocalVolume) -> Result<()> {
+    /// If the data is missing or incomplete, another move has sealed it, or this one was cancelled.
+    pub fn seal(&self, volume: &LocalVolume, operation: &str) -> Result<()> {
         let _guard = self.lock(&volume.id);
         let (mut record, _) = self.locate(volume)?;
         self.check_complete(&mut record)?;
-        self.volumes.write(&Record { state: State::Sealed, operation: None, ..record })
+
+        if record.state == State::Sealed && !record.is_sealed_by(operation) {
+            return Err(Error::Sealed);
+        }
+        if record.state == State::Ready && record.sealed_by.as_deref() == Some(operation) {
+            return Err(Error::Interrupted);
+        }
+
+        let sealed_by = (!operation.is_empty()).then(|| operation.to_owned());
+        self.volumes.write(&Record { state: State::Sealed, operation: None, sealed_by, ..record })
     }
 
-    /// Undoes [`Self::seal`].
+    /// Undoes the [`Self::seal`] of `operation`, or any if that is empty.
     ///
     /// # Errors
     /// If the record cannot be written.
-    pub fn unseal(&self, id: &str) -> Result<()> {
+    pub fn unseal(&self, id: &str, operation: &str) -> Result<()> {
         let _guard = self.lock(id);
-        let sealed = self.volumes.read(id)?.filter(|record| record.state == State::Sealed);
-        sealed
-            .map_or(Ok(()), |record| self.volumes.write(&Record { state: State::Ready, ..record }))
+        let Some(record) = self.volumes.read(id)? else { return Ok(()) };
+        let sealed_by = (!operation.is_empty()).then(|| operation.to_owned());
+        match record.state {
+            State::Filling => Ok(()),
+            State::Sealed if !operation.is_empty() && !record.is_sealed_by(operation) => Ok(()),
+            _ => self.volumes.write(&Record { state: State::Ready, sealed_by, ..record }),
+        }
     }
 
-    /// Deletes a copy that is sealed, or that `operation` has filled and no pod has used.
+    /// Deletes a copy that `operation` has sealed, or that it has filled and no pod has used.
     ///
     /// # Errors
     /// If the copy is in use or cannot be deleted.
     pub fn discard(&self, id: &str, operation: &str) -> Result<()> {
         let _guard = self.lock(id);
         let is_spare = |record: &Record| {
-            record.state == State::Sealed || record.operation.as_deref() == Some(operation)
+            record.is_sealed_by(operation) || record.operation.as_deref() == Some(operation)
         };
         self.volumes.read(id)?.filter(is_spare).map_or(Ok(()), |record| self.remove(&record))
     }

@@ -204,11 +204,15 @@ impl Volumes for VolumeService {
     }
 
     async fn seal(&self, request: Request<pb::VolumeRequest>) -> Reply<pb::VolumeState> {
-        self.change(request.into_inner(), |store, volume, _| store.seal(volume)).await
+        self.change(request.into_inner(), |store, volume, operation| store.seal(volume, operation))
+            .await
     }
 
     async fn unseal(&self, request: Request<pb::VolumeRequest>) -> Reply<pb::VolumeState> {
-        self.change(request.into_inner(), |store, volume, _| store.unseal(&volume.id)).await
+        self.change(request.into_inner(), |store, volume, operation| {
+            store.unseal(&volume.id, operation)
+        })
+        .await
     }
 
     async fn discard(&self, request: Request<pb::VolumeRequest>) -> Reply<pb::VolumeState> {

@@ -149,10 +149,30 @@ fn incomplete_volume_stays_incomplete_after_a_reinstallation() {
 }
 
 #[test]
+fn late_call_of_a_former_leader_changes_nothing() {
+    let node = Node::new();
+    node.store.prepare(&volume("pvc-1"), "first", None).unwrap();
+    node.store.finish("pvc-1", "first").unwrap();
+    let prepare_again = || node.store.prepare(&volume("pvc-1"), "first", None);
+    assert!(matches!(prepare_again(), Err(Error::Occupied(_))));
+
+    node.store.seal(&volume("pvc-1"), "second").unwrap();
+    assert!(matches!(prepare_again(), Err(Error::Occupied(_))));
+    node.store.discard("pvc-1", "first").unwrap();
+    node.store.unseal("pvc-1", "first").unwrap();
+    assert!(matches!(node.acquire(Creation::Never, "pod"), Err(Error::Sealed)));
+
+    node.store.seal(&volume("pvc-1"), "first").unwrap_err();
+    node.store.unseal("pvc-1", "second").unwrap();
+    node.store.seal(&volume("pvc-1"), "second").unwrap_err();
+    node.acquire(Creation::Never, "pod").unwrap();
+}
+
+#[test]
 fn sealed_volume_admits_no_new_pod_and_is_discarded_only_when_unused() {
     let node = Node::new();
     let file = node.with_data();
-    node.store.seal(&volume("pvc-1")).unwrap();
+    node.store.seal(&volume("pvc-1"), "").unwrap();
 
     assert!(matches!(node.acquire(Creation::Never, "new"), Err(Error::Sealed)));
     node.acquire(Creation::Never, "old").unwrap();
