@@ -32,7 +32,17 @@ const CRATES: &[(&str, &[&str])] = &[
     ("local-storage", &["auth", "client", "daemon", "wire"]),
     (
         "volume-controller",
-        &["apimachinery", "backup", "client", "daemon", "host", "local-storage", "oci", "wire"],
+        &[
+            "apimachinery",
+            "backup",
+            "client",
+            "daemon",
+            "host",
+            "local-storage",
+            "oci",
+            "operations",
+            "wire",
+        ],
     ),
     ("store", &["wire", "daemon"]),
     ("diagnosis", &["apimachinery", "component-helpers", "typed-objects"]),

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use client::local_volumes::{
-    BACKUP_ERROR_ANNOTATION, BACKUP_REQUEST_ANNOTATION, LAST_BACKUP_ANNOTATION,
+    BACKUP_ERROR_ANNOTATION, BACKUP_REQUEST_ANNOTATION, LAST_BACKUP_ANNOTATION, PROGRESS_ANNOTATION,
 };
 use host::settings::BackupConfig;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
+use operations::volumes::Volume;
 use serde_json::json;
 use shell::command;
 use wire::apiserver::TransferStart;
@@ -21,7 +22,6 @@ use wire::apiserver::transfer_start::Kind;
 use crate::cluster::{CHUNK_BYTES, Cluster, transfer_start};
 use crate::repository::rest_server::{self, Access};
 use crate::repository::{Target, Trigger, VolumeBackup};
-use crate::volume::{PROGRESS_ANNOTATION, Volume};
 
 const PASSWORD_NAMESPACE: &str = "kube-system";
 const PASSWORD_SECRET: &str = "volume-backup-password";
@@ -30,29 +30,15 @@ const PASSWORD_KEY: &str = "password";
 /// How old a volume is at its first scheduled backup, which would otherwise be empty.
 const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(600);
 
-impl Volume {
-    /// Returns whether a manual backup is waiting or running.
-    #[must_use]
-    pub fn is_backup_requested(&self) -> bool {
-        self.annotation(BACKUP_REQUEST_ANNOTATION).is_some()
-    }
-
-    /// Returns why the last backup failed, if it did.
-    #[must_use]
-    pub fn backup_error(&self) -> Option<&str> {
-        self.annotation(BACKUP_ERROR_ANNOTATION)
-    }
-
-    /// Returns how many seconds ago the scheduled backup became due, which is negative before that.
-    /// A backup from the future means that the clock was set, and counts like an old one.
-    pub(crate) fn backup_overdue_seconds(&self, interval_s: u64, now: Timestamp) -> i64 {
-        let created = self.object.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
-        let (since, wait_s) = match self.last_backup() {
-            Some(last) => (last, interval_s),
-            None => (created, interval_s.min(FIRST_BACKUP_DELAY.as_secs())),
-        };
-        (now.as_second() - since.as_second()).abs().saturating_sub_unsigned(wait_s)
-    }
+/// Returns how many seconds ago the scheduled backup became due, which is negative before that.
+/// A backup from the future means that the clock was set, and counts like an old one.
+pub(crate) fn overdue_seconds(volume: &Volume, interval_s: u64, now: Timestamp) -> i64 {
+    let created = volume.object.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
+    let (since, wait_s) = match volume.last_backup() {
+        Some(last) => (last, interval_s),
+        None => (created, interval_s.min(FIRST_BACKUP_DELAY.as_secs())),
+    };
+    (now.as_second() - since.as_second()).abs().saturating_sub_unsigned(wait_s)
 }
 
 /// Asks the controller to back up a volume now.
@@ -149,7 +135,7 @@ pub(crate) async fn run(
     let volume = cluster.volume(name).await?;
     let is_due = match trigger {
         Trigger::Manual => volume.is_backup_requested(),
-        Trigger::Scheduled => volume.backup_overdue_seconds(config.interval_s, now) >= 0,
+        Trigger::Scheduled => overdue_seconds(&volume, config.interval_s, now) >= 0,
     };
     if !is_due {
         return Ok(());

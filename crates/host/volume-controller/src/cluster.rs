@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use client::client::{Object, Scope};
+use client::local_volumes::PROGRESS_ANNOTATION;
 use client::{Client, Key, Patch, local_volumes};
 use daemon::Channel;
 use futures::StreamExt as _;
 use futures::future::select;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use operations::volumes::Volume;
 use serde_json::{Value, json};
 use tokio::io::{AsyncWriteExt as _, DuplexStream};
 use tokio_util::io::ReaderStream;
 use wire::apiserver as pb;
 use wire::apiserver::transfer_input::Input;
 use wire::apiserver::volumes_client::VolumesClient;
-
-use crate::volume::{PROGRESS_ANNOTATION, Volume};
 
 /// The name of the controller in managed fields and events.
 pub(crate) const COMPONENT: &str = "volume-controller";
@@ -29,6 +29,15 @@ pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait for the error of one side of a copy, after the other has failed.
 const PEER_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A claim or snapshot to copy.
+pub(crate) struct DataSource {
+    pub(crate) node: String,
+    pub(crate) source: pb::VolumeSource,
+    pub(crate) capacity_bytes: i64,
+    /// `None` for a snapshot that an administrator has imported without its mode.
+    pub(crate) is_block: Option<bool>,
+}
 
 /// A connection to a cluster, with the rights of an administrator.
 #[derive(Clone)]
@@ -48,6 +57,12 @@ impl Cluster {
     #[must_use]
     pub fn new(objects: Channel, data: Channel) -> Self {
         Self { client: Client::new(objects, COMPONENT), data }
+    }
+
+    /// Returns the client for API objects.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.client
     }
 
     pub(crate) fn nodes(&self) -> VolumesClient<Channel> {
@@ -81,13 +96,7 @@ impl Cluster {
     /// # Errors
     /// If the request fails.
     pub async fn volumes(&self) -> anyhow::Result<Vec<Volume>> {
-        let scope = Scope { labels: local_volumes::NODE_LABEL.to_owned(), ..Scope::default() };
-        let (objects, _) = self.client.list::<PersistentVolume>(&scope).await?;
-        let mut volumes: Vec<Volume> = objects.iter().filter_map(Volume::new).collect();
-
-        volumes.retain(|volume| !volume.is_deleted());
-        volumes.sort_by(|a, b| a.claim.cmp(&b.claim));
-        Ok(volumes)
+        Ok(operations::volumes::list(&self.client).await?)
     }
 
     /// Reads the local volume of a claim.

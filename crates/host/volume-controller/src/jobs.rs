@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use client::leader_election::{LeaderElectionConfig, run_as_leader};
 use client::local_volumes::{
-    self, ClassParameters, DRIVER, FROM_DATA_SOURCE, NODE_LABEL, POPULATE_ANNOTATION, VolumeFormat,
+    self, ClassParameters, DRIVER, ERROR_ANNOTATION, FROM_DATA_SOURCE, NODE_LABEL,
+    POPULATE_ANNOTATION, PROGRESS_ANNOTATION, VolumeFormat,
 };
 use client::plan::object_reference;
 use client::{Cache, EventType, InformerSpec, Key, Recorder};
 use daemon::{Backoff, Context};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
+use operations::volumes::Volume;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use serde_json::json;
@@ -29,7 +31,6 @@ use crate::repository::Trigger;
 use crate::snapshots::resources::{
     CustomResourceDefinition, VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent,
 };
-use crate::volume::{ERROR_ANNOTATION, PROGRESS_ANNOTATION, Volume};
 use crate::{backups, images, populate, restore, snapshots, trash};
 
 /// How often the jobs are derived without any change, to find the backups that are due.
@@ -298,7 +299,7 @@ impl Controller {
             };
             if volume.is_backup_requested() {
                 jobs.insert(backup(Trigger::Manual));
-            } else if is_scheduled && volume.backup_overdue_seconds(interval_s, now) >= 0 {
+            } else if is_scheduled && backups::overdue_seconds(volume, interval_s, now) >= 0 {
                 jobs.insert(backup(Trigger::Scheduled));
             }
         }

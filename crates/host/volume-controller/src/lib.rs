@@ -6,7 +6,7 @@
 //!
 //! - `jobs` derives the outstanding work from the API objects, and runs it.
 //! - `snapshots`, `populate`, [`moves`], [`backups`] and `capacity` do that work.
-//! - [`trash`] brings back the volumes of undeleted claims.
+//! - `trash` brings back the volumes of undeleted claims.
 //! - [`repository`] keeps one restic repository per volume.
 //! - [`images`] looks after the other data on the nodes: the blobs of the cluster's registry.
 //! - [`restore`] and [`summary`] serve the CLI.
@@ -25,10 +25,8 @@ pub mod repository;
 pub mod restore;
 mod snapshots;
 pub mod summary;
-pub mod trash;
-mod volume;
+mod trash;
 
 pub use cluster::Cluster;
 pub use config::Config;
 pub use jobs::run;
-pub use volume::Volume;

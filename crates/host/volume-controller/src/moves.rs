@@ -12,10 +12,13 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use apimachinery::quantity::Quantity;
 use client::client::DeleteOptions;
-use client::local_volumes::{self, NODE_LABEL, POPULATE_ANNOTATION};
+use client::local_volumes::{
+    self, ERROR_ANNOTATION, NODE_LABEL, POPULATE_ANNOTATION, PROGRESS_ANNOTATION,
+};
 use client::scheduling_helpers::{matches_node_selector_and_affinity, tolerates};
 use client::{Key, Subresource};
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use operations::volumes::Volume;
 use serde_json::{Value, json};
 use shell::command;
 use wire::apiserver::transfer_start::Kind;
@@ -23,7 +26,6 @@ use wire::apiserver::transfer_start::Kind;
 use crate::cluster::{Cluster, is_ready, node_error, transfer_start};
 use crate::populate::BACKUP_DIR_ANNOTATION;
 use crate::repository::VolumeBackup;
-use crate::volume::{ERROR_ANNOTATION, PROGRESS_ANNOTATION, Volume};
 
 /// Names the target, from the request until the switch.
 const MOVE_TO_ANNOTATION: &str = "ironclad.io/move-to";

@@ -4,17 +4,19 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use client::Key;
-use client::local_volumes::{FROM_DATA_SOURCE, POPULATE_ANNOTATION, VolumeFormat};
+use client::local_volumes::{
+    ERROR_ANNOTATION, FROM_DATA_SOURCE, POPULATE_ANNOTATION, PROGRESS_ANNOTATION, VolumeFormat,
+};
 use host::settings::BackupConfig;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use operations::volumes::Volume;
 use serde_json::json;
 use wire::apiserver::TransferStart;
 use wire::apiserver::transfer_start::Kind;
 
-use crate::cluster::{CHUNK_BYTES, Cluster, node_error, transfer_start};
+use crate::cluster::{CHUNK_BYTES, Cluster, DataSource, node_error, transfer_start};
 use crate::repository::Target;
 use crate::repository::rest_server::{self, Access};
-use crate::volume::{DataSource, ERROR_ANNOTATION, PROGRESS_ANNOTATION, Volume};
 use crate::{backups, snapshots};
 
 /// Names the directory to restore from, if it is not the configured target.

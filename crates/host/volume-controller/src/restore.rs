@@ -6,11 +6,12 @@
 use anyhow::{Context as _, bail, ensure};
 use backup::recovery::restore::ReplacedHost;
 use client::client::Scope;
-use client::local_volumes::{self, annotation};
+use client::local_volumes::{self, ERROR_ANNOTATION, annotation};
 use client::{Key, Kind};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use oci::registry::STORE_ANNOTATION;
+use operations::volumes::Volume;
 use serde_json::{Value, json};
 use shell::command;
 
@@ -19,7 +20,6 @@ use crate::config::Config;
 use crate::moves;
 use crate::populate::BACKUP_DIR_ANNOTATION;
 use crate::repository::{Target, VolumeBackup};
-use crate::volume::{ERROR_ANNOTATION, Volume};
 
 /// Names the backup that a claim was created for.
 const RESTORED_FROM_ANNOTATION: &str = "ironclad.io/restored-from";

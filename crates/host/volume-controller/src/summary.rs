@@ -1,65 +1,18 @@
-//! Says how well the local volumes are backed up, for `ironclad status` and `ironclad volume list`.
+//! Says how well the local volumes are backed up, for `ironclad status`.
 
-use std::collections::BTreeMap;
-
-use apimachinery::time::human_duration;
-use client::client::Scope;
-use client::{Key, local_volumes};
+use client::local_volumes;
 use host::component_status::{ComponentStatus, State};
 use host::settings::BackupConfig;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use operations::volumes::{BoundVolume, Volume};
 
-use crate::cluster::Cluster;
+use crate::backups;
 use crate::repository::is_off_host;
-use crate::volume::Volume;
 
 const COMPONENT: &str = "volume backups";
 
 /// How long a first backup may take before `status` reports it, in seconds.
 const FIRST_BACKUP_GRACE_SECONDS: u64 = 3600;
-
-/// A local volume with its claim.
-#[derive(Debug, Clone)]
-pub struct BoundVolume {
-    /// The volume.
-    pub volume: Volume,
-    /// Whether the claim wants backups.
-    pub is_backed_up: bool,
-    /// Whether the claim is deleted with its pod.
-    pub is_ephemeral: bool,
-}
-
-impl BoundVolume {
-    /// Returns the age of the last good backup, or why there is none.
-    #[must_use]
-    pub fn backup_age(&self, now: Timestamp) -> String {
-        match self.volume.last_backup() {
-            _ if !self.is_backed_up => "opted out".to_owned(),
-            Some(time) => human_duration((now.as_second() - time.as_second()).max(0)),
-            None => "none".to_owned(),
-        }
-    }
-}
-
-/// Lists the local volumes whose claims exist.
-///
-/// # Errors
-/// If an API request fails.
-pub async fn list(cluster: &Cluster) -> anyhow::Result<Vec<BoundVolume>> {
-    let (claims, _) = cluster.client.list::<PersistentVolumeClaim>(&Scope::default()).await?;
-    let claims: BTreeMap<Key, _> =
-        claims.iter().map(|claim| (Key::from_meta(&claim.metadata), claim)).collect();
-
-    let bind = |volume: Volume| {
-        let claim = claims
-            .get(&volume.claim)
-            .filter(|it| it.metadata.uid.as_deref() == volume.claim_uid())?;
-        let is_ephemeral = local_volumes::is_ephemeral(claim);
-        Some(BoundVolume { is_backed_up: local_volumes::is_backed_up(claim), is_ephemeral, volume })
-    };
-    Ok(cluster.volumes().await?.into_iter().filter_map(bind).collect())
-}
 
 /// Returns the row of `ironclad status`, or `None` if no volume needs a backup.
 #[must_use]
@@ -94,7 +47,7 @@ pub fn status(
     let grace_s =
         if oldest.volume.last_backup().is_some() { grace_s } else { FIRST_BACKUP_GRACE_SECONDS };
     let is_stale =
-        oldest.volume.backup_overdue_seconds(config.interval_s, now) > grace_s.cast_signed();
+        backups::overdue_seconds(&oldest.volume, config.interval_s, now) > grace_s.cast_signed();
 
     let (state, detail) = match failure {
         Some((claim, error)) => {

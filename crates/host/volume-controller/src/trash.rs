@@ -1,4 +1,4 @@
-//! Lists and empties the nodes' trash, and gives undeleted claims their volumes back.
+//! Gives undeleted claims their volumes back from the nodes' trash.
 //!
 //! For such a claim, the controller only recreates the PersistentVolume under its old name, so its
 //! backups continue. The node takes every volume that has a PersistentVolume out of its trash.
@@ -9,117 +9,22 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use apimachinery::quantity::Quantity;
-use client::client::Scope;
-use client::local_volumes::{self, CREATE_ANNOTATION, DRIVER, VolumeFormat};
+use client::local_volumes::{self, CREATE_ANNOTATION, VolumeFormat};
 use client::plan::object_reference;
-use client::undeleted_claims::{self, FAILED_REASON, FormerClaim, NAMESPACE_UID_ANNOTATION};
+use client::undeleted_claims::{self, FAILED_REASON, NAMESPACE_UID_ANNOTATION};
 use client::{Cache, EventType, Key, Recorder};
-use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
+use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
-use wire::apiserver::{TrashRequest, TrashedVolume};
+use operations::volumes::Volume;
+use operations::volumes::trash::{TrashAction, TrashEntry, TrashReport, ask_nodes};
 
-use crate::cluster::{Cluster, node_error};
-use crate::volume::Volume;
-
-/// How many nodes are asked at once, and how long each may take to list its trash.
-const NODE_CONCURRENCY: usize = 32;
-const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::cluster::Cluster;
 
 /// A search asks every node, and tenants can start one, so there is a pause after each.
 const SEARCH_PAUSE: Duration = Duration::from_secs(1);
 /// How often the search is repeated for a claim whose data was not found.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
-
-/// A volume in the trash of a node.
-#[derive(Debug, Clone)]
-pub struct TrashEntry {
-    /// The node.
-    pub node: String,
-    /// What the node reports. It is as trustworthy as that node.
-    pub volume: TrashedVolume,
-}
-
-impl TrashEntry {
-    fn former_claim(&self) -> FormerClaim {
-        let TrashedVolume { namespace, claim, claim_uid, namespace_uid, storage_class, .. } =
-            self.volume.clone();
-        FormerClaim {
-            key: Key::new(namespace, claim),
-            uid: claim_uid,
-            namespace_uid,
-            storage_class,
-        }
-    }
-}
-
-/// The responses of all nodes.
-#[derive(Debug, Default)]
-pub struct TrashReport {
-    /// The volumes, oldest first.
-    pub entries: Vec<TrashEntry>,
-    /// The error of each node that has failed. It names the node.
-    pub errors: Vec<anyhow::Error>,
-}
-
-/// What to do with the selected volumes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TrashAction {
-    /// Only report them.
-    List,
-    /// Delete them for good.
-    Empty,
-}
-
-/// Lists or empties the trash of all nodes. An empty part of `claims` selects all.
-///
-/// # Errors
-/// If the nodes cannot be listed.
-pub async fn ask_nodes(
-    cluster: &Cluster,
-    action: TrashAction,
-    claims: &Key,
-) -> anyhow::Result<TrashReport> {
-    let (mut nodes, _) = cluster.client.list::<CSINode>(&Scope::default()).await?;
-    nodes.retain(|node| node.spec.drivers.iter().any(|driver| driver.name == DRIVER));
-
-    let ask =
-        |node: CSINode| ask_node(cluster, action, node.metadata.name.unwrap_or_default(), claims);
-    let mut responses = futures::stream::iter(nodes).map(ask).buffer_unordered(NODE_CONCURRENCY);
-
-    let mut report = TrashReport::default();
-    while let Some(response) = responses.next().await {
-        match response {
-            Ok(entries) => report.entries.extend(entries),
-            Err(error) => report.errors.push(error),
-        }
-    }
-    report.entries.sort_by_key(|entry| entry.volume.deleted_seconds);
-    Ok(report)
-}
-
-async fn ask_node(
-    cluster: &Cluster,
-    action: TrashAction,
-    node: String,
-    claims: &Key,
-) -> anyhow::Result<Vec<TrashEntry>> {
-    let Key { namespace, name: claim } = claims.clone();
-    let request = TrashRequest { node: node.clone(), namespace, claim };
-    let reply = match action {
-        TrashAction::Empty => cluster.nodes().empty_trash(request).await,
-        TrashAction::List => {
-            tokio::time::timeout(LIST_TIMEOUT, cluster.nodes().list_trash(request))
-                .await
-                .ok()
-                .with_context(|| format!("node {node} does not respond"))?
-        }
-    };
-
-    let volumes = reply.map_err(node_error)?.into_inner().volumes;
-    Ok(volumes.into_iter().map(|volume| TrashEntry { node: node.clone(), volume }).collect())
-}
 
 /// A claim whose data can only be in the trash.
 struct WaitingClaim {
@@ -187,7 +92,8 @@ async fn search(
     events: &Recorder,
 ) -> anyhow::Result<()> {
     // A node that learned which claims are wanted could offer them, and attract their pods.
-    let report = ask_nodes(cluster, TrashAction::List, &Key::default()).await?;
+    let report =
+        ask_nodes(&cluster.client, &cluster.data, TrashAction::List, &Key::default()).await?;
 
     for it in waiting {
         if let Err(error) = recreate_volume(cluster, it, &report).await {
@@ -268,7 +174,9 @@ fn build_volume(
 
 #[cfg(test)]
 mod tests {
+    use client::local_volumes::DRIVER;
     use serde_json::{from_value, json};
+    use wire::apiserver::TrashedVolume;
 
     use super::*;
 

@@ -8,3 +8,4 @@ pub mod drain_plan;
 pub mod history;
 pub mod rollout;
 pub mod scale;
+pub mod volumes;

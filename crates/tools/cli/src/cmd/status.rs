@@ -150,7 +150,9 @@ async fn broken_history(data_dir: &DataDir) -> anyhow::Result<Option<ComponentSt
 
 async fn volume_backups(data_dir: &DataDir) -> anyhow::Result<Option<ComponentStatus>> {
     let config = host::settings::Settings::load(data_dir)?.backup;
-    let volumes = summary::list(&super::backup::volumes::connect(data_dir)?).await?;
+    let volumes =
+        operations::volumes::list_bound(super::backup::volumes::connect(data_dir)?.client())
+            .await?;
     Ok(summary::status(&volumes, &config, daemon::Clock::system().now()))
 }
 

@@ -14,13 +14,13 @@ use client::local_volumes::{VolumeFormat, fs_type};
 use daemon::{Clock, block_on, outln};
 use host::settings::Settings;
 use k8s_openapi::api::core::v1::Node;
+use operations::volumes::trash::{self, TrashAction, TrashEntry};
+use operations::volumes::{BoundVolume, Volume, list_bound};
 use shell::command;
+use volume_controller::Cluster;
 use volume_controller::moves::{self, Phase, UnmanagedPods};
 use volume_controller::repository::{Target, VolumeBackup};
 use volume_controller::restore::{self, Destination};
-use volume_controller::summary::{self, BoundVolume};
-use volume_controller::trash::{self, TrashAction, TrashEntry};
-use volume_controller::{Cluster, Volume};
 
 use super::image::format_size;
 use crate::context::{ClusterFlags, Session};
@@ -133,8 +133,13 @@ pub(crate) fn main(command: &VolumeCommand) -> anyhow::Result<()> {
                     None => Key::new(target.namespace.clone().unwrap_or_default(), ""),
                 };
                 if !all {
-                    let cluster = session.volumes();
-                    let listed = trash::ask_nodes(&cluster, TrashAction::List, &claims).await?;
+                    let listed = trash::ask_nodes(
+                        &session.client,
+                        &session.channel(),
+                        TrashAction::List,
+                        &claims,
+                    )
+                    .await?;
                     let count = listed.entries.len();
                     ensure!(
                         count <= 1,
@@ -151,7 +156,7 @@ pub(crate) fn main(command: &VolumeCommand) -> anyhow::Result<()> {
 
 /// Prints what the nodes have reported, and fails if one of them has not.
 async fn visit_trash(session: &Session, action: TrashAction, claims: &Key) -> anyhow::Result<()> {
-    let report = trash::ask_nodes(&session.volumes(), action, claims).await?;
+    let report = trash::ask_nodes(&session.client, &session.channel(), action, claims).await?;
     match (action, report.entries.as_slice()) {
         (_, []) if !report.errors.is_empty() => {}
         (_, []) if !claims.name.is_empty() => bail!("the trash has no volume of {claims}"),
@@ -198,7 +203,7 @@ fn format_name(format: VolumeFormat) -> &'static str {
 
 /// Lists all namespaces unless one is given, because a node's disk is shared by all.
 async fn list(session: &Session, target: &ClusterFlags) -> anyhow::Result<()> {
-    let mut volumes = summary::list(&session.volumes()).await?;
+    let mut volumes = list_bound(&session.client).await?;
     volumes.retain(|it| target.namespace.iter().all(|name| *name == it.volume.claim.namespace));
     if volumes.is_empty() {
         outln!("No local volumes found.");
@@ -492,7 +497,7 @@ pub(crate) async fn evacuate(
     unmanaged: UnmanagedPods,
 ) -> anyhow::Result<()> {
     loop {
-        let mut bound = summary::list(cluster).await?;
+        let mut bound = list_bound(cluster.client()).await?;
         bound.retain(|it| it.volume.node == node);
         let Some(volume) = bound.iter().find(|it| !it.is_ephemeral && it.volume.has_data()) else {
             let is_ephemeral = |volume: &Volume| {

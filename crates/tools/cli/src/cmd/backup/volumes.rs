@@ -30,7 +30,7 @@ pub(super) fn create(data_dir: &DataDir, config: &BackupConfig) -> anyhow::Resul
     block_on(async {
         let listed = tokio::time::timeout(API_TIMEOUT, async {
             let cluster = connect(data_dir)?;
-            anyhow::Ok((summary::list(&cluster).await?, cluster))
+            anyhow::Ok((operations::volumes::list_bound(cluster.client()).await?, cluster))
         });
         let is_down = |error: &anyhow::Error| {
             error.downcast_ref::<client::Error>().is_none_or(client::Error::is_unavailable)

@@ -16,9 +16,9 @@ use daemon::{Clock, outln};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeSelectorTerm, PersistentVolume};
 use membership::{leave, members};
 use operations::drain::{self, DrainError};
+use operations::volumes::{Volume, list_bound};
 use shell::command;
 use upgrade::{ControlPlaneHost, control_plane_hosts};
-use volume_controller::{Volume, summary};
 use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
 use super::{DeleteArgs, cordon_all, drain_node};
@@ -262,7 +262,7 @@ async fn check_volumes(session: &Session, node: &str, args: &DeleteArgs) -> anyh
         return Ok(());
     }
 
-    let local_volumes = summary::list(&session.volumes()).await?;
+    let local_volumes = list_bound(&session.client).await?;
     let now = Clock::system().now();
     let mut lines = Vec::new();
     for volume in &volumes {
