@@ -363,7 +363,7 @@ fn prepare_object(mut object: Value) -> Option<Value> {
     // An operator would replace its claims and its passwords with new ones.
     let holds_state = matches!(&*kind, "PersistentVolumeClaim" | "Secret" | "ConfigMap");
     let is_generated = owner.is_some_and(|owner| !holds_state || owner["kind"] == "Pod")
-        || matches!(&*kind, "Event" | "Lease" | "VolumeSnapshot")
+        || matches!(&*kind, "Event" | "Lease" | "VolumeSnapshot" | "VolumeMove")
         || metadata["labels"]["endpoints.kubernetes.io/managed-by"].is_string()
         || metadata["name"] == "kube-root-ca.crt"
         || object["type"] == "kubernetes.io/service-account-token";
@@ -515,6 +515,7 @@ mod tests {
         for (object, is_restored) in [
             (json!({"kind": "Deployment", "metadata": {"name": "a"}}), true),
             (json!({"kind": "ReplicaSet", "metadata": owned("Deployment")}), false),
+            (json!({"kind": "VolumeMove", "metadata": {"name": "a"}}), false),
             (json!({"kind": "Secret", "metadata": owned("Cluster")}), true),
             (json!({"kind": "PersistentVolumeClaim", "metadata": owned("StatefulSet")}), true),
             (json!({"kind": "PersistentVolumeClaim", "metadata": owned("Pod")}), false),

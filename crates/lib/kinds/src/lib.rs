@@ -7,10 +7,12 @@ pub mod condition;
 mod definition;
 pub mod image;
 mod schema;
+pub mod volume_move;
 
 pub use condition::{Condition, ConditionStatus, Time};
 pub use definition::{Column, Definition, Scope};
 pub use image::Image;
+pub use volume_move::VolumeMove;
 
 /// The name of the API group.
 pub const GROUP: &str = "ironclad.io";
@@ -18,4 +20,4 @@ pub const GROUP: &str = "ironclad.io";
 pub const VERSION: &str = "v1";
 
 /// All kinds that the API server serves.
-pub const DEFINITIONS: &[Definition] = &[image::DEFINITION];
+pub const DEFINITIONS: &[Definition] = &[image::DEFINITION, volume_move::DEFINITION];

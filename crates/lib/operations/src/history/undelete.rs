@@ -403,6 +403,7 @@ impl Restoration {
             ("snapshot.storage.k8s.io", "volumesnapshots") => {
                 Some("would be a new snapshot, without the old data")
             }
+            ("ironclad.io", "volumemoves") => Some("would move its volumes again"),
             ("", "persistentvolumes")
                 if object["spec"]["persistentVolumeReclaimPolicy"].text() == "Delete" =>
             {
