@@ -181,6 +181,12 @@ impl DataDir {
         self.0.join("restore-volumes.json")
     }
 
+    /// Returns the file with the time at which this host last restored the cluster, in RFC 3339.
+    #[must_use]
+    pub fn restored_at_file(&self) -> PathBuf {
+        self.0.join("restored-at")
+    }
+
     /// Returns the file that names the build that last ran here.
     pub fn release_file(&self) -> PathBuf {
         self.0.join("ironclad.release")

@@ -114,6 +114,10 @@ pub fn run(
     let mut transaction = Transaction::new(data_dir, &host.store_dir, "restore");
     stage_sole_member(&mut transaction, data_dir, &host.store_dir, state)?;
 
+    // Operations that the backup has in flight must not continue.
+    let now = apimachinery::time::format(daemon::Clock::system().now());
+    transaction.write(&data_dir.restored_at_file(), now.as_bytes())?;
+
     let pki = data_dir.pki();
     stage_tree(&mut transaction, &files, PKI_DIR, &pki)?;
 

@@ -101,7 +101,7 @@ pub fn origin(entry: &Path) -> Origin {
 }
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
-pub const MANAGED_FILES: [&str; 23] = [
+pub const MANAGED_FILES: [&str; 24] = [
     "addresses",
     "admin.kubeconfig",
     "backup-status.json",
@@ -119,6 +119,7 @@ pub const MANAGED_FILES: [&str; 23] = [
     "recovery.json",
     "renew-certificates",
     "restore-volumes.json",
+    "restored-at",
     "restored.toml",
     "servers",
     "shared-settings.json",
