@@ -1,13 +1,14 @@
 //! The calls that the controller and the CLI make to the API server, and through it to the nodes.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
-use client::client::{Object, Scope};
-use client::local_volumes::PROGRESS_ANNOTATION;
-use client::{Client, Key, Patch, local_volumes};
+use client::client::{DeleteOptions, Object, Scope};
+use client::local_volumes::{ERROR_ANNOTATION, PROGRESS_ANNOTATION};
+use client::{Cache, Client, Key, Patch, local_volumes};
 use daemon::Channel;
 use futures::StreamExt as _;
 use futures::future::select;
@@ -19,6 +20,8 @@ use tokio_util::io::ReaderStream;
 use wire::apiserver as pb;
 use wire::apiserver::transfer_input::Input;
 use wire::apiserver::volumes_client::VolumesClient;
+
+use crate::claims::is_outside;
 
 /// The name of the controller in managed fields and events.
 pub(crate) const COMPONENT: &str = "volume-controller";
@@ -116,13 +119,38 @@ impl Cluster {
         Ok(volume)
     }
 
+    /// Returns the pods of a namespace that have not finished.
+    pub(crate) async fn active_pods(&self, namespace: &str) -> anyhow::Result<Vec<Pod>> {
+        let fields = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
+        let scope = Scope { namespace: namespace.to_owned(), fields, ..Scope::default() };
+        Ok(self.client.list::<Pod>(&scope).await?.0)
+    }
+
     /// Returns the pods that use a claim and have not finished.
     pub(crate) async fn pods_using(&self, claim: &Key) -> anyhow::Result<Vec<Pod>> {
-        let fields = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
-        let scope = Scope { namespace: claim.namespace.clone(), fields, ..Scope::default() };
-        let (mut pods, _) = self.client.list::<Pod>(&scope).await?;
+        let mut pods = self.active_pods(&claim.namespace).await?;
         pods.retain(|pod| local_volumes::claim_names(pod).contains(&claim.name));
         Ok(pods)
+    }
+
+    /// Deletes the pods of a claim that are bound to another node than `node`, which may be dead.
+    pub(crate) async fn delete_stranded_pods(&self, claim: &Key, node: &str) -> anyhow::Result<()> {
+        for pod in self.pods_using(claim).await?.iter().filter(|pod| is_outside(pod, node)) {
+            self.force_delete_pod(pod).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn force_delete_pod(&self, pod: &Pod) -> anyhow::Result<()> {
+        let key = Key::from_meta(&pod.metadata);
+        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let options =
+            DeleteOptions { uid, grace_period_seconds: Some(0), ..DeleteOptions::default() };
+
+        match self.client.delete::<Pod>(&key.namespace, &key.name, options).await {
+            Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.into()),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether a Node exists and is Ready.
@@ -157,6 +185,12 @@ impl Cluster {
             json!({"metadata": {"uid": volume.object.metadata.uid, "annotations": annotations}});
         self.client.patch::<PersistentVolume>("", volume.name(), Patch::Merge(patch)).await?;
         Ok(())
+    }
+
+    /// Shows why work on a volume has failed. The caller has logged it.
+    pub(crate) async fn show_error(&self, volume: &Volume, message: &str) {
+        let annotations = json!({ERROR_ANNOTATION: message, PROGRESS_ANNOTATION: null});
+        let _only_informative = self.annotate(volume, annotations).await;
     }
 
     /// Applies a merge patch, unless the object has changed since it was read.
@@ -201,7 +235,7 @@ impl Cluster {
         &self,
         start: pb::TransferStart,
         peer: DuplexStream,
-        bytes: &std::sync::Arc<AtomicU64>,
+        bytes: &Arc<AtomicU64>,
     ) -> anyhow::Result<()> {
         let (from_peer, mut to_peer) = tokio::io::split(peer);
         let counter = bytes.clone();
@@ -226,32 +260,32 @@ impl Cluster {
         bail!("the connection to the node was lost")
     }
 
-    /// Copies data from one node to another with rsync.
-    pub(crate) async fn copy(
+    /// Copies data from one node to another, and adds what passes to `bytes`.
+    pub(crate) async fn rsync(
         &self,
-        volume: &Volume,
-        activity: &str,
         sender: pb::TransferStart,
         receiver: pb::TransferStart,
+        bytes: &Arc<AtomicU64>,
     ) -> anyhow::Result<()> {
         let (sender_end, receiver_end) = tokio::io::duplex(CHUNK_BYTES);
-        let bytes = std::sync::Arc::default();
-        let uncounted = std::sync::Arc::default();
+        let uncounted = Arc::default();
 
-        let copy = async {
-            let sent = pin!(self.transfer(sender, sender_end, &uncounted));
-            let received = pin!(self.transfer(receiver, receiver_end, &bytes));
-            let (first, other) = select(sent, received).await.factor_first();
-            let Err(error) = first else { return other.await };
+        let sent = pin!(self.transfer(sender, sender_end, &uncounted));
+        let received = pin!(self.transfer(receiver, receiver_end, bytes));
+        let (first, other) = select(sent, received).await.factor_first();
+        let Err(error) = first else { return other.await };
 
-            // One failure causes the other, and either may be reported first.
-            match tokio::time::timeout(PEER_ERROR_TIMEOUT, other).await {
-                Ok(Err(other)) => Err(anyhow!("{error}; {other}")),
-                _ => Err(error),
-            }
-        };
-        self.with_progress(volume, activity, &bytes, copy).await
+        // One failure causes the other, and either may be reported first.
+        match tokio::time::timeout(PEER_ERROR_TIMEOUT, other).await {
+            Ok(Err(other)) => Err(anyhow!("{error}; {other}")),
+            _ => Err(error),
+        }
     }
+}
+
+/// Returns the local volumes in a cache.
+pub(crate) fn cached_volumes(cache: &Cache) -> Vec<Volume> {
+    cache.list().iter().filter_map(|object| Volume::new(object)).collect()
 }
 
 /// Returns the first message of a transfer.

@@ -13,3 +13,10 @@ pub struct Config {
     /// The `[backup]` section.
     pub backup: BackupConfig,
 }
+
+impl Config {
+    /// Returns when this host last restored the cluster from a backup.
+    pub(crate) fn restored_at(&self) -> Option<jiff::Timestamp> {
+        apimachinery::time::parse(&std::fs::read_to_string(self.data_dir.restored_at_file()).ok()?)
+    }
+}

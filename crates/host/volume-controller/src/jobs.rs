@@ -26,7 +26,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::capacity::{self, ClassOnNode};
 use crate::cluster::{COMPONENT, Cluster};
 use crate::config::Config;
-use crate::moves::{self, Phase};
+use crate::moves::{AbandonedLocks, Moves};
 use crate::repository::Trigger;
 use crate::snapshots::resources::{
     CustomResourceDefinition, VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent,
@@ -87,7 +87,6 @@ enum Job {
         node: String,
         source: String,
     },
-    Move(String, Phase),
     Backup {
         volume: String,
         namespace: String,
@@ -191,7 +190,23 @@ impl Controller {
         core.wait_for_sync().await;
 
         let undelete = trash::run(&self.cluster, &core, &self.events);
-        futures::future::join(self.run_jobs(&core, nodes, leading), undelete).await;
+        let ctx = self.ctx.scoped(leading.clone());
+        let moves = InformerSpec::<kinds::VolumeMove>::all();
+        let cache = Cache::builder(self.cluster.client.clone()).kind(moves).start(&ctx);
+        let moves = Moves::new(
+            self.cluster.clone(),
+            cache.clone(),
+            ctx.clock.clone(),
+            self.config.restored_at(),
+        );
+        let locks = AbandonedLocks { cluster: self.cluster.clone(), cache: core.clone() };
+        futures::future::join4(
+            self.run_jobs(&core, nodes, leading),
+            undelete,
+            client::operation::run(Arc::new(moves), &[&cache], &ctx),
+            client::operation::run(Arc::new(locks), &[&core], &ctx),
+        )
+        .await;
     }
 
     async fn run_jobs(self: &Arc<Self>, core: &Cache, nodes: &Cache, leading: &CancellationToken) {
@@ -268,7 +283,6 @@ impl Controller {
             let claim = core.get_by_key::<PersistentVolumeClaim>(&volume.claim);
             let claim = claim.filter(|claim| claim.metadata.uid.as_deref() == volume.claim_uid());
 
-            jobs.extend(volume.move_phase().map(|phase| Job::Move(name.clone(), phase)));
             if let Some(source) =
                 volume.annotation(POPULATE_ANNOTATION).filter(|_| !volume.is_deleted())
             {
@@ -384,7 +398,6 @@ impl Controller {
                     .await
                     .map(drop)
             }
-            Job::Move(volume, _) => moves::run(cluster, volume).await,
             Job::Backup { volume, trigger, .. } => {
                 backups::run(cluster, &config.backup, volume, *trigger, now).await
             }
@@ -396,7 +409,6 @@ impl Controller {
         tracing::info!(?job, error, "volume job failed, will retry");
         let (name, reason) = match job {
             Job::Populate { volume, .. } => (volume, "PopulatingFailed"),
-            Job::Move(volume, _) => (volume, "MoveFailed"),
             Job::Backup { volume, .. } => (volume, "BackupFailed"),
             _ => return,
         };

@@ -15,12 +15,14 @@
 
 pub mod backups;
 mod capacity;
+mod claims;
 mod cluster;
 mod config;
 pub mod images;
 mod jobs;
 pub mod moves;
 mod populate;
+pub mod reassign;
 pub mod repository;
 pub mod restore;
 mod snapshots;

@@ -101,9 +101,11 @@ async fn copy_data_source(cluster: &Cluster, volume: &Volume) -> anyhow::Result<
 
     cluster.prepare(request, None).await?;
     let sender = transfer_start(&node, Kind::SendFiles, source);
-
     let receiver = transfer_start(&volume.node, Kind::ReceiveFiles, volume.as_source());
-    cluster.copy(volume, &format!("copying from {node}"), sender, receiver).await
+
+    let bytes = Arc::default();
+    let copy = cluster.rsync(sender, receiver, &bytes);
+    cluster.with_progress(volume, &format!("copying from {node}"), &bytes, copy).await
 }
 
 async fn restore(

@@ -17,8 +17,8 @@ use shell::command;
 
 use crate::cluster::{Cluster, is_ready};
 use crate::config::Config;
-use crate::moves;
 use crate::populate::BACKUP_DIR_ANNOTATION;
+use crate::reassign::{reassign, replace_with_backup};
 use crate::repository::{Target, VolumeBackup};
 
 /// Names the backup that a claim was created for.
@@ -118,8 +118,7 @@ pub async fn restore_claim(
         to.class.is_none() && to.node.as_ref().is_none_or(|node| *node == volume.node),
         "claim {key} exists, so its node and StorageClass cannot be chosen"
     );
-    moves::replace_with_backup(cluster, &volume, &volume.node, backup, target.dir.as_deref())
-        .await?;
+    replace_with_backup(cluster, &volume, &volume.node, backup, target.dir.as_deref()).await?;
     Ok(name)
 }
 
@@ -464,12 +463,8 @@ async fn recover_volume(
 ) -> anyhow::Result<()> {
     if cluster.inspect(volume, own_node).await?.has_data {
         let needs_update =
-            volume.node != own_node || (volume.error().is_some() && volume.move_phase().is_none());
-        return if needs_update {
-            moves::reassign(cluster, volume, own_node).await
-        } else {
-            Ok(())
-        };
+            volume.node != own_node || (volume.error().is_some() && !volume.is_locked());
+        return if needs_update { reassign(cluster, volume, own_node).await } else { Ok(()) };
     }
 
     // A claim that has opted out may still have a backup from long ago.
@@ -492,7 +487,7 @@ async fn recover_volume(
     if volume.annotation(local_volumes::POPULATE_ANNOTATION) == Some(&backup.name())
         && volume.node == own_node
     {
-        return moves::delete_stranded_pods(cluster, &volume.claim, own_node).await;
+        return cluster.delete_stranded_pods(&volume.claim, own_node).await;
     }
 
     // It has moved to a node that still exists, and has the newest data.
@@ -500,9 +495,9 @@ async fn recover_volume(
         && cluster.find::<Node>("", &backup.node).await?.is_some()
         && cluster.inspect(volume, &backup.node).await?.has_data
     {
-        return moves::reassign(cluster, volume, &backup.node).await;
+        return reassign(cluster, volume, &backup.node).await;
     }
-    moves::replace_with_backup(cluster, volume, own_node, backup, target.dir.as_deref()).await
+    replace_with_backup(cluster, volume, own_node, backup, target.dir.as_deref()).await
 }
 
 #[cfg(test)]

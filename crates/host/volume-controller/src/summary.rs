@@ -22,9 +22,9 @@ pub fn status(
     now: Timestamp,
 ) -> Option<ComponentStatus> {
     // A tenant's failed clone, or a failed move, is no fault of the backups.
-    let is_restore = |it: &&Volume| {
-        it.move_phase().is_none()
-            && it.annotation(local_volumes::POPULATE_ANNOTATION)
+    let is_restore = |volume: &&Volume| {
+        !volume.is_locked()
+            && volume.annotation(local_volumes::POPULATE_ANNOTATION)
                 != Some(local_volumes::FROM_DATA_SOURCE)
     };
     let mut restores = volumes.iter().map(|it| &it.volume).filter(is_restore);

@@ -30,6 +30,15 @@ pub const FAILED: &str = "Failed";
 /// The condition that the last attempt at a step has failed. The controller keeps trying.
 pub const STALLED: &str = "Stalled";
 
+/// Starts the finalizer with which a move locks a PersistentVolume. The move's UID follows.
+pub const LOCK_PREFIX: &str = "volume-move.ironclad.io/";
+
+/// Returns whether a finalizer of a PersistentVolume is the lock of a move, even one of 0.2.0.
+#[must_use]
+pub fn is_lock(finalizer: &str) -> bool {
+    finalizer.starts_with(LOCK_PREFIX) || finalizer == "ironclad.io/volume-move"
+}
+
 /// The most volumes that move together.
 pub const MAX_VOLUMES: usize = 64;
 

@@ -91,6 +91,13 @@ impl Volume {
         local_volumes::annotation(&self.object.metadata, name)
     }
 
+    /// Returns whether a move has locked the volume.
+    #[must_use]
+    pub fn is_locked(&self) -> bool {
+        let mut finalizers = self.object.metadata.finalizers.iter().flatten();
+        finalizers.any(|finalizer| kinds::volume_move::is_lock(finalizer))
+    }
+
     /// Returns whether the PersistentVolume is being deleted.
     #[must_use]
     pub fn is_deleted(&self) -> bool {

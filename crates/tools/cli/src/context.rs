@@ -117,11 +117,6 @@ impl Session {
         self.channel.clone()
     }
 
-    /// Returns a client for the data of local volumes.
-    pub(crate) fn volumes(&self) -> volume_controller::Cluster {
-        volume_controller::Cluster::new(self.channel.clone(), self.channel.clone())
-    }
-
     /// Returns the cluster's data directory, or an error that says that `action` needs it.
     pub(crate) fn require_local(&self, action: &str) -> anyhow::Result<&DataDir> {
         self.local.as_ref().with_context(|| {

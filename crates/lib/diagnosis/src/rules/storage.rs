@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
+use kinds::volume_move::{STALLED, VolumeMove};
 use serde_json::json;
 use shell::command;
 
@@ -53,6 +54,7 @@ pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
     match claim.phase().as_str() {
         "Bound" => {
             let finding = failed_copy(cluster, &volume)
+                .or_else(|| stalled_move(cluster, claim))
                 .or_else(|| missing_data(cluster, claim, &volume.name))
                 .or_else(|| failed_expansion(claim));
             return Assessment::new(format!("bound to {volume}"), finding);
@@ -96,7 +98,7 @@ pub(super) fn failed_expansion(claim: &Object) -> Option<Finding> {
     Some(Finding::new("ExpansionFailed", this, cause).degraded().status(error).advice(advice))
 }
 
-/// Reports a local volume that the volume controller cannot fill or move.
+/// Reports a local volume that the volume controller cannot fill.
 fn failed_copy(cluster: &Cluster, volume: &ObjectRef) -> Option<Finding> {
     let Lookup::Found(object) = cluster.get(volume) else { return None };
     let cause = format!(
@@ -105,6 +107,26 @@ fn failed_copy(cluster: &Cluster, volume: &ObjectRef) -> Option<Finding> {
     );
     let finding = Finding::new("VolumeCopyFailed", volume, cause);
     Some(finding.advice("Remove the cause. Ironclad keeps trying, as 'ironclad volume list' shows"))
+}
+
+/// Reports a VolumeMove of the claim that keeps failing.
+fn stalled_move(cluster: &Cluster, claim: &Object) -> Option<Finding> {
+    let moves = cluster.list_if_allowed(&GroupKind::of::<VolumeMove>(), claim.namespace());
+    moves.iter().find_map(|object| {
+        let parsed: VolumeMove = object.field(&[]);
+        let stalled = parsed.status.true_condition(STALLED)?;
+        if !parsed.is_moving(claim.name()) {
+            return None;
+        }
+
+        let cause = format!(
+            "The move of {} is stalled: {}.",
+            claim.reference,
+            text::clause(&stalled.message)
+        );
+        let finding = Finding::new("VolumeMoveStalled", &object.reference, cause).degraded();
+        Some(finding.advice("Remove the cause, or cancel the move. Ironclad keeps trying"))
+    })
 }
 
 /// Reports a bound volume whose data has disappeared, which only the Events of its pods show.

@@ -9,7 +9,6 @@ use client::Client;
 use daemon::{block_on, outln};
 use operations::drain::{self, DrainError, DrainOptions};
 use operations::drain_plan::{Outcome, plan_drain};
-use volume_controller::moves::UnmanagedPods;
 
 use crate::context::{ClusterFlags, Session};
 use crate::printers::Table;
@@ -136,8 +135,7 @@ async fn cordon_all(client: &Client, nodes: &[String]) -> anyhow::Result<()> {
 
 async fn drain_node(session: &Session, node: &str, args: &DrainArgs) -> anyhow::Result<()> {
     if args.move_volumes {
-        let unmanaged = if args.force { UnmanagedPods::Delete } else { UnmanagedPods::Keep };
-        super::volume::evacuate(&session.volumes(), node, unmanaged).await?;
+        super::volume::moves::evacuate(&session.client, node, args.force).await?;
     }
 
     drain::drain(&session.client, node, &args.options(), |event| outln!("{event}"))

@@ -6,6 +6,7 @@ use apimachinery::meta;
 use client::Key;
 use client::local_volumes::{self as local, NODE_LABEL};
 use jiff::Timestamp;
+use kinds::volume_move::{STALLED, VolumeMove};
 use maud::{Markup, html};
 use wire::apiserver::TrashRequest;
 
@@ -28,6 +29,7 @@ use crate::widgets::{
 
 const CLAIMS: &str = "persistentvolumeclaims";
 const VOLUMES: &str = "persistentvolumes";
+const MOVES: &str = "volumemoves.ironclad.io";
 
 const MAX_ROWS: usize = 100;
 const MAX_USERS: usize = 3;
@@ -126,6 +128,7 @@ pub(super) fn volumes(frame: &mut Frame, route: &Route) -> Markup {
     let volumes = frame.list_complete(VOLUMES, "");
     let pods = frame.list("pods", &route.namespace);
     let mut mounts = Mounts::new(&pods);
+    let moves = volume_moves(frame, &route.namespace);
 
     let rows = html! {
         @for claim in claims.iter().take(MAX_ROWS) {
@@ -143,6 +146,7 @@ pub(super) fn volumes(frame: &mut Frame, route: &Route) -> Markup {
                 td.wrap {
                     (plain(&claim.value["status"]["phase"]))
                     @if let Some(volume) = volume { (activity(volume)) }
+                    (move_activity(&moves, &claim.key()))
                 }
             }
         }
@@ -174,6 +178,28 @@ fn activity(volume: &Object) -> Markup {
     html! {
         @if let Some(text) = annotation(local::PROGRESS_ANNOTATION) { small.muted { (text) } }
         @if let Some(text) = annotation(local::ERROR_ANNOTATION) { small.tinted.failing { (text) } }
+    }
+}
+
+fn volume_moves(frame: &mut Frame, namespace: &str) -> Vec<VolumeMove> {
+    let moves = frame.list_complete(MOVES, namespace);
+    moves
+        .iter()
+        .filter_map(|object| client::json::from_slice(&object.value.to_bytes()).ok())
+        .collect()
+}
+
+/// Says what the move of a claim is doing, if it has one.
+fn move_activity(moves: &[VolumeMove], claim: &Key) -> Markup {
+    let moving = moves.iter().find(|object| {
+        object.metadata.namespace.as_ref() == Some(&claim.namespace)
+            && object.is_moving(&claim.name)
+    });
+    html! {
+        @if let Some(VolumeMove { status, .. }) = moving {
+            @if status.true_condition(STALLED).is_some() { small.tinted.failing { (status.activity()) } }
+            @else { small.muted { (status.activity()) } }
+        }
     }
 }
 

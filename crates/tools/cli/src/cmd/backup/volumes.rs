@@ -12,7 +12,7 @@ use volume_controller::repository::{Target, Trigger, VolumeBackup, is_off_host};
 use volume_controller::restore::{Outcome, restore_namespace};
 use volume_controller::{Cluster, backups, images, summary};
 
-use crate::cmd::volume::{announce, follow, follow_restores};
+use crate::cmd::volume::restore::{announce, follow, follow_restores};
 use crate::printers::{Table, escape_terminal};
 
 /// How long to wait for the API server before going on without the volumes.
@@ -58,7 +58,7 @@ pub(super) fn create(data_dir: &DataDir, config: &BackupConfig) -> anyhow::Resul
         }
 
         let mut failures = 0;
-        for volume in follow(&cluster, &names, |it, _| !it.is_backup_requested()).await? {
+        for volume in follow(&cluster, &names, |volume| !volume.is_backup_requested()).await? {
             match volume.backup_error() {
                 Some(error) => outln!("{}: failed: {}", volume.claim, escape_terminal(error)),
                 None => outln!("{}: backed up", volume.claim),
