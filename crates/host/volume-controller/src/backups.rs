@@ -3,29 +3,46 @@
 //! The node takes a snapshot and runs restic on it. Only the chunks that the repository lacks travel,
 //! already encrypted.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use client::local_volumes::{
-    BACKUP_ERROR_ANNOTATION, BACKUP_REQUEST_ANNOTATION, LAST_BACKUP_ANNOTATION, PROGRESS_ANNOTATION,
+    BACKUP_ERROR_ANNOTATION, BACKUP_REQUEST_ANNOTATION, LAST_BACKUP_ANNOTATION,
+    PROGRESS_ANNOTATION, is_backed_up,
 };
+use client::operation::{Next, Operation};
+use client::{Cache, Key, Recorder};
+use daemon::keyed_limiter::Limits;
+use daemon::{Backoff, Clock, KeyedLimiter};
 use host::settings::BackupConfig;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
 use operations::volumes::Volume;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
 use serde_json::json;
 use shell::command;
 use wire::apiserver::TransferStart;
 use wire::apiserver::transfer_start::Kind;
 
-use crate::cluster::{CHUNK_BYTES, Cluster, transfer_start};
+use crate::cluster::{CHUNK_BYTES, Cluster, cached_volumes, transfer_start};
 use crate::repository::rest_server::{self, Access};
 use crate::repository::{Target, Trigger, VolumeBackup};
 
 const PASSWORD_NAMESPACE: &str = "kube-system";
 const PASSWORD_SECRET: &str = "volume-backup-password";
 const PASSWORD_KEY: &str = "password";
+
+/// A tenant with slow backups delays only its own.
+const LIMITS: Limits = Limits::queued(3, 1);
+
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// A scheduled backup is expensive to repeat.
+const MIN_SCHEDULED_RETRY_DELAY: Duration = Duration::from_secs(60);
+const MAX_SCHEDULED_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 /// How old a volume is at its first scheduled backup, which would otherwise be empty.
 const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(600);
@@ -49,6 +66,10 @@ pub async fn request(cluster: &Cluster, volume: &Volume) -> anyhow::Result<()> {
     cluster
         .annotate(volume, json!({BACKUP_REQUEST_ANNOTATION: uuid::Uuid::new_v4().to_string()}))
         .await
+}
+
+pub(crate) async fn has_password(cluster: &Cluster) -> anyhow::Result<bool> {
+    Ok(cluster.find::<Secret>(PASSWORD_NAMESPACE, PASSWORD_SECRET).await?.is_some())
 }
 
 /// Returns the password of the cluster's repositories, and generates it on first use.
@@ -124,24 +145,153 @@ fn read_password(secret: Secret) -> anyhow::Result<String> {
     Ok(password)
 }
 
-/// Takes a backup of the volume `name` unless none is due any more, and records the outcome.
-pub(crate) async fn run(
-    cluster: &Cluster,
-    config: &BackupConfig,
-    name: &str,
+/// The metric with the time of each claim's last good backup.
+pub(crate) type BackupTimes = Family<[(&'static str, String); 2], Gauge>;
+
+/// The operation that takes the backups that are requested or due.
+pub(crate) struct Backups {
+    cluster: Cluster,
+    config: BackupConfig,
+    /// Has the claims and the local volumes.
+    cache: Cache,
+    events: Recorder,
+    times: BackupTimes,
+    clock: Clock,
+    limiter: KeyedLimiter,
+}
+
+/// One backup to take.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct BackupId {
+    volume: String,
     trigger: Trigger,
-    now: Timestamp,
-) -> anyhow::Result<()> {
-    let volume = cluster.volume(name).await?;
-    let is_due = match trigger {
-        Trigger::Manual => volume.is_backup_requested(),
-        Trigger::Scheduled => overdue_seconds(&volume, config.interval_s, now) >= 0,
-    };
-    if !is_due {
-        return Ok(());
+}
+
+/// A volume that may need a backup.
+pub(crate) struct Observed {
+    volume: Volume,
+    trigger: Trigger,
+    overdue_seconds: i64,
+}
+
+impl Backups {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &BackupConfig,
+        cache: &Cache,
+        events: &Recorder,
+        times: &BackupTimes,
+        clock: &Clock,
+    ) -> Self {
+        Self {
+            cluster: cluster.clone(),
+            config: config.clone(),
+            cache: cache.clone(),
+            events: events.clone(),
+            times: times.clone(),
+            clock: clock.clone(),
+            limiter: KeyedLimiter::new(LIMITS),
+        }
     }
 
-    let result = back_up(cluster, config, &volume, trigger, now).await;
+    fn is_scheduled(&self, volume: &Volume) -> bool {
+        let claim = self.cache.get_by_key::<PersistentVolumeClaim>(&volume.claim);
+        let is_wanted = claim.is_some_and(|claim| {
+            claim.metadata.uid.as_deref() == volume.claim_uid() && is_backed_up(&claim)
+        });
+        is_wanted && self.config.interval_s > 0 && volume.has_data()
+    }
+}
+
+impl Operation for Backups {
+    const NAME: &'static str = "volume backup";
+
+    type Id = BackupId;
+    type Revision = ();
+    type Observed = Observed;
+    type Step = Trigger;
+    type Error = anyhow::Error;
+
+    /// Also updates the metric.
+    fn outstanding(&self) -> BTreeMap<BackupId, ()> {
+        let mut due = BTreeMap::new();
+        self.times.clear();
+
+        for volume in cached_volumes(&self.cache) {
+            let is_scheduled = self.is_scheduled(&volume);
+            if is_scheduled {
+                let Key { namespace, name } = volume.claim.clone();
+                let last = volume.last_backup().map_or(0, Timestamp::as_second);
+                let labels = [("namespace", namespace), ("persistentvolumeclaim", name)];
+                self.times.get_or_create(&labels).set(last);
+            }
+
+            let overdue = overdue_seconds(&volume, self.config.interval_s, self.clock.now());
+            let trigger = if volume.is_backup_requested() {
+                Trigger::Manual
+            } else if is_scheduled && overdue >= 0 {
+                Trigger::Scheduled
+            } else {
+                continue;
+            };
+            due.insert(BackupId { volume: volume.name().to_owned(), trigger }, ());
+        }
+        due
+    }
+
+    async fn observe(&self, id: &BackupId) -> anyhow::Result<Observed> {
+        let volume = self.cluster.volume(&id.volume).await?;
+        let overdue_seconds = overdue_seconds(&volume, self.config.interval_s, self.clock.now());
+        Ok(Observed { volume, trigger: id.trigger, overdue_seconds })
+    }
+
+    fn next_step(observed: &Observed) -> Next<Trigger> {
+        let is_due = match observed.trigger {
+            Trigger::Manual => observed.volume.is_backup_requested(),
+            Trigger::Scheduled => observed.overdue_seconds >= 0,
+        };
+
+        // The next request may arrive before the cache has shown that this one is done.
+        if is_due { Next::Step(observed.trigger) } else { Next::Wait(MIN_RETRY_DELAY) }
+    }
+
+    fn limiter(&self, observed: &Observed, _: &Trigger) -> Option<(&KeyedLimiter, String)> {
+        Some((&self.limiter, observed.volume.claim.namespace.clone()))
+    }
+
+    async fn perform(&self, observed: &Observed, trigger: Trigger) -> anyhow::Result<()> {
+        let Self { cluster, config, .. } = self;
+        let volume = &observed.volume;
+        let now = self.clock.now();
+        let result = back_up(cluster, config, volume, trigger, now).await;
+
+        if let Err(error) = &result {
+            let message = format!("{error:#}");
+            cluster.warn_claim(&self.events, &volume.claim, "BackupFailed", &message).await;
+        }
+        record_outcome(cluster, volume, trigger, now, &result).await?;
+        result
+    }
+
+    fn backoff(&self, id: &BackupId) -> Backoff {
+        let interval = Duration::from_secs(self.config.interval_s);
+        match id.trigger {
+            Trigger::Manual => Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
+            Trigger::Scheduled => Backoff::new(
+                MIN_SCHEDULED_RETRY_DELAY.min(interval),
+                MAX_SCHEDULED_RETRY_DELAY.min(interval),
+            ),
+        }
+    }
+}
+
+async fn record_outcome(
+    cluster: &Cluster,
+    volume: &Volume,
+    trigger: Trigger,
+    now: Timestamp,
+    result: &anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let error = result.as_ref().err().map(|error| format!("{error:#}"));
     let mut outcome = json!({PROGRESS_ANNOTATION: null, BACKUP_ERROR_ANNOTATION: error});
     if result.is_ok() {
@@ -149,7 +299,7 @@ pub(crate) async fn run(
     }
 
     // A request that came during the backup wants data from after it began.
-    let latest = cluster.volume(name).await?;
+    let latest = cluster.volume(volume.name()).await?;
     if trigger == Trigger::Manual
         && latest.annotation(BACKUP_REQUEST_ANNOTATION)
             == volume.annotation(BACKUP_REQUEST_ANNOTATION)
@@ -157,8 +307,7 @@ pub(crate) async fn run(
         outcome[BACKUP_REQUEST_ANNOTATION] = json!(null);
     }
 
-    cluster.annotate(&volume, outcome).await?;
-    result
+    cluster.annotate(volume, outcome).await
 }
 
 async fn back_up(

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use client::client::{DeleteOptions, Object, Scope};
 use client::local_volumes::{ERROR_ANNOTATION, PROGRESS_ANNOTATION};
-use client::{Cache, Client, Key, Patch, local_volumes};
+use client::{Cache, Client, EventType, Key, Patch, Recorder, local_volumes};
 use daemon::Channel;
 use futures::StreamExt as _;
 use futures::future::select;
@@ -191,6 +191,26 @@ impl Cluster {
     pub(crate) async fn show_error(&self, volume: &Volume, message: &str) {
         let annotations = json!({ERROR_ANNOTATION: message, PROGRESS_ANNOTATION: null});
         let _only_informative = self.annotate(volume, annotations).await;
+    }
+
+    /// Records a warning on the claim of a volume, where its tenant can see it.
+    pub(crate) async fn warn_claim(
+        &self,
+        events: &Recorder,
+        claim: &Key,
+        reason: &str,
+        message: &str,
+    ) {
+        if let Ok(Some(claim)) =
+            self.find::<PersistentVolumeClaim>(&claim.namespace, &claim.name).await
+        {
+            events.record(
+                client::plan::object_reference(&claim),
+                EventType::Warning,
+                reason,
+                message,
+            );
+        }
     }
 
     /// Applies a merge patch, unless the object has changed since it was read.

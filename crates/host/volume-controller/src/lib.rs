@@ -1,15 +1,15 @@
 //! The volume controller: snapshots, clones, moves, backs up and restores local volumes.
 //!
 //! It runs in the host agent of one control-plane host, because that holds the credentials of the
-//! backup target. Its state is in annotations of PersistentVolumes, so any step can be repeated
-//! after a crash. It reaches the nodes through the API server, and all data passes through it.
+//! backup target. Its state is in API objects, so any step can be repeated after a crash. It reaches
+//! the nodes through the API server, and all data passes through it.
 //!
-//! - `jobs` derives the outstanding work from the API objects, and runs it.
-//! - `snapshots`, `populate`, [`moves`], [`backups`] and `capacity` do that work.
+//! - `controller` elects the leader, which runs each of the following as a `client::operation`.
+//! - [`moves`] carries out VolumeMoves.
+//! - `snapshots`, `populate`, [`backups`] and `capacity` do what their names say.
 //! - `trash` brings back the volumes of undeleted claims.
 //! - [`repository`] keeps one restic repository per volume.
-//! - [`images`] looks after the other data on the nodes: the blobs of the cluster's registry.
-//! - [`restore`] and [`summary`] serve the CLI.
+//! - [`restore`], [`reassign`] and [`summary`] serve the commands that run on a host.
 //!
 //! See ADR 36.
 
@@ -18,17 +18,18 @@ mod capacity;
 mod claims;
 mod cluster;
 mod config;
+mod controller;
 pub mod images;
-mod jobs;
 pub mod moves;
 mod populate;
 pub mod reassign;
 pub mod repository;
 pub mod restore;
+mod setup;
 mod snapshots;
 pub mod summary;
 mod trash;
 
 pub use cluster::Cluster;
 pub use config::Config;
-pub use jobs::run;
+pub use controller::run;

@@ -1,12 +1,16 @@
 //! Fills a new volume from a claim, a snapshot or a backup. Its pods wait until that is done.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
-use client::Key;
 use client::local_volumes::{
     ERROR_ANNOTATION, FROM_DATA_SOURCE, POPULATE_ANNOTATION, PROGRESS_ANNOTATION, VolumeFormat,
 };
+use client::operation::{Next, Operation};
+use client::{Cache, Key, Recorder};
+use daemon::KeyedLimiter;
+use daemon::keyed_limiter::Limits;
 use host::settings::BackupConfig;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use operations::volumes::Volume;
@@ -14,7 +18,9 @@ use serde_json::json;
 use wire::apiserver::TransferStart;
 use wire::apiserver::transfer_start::Kind;
 
-use crate::cluster::{CHUNK_BYTES, Cluster, DataSource, node_error, transfer_start};
+use crate::cluster::{
+    CHUNK_BYTES, Cluster, DataSource, cached_volumes, node_error, transfer_start,
+};
 use crate::repository::Target;
 use crate::repository::rest_server::{self, Access};
 use crate::{backups, snapshots};
@@ -24,39 +30,126 @@ pub(crate) const BACKUP_DIR_ANNOTATION: &str = "ironclad.io/populate-from-direct
 
 const OPERATION: &str = "populate";
 
-/// Fills the volume `name`, and lets pods use it.
-pub(crate) async fn run(
-    cluster: &Cluster,
-    config: &BackupConfig,
-    name: &str,
-) -> anyhow::Result<()> {
-    let volume = cluster.volume(name).await?;
-    let Some(source) = volume.annotation(POPULATE_ANNOTATION) else { return Ok(()) };
+/// Tenants start clones, so restores have slots of their own.
+const CLONE_LIMITS: Limits = Limits::queued(4, 2);
+const RESTORE_LIMITS: Limits = Limits::queued(4, 4);
 
-    // An earlier attempt may have finished. A restored cluster may even have used the volume since.
-    if !cluster.inspect(&volume, &volume.node).await?.has_data {
-        match source {
-            FROM_DATA_SOURCE => copy_data_source(cluster, &volume).await?,
-            backup => restore(cluster, config, &volume, backup).await?,
+/// The operation that fills each volume that has [`POPULATE_ANNOTATION`].
+pub(crate) struct Populator {
+    cluster: Cluster,
+    config: BackupConfig,
+    /// Has the local volumes.
+    cache: Cache,
+    events: Recorder,
+    clones: KeyedLimiter,
+    restores: KeyedLimiter,
+}
+
+/// A volume, and whether its node has the complete data.
+pub(crate) struct Observed {
+    volume: Volume,
+    has_data: bool,
+}
+
+#[derive(Debug)]
+pub(crate) enum Step {
+    CopyDataSource,
+    /// Restore the backup of this name.
+    Restore(String),
+    /// Let pods use the volume.
+    MarkFilled,
+}
+
+impl Populator {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &BackupConfig,
+        cache: &Cache,
+        events: &Recorder,
+    ) -> Self {
+        Self {
+            cluster: cluster.clone(),
+            config: config.clone(),
+            cache: cache.clone(),
+            events: events.clone(),
+            clones: KeyedLimiter::new(CLONE_LIMITS),
+            restores: KeyedLimiter::new(RESTORE_LIMITS),
         }
-        cluster
-            .nodes()
-            .finish(volume.request(&volume.node, OPERATION))
-            .await
-            .map_err(node_error)?;
+    }
+}
+
+impl Operation for Populator {
+    const NAME: &'static str = "volume population";
+
+    type Id = String;
+    /// The node, and what to fill the volume from.
+    type Revision = [String; 2];
+    type Observed = Observed;
+    type Step = Step;
+    type Error = anyhow::Error;
+
+    fn outstanding(&self) -> BTreeMap<String, [String; 2]> {
+        let request = |volume: &Volume| {
+            let source = volume.annotation(POPULATE_ANNOTATION)?.to_owned();
+            Some((volume.name().to_owned(), [volume.node.clone(), source]))
+        };
+        let volumes = cached_volumes(&self.cache);
+        volumes.iter().filter(|volume| !volume.is_deleted()).filter_map(request).collect()
     }
 
-    // The volume may have been given another node meanwhile.
-    let latest = cluster.volume(name).await?;
-    ensure!(latest.node == volume.node, "the volume has moved");
-    let done = json!({
-        POPULATE_ANNOTATION: null, BACKUP_DIR_ANNOTATION: null,
-        PROGRESS_ANNOTATION: null, ERROR_ANNOTATION: null,
-    });
-    cluster
-        .patch_unchanged(&latest.object, json!({"metadata": {"annotations": done}}))
-        .await
-        .map(drop)
+    async fn observe(&self, name: &String) -> anyhow::Result<Observed> {
+        let volume = self.cluster.volume(name).await?;
+        let has_data = self.cluster.inspect(&volume, &volume.node).await?.has_data;
+        Ok(Observed { volume, has_data })
+    }
+
+    fn next_step(Observed { volume, has_data }: &Observed) -> Next<Step> {
+        Next::Step(match volume.annotation(POPULATE_ANNOTATION) {
+            // The cache may never show this state, if another restore follows at once.
+            None => return Next::Wait(Self::RESYNC_INTERVAL),
+            // An earlier attempt has finished. A restored cluster may even have used the volume since.
+            Some(_) if *has_data => Step::MarkFilled,
+            Some(FROM_DATA_SOURCE) => Step::CopyDataSource,
+            Some(backup) => Step::Restore(backup.to_owned()),
+        })
+    }
+
+    fn limiter(&self, observed: &Observed, step: &Step) -> Option<(&KeyedLimiter, String)> {
+        let limiter = match step {
+            Step::CopyDataSource => &self.clones,
+            Step::Restore(_) => &self.restores,
+            Step::MarkFilled => return None,
+        };
+        Some((limiter, observed.volume.claim.namespace.clone()))
+    }
+
+    async fn perform(&self, Observed { volume, .. }: &Observed, step: Step) -> anyhow::Result<()> {
+        let cluster = &self.cluster;
+        match step {
+            Step::CopyDataSource => copy_data_source(cluster, volume).await?,
+            Step::Restore(backup) => restore(cluster, &self.config, volume, &backup).await?,
+            Step::MarkFilled => {
+                let done = json!({
+                    POPULATE_ANNOTATION: null, BACKUP_DIR_ANNOTATION: null,
+                    PROGRESS_ANNOTATION: null, ERROR_ANNOTATION: null,
+                });
+                let patch = json!({"metadata": {"annotations": done}});
+                return cluster.patch_unchanged(&volume.object, patch).await.map(drop);
+            }
+        }
+
+        let request = volume.request(&volume.node, OPERATION);
+        cluster.nodes().finish(request).await.map(drop).map_err(node_error)
+    }
+
+    async fn report_failure(&self, name: &String, message: &str) {
+        if let Ok(volume) = self.cluster.volume(name).await
+            && volume.is_populating()
+        {
+            self.cluster.show_error(&volume, message).await;
+            self.cluster.warn_claim(&self.events, &volume.claim, "PopulatingFailed", message).await;
+        }
+    }
 }
 
 async fn find_data_source(cluster: &Cluster, volume: &Volume) -> anyhow::Result<DataSource> {

@@ -5,6 +5,7 @@
 //!
 //! A snapshot's handle is `NODE/ID`. It stays on that node when its volume moves.
 
+pub(crate) mod jobs;
 pub(crate) mod resources;
 
 use anyhow::{Context as _, bail, ensure};

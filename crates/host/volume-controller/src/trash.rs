@@ -3,23 +3,24 @@
 //! For such a claim, the controller only recreates the PersistentVolume under its old name, so its
 //! backups continue. The node takes every volume that has a PersistentVolume out of its trash.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use apimachinery::quantity::Quantity;
 use client::local_volumes::{self, CREATE_ANNOTATION, VolumeFormat};
+use client::operation::{Next, OnChange, Operation};
 use client::plan::object_reference;
 use client::undeleted_claims::{self, FAILED_REASON, NAMESPACE_UID_ANNOTATION};
 use client::{Cache, EventType, Key, Recorder};
+use daemon::Backoff;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
-use operations::volumes::Volume;
 use operations::volumes::trash::{TrashAction, TrashEntry, TrashReport, ask_nodes};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, cached_volumes};
 
 /// A search asks every node, and tenants can start one, so there is a pause after each.
 const SEARCH_PAUSE: Duration = Duration::from_secs(1);
@@ -27,7 +28,7 @@ const SEARCH_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A claim whose data can only be in the trash.
-struct WaitingClaim {
+pub(crate) struct WaitingClaim {
     claim: Arc<PersistentVolumeClaim>,
     class: Arc<StorageClass>,
 }
@@ -42,7 +43,7 @@ fn waiting_claims(cache: &Cache) -> Vec<WaitingClaim> {
         return Vec::new();
     }
 
-    let volumes: Vec<Volume> = cache.list().iter().filter_map(|it| Volume::new(it)).collect();
+    let volumes = cached_volumes(cache);
     let claims_with_volumes: BTreeSet<(&Key, &str)> =
         volumes.iter().filter_map(|it| Some((&it.claim, it.claim_uid()?))).collect();
 
@@ -59,49 +60,68 @@ fn waiting_claims(cache: &Cache) -> Vec<WaitingClaim> {
     claims.into_iter().filter_map(waiting).collect()
 }
 
-/// Recreates the PersistentVolumes of undeleted claims. `cache` has the claims, the StorageClasses
-/// and the local volumes. Never returns.
-pub(crate) async fn run(cluster: &Cluster, cache: &Cache, events: &Recorder) {
-    let mut changes = cache.changes();
-    let mut searched = BTreeSet::new();
-    let mut retry = std::pin::pin!(tokio::time::sleep(RETRY_INTERVAL));
-
-    loop {
-        if searched.is_empty() {
-            retry.set(tokio::time::sleep(RETRY_INTERVAL));
-        }
-
-        let mut waiting = waiting_claims(cache);
-        waiting.retain(|it| searched.insert(it.claim.metadata.uid.clone()));
-        if !waiting.is_empty()
-            && let Err(error) = search(cluster, &waiting, events).await
-        {
-            tracing::info!(%error, "failed to search the trash, will retry");
-        }
-
-        tokio::select! {
-            _changed = changes.changed() => tokio::time::sleep(SEARCH_PAUSE).await,
-            () = &mut retry, if !searched.is_empty() => searched.clear(),
-        }
-    }
+/// The operation that recreates the PersistentVolumes of undeleted claims. One search serves all.
+pub(crate) struct Undeleter {
+    pub(crate) cluster: Cluster,
+    /// Has the claims, the StorageClasses and the local volumes.
+    pub(crate) cache: Cache,
+    pub(crate) events: Recorder,
 }
 
-async fn search(
-    cluster: &Cluster,
-    waiting: &[WaitingClaim],
-    events: &Recorder,
-) -> anyhow::Result<()> {
-    // A node that learned which claims are wanted could offer them, and attract their pods.
-    let report =
-        ask_nodes(&cluster.client, &cluster.data, TrashAction::List, &Key::default()).await?;
+impl Operation for Undeleter {
+    const NAME: &'static str = "volume undelete";
+    const ON_CHANGE: OnChange = OnChange::Finish;
 
-    for it in waiting {
-        if let Err(error) = recreate_volume(cluster, it, &report).await {
-            let message = undeleted_claims::failure_message(format_args!("{error:#}"));
-            events.record(object_reference(&*it.claim), EventType::Warning, FAILED_REASON, message);
-        }
+    type Id = ();
+    /// The UIDs of the waiting claims.
+    type Revision = BTreeSet<String>;
+    type Observed = Vec<WaitingClaim>;
+    type Step = ();
+    type Error = anyhow::Error;
+
+    fn outstanding(&self) -> BTreeMap<(), BTreeSet<String>> {
+        let waiting = waiting_claims(&self.cache);
+        [((), waiting.iter().filter_map(|waiting| waiting.claim.metadata.uid.clone()).collect())]
+            .into()
     }
-    Ok(())
+
+    async fn observe(&self, (): &()) -> anyhow::Result<Vec<WaitingClaim>> {
+        Ok(waiting_claims(&self.cache))
+    }
+
+    fn next_step(waiting: &Vec<WaitingClaim>) -> Next<()> {
+        if waiting.is_empty() { Next::Wait(RETRY_INTERVAL) } else { Next::Step(()) }
+    }
+
+    async fn perform(&self, claims: &Vec<WaitingClaim>, (): ()) -> anyhow::Result<()> {
+        let Self { cluster, events, .. } = self;
+
+        // A node that learned which claims are wanted could offer them, and attract their pods.
+        let all = Key::default();
+        let report = ask_nodes(&cluster.client, &cluster.data, TrashAction::List, &all).await?;
+
+        let mut failures = 0;
+        for waiting in claims {
+            if let Err(error) = recreate_volume(cluster, waiting, &report).await {
+                let message = undeleted_claims::failure_message(format_args!("{error:#}"));
+                events.record(
+                    object_reference(&*waiting.claim),
+                    EventType::Warning,
+                    FAILED_REASON,
+                    message,
+                );
+                failures += 1;
+            }
+        }
+
+        tokio::time::sleep(SEARCH_PAUSE).await;
+        ensure!(failures == 0, "{failures} undeleted claims have not got their volumes back");
+        Ok(())
+    }
+
+    fn backoff(&self, (): &()) -> Backoff {
+        Backoff::new(RETRY_INTERVAL, RETRY_INTERVAL)
+    }
 }
 
 async fn recreate_volume(
@@ -175,6 +195,7 @@ fn build_volume(
 #[cfg(test)]
 mod tests {
     use client::local_volumes::DRIVER;
+    use operations::volumes::Volume;
     use serde_json::{from_value, json};
     use wire::apiserver::TrashedVolume;
 
