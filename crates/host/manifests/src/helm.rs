@@ -19,13 +19,14 @@ use std::time::Duration;
 use anyhow::ensure;
 use client::client::Scope;
 use client::leader_election::{LeaderElectionConfig, run_as_leader};
+use client::operation::{self, Next, OnChange, Operation};
 use client::plan::object_reference;
 use client::{Cache, Client, EventType, InformerSpec, Key, Kind, Patch, Recorder};
-use daemon::{Backoff, Channel, Context};
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
+use daemon::keyed_limiter::Limits;
+use daemon::{Backoff, Channel, Clock, Context, KeyedLimiter};
 use host::component_status::{ComponentStatus, State};
 use k8s_openapi::api::core::v1::Namespace;
+use parking_lot::Mutex;
 use serde_json::json;
 
 use api::{CustomResourceDefinition, HelmChart, HelmChartConfig, OWNER, OWNER_LABEL, optional};
@@ -42,7 +43,7 @@ const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// How many Helm processes run at once.
-const MAX_CONCURRENT_RELEASES: usize = 3;
+const RELEASE_LIMITS: Limits = Limits::queued(3, 3);
 
 /// The settings of the controller.
 #[derive(Debug, Clone)]
@@ -61,12 +62,39 @@ struct Controller {
     config: Config,
     client: Client,
     events: Recorder,
-    ctx: Context,
+    clock: Clock,
+    /// Has the charts, their `HelmChartConfig`s and the namespaces.
+    charts: Cache,
+    releases: KeyedLimiter,
+    /// Losing this only makes a resync happen early.
+    last_syncs: Mutex<BTreeMap<Key, LastSync>>,
+}
+
+/// The last successful sync of a chart.
+#[derive(Clone)]
+struct LastSync {
+    trigger: Trigger,
+    /// On the monotonic clock.
+    time: Duration,
+}
+
+struct Observed {
+    key: Key,
+    trigger: Trigger,
+    /// `None` if the chart has changed or failed since its last successful sync.
+    since_sync: Option<Duration>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    ApplyChange,
+    Resync,
 }
 
 /// What makes the controller look at a chart at once when it changes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Observed {
+#[derive(Clone, PartialEq, Eq)]
+struct Trigger {
+    uid: Option<String>,
     generation: Option<i64>,
     /// That of its `HelmChartConfig`.
     overrides_generation: Option<i64>,
@@ -93,13 +121,14 @@ impl NamespaceState {
     }
 }
 
-impl Observed {
+impl Trigger {
     fn of(chart: &HelmChart, cache: &Cache) -> Self {
         let overrides = cache.get_by_key::<HelmChartConfig>(&Key::from_meta(&chart.metadata));
         let namespace = chart.status.release_namespace.as_ref();
         let namespace = namespace.and_then(|name| cache.get::<Namespace>("", name));
 
         Self {
+            uid: chart.metadata.uid.clone(),
             generation: chart.metadata.generation,
             overrides_generation: overrides.and_then(|config| config.metadata.generation),
             is_deleted: chart.metadata.deletion_timestamp.is_some(),
@@ -107,14 +136,6 @@ impl Observed {
             namespace: NamespaceState::of(namespace.as_deref()),
         }
     }
-}
-
-/// When a chart is looked at next.
-struct Schedule {
-    observed: Observed,
-    /// On the monotonic clock. `None` while it is being synced.
-    due: Option<Duration>,
-    backoff: Backoff,
 }
 
 /// Runs the controller until shutdown. `channel` must have the privileges of an administrator.
@@ -132,13 +153,20 @@ pub async fn run(config: Config, channel: Channel, ctx: Context) {
         ..LeaderElectionConfig::new("kube-system", "ironclad-helm-controller", &config.identity)
     };
     let events = Recorder::start(client.clone(), "helm-controller", "", &ctx);
-    let controller =
-        Arc::new(Controller { config, client: client.clone(), events, ctx: ctx.clone() });
 
     run_as_leader(&client, &election, &ctx, |leading| {
-        let controller = controller.clone();
+        let ctx = ctx.scoped(leading);
         let charts = charts.clone();
-        async move { leading.run_until_cancelled(controller.lead(&charts)).await.unwrap_or_default() }
+        let controller = Arc::new(Controller {
+            config: config.clone(),
+            client: client.clone(),
+            events: events.clone(),
+            clock: ctx.clock.clone(),
+            charts: charts.clone(),
+            releases: KeyedLimiter::new(RELEASE_LIMITS),
+            last_syncs: Mutex::default(),
+        });
+        async move { operation::run(controller, &[&charts], &ctx).await }
     })
     .await;
 }
@@ -177,63 +205,77 @@ async fn wait_for_charts(client: &Client, ctx: &Context) -> Cache {
     charts
 }
 
-impl Controller {
-    async fn lead(&self, charts: &Cache) {
-        let mut changes = charts.changes();
-        let mut schedules: BTreeMap<Key, Schedule> = BTreeMap::new();
-        let mut running = FuturesUnordered::new();
+impl Operation for Controller {
+    const NAME: &'static str = "helm";
+    /// A Helm process that is killed leaves its release pending.
+    const ON_CHANGE: OnChange = OnChange::Finish;
 
-        loop {
-            let now = self.ctx.clock.monotonic();
-            schedules.retain(|key, it| {
-                it.due.is_none() || charts.get_by_key::<HelmChart>(key).is_some()
-            });
+    type Id = Key;
+    type Revision = Trigger;
+    type Observed = Option<Observed>;
+    type Step = Step;
+    type Error = anyhow::Error;
 
-            for chart in charts.list::<HelmChart>() {
-                let key = Key::from_meta(&chart.metadata);
-                let observed = Observed::of(&chart, charts);
+    fn outstanding(&self) -> BTreeMap<Key, Trigger> {
+        let charts = self.charts.list::<HelmChart>();
+        let charts: BTreeMap<Key, Trigger> = charts
+            .iter()
+            .map(|chart| (Key::from_meta(&chart.metadata), Trigger::of(chart, &self.charts)))
+            .collect();
 
-                let backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-                let fresh = Schedule { observed, due: Some(now + SETTLE_DELAY), backoff };
-                let Some(schedule) = schedules
-                    .get_mut(&key)
-                    .filter(|it| it.observed == observed || it.due.is_none())
-                else {
-                    schedules.insert(key, fresh);
-                    continue;
-                };
+        self.last_syncs.lock().retain(|key, _| charts.contains_key(key));
+        charts
+    }
 
-                if running.len() < MAX_CONCURRENT_RELEASES
-                    && schedule.due.take_if(|due| *due <= now).is_some()
-                {
-                    running.push(async move { (self.sync(&key).await, key) });
-                }
-            }
+    async fn observe(&self, key: &Key) -> anyhow::Result<Option<Observed>> {
+        let Some(chart) = self.charts.get_by_key::<HelmChart>(key) else { return Ok(None) };
+        let trigger = Trigger::of(&chart, &self.charts);
 
-            let next_due = schedules.values().filter_map(|it| it.due).min();
-            let idle =
-                next_due.map_or(RESYNC_INTERVAL, |due| due.saturating_sub(now).max(SETTLE_DELAY));
-            tokio::select! {
-                Some((result, key)) = running.next() => {
-                    if let Some(schedule) = schedules.get_mut(&key) {
-                        let delay = if result.is_ok() { RESYNC_INTERVAL } else { schedule.backoff.delay() };
-                        schedule.due = Some(self.ctx.clock.monotonic() + delay);
-                    }
-                }
-                _ = tokio::time::timeout(idle, changes.changed()) => {}
-            }
+        let last = self.last_syncs.lock().get(key).cloned().filter(|last| last.trigger == trigger);
+        let since_sync = last.map(|last| self.clock.monotonic().saturating_sub(last.time));
+        Ok(Some(Observed { key: key.clone(), trigger, since_sync }))
+    }
+
+    fn next_step(observed: &Option<Observed>) -> Next<Step> {
+        match observed.as_ref().map(|observed| observed.since_sync) {
+            None => Next::Done,
+            Some(None) => Next::Step(Step::ApplyChange),
+            Some(Some(age)) if age < RESYNC_INTERVAL => Next::Wait(RESYNC_INTERVAL - age),
+            Some(Some(_)) => Next::Step(Step::Resync),
         }
     }
 
+    fn limiter(&self, observed: &Option<Observed>, _: &Step) -> Option<(&KeyedLimiter, String)> {
+        Some((&self.releases, observed.as_ref()?.key.namespace.clone()))
+    }
+
+    async fn perform(&self, observed: &Option<Observed>, step: Step) -> anyhow::Result<()> {
+        let Some(Observed { key, trigger, .. }) = observed else { return Ok(()) };
+        if step == Step::ApplyChange {
+            tokio::time::sleep(SETTLE_DELAY).await;
+        }
+
+        self.last_syncs.lock().remove(key);
+        self.sync(key).await?;
+        let last = LastSync { trigger: trigger.clone(), time: self.clock.monotonic() };
+        self.last_syncs.lock().insert(key.clone(), last);
+        Ok(())
+    }
+
+    fn backoff(&self, _: &Key) -> Backoff {
+        Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
+    }
+}
+
+impl Controller {
     /// Brings one release up to date, and reports a failure in the chart's status.
-    #[tracing::instrument(name = "helm", skip_all, fields(chart = %key))]
     async fn sync(&self, key: &Key) -> anyhow::Result<()> {
-        let mut chart = self.client.get::<HelmChart>(&key.namespace, &key.name).await?;
+        let chart = self.client.get::<HelmChart>(&key.namespace, &key.name).await;
+        let Some(mut chart) = optional(chart)? else { return Ok(()) };
         let result = self.reconcile(&mut chart).await;
 
         if let Err(error) = &result {
             let message = format!("{error:#}");
-            tracing::info!(error = message, "failed to sync a Helm release, will retry");
             self.events.record(
                 object_reference(&chart),
                 EventType::Warning,
@@ -389,7 +431,7 @@ impl Controller {
                 "type": kind, "status": if is_true { "True" } else { "False" },
                 "reason": reason, "message": message,
                 "observedGeneration": chart.metadata.generation,
-                "lastTransitionTime": apimachinery::time::format(self.ctx.clock.now()),
+                "lastTransitionTime": apimachinery::time::format(self.clock.now()),
             })
         };
 
