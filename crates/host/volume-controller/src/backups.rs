@@ -76,7 +76,7 @@ pub(crate) async fn has_password(cluster: &Cluster) -> anyhow::Result<bool> {
 ///
 /// # Errors
 /// If the Secret has been deleted since a backup was taken.
-pub(crate) async fn password(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result<String> {
+pub async fn password(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result<String> {
     let secret = match cluster.find::<Secret>(PASSWORD_NAMESPACE, PASSWORD_SECRET).await? {
         Some(secret) => secret,
         None => {

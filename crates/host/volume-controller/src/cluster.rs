@@ -51,7 +51,8 @@ pub struct Cluster {
 }
 
 /// Keeps only the message of a failed call to a node.
-pub(crate) fn node_error(status: tonic::Status) -> anyhow::Error {
+#[must_use]
+pub fn node_error(status: tonic::Status) -> anyhow::Error {
     anyhow!("{}", status.message())
 }
 
@@ -66,6 +67,12 @@ impl Cluster {
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
+    }
+
+    /// Returns the connection for bulk data.
+    #[must_use]
+    pub fn data(&self) -> &Channel {
+        &self.data
     }
 
     pub(crate) fn nodes(&self) -> VolumesClient<Channel> {

@@ -15,7 +15,6 @@ use crate::backups::{BackupTimes, Backups};
 use crate::capacity::{Capacity, nodes_with_driver};
 use crate::cluster::{COMPONENT, Cluster};
 use crate::config::Config;
-use crate::images;
 use crate::moves::{AbandonedLocks, Moves};
 use crate::populate::Populator;
 use crate::setup::Setup;
@@ -112,7 +111,7 @@ impl Controller {
             operation::run(Arc::new(moves), &only_requests, ctx),
             operation::run(Arc::new(locks), &only_core, ctx),
             snapshot_jobs::run(cluster, &core, ctx),
-            images::run(cluster, &config.backup, ctx),
+            config.images.lead(cluster, &config.backup, ctx),
         );
     }
 }

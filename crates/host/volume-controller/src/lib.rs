@@ -19,7 +19,6 @@ mod claims;
 mod cluster;
 mod config;
 mod controller;
-pub mod images;
 pub mod moves;
 mod populate;
 pub mod reassign;
@@ -30,6 +29,6 @@ mod snapshots;
 pub mod summary;
 mod trash;
 
-pub use cluster::Cluster;
-pub use config::Config;
+pub use cluster::{Cluster, node_error};
+pub use config::{BackupTargetUser, Config};
 pub use controller::run;

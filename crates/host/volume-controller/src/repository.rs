@@ -34,7 +34,8 @@ use rest_server::Access;
 
 const REPOSITORIES_DIR: &str = "volumes";
 const INDEX_DIR: &str = "volume-index";
-pub(crate) const IMAGES_DIR: &str = "images";
+/// The directory with the blobs of pushed images.
+pub const IMAGES_DIR: &str = "images";
 
 /// Has an empty file for each snapshot that restic must still forget. It is inside a repository.
 const TOMBSTONES_DIR: &str = "expired";
@@ -99,7 +100,8 @@ impl VolumeBackup {
 /// Where the backups of volumes are.
 #[derive(Debug, Clone)]
 pub struct Target {
-    pub(crate) store: Arc<dyn ObjectStore>,
+    /// The files.
+    pub store: Arc<dyn ObjectStore>,
     /// A directory or an `s3://` URL.
     pub location: String,
     /// Set for a directory.
@@ -145,7 +147,10 @@ impl Target {
     }
 
     /// Returns the backups in a directory, which need not exist yet.
-    pub(crate) fn in_directory(dir: &Path) -> anyhow::Result<Self> {
+    ///
+    /// # Errors
+    /// If the path is not absolute.
+    pub fn in_directory(dir: &Path) -> anyhow::Result<Self> {
         let files = LocalFileSystem::new().with_fsync(true);
         let prefix = ObjectPath::from_absolute_path(dir)?;
         let store = Arc::new(PrefixStore::new(files, prefix));
@@ -153,7 +158,8 @@ impl Target {
     }
 
     /// Describes a failure of the target in one line. `object_store`'s errors repeat their causes.
-    pub(crate) fn explain(&self, error: &anyhow::Error) -> anyhow::Error {
+    #[must_use]
+    pub fn explain(&self, error: &anyhow::Error) -> anyhow::Error {
         let cause = error.root_cause().to_string();
         let cause = cause.split_whitespace().collect::<Vec<_>>().join(" ");
         let advice = if self.dir.is_none() { ". Check the settings in [backup.s3]" } else { "" };
@@ -161,12 +167,18 @@ impl Target {
     }
 
     /// Checks that writing `bytes` leaves the host enough space.
-    pub(crate) fn check_free_space(&self, bytes: usize) -> Result<(), local_storage::Error> {
+    ///
+    /// # Errors
+    /// If it does not.
+    pub fn check_free_space(&self, bytes: usize) -> Result<(), local_storage::Error> {
         self.dir.iter().try_for_each(|dir| local_storage::check_free_space(dir, bytes as u64))
     }
 
     /// Creates the directory and some of its subdirectories, readable only by this user.
-    pub(crate) fn create_dirs(&self, names: &[&str]) -> std::io::Result<()> {
+    ///
+    /// # Errors
+    /// If one cannot be created.
+    pub fn create_dirs(&self, names: &[&str]) -> std::io::Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
         let dirs = std::iter::once(dir.clone()).chain(names.iter().map(|name| dir.join(name)));
         dirs.filter(|dir| !dir.exists()).try_for_each(|dir| daemon::private_files::create_dir(&dir))

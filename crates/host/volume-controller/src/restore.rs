@@ -448,7 +448,7 @@ pub(crate) async fn recover_host(cluster: &Cluster, config: &Config) -> anyhow::
 
     // Later, only the configured target is searched.
     if replaced.backup_dir.is_some() {
-        crate::images::restore_from(cluster, &config.backup, target, None).await?;
+        config.images.recover(cluster, &config.backup, target).await?;
     }
     Ok(std::fs::remove_file(file)?)
 }

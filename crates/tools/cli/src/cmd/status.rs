@@ -158,7 +158,7 @@ async fn volume_backups(data_dir: &DataDir) -> anyhow::Result<Option<ComponentSt
 
 async fn pushed_images(data_dir: &DataDir) -> anyhow::Result<Option<ComponentStatus>> {
     let config = host::settings::Settings::load(data_dir)?.backup;
-    volume_controller::images::status(&super::backup::volumes::connect(data_dir)?, &config).await
+    image_controller::status(&super::backup::volumes::connect(data_dir)?, &config).await
 }
 
 async fn failed_charts(data_dir: &DataDir) -> anyhow::Result<Vec<ComponentStatus>> {

@@ -10,7 +10,7 @@ use host::settings::BackupConfig;
 use shell::command;
 use volume_controller::repository::{Target, Trigger, VolumeBackup, is_off_host};
 use volume_controller::restore::{Outcome, restore_namespace};
-use volume_controller::{Cluster, backups, images, summary};
+use volume_controller::{Cluster, backups, summary};
 
 use crate::cmd::volume::restore::{announce, follow, follow_restores};
 use crate::printers::{Table, escape_terminal};
@@ -48,8 +48,9 @@ pub(super) fn create(data_dir: &DataDir, config: &BackupConfig) -> anyhow::Resul
         }
 
         // The volumes are followed even if this fails.
-        let has_images =
-            images::back_up(&cluster, config).await.context("cannot back up the pushed images");
+        let has_images = image_controller::back_up(&cluster, config)
+            .await
+            .context("cannot back up the pushed images");
         if matches!(has_images, Ok(true)) {
             outln!("pushed images: backed up");
         }
@@ -115,7 +116,7 @@ pub(super) fn verify(backup: &Backup, target: &Target) -> anyhow::Result<()> {
                 .push(found);
         }
 
-        let blobs = images::verify(target, backup).await;
+        let blobs = image_controller::verify(target, backup).await;
         if let Ok(count @ 1..) = blobs {
             outln!("The {count} layers and manifests of pushed images are intact.");
         }
@@ -198,8 +199,13 @@ pub(super) fn restore(
             format!("cannot restore namespace {namespace} into the running cluster")
         })?;
 
-        let has_images =
-            images::restore_from(&cluster, config, target.clone(), former_store.as_deref()).await;
+        let has_images = image_controller::restore_from(
+            &cluster,
+            config,
+            target.clone(),
+            former_store.as_deref(),
+        )
+        .await;
         follow_restores(&cluster, &volumes).await?;
         has_images.context("cannot restore the pushed images")?;
         ensure!(

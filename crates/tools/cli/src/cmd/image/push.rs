@@ -99,12 +99,8 @@ pub(super) async fn delete(
 pub(super) async fn prune(args: &PruneArgs) -> anyhow::Result<()> {
     let channel = args.connection.selection().resolve()?.open().await?.0;
     let cluster = volume_controller::Cluster::new(channel.clone(), channel);
-    let collected = volume_controller::images::collect(
-        &cluster,
-        args.older_than,
-        daemon::Clock::system().now(),
-    )
-    .await?;
+    let collected =
+        image_controller::collect(&cluster, args.older_than, daemon::Clock::system().now()).await?;
 
     outln!(
         "Deleted {} unused images, and freed {}.",

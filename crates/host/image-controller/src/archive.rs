@@ -23,9 +23,9 @@ use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt as _;
 use tonic::Status;
 
-use super::inventory::BlobId;
-use crate::cluster::node_error;
-use crate::repository::{IMAGES_DIR, Target};
+use crate::inventory::BlobId;
+use volume_controller::node_error;
+use volume_controller::repository::{IMAGES_DIR, Target};
 
 const UNUSED_DIR: &str = "unused-images";
 
@@ -36,8 +36,8 @@ const RETENTION: SignedDuration = SignedDuration::from_hours(30 * 24);
 const MAX_UNUSED_BYTES: u64 = 20 << 30;
 
 /// The files in a backup target.
-pub(super) struct Contents {
-    pub(super) blobs: BTreeSet<BlobId>,
+pub(crate) struct Contents {
+    pub(crate) blobs: BTreeSet<BlobId>,
     files: BTreeMap<BlobId, ObjectMeta>,
     /// A marker was written when its blob was found to be unused.
     unused_markers: BTreeMap<BlobId, ObjectMeta>,
@@ -59,7 +59,7 @@ async fn list_dir(target: &Target, dir: &str) -> anyhow::Result<BTreeMap<BlobId,
     Ok(files.map_err(|error| target.explain(&error.into()))?.iter().filter_map(parse).collect())
 }
 
-pub(super) async fn list(target: &Target) -> anyhow::Result<Contents> {
+pub(crate) async fn list(target: &Target) -> anyhow::Result<Contents> {
     let files = list_dir(target, IMAGES_DIR).await?;
     let unused_markers = list_dir(target, UNUSED_DIR).await?;
     Ok(Contents { blobs: files.keys().cloned().collect(), files, unused_markers })
@@ -106,13 +106,13 @@ impl Read for BlockingReader {
 }
 
 /// A backup target, with the key of its blobs.
-pub(super) struct Archive {
+pub(crate) struct Archive {
     target: Target,
     identity: Identity,
 }
 
 impl Archive {
-    pub(super) fn new(target: Target, password: &str) -> anyhow::Result<Self> {
+    pub(crate) fn new(target: Target, password: &str) -> anyhow::Result<Self> {
         let secret = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, password.as_bytes()), b"images");
         let prefix = bech32::Hrp::parse("AGE-SECRET-KEY-")?;
         let encoded = bech32::encode_upper::<bech32::Bech32>(prefix, secret.as_ref())?;
@@ -121,7 +121,7 @@ impl Archive {
     }
 
     /// Encrypts and stores a blob. The file appears only when it is complete.
-    pub(super) async fn write(&self, blob: &BlobId, data: BlobStream) -> anyhow::Result<()> {
+    pub(crate) async fn write(&self, blob: &BlobId, data: BlobStream) -> anyhow::Result<()> {
         self.target.create_dirs(&[IMAGES_DIR])?;
         let mut file = BufWriter::new(self.target.store.clone(), path(IMAGES_DIR, blob))
             .with_max_concurrency(2);
@@ -160,7 +160,7 @@ impl Archive {
     }
 
     /// Downloads and decrypts a blob.
-    pub(super) async fn read(&self, blob: &BlobId) -> anyhow::Result<BlobStream> {
+    pub(crate) async fn read(&self, blob: &BlobId) -> anyhow::Result<BlobStream> {
         let file = self.target.store.get(&path(IMAGES_DIR, blob)).await;
         let chunks = file.map_err(|error| self.target.explain(&error.into()))?.into_stream();
         let file = BlockingReader {
@@ -191,7 +191,7 @@ impl Archive {
         Ok(futures::stream::poll_fn(move |context| receiver.poll_recv(context)).boxed())
     }
 
-    pub(super) async fn verify(&self, blob: &BlobId) -> anyhow::Result<()> {
+    pub(crate) async fn verify(&self, blob: &BlobId) -> anyhow::Result<()> {
         let mut chunks = self.read(blob).await?;
         let mut digester = blob.digest.digester();
         while let Some(chunk) = chunks.try_next().await.map_err(node_error)? {
@@ -203,7 +203,7 @@ impl Archive {
     }
 
     /// Notes which blobs are unused, and deletes those that have been for [`RETENTION`].
-    pub(super) async fn expire(
+    pub(crate) async fn expire(
         &self,
         contents: &Contents,
         needed: &BTreeSet<BlobId>,

@@ -11,12 +11,12 @@ use k8s_openapi::api::apps::v1::{
 };
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{Pod, ReplicationController};
-use kinds::image::ImageSpec;
+use kinds::image::{Image, ImageSpec};
 use oci::Digest;
 use oci::registry::{PushedImage, REPLICAS, Version};
 
-use super::inventory::{Image, Inventory, list_images};
-use crate::cluster::Cluster;
+use crate::inventory::{Inventory, list_images};
+use volume_controller::Cluster;
 
 /// How long unused manifests and blobs are kept, so that a push can finish and be deployed.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(3600);
@@ -46,7 +46,7 @@ pub async fn collect(
     let images = list_images(cluster).await?;
 
     let specs = Vec::from_iter(
-        images.iter().filter_map(|it| Some((Key::from_meta(&it.metadata), it.spec()?))),
+        images.iter().map(|image| (Key::from_meta(&image.metadata), image.spec.clone())),
     );
     let unused = unused_manifests(&specs, manifests_in_use(cluster).await?, now - grace);
 
@@ -56,13 +56,13 @@ pub async fn collect(
         let resource_version = image.metadata.resource_version.clone().unwrap_or_default();
         let options = DeleteOptions { resource_version, ..DeleteOptions::default() };
 
-        match cluster.client.delete::<Image>(&key.namespace, &key.name, options).await {
+        match cluster.client().delete::<Image>(&key.namespace, &key.name, options).await {
             Err(error) if error.is_conflict() || error.is_not_found() => {}
             deleted => collected.manifests += deleted.map(|()| 1)?,
         }
     }
 
-    let inventory = Inventory::read(cluster).await?;
+    let inventory = Inventory::of(cluster, list_images(cluster).await?).await?;
     for (index, node) in inventory.nodes.iter().enumerate() {
         for (blob, bytes) in &node.blobs {
             let earlier_copies =
@@ -141,7 +141,7 @@ async fn manifests_in_use(cluster: &Cluster) -> anyhow::Result<BTreeSet<Manifest
         projection.push("status.containerStatuses.imageID".to_owned());
 
         for object in
-            cluster.client.list_raw(&kind, &Scope { projection, ..Scope::default() }).await?.0
+            cluster.client().list_raw(&kind, &Scope { projection, ..Scope::default() }).await?.0
         {
             for image in
                 String::from_utf8_lossy(&object.json).split('"').filter_map(PushedImage::parse)

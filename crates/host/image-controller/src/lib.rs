@@ -1,5 +1,5 @@
-//! Looks after the blobs of the cluster's registry: keeps each on two nodes and in the backup target,
-//! and deletes what nothing refers to.
+//! The image controller: keeps each blob of the cluster's registry on two nodes and in the backup
+//! target, and deletes what nothing refers to.
 //!
 //! Every step compares the `Image` objects with what the nodes have, so it can be repeated or
 //! interrupted. See ADR 37.
@@ -8,6 +8,7 @@ mod archive;
 mod collect;
 mod inventory;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -15,14 +16,14 @@ use client::{Cache, InformerSpec};
 use daemon::{Backoff, Context};
 use host::component_status::{ComponentStatus, State};
 use host::settings::BackupConfig;
+use kinds::Image;
 use oci::registry::REPLICAS;
+use volume_controller::repository::Target;
+use volume_controller::{BackupTargetUser, Cluster, backups, node_error};
 
-use crate::backups;
-use crate::cluster::{Cluster, node_error};
-use crate::repository::Target;
 use archive::Archive;
 pub use collect::{Collected, GRACE_PERIOD, collect};
-use inventory::{BlobId, Image, Inventory};
+use inventory::{BlobId, Inventory};
 
 /// How often the nodes are checked without a push, which is how a lost node is noticed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -32,18 +33,37 @@ const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 const COMPONENT: &str = "images";
 
-/// Runs until it is dropped. It does nothing before the first push.
-pub(crate) async fn run(cluster: &Cluster, config: &BackupConfig, ctx: &Context) {
-    let images = InformerSpec::<Image>::all().project(&["metadata.name", "spec.pushedAt"]);
-    let images = Cache::builder(cluster.client.clone()).kind(images).start(ctx);
-    let mut changes = images.changes();
-    while images.count::<Image>() == 0 {
-        let _stopped_with_this_future = changes.changed().await;
+/// Runs on the volume controller's leader, so that one host writes to the backup target.
+#[derive(Debug, Clone, Copy)]
+pub struct ImageController;
+
+#[tonic::async_trait]
+impl BackupTargetUser for ImageController {
+    async fn lead(&self, cluster: &Cluster, config: &BackupConfig, ctx: &Context) {
+        run(cluster, config, ctx).await;
     }
 
+    async fn recover(
+        &self,
+        cluster: &Cluster,
+        config: &BackupConfig,
+        target: Target,
+    ) -> anyhow::Result<()> {
+        restore_from(cluster, config, target, None).await
+    }
+}
+
+/// Runs until it is dropped.
+async fn run(cluster: &Cluster, config: &BackupConfig, ctx: &Context) {
+    let required =
+        ["metadata.name", "spec.repository", "spec.manifest", "spec.bytes", "spec.pushedAt"];
+    let images = InformerSpec::<Image>::all().project(&required).skip_undecodable();
+    let images = Cache::builder(cluster.client().clone()).kind(images).start(ctx);
+    let mut changes = images.changes();
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, CHECK_INTERVAL);
     let mut next_collection = ctx.clock.monotonic() + GRACE_PERIOD / 4;
-    let mut archived = None;
+    // A cluster without images needs no access to the backup target before its first collection.
+    let mut archived = Some(BTreeSet::new());
 
     loop {
         tokio::time::sleep(SETTLE_DELAY).await;
@@ -170,6 +190,9 @@ async fn archive_all(
 ) -> anyhow::Result<usize> {
     let target = Target::open(config)?;
     let contents = archive::list(&target).await?;
+    if inventory.needed.is_empty() && contents.blobs.is_empty() {
+        return Ok(0);
+    }
     let archive = open_archive(cluster, config, target).await?;
 
     let mut outcome = Ok(0);

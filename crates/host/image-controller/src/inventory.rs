@@ -4,19 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use client::Kind;
 use client::client::Scope;
 use futures::TryStreamExt as _;
 use k8s_openapi::api::core::v1::{Namespace, Node};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kinds::image::ImageSpec;
+use kinds::Image;
 use oci::Digest;
 use oci::blob_store::BlobStore;
 use oci::registry::{SEARCHED_NODES, storage_nodes, store_name};
-use serde::{Deserialize, Serialize};
 use wire::apiserver::BlobKey;
 use wire::apiserver::blobs_client::BlobsClient;
 
-use crate::cluster::Cluster;
+use volume_controller::Cluster;
 
 /// How long a node may take to list its blobs.
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -26,37 +25,21 @@ const MIN_BYTES_PER_SECOND: u64 = 100_000;
 const MIN_COPY_TIME: Duration = Duration::from_secs(60);
 const MAX_COPY_TIME: Duration = Duration::from_secs(4 * 3600);
 
-/// A tag or a manifest.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Image {
-    pub(super) metadata: ObjectMeta,
-    /// One invalid object must not make the list unreadable.
-    spec: serde_json::Value,
-}
-client::custom_resource!(Image, "ironclad.io", "v1", "images");
-
-impl Image {
-    pub(super) fn spec(&self) -> Option<ImageSpec> {
-        ImageSpec::deserialize(&self.spec).ok()
-    }
-}
-
 /// A blob or a manifest of one namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct BlobId {
-    pub(super) store: String,
-    pub(super) digest: Digest,
+pub(crate) struct BlobId {
+    pub(crate) store: String,
+    pub(crate) digest: Digest,
 }
 
 impl BlobId {
-    pub(super) fn namespace(&self) -> &str {
+    pub(crate) fn namespace(&self) -> &str {
         self.store.split_once('_').unwrap_or_default().0
     }
 
     /// Returns the blob's store on a node.
-    pub(super) fn on(&self, cluster: &Cluster, node: &str) -> BlobStore {
-        BlobStore::new(cluster.data.clone(), node, &self.store)
+    pub(crate) fn on(&self, cluster: &Cluster, node: &str) -> BlobStore {
+        BlobStore::new(cluster.data().clone(), node, &self.store)
     }
 }
 
@@ -67,30 +50,31 @@ impl fmt::Display for BlobId {
 }
 
 /// What one node has.
-pub(super) struct NodeBlobs {
-    pub(super) name: String,
+pub(crate) struct NodeBlobs {
+    pub(crate) name: String,
     /// The size of each blob in bytes.
-    pub(super) blobs: BTreeMap<BlobId, u64>,
+    pub(crate) blobs: BTreeMap<BlobId, u64>,
 }
 
 /// The state of the registry.
 #[derive(Default)]
-pub(super) struct Inventory {
-    pub(super) needed: BTreeSet<BlobId>,
+pub(crate) struct Inventory {
+    pub(crate) needed: BTreeSet<BlobId>,
     /// The storage nodes that have responded, in their order.
-    pub(super) nodes: Vec<NodeBlobs>,
-    pub(super) ready_nodes: usize,
+    pub(crate) nodes: Vec<NodeBlobs>,
+    pub(crate) ready_nodes: usize,
 }
 
-/// Lists all images.
-pub(super) async fn list_images(cluster: &Cluster) -> anyhow::Result<Vec<Image>> {
-    Ok(cluster.client.list(&Scope::default()).await?.0)
+/// Lists all images. 0.2.0 had no schema, and one invalid object must not hide the others.
+pub(crate) async fn list_images(cluster: &Cluster) -> anyhow::Result<Vec<Image>> {
+    let (objects, _) = cluster.client().list_raw(&Kind::of::<Image>(), &Scope::default()).await?;
+    Ok(objects.iter().filter_map(|object| client::client::parse(object).ok()).collect())
 }
 
 async fn list_node(cluster: &Cluster, name: String) -> Option<NodeBlobs> {
     let list = async {
         let request = BlobKey { node: name.clone(), ..BlobKey::default() };
-        let blobs = BlobsClient::new(cluster.data.clone()).list(request).await?;
+        let blobs = BlobsClient::new(cluster.data().clone()).list(request).await?;
         blobs.into_inner().try_collect::<Vec<_>>().await
     };
 
@@ -102,25 +86,28 @@ async fn list_node(cluster: &Cluster, name: String) -> Option<NodeBlobs> {
 }
 
 impl Inventory {
-    pub(super) async fn read(cluster: &Cluster) -> anyhow::Result<Self> {
+    /// Asks no node if there is no image.
+    pub(crate) async fn read(cluster: &Cluster) -> anyhow::Result<Self> {
         let images = list_images(cluster).await?;
-        let (namespaces, _) = cluster.client.list::<Namespace>(&Scope::default()).await?;
+        if images.is_empty() { Ok(Self::default()) } else { Self::of(cluster, images).await }
+    }
+
+    /// `images` must be all of them.
+    pub(crate) async fn of(cluster: &Cluster, images: Vec<Image>) -> anyhow::Result<Self> {
+        let (namespaces, _) = cluster.client().list::<Namespace>(&Scope::default()).await?;
         let stores: BTreeMap<_, _> =
             namespaces.iter().map(|it| (&it.metadata.name, store_name(&it.metadata))).collect();
 
         let mut needed = BTreeSet::new();
-        for image in &images {
-            let Some((spec, store)) = image.spec().zip(stores.get(&image.metadata.namespace))
-            else {
-                continue;
-            };
+        for Image { metadata, spec } in images {
+            let Some(store) = stores.get(&metadata.namespace) else { continue };
             let digests = spec.blobs.into_iter().chain([spec.manifest.digest]);
             needed.extend(digests.map(|digest| BlobId { store: store.clone(), digest }));
         }
 
         let projection = ["metadata", "status.conditions"].map(str::to_owned).into();
         let (nodes, _) =
-            cluster.client.list::<Node>(&Scope { projection, ..Scope::default() }).await?;
+            cluster.client().list::<Node>(&Scope { projection, ..Scope::default() }).await?;
         let mut names = storage_nodes(nodes);
         let ready_nodes = names.len();
         names.truncate(SEARCHED_NODES);
@@ -131,18 +118,18 @@ impl Inventory {
     }
 
     /// Returns the names of the nodes that have a blob.
-    pub(super) fn holders(&self, blob: &BlobId) -> Vec<String> {
+    pub(crate) fn holders(&self, blob: &BlobId) -> Vec<String> {
         let holders = self.nodes.iter().filter(|node| node.blobs.contains_key(blob));
         holders.map(|node| node.name.clone()).collect()
     }
 
     /// Returns the needed blobs that no node has.
-    pub(super) fn lost(&self) -> impl Iterator<Item = &BlobId> {
+    pub(crate) fn lost(&self) -> impl Iterator<Item = &BlobId> {
         self.needed.iter().filter(|blob| self.holders(blob).is_empty())
     }
 
     /// Returns how long copying a blob may take, so that a stalled node holds up no other blob for good.
-    pub(super) fn copy_timeout(&self, blob: &BlobId) -> Duration {
+    pub(crate) fn copy_timeout(&self, blob: &BlobId) -> Duration {
         let bytes = self.nodes.iter().find_map(|node| node.blobs.get(blob));
         let transfer =
             bytes.map_or(MAX_COPY_TIME, |it| Duration::from_secs(it / MIN_BYTES_PER_SECOND));
@@ -150,7 +137,7 @@ impl Inventory {
     }
 
     /// Returns the size of one copy of all needed blobs.
-    pub(super) fn needed_bytes(&self) -> u64 {
+    pub(crate) fn needed_bytes(&self) -> u64 {
         self.needed
             .iter()
             .filter_map(|blob| self.nodes.iter().find_map(|node| node.blobs.get(blob)))
