@@ -17,6 +17,8 @@ mod backend;
 pub(crate) mod legacy;
 mod lock;
 mod plan;
+#[cfg(test)]
+mod simulation;
 mod steps;
 
 use std::collections::BTreeMap;
