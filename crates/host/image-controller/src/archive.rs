@@ -210,8 +210,10 @@ impl Archive {
         now: Timestamp,
     ) -> anyhow::Result<()> {
         let store = &self.target.store;
-        for blob in
-            contents.blobs.difference(needed).filter(|it| !contents.unused_markers.contains_key(it))
+        for blob in contents
+            .blobs
+            .difference(needed)
+            .filter(|blob| !contents.unused_markers.contains_key(blob))
         {
             self.target.create_dirs(&[UNUSED_DIR])?;
             store.put(&path(UNUSED_DIR, blob), Bytes::new().into()).await?;
@@ -224,7 +226,7 @@ impl Archive {
         for (blob, marker) in markers {
             let file = contents.files.get(blob).filter(|_| !needed.contains(blob));
             let bytes = unused_bytes.entry(&blob.store).or_default();
-            *bytes += file.map_or(0, |it| it.size);
+            *bytes += file.map_or(0, |file| file.size);
 
             let is_unused = file.is_some();
             let is_old = now.as_second() - marker.last_modified.timestamp() > RETENTION.as_secs();

@@ -50,7 +50,7 @@ pub async fn collect(
     );
     let unused = unused_manifests(&specs, manifests_in_use(cluster).await?, now - grace);
 
-    for image in images.iter().filter(|it| unused.contains(&Key::from_meta(&it.metadata))) {
+    for image in images.iter().filter(|image| unused.contains(&Key::from_meta(&image.metadata))) {
         // A push since the list has changed the version.
         let key = Key::from_meta(&image.metadata);
         let resource_version = image.metadata.resource_version.clone().unwrap_or_default();
@@ -66,7 +66,7 @@ pub async fn collect(
     for (index, node) in inventory.nodes.iter().enumerate() {
         for (blob, bytes) in &node.blobs {
             let earlier_copies =
-                inventory.nodes[..index].iter().filter(|it| it.blobs.contains_key(blob));
+                inventory.nodes[..index].iter().filter(|earlier| earlier.blobs.contains_key(blob));
             if inventory.needed.contains(blob) && earlier_copies.count() < REPLICAS {
                 continue;
             }
@@ -96,7 +96,10 @@ fn unused_manifests(
 
     for (key, spec) in images {
         let own = id(key, &spec.manifest.digest);
-        keeps.entry(own.clone()).or_default().extend(spec.children.iter().map(|it| id(key, it)));
+        keeps
+            .entry(own.clone())
+            .or_default()
+            .extend(spec.children.iter().map(|child| id(key, child)));
         if let Some(referrer) = &spec.referrer {
             keeps.entry(id(key, &referrer.subject)).or_default().push(own.clone());
         }

@@ -79,8 +79,8 @@ async fn list_node(cluster: &Cluster, name: String) -> Option<NodeBlobs> {
     };
 
     let blobs = tokio::time::timeout(LIST_TIMEOUT, list).await.ok()?.ok()?.into_iter();
-    let blobs = blobs.filter_map(|it| {
-        Some((BlobId { store: it.store, digest: it.digest.parse().ok()? }, it.bytes))
+    let blobs = blobs.filter_map(|listed| {
+        Some((BlobId { store: listed.store, digest: listed.digest.parse().ok()? }, listed.bytes))
     });
     Some(NodeBlobs { name, blobs: blobs.collect() })
 }
@@ -95,8 +95,10 @@ impl Inventory {
     /// `images` must be all of them.
     pub(crate) async fn of(cluster: &Cluster, images: Vec<Image>) -> anyhow::Result<Self> {
         let (namespaces, _) = cluster.client().list::<Namespace>(&Scope::default()).await?;
-        let stores: BTreeMap<_, _> =
-            namespaces.iter().map(|it| (&it.metadata.name, store_name(&it.metadata))).collect();
+        let stores: BTreeMap<_, _> = namespaces
+            .iter()
+            .map(|namespace| (&namespace.metadata.name, store_name(&namespace.metadata)))
+            .collect();
 
         let mut needed = BTreeSet::new();
         for Image { metadata, spec } in images {
@@ -132,7 +134,7 @@ impl Inventory {
     pub(crate) fn copy_timeout(&self, blob: &BlobId) -> Duration {
         let bytes = self.nodes.iter().find_map(|node| node.blobs.get(blob));
         let transfer =
-            bytes.map_or(MAX_COPY_TIME, |it| Duration::from_secs(it / MIN_BYTES_PER_SECOND));
+            bytes.map_or(MAX_COPY_TIME, |bytes| Duration::from_secs(bytes / MIN_BYTES_PER_SECOND));
         MIN_COPY_TIME + transfer.min(MAX_COPY_TIME)
     }
 

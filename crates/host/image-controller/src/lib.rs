@@ -128,7 +128,7 @@ async fn repair(
     if inventory.lost().next().is_some() {
         outcome = async { open_archive(cluster, config, target?).await }
             .await
-            .map(|it| archive = Some(it));
+            .map(|opened| archive = Some(opened));
     }
 
     for blob in inventory.needed.clone() {
@@ -138,7 +138,7 @@ async fn repair(
             tokio::time::timeout(timeout, replicate(cluster, inventory, source, &blob)).await;
         outcome = outcome.and(
             copied
-                .unwrap_or_else(|it| Err(it.into()))
+                .unwrap_or_else(|elapsed| Err(elapsed.into()))
                 .with_context(|| format!("cannot copy {blob}")),
         );
     }
@@ -206,7 +206,7 @@ async fn archive_all(
         };
         let copied = tokio::time::timeout(inventory.copy_timeout(blob), copy).await;
         let copied = copied
-            .unwrap_or_else(|it| Err(it.into()))
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
             .with_context(|| format!("cannot back up {blob}"));
         outcome = outcome.and_then(|count| copied.map(|()| count + 1));
     }
@@ -246,8 +246,8 @@ pub async fn restore_from(
     let archived = archive::list(&target).await?.blobs;
     let archived_as = |blob: &BlobId| {
         let former = former_store.map(|store| BlobId { store: store.to_owned(), ..blob.clone() });
-        let former =
-            former.filter(|it| it.namespace() == blob.namespace() && archived.contains(it));
+        let former = former
+            .filter(|former| former.namespace() == blob.namespace() && archived.contains(former));
         former.unwrap_or(blob.clone())
     };
     inventory.needed.retain(|blob| archived.contains(&archived_as(blob)));
@@ -290,7 +290,8 @@ pub async fn status(
     let Some(copies) = copies else { return Ok(None) };
 
     let backed_up = async { archive::list(&Target::open(config)?).await };
-    let is_backed_up = backed_up.await.is_ok_and(|it| it.blobs.is_superset(&inventory.needed));
+    let is_backed_up =
+        backed_up.await.is_ok_and(|contents| contents.blobs.is_superset(&inventory.needed));
     let backup = if is_backed_up { "backed up" } else { "not backed up yet" };
 
     let (state, detail) = match inventory.lost().next() {

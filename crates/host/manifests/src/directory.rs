@@ -131,11 +131,11 @@ impl ListedFile {
 /// Parses a manifest, whose objects must all be identified.
 fn parse_objects(text: &str) -> anyhow::Result<Vec<Value>> {
     let objects = manifest::parse(text).map_err(|error| anyhow!("{}", error.message()))?;
-    if let Some(nameless) = objects.iter().find(|it| !manifest::is_identified(&it.object)) {
+    if let Some(nameless) = objects.iter().find(|parsed| !manifest::is_identified(&parsed.object)) {
         bail!("line {}: {}", nameless.line, manifest::UNIDENTIFIED_MESSAGE);
     }
 
-    Ok(objects.into_iter().map(|it| it.object).collect())
+    Ok(objects.into_iter().map(|parsed| parsed.object).collect())
 }
 
 #[cfg(test)]

@@ -457,7 +457,8 @@ pub async fn failed_charts(client: &Client) -> anyhow::Result<Vec<ComponentStatu
     let (charts, _) = client.list::<HelmChart>(&Scope::default()).await?;
 
     let rows = charts.iter().filter_map(|chart| {
-        let failure = chart.status.conditions.iter().find(|it| it.reason == "Failed")?;
+        let failure =
+            chart.status.conditions.iter().find(|condition| condition.reason == "Failed")?;
         let error = failure.message.lines().next().unwrap_or_default();
         let detail = format!("{}: {error}", Key::from_meta(&chart.metadata));
         Some(ComponentStatus::new("Helm charts", State::Degraded, detail))

@@ -139,7 +139,7 @@ impl ManifestsController {
                 let is_needed = !is_optional || self.syncer.has_objects(&host).await?;
                 return Ok(if is_needed { contents.errors } else { Vec::new() });
             }
-            if contents.manifests.iter().any(|it| helm::api::has_kind_of(&it.object)) {
+            if contents.manifests.iter().any(|manifest| helm::api::has_kind_of(&manifest.object)) {
                 helm::api::install(&self.client).await?;
                 let objects = contents.manifests.iter_mut().map(|manifest| &mut manifest.object);
                 helm::protection::protect_manifests(&self.client, objects.collect()).await?;

@@ -116,8 +116,9 @@ async fn has_backups(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result
     }
 
     let backups = Target::open(config)?.list(None).await?;
-    Ok(volumes.iter().any(|it| {
-        it.last_backup().is_some() || backups.iter().any(|backup| backup.volume == it.name())
+    Ok(volumes.iter().any(|volume| {
+        volume.last_backup().is_some()
+            || backups.iter().any(|backup| backup.volume == volume.name())
     }))
 }
 
@@ -129,7 +130,7 @@ pub async fn password_in(backup: &backup::archive::Backup) -> anyhow::Result<Str
     let objects = backup::namespace::read_objects(backup, PASSWORD_NAMESPACE).await?;
     let secret = objects
         .into_iter()
-        .find(|it| it["kind"] == "Secret" && it["metadata"]["name"] == PASSWORD_SECRET);
+        .find(|object| object["kind"] == "Secret" && object["metadata"]["name"] == PASSWORD_SECRET);
     let secret = secret
         .context("this backup is older than the password of the volume backups. Use a later one")?;
     read_password(client::json::from_value(secret)?)
@@ -382,10 +383,10 @@ fn expired(
         return Vec::new();
     }
 
-    backups.retain(|it| {
-        it.trigger == Trigger::Scheduled
-            && it.volume == newest.volume
-            && it.snapshot != newest.snapshot
+    backups.retain(|backup| {
+        backup.trigger == Trigger::Scheduled
+            && backup.volume == newest.volume
+            && backup.snapshot != newest.snapshot
     });
     backups.truncate(backups.len().saturating_sub(keep.saturating_sub(1)));
     backups
@@ -414,6 +415,6 @@ mod tests {
         ];
 
         let expired = expired(backups.clone(), &backups[4], 2);
-        assert_eq!(expired.iter().map(|it| &it.snapshot).collect::<Vec<_>>(), ["monday"]);
+        assert_eq!(expired.iter().map(|backup| &backup.snapshot).collect::<Vec<_>>(), ["monday"]);
     }
 }

@@ -206,7 +206,7 @@ async fn choose_node(
 ) -> anyhow::Result<String> {
     let (mut nodes, _) = cluster.client.list::<Node>(&Scope::default()).await?;
     nodes.retain(|node| {
-        is_ready(node) && node.spec.as_ref().is_none_or(|it| it.unschedulable != Some(true))
+        is_ready(node) && node.spec.as_ref().is_none_or(|spec| spec.unschedulable != Some(true))
     });
     let mut names: Vec<String> = nodes.into_iter().filter_map(|node| node.metadata.name).collect();
 
@@ -260,12 +260,14 @@ pub async fn restore_namespace(
         let key =
             Key::new(text(&object["metadata"]["namespace"]), text(&object["metadata"]["name"]));
         let (group, version) = text(&object["apiVersion"]).rsplit_once('/').unwrap_or(("", "v1"));
-        let served =
-            resources.iter().filter(|it| it.kind == kind).filter_map(|it| it.resource.as_ref());
-        let resource = served.clone().find(|it| it.group == group).map(|it| Kind {
+        let served = resources
+            .iter()
+            .filter(|served| served.kind == kind)
+            .filter_map(|served| served.resource.as_ref());
+        let resource = served.clone().find(|served| served.group == group).map(|served| Kind {
             group: group.to_owned(),
             version: version.to_owned(),
-            resource: it.resource.clone(),
+            resource: served.resource.clone(),
         });
 
         let create = async || {
@@ -322,7 +324,7 @@ async fn restore_listed_claim(
     let existing = cluster.find::<PersistentVolumeClaim>(&key.namespace, &key.name).await?;
 
     let is_pending = |claim: &PersistentVolumeClaim| {
-        claim.status.as_ref().is_none_or(|it| it.phase.as_deref() == Some("Pending"))
+        claim.status.as_ref().is_none_or(|status| status.phase.as_deref() == Some("Pending"))
             && claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_some())
     };
     if existing.as_ref().is_some_and(|claim| !is_pending(claim)) {
@@ -357,7 +359,7 @@ fn prepare_object(mut object: Value) -> Option<Value> {
         .as_array()
         .into_iter()
         .flatten()
-        .find(|it| it["controller"] == true);
+        .find(|owner| owner["controller"] == true);
 
     // An operator would replace its claims and its passwords with new ones.
     let holds_state = matches!(&*kind, "PersistentVolumeClaim" | "Secret" | "ConfigMap");
@@ -366,14 +368,14 @@ fn prepare_object(mut object: Value) -> Option<Value> {
         || metadata["labels"]["endpoints.kubernetes.io/managed-by"].is_string()
         || metadata["name"] == "kube-root-ca.crt"
         || object["type"] == "kubernetes.io/service-account-token";
-    let has_finished =
-        match &*kind {
-            "Pod" => matches!(text(&object["status"]["phase"]), "Succeeded" | "Failed"),
-            "Job" => object["status"]["conditions"].as_array().into_iter().flatten().any(|it| {
-                matches!(text(&it["type"]), "Complete" | "Failed") && it["status"] == "True"
-            }),
-            _ => false,
-        };
+    let has_finished = match &*kind {
+        "Pod" => matches!(text(&object["status"]["phase"]), "Succeeded" | "Failed"),
+        "Job" => object["status"]["conditions"].as_array().into_iter().flatten().any(|condition| {
+            matches!(text(&condition["type"]), "Complete" | "Failed")
+                && condition["status"] == "True"
+        }),
+        _ => false,
+    };
     if is_generated
         || has_finished
         || (kind != "Namespace" && metadata["deletionTimestamp"].is_string())
@@ -422,12 +424,13 @@ pub(crate) async fn recover_host(cluster: &Cluster, config: &Config) -> anyhow::
     let (hosts, _) = cluster.client.list::<Node>(&scope).await?;
     let was_alone = hosts
         .iter()
-        .filter_map(|it| it.metadata.name.as_ref())
-        .all(|it| it == own_node || *it == replaced.node);
+        .filter_map(|host| host.metadata.name.as_ref())
+        .all(|name| name == own_node || *name == replaced.node);
 
     let target = Target::beside(replaced.backup_dir.as_deref(), &config.backup)?;
     let mut volumes = cluster.volumes().await?;
-    volumes.retain(|it| it.node == *own_node || (it.node == replaced.node && was_alone));
+    volumes
+        .retain(|volume| volume.node == *own_node || (volume.node == replaced.node && was_alone));
 
     let mut failures = 0;
     for volume in volumes {

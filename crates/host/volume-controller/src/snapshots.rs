@@ -43,7 +43,7 @@ pub(crate) fn is_api_installed(cache: &Cache) -> bool {
         conditions
             .into_iter()
             .flatten()
-            .any(|it| it["type"] == "Established" && it["status"] == "True")
+            .any(|condition| condition["type"] == "Established" && condition["status"] == "True")
     })
 }
 
@@ -98,8 +98,10 @@ fn awaits(
 ) -> bool {
     let source = claim.spec.as_ref().and_then(|spec| spec.data_source_ref.as_ref());
     claim.metadata.namespace.as_ref() == Some(&snapshot.namespace)
-        && source.is_some_and(|it| it.kind == "VolumeSnapshot" && it.name == snapshot.name)
-        && volume.is_none_or(|volume| Volume::new(volume).is_some_and(|it| it.is_populating()))
+        && source
+            .is_some_and(|source| source.kind == "VolumeSnapshot" && source.name == snapshot.name)
+        && volume
+            .is_none_or(|volume| Volume::new(volume).is_some_and(|volume| volume.is_populating()))
 }
 
 fn cached_volume(
@@ -167,9 +169,9 @@ fn next_step(
     content: &VolumeSnapshotContent,
     snapshot: Option<&VolumeSnapshot>,
 ) -> Option<ContentStep> {
-    let snapshot = snapshot.filter(|it| content.is_bound_to(it));
-    let is_needed =
-        snapshot.is_some_and(|it| !is_deleted(it) || has_finalizer(it, SOURCE_FINALIZER));
+    let snapshot = snapshot.filter(|snapshot| content.is_bound_to(snapshot));
+    let is_needed = snapshot
+        .is_some_and(|snapshot| !is_deleted(snapshot) || has_finalizer(snapshot, SOURCE_FINALIZER));
     let is_released = !is_needed && !content.spec.volume_snapshot_ref.uid.is_empty();
 
     if is_deleted(content) {
@@ -267,7 +269,7 @@ pub(crate) async fn sync_snapshot(
         .status
         .error
         .message
-        .map(|it| json!({"message": it, "time": apimachinery::time::format(now)}));
+        .map(|message| json!({"message": message, "time": apimachinery::time::format(now)}));
     let mut status = json!({"boundVolumeSnapshotContentName": content.metadata.name, "readyToUse": ready, "error": error});
     if ready {
         let created = Timestamp::from_second(content.status.creation_time / NANOSECONDS)?;
@@ -326,8 +328,8 @@ async fn create_content(
         None => {
             let (classes, _) =
                 cluster.client.list::<VolumeSnapshotClass>(&Scope::default()).await?;
-            let is_default = |it: &VolumeSnapshotClass| {
-                local_volumes::annotation(&it.metadata, IS_DEFAULT_CLASS) == Some("true")
+            let is_default = |class: &VolumeSnapshotClass| {
+                local_volumes::annotation(&class.metadata, IS_DEFAULT_CLASS) == Some("true")
             };
             let class =
                 classes.into_iter().find(|class| class.driver == DRIVER && is_default(class));
@@ -458,7 +460,8 @@ pub(crate) async fn as_data_source(cluster: &Cluster, key: &Key) -> anyhow::Resu
     let snapshot = cluster.client.get::<VolumeSnapshot>(&key.namespace, &key.name).await;
     let snapshot = snapshot.with_context(|| format!("cannot read VolumeSnapshot {key}"))?;
     let content = cluster.find::<VolumeSnapshotContent>("", &snapshot.content_name()).await?;
-    let content = content.filter(|it| it.is_bound_to(&snapshot) && it.status.ready_to_use);
+    let content =
+        content.filter(|content| content.is_bound_to(&snapshot) && content.status.ready_to_use);
     let content = content.with_context(|| format!("VolumeSnapshot {key} is not ready"))?;
 
     let location = content.location().filter(|_| content.spec.driver == DRIVER);
@@ -498,8 +501,8 @@ mod tests {
         ] {
             let content = json!({"metadata": metadata, "spec": {"deletionPolicy": policy, "volumeSnapshotRef": {"uid": uid}}});
             let parsed = client::json::from_value(content.clone()).unwrap();
-            let snapshot =
-                snapshot.map(|it| client::json::from_value(json!({"metadata": it})).unwrap());
+            let snapshot = snapshot
+                .map(|metadata| client::json::from_value(json!({"metadata": metadata})).unwrap());
             assert_eq!(next_step(&parsed, snapshot.as_ref()), expected, "{content} {snapshot:?}");
         }
     }

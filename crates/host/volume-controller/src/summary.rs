@@ -27,22 +27,23 @@ pub fn status(
             && volume.annotation(local_volumes::POPULATE_ANNOTATION)
                 != Some(local_volumes::FROM_DATA_SOURCE)
     };
-    let mut restores = volumes.iter().map(|it| &it.volume).filter(is_restore);
-    if let Some((volume, error)) = restores.find_map(|it| Some((it, it.error()?))) {
+    let mut restores = volumes.iter().map(|bound| &bound.volume).filter(is_restore);
+    if let Some((volume, error)) = restores.find_map(|volume| Some((volume, volume.error()?))) {
         let detail = format!("{} is not restored: {error}", volume.claim);
         return Some(ComponentStatus::new(COMPONENT, State::Degraded, detail));
     }
 
     let volumes: Vec<&BoundVolume> =
-        volumes.iter().filter(|it| it.is_backed_up && it.volume.has_data()).collect();
-    let oldest = volumes.iter().min_by_key(|it| it.volume.last_backup())?;
+        volumes.iter().filter(|bound| bound.is_backed_up && bound.volume.has_data()).collect();
+    let oldest = volumes.iter().min_by_key(|bound| bound.volume.last_backup())?;
     let claim = &oldest.volume.claim;
     let age = match oldest.volume.last_backup() {
         Some(_) => format!("the oldest last backup is {} old ({claim})", oldest.backup_age(now)),
         None => format!("{claim} has no backup yet"),
     };
 
-    let failure = volumes.iter().find_map(|it| Some((&it.volume.claim, it.volume.backup_error()?)));
+    let failure =
+        volumes.iter().find_map(|bound| Some((&bound.volume.claim, bound.volume.backup_error()?)));
     let grace_s = config.interval_s.max(FIRST_BACKUP_GRACE_SECONDS);
     let grace_s =
         if oldest.volume.last_backup().is_some() { grace_s } else { FIRST_BACKUP_GRACE_SECONDS };

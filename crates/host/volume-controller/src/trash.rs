@@ -37,15 +37,16 @@ pub(crate) struct WaitingClaim {
 /// it is retained, and otherwise its data has not reached the trash.
 fn waiting_claims(cache: &Cache) -> Vec<WaitingClaim> {
     let mut claims = cache.list::<PersistentVolumeClaim>();
-    claims
-        .retain(|it| undeleted_claims::is_waiting(it) && it.metadata.deletion_timestamp.is_none());
+    claims.retain(|claim| {
+        undeleted_claims::is_waiting(claim) && claim.metadata.deletion_timestamp.is_none()
+    });
     if claims.is_empty() {
         return Vec::new();
     }
 
     let volumes = cached_volumes(cache);
     let claims_with_volumes: BTreeSet<(&Key, &str)> =
-        volumes.iter().filter_map(|it| Some((&it.claim, it.claim_uid()?))).collect();
+        volumes.iter().filter_map(|volume| Some((&volume.claim, volume.claim_uid()?))).collect();
 
     let waiting = |claim: Arc<PersistentVolumeClaim>| {
         let class = claim.spec.as_ref()?.storage_class_name.as_deref()?;

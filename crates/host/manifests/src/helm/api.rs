@@ -242,7 +242,7 @@ pub(crate) async fn install(client: &Client) -> anyhow::Result<()> {
     }
 
     for manifest in
-        apimachinery::manifest::parse(API_OBJECTS).map_err(|it| anyhow!(it.message()))?
+        apimachinery::manifest::parse(API_OBJECTS).map_err(|error| anyhow!(error.message()))?
     {
         let (api_version, kind) = meta::type_meta(&manifest.object);
         let (group, version) = meta::split_api_version(api_version);

@@ -339,7 +339,7 @@ impl Release {
     pub(super) fn hash(&self, chart: &HelmChart, overrides: Option<&HelmChartConfig>) -> String {
         let files = self.files.iter().filter(|(name, _)| !self.unhashed_files.contains(name));
         let files = Vec::from_iter(files.map(|(_, content)| Digest::of(content)));
-        let inputs = json!([chart.spec, overrides.map(|it| &it.spec), files]);
+        let inputs = json!([chart.spec, overrides.map(|config| &config.spec), files]);
         Digest::of(inputs.to_string().as_bytes()).hex().to_owned()
     }
 
@@ -425,7 +425,7 @@ impl Release {
                 .env("HELM_DRIVER", self.driver.name())
                 .envs(
                     ["HOME", "HELM_CACHE_HOME", "HELM_CONFIG_HOME", "HELM_DATA_HOME"]
-                        .map(|it| (it, dir.path())),
+                        .map(|name| (name, dir.path())),
                 )
                 .current_dir(dir.path())
                 .stdin(Stdio::null())

@@ -52,7 +52,7 @@ impl<'a> Resource<'a> {
     fn parse(path: &'a str) -> Option<Self> {
         let path = path.strip_prefix('/')?;
         let is_digest =
-            |name: &str| name.len() == 64 && name.bytes().all(|it| it.is_ascii_hexdigit());
+            |name: &str| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
 
         match path.split_once('/') {
             None if path.is_empty() => Some(Self::Root),
@@ -167,7 +167,7 @@ impl Session {
             (_, Resource::Directory(_)) => {
                 let files = store
                     .list(Some(&path))
-                    .map_ok(|it| json!({"name": it.location.filename(), "size": it.size}));
+                    .map_ok(|file| json!({"name": file.location.filename(), "size": file.size}));
                 let files: Vec<_> = files.try_collect().await?;
                 let response = Response::builder().header(header::CONTENT_TYPE, LIST_CONTENT_TYPE);
                 return Ok(response.body(json!(files).to_string().into())?);
@@ -260,7 +260,7 @@ mod tests {
         let digest = "a".repeat(64);
         let allows = |access: Access, method: Method, path: &str| {
             Resource::parse(&path.replace("ID", &digest))
-                .is_some_and(|it| access.allows(&method, &it))
+                .is_some_and(|resource| access.allows(&method, &resource))
         };
 
         for path in ["/data/ID", "/index/ID", "/snapshots/ID"] {
