@@ -3,7 +3,6 @@
 source "$(dirname "$0")/storage.sh"
 
 leader() { kubectl get lease -n kube-system ironclad-volume-controller -o 'jsonpath={.spec.holderIdentity}' | grep -o '^n[123]'; }
-progress() { kubectl get pv "$(volume_of db)" -o 'jsonpath={.metadata.annotations.ironclad\.io/progress}'; }
 
 start_s3
 for host in n1 n2 n3; do prepare_host $host && on $host configure_s3; done
@@ -32,7 +31,7 @@ echo "# another host finishes the move"
 start_load && mark_recovery_point
 on "$to" ironclad volume move db --to "$to" >/dev/null 2>&1 &
 command=$!
-POLL_SECONDS=0.02 eventually prints 'copying to' progress
+POLL_SECONDS=0.02 eventually prints 'Copying db' progress
 prints "$lost" leader
 power_off "$lost"
 wait $command || true

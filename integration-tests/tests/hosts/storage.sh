@@ -124,6 +124,9 @@ in_pod() { kubectl exec "$1-0" -- sh -ec "$2"; }
 node_of() { kubectl get pod "$1-0" -o 'jsonpath={.spec.nodeName}'; }
 volume_of() { kubectl get pvc "$1" -o 'jsonpath={.spec.volumeName}'; }
 
+# Prints the phase of each move, and the claim that it is copying.
+progress() { kubectl get volumemoves -o 'jsonpath={range .items[*]}{.status.phase} {.status.progress.claimName}{"\n"}{end}'; }
+
 create_tables() {
     pgbench --initialize --scale 3 --quiet 2>/dev/null
     sql 'alter table pgbench_history add id bigserial primary key; create extension amcheck'
