@@ -1,16 +1,19 @@
 //! The calls that the controller and the CLI make to the API server, and through it to the nodes.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
-use client::client::{Object, Scope};
-use client::{Client, Key, Patch, local_volumes};
+use client::client::{DeleteOptions, Object, Scope};
+use client::local_volumes::{ERROR_ANNOTATION, PROGRESS_ANNOTATION};
+use client::{Cache, Client, EventType, Key, Patch, Recorder, local_volumes};
 use daemon::Channel;
 use futures::StreamExt as _;
 use futures::future::select;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use operations::volumes::Volume;
 use serde_json::{Value, json};
 use tokio::io::{AsyncWriteExt as _, DuplexStream};
 use tokio_util::io::ReaderStream;
@@ -18,7 +21,7 @@ use wire::apiserver as pb;
 use wire::apiserver::transfer_input::Input;
 use wire::apiserver::volumes_client::VolumesClient;
 
-use crate::volume::{PROGRESS_ANNOTATION, Volume};
+use crate::claims::is_outside;
 
 /// The name of the controller in managed fields and events.
 pub(crate) const COMPONENT: &str = "volume-controller";
@@ -30,6 +33,15 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait for the error of one side of a copy, after the other has failed.
 const PEER_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A claim or snapshot to copy.
+pub(crate) struct DataSource {
+    pub(crate) node: String,
+    pub(crate) source: pb::VolumeSource,
+    pub(crate) capacity_bytes: i64,
+    /// `None` for a snapshot that an administrator has imported without its mode.
+    pub(crate) is_block: Option<bool>,
+}
+
 /// A connection to a cluster, with the rights of an administrator.
 #[derive(Clone)]
 pub struct Cluster {
@@ -39,7 +51,8 @@ pub struct Cluster {
 }
 
 /// Keeps only the message of a failed call to a node.
-pub(crate) fn node_error(status: tonic::Status) -> anyhow::Error {
+#[must_use]
+pub fn node_error(status: tonic::Status) -> anyhow::Error {
     anyhow!("{}", status.message())
 }
 
@@ -48,6 +61,18 @@ impl Cluster {
     #[must_use]
     pub fn new(objects: Channel, data: Channel) -> Self {
         Self { client: Client::new(objects, COMPONENT), data }
+    }
+
+    /// Returns the client for API objects.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Returns the connection for bulk data.
+    #[must_use]
+    pub fn data(&self) -> &Channel {
+        &self.data
     }
 
     pub(crate) fn nodes(&self) -> VolumesClient<Channel> {
@@ -81,13 +106,7 @@ impl Cluster {
     /// # Errors
     /// If the request fails.
     pub async fn volumes(&self) -> anyhow::Result<Vec<Volume>> {
-        let scope = Scope { labels: local_volumes::NODE_LABEL.to_owned(), ..Scope::default() };
-        let (objects, _) = self.client.list::<PersistentVolume>(&scope).await?;
-        let mut volumes: Vec<Volume> = objects.iter().filter_map(Volume::new).collect();
-
-        volumes.retain(|volume| !volume.is_deleted());
-        volumes.sort_by(|a, b| a.claim.cmp(&b.claim));
-        Ok(volumes)
+        Ok(operations::volumes::list(&self.client).await?)
     }
 
     /// Reads the local volume of a claim.
@@ -107,13 +126,38 @@ impl Cluster {
         Ok(volume)
     }
 
+    /// Returns the pods of a namespace that have not finished.
+    pub(crate) async fn active_pods(&self, namespace: &str) -> anyhow::Result<Vec<Pod>> {
+        let fields = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
+        let scope = Scope { namespace: namespace.to_owned(), fields, ..Scope::default() };
+        Ok(self.client.list::<Pod>(&scope).await?.0)
+    }
+
     /// Returns the pods that use a claim and have not finished.
     pub(crate) async fn pods_using(&self, claim: &Key) -> anyhow::Result<Vec<Pod>> {
-        let fields = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
-        let scope = Scope { namespace: claim.namespace.clone(), fields, ..Scope::default() };
-        let (mut pods, _) = self.client.list::<Pod>(&scope).await?;
+        let mut pods = self.active_pods(&claim.namespace).await?;
         pods.retain(|pod| local_volumes::claim_names(pod).contains(&claim.name));
         Ok(pods)
+    }
+
+    /// Deletes the pods of a claim that are bound to another node than `node`, which may be dead.
+    pub(crate) async fn delete_stranded_pods(&self, claim: &Key, node: &str) -> anyhow::Result<()> {
+        for pod in self.pods_using(claim).await?.iter().filter(|pod| is_outside(pod, node)) {
+            self.force_delete_pod(pod).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn force_delete_pod(&self, pod: &Pod) -> anyhow::Result<()> {
+        let key = Key::from_meta(&pod.metadata);
+        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let options =
+            DeleteOptions { uid, grace_period_seconds: Some(0), ..DeleteOptions::default() };
+
+        match self.client.delete::<Pod>(&key.namespace, &key.name, options).await {
+            Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.into()),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether a Node exists and is Ready.
@@ -148,6 +192,32 @@ impl Cluster {
             json!({"metadata": {"uid": volume.object.metadata.uid, "annotations": annotations}});
         self.client.patch::<PersistentVolume>("", volume.name(), Patch::Merge(patch)).await?;
         Ok(())
+    }
+
+    /// Shows why work on a volume has failed. The caller has logged it.
+    pub(crate) async fn show_error(&self, volume: &Volume, message: &str) {
+        let annotations = json!({ERROR_ANNOTATION: message, PROGRESS_ANNOTATION: null});
+        let _only_informative = self.annotate(volume, annotations).await;
+    }
+
+    /// Records a warning on the claim of a volume, where its tenant can see it.
+    pub(crate) async fn warn_claim(
+        &self,
+        events: &Recorder,
+        claim: &Key,
+        reason: &str,
+        message: &str,
+    ) {
+        if let Ok(Some(claim)) =
+            self.find::<PersistentVolumeClaim>(&claim.namespace, &claim.name).await
+        {
+            events.record(
+                client::plan::object_reference(&claim),
+                EventType::Warning,
+                reason,
+                message,
+            );
+        }
     }
 
     /// Applies a merge patch, unless the object has changed since it was read.
@@ -192,7 +262,7 @@ impl Cluster {
         &self,
         start: pb::TransferStart,
         peer: DuplexStream,
-        bytes: &std::sync::Arc<AtomicU64>,
+        bytes: &Arc<AtomicU64>,
     ) -> anyhow::Result<()> {
         let (from_peer, mut to_peer) = tokio::io::split(peer);
         let counter = bytes.clone();
@@ -217,32 +287,32 @@ impl Cluster {
         bail!("the connection to the node was lost")
     }
 
-    /// Copies data from one node to another with rsync.
-    pub(crate) async fn copy(
+    /// Copies data from one node to another, and adds what passes to `bytes`.
+    pub(crate) async fn rsync(
         &self,
-        volume: &Volume,
-        activity: &str,
         sender: pb::TransferStart,
         receiver: pb::TransferStart,
+        bytes: &Arc<AtomicU64>,
     ) -> anyhow::Result<()> {
         let (sender_end, receiver_end) = tokio::io::duplex(CHUNK_BYTES);
-        let bytes = std::sync::Arc::default();
-        let uncounted = std::sync::Arc::default();
+        let uncounted = Arc::default();
 
-        let copy = async {
-            let sent = pin!(self.transfer(sender, sender_end, &uncounted));
-            let received = pin!(self.transfer(receiver, receiver_end, &bytes));
-            let (first, other) = select(sent, received).await.factor_first();
-            let Err(error) = first else { return other.await };
+        let sent = pin!(self.transfer(sender, sender_end, &uncounted));
+        let received = pin!(self.transfer(receiver, receiver_end, bytes));
+        let (first, other) = select(sent, received).await.factor_first();
+        let Err(error) = first else { return other.await };
 
-            // One failure causes the other, and either may be reported first.
-            match tokio::time::timeout(PEER_ERROR_TIMEOUT, other).await {
-                Ok(Err(other)) => Err(anyhow!("{error}; {other}")),
-                _ => Err(error),
-            }
-        };
-        self.with_progress(volume, activity, &bytes, copy).await
+        // One failure causes the other, and either may be reported first.
+        match tokio::time::timeout(PEER_ERROR_TIMEOUT, other).await {
+            Ok(Err(other)) => Err(anyhow!("{error}; {other}")),
+            _ => Err(error),
+        }
     }
+}
+
+/// Returns the local volumes in a cache.
+pub(crate) fn cached_volumes(cache: &Cache) -> Vec<Volume> {
+    cache.list().iter().filter_map(|object| Volume::new(object)).collect()
 }
 
 /// Returns the first message of a transfer.

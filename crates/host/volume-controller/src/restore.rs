@@ -6,20 +6,20 @@
 use anyhow::{Context as _, bail, ensure};
 use backup::recovery::restore::ReplacedHost;
 use client::client::Scope;
-use client::local_volumes::{self, annotation};
+use client::local_volumes::{self, ERROR_ANNOTATION, annotation};
 use client::{Key, Kind};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use oci::registry::STORE_ANNOTATION;
+use operations::volumes::Volume;
 use serde_json::{Value, json};
 use shell::command;
 
 use crate::cluster::{Cluster, is_ready};
 use crate::config::Config;
-use crate::moves;
 use crate::populate::BACKUP_DIR_ANNOTATION;
+use crate::reassign::{reassign, replace_with_backup};
 use crate::repository::{Target, VolumeBackup};
-use crate::volume::{ERROR_ANNOTATION, Volume};
 
 /// Names the backup that a claim was created for.
 const RESTORED_FROM_ANNOTATION: &str = "ironclad.io/restored-from";
@@ -118,8 +118,7 @@ pub async fn restore_claim(
         to.class.is_none() && to.node.as_ref().is_none_or(|node| *node == volume.node),
         "claim {key} exists, so its node and StorageClass cannot be chosen"
     );
-    moves::replace_with_backup(cluster, &volume, &volume.node, backup, target.dir.as_deref())
-        .await?;
+    replace_with_backup(cluster, &volume, &volume.node, backup, target.dir.as_deref()).await?;
     Ok(name)
 }
 
@@ -207,7 +206,7 @@ async fn choose_node(
 ) -> anyhow::Result<String> {
     let (mut nodes, _) = cluster.client.list::<Node>(&Scope::default()).await?;
     nodes.retain(|node| {
-        is_ready(node) && node.spec.as_ref().is_none_or(|it| it.unschedulable != Some(true))
+        is_ready(node) && node.spec.as_ref().is_none_or(|spec| spec.unschedulable != Some(true))
     });
     let mut names: Vec<String> = nodes.into_iter().filter_map(|node| node.metadata.name).collect();
 
@@ -261,12 +260,14 @@ pub async fn restore_namespace(
         let key =
             Key::new(text(&object["metadata"]["namespace"]), text(&object["metadata"]["name"]));
         let (group, version) = text(&object["apiVersion"]).rsplit_once('/').unwrap_or(("", "v1"));
-        let served =
-            resources.iter().filter(|it| it.kind == kind).filter_map(|it| it.resource.as_ref());
-        let resource = served.clone().find(|it| it.group == group).map(|it| Kind {
+        let served = resources
+            .iter()
+            .filter(|served| served.kind == kind)
+            .filter_map(|served| served.resource.as_ref());
+        let resource = served.clone().find(|served| served.group == group).map(|served| Kind {
             group: group.to_owned(),
             version: version.to_owned(),
-            resource: it.resource.clone(),
+            resource: served.resource.clone(),
         });
 
         let create = async || {
@@ -323,7 +324,7 @@ async fn restore_listed_claim(
     let existing = cluster.find::<PersistentVolumeClaim>(&key.namespace, &key.name).await?;
 
     let is_pending = |claim: &PersistentVolumeClaim| {
-        claim.status.as_ref().is_none_or(|it| it.phase.as_deref() == Some("Pending"))
+        claim.status.as_ref().is_none_or(|status| status.phase.as_deref() == Some("Pending"))
             && claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_some())
     };
     if existing.as_ref().is_some_and(|claim| !is_pending(claim)) {
@@ -358,23 +359,23 @@ fn prepare_object(mut object: Value) -> Option<Value> {
         .as_array()
         .into_iter()
         .flatten()
-        .find(|it| it["controller"] == true);
+        .find(|owner| owner["controller"] == true);
 
     // An operator would replace its claims and its passwords with new ones.
     let holds_state = matches!(&*kind, "PersistentVolumeClaim" | "Secret" | "ConfigMap");
     let is_generated = owner.is_some_and(|owner| !holds_state || owner["kind"] == "Pod")
-        || matches!(&*kind, "Event" | "Lease" | "VolumeSnapshot")
+        || matches!(&*kind, "Event" | "Lease" | "VolumeSnapshot" | "VolumeMove")
         || metadata["labels"]["endpoints.kubernetes.io/managed-by"].is_string()
         || metadata["name"] == "kube-root-ca.crt"
         || object["type"] == "kubernetes.io/service-account-token";
-    let has_finished =
-        match &*kind {
-            "Pod" => matches!(text(&object["status"]["phase"]), "Succeeded" | "Failed"),
-            "Job" => object["status"]["conditions"].as_array().into_iter().flatten().any(|it| {
-                matches!(text(&it["type"]), "Complete" | "Failed") && it["status"] == "True"
-            }),
-            _ => false,
-        };
+    let has_finished = match &*kind {
+        "Pod" => matches!(text(&object["status"]["phase"]), "Succeeded" | "Failed"),
+        "Job" => object["status"]["conditions"].as_array().into_iter().flatten().any(|condition| {
+            matches!(text(&condition["type"]), "Complete" | "Failed")
+                && condition["status"] == "True"
+        }),
+        _ => false,
+    };
     if is_generated
         || has_finished
         || (kind != "Namespace" && metadata["deletionTimestamp"].is_string())
@@ -423,12 +424,13 @@ pub(crate) async fn recover_host(cluster: &Cluster, config: &Config) -> anyhow::
     let (hosts, _) = cluster.client.list::<Node>(&scope).await?;
     let was_alone = hosts
         .iter()
-        .filter_map(|it| it.metadata.name.as_ref())
-        .all(|it| it == own_node || *it == replaced.node);
+        .filter_map(|host| host.metadata.name.as_ref())
+        .all(|name| name == own_node || *name == replaced.node);
 
     let target = Target::beside(replaced.backup_dir.as_deref(), &config.backup)?;
     let mut volumes = cluster.volumes().await?;
-    volumes.retain(|it| it.node == *own_node || (it.node == replaced.node && was_alone));
+    volumes
+        .retain(|volume| volume.node == *own_node || (volume.node == replaced.node && was_alone));
 
     let mut failures = 0;
     for volume in volumes {
@@ -449,7 +451,7 @@ pub(crate) async fn recover_host(cluster: &Cluster, config: &Config) -> anyhow::
 
     // Later, only the configured target is searched.
     if replaced.backup_dir.is_some() {
-        crate::images::restore_from(cluster, &config.backup, target, None).await?;
+        config.images.recover(cluster, &config.backup, target).await?;
     }
     Ok(std::fs::remove_file(file)?)
 }
@@ -464,12 +466,8 @@ async fn recover_volume(
 ) -> anyhow::Result<()> {
     if cluster.inspect(volume, own_node).await?.has_data {
         let needs_update =
-            volume.node != own_node || (volume.error().is_some() && volume.move_phase().is_none());
-        return if needs_update {
-            moves::reassign(cluster, volume, own_node).await
-        } else {
-            Ok(())
-        };
+            volume.node != own_node || (volume.error().is_some() && !volume.is_locked());
+        return if needs_update { reassign(cluster, volume, own_node).await } else { Ok(()) };
     }
 
     // A claim that has opted out may still have a backup from long ago.
@@ -492,7 +490,7 @@ async fn recover_volume(
     if volume.annotation(local_volumes::POPULATE_ANNOTATION) == Some(&backup.name())
         && volume.node == own_node
     {
-        return moves::delete_stranded_pods(cluster, &volume.claim, own_node).await;
+        return cluster.delete_stranded_pods(&volume.claim, own_node).await;
     }
 
     // It has moved to a node that still exists, and has the newest data.
@@ -500,9 +498,9 @@ async fn recover_volume(
         && cluster.find::<Node>("", &backup.node).await?.is_some()
         && cluster.inspect(volume, &backup.node).await?.has_data
     {
-        return moves::reassign(cluster, volume, &backup.node).await;
+        return reassign(cluster, volume, &backup.node).await;
     }
-    moves::replace_with_backup(cluster, volume, own_node, backup, target.dir.as_deref()).await
+    replace_with_backup(cluster, volume, own_node, backup, target.dir.as_deref()).await
 }
 
 #[cfg(test)]
@@ -515,6 +513,7 @@ mod tests {
         for (object, is_restored) in [
             (json!({"kind": "Deployment", "metadata": {"name": "a"}}), true),
             (json!({"kind": "ReplicaSet", "metadata": owned("Deployment")}), false),
+            (json!({"kind": "VolumeMove", "metadata": {"name": "a"}}), false),
             (json!({"kind": "Secret", "metadata": owned("Cluster")}), true),
             (json!({"kind": "PersistentVolumeClaim", "metadata": owned("StatefulSet")}), true),
             (json!({"kind": "PersistentVolumeClaim", "metadata": owned("Pod")}), false),

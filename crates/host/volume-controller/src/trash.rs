@@ -1,128 +1,34 @@
-//! Lists and empties the nodes' trash, and gives undeleted claims their volumes back.
+//! Gives undeleted claims their volumes back from the nodes' trash.
 //!
 //! For such a claim, the controller only recreates the PersistentVolume under its old name, so its
 //! backups continue. The node takes every volume that has a PersistentVolume out of its trash.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use apimachinery::quantity::Quantity;
-use client::client::Scope;
-use client::local_volumes::{self, CREATE_ANNOTATION, DRIVER, VolumeFormat};
+use client::local_volumes::{self, CREATE_ANNOTATION, VolumeFormat};
+use client::operation::{Next, OnChange, Operation};
 use client::plan::object_reference;
-use client::undeleted_claims::{self, FAILED_REASON, FormerClaim, NAMESPACE_UID_ANNOTATION};
+use client::undeleted_claims::{self, FAILED_REASON, NAMESPACE_UID_ANNOTATION};
 use client::{Cache, EventType, Key, Recorder};
-use futures::StreamExt as _;
+use daemon::Backoff;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
+use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
-use wire::apiserver::{TrashRequest, TrashedVolume};
+use operations::volumes::trash::{TrashAction, TrashEntry, TrashReport, ask_nodes};
 
-use crate::cluster::{Cluster, node_error};
-use crate::volume::Volume;
-
-/// How many nodes are asked at once, and how long each may take to list its trash.
-const NODE_CONCURRENCY: usize = 32;
-const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::cluster::{Cluster, cached_volumes};
 
 /// A search asks every node, and tenants can start one, so there is a pause after each.
 const SEARCH_PAUSE: Duration = Duration::from_secs(1);
 /// How often the search is repeated for a claim whose data was not found.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A volume in the trash of a node.
-#[derive(Debug, Clone)]
-pub struct TrashEntry {
-    /// The node.
-    pub node: String,
-    /// What the node reports. It is as trustworthy as that node.
-    pub volume: TrashedVolume,
-}
-
-impl TrashEntry {
-    fn former_claim(&self) -> FormerClaim {
-        let TrashedVolume { namespace, claim, claim_uid, namespace_uid, storage_class, .. } =
-            self.volume.clone();
-        FormerClaim {
-            key: Key::new(namespace, claim),
-            uid: claim_uid,
-            namespace_uid,
-            storage_class,
-        }
-    }
-}
-
-/// The responses of all nodes.
-#[derive(Debug, Default)]
-pub struct TrashReport {
-    /// The volumes, oldest first.
-    pub entries: Vec<TrashEntry>,
-    /// The error of each node that has failed. It names the node.
-    pub errors: Vec<anyhow::Error>,
-}
-
-/// What to do with the selected volumes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TrashAction {
-    /// Only report them.
-    List,
-    /// Delete them for good.
-    Empty,
-}
-
-/// Lists or empties the trash of all nodes. An empty part of `claims` selects all.
-///
-/// # Errors
-/// If the nodes cannot be listed.
-pub async fn ask_nodes(
-    cluster: &Cluster,
-    action: TrashAction,
-    claims: &Key,
-) -> anyhow::Result<TrashReport> {
-    let (mut nodes, _) = cluster.client.list::<CSINode>(&Scope::default()).await?;
-    nodes.retain(|node| node.spec.drivers.iter().any(|driver| driver.name == DRIVER));
-
-    let ask =
-        |node: CSINode| ask_node(cluster, action, node.metadata.name.unwrap_or_default(), claims);
-    let mut responses = futures::stream::iter(nodes).map(ask).buffer_unordered(NODE_CONCURRENCY);
-
-    let mut report = TrashReport::default();
-    while let Some(response) = responses.next().await {
-        match response {
-            Ok(entries) => report.entries.extend(entries),
-            Err(error) => report.errors.push(error),
-        }
-    }
-    report.entries.sort_by_key(|entry| entry.volume.deleted_seconds);
-    Ok(report)
-}
-
-async fn ask_node(
-    cluster: &Cluster,
-    action: TrashAction,
-    node: String,
-    claims: &Key,
-) -> anyhow::Result<Vec<TrashEntry>> {
-    let Key { namespace, name: claim } = claims.clone();
-    let request = TrashRequest { node: node.clone(), namespace, claim };
-    let reply = match action {
-        TrashAction::Empty => cluster.nodes().empty_trash(request).await,
-        TrashAction::List => {
-            tokio::time::timeout(LIST_TIMEOUT, cluster.nodes().list_trash(request))
-                .await
-                .ok()
-                .with_context(|| format!("node {node} does not respond"))?
-        }
-    };
-
-    let volumes = reply.map_err(node_error)?.into_inner().volumes;
-    Ok(volumes.into_iter().map(|volume| TrashEntry { node: node.clone(), volume }).collect())
-}
-
 /// A claim whose data can only be in the trash.
-struct WaitingClaim {
+pub(crate) struct WaitingClaim {
     claim: Arc<PersistentVolumeClaim>,
     class: Arc<StorageClass>,
 }
@@ -131,15 +37,16 @@ struct WaitingClaim {
 /// it is retained, and otherwise its data has not reached the trash.
 fn waiting_claims(cache: &Cache) -> Vec<WaitingClaim> {
     let mut claims = cache.list::<PersistentVolumeClaim>();
-    claims
-        .retain(|it| undeleted_claims::is_waiting(it) && it.metadata.deletion_timestamp.is_none());
+    claims.retain(|claim| {
+        undeleted_claims::is_waiting(claim) && claim.metadata.deletion_timestamp.is_none()
+    });
     if claims.is_empty() {
         return Vec::new();
     }
 
-    let volumes: Vec<Volume> = cache.list().iter().filter_map(|it| Volume::new(it)).collect();
+    let volumes = cached_volumes(cache);
     let claims_with_volumes: BTreeSet<(&Key, &str)> =
-        volumes.iter().filter_map(|it| Some((&it.claim, it.claim_uid()?))).collect();
+        volumes.iter().filter_map(|volume| Some((&volume.claim, volume.claim_uid()?))).collect();
 
     let waiting = |claim: Arc<PersistentVolumeClaim>| {
         let class = claim.spec.as_ref()?.storage_class_name.as_deref()?;
@@ -154,48 +61,68 @@ fn waiting_claims(cache: &Cache) -> Vec<WaitingClaim> {
     claims.into_iter().filter_map(waiting).collect()
 }
 
-/// Recreates the PersistentVolumes of undeleted claims. `cache` has the claims, the StorageClasses
-/// and the local volumes. Never returns.
-pub(crate) async fn run(cluster: &Cluster, cache: &Cache, events: &Recorder) {
-    let mut changes = cache.changes();
-    let mut searched = BTreeSet::new();
-    let mut retry = std::pin::pin!(tokio::time::sleep(RETRY_INTERVAL));
-
-    loop {
-        if searched.is_empty() {
-            retry.set(tokio::time::sleep(RETRY_INTERVAL));
-        }
-
-        let mut waiting = waiting_claims(cache);
-        waiting.retain(|it| searched.insert(it.claim.metadata.uid.clone()));
-        if !waiting.is_empty()
-            && let Err(error) = search(cluster, &waiting, events).await
-        {
-            tracing::info!(%error, "failed to search the trash, will retry");
-        }
-
-        tokio::select! {
-            _changed = changes.changed() => tokio::time::sleep(SEARCH_PAUSE).await,
-            () = &mut retry, if !searched.is_empty() => searched.clear(),
-        }
-    }
+/// The operation that recreates the PersistentVolumes of undeleted claims. One search serves all.
+pub(crate) struct Undeleter {
+    pub(crate) cluster: Cluster,
+    /// Has the claims, the StorageClasses and the local volumes.
+    pub(crate) cache: Cache,
+    pub(crate) events: Recorder,
 }
 
-async fn search(
-    cluster: &Cluster,
-    waiting: &[WaitingClaim],
-    events: &Recorder,
-) -> anyhow::Result<()> {
-    // A node that learned which claims are wanted could offer them, and attract their pods.
-    let report = ask_nodes(cluster, TrashAction::List, &Key::default()).await?;
+impl Operation for Undeleter {
+    const NAME: &'static str = "volume undelete";
+    const ON_CHANGE: OnChange = OnChange::Finish;
 
-    for it in waiting {
-        if let Err(error) = recreate_volume(cluster, it, &report).await {
-            let message = undeleted_claims::failure_message(format_args!("{error:#}"));
-            events.record(object_reference(&*it.claim), EventType::Warning, FAILED_REASON, message);
-        }
+    type Id = ();
+    /// The UIDs of the waiting claims.
+    type Revision = BTreeSet<String>;
+    type Observed = Vec<WaitingClaim>;
+    type Step = ();
+    type Error = anyhow::Error;
+
+    fn outstanding(&self) -> BTreeMap<(), BTreeSet<String>> {
+        let waiting = waiting_claims(&self.cache);
+        [((), waiting.iter().filter_map(|waiting| waiting.claim.metadata.uid.clone()).collect())]
+            .into()
     }
-    Ok(())
+
+    async fn observe(&self, (): &()) -> anyhow::Result<Vec<WaitingClaim>> {
+        Ok(waiting_claims(&self.cache))
+    }
+
+    fn next_step(waiting: &Vec<WaitingClaim>) -> Next<()> {
+        if waiting.is_empty() { Next::Wait(RETRY_INTERVAL) } else { Next::Step(()) }
+    }
+
+    async fn perform(&self, claims: &Vec<WaitingClaim>, (): ()) -> anyhow::Result<()> {
+        let Self { cluster, events, .. } = self;
+
+        // A node that learned which claims are wanted could offer them, and attract their pods.
+        let all = Key::default();
+        let report = ask_nodes(&cluster.client, &cluster.data, TrashAction::List, &all).await?;
+
+        let mut failures = 0;
+        for waiting in claims {
+            if let Err(error) = recreate_volume(cluster, waiting, &report).await {
+                let message = undeleted_claims::failure_message(format_args!("{error:#}"));
+                events.record(
+                    object_reference(&*waiting.claim),
+                    EventType::Warning,
+                    FAILED_REASON,
+                    message,
+                );
+                failures += 1;
+            }
+        }
+
+        tokio::time::sleep(SEARCH_PAUSE).await;
+        ensure!(failures == 0, "{failures} undeleted claims have not got their volumes back");
+        Ok(())
+    }
+
+    fn backoff(&self, (): &()) -> Backoff {
+        Backoff::new(RETRY_INTERVAL, RETRY_INTERVAL)
+    }
 }
 
 async fn recreate_volume(
@@ -268,7 +195,10 @@ fn build_volume(
 
 #[cfg(test)]
 mod tests {
+    use client::local_volumes::DRIVER;
+    use operations::volumes::Volume;
     use serde_json::{from_value, json};
+    use wire::apiserver::TrashedVolume;
 
     use super::*;
 

@@ -9,12 +9,14 @@ mod definition;
 pub mod host;
 pub mod image;
 mod schema;
+pub mod volume_move;
 
 pub use cluster_upgrade::ClusterUpgrade;
 pub use condition::{Condition, ConditionStatus, Time};
 pub use definition::{Column, Definition, Scope};
 pub use host::Host;
 pub use image::Image;
+pub use volume_move::VolumeMove;
 
 /// The name of the API group.
 pub const GROUP: &str = "ironclad.io";
@@ -23,4 +25,4 @@ pub const VERSION: &str = "v1";
 
 /// All kinds that the API server serves.
 pub const DEFINITIONS: &[Definition] =
-    &[cluster_upgrade::DEFINITION, host::DEFINITION, image::DEFINITION];
+    &[cluster_upgrade::DEFINITION, host::DEFINITION, image::DEFINITION, volume_move::DEFINITION];

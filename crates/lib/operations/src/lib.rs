@@ -9,3 +9,4 @@ pub mod history;
 pub mod rollout;
 pub mod scale;
 pub mod summary;
+pub mod volumes;

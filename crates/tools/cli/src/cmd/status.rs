@@ -167,13 +167,15 @@ async fn broken_history(data_dir: &DataDir) -> anyhow::Result<Option<ComponentSt
 
 async fn volume_backups(data_dir: &DataDir) -> anyhow::Result<Option<ComponentStatus>> {
     let config = host::settings::Settings::load(data_dir)?.backup;
-    let volumes = summary::list(&super::backup::volumes::connect(data_dir)?).await?;
+    let volumes =
+        operations::volumes::list_bound(super::backup::volumes::connect(data_dir)?.client())
+            .await?;
     Ok(summary::status(&volumes, &config, daemon::Clock::system().now()))
 }
 
 async fn pushed_images(data_dir: &DataDir) -> anyhow::Result<Option<ComponentStatus>> {
     let config = host::settings::Settings::load(data_dir)?.backup;
-    volume_controller::images::status(&super::backup::volumes::connect(data_dir)?, &config).await
+    image_controller::status(&super::backup::volumes::connect(data_dir)?, &config).await
 }
 
 async fn failed_charts(data_dir: &DataDir) -> anyhow::Result<Vec<ComponentStatus>> {

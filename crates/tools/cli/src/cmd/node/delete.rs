@@ -16,8 +16,8 @@ use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PersistentVolume};
 use kinds::host::{Host, HostSpec};
 use membership::{leave, members};
 use operations::drain::{self, DrainError};
+use operations::volumes::{Volume, list_bound};
 use shell::command;
-use volume_controller::{Volume, summary};
 use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
 use super::{DeleteArgs, cordon_all, drain_node};
@@ -270,7 +270,7 @@ async fn check_volumes(session: &Session, node: &str, args: &DeleteArgs) -> anyh
         return Ok(());
     }
 
-    let local_volumes = summary::list(&session.volumes()).await?;
+    let local_volumes = list_bound(&session.client).await?;
     let now = Clock::system().now();
     let mut lines = Vec::new();
     for volume in &volumes {
