@@ -1,15 +1,23 @@
 //! `ironclad volume list`.
 
+use std::time::Duration;
+
 use client::Key;
 use client::client::Scope;
 use client::local_volumes::{VolumeFormat, fs_type};
 use daemon::{Clock, outln};
+use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
 use kinds::VolumeMove;
 use operations::volumes::{BoundVolume, Volume, list_bound};
+use wire::apiserver::volumes_client::VolumesClient;
 
 use crate::context::Session;
-use crate::printers::Table;
+use crate::printers::{Table, escape_terminal};
+
+/// How long a node has to say whether it has the data of a volume.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_CONCURRENT_INSPECTIONS: usize = 32;
 
 /// Lists all namespaces unless one is given, because a node's disk is shared by all.
 pub(super) async fn run(session: &Session, namespace: Option<&str>) -> anyhow::Result<()> {
@@ -34,7 +42,7 @@ pub(super) async fn run(session: &Session, namespace: Option<&str>) -> anyhow::R
     };
 
     let now = Clock::system().now();
-    let row = |bound: &BoundVolume| {
+    let row = async |bound: &BoundVolume| {
         let volume = &bound.volume;
         let spec = volume.object.spec.clone().unwrap_or_default();
         let capacity =
@@ -47,7 +55,10 @@ pub(super) async fn run(session: &Session, namespace: Option<&str>) -> anyhow::R
         let status = match moving {
             _ if is_removed(&volume.node) => "its node was removed".to_owned(),
             Some(object) => object.status.activity(),
-            None => state(volume),
+            None => match recorded_state(volume) {
+                Some(state) => state,
+                None => inspected_state(session, volume).await,
+            },
         };
         vec![
             namespace,
@@ -61,8 +72,10 @@ pub(super) async fn run(session: &Session, namespace: Option<&str>) -> anyhow::R
     };
 
     let heading = ["NAMESPACE", "CLAIM", "NODE", "FORMAT", "CAPACITY", "LAST BACKUP", "STATUS"];
-    let rows = std::iter::once(heading.map(str::to_owned).to_vec()).chain(volumes.iter().map(row));
-    daemon::print_stdout(&Table::default().format_rows(&rows.collect::<Vec<_>>()));
+    let mut rows = vec![heading.map(str::to_owned).to_vec()];
+    let pending = futures::stream::iter(volumes.iter().map(|bound| row(bound)));
+    rows.extend(pending.buffered(MAX_CONCURRENT_INSPECTIONS).collect::<Vec<_>>().await);
+    daemon::print_stdout(&Table::default().format_rows(&rows));
     Ok(())
 }
 
@@ -73,22 +86,32 @@ pub(super) fn format_name(format: VolumeFormat) -> &'static str {
     }
 }
 
-/// Describes a volume that is not moving.
-pub(super) fn state(volume: &Volume) -> String {
+/// Asks a volume's node whether it still has the data.
+async fn inspected_state(session: &Session, volume: &Volume) -> String {
+    let mut nodes = VolumesClient::new(session.channel());
+    let inspection = nodes.inspect(volume.request(&volume.node, ""));
+
+    match tokio::time::timeout(INSPECT_TIMEOUT, inspection).await {
+        Ok(Ok(state)) if state.get_ref().has_data => "ok".to_owned(),
+        Ok(Ok(_)) => "its data is missing. See 'ironclad why'".to_owned(),
+        Ok(Err(status)) => format!("not checked: {}", escape_terminal(status.message())),
+        Err(_) => "not checked: its node does not respond".to_owned(),
+    }
+}
+
+/// Describes the operation or the failure that the controller has recorded for a volume.
+pub(super) fn recorded_state(volume: &Volume) -> Option<String> {
     let activity = match volume.progress() {
         Some(progress) => progress,
         None if volume.is_populating() => "waiting to be filled",
         None if volume.is_backup_requested() => "waiting for a backup",
         None if volume.error().is_some() => "failed",
         None if !volume.has_data() => "not used yet",
-        None => {
-            let failure = volume.backup_error().map(|error| format!("the backup failed: {error}"));
-            return failure.unwrap_or("ok".to_owned());
-        }
+        None => return volume.backup_error().map(|error| format!("the backup failed: {error}")),
     };
 
-    match volume.error() {
+    Some(match volume.error() {
         Some(error) => format!("{activity}; the last attempt failed: {error}"),
         None => activity.to_owned(),
-    }
+    })
 }

@@ -15,7 +15,7 @@ use volume_controller::reassign::{reassign, replace_with_backup};
 use volume_controller::repository::{Target, VolumeBackup};
 use volume_controller::restore::{self, Destination};
 
-use super::list::state;
+use super::list::recorded_state;
 use super::moves::MoveArgs;
 use crate::context::{ClusterFlags, Session};
 use crate::printers::escape_terminal;
@@ -77,7 +77,7 @@ pub(crate) async fn follow(
         let mut all_done = true;
         for volume in &volumes {
             let name = volume.name();
-            let state = state(volume);
+            let state = recorded_state(volume).unwrap_or("waiting".to_owned());
             let is_new = shown.insert(name.to_owned(), state.clone()).as_ref() != Some(&state);
 
             let done = is_done(volume);
@@ -130,6 +130,14 @@ pub(super) async fn move_from_backup(session: &Session, args: &MoveArgs) -> anyh
     let unmanaged = if args.force { UnmanagedPods::Delete } else { UnmanagedPods::Keep };
     let cluster = connect(session);
     let volume = cluster.volume_of(&Key::new(&session.namespace, &args.claim)).await?;
+    if volume.node == *to && !volume.is_populating() {
+        ensure!(
+            !restore::is_data_gone(&cluster, &volume.claim).await?,
+            "{} is already on node {to}. To restore it there, run '{}'",
+            volume.claim,
+            shell::command!("ironclad volume restore -n {} {}", session.namespace, args.claim)
+        );
+    }
     let mut volumes = moves::with_companions(&cluster, volume).await?;
 
     let target = backup_target(session)?;
@@ -137,7 +145,9 @@ pub(super) async fn move_from_backup(session: &Session, args: &MoveArgs) -> anyh
     volumes.retain(|volume| volume.node != *to || volume.is_populating());
     for volume in &volumes {
         ensure!(
-            volume.node == *to || !cluster.is_node_ready(&volume.node).await?,
+            volume.node == *to
+                || !cluster.is_node_ready(&volume.node).await?
+                || restore::is_data_gone(&cluster, &volume.claim).await?,
             "node {} is Ready and has newer data than any backup. Leave out --from-backup",
             volume.node
         );
