@@ -66,7 +66,7 @@ pub(super) fn collect(
         files.add_file(MANIFESTS_ID_FILE, &manifests_id)?;
     }
 
-    let portable = settings.portable();
+    let portable = settings.portable()?;
     files.add_named_files(&portable)?;
     files.0.insert(SETTINGS_FILE.to_owned(), toml::to_string(&portable)?.into_bytes());
 

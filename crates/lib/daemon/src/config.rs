@@ -448,6 +448,27 @@ mod tests {
     }
 
     #[test]
+    fn each_merged_value_has_the_origin_of_its_last_layer() {
+        let variables = [("IRONCLAD_X__CLIENT__STREAMS_MAX".to_owned(), "8".to_owned())];
+        let flag = |key, value| Entry::new(key, value, Source::Flag("--set".to_owned()));
+        let mut entries = vec![flag("client.streams_max", "1"), flag("client.labels.old", "1")];
+        entries.extend(entry::from_environment("x", &variables));
+        entries.extend([flag("client.peers", "a,b"), flag("client.labels", "{ new = '2' }")]);
+
+        let layers = entry::Layers::of::<Sample>(None, &entries).unwrap();
+        for (key, expected) in [
+            ("client.listen", None),
+            ("client.streams_max", Some("environment IRONCLAD_X__CLIENT__STREAMS_MAX")),
+            ("client.peers", Some("flag --set")),
+            ("client.labels.new", Some("flag --set")),
+            ("client.labels.old", None),
+        ] {
+            let source = layers.source(&flag(key, "").path).map(Source::to_string);
+            assert_eq!(source.as_deref(), expected, "{key}");
+        }
+    }
+
+    #[test]
     fn unknown_key_error_suggests_nearest_key() {
         let error = load::<Sample>("sample", &args(&["--set", "client.listne=x"])).unwrap_err();
         assert_eq!(

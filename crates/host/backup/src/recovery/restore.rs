@@ -268,7 +268,7 @@ fn stage_settings(
 
     let text = format!(
         "# The settings from the restored backup. ironclad.toml and flags override them.\n\n{}",
-        toml::to_string(&entry::merge(&entries))?
+        toml::to_string(&entry::merge(&entries)?)?
     );
     transaction.write(&data_dir.restored_settings_file(), text.as_bytes())
 }

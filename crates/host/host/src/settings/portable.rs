@@ -16,8 +16,10 @@ const HOST_KEYS: [&str; 5] = [
 impl Settings {
     /// Returns the settings that were given in any way and suit another host, in the format of
     /// `ironclad.toml`. Values from flags and the environment remain text.
-    #[must_use]
-    pub fn portable(&self) -> toml::Table {
+    ///
+    /// # Errors
+    /// If they cannot be merged, which validated settings rule out.
+    pub fn portable(&self) -> anyhow::Result<toml::Table> {
         let given = self.entries.iter().filter(|e| !matches!(e.source, Source::Derived(_)));
         let mut entries: Vec<Entry> = given.filter(|e| self.is_portable(e)).cloned().collect();
 
@@ -28,7 +30,7 @@ impl Settings {
         ] {
             entries.push(Entry::new(key, cidrs.to_string(), Source::Derived(String::new())));
         }
-        entry::merge(&entries)
+        Ok(entry::merge(&entries)?)
     }
 
     fn is_portable(&self, entry: &Entry) -> bool {

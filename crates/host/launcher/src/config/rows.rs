@@ -1,7 +1,9 @@
 //! Lists the effective settings with their sources, for `ironclad config show`.
 
-use daemon::config::entry::{self, Leaf, Source};
+use daemon::config::entry::{self, Layers, Leaf, Source};
 use host::settings::links;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::HostConfig;
 
@@ -29,51 +31,43 @@ impl HostConfig {
     /// # Errors
     /// If a value cannot be represented in TOML, such as a path that is not UTF-8.
     pub fn rows(&self) -> anyhow::Result<Vec<SettingRow>> {
+        let sections = [
+            self.section_rows("cluster", &self.settings.cluster)?,
+            self.section_rows("backup", &self.settings.backup)?,
+            self.section_rows("log", &self.settings.log)?,
+            self.section_rows("health", &self.settings.health)?,
+            self.section_rows("tls_policy", &self.settings.tls_policy)?,
+            self.section_rows("connections", &self.settings.connections)?,
+            self.section_rows("store", &self.store)?,
+            self.section_rows("apiserver", &self.apiserver)?,
+            self.section_rows("scheduler", &self.scheduler)?,
+            self.section_rows("controller-manager", &self.controller_manager)?,
+            self.section_rows("proxy", &self.proxy)?,
+            self.section_rows("dns", &self.dns)?,
+            self.section_rows("node-agent", &self.node_agent)?,
+            self.section_rows("ingress", &self.ingress)?,
+        ];
+        Ok(sections.concat())
+    }
+
+    fn section_rows<T>(&self, section: &str, values: &T) -> anyhow::Result<Vec<SettingRow>>
+    where
+        T: Serialize + DeserializeOwned + Default,
+    {
+        let layers = Layers::of::<T>(Some(section), self.settings.entries())?;
         let mut rows = Vec::new();
 
-        for Leaf { path, mut value } in self.leaves()? {
-            let key = entry::join_key(&path);
+        for Leaf { path, mut value } in entry::leaves(&toml::Table::try_from(values)?) {
+            let key = format!("{section}.{}", entry::join_key(&path));
             if links::is_wiring_key(&key) || links::is_linked_key(&key) {
                 continue;
             }
 
-            // A flag may have given a whole table, or a map key without quotes.
-            let unquoted = path.join(".");
-            let given = self.settings.entries().iter().rfind(|entry| {
-                !entry.value.is_table() && links::is_below(&unquoted, &entry.path.join("."))
-            });
-
             redact(path.last().map_or("", String::as_str), &mut value);
-            let source = given.map(|entry| entry.source.clone());
+            let source = layers.source(&path).cloned();
             rows.push(SettingRow { key, value: value.to_string(), source });
         }
-
         Ok(rows)
-    }
-
-    /// Returns the values of all sections.
-    fn leaves(&self) -> anyhow::Result<Vec<Leaf>> {
-        let sections = [
-            ("cluster", toml::Table::try_from(&self.settings.cluster)?),
-            ("backup", toml::Table::try_from(&self.settings.backup)?),
-            ("log", toml::Table::try_from(&self.settings.log)?),
-            ("health", toml::Table::try_from(&self.settings.health)?),
-            ("tls_policy", toml::Table::try_from(&self.settings.tls_policy)?),
-            ("connections", toml::Table::try_from(&self.settings.connections)?),
-            ("store", toml::Table::try_from(&self.store)?),
-            ("apiserver", toml::Table::try_from(&self.apiserver)?),
-            ("scheduler", toml::Table::try_from(&self.scheduler)?),
-            ("controller-manager", toml::Table::try_from(&self.controller_manager)?),
-            ("proxy", toml::Table::try_from(&self.proxy)?),
-            ("dns", toml::Table::try_from(&self.dns)?),
-            ("node-agent", toml::Table::try_from(&self.node_agent)?),
-            ("ingress", toml::Table::try_from(&self.ingress)?),
-        ];
-
-        let leaves = sections.into_iter().flat_map(|(name, table)| {
-            entry::leaves(&toml::Table::from_iter([(name.to_owned(), table.into())]))
-        });
-        Ok(leaves.collect())
     }
 }
 

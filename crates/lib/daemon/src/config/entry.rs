@@ -1,8 +1,12 @@
-//! Single settings that remember where they came from, so that an error can name its file and line.
+//! The layers of a configuration, which the `config` crate reads, merges and deserializes.
+//!
+//! Its `File` and `Environment` sources are split into one source per setting, an [`Entry`]. The
+//! `origin()` of a merged value is then a line of a file, a variable or a flag.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use config::{Environment, FileFormat, Source as _, ValueKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use toml::de::DeTable;
@@ -30,6 +34,8 @@ pub enum Source {
     SavedFlag(String),
     /// State that Ironclad recorded in this file.
     Recorded(PathBuf),
+    /// The cluster's `ClusterConfig`.
+    Cluster,
     /// The value follows from the setting with this key.
     Derived(String),
 }
@@ -42,6 +48,7 @@ impl fmt::Display for Source {
             Self::Flag(flag) => write!(f, "flag {flag}"),
             Self::SavedFlag(flag) => write!(f, "saved flag {flag}"),
             Self::Recorded(path) => write!(f, "recorded in {}", path.display()),
+            Self::Cluster => f.write_str("cluster"),
             Self::Derived(key) => write!(f, "from {key}"),
         }
     }
@@ -169,8 +176,12 @@ pub fn read_file(path: &Path) -> Result<Vec<Entry>, ConfigError> {
         message: format!("invalid TOML: {}", error.message()),
     };
 
-    let table: toml::Table = toml::from_str(&text).map_err(syntax_error)?;
+    // The `config` crate does not keep line numbers.
     let positions = DeTable::parse(&text).map_err(syntax_error)?.into_inner();
+    let values = config::File::from_str(&text, FileFormat::Toml).collect().map_err(|error| {
+        ConfigError::Entry { origin: source_at(0), message: format!("invalid TOML: {error}") }
+    })?;
+    let table: toml::Table = config::Value::from(values).try_deserialize()?;
 
     let entries = leaves(&table).into_iter().map(|leaf| {
         let source = source_at(key_offset(&positions, &leaf.path).unwrap_or(0));
@@ -221,17 +232,21 @@ pub fn leaves(table: &toml::Table) -> Vec<Leaf> {
 /// `IRONCLAD_<NAME>__<KEY>`, with `__` between levels. Empty values are ignored.
 #[must_use]
 pub fn from_environment(name: &str, variables: &[(String, String)]) -> Vec<Entry> {
-    let prefix = format!("IRONCLAD_{}__", name.to_uppercase().replace('-', "_"));
+    let prefix = format!("IRONCLAD_{}", name.to_uppercase().replace('-', "_"));
+    let environment = Environment::with_prefix(&prefix).separator("__").ignore_empty(true);
 
+    // Each variable is read alone, because the crate's origin does not name it.
     let entry = |(variable, value): &(String, String)| {
-        let key = variable.strip_prefix(&prefix).filter(|_| !value.is_empty())?;
-        Some(Entry {
-            path: key.split("__").map(str::to_lowercase).collect(),
-            value: value.as_str().into(),
-            source: Source::Environment(variable.clone()),
-        })
+        let alone = config::Map::from_iter([(variable.clone(), value.clone())]);
+        let settings = environment.clone().source(Some(alone)).collect().ok()?;
+        let (key, value) = settings.into_iter().next()?;
+        Some(Entry::new(&key, value.into_string().ok()?, Source::Environment(variable.clone())))
     };
-    variables.iter().filter_map(entry).collect()
+    variables
+        .iter()
+        .filter(|(variable, _)| variable.starts_with(&prefix))
+        .filter_map(entry)
+        .collect()
 }
 
 /// Returns the process's environment variables that are valid UTF-8.
@@ -250,25 +265,98 @@ pub fn build<T>(section: Option<&str>, entries: &[Entry]) -> Result<T, ConfigErr
 where
     T: Serialize + DeserializeOwned + Default,
 {
-    let own_entries = entries.iter().filter_map(|entry| match section {
-        Some(section) => entry.within(section),
-        None => Some(entry.clone()),
-    });
+    Ok(Layers::of::<T>(section, entries)?.merged.try_deserialize()?)
+}
 
-    // Check each entry alone, so that a mistake is reported even if something overrides it.
-    let mut interpreted = Vec::new();
-    for entry in own_entries {
-        let mut interpretations = entry.interpretations().into_iter();
-        let accepted = interpretations.find(|candidate| check_alone::<T>(candidate).is_ok());
+/// The merged layers of one section.
+#[derive(Debug)]
+pub struct Layers {
+    merged: config::Config,
+    entries: Vec<Entry>,
+}
 
-        match (accepted, check_alone::<T>(&entry)) {
-            (Some(accepted), _) => interpreted.push(accepted),
-            (None, Ok(())) => interpreted.push(entry),
-            (None, Err(error)) => return Err(explain::<T>(section, entry, &error)),
+impl Layers {
+    /// Stacks the entries on the defaults of `T`. The arguments are those of [`build`].
+    ///
+    /// # Errors
+    /// As [`build`].
+    pub fn of<T>(section: Option<&str>, entries: &[Entry]) -> Result<Self, ConfigError>
+    where
+        T: Serialize + DeserializeOwned + Default,
+    {
+        let own_entries = entries.iter().filter_map(|entry| match section {
+            Some(section) => entry.within(section),
+            None => Some(entry.clone()),
+        });
+
+        // Check each entry alone, so that a mistake is reported even if something overrides it.
+        let mut interpreted = Vec::new();
+        for entry in own_entries {
+            let mut interpretations = entry.interpretations().into_iter();
+            let accepted = interpretations.find(|candidate| check_alone::<T>(candidate).is_ok());
+
+            match (accepted, check_alone::<T>(&entry)) {
+                (Some(accepted), _) => interpreted.push(accepted),
+                (None, Ok(())) => interpreted.push(entry),
+                (None, Err(error)) => return Err(explain::<T>(section, entry, &error)),
+            }
         }
+
+        let defaults = toml::Table::try_from(T::default()).unwrap_or_default();
+        Ok(Self { merged: stack(defaults, &interpreted)?, entries: interpreted })
     }
 
-    Ok(deserialize(&interpreted)?)
+    /// Returns where the value at `path` in the section comes from, or `None` if it is the default.
+    #[must_use]
+    pub fn source(&self, path: &[String]) -> Option<&Source> {
+        let mut value = &self.merged.cache;
+        for level in path {
+            let ValueKind::Table(members) = &value.kind else { break };
+            value = members.get(level)?;
+        }
+
+        let origin = value.origin()?;
+        self.entries.iter().map(|entry| &entry.source).find(|source| source.to_string() == origin)
+    }
+}
+
+/// A source for the `config` crate.
+#[derive(Debug, Clone)]
+struct Layer(config::Value);
+
+impl Layer {
+    /// Returns the layer that sets only the key `path`.
+    fn at(path: &[String], value: config::Value) -> Self {
+        let nest = |inner, level: &String| config::Map::from_iter([(level.clone(), inner)]).into();
+        Self(path.iter().rev().fold(value, nest))
+    }
+}
+
+impl config::Source for Layer {
+    fn clone_into_box(&self) -> Box<dyn config::Source + Send + Sync> {
+        Box::new(self.clone())
+    }
+
+    fn collect(&self) -> Result<config::Map<String, config::Value>, config::ConfigError> {
+        self.0.clone().into_table()
+    }
+}
+
+/// Merges the defaults and the entries, in increasing precedence.
+fn stack(defaults: toml::Table, entries: &[Entry]) -> Result<config::Config, config::ConfigError> {
+    let defaults = Layer(to_config_value(&defaults.into(), None));
+    let mut builder = config::Config::builder().add_source(defaults);
+
+    for Entry { path, value, source } in entries {
+        // A flag that gives a whole table replaces the earlier one.
+        if value.as_table().is_some_and(|members| !members.is_empty()) {
+            builder = builder.add_source(Layer::at(path, config::Value::new(None, ValueKind::Nil)));
+        }
+
+        let value = to_config_value(value, Some(&source.to_string()));
+        builder = builder.add_source(Layer::at(path, value));
+    }
+    builder.build()
 }
 
 /// Checks that `T` accepts the key and value. Other entries may supply required siblings.
@@ -276,62 +364,36 @@ fn check_alone<T: DeserializeOwned>(entry: &Entry) -> Result<(), config::ConfigE
     let is_missing_field =
         |text: &str| text.starts_with("missing field") || text.starts_with("missing configuration");
 
-    match deserialize::<T>(std::slice::from_ref(entry)) {
+    let alone = Layer::at(&entry.path, to_config_value(&entry.value, None));
+    match alone.0.try_deserialize::<T>() {
         Err(error) if !is_missing_field(&error.to_string()) => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Merges the entries and deserializes them. The `config` crate parses numbers and booleans from
-/// strings.
-fn deserialize<T: DeserializeOwned>(entries: &[Entry]) -> Result<T, config::ConfigError> {
-    to_config_value(&merge(entries).into()).try_deserialize()
+/// Merges entries into one table, without defaults. A later entry overrides an earlier one.
+///
+/// # Errors
+/// If an entry has no key.
+pub fn merge(entries: &[Entry]) -> Result<toml::Table, ConfigError> {
+    Ok(stack(toml::Table::new(), entries)?.try_deserialize()?)
 }
 
-/// Merges entries into one table. A later entry overrides an earlier one.
-#[must_use]
-pub fn merge(entries: &[Entry]) -> toml::Table {
-    let mut root = toml::Table::new();
-    for entry in entries {
-        insert(&mut root, &entry.path, &entry.value);
-    }
-
-    root
-}
-
-fn insert(table: &mut toml::Table, path: &[String], value: &toml::Value) {
-    let Some((first, rest)) = path.split_first() else { return };
-    let slot = table.entry(first).or_insert_with(|| toml::Table::new().into());
-
-    match slot {
-        // A section header without keys changes nothing.
-        toml::Value::Table(_) if rest.is_empty() && *value == toml::Table::new().into() => {}
-        _ if rest.is_empty() => *slot = value.clone(),
-        toml::Value::Table(members) => insert(members, rest, value),
-        _ => {
-            let mut members = toml::Table::new();
-            insert(&mut members, rest, value);
-            *slot = members.into();
-        }
-    }
-}
-
-fn to_config_value(value: &toml::Value) -> config::Value {
-    use config::ValueKind;
-
+fn to_config_value(value: &toml::Value, origin: Option<&String>) -> config::Value {
+    let convert = |value: &toml::Value| to_config_value(value, origin);
     let kind = match value {
         toml::Value::String(text) => ValueKind::String(text.clone()),
         toml::Value::Integer(number) => ValueKind::I64(*number),
         toml::Value::Float(number) => ValueKind::Float(*number),
         toml::Value::Boolean(flag) => ValueKind::Boolean(*flag),
         toml::Value::Datetime(time) => ValueKind::String(time.to_string()),
-        toml::Value::Array(items) => ValueKind::Array(items.iter().map(to_config_value).collect()),
+        toml::Value::Array(items) => ValueKind::Array(items.iter().map(convert).collect()),
         toml::Value::Table(members) => ValueKind::Table(
-            members.iter().map(|(key, member)| (key.clone(), to_config_value(member))).collect(),
+            members.iter().map(|(key, member)| (key.clone(), convert(member))).collect(),
         ),
     };
 
-    config::Value::new(None, kind)
+    config::Value::new(origin, kind)
 }
 
 /// Turns the failure of a single entry into a message for the user.
@@ -365,7 +427,7 @@ fn precise_reason<T: DeserializeOwned>(entry: &Entry, reason: String) -> String 
     // Unlike `config`, the `toml` crate lists the valid words.
     if reason.starts_with("enum ") || reason.starts_with("value of enum ") {
         let word = entry.value.as_str().map_or_else(|| entry.value.to_string(), str::to_owned);
-        let alone = merge(&[Entry { value: word.into(), ..entry.clone() }]);
+        let alone = merge(&[Entry { value: word.into(), ..entry.clone() }]).unwrap_or_default();
         return alone.try_into::<T>().err().map_or(reason, |error| error.message().to_owned());
     }
 
