@@ -27,6 +27,7 @@ mod certificate_approval;
 mod certificate_signer;
 mod certificate_signing;
 mod certificate_subject_restriction;
+mod cluster_config;
 mod cluster_dns;
 mod cluster_trust_bundle_attest;
 mod default_class;
@@ -198,6 +199,7 @@ impl Plugins {
             ],
         );
         validating.push(Arc::new(backup_hooks::BackupHooks));
+        validating.push(Arc::new(cluster_config::ClusterConfigProtection));
         validating.push(Arc::new(cluster_dns::ClusterDns));
         validating.push(Arc::new(deletion_protection::DeletionProtection));
         validating.push(Arc::new(dra::DynamicResourceAllocation));
@@ -215,6 +217,7 @@ impl Plugins {
             ],
         );
 
+        validating_deletes.push(Arc::new(cluster_config::ClusterConfigProtection));
         validating_deletes.push(Arc::new(deletion_protection::DeletionProtection));
         validating_deletes.push(Arc::new(host_operations::HostOperations));
 

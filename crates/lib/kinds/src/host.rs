@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster_config::HostConfigStatus;
 use crate::condition::{self, Condition, ConditionStatus, MAX_MESSAGE_CHARS, Time};
 use crate::definition::{Column, Definition, Scope};
 
@@ -21,6 +22,7 @@ pub const DEFINITION: Definition = Definition::of::<Host>(
         Column::string("Store", ".status.storeRole"),
         Column::string("Removed", ".spec.removed"),
         Column::AGE,
+        Column::string("Config", ".status.config.revision").wide(),
         Column::string("Address", ".spec.memberAddress").wide(),
         Column::date("Reported", ".status.heartbeatTime").wide(),
     ],
@@ -108,6 +110,9 @@ pub struct HostStatus {
     pub release: Option<HostRelease>,
     /// The host's part in the running or last upgrade.
     pub upgrade: Option<UpgradeProgress>,
+    /// The revision of the ClusterConfig that the host runs with.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub config: Option<HostConfigStatus>,
 }
 
 /// The result of probing one daemon.

@@ -3,6 +3,7 @@
 //! Each kind is one module with its structs and its [`Definition`]. The API server derives the
 //! schema from the structs, so their doc comments are what `kubectl explain` prints. See ADR 46.
 
+pub mod cluster_config;
 pub mod cluster_upgrade;
 pub mod condition;
 mod definition;
@@ -10,6 +11,7 @@ pub mod host;
 pub mod image;
 mod schema;
 
+pub use cluster_config::ClusterConfig;
 pub use cluster_upgrade::ClusterUpgrade;
 pub use condition::{Condition, ConditionStatus, Time};
 pub use definition::{Column, Definition, Scope};
@@ -23,4 +25,4 @@ pub const VERSION: &str = "v1";
 
 /// All kinds that the API server serves.
 pub const DEFINITIONS: &[Definition] =
-    &[cluster_upgrade::DEFINITION, host::DEFINITION, image::DEFINITION];
+    &[cluster_config::DEFINITION, cluster_upgrade::DEFINITION, host::DEFINITION, image::DEFINITION];
