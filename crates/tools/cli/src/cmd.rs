@@ -4,6 +4,7 @@ pub(crate) mod apply;
 pub(crate) mod backup;
 pub(crate) mod certificate;
 pub(crate) mod cluster;
+pub(crate) mod cluster_config;
 mod cluster_health;
 pub(crate) mod cluster_status;
 mod cluster_upgrade;

@@ -67,7 +67,7 @@ enum Command {
     Upgrade(cmd::install::Args),
     /// Remove Ironclad's systemd services
     Uninstall(cmd::install::UninstallArgs),
-    /// Show the settings of this host
+    /// Show the settings of this host, or change those of the cluster
     #[command(subcommand)]
     Config(cmd::config::ConfigCommand),
 

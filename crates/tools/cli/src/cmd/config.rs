@@ -1,4 +1,4 @@
-//! `ironclad config`: shows this host's effective settings.
+//! `ironclad config show`: shows this host's effective settings.
 
 use std::path::PathBuf;
 
@@ -9,14 +9,17 @@ use host::layout::Layout;
 use launcher::config::{HostConfig, SettingRow};
 use launcher::plan::HostPlan;
 
+use super::cluster_config::{self, ClusterConfigCommand};
 use crate::printers::Table;
 use crate::settings_flags::ConfigFlags;
 
 /// The subcommands of `config`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Check the configuration, and print each effective value and its source
+    /// Check this host's configuration, and print each effective value and its source
     Show(ShowArgs),
+    #[command(flatten)]
+    Cluster(ClusterConfigCommand),
 }
 
 /// Arguments of `config show`.
@@ -38,7 +41,13 @@ pub(crate) struct ShowArgs {
 
 /// Runs the command.
 pub(crate) fn main(command: ConfigCommand) -> anyhow::Result<()> {
-    let ConfigCommand::Show(args) = command;
+    match command {
+        ConfigCommand::Show(args) => show(args),
+        ConfigCommand::Cluster(command) => cluster_config::main(&command),
+    }
+}
+
+fn show(args: ShowArgs) -> anyhow::Result<()> {
     let data_dir = DataDir::new(args.data_dir.as_deref());
     let mut config = HostConfig::load(&data_dir, &args.config.into())?;
     config.check_files()?;
