@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use daemon::net::channel::ServerUrls;
 use daemon::net::tls::TlsFiles;
 use host::facts::HostFacts;
-use host::settings::{BackupConfig, ClusterConfig, shared};
+use host::settings::{BackupConfig, ClusterConfig};
 use serde::{Deserialize, Serialize};
 
 /// The host agent's part of the host's plan.
@@ -24,8 +24,8 @@ pub struct Config {
     pub host: HostFacts,
     /// The `[cluster]` section.
     pub cluster: ClusterConfig,
-    /// The values of that section that the cluster's hosts share, and that were given on this one.
-    pub given_settings: shared::Values,
+    /// The cluster-wide keys for which this host was given another value than the cluster has.
+    pub ignored_settings: Vec<String>,
     /// The `[backup]` section.
     pub backup: BackupConfig,
     /// Whether to let pod traffic through firewalld.

@@ -9,7 +9,7 @@ use client::{Client, Patch};
 use daemon::{Backoff, Channel, Context};
 use host::data_dir::DataDir;
 use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
-use host::settings::Component;
+use host::settings::{Component, shared};
 use host::{apiserver_endpoints, cluster_info};
 use k8s_openapi::api::core::v1::ConfigMap;
 use manifests::packaged_crds::{self, GATEWAY_API, SNAPSHOT_API};
@@ -17,6 +17,7 @@ use membership::members;
 use membership::turns::Turns;
 use pki::{admin_credentials, issue, key_rotation};
 
+use crate::cluster_config;
 use crate::config::Config;
 use crate::node_role;
 use crate::reload::Reload;
@@ -94,6 +95,13 @@ impl ControlPlaneAgent {
         let ca = key_rotation::read_pki_file(&data_dir.pki(), "ca.crt")?;
         let info = cluster_info::config_map(own_address, &ca, cluster)?;
         ctx.tasks.spawn(publish_cluster_info(info, admin_channel(), ctx.clone()));
+
+        ctx.tasks.spawn(cluster_config::rollout::run(
+            cluster_config::client(connections.own_api_server.clone()),
+            data_dir.clone(),
+            shared::values_of(cluster, &config.backup),
+            ctx.clone(),
+        ));
 
         if let Some(address) = host.member_address {
             track_api_servers(

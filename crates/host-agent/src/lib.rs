@@ -11,13 +11,13 @@
 //! administrator's kubeconfigs valid.
 
 pub mod api_vip;
+mod cluster_config;
 mod config;
 mod control_plane;
 pub mod firewalld;
 mod node_role;
 mod registration;
 mod reload;
-mod shared_settings;
 mod status;
 mod worker;
 
@@ -34,6 +34,8 @@ use membership::turns::{Participant, Turns};
 use pki::credentials::NodeCredentials;
 use tokio::sync::watch;
 
+use cluster_config::follower;
+pub use cluster_config::follower::SettingsCheck;
 pub use config::Config;
 pub use control_plane::Connections;
 use control_plane::ControlPlaneAgent;
@@ -179,7 +181,7 @@ impl HostAgent {
     ///
     /// Call this only once they run with the certificates and keys that are on disk, because it
     /// tells the cluster so.
-    pub async fn wait_for_reload(&self, ctx: &Context) -> Reload {
+    pub async fn wait_for_reload(&self, check: SettingsCheck, ctx: &Context) -> Reload {
         let Config { host, cluster, .. } = &self.config;
         let credentials_changed = async {
             match &self.role {
@@ -190,13 +192,16 @@ impl HostAgent {
             }
         };
 
-        let settings_changed = async {
-            let channel = match &self.role {
-                RoleAgent::ControlPlane(agent) => agent.own_api_server(),
-                RoleAgent::Worker(agent) => agent.node_channel(),
-            };
-            shared_settings::wait_for_change(&self.config, channel, &self.turns).await;
+        let dependencies = follower::Dependencies {
+            // During an upgrade, another host's API server may not know the kind yet.
+            client: self
+                .own_api_server()
+                .map_or_else(|| self.client.clone(), cluster_config::client),
+            turns: self.turns.clone(),
+            probes: self.probe_results.subscribe(),
+            check,
         };
+        let settings_changed = follower::wait_for_restart(&self.config, dependencies, ctx);
 
         // Without a node or other hosts, nothing depends on the host's address.
         let uses_address = host.has_node || host.member_address.is_some();

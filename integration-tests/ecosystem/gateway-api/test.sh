@@ -39,7 +39,7 @@ check_host_address
 kubectl delete -f site.yaml
 
 step "run the conformance suite"
-restart_control_plane --load-balancer-pools "$subnet.100-$subnet.199"
+ironclad config set --data-dir "$CLUSTER_DIR" "cluster.load_balancer_pools=$subnet.100-$subnet.199"
 load_images
 "$GO_BIN/gateway-conformance" -test.v -gateway-class ironclad -cleanup-base-resources=false \
   -conformance-profiles GATEWAY-HTTP,GATEWAY-GRPC,GATEWAY-TLS,GATEWAY-TCP,GATEWAY-UDP \

@@ -29,5 +29,5 @@ kubectl wait --for condition=Available --timeout ${TIMEOUT_SECONDS}s apiservice/
 check_metrics first
 
 # Now metrics-server is the only source.
-restart_control_plane --disable metrics-api
+ironclad config set --data-dir "$CLUSTER_DIR" cluster.disable=metrics-api
 check_metrics second

@@ -100,16 +100,9 @@ fn restores_unless_damaged() -> anyhow::Result<()> {
     let settings = replacement.run_cli(&["config", "show", "--changed"])?;
     ensure!(settings.contains("10.200.0.0/16") && settings.contains("pki/restored/"), "{settings}");
 
-    // In place, the host forgets that it has published a setting, and the old store is kept.
+    // In place, the old store is kept.
     cluster.run_cli(&["down"])?;
-    let shared_file = cluster.dir().join("shared-settings.json");
-    let fast = json!({"recovery": "fast"});
-    fs::write(&shared_file, json!({"followed": fast, "given": fast}).to_string())?;
-
     let output = cluster.run_cli(&["restore", &file])?;
-    let shared: serde_json::Value = serde_json::from_slice(&fs::read(shared_file)?)?;
-    ensure!(shared == json!({"followed": fast, "given": {}}), "{shared}");
-
     let old_data = output.split(' ').find(|word| word.contains("/before-restore-"));
     ensure!(
         Path::new(old_data.context("no old data")?.trim_end_matches('.'))
@@ -230,7 +223,7 @@ fn schedule_uploads() -> anyhow::Result<()> {
         Ok(())
     }))?;
 
-    let replacement = Cluster::new()?.with_args(&["--set", "backup.interval_s=0"]);
+    let replacement = Cluster::new()?;
     fs::write(replacement.dir().join("ironclad.toml"), s3_settings)?;
     replacement.run_cli(&["restore", url])?;
     replacement.up()?;

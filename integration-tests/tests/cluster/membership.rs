@@ -12,6 +12,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![
         ("root_node_member_with_a_lost_store_never_bootstraps", lost_store_never_bootstraps),
         ("root_node_purge_and_removal_preserve_the_quorum", purge_preserves_quorum),
+        ("root_node_replacement_host_inherits_the_backup_target", replacement_inherits_target),
         ("root_node_join_token_is_hidden_from_other_users", join_token_is_hidden),
     ])
 }
@@ -110,6 +111,38 @@ fn lost_store_never_bootstraps() -> anyhow::Result<()> {
     fs::remove_dir_all(third.dir.path().join("store"))?;
     expect_error(third.ironclad(&["join", "--detach"]), "already belongs to a cluster")?;
     first.expect_quorum()
+}
+
+fn replacement_inherits_target() -> anyhow::Result<()> {
+    host::output("ip", &["link", "add", "switch", "up", "type", "bridge"])?;
+    let [first, second, third] = [Host::new(1)?, Host::new(2)?, Host::new(3)?];
+    let file = "[backup.s3]\nurl = 's3://bucket/lab'\nsecret_access_key = 'hunter2'";
+    fs::write(first.dir.path().join("ironclad.toml"), file)?;
+    first.ironclad(&["up", "--detach", "--node-name", "n1"])?;
+    second.join_control_plane(&first)?;
+
+    // The only host that was told the target is gone before its replacement joins.
+    first.ironclad(&["down", "--purge"])?;
+    third.join_control_plane(&second)?;
+    let shown = third.ironclad(&["config", "show", "--changed", "backup"])?;
+    ensure!(shown.contains("s3://bucket/lab"), "{shown}");
+    let record = |host: &Host| fs::read_to_string(host.dir.path().join("cluster-config.json"));
+    ensure!(record(&third)?.contains("hunter2"), "the credentials are missing");
+
+    // A worker follows a change too, but gets no credentials.
+    let worker = Host::new(4)?;
+    let command = second.ironclad(&["token", "create"])?;
+    let mut arguments: Vec<&str> = command.split_whitespace().skip(1).collect();
+    arguments.extend(["--detach", "--node-name", &worker.name]);
+    worker.ironclad(&arguments)?;
+
+    third.ironclad(&["config", "set", "cluster.recovery=fast"])?;
+    for host in [&second, &third, &worker] {
+        let shown = host.ironclad(&["config", "show", "cluster.recovery"])?;
+        ensure!(shown.contains("fast"), "{}: {shown}", host.name);
+    }
+    ensure!(!record(&worker)?.contains("hunter2"));
+    Ok(())
 }
 
 fn purge_preserves_quorum() -> anyhow::Result<()> {

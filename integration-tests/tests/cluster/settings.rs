@@ -25,6 +25,9 @@ pub(crate) fn trials() -> Vec<Trial> {
         }),
         host::trial("settings_errors_stop_up_before_it_writes", errors_stop_up),
         host::trial("settings_restarts_take_turns_and_survive_mistakes", restarts),
+        host::trial("cluster_config_changes_apply_or_are_reverted", cluster_config_changes)
+            .requires("kubectl", host::missing_kubectl().is_none()),
+        host::trial("cluster_config_takes_over_the_settings_of_0_2_0", settings_of_0_2_0),
         host::trial("settings_reach_an_etcd_over_tls", || host::block_on(etcd_over_tls()))
             .requires("etcd", etcd::is_installed()),
         host::trial("wrong_clock_at_first_start_is_repaired", || host::block_on(wrong_clock()))
@@ -112,6 +115,125 @@ fn restarts() -> anyhow::Result<()> {
         cluster.run_cli(&["get", "namespace", "default"])
     })?;
     Ok(std::fs::remove_file(cluster.dir().join("ironclad.toml"))?)
+}
+
+/// Returns the row of `key` in `ironclad config show`, with single spaces.
+fn shown(cluster: &Cluster, key: &str) -> anyhow::Result<String> {
+    let output = cluster.run_cli(&["config", "show", key])?;
+    let row = output.lines().find(|line| line.starts_with(key)).context("no such row")?;
+    Ok(row.split_whitespace().skip(1).collect::<Vec<_>>().join(" "))
+}
+
+fn wait_until(what: &str, check: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    host::block_on(eventually(what, async || check()))
+}
+
+fn cluster_config_changes() -> anyhow::Result<()> {
+    let cluster = Cluster::new()?;
+    std::fs::write(cluster.dir().join("ironclad.toml"), "[backup]\nkeep = 7")?;
+    cluster.up()?;
+
+    // The clients have only a copy of the kubeconfig.
+    let laptop = tempfile::tempdir()?;
+    let kubeconfig = laptop.path().join("config");
+    std::fs::write(&kubeconfig, cluster.run_cli(&["kubeconfig"])?)?;
+    let kubeconfig = format!("--kubeconfig={}", kubeconfig.display());
+    let client = |binary: &str, line: &str| {
+        host::output(binary, &Vec::from_iter(line.split(' ').chain([kubeconfig.as_str()])))
+    };
+    let binary = binary_path("ironclad")?.display().to_string();
+    let config = |line: &str| client(&binary, &format!("config {line}"));
+    let kubectl = |line: &str| client("kubectl", line);
+    let patch = |spec: &str| {
+        kubectl(&format!(r#"patch clusterconfig cluster --type=merge -p {{"spec":{spec}}}"#))
+    };
+
+    wait_until("the file gives the initial value", || {
+        ensure!(shown(&cluster, "backup.keep")? == "cluster 7");
+        Ok(())
+    })?;
+
+    // The daemons restart with a change, and the file no longer counts.
+    config("set cluster.cluster_domain=corp.internal backup.keep=3")?;
+    let certificate = std::fs::read_to_string(cluster.dir().join("pki/apiserver.crt"))?;
+    ensure!(has_host(&certificate, "kubernetes.default.svc.corp.internal"));
+    ensure!(shown(&cluster, "backup.keep")? == "cluster 3");
+    let ignored = kubectl("get hosts -o jsonpath={.items[0].status.config.ignoredKeys}")?;
+    ensure!(ignored.contains("backup.keep"), "{ignored}");
+
+    patch(r#"{"recovery":"fast"}"#)?;
+    wait_until("kubectl's change is rolled out", || {
+        ensure!(config("get")?.contains("\"fast\""));
+        kubectl("wait clusterconfig/cluster --for=condition=RolledOut --timeout=0").map(drop)
+    })?;
+    ensure!(shown(&cluster, "controller-manager.peer_check")? == "from cluster.recovery true");
+
+    // The API rejects what it can judge, and the first host the rest.
+    expect_error(patch(r#"{"recovery":"instant"}"#), "Unsupported value")?;
+    expect_error(config("set cluster.load_balancer_pools=nonsense"), "must be a CIDR")?;
+    expect_error(config("set node-agent.pods_max=5"), "edit ironclad.toml on that host")?;
+    let unreachable = "set backup.s3.url=s3://bucket backup.s3.endpoint=http://127.0.0.1:1";
+    kubectl(
+        "-n kube-system create secret generic ironclad-backup --from-literal=access_key_id=a --from-literal=secret_access_key=b",
+    )?;
+    let set = config(&format!("{unreachable} backup.secret_name=ironclad-backup"));
+    expect_error(set, "was reverted: cannot list s3://bucket")?;
+    wait_until("the spec is reverted", || {
+        ensure!(!kubectl("get clusterconfig cluster -o jsonpath={.spec}")?.contains("s3://bucket"));
+        Ok(())
+    })?;
+
+    // A host that does not start with new values goes back, without help from an API server.
+    let record_file = cluster.dir().join("cluster-config.json");
+    let mut record: serde_json::Value = serde_json::from_slice(&std::fs::read(&record_file)?)?;
+    let mut values = record["accepted"].clone();
+    values["revision"]["settings"]["clusterDomain"] = json!("not a name");
+    record["attempt"] = json!({"values": values, "startTime": daemon::Clock::system().now()});
+    std::fs::write(&record_file, record.to_string())?;
+    host::kill(&[host::read_pid(&cluster.dir().join("ironclad.pid"))?])?;
+
+    wait_until("the API server is back", || config("get").map(drop))?;
+    ensure!(cluster.log()?.contains("going back to the cluster's previous settings"));
+    ensure!(shown(&cluster, "cluster.cluster_domain")? == "cluster \"corp.internal\"");
+
+    config("unset cluster.recovery")?;
+    ensure!(shown(&cluster, "cluster.recovery")? == "default \"default\"");
+    Ok(())
+}
+
+/// The host has the files that release 0.2.0 leaves, with its own bucket and passphrase.
+fn settings_of_0_2_0() -> anyhow::Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let passphrase = scratch.path().join("passphrase");
+    std::fs::write(&passphrase, "correct horse")?;
+
+    let cluster = Cluster::new()?;
+    let old = json!({"followed": {"recovery": "fast"}, "given": {}});
+    std::fs::write(cluster.dir().join("shared-settings.json"), old.to_string())?;
+    let file = format!(
+        "[backup]\npassphrase_file = {passphrase:?}\ns3 = {{ url = 's3://old', secret_access_key = 'hunter2' }}"
+    );
+    std::fs::write(cluster.dir().join("ironclad.toml"), file)?;
+    cluster.up()?;
+
+    wait_until("hosts of 0.2.0 can follow", || {
+        let info =
+            cluster.run_cli(&["get", "-n", "kube-public", "cm", "cluster-info", "-o", "yaml"])?;
+        ensure!(info.contains("cluster.recovery") && info.contains("fast"), "{info}");
+        ensure!(shown(&cluster, "backup.s3.url")? == "cluster \"s3://old\"");
+        Ok(())
+    })?;
+    let object = cluster.run_cli(&["get", "clusterconfig", "cluster", "-o", "yaml"])?;
+    ensure!(object.contains("ironclad-backup-") && !object.contains("hunter2"), "{object}");
+    ensure!(!cluster.log()?.contains("reloading"), "the host restarted without a change");
+
+    // The host's own files are no longer needed.
+    std::fs::remove_file(cluster.dir().join("ironclad.toml"))?;
+    std::fs::remove_file(passphrase)?;
+    let backup = scratch.path().join("backup").display().to_string();
+    cluster.run_cli(&["backup", "create", "-o", &backup])?;
+    ensure!(std::fs::read(backup)?.starts_with(b"age-encryption.org"), "it is not encrypted");
+    Ok(())
 }
 
 /// The cluster uses an etcd that requires client certificates.

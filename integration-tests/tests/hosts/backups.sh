@@ -45,13 +45,14 @@ run on n1 ironclad backup verify "$(on n1 ironclad backup list | grep -o '/mnt/.
 
 echo "# scheduled backups go to the bucket, are incremental, and expire"
 start_s3
-on n1 configure_s3 'interval_s = 10' 'keep = 2'
-run on n1 ironclad restart
+on n1 rm /etc/ironclad/ironclad.toml
+kubectl -n kube-system create secret generic ironclad-backup --from-literal access_key_id=drill-id --from-literal secret_access_key=drill-secret
+run on n1 ironclad config set backup.s3.url=s3://bucket/lab backup.s3.endpoint=http://10.83.0.254:9000 \
+    backup.secret_name=ironclad-backup backup.interval_s=10 backup.keep=2
 eventually prints 1 count_scheduled
 first_id=$(on n1 ironclad backup list | awk '$3 == "db" {print $5; exit}')
 eventually fails prints "$first_id" on n1 ironclad backup list
-on n1 configure_s3
-run on n1 ironclad restart
+run on n1 ironclad config unset backup.interval_s backup.keep
 prints '^[23]$' count_scheduled
 size=$(bucket_kib)
 run on n1 ironclad backup create

@@ -120,7 +120,7 @@ run upgrade --abort
 eventually on n2 ironclad status
 
 echo "# the upgrade"
-run on n1 ironclad restart --set backup.keep=1
+run on n1 ironclad config set backup.keep=1
 run upgrade $RELEASES/0.2.0
 all_run 0.2.0
 eventually prints '^n2 +ok +[0-9/]+ +0.2.0' client status

@@ -97,8 +97,7 @@ start_pod() {
 }
 
 set_encryption() {
-    printf '[cluster]\npod_encryption = "%s"\n' "$1" >"$(root_of n1)/etc/ironclad/ironclad.toml"
-    on n1 ironclad restart
+    on n1 ironclad config set "cluster.pod_encryption=$1"
 }
 
 # start_stream FROM TO: opens a connection between the pods of two nodes.

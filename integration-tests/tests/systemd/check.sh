@@ -172,6 +172,15 @@ revert_failed_change() {
     eventually ironclad status
 }
 
+# A cluster-wide change removes a daemon, and brings it back.
+disable_ingress() {
+    run ironclad config set cluster.disable=ingress
+    eventually sh -c '! pgrep -f "^[^ ]*ironclad-ingress"'
+    run ironclad config unset cluster.disable
+    pgrep -f '^[^ ]*ironclad-ingress'
+    eventually ironclad status
+}
+
 survive_crash() {
     kill -9 "$(main_pid apiserver)"
     eventually ironclad status

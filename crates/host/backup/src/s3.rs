@@ -25,6 +25,7 @@ const SCHEME: &str = "s3://";
 /// Time limit of one request, which may transfer a part of 10 MiB or a whole backup.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1800);
 const MAX_RETRIES: usize = 3;
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How many parts of an upload are in memory at once.
 const UPLOAD_CONCURRENCY: usize = 2;
@@ -149,6 +150,20 @@ pub fn list(config: &S3Config) -> anyhow::Result<Vec<StoredBackup>> {
     })
 }
 
+/// Checks that the configured bucket can be listed.
+///
+/// # Errors
+/// If it does not respond in time, or rejects the request.
+pub async fn check(config: &S3Config) -> anyhow::Result<()> {
+    let list = async {
+        let location = Location::connect(&config.url, config)?;
+        tokio::time::timeout(CHECK_TIMEOUT, location.list()).await?
+    };
+    list.await
+        .map(drop)
+        .map_err(|error| anyhow!("cannot list {}: {}", config.url, root_cause(&error)))
+}
+
 /// Downloads the object at `url` into a file that has no name.
 ///
 /// # Errors
@@ -171,9 +186,11 @@ pub fn download(url: &str, config: &S3Config) -> anyhow::Result<File> {
 /// Runs requests, and describes a failure of `action` in one line.
 fn run<T>(action: &str, requests: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     daemon::block_on(requests).map_err(|error| {
-        // Each of `object_store`'s errors repeats its causes.
-        let cause = error.root_cause().to_string();
-        let cause = cause.split_whitespace().collect::<Vec<_>>().join(" ");
-        anyhow!("cannot {action}: {cause}. Check the settings in [backup.s3]")
+        anyhow!("cannot {action}: {}. Check the settings in [backup.s3]", root_cause(&error))
     })
+}
+
+/// Each of `object_store`'s errors repeats its causes.
+fn root_cause(error: &anyhow::Error) -> String {
+    error.root_cause().to_string().split_whitespace().collect::<Vec<_>>().join(" ")
 }

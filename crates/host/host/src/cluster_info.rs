@@ -7,18 +7,12 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
 
 use crate::kubeconfig::{self, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
-use crate::settings::{ClusterConfig, Component};
+use crate::settings::ClusterConfig;
 
 /// The key with the pod CIDRs, separated by a comma.
 pub const POD_CIDR_KEY: &str = "podCIDR";
 /// The key with the Service CIDRs, separated by a comma.
 pub const SERVICE_CIDR_KEY: &str = "serviceCIDR";
-/// The key with the address pools of LoadBalancer Services, separated by commas.
-pub const LOAD_BALANCER_POOLS_KEY: &str = "loadBalancerPools";
-/// The key with the DNS domain of Services.
-pub const CLUSTER_DOMAIN_KEY: &str = "clusterDomain";
-/// The key with the names of the disabled components, separated by commas.
-pub const DISABLE_KEY: &str = "disabledComponents";
 /// The key with the port on which all API servers listen.
 pub const API_PORT_KEY: &str = "apiPort";
 /// The key with the virtual IP of the API. It is empty if there is none.
@@ -36,7 +30,6 @@ pub fn config_map(
 ) -> anyhow::Result<ConfigMap> {
     let server = SocketAddr::new(cluster.api_vip.unwrap_or(server.ip()), server.port());
     let kubeconfig = kubeconfig::without_credentials(&format!("https://{server}"), ca).to_string();
-    let disabled: Vec<&str> = cluster.disable.iter().copied().map(Component::name).collect();
 
     Ok(serde_json::from_value(json!({
         "metadata": {"namespace": CLUSTER_INFO_NAMESPACE, "name": CLUSTER_INFO},
@@ -44,9 +37,6 @@ pub fn config_map(
             "kubeconfig": kubeconfig,
             POD_CIDR_KEY: cluster.pod_cidr,
             SERVICE_CIDR_KEY: cluster.service_cidr,
-            LOAD_BALANCER_POOLS_KEY: cluster.load_balancer_pools.join(","),
-            CLUSTER_DOMAIN_KEY: cluster.cluster_domain,
-            DISABLE_KEY: disabled.join(","),
             API_PORT_KEY: cluster.api_listen.port().to_string(),
             API_VIP_KEY: cluster.api_vip.map(|address| address.to_string()).unwrap_or_default(),
         },

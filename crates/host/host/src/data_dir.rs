@@ -155,7 +155,17 @@ impl DataDir {
         self.0.join("flags.json")
     }
 
-    /// Returns the file with the settings that this host follows.
+    /// Returns the file with this host's copy of the `ClusterConfig`.
+    pub fn cluster_config_file(&self) -> PathBuf {
+        self.0.join("cluster-config.json")
+    }
+
+    /// Returns the directory of the files that come from the backup's Secret.
+    pub fn backup_secrets_dir(&self) -> PathBuf {
+        self.plan_dir().join("backup-secrets")
+    }
+
+    /// Returns the file with the settings that this host followed under release 0.2.0.
     pub fn shared_settings_file(&self) -> PathBuf {
         self.0.join("shared-settings.json")
     }

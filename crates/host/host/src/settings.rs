@@ -1,13 +1,15 @@
 //! The configuration of one host: `ironclad.toml`, with a `[cluster]` section and one section per
 //! daemon.
 //!
-//! It has four layers, however the daemons are run. In increasing precedence:
+//! It has four layers, however the daemons are run. The `config` crate
+//! [merges them](daemon::config::entry), in increasing precedence:
 //!
-//! 1. the defaults, what the host recorded when it created, joined or restored the cluster, and the
-//!    [settings that the cluster shares](shared);
+//! 1. the defaults, and what the host recorded when it created, joined or restored the cluster;
 //! 2. `ironclad.toml`;
 //! 3. the environment, as `IRONCLAD_<SECTION>__<KEY>`;
 //! 4. flags, which are saved in the data directory for later starts.
+//!
+//! For the [cluster-wide keys](shared), the `ClusterConfig` overrides them all.
 //!
 //! This crate links no daemon, so the caller builds a daemon's section with [`Settings::daemon`].
 
@@ -16,6 +18,7 @@ mod cluster_config;
 pub mod links;
 mod portable;
 mod recorded;
+pub mod release_0_2;
 mod saved_flags;
 pub mod shared;
 
@@ -31,13 +34,13 @@ use daemon::telemetry::LogConfig;
 
 use crate::compatibility;
 use crate::data_dir::DataDir;
-use crate::data_dir::join_config::JoinConfig;
 pub use backup_config::{BackupConfig, S3Config, parse_recipient};
 pub use cluster_config::{ClusterConfig, Component, Mode, PodEncryption, Recovery};
 use recorded::Recorded;
+use release_0_2::OldSettings;
 use saved_flags::SavedFlags;
 pub use saved_flags::{FlagSetting, Overrides};
-use shared::SharedSettings;
+use shared::{ClusterLayer, SharedRecord, SharedValues};
 
 /// The name of the file that configures all daemons.
 pub const CONFIG_FILE: &str = "ironclad.toml";
@@ -71,6 +74,8 @@ pub struct Settings {
     pub connections: ConnectionLimits,
     /// Messages about settings that were given but have no effect.
     pub warnings: Vec<String>,
+    /// The cluster-wide keys for which this host was given another value than the cluster has.
+    pub ignored_keys: Vec<String>,
     /// Whether [`Overrides::copies`] were read in place of the `ironclad.toml` files.
     pub is_from_copies: bool,
     /// Every setting that was given or follows from another, in increasing precedence.
@@ -119,12 +124,12 @@ impl Settings {
         }
 
         let recorded = Recorded::read(data_dir)?;
-        let shared = SharedSettings::read(data_dir)?;
+        let followed = OldSettings::read(data_dir)?.entries(data_dir)?;
         let mut flags = SavedFlags::read(data_dir)?;
         flags.apply(overrides, &known_keys)?;
         let environment = [service_environment(data_dir), environment].concat();
 
-        let mut entries = [recorded.entries.clone(), shared.entries(data_dir)].concat();
+        let mut entries = [recorded.entries.clone(), followed].concat();
         for file in config_files(data_dir, flags.config.as_deref()) {
             let file = overrides.copies.as_ref().map_or(Some(&file), |copies| copies.get(&file));
             if let Some(file) = file {
@@ -138,11 +143,16 @@ impl Settings {
         let mut entries = links::resolve(entries)?;
         let mut warnings = saved_flags::shadowed_settings(&entries);
 
+        let mut ignored_keys = Vec::new();
+        if let Some(shared) = cluster_layer(data_dir, &overrides.cluster_layer)? {
+            let overridden = shared::overridden(&entries, &shared)?;
+            warnings.extend(cluster_warnings(&overridden, &shared));
+            ignored_keys.extend(overridden.iter().map(Entry::key));
+            entries.extend(shared.entries(&entries, data_dir)?);
+        }
+
         let cluster = build_cluster(data_dir, &entries)?;
         recorded.check_compatible(&cluster, data_dir)?;
-        let is_worker =
-            matches!(JoinConfig::read(data_dir), Ok(Some(joined)) if joined.is_worker());
-        warnings.extend(shared.overridden(&shared::given_values(&cluster, &entries), is_worker));
         entries.splice(0..0, links::profile_entries(&cluster));
         entries.extend(links::derived_entries(&cluster)?);
 
@@ -164,6 +174,7 @@ impl Settings {
             tls_policy,
             connections,
             warnings,
+            ignored_keys,
             is_from_copies: overrides.copies.is_some(),
             entries,
             known_keys,
@@ -267,6 +278,45 @@ impl Settings {
 
 fn permanent(error: anyhow::Error) -> anyhow::Error {
     PermanentError(format!("{error:#}")).into()
+}
+
+/// Reads one of the host's records. A missing file is the default.
+fn read_json<T: serde::de::DeserializeOwned + Default>(file: &Path) -> anyhow::Result<T> {
+    let context = || format!("cannot read {}", file.display());
+    match std::fs::read_to_string(file) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(T::default()),
+        text => serde_json::from_str(&text.with_context(context)?).with_context(context),
+    }
+}
+
+fn cluster_layer(data_dir: &DataDir, layer: &ClusterLayer) -> anyhow::Result<Option<SharedValues>> {
+    Ok(match layer {
+        ClusterLayer::Recorded => SharedRecord::read(data_dir)?.in_effect().cloned(),
+        ClusterLayer::Candidate(values) => Some((**values).clone()),
+        ClusterLayer::Omitted => None,
+    })
+}
+
+/// Returns a warning for each difference between this host's own values and the cluster's.
+fn cluster_warnings(overridden: &[Entry], shared: &SharedValues) -> Vec<String> {
+    let warning = |entry: &Entry| {
+        format!(
+            "{}: {} has no effect, because the cluster has another value. Remove it here, and \
+             change it with 'ironclad config set'",
+            entry.source,
+            entry.key()
+        )
+    };
+
+    let mut warnings = Vec::from_iter(overridden.iter().map(warning));
+    if !shared.kept_keys.is_empty() {
+        warnings.push(format!(
+            "this host does not follow the cluster in {}, which differed before the upgrade. Give \
+             it the values that 'ironclad config get' shows, or change those",
+            Vec::from_iter(shared.kept_keys.iter().cloned()).join(", ")
+        ));
+    }
+    warnings
 }
 
 /// Builds and validates the `[cluster]` section.

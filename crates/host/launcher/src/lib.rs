@@ -26,6 +26,7 @@ pub mod purge;
 pub mod readiness;
 mod redaction;
 pub mod restart;
+mod settings_attempt;
 mod settings_snapshot;
 mod startup;
 pub mod status;

@@ -347,7 +347,7 @@ impl Planner<'_> {
             tls: self.tls(if self.host.role == Role::Worker { NODE_CERT } else { ADMIN_CERT }),
             host: self.host.clone(),
             cluster: self.settings.cluster.clone(),
-            given_settings: self.settings.given_shared_values(),
+            ignored_settings: self.settings.ignored_keys.clone(),
             backup,
             firewalld_policies: self.host.has_node && self.config.proxy.firewall_rules,
         }

@@ -10,7 +10,8 @@ use host::facts::{HostFacts, Role};
 use host::layout::{self, Layout};
 use host::node_address::AddressDetector;
 use host::recorded_members::{CLIENT_PORT, PEER_PORT};
-use host::settings::Component;
+use host::settings::shared::{ClusterLayer, SharedValues};
+use host::settings::{Component, Overrides, Settings};
 use node_agent::host::cni::CniProvider;
 use pki::enrollment::Invitation;
 
@@ -75,6 +76,37 @@ pub(crate) fn check_moved_listeners(config: &HostConfig) -> anyhow::Result<()> {
         finding.severity = Severity::Failure;
     }
     doctor::enforce(&findings, &config.settings.cluster.ignore_checks)
+}
+
+/// Checks that this host could start with `values`. See [`host_agent::SettingsCheck`].
+pub(crate) fn check_cluster_settings(
+    data_dir: &DataDir,
+    values: &SharedValues,
+) -> anyhow::Result<Settings> {
+    let cluster_layer = ClusterLayer::Candidate(Box::new(values.clone()));
+    let candidate =
+        HostConfig::load(data_dir, &Overrides { cluster_layer, ..Overrides::default() })?;
+    candidate.check_files()?;
+
+    // A worker must not stay behind on encryption because it lacks WireGuard. Its node reports that.
+    if values.is_worker {
+        return Ok(candidate.settings);
+    }
+
+    let failures = |config: &HostConfig| {
+        let mut findings = doctor::check_host(&requirements(config, Intent::Start));
+        findings.retain(|finding| finding.severity == Severity::Failure);
+        findings
+    };
+
+    // What is already wrong with the host says nothing about the values.
+    let mut new_failures = failures(&candidate);
+    if !new_failures.is_empty() {
+        let existing = failures(&HostConfig::load(data_dir, &Overrides::default())?);
+        new_failures.retain(|finding| !existing.contains(finding));
+    }
+    doctor::enforce(&new_failures, &candidate.settings.cluster.ignore_checks)?;
+    Ok(candidate.settings)
 }
 
 /// Describes what the daemons of this host need from it.

@@ -23,7 +23,7 @@ use crate::config::HostConfig;
 use crate::plan::{Daemon, HostPlan};
 use crate::progress::Progress;
 use crate::status::HostProber;
-use crate::{node_state, readiness, settings_snapshot, startup};
+use crate::{node_state, preflight, readiness, settings_attempt, settings_snapshot, startup};
 use control_plane::ControlPlane;
 use supervisor::supervise;
 
@@ -127,6 +127,7 @@ pub(crate) fn stop(data_dir: &DataDir) -> anyhow::Result<()> {
 async fn run(config: HostConfig, options: RunOptions, ctx: Context) -> anyhow::Result<()> {
     let data_dir = &config.settings.data_dir;
     let progress = readiness::track_progress(data_dir, &ctx);
+    settings_attempt::fail_at_deadline(data_dir.clone(), &ctx);
     let plan = prepare(&config, &ctx).await?;
 
     // A node with a saved zone serves DNS queries while the control plane starts. Without a quorum,
@@ -164,7 +165,7 @@ async fn run(config: HostConfig, options: RunOptions, ctx: Context) -> anyhow::R
     tracing::info!(data_dir = %data_dir.dir().display(), "cluster started");
 
     let reload = async {
-        let reason = agent.wait_for_reload(&ctx).await;
+        let reason = agent.wait_for_reload(preflight::check_cluster_settings, &ctx).await;
         startup::wait_for_valid_settings(data_dir).await;
         reason
     };

@@ -16,7 +16,7 @@ use crate::config::HostConfig;
 use crate::process::children::RestartGuard;
 use crate::process::{self, supervisor};
 use crate::settings_snapshot::{SettingsSnapshot, explain_revert};
-use crate::{preflight, readiness, startup, systemd};
+use crate::{preflight, readiness, settings_attempt, startup, systemd};
 
 /// Saves `flags`, restarts the daemons, and returns when the host is ready.
 ///
@@ -25,6 +25,7 @@ use crate::{preflight, readiness, startup, systemd};
 pub fn run(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<()> {
     data_dir.check_visible()?;
     host::compatibility::check_release(data_dir)?;
+    settings_attempt::forget_rejection(data_dir)?;
     if Layout::of(data_dir).uses_systemd() {
         return systemd::install::restart(flags);
     }

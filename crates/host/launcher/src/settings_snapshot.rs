@@ -9,6 +9,7 @@ use host::layout::Layout;
 use host::settings::{Overrides, Settings};
 
 use crate::config::HostConfig;
+use crate::settings_attempt;
 
 /// The extension under which a rejected `ironclad.toml` is kept.
 const REJECTED_EXTENSION: &str = "toml.rejected";
@@ -66,6 +67,7 @@ pub(crate) fn load_applied(data_dir: &DataDir) -> Option<HostConfig> {
 /// A mistake in an edit that was never applied must not keep the host down, so this falls back to
 /// [`load_applied`]. `ironclad status` reports the mistake.
 pub(crate) fn load_unattended(data_dir: &DataDir) -> anyhow::Result<HostConfig> {
+    settings_attempt::reject_if_failed(data_dir);
     let current = HostConfig::load(data_dir, &Overrides::default());
     let mistake = match current.as_ref().map(HostConfig::check_files) {
         Ok(Ok(())) => return current,

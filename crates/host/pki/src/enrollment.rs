@@ -15,19 +15,20 @@ use client::Client;
 use daemon::net::tls::{ClientIdentity, ClientTls};
 use daemon::{Channel, Context};
 use host::address::{self, parse_server};
-use host::cluster_info::{
-    API_PORT_KEY, API_VIP_KEY, CLUSTER_DOMAIN_KEY, DISABLE_KEY, LOAD_BALANCER_POOLS_KEY,
-    POD_CIDR_KEY, SERVICE_CIDR_KEY,
-};
+use host::cluster_info::{API_PORT_KEY, API_VIP_KEY, POD_CIDR_KEY, SERVICE_CIDR_KEY};
 use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
 use host::doctor::{self, ClusterCidrs, Phase};
 use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
 use host::settings::Settings;
-use host::settings::shared::{self, SharedSettings};
+use host::settings::release_0_2::{
+    CLUSTER_DOMAIN_KEY, DISABLE_KEY, LOAD_BALANCER_POOLS_KEY, OldSettings,
+};
+use host::settings::shared::{SharedRecord, SharedValues};
 use host::{apiserver_endpoints, process};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kinds::cluster_config::{self, ClusterConfig, Revision};
 use membership::members;
 use tokio_util::sync::CancellationToken;
 
@@ -178,14 +179,23 @@ pub fn enroll(invitation: &Invitation, settings: &Settings) -> anyhow::Result<()
             )?;
         }
 
+        let revision = read_cluster_config(&client).await?;
+        let record_settings = |values: Option<SharedValues>| match values {
+            Some(values) => SharedRecord::default().accepting(values).write(data_dir),
+            None => OldSettings::record_joined(&info, data_dir),
+        };
+
         // A worker requests certificates. A control-plane host downloads the CA keys and joins the
         // store as a learner.
-        let shared = SharedSettings { followed: shared::published(&info, data_dir)?, given: None };
         data_dir.prepare()?;
 
         if !invitation.control_plane {
+            // A worker that enrolls again follows the cluster by itself.
+            let is_new = !data_dir.join_config_file().exists();
             NodeCredentials::enroll(data_dir, config, &ca, channel, &ctx).await?;
-            shared.write(data_dir)?;
+            if is_new {
+                record_settings(revision.map(SharedValues::for_worker))?;
+            }
             return trust::record_cluster(data_dir, &info);
         }
         let keys = download_shared_keys(&client, token, key).await?;
@@ -193,6 +203,12 @@ pub fn enroll(invitation: &Invitation, settings: &Settings) -> anyhow::Result<()
         let apiserver: storage_format::config::OfflineConfig = settings.daemon("apiserver")?;
         let provider_config = apiserver.encryption.provider_config.as_deref();
         crate::secrets_encrypt::check_provider_config(data_dir, &url, provider_config).await?;
+
+        let mut shared = None;
+        if let Some(revision) = revision {
+            let values = SharedValues::with_secret(revision, &admin_client(&url, data_dir)?).await;
+            shared = Some(values.context("cannot inherit the cluster's backup target")?);
+        }
 
         let configured = cluster.node_ip.first().copied();
         let own_address = configured.map_or_else(|| source_address(&host, port), Ok)?;
@@ -206,7 +222,7 @@ pub fn enroll(invitation: &Invitation, settings: &Settings) -> anyhow::Result<()
         config.initial_cluster =
             Some(members::register_learner(data_dir, own_address, &member, &ctx).await?);
         crate::secrets_encrypt::download_keys(data_dir, &url).await?;
-        shared.write(data_dir)?;
+        record_settings(shared)?;
         config.write(data_dir)?;
 
         // A former member kept the ID until now. With it, an empty store would count as lost.
@@ -233,6 +249,18 @@ async fn read_cluster_info(client: &Client) -> anyhow::Result<ConfigMap> {
         ),
         _ => anyhow::Error::from(error).context("cannot read the cluster-info ConfigMap"),
     })
+}
+
+/// Returns the settings that the cluster's hosts follow, or `None` if its release is 0.2.0.
+async fn read_cluster_config(client: &Client) -> anyhow::Result<Option<Revision>> {
+    match client.get::<ClusterConfig>("", cluster_config::NAME).await {
+        Err(error) if error.is_not_found() || error.is_forbidden() => Ok(None),
+        found => {
+            let ClusterConfig { spec, status, .. } =
+                found.context("cannot read the ClusterConfig")?;
+            Ok(Some(status.current.unwrap_or(Revision { id: String::new(), settings: spec })))
+        }
+    }
 }
 
 /// Calls the cluster of `invitation` with its token, after verifying the cluster's CA.
@@ -306,19 +334,24 @@ async fn download_shared_keys(
     ControlPlaneKeys::unseal(&secret.context("cannot download the control-plane keys")?, key)
 }
 
-/// Returns the address of a running control-plane host, for a `url` with a virtual IP or a DNS name.
-/// The CA's key must be in the data directory.
-///
-/// # Errors
-/// If the CA cannot be loaded, or the API servers cannot be listed.
-pub async fn find_member(url: &str, data_dir: &DataDir) -> anyhow::Result<String> {
+/// Connects as the administrator, with a certificate from the CA in the data directory.
+fn admin_client(url: &str, data_dir: &DataDir) -> anyhow::Result<Client> {
     let pki = membership::identity::open_pki(&data_dir.pki())?;
     let subject = Subject::client("kubernetes-admin", Some(auth::identity::MASTERS));
     let admin = pki.ensure_certificate("admin", &subject)?;
     let identity = Some(ClientIdentity { cert: admin.cert, key: admin.key });
     let tls = ClientTls { ca: pki.ca().to_owned(), identity, server_name: None };
 
-    let client = Client::new(daemon::net::channel::connect(url, Some(&tls))?, "ironclad-join");
+    Ok(Client::new(daemon::net::channel::connect(url, Some(&tls))?, "ironclad-join"))
+}
+
+/// Returns the address of a running control-plane host, for a `url` with a virtual IP or a DNS name.
+/// The CA's key must be in the data directory.
+///
+/// # Errors
+/// If the CA cannot be loaded, or the API servers cannot be listed.
+pub async fn find_member(url: &str, data_dir: &DataDir) -> anyhow::Result<String> {
+    let client = admin_client(url, data_dir)?;
     let slice = client.get::<EndpointSlice>("default", "kubernetes").await;
     let mut urls =
         apiserver_endpoints::urls_from_slice(&slice.context("cannot list the API servers")?);

@@ -42,9 +42,7 @@ pub(super) async fn fast_profile_evicts_only_from_dead_nodes() -> anyhow::Result
     let client = cluster.client()?;
     let original = create_pods_on_victim(&cluster).await?;
 
-    // Only the control-plane host is told.
-    std::fs::write(cluster.dir().join("ironclad.toml"), "[cluster]\nrecovery = 'fast'\n")?;
-    cluster.run_cli(&["restart"])?;
+    cluster.run_cli(&["config", "set", "cluster.recovery=fast"])?;
     wait_until_all_peers_reply(&client).await.context("the workers follow the setting")?;
 
     let check_no_eviction = async |fault: &str| {

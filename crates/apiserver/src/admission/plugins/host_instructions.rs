@@ -35,8 +35,7 @@ fn check_settings(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
     }
 
     Err(attrs.forbidden(
-        "the hosts of the cluster follow these settings. Change them in ironclad.toml on a \
-         control-plane host",
+        "the hosts of the cluster follow these settings. Change them with 'ironclad config set'",
     ))
 }
 

@@ -12,7 +12,6 @@ use host::data_dir::join_config::JoinConfig;
 use host::data_dir::ownership::Marker;
 use host::data_dir::{DataDir, ENCRYPTION_KEY_FILE, MANIFESTS_ID_FILE, RECOVERY_STAGING_DIR};
 use host::layout::Layout;
-use host::settings::shared::SharedSettings;
 use pki::key_rotation::SERIAL_FILE;
 use serde::{Deserialize, Serialize};
 
@@ -132,16 +131,13 @@ pub fn run(
     if !is_configured {
         let node = joined.as_ref().map_or(&manifest.node, |worker| &worker.node);
         transaction.remove(&data_dir.join_config_file());
+        transaction.remove(&data_dir.cluster_config_file());
         transaction.write(&data_dir.node_name_file(), node.as_bytes())?;
         stage_settings(&mut transaction, data_dir, &files)?;
 
         let replaced = ReplacedHost { node: manifest.node, backup_dir: options.backup_dir };
         transaction.write(&data_dir.restore_volumes_file(), &serde_json::to_vec(&replaced)?)?;
     }
-
-    let mut shared = SharedSettings::read(data_dir)?;
-    shared.forget_publication();
-    transaction.write(&data_dir.shared_settings_file(), &serde_json::to_vec(&shared)?)?;
 
     // The host keeps its own EncryptionConfiguration, which may have dropped the backup's keys.
     let setting = ["apiserver", "encryption", "provider_config"].map(String::from);

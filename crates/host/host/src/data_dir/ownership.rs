@@ -30,8 +30,8 @@ const MANAGED_ENTRIES: [(&str, &str); 11] = [
     ),
     (
         "plan",
-        "apiserver apiserver-urls applied controller-manager dns host-agent ingress ironclad \
-         node-agent proxy restart scheduler store store-urls",
+        "apiserver apiserver-urls applied backup-secrets controller-manager dns host-agent ingress \
+         ironclad node-agent proxy restart scheduler store store-urls",
     ),
     ("proxy", "peers"),
     ("wireguard", "enforced keys report"),
@@ -101,10 +101,11 @@ pub fn origin(entry: &Path) -> Origin {
 }
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
-pub const MANAGED_FILES: [&str; 23] = [
+pub const MANAGED_FILES: [&str; 24] = [
     "addresses",
     "admin.kubeconfig",
     "backup-status.json",
+    "cluster-config.json",
     "flags.json",
     "ironclad.log",
     "ironclad.log.previous",

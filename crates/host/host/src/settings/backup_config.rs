@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::data_dir::{BACKUP_DIRECTORY, DataDir};
 
-/// The `[backup]` section of `ironclad.toml`. It applies to control-plane hosts.
+/// The `[backup]` section of `ironclad.toml`. It applies to control-plane hosts. All keys but `dir`
+/// and `metrics_listen` are cluster-wide.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupConfig {

@@ -3,11 +3,12 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use apimachinery::names::validate_dns_subdomain;
 use daemon::config::value::{Cidrs, IpAddresses, optional};
 use daemon::net::channel::ServerUrls;
 use ipnet::{IpNet, Ipv4Net};
+pub use kinds::cluster_config::{Component, Recovery};
 use serde::{Deserialize, Serialize};
 pub use well_known::wireguard::PodEncryption;
 
@@ -52,17 +53,22 @@ pub struct ClusterConfig {
     /// Service CIDR, of the same IP families. Flag: `--service-cidr`.
     pub service_cidr: Cidrs,
     /// Encryption of pod traffic between nodes: `none` or `wireguard`.
+    /// Cluster-wide.
     pub pod_encryption: PodEncryption,
     /// DNS domain of Services and pods. Flag: `--cluster-domain`.
+    /// Cluster-wide.
     pub cluster_domain: String,
     /// Address pools for LoadBalancer Services, such as `192.0.2.64/27` or `192.0.2.10-192.0.2.20`.
     /// Empty uses the node IPs. Flag: `--load-balancer-pools`.
+    /// Cluster-wide.
     pub load_balancer_pools: Vec<String>,
     /// Built-in components to turn off: `ingress`, `dns`, `proxy`, `load-balancer`, `local-path`,
     /// `metrics-api` and `network-policy`. Flag: `--disable`.
+    /// Cluster-wide.
     pub disable: Vec<Component>,
     /// How soon the pods of a failed node are replaced: `default` takes about six minutes, like
     /// Kubernetes. `fast` takes seconds for stateless pods, if the other nodes confirm the failure.
+    /// Cluster-wide.
     pub recovery: Recovery,
     /// Comma-separated URLs of an external etcd, whose TLS files are in `apiserver.store.tls`. Empty
     /// uses the built-in store. Flag: `--store-endpoints`.
@@ -86,74 +92,6 @@ pub enum Mode {
     NoNode,
     /// Only the store and the API server.
     ApiOnly,
-}
-
-/// A profile of the settings that determine how soon the cluster recovers from the loss of a host.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Recovery {
-    /// Kubernetes' defaults.
-    #[default]
-    Default,
-    /// Frequent heartbeats, short leader leases, and the peer check.
-    Fast,
-}
-
-/// A built-in component that can be disabled, usually to install another implementation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", try_from = "String")]
-pub enum Component {
-    /// The Ingress controller.
-    Ingress,
-    /// The cluster DNS server.
-    Dns,
-    /// Service proxying. Pod routes and NetworkPolicies keep working without it.
-    Proxy,
-    /// Addresses for LoadBalancer Services.
-    LoadBalancer,
-    /// The `local-path` StorageClass.
-    LocalPath,
-    /// The `metrics.k8s.io` API.
-    MetricsApi,
-    /// NetworkPolicy enforcement.
-    NetworkPolicy,
-}
-
-impl Component {
-    /// All components.
-    pub const ALL: [Self; 7] = [
-        Self::Ingress,
-        Self::Dns,
-        Self::Proxy,
-        Self::LoadBalancer,
-        Self::LocalPath,
-        Self::MetricsApi,
-        Self::NetworkPolicy,
-    ];
-
-    /// Returns the name that `--disable` takes.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Ingress => "ingress",
-            Self::Dns => "dns",
-            Self::Proxy => "proxy",
-            Self::LoadBalancer => "load-balancer",
-            Self::LocalPath => "local-path",
-            Self::MetricsApi => "metrics-api",
-            Self::NetworkPolicy => "network-policy",
-        }
-    }
-}
-
-impl TryFrom<String> for Component {
-    type Error = anyhow::Error;
-
-    fn try_from(name: String) -> anyhow::Result<Self> {
-        Self::ALL.into_iter().find(|component| component.name() == name).with_context(|| {
-            format!("{name:?} is not one of {}", Self::ALL.map(Self::name).join(", "))
-        })
-    }
 }
 
 impl Default for ClusterConfig {
@@ -225,10 +163,18 @@ impl ClusterConfig {
         format!("https://{address}")
     }
 
+    /// Spells the cluster-wide values as the `ClusterConfig` does.
+    pub(super) fn normalize(&mut self) {
+        self.cluster_domain = self.cluster_domain.trim_end_matches('.').to_owned();
+        for pool in &mut self.load_balancer_pools {
+            pool.retain(|character| !character.is_whitespace());
+        }
+    }
+
     /// Checks and normalizes the values. Each message starts with the key.
     pub(super) fn validate(&mut self, data_dir: &DataDir) -> anyhow::Result<()> {
         self.manifests_dir = data_dir.resolve(&self.manifests_dir, MANIFESTS_DIRECTORY);
-        self.cluster_domain = self.cluster_domain.trim_end_matches('.').to_owned();
+        self.normalize();
         check_dns_name("cluster_domain", &self.cluster_domain)?;
         if let Some(name) = &self.node_name {
             check_dns_name("node_name", name)?;

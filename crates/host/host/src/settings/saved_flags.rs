@@ -8,6 +8,7 @@ use daemon::config::entry::{self, Entry, Source};
 use serde::{Deserialize, Serialize};
 
 use super::links::is_below;
+use super::shared::ClusterLayer;
 use crate::data_dir::DataDir;
 
 /// The name under which `--unset` forgets the path given with `--config`.
@@ -25,6 +26,8 @@ pub struct Overrides {
     /// Copies to read in place of the `ironclad.toml` files, by the paths of those. A file that has no
     /// copy is left out.
     pub copies: Option<BTreeMap<PathBuf, PathBuf>>,
+    /// Which of the cluster's values apply.
+    pub cluster_layer: ClusterLayer,
 }
 
 /// A setting that was given as a flag.

@@ -1,264 +1,373 @@
-//! The settings that all hosts of a cluster share, and how a change reaches them.
+//! The cluster's layer of a host's configuration: its copy of the `ClusterConfig`. See ADR 49.
 //!
-//! A control-plane host publishes a key of the `[cluster]` section in the `cluster-info` ConfigMap
-//! when its operator changes it. Every host records the published values in `shared-settings.json`,
-//! where they replace the defaults. A value that is given on a host overrides them there.
+//! The host agent keeps the copy in `cluster-config.json`, so that the host starts without an API
+//! server. Until there is one, the host's own layers apply, and give a new cluster its values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
 
-use anyhow::Context as _;
-use daemon::config::entry::{Entry, Source};
-use k8s_openapi::api::core::v1::ConfigMap;
+use anyhow::bail;
+use client::Client;
+use daemon::config::entry::{self, Entry, Source};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Secret;
+use kinds::cluster_config::{
+    ClusterSettings, KEYS, Revision, SECRET_KEYS, SECRET_NAME_KEY, SECRET_NAMESPACE, Values,
+};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
-use super::{ClusterConfig, Settings};
+use super::{BackupConfig, ClusterConfig};
 use crate::data_dir::{DataDir, write_if_changed};
 
-/// The shared keys of the `[cluster]` section.
-const KEYS: [&str; 5] =
-    ["cluster_domain", "disable", "load_balancer_pools", "pod_encryption", "recovery"];
+/// How long a host's daemons may take to run with new values, before it goes back.
+pub const START_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The keys that earlier releases gave to a host only when it joined. Hosts may differ in them on
-/// purpose, so the first start of this release does not publish them.
-const JOIN_KEYS: [&str; 3] = ["cluster_domain", "disable", "load_balancer_pools"];
+/// Stands for the contents of a file that cannot be read. It differs from any value of the cluster.
+const UNREADABLE: Value = Value::Null;
 
-/// The keys that keep their value when they are removed. A lost file must not turn protection off.
-const STICKY_KEYS: [&str; 1] = ["pod_encryption"];
-
-/// What precedes a key in `cluster-info`.
-const PUBLISHED_PREFIX: &str = "cluster.";
-
-/// Values by their keys in the `[cluster]` section.
-pub type Values = BTreeMap<String, toml::Value>;
-
-/// The contents of `shared-settings.json`.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct SharedSettings {
-    /// The values that the cluster has published.
-    pub followed: Values,
-    /// The values that were given on this host when it last ran. `None` before that.
-    pub given: Option<Values>,
+/// Which of the cluster's values override a host's own.
+#[derive(Debug, Clone, Default)]
+pub enum ClusterLayer {
+    /// Those in the [`SharedRecord`].
+    #[default]
+    Recorded,
+    /// These, to check them.
+    Candidate(Box<SharedValues>),
+    /// None, to recover with other credentials than the cluster had.
+    Omitted,
 }
 
-impl SharedSettings {
+/// A revision of the `ClusterConfig`, as one host applies it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct SharedValues {
+    /// The settings.
+    pub revision: Revision,
+    /// The Secret that they name. A worker has none.
+    pub secret: SecretCopy,
+    /// Whether the host takes no backups, and so leaves out their settings.
+    pub is_worker: bool,
+    /// The keys that do not apply to this host. See [`super::release_0_2`].
+    pub kept_keys: BTreeSet<String>,
+}
+
+/// The contents of the backup's Secret.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SecretCopy {
+    /// Its resource version.
+    pub version: String,
+    /// Its values, by the keys of [`SECRET_KEYS`].
+    pub data: BTreeMap<String, String>,
+}
+
+impl fmt::Debug for SecretCopy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.data.keys()).finish()
+    }
+}
+
+/// Why the Secret of a revision cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretError {
+    /// It does not exist.
+    #[error("the Secret {SECRET_NAMESPACE}/{0} does not exist")]
+    Missing(String),
+    /// A misspelled `passphrase` must not leave backups unencrypted.
+    #[error(
+        "the Secret {SECRET_NAMESPACE}/{name} has the key {key:?}. It may have access_key_id, \
+         secret_access_key, ca.crt and passphrase, each with text"
+    )]
+    InvalidKey {
+        /// The name of the Secret.
+        name: String,
+        /// The key.
+        key: String,
+    },
+    /// The request has failed.
+    #[error("cannot read the backup's Secret: {0}")]
+    Unavailable(#[from] client::Error),
+}
+
+impl SharedValues {
+    /// Returns what a worker applies of `revision`.
+    #[must_use]
+    pub fn for_worker(revision: Revision) -> Self {
+        Self { revision, is_worker: true, ..Self::default() }
+    }
+
+    /// Returns what a control-plane host applies of `revision`.
+    ///
+    /// # Errors
+    /// If the revision's Secret cannot be used.
+    pub async fn with_secret(revision: Revision, client: &Client) -> Result<Self, SecretError> {
+        let name = revision.settings.backup.secret_name.clone();
+        let mut values = Self { revision, ..Self::default() };
+        if name.is_empty() {
+            return Ok(values);
+        }
+
+        let secret = match client.get::<Secret>(SECRET_NAMESPACE, &name).await {
+            Err(error) if error.is_not_found() => return Err(SecretError::Missing(name)),
+            found => found?,
+        };
+        values.secret.version = secret.metadata.resource_version.unwrap_or_default();
+
+        for (key, bytes) in secret.data.unwrap_or_default() {
+            let is_known = SECRET_KEYS.iter().any(|(_, known)| *known == key);
+            match String::from_utf8(bytes.0) {
+                Ok(text) if is_known && !text.is_empty() => values.secret.data.insert(key, text),
+                _ => return Err(SecretError::InvalidKey { name, key }),
+            };
+        }
+        Ok(values)
+    }
+
+    /// Splits the result of [`values_of`] into a spec and a Secret, which has no name yet.
+    ///
+    /// # Errors
+    /// If a file was unreadable, or a value has the wrong type.
+    pub fn from_values(values: &Values) -> anyhow::Result<Self> {
+        let mut shared = Self::default();
+        shared.revision.settings = serde_json::from_value(ClusterSettings::merge_patch(values))?;
+
+        for (key, secret_key) in SECRET_KEYS {
+            match values.get(key).map(Value::as_str) {
+                None | Some(Some("")) => {}
+                Some(Some(text)) => drop(shared.secret.data.insert(secret_key.into(), text.into())),
+                Some(None) => bail!("cannot read the file that {key} names"),
+            }
+        }
+        Ok(shared)
+    }
+
+    /// Returns the values in the form of [`values_of`], including those of the kept keys.
+    #[must_use]
+    pub fn values(&self) -> Values {
+        let mut values = self.revision.settings.values();
+        values.remove(SECRET_NAME_KEY);
+
+        for (key, secret_key) in SECRET_KEYS {
+            let text = self.secret.data.get(secret_key).cloned().unwrap_or_default();
+            values.insert(key.to_owned(), text.into());
+        }
+
+        if self.is_worker {
+            values.retain(|key, _| !key.starts_with("backup."));
+        }
+        values
+    }
+
+    /// Returns the keys for which a host with the `running` values must restart.
+    #[must_use]
+    pub fn changed_keys(&self, running: &Values) -> Vec<String> {
+        let mut values = self.values();
+        values
+            .retain(|key, value| !self.kept_keys.contains(key) && running.get(key) != Some(value));
+        values.into_keys().collect()
+    }
+
+    /// Writes the files that the settings name: the passphrase, and the bucket's CA.
+    ///
+    /// # Errors
+    /// If one cannot be written.
+    pub fn write_files(&self, data_dir: &DataDir) -> anyhow::Result<()> {
+        for (key, secret_key) in SECRET_KEYS {
+            if is_file_key(key)
+                && let Some(text) = self.secret.data.get(secret_key)
+            {
+                daemon::private_files::create_dir(&data_dir.backup_secrets_dir())?;
+                write_if_changed(&self.file_of(key, data_dir), text)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Each version has its own files, so that a check does not replace those that are in use.
+    fn file_of(&self, key: &str, data_dir: &DataDir) -> PathBuf {
+        data_dir.backup_secrets_dir().join(format!("{}.{key}", self.secret.version))
+    }
+
+    /// Returns the layer to stack on the host's `own` entries.
+    pub(super) fn entries(&self, own: &[Entry], data_dir: &DataDir) -> anyhow::Result<Vec<Entry>> {
+        let defaults = Self::default().values();
+        let mut entries = Vec::new();
+
+        for (key, mut value) in self.values() {
+            let is_default =
+                defaults.get(&key) == Some(&value) && own.iter().all(|entry| entry.key() != key);
+            if is_default || self.kept_keys.contains(&key) {
+                continue;
+            }
+
+            if is_file_key(&key) && value != "" {
+                value = serde_json::to_value(self.file_of(&key, data_dir))?;
+            }
+            entries.push(Entry::new(&key, toml::Value::try_from(value)?, Source::Cluster));
+        }
+        Ok(entries)
+    }
+}
+
+/// The contents of `cluster-config.json`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SharedRecord {
+    /// The last values with which the host has worked.
+    pub accepted: Option<SharedValues>,
+    /// The values that the host is starting with, until it accepts or rejects them.
+    pub attempt: Option<Attempt>,
+    /// The last values with which it did not start.
+    pub rejected: Option<Rejection>,
+}
+
+/// A start with new values.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Attempt {
+    /// The new values.
+    pub values: SharedValues,
+    /// When the host began to restart.
+    pub start_time: Timestamp,
+    /// The daemons that did not run before either, and so say nothing about the values.
+    #[serde(default)]
+    pub broken_daemons: BTreeSet<String>,
+}
+
+impl Attempt {
+    /// Returns how long the attempt has lasted.
+    #[must_use]
+    pub fn age(&self, now: Timestamp) -> Duration {
+        now.duration_since(self.start_time).try_into().unwrap_or_default()
+    }
+}
+
+/// Values with which a host did not start. It tries them again only after `ironclad restart`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Rejection {
+    /// The values.
+    pub values: SharedValues,
+    /// What went wrong.
+    pub message: String,
+}
+
+impl SharedRecord {
     /// Reads the file. A missing one has no values.
     ///
     /// # Errors
     /// If the file is unreadable or damaged.
     pub fn read(data_dir: &DataDir) -> anyhow::Result<Self> {
-        let file = data_dir.shared_settings_file();
-        let context = || format!("cannot read {}", file.display());
-
-        match std::fs::read_to_string(&file) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
-            text => serde_json::from_str(&text.with_context(context)?).with_context(context),
-        }
+        super::read_json(&data_dir.cluster_config_file())
     }
 
-    /// Saves the file.
+    /// Saves the record, after the files that it names.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// If a file cannot be written.
     pub fn write(&self, data_dir: &DataDir) -> anyhow::Result<()> {
+        self.in_effect().map_or(Ok(()), |values| values.write_files(data_dir))?;
         let json = serde_json::to_string_pretty(self)?;
-        write_if_changed(&data_dir.shared_settings_file(), &json).map(drop)
+        write_if_changed(&data_dir.cluster_config_file(), &json).map(drop)
     }
 
-    /// Has the host publish its given values again, because a restored store may have older ones.
-    pub fn forget_publication(&mut self) {
-        if let Some(given) = &mut self.given {
-            given.retain(|key, value| self.followed.get(key) != Some(value));
-        }
-    }
-
-    /// Returns the values that replace the defaults of a host.
-    pub(super) fn entries(&self, data_dir: &DataDir) -> Vec<Entry> {
-        let source = Source::Recorded(data_dir.shared_settings_file());
-
-        // After a downgrade, the file may have keys that this release does not know.
-        let known = self.followed.iter().filter(|(key, _)| KEYS.contains(&key.as_str()));
-        known
-            .map(|(key, value)| {
-                Entry::new(&format!("cluster.{key}"), value.clone(), source.clone())
-            })
-            .collect()
-    }
-
-    /// Returns what a control-plane host on which the values `given` are set must publish.
-    ///
-    /// That is each key that was changed since the host last ran, with the default for one that was
-    /// removed, and each that is missing from the `published` ones, as after a restore.
+    /// Returns the values that the next start uses.
     #[must_use]
-    pub fn to_publish(&self, given: &Values, published: &Values) -> Values {
-        let mut defaults = values_of(&ClusterConfig::default());
-        defaults.retain(|key, _| !STICKY_KEYS.contains(&key.as_str()));
-
-        let value_to_publish = |key: &str| {
-            let current = published.get(key);
-            let change = match self.given.as_ref().map(|before| before.get(key)) {
-                // A host that joins does not overrule the cluster.
-                None => given.get(key).filter(|_| current.is_none() && !JOIN_KEYS.contains(&key)),
-                Some(before) if before == given.get(key) => None,
-                // If another host has published a value since, this one now follows it.
-                Some(before) => given.get(key).or(defaults.get(key).filter(|_| before == current)),
-            };
-            change.or(self.followed.get(key).filter(|_| current.is_none()))
-        };
-
-        KEYS.into_iter()
-            .filter_map(|key| Some((key.to_owned(), value_to_publish(key)?.clone())))
-            .collect()
+    pub fn in_effect(&self) -> Option<&SharedValues> {
+        self.attempt.as_ref().map(|attempt| &attempt.values).or(self.accepted.as_ref())
     }
 
-    /// Returns a warning for each value in `given` that keeps this host from following the cluster.
-    pub(super) fn overridden(&self, given: &Values, is_worker: bool) -> Vec<String> {
-        let warning = |(key, own): (&String, &toml::Value)| {
-            // A control-plane host is about to publish a value that was just changed.
-            let is_settled =
-                is_worker || self.given.as_ref().is_none_or(|before| before.get(key) == Some(own));
-            let followed = self.followed.get(key).filter(|it| is_settled && *it != own)?;
-            Some(format!(
-                "cluster.{key} is {own} on this host, but {followed} in the cluster. Remove it \
-                 here to follow the cluster"
-            ))
-        };
-        given.iter().filter_map(warning).collect()
+    /// Returns the record of a host that works with `values`.
+    #[must_use]
+    pub fn accepting(&self, values: SharedValues) -> Self {
+        Self { accepted: Some(values), attempt: None, rejected: self.rejected.clone() }
+    }
+
+    /// Returns the record of a host whose attempt has failed.
+    #[must_use]
+    pub fn rejecting(&self, message: String) -> Self {
+        let values = self.attempt.as_ref().map(|attempt| attempt.values.clone());
+        let rejected = values.map(|values| Rejection { values, message });
+        Self { accepted: self.accepted.clone(), attempt: None, rejected }
     }
 }
 
-/// Returns the shared values of `cluster`.
+/// Returns whether a key concerns the bucket of the backups, or their encryption.
 #[must_use]
-pub fn values_of(cluster: &ClusterConfig) -> Values {
-    let table = toml::Table::try_from(cluster).unwrap_or_default();
-    table.into_iter().filter(|(key, _)| KEYS.contains(&key.as_str())).collect()
+pub fn is_target_key(key: &str) -> bool {
+    key.starts_with("backup.s3.")
+        || ["backup.recipients", "backup.passphrase_file", SECRET_NAME_KEY].contains(&key)
 }
 
-/// Returns `values` as entries of `cluster-info`.
-#[must_use]
-pub fn to_config_map_data(values: &Values) -> BTreeMap<String, String> {
-    let entry = |(key, value): (&String, &toml::Value)| {
-        (format!("{PUBLISHED_PREFIX}{key}"), value.to_string())
-    };
-    values.iter().map(entry).collect()
+/// Returns whether the value of a key is a path, whose contents the cluster shares.
+fn is_file_key(key: &str) -> bool {
+    key.ends_with("_file")
 }
 
-/// Returns the values that are published in `cluster_info`.
-///
-/// # Errors
-/// If this release cannot run with them.
-pub fn published(cluster_info: &ConfigMap, data_dir: &DataDir) -> anyhow::Result<Values> {
+/// Returns the cluster-wide values of a host's sections, with the contents of files in place of
+/// their paths.
+#[must_use]
+pub fn values_of(cluster: &ClusterConfig, backup: &BackupConfig) -> Values {
+    let sections = json!({
+        "cluster": serde_json::to_value(cluster).unwrap_or_default(),
+        "backup": serde_json::to_value(backup).unwrap_or_default(),
+    });
+    let keys = KEYS.map(|(key, _)| key).into_iter().chain(SECRET_KEYS.map(|(key, _)| key));
+
     let mut values = Values::new();
-    for key in KEYS {
-        let name = format!("{PUBLISHED_PREFIX}{key}");
-        if let Some(text) = cluster_info.data.as_ref().and_then(|data| data.get(&name)) {
-            let value = text.parse().with_context(|| format!("cluster-info: invalid {name}"))?;
-            values.insert(key.to_owned(), value);
-        }
+    for key in keys {
+        let Some(value) = sections.pointer(&format!("/{}", key.replace('.', "/"))) else {
+            continue;
+        };
+        let value = match value.as_str() {
+            Some(path) if is_file_key(key) && !path.is_empty() => {
+                std::fs::read_to_string(path).map_or(UNREADABLE, Value::from)
+            }
+            _ => value.clone(),
+        };
+        values.insert(key.to_owned(), value);
     }
-
-    let context = "cluster-info has a setting that this release does not accept";
-    let mut cluster: ClusterConfig =
-        toml::Table::from_iter(values.clone()).try_into().context(context)?;
-    cluster.validate(data_dir).context(context)?;
-    Ok(values)
-}
-
-impl Settings {
-    /// Returns the shared values that were given on this host, in a file, a variable or a flag.
-    #[must_use]
-    pub fn given_shared_values(&self) -> Values {
-        given_values(&self.cluster, &self.entries)
-    }
-}
-
-pub(super) fn given_values(cluster: &ClusterConfig, entries: &[Entry]) -> Values {
-    let is_given = |key: &str| {
-        entries.iter().any(|entry| {
-            entry.path == ["cluster", key]
-                && !matches!(entry.source, Source::Recorded(_) | Source::Derived(_))
-        })
-    };
-
-    let mut values = values_of(cluster);
-    values.retain(|key, _| is_given(key));
     values
+}
+
+/// Returns the host's `own` entries that have no effect, because `shared` has other values.
+pub(super) fn overridden(own: &[Entry], shared: &SharedValues) -> anyhow::Result<Vec<Entry>> {
+    let mut cluster: ClusterConfig = entry::build(Some("cluster"), own)?;
+    cluster.normalize();
+    let values = values_of(&cluster, &entry::build(Some("backup"), own)?);
+
+    let given = |key: &String| {
+        let entry = own.iter().rfind(|entry| entry.key() == *key)?;
+        if matches!(entry.source, Source::Recorded(_)) { None } else { Some(entry.clone()) }
+    };
+    Ok(shared.changed_keys(&values).iter().filter_map(given).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn values(text: &str) -> Values {
-        toml::from_str(text).unwrap()
+    #[test]
+    fn api_and_file_have_the_same_defaults() {
+        let of_file = values_of(&ClusterConfig::default(), &BackupConfig::default());
+        assert_eq!(SharedValues::default().values(), of_file);
     }
 
     #[test]
-    fn host_publishes_only_what_changed_or_is_missing() {
-        let fast = r#"recovery = "fast""#;
-        let default = r#"recovery = "default""#;
-        let disable = r#"disable = ["dns"]"#;
-        let encrypted = r#"pod_encryption = "wireguard""#;
-        let plaintext = r#"pod_encryption = "none""#;
+    fn target_is_never_shared_without_its_passphrase() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "correct horse").unwrap();
+        let backup =
+            BackupConfig { passphrase_file: Some(file.path().into()), ..Default::default() };
+        let share = || SharedValues::from_values(&values_of(&ClusterConfig::default(), &backup));
 
-        for (name, before, given, followed, published, expected) in [
-            ("first start", None, fast, "", "", fast),
-            ("first start after an upgrade", None, disable, "", "", ""),
-            ("added", Some(""), disable, "", "", disable),
-            ("removed", Some(fast), "", fast, fast, default),
-            ("encryption removed", Some(encrypted), "", encrypted, encrypted, ""),
-            ("encryption turned off", Some(""), plaintext, encrypted, encrypted, plaintext),
-            ("changed on another host", Some(fast), fast, default, default, ""),
-            ("removed to follow another host", Some(default), "", fast, fast, ""),
-            ("joins with another value", None, default, fast, fast, ""),
-            ("never given here", Some(""), "", fast, default, ""),
-            ("lost in a restore", Some(""), "", fast, "", fast),
-        ] {
-            let shared = SharedSettings { followed: values(followed), given: before.map(values) };
-            let actual = shared.to_publish(&values(given), &values(published));
-            assert_eq!(actual, values(expected), "{name}");
-        }
-    }
+        let shared = share().unwrap();
+        assert_eq!(shared.secret.data["passphrase"], "correct horse");
+        assert!(!format!("{shared:?} {}", json!(shared.revision)).contains("horse"));
 
-    #[test]
-    fn restored_host_publishes_again_only_what_the_cluster_followed() {
-        let fast = r#"recovery = "fast""#;
-        let default = r#"recovery = "default""#;
-        let given = values(fast);
-        let restored = values(default);
-
-        for (followed, expected) in [(fast, fast), (default, "")] {
-            let mut shared =
-                SharedSettings { followed: values(followed), given: Some(given.clone()) };
-            shared.forget_publication();
-            assert_eq!(shared.to_publish(&given, &restored), values(expected), "{followed}");
-        }
-    }
-
-    #[test]
-    fn host_warns_of_a_different_value_that_it_will_not_publish() {
-        let given = values(r#"recovery = "default""#);
-
-        for (name, before, is_worker, warns) in [
-            ("just changed", Some(Values::new()), false, false),
-            ("just changed on a worker", Some(Values::new()), true, true),
-            ("joins", None, false, true),
-            ("changed on another host", Some(given.clone()), false, true),
-        ] {
-            let shared = SharedSettings { followed: values(r#"recovery = "fast""#), given: before };
-            assert_eq!(shared.overridden(&given, is_worker).len(), usize::from(warns), "{name}");
-        }
-    }
-
-    #[test]
-    fn invalid_published_values_are_rejected() {
-        let read = |text: &str| {
-            let data = Some(to_config_map_data(&values(text)));
-            published(&ConfigMap { data, ..ConfigMap::default() }, &DataDir::new(None)).ok()
-        };
-
-        assert_eq!(read("disable = ['dns']\nnewer = 1"), Some(values("disable = ['dns']")));
-        assert_eq!(read("recovery = 'instant'"), None);
-        assert_eq!(read("cluster_domain = 'not a name'"), None);
+        drop(file);
+        assert!(share().unwrap_err().to_string().contains("backup.passphrase_file"));
     }
 }

@@ -3,6 +3,7 @@
 use host::facts::{HostFacts, Role};
 use host::layout::Layout;
 use host::node_address::NodeAddresses;
+use host::settings::shared::{SharedRecord, SharedValues};
 use host::settings::{CONFIG_FILE, Component, FlagSetting};
 
 use super::*;
@@ -70,6 +71,33 @@ fn each_source_overrides_the_previous_one() {
     check(host.load(&set(&[])).unwrap(), "3-30", "IRONCLAD_APISERVER__NODE_PORTS");
 
     check(host.load(&set(&["apiserver.node_ports=4-40"])).unwrap(), "4-40", "flag --set");
+}
+
+#[test]
+fn cluster_overrides_the_hosts_layers_and_each_difference_is_reported() {
+    let file = "[cluster]\nrecovery = 'fast'\ndisable = ['dns']\n[backup]\nkeep = 9";
+    let host = Host::with_files(&[(CONFIG_FILE, file)]);
+    assert_eq!(host.load(&set(&[])).unwrap().settings.backup.keep, 9, "the initial value");
+
+    let mut shared = SharedValues::default();
+    shared.revision.settings.disable = vec![Component::Dns];
+    shared.secret.data.insert("passphrase".to_owned(), "correct horse".to_owned());
+    SharedRecord::default().accepting(shared.clone()).write(&host.data_dir).unwrap();
+
+    let config = host.load(&set(&[])).unwrap();
+    assert_eq!(config.settings.ignored_keys, ["backup.keep", "cluster.recovery"]);
+    assert!(config.settings.warnings[0].contains("ironclad.toml:5: backup.keep has no effect"));
+    assert_eq!(config.settings.backup.keep, 5);
+    assert!(!config.controller_manager.peer_check);
+    assert_eq!(source_of(&config, "cluster.disable"), "cluster");
+
+    let passphrase = std::fs::read_to_string(config.settings.backup.passphrase_file.unwrap());
+    assert_eq!(passphrase.unwrap(), "correct horse");
+
+    // A worker may have the same file as the control-plane hosts.
+    let of_worker = SharedValues::for_worker(shared.revision);
+    SharedRecord::default().accepting(of_worker).write(&host.data_dir).unwrap();
+    assert_eq!(host.load(&set(&[])).unwrap().settings.ignored_keys, ["cluster.recovery"]);
 }
 
 #[test]

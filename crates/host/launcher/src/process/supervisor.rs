@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use super::children::{self, RestartGuard};
 use crate::config::HostConfig;
 use crate::progress::Progress;
+use crate::settings_attempt;
 
 /// The signal with which `ironclad restart` makes the process re-execute itself.
 pub(crate) const RELOAD_SIGNAL: Signal = Signal::SIGUSR1;
@@ -107,7 +108,10 @@ where
 
         let outcome = match requests.stop.is_cancelled() {
             true => outcome.or_else(|error| if error.is::<Reload>() { Ok(()) } else { Err(error) }),
-            false => restart_if_needed(outcome, &requests, address_changes, &ctx).await,
+            false => {
+                let outcome = outcome.map_err(|error| go_back_if_attempt(error, data_dir));
+                restart_if_needed(outcome, &requests, address_changes, &ctx).await
+            }
         };
 
         // After a failure, applications keep their DNS and Ingress.
@@ -163,6 +167,14 @@ fn count_address_changes(ctx: &Context) -> u64 {
     let help = "Times the node moved to another IP address";
     ctx.metrics.register("ironclad_node_address_changes", help, changes.clone());
     changes.get()
+}
+
+/// Turns a failure with new cluster-wide settings into a reload with the previous ones.
+fn go_back_if_attempt(error: anyhow::Error, data_dir: &DataDir) -> anyhow::Error {
+    if !error.is::<Reload>() && settings_attempt::reject(data_dir, &format!("{error:#}")) {
+        return Reload::SettingsChanged.into();
+    }
+    error
 }
 
 /// Re-executes the process for a reload, or after a failure that may be temporary. Otherwise returns

@@ -13,8 +13,8 @@ use host::data_dir::DataDir;
 use host_agent::{Config, HostAgent, api_vip};
 
 use super::prepare::RESTART_OUTDATED;
-use crate::startup;
 use crate::status::{self, HostProber};
+use crate::{preflight, settings_attempt, startup};
 
 const RETRY_INITIAL: Duration = Duration::from_secs(5);
 const RETRY_MAX: Duration = Duration::from_secs(300);
@@ -48,11 +48,17 @@ pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
             tokio::time::sleep(backoff.delay()).await;
         }
 
-        let reason = agent.wait_for_reload(&ctx).await;
+        let reason = agent.wait_for_reload(preflight::check_cluster_settings, &ctx).await;
         startup::wait_for_valid_settings(&data_dir).await;
         tracing::info!(%reason, "reloading");
     };
-    ctx.shutdown.run_until_cancelled(maintenance).await;
+    tokio::select! {
+        () = maintenance => {}
+        () = ctx.shutdown.cancelled() => {}
+        reason = settings_attempt::wait_for_deadline(&data_dir) => {
+            settings_attempt::reject(&data_dir, reason);
+        }
+    }
 
     ctx.shutdown.cancel();
     Ok(())

@@ -3,21 +3,23 @@
 //! It does for one daemon what `ironclad up` does for all of them. A daemon therefore always starts
 //! with the host's current settings, addresses and certificates, also at boot.
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, ensure};
 use daemon::{Context, PermanentError};
 use host::data_dir::DataDir;
-use host::layout::Layout;
+use host::layout::{self, Layout};
 use membership::identity::{self, EmptyStore};
 use membership::members;
 use tokio_util::sync::CancellationToken;
 
-use super::service_users;
 use super::target::{Target, property};
+use super::units::{self, TARGET_UNIT};
+use super::{binaries, service_users};
 use crate::config::HostConfig;
 use crate::plan::{Daemon, HostPlan};
-use crate::plan_files::{self, Service};
+use crate::plan_files::{self, BIN_DIR, Service};
 use crate::{node_state, settings_snapshot, startup};
 
 /// The argument that, in place of a daemon, restarts the services that do not match the plan.
@@ -81,6 +83,10 @@ fn prepare(data_dir: &DataDir, daemon: Daemon) -> anyhow::Result<()> {
         if daemon == Daemon::ApiServer { check_cluster(&plan, &ctx).await } else { Ok(()) }
     })?;
 
+    if daemon == Daemon::HostAgent {
+        sync_optional_services(&plan)?;
+    }
+
     let _lock = startup::lock(&config)?;
     if daemon == Daemon::ApiServer {
         pki::issue::reissue_api_certificate(&plan.settings, &plan.host)?;
@@ -90,6 +96,53 @@ fn prepare(data_dir: &DataDir, daemon: Daemon) -> anyhow::Result<()> {
     let file = plan.write_file(daemon)?;
     service_users::grant(&plan, daemon, &file)?;
     Service::of(daemon).record_start(&plan);
+    Ok(())
+}
+
+/// Adds or removes the services that the cluster's `disable` has turned on or off.
+///
+/// The host agent cannot, because its sandbox has no write access to the binaries.
+fn sync_optional_services(plan: &HostPlan) -> anyhow::Result<()> {
+    let target = Target::default();
+    let is_planned = |daemon: &Daemon| plan.daemons().contains(daemon);
+    let installed = layout::installed_services(plan.data_dir());
+
+    let mut changed = vec![Daemon::Dns, Daemon::Ingress];
+    changed.retain(|daemon| is_planned(daemon) != installed.contains(&daemon.binary_name()));
+    if changed.is_empty() {
+        return Ok(());
+    }
+
+    // `ironclad install` does this itself.
+    let Some(_lock) = target.try_lock() else { return Ok(()) };
+    let files = units::render(plan);
+    let bin_dir = Path::new(BIN_DIR);
+
+    for daemon in changed {
+        let service = daemon.binary_name();
+        if is_planned(&daemon) {
+            binaries::link_or_copy(
+                &bin_dir.join(Daemon::HostAgent.binary_name()),
+                &bin_dir.join(&service),
+            )?;
+        } else {
+            target.systemctl(&["stop", &service])?;
+        }
+
+        for name in units::all_files() {
+            if units::service_of(&name) == service || name == TARGET_UNIT {
+                match files.get(&name) {
+                    Some(text) => target.write(&target.unit_file(&name), text)?,
+                    None => target.remove(&target.unit_file(&name))?,
+                };
+            }
+        }
+
+        target.systemctl(&["daemon-reload"])?;
+        if is_planned(&daemon) {
+            target.systemctl(&["start", "--no-block", &service])?;
+        }
+    }
     Ok(())
 }
 
@@ -115,10 +168,11 @@ fn restart_outdated(data_dir: &DataDir) -> anyhow::Result<()> {
     let _lock = target.lock()?;
     let plan = startup::prepare(&load(data_dir)?, Layout::UnitPerDaemon)?;
 
-    // A service in any other state has yet to be prepared, or was stopped on purpose.
+    // A service in any other state has yet to be prepared, or was stopped on purpose. One that has
+    // failed may work with the settings to which the host has gone back.
     let is_running = |service: &Service| {
         property(&service.name, "SubState")
-            .is_some_and(|state| state == "running" || state == "start")
+            .is_some_and(|state| ["running", "start", "failed"].contains(&state.as_str()))
     };
 
     let mut outcome = Ok(());

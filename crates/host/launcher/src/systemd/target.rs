@@ -78,6 +78,12 @@ impl Target {
         Ok(Some(dir))
     }
 
+    /// Like [`Self::lock`], but returns `None` instead of waiting.
+    pub(super) fn try_lock(&self) -> Option<File> {
+        let dir = File::open(self.resolve(CONFIG_DIR)).ok()?;
+        dir.try_lock().ok().map(|()| dir)
+    }
+
     /// Replaces a file atomically and durably, unless it has these `contents`. Returns whether it
     /// changed.
     pub(super) fn write(&self, file: &Path, contents: &str) -> anyhow::Result<bool> {

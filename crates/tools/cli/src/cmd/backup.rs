@@ -15,7 +15,8 @@ use backup::recovery::restore::{self, RestoreOptions};
 use backup::{self, CreateOptions, s3, schedule};
 use daemon::outln;
 use host::data_dir::DataDir;
-use host::settings::Settings;
+use host::settings::shared::{self, ClusterLayer};
+use host::settings::{Overrides, Settings};
 use volume_controller::repository::Target;
 
 use crate::printers::Table;
@@ -109,6 +110,24 @@ impl HostArgs {
 
     fn settings(&self) -> anyhow::Result<Settings> {
         Settings::load(&self.data_dir())
+    }
+
+    /// Like [`Self::settings`], but a bucket or passphrase that is given on this host wins. The
+    /// cluster's may be outdated, and cannot be changed without an API server.
+    fn recovery_settings(&self) -> anyhow::Result<Settings> {
+        let settings = self.settings()?;
+        if !settings.ignored_keys.iter().any(|key| shared::is_target_key(key)) {
+            return Ok(settings);
+        }
+
+        host::warning!("using the [backup] settings of this host, which differ from the cluster's");
+        let own = Overrides { cluster_layer: ClusterLayer::Omitted, ..Overrides::default() };
+        Settings::load_with(
+            &self.data_dir(),
+            &own,
+            Vec::new(),
+            daemon::config::entry::environment(),
+        )
     }
 }
 
@@ -214,7 +233,7 @@ fn age(time: jiff::Timestamp) -> String {
 fn read(args: &SourceArgs) -> anyhow::Result<Backup> {
     // A file can be verified by a user who may not read the host's settings.
     let source = &args.source;
-    let config = match args.host.settings() {
+    let config = match args.host.recovery_settings() {
         Ok(settings) => settings.backup,
         Err(error) if s3::is_url(source) => return Err(error),
         Err(_) => host::settings::BackupConfig::default(),
