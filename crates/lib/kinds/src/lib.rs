@@ -3,6 +3,7 @@
 //! Each kind is one module with its structs and its [`Definition`]. The API server derives the
 //! schema from the structs, so their doc comments are what `kubectl explain` prints. See ADR 46.
 
+pub mod cluster_config;
 pub mod cluster_upgrade;
 pub mod condition;
 mod definition;
@@ -11,6 +12,7 @@ pub mod image;
 mod schema;
 pub mod volume_move;
 
+pub use cluster_config::ClusterConfig;
 pub use cluster_upgrade::ClusterUpgrade;
 pub use condition::{Condition, ConditionStatus, Time};
 pub use definition::{Column, Definition, Scope};
@@ -24,5 +26,10 @@ pub const GROUP: &str = "ironclad.io";
 pub const VERSION: &str = "v1";
 
 /// All kinds that the API server serves.
-pub const DEFINITIONS: &[Definition] =
-    &[cluster_upgrade::DEFINITION, host::DEFINITION, image::DEFINITION, volume_move::DEFINITION];
+pub const DEFINITIONS: &[Definition] = &[
+    cluster_config::DEFINITION,
+    cluster_upgrade::DEFINITION,
+    host::DEFINITION,
+    image::DEFINITION,
+    volume_move::DEFINITION,
+];
