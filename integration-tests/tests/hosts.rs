@@ -68,7 +68,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     let mut undelete_missing = systemd::missing_prerequisites();
     undelete_missing.extend(host::missing_kubectl());
     undelete_missing
-        .extend(["busybox", "pgbench"].into_iter().filter(|it| vm::which(it).is_none()));
+        .extend(["busybox", "pgbench"].into_iter().filter(|tool| vm::which(tool).is_none()));
     trials.extend(host::trials_unless_missing(
         &undelete_missing,
         vec![
@@ -83,7 +83,8 @@ pub(crate) fn trials() -> Vec<Trial> {
 
     let mut tunnel_missing = systemd::missing_prerequisites();
     tunnel_missing.extend(host::missing_kubectl());
-    tunnel_missing.extend(["busybox", "python3"].into_iter().filter(|it| vm::which(it).is_none()));
+    tunnel_missing
+        .extend(["busybox", "python3"].into_iter().filter(|tool| vm::which(tool).is_none()));
     trials.push(host::trial_unless_missing(
         &tunnel_missing,
         "root_node_several_hosts_behind_nat_work_through_tunnels",
@@ -91,7 +92,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     ));
 
     let mut tools = vec!["python3", "tcpdump", "wireguard-go"];
-    tools.retain(|it| vm::which(it).is_none());
+    tools.retain(|tool| vm::which(tool).is_none());
     tools.extend(host::missing_kubectl());
     let wireguard_missing = [systemd::missing_prerequisites(), tools.clone()].concat();
     let kernel_missing = [vm::missing_prerequisites(), tools].concat();

@@ -48,7 +48,7 @@ pub(super) async fn fast_profile_evicts_only_from_dead_nodes() -> anyhow::Result
     let check_no_eviction = async |fault: &str| {
         wait_until_all_peers_reply(&client).await?;
         let (events, _) = client.list::<Event>(&Scope::default()).await?;
-        let is_marked = events.iter().any(|it| it.reason.as_deref() == Some("NodeNotReady"));
+        let is_marked = events.iter().any(|event| event.reason.as_deref() == Some("NodeNotReady"));
         ensure!(!is_marked && running_pods(&client).await? == original, "{fault} caused harm");
         Ok(())
     };

@@ -51,7 +51,9 @@ impl<'a> Mounts<'a> {
         let mut mounts = Self { pods: BTreeMap::new(), measured_nodes: BTreeSet::new() };
         for pod in pods.iter() {
             let volumes = pod.value["spec"]["volumes"].items().iter();
-            for name in volumes.filter_map(|it| it["persistentVolumeClaim"]["claimName"].as_str()) {
+            for name in
+                volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
+            {
                 mounts.pods.entry(Key::new(&pod.namespace, name)).or_default().push(pod);
             }
         }
@@ -257,7 +259,7 @@ fn trash(frame: &mut Frame, namespace: &str) -> Markup {
 pub(super) fn backups(frame: &mut Frame, route: &Route) -> Markup {
     let host = frame.cluster.host_backups().map(|feed| frame.await_feed(feed));
     let cluster_backups =
-        from_host(host.as_deref(), "ironclad backup list", |it| host_backups(frame, it));
+        from_host(host.as_deref(), "ironclad backup list", |table| host_backups(frame, table));
 
     let claims = matching_claims(frame, route);
     let volumes = frame.list_complete(VOLUMES, "");
@@ -324,7 +326,8 @@ fn host_backups(frame: &Frame, backups: &HostBackups) -> Markup {
 }
 
 fn is_excluded(claim: &Object) -> bool {
-    let is_ephemeral = meta::controller(&claim.value).is_some_and(|it| it["kind"].text() == "Pod");
+    let is_ephemeral =
+        meta::controller(&claim.value).is_some_and(|owner| owner["kind"].text() == "Pod");
     is_ephemeral || well_known::annotations::BACKUP.is_disabled(&claim.value)
 }
 

@@ -35,14 +35,15 @@ pub(super) fn create(data_dir: &DataDir, config: &BackupConfig) -> anyhow::Resul
         let is_down = |error: &anyhow::Error| {
             error.downcast_ref::<client::Error>().is_none_or(client::Error::is_unavailable)
         };
-        let Some(listed) = listed.await.ok().filter(|it| !it.as_ref().is_err_and(is_down)) else {
+        let Some(listed) = listed.await.ok().filter(|listed| !listed.as_ref().is_err_and(is_down))
+        else {
             eprintln!("warning: the API server does not respond, so no volume was backed up.");
             return Ok(());
         };
         let (volumes, cluster) = listed.context("cannot list the volumes")?;
 
         let mut names = Vec::new();
-        for bound in volumes.iter().filter(|it| it.is_backed_up && it.volume.has_data()) {
+        for bound in volumes.iter().filter(|bound| bound.is_backed_up && bound.volume.has_data()) {
             backups::request(&cluster, &bound.volume).await?;
             names.push(bound.volume.name().to_owned());
         }
@@ -167,8 +168,9 @@ pub(super) fn restore(
             host::layout::start_command(data_dir)
         );
 
-        let former = objects.iter().find(|it| it["kind"] == "Namespace");
-        let former = former.and_then(|it| client::json::from_value(it["metadata"].clone()).ok());
+        let former = objects.iter().find(|object| object["kind"] == "Namespace");
+        let former = former
+            .and_then(|namespace| client::json::from_value(namespace["metadata"].clone()).ok());
         let former_store = former.as_ref().map(oci::registry::store_name);
 
         let mut volumes = Vec::new();

@@ -67,13 +67,13 @@ pub(super) async fn push(args: &PushArgs) -> anyhow::Result<()> {
         name => format!("{HOST}/{}/{}", session.namespace, name.as_deref().unwrap_or(last_part)),
     };
 
-    let image = PushedImage::parse(&name).filter(|it| matches!(it.version, Version::Tag(_)));
+    let image = PushedImage::parse(&name).filter(|image| matches!(image.version, Version::Tag(_)));
     let image = image.with_context(|| {
         format!("{name} is no valid name. Pass one in lowercase, such as web:1")
     })?;
     let namespace = &image.repository.namespace;
     ensure!(
-        args.target.namespace.as_ref().is_none_or(|it| it == namespace),
+        args.target.namespace.as_ref().is_none_or(|given| given == namespace),
         "{image} is in namespace {namespace}. Leave out --namespace, or pass another name"
     );
 
