@@ -33,6 +33,7 @@ pub use manifests::helm::failed_charts;
 use membership::members;
 use operations::summary::{NodeSummary, missing_tunnels};
 use pki::credentials::{NODE_CERT, NodeCredentials, PROXY};
+use well_known::labels::FLEET;
 use wire::apiserver::StatsRequest;
 use wire::apiserver::node_client::NodeClient;
 
@@ -48,9 +49,6 @@ const SANDBOX_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum number of nodes to which the pod network is tested.
 const POD_NETWORK_PEERS_MAX: usize = 128;
-
-/// The label of simulated nodes, which have no network.
-const SIMULATED_NODE_LABEL: &str = "ironclad.io/fleet";
 
 /// The Node conditions that are a problem when true.
 const PRESSURE_CONDITIONS: [&str; 3] = ["DiskPressure", "MemoryPressure", "PIDPressure"];
@@ -245,7 +243,7 @@ impl HostStatus {
         let Ok(api) = ApiAccess::open(data_dir) else { return };
 
         let client = Client::new(api.endpoints_channel, "ironclad");
-        let scope = Scope { labels: format!("!{SIMULATED_NODE_LABEL}"), ..Scope::default() };
+        let scope = Scope { labels: format!("!{FLEET}"), ..Scope::default() };
         let request = with_timeout(API_TIMEOUT, async { Ok(client.list::<Node>(&scope).await?) });
         let nodes = match request.await {
             Ok((nodes, _)) => nodes,

@@ -27,6 +27,7 @@ use kinds::host::{Host, HostRelease, HostRole, HostSpec, HostUpgradePhase, Upgra
 use oci::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use well_known::annotations::HOST_REPORT;
 
 use crate::job::{Progress, ReleaseInfo};
 use crate::plan::{Assignment, Goal, StepOutcome, StepState, StepTimer, Task};
@@ -39,7 +40,6 @@ const PLAN_KEY: &str = "plan";
 
 /// The ConfigMap with the report of each control-plane host. A worker's is an annotation of its Node.
 const REPORTS: &str = "ironclad-hosts";
-const REPORT_ANNOTATION: &str = "ironclad.io/host";
 const MAX_REPORT_BYTES: usize = 8 << 10;
 
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
@@ -239,7 +239,7 @@ pub(crate) async fn publish(
         return optional(client.patch::<ConfigMap>(PUBLIC, REPORTS, patch).await).map(drop);
     }
 
-    let patch = Patch::Merge(json!({"metadata": {"annotations": {REPORT_ANNOTATION: report}}}));
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {HOST_REPORT: report}}}));
     client.patch::<Node>("", host.name(), patch).await.map(drop)
 }
 
@@ -328,14 +328,14 @@ impl Migration {
         let scope = Scope { projection: vec!["metadata".to_owned()], ..Scope::default() };
         let (nodes, _) = self.client.list::<Node>(&scope).await?;
         let report = |node: Node| {
-            Some((node.metadata.name?, node.metadata.annotations?.remove(REPORT_ANNOTATION)?))
+            Some((node.metadata.name?, node.metadata.annotations?.remove(HOST_REPORT)?))
         };
         Ok(nodes.into_iter().filter_map(report).collect())
     }
 
     async fn delete_records(&self) -> Result<(), client::Error> {
         for (name, _) in self.node_reports().await? {
-            let patch = json!({"metadata": {"annotations": {REPORT_ANNOTATION: null}}});
+            let patch = json!({"metadata": {"annotations": {HOST_REPORT: null}}});
             optional(self.client.patch::<Node>("", &name, Patch::Merge(patch)).await)?;
         }
 

@@ -15,6 +15,7 @@ use host::settings::BackupConfig;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use operations::volumes::Volume;
 use serde_json::json;
+use well_known::annotations::POPULATE_FROM_DIRECTORY;
 use wire::apiserver::TransferStart;
 use wire::apiserver::transfer_start::Kind;
 
@@ -24,9 +25,6 @@ use crate::cluster::{
 use crate::repository::Target;
 use crate::repository::rest_server::{self, Access};
 use crate::{backups, snapshots};
-
-/// Names the directory to restore from, if it is not the configured target.
-pub(crate) const BACKUP_DIR_ANNOTATION: &str = "ironclad.io/populate-from-directory";
 
 const OPERATION: &str = "populate";
 
@@ -130,7 +128,7 @@ impl Operation for Populator {
             Step::Restore(backup) => restore(cluster, &self.config, volume, &backup).await?,
             Step::MarkFilled => {
                 let done = json!({
-                    POPULATE_ANNOTATION: null, BACKUP_DIR_ANNOTATION: null,
+                    POPULATE_ANNOTATION: null, POPULATE_FROM_DIRECTORY: null,
                     PROGRESS_ANNOTATION: null, ERROR_ANNOTATION: null,
                 });
                 let patch = json!({"metadata": {"annotations": done}});
@@ -209,7 +207,7 @@ async fn restore(
 ) -> anyhow::Result<()> {
     let (repository, snapshot) =
         backup.rsplit_once('/').with_context(|| format!("{backup:?} is not a backup"))?;
-    let target = match volume.annotation(BACKUP_DIR_ANNOTATION) {
+    let target = match volume.annotation(POPULATE_FROM_DIRECTORY) {
         Some(dir) => Target::in_directory(dir.as_ref())?,
         None => Target::open(config)?,
     };

@@ -4,11 +4,11 @@ use anyhow::ensure;
 use client::local_volumes::{self, NODE_LABEL, POPULATE_ANNOTATION};
 use operations::volumes::Volume;
 use serde_json::{Value, json};
+use well_known::annotations::POPULATE_FROM_DIRECTORY;
 
 use crate::claims::actual_bytes;
 use crate::cluster::{Cluster, node_error};
 use crate::moves;
-use crate::populate::BACKUP_DIR_ANNOTATION;
 use crate::repository::VolumeBackup;
 
 /// Makes the copy on `node` authoritative without copying anything, even if it has no data. Pods on
@@ -59,7 +59,7 @@ pub async fn replace_with_backup(
     let annotations = &mut patch["metadata"]["annotations"];
     annotations[local_volumes::CREATE_ANNOTATION] = json!(null);
     annotations[POPULATE_ANNOTATION] = backup.name().into();
-    annotations[BACKUP_DIR_ANNOTATION] = json!(backup_dir);
+    annotations[POPULATE_FROM_DIRECTORY] = json!(backup_dir);
     annotations[local_volumes::LAST_BACKUP_ANNOTATION] =
         apimachinery::time::format(backup.created_at).into();
     annotations[local_volumes::BACKUP_ERROR_ANNOTATION] = json!(null);

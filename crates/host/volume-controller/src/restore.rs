@@ -14,15 +14,14 @@ use oci::registry::STORE_ANNOTATION;
 use operations::volumes::Volume;
 use serde_json::{Value, json};
 use shell::command;
+use well_known::annotations::POPULATE_FROM_DIRECTORY;
+use well_known::annotations::RESTORED_FROM;
 
 use crate::cluster::{Cluster, is_ready};
 use crate::config::Config;
-use crate::populate::BACKUP_DIR_ANNOTATION;
 use crate::reassign::{reassign, replace_with_backup};
 use crate::repository::{Target, VolumeBackup};
 
-/// Names the backup that a claim was created for.
-const RESTORED_FROM_ANNOTATION: &str = "ironclad.io/restored-from";
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 /// The annotations that tie a claim to its former volume and node.
@@ -81,8 +80,8 @@ pub async fn restore_claim(
 
     // The claim may be left from an interrupted restore, or from one that found no backup.
     let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.clone()).unwrap_or_default();
-    let is_for_backup = name == backup.volume
-        || annotation(&claim.metadata, RESTORED_FROM_ANNOTATION) == Some(&backup.name());
+    let is_for_backup =
+        name == backup.volume || annotation(&claim.metadata, RESTORED_FROM) == Some(&backup.name());
     if is_for_backup && cluster.find::<PersistentVolume>("", &name).await?.is_none() {
         let class = local_class(cluster, &claim).await?;
         let node = choose_node(cluster, backup, to).await?;
@@ -92,7 +91,7 @@ pub async fn restore_claim(
         let dir = target
             .dir
             .as_ref()
-            .map(|dir| (BACKUP_DIR_ANNOTATION.to_owned(), dir.display().to_string()));
+            .map(|dir| (POPULATE_FROM_DIRECTORY.to_owned(), dir.display().to_string()));
         volume.metadata.annotations.get_or_insert_default().extend(dir);
         cluster.client.create(&volume).await?;
         return Ok(name);
@@ -128,7 +127,7 @@ pub async fn restore_claim(
 /// If the claim has been recreated. The newest backup may then be of an empty volume.
 pub fn newest_backup(backups: &[VolumeBackup]) -> anyhow::Result<Option<&VolumeBackup>> {
     let Some(newest) = backups.last() else { return Ok(None) };
-    let is_continuation = annotation(&newest.claim.metadata, RESTORED_FROM_ANNOTATION).is_some();
+    let is_continuation = annotation(&newest.claim.metadata, RESTORED_FROM).is_some();
 
     match backups.iter().rfind(|backup| backup.volume != newest.volume) {
         Some(former) if !is_continuation => bail!(
@@ -168,7 +167,7 @@ fn new_claim(backup: &VolumeBackup, to: &Destination) -> PersistentVolumeClaim {
     }
     let annotations = claim.metadata.annotations.get_or_insert_default();
     annotations.retain(|name, _| !BINDING_ANNOTATIONS.contains(&name.as_str()));
-    annotations.insert(RESTORED_FROM_ANNOTATION.to_owned(), backup.name());
+    annotations.insert(RESTORED_FROM.to_owned(), backup.name());
 
     // Naming the volume keeps the provisioner from creating an empty one.
     let spec = claim.spec.get_or_insert_default();

@@ -11,6 +11,7 @@ use auth::node_component::REMOVED_NODES;
 use tonic::async_trait;
 use well_known::annotations::CREATE_DIRECTORY;
 use well_known::annotations::WIREGUARD;
+use well_known::annotations::{CA_BUNDLE, HOST_REPORT};
 use well_known::labels::FLEET;
 use well_known::wireguard::NodeState;
 
@@ -48,7 +49,7 @@ const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 const MAX_HOST_BYTES: usize = 32 << 10;
 
 /// The annotations in which a node reports on itself. Ironclad's others are an administrator's.
-const REPORT_ANNOTATIONS: [&str; 3] = ["ironclad.io/ca-bundle", "ironclad.io/host", WIREGUARD];
+const REPORT_ANNOTATIONS: [&str; 3] = [CA_BUNDLE, HOST_REPORT, WIREGUARD];
 
 /// The signers of node certificates.
 const NODE_SIGNERS: [&str; 2] =

@@ -8,8 +8,9 @@ use client::client::Scope;
 use client::{Client, Key};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Secret};
+use well_known::annotations::CA_BUNDLE;
 
-use crate::credentials::trust::{BUNDLE_ANNOTATION, bundle_id};
+use crate::credentials::trust::bundle_id;
 use crate::key_rotation::{Keys, Record, Rotation, Step};
 
 /// The lifetime of a projected token that does not set one.
@@ -113,7 +114,7 @@ async fn nodes_with_other_bundle(
 }
 
 fn reported_bundle(node: &Node) -> Option<&String> {
-    node.metadata.annotations.as_ref()?.get(BUNDLE_ANNOTATION)
+    node.metadata.annotations.as_ref()?.get(CA_BUNDLE)
 }
 
 fn is_ready(node: &Node) -> bool {

@@ -17,12 +17,9 @@ use host::data_dir::{DataDir, write_if_changed};
 use host::kubeconfig::{self, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use serde_json::json;
+use well_known::annotations::CA_BUNDLE;
 
 use super::NodeCredentials;
-
-/// The Node annotation that identifies the CA bundle that the node runs with. It is set only when
-/// all of the node's certificates come from the first CA in that bundle.
-pub(crate) const BUNDLE_ANNOTATION: &str = "ironclad.io/ca-bundle";
 
 /// The file in a worker's PKI directory with the UID of `cluster-info`. It identifies the cluster
 /// even if a restore has brought back a CA that the worker does not know.
@@ -48,7 +45,7 @@ pub(crate) async fn report_bundle(
     node: &str,
     bundle: &str,
 ) -> Result<(), client::Error> {
-    let patch = json!({"metadata": {"annotations": {BUNDLE_ANNOTATION: bundle_id(bundle)}}});
+    let patch = json!({"metadata": {"annotations": {CA_BUNDLE: bundle_id(bundle)}}});
     client.patch::<Node>("", node, Patch::Merge(patch)).await.map(drop)
 }
 

@@ -136,6 +136,8 @@ records! {
     CREATE_DIRECTORY = "ironclad.io/create-directory", on "PersistentVolume";
     /// The manifests directory has created the object. No other object is ever pruned.
     CREATED_FROM_MANIFEST = "ironclad.io/created-from-manifest", on ANY;
+    /// What a host of 0.2.0 reports about itself. Later releases write the status of their Host.
+    HOST_REPORT = "ironclad.io/host", on "Node";
     /// Why the last attempt to fill the volume failed.
     VOLUME_ERROR = "ironclad.io/error", on "PersistentVolume";
     /// The UID under which the blobs of a restored namespace were stored.
