@@ -43,6 +43,7 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_cli_apply_removes_fields_that_kubectl_applied", apply_takes_over_from_kubectl),
             ("root_cli_apply_removes_fields_that_a_rollback_restored", apply_takes_over_from_undo),
             ("root_cli_uses_a_kubeconfig_that_kubectl_edited", edited_kubeconfig_is_used),
+            ("root_cli_client_binary_needs_only_a_kubeconfig", client_binary_works),
             ("root_cli_forwards_what_it_lacks_to_kubectl", missing_commands_are_forwarded),
             ("root_cli_host_commands_follow_kubeconfig", host_commands_follow_kubeconfig),
         ],
@@ -320,6 +321,30 @@ fn edited_kubeconfig_is_used() -> anyhow::Result<()> {
         Ok(())
     }))?;
     ensure!(!cluster.run_cli(&["get", "configmaps", "-n", "default"])?.contains("cluster-info"));
+    Ok(())
+}
+
+fn client_binary_works() -> anyhow::Result<()> {
+    let cluster = Cluster::new()?;
+    cluster.up()?;
+    let home = tempfile::tempdir()?;
+    let kubeconfig = home.path().join("kubeconfig");
+    std::fs::write(&kubeconfig, cluster.run_cli(&["kubeconfig"])?)?;
+
+    let variable = format!("KUBECONFIG={}", kubeconfig.display());
+    let binary = binary_path("ironctl")?.display().to_string();
+    let client = |line: &str| {
+        let mut arguments = vec!["-i", &variable, &binary];
+        arguments.extend(line.split(' '));
+        host::output("env", &arguments)
+    };
+
+    ensure!(client("get namespaces")?.contains("kube-system"));
+    host::block_on(eventually("the host has reported", async || client("status").map(drop)))?;
+    ensure!(client("volume list")?.contains("No local volumes"));
+
+    let error = client("volume restore db").err().context("it needs the backup target")?;
+    ensure!(error.to_string().contains("Run it on a control-plane host"), "{error}");
     Ok(())
 }
 

@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use nix::sys::memfd::{MFdFlags, memfd_create};
 
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -47,6 +46,17 @@ pub(crate) fn is_service_active(name: &str) -> bool {
 #[error("it did not finish in time")]
 pub(crate) struct TimedOut;
 
+/// Unlike a pipe, an in-memory file never blocks the command, and works on a full disk.
+#[cfg(target_os = "linux")]
+fn output_file() -> std::io::Result<std::fs::File> {
+    use nix::sys::memfd::{MFdFlags, memfd_create};
+
+    Ok(memfd_create("output", MFdFlags::MFD_CLOEXEC)?.into())
+}
+
+#[cfg(not(target_os = "linux"))]
+use tempfile::tempfile as output_file;
+
 /// Runs a command, and returns its standard output and standard error.
 ///
 /// # Errors
@@ -54,8 +64,7 @@ pub(crate) struct TimedOut;
 pub fn output(command_line: &[&str], timeout: Duration) -> anyhow::Result<String> {
     let (binary, arguments) = command_line.split_first().context("empty command")?;
 
-    // Unlike a pipe, an in-memory file never blocks the command, and works on a full disk.
-    let mut file = std::fs::File::from(memfd_create("output", MFdFlags::MFD_CLOEXEC)?);
+    let mut file = output_file()?;
     let mut command = Command::new(binary);
     command.args(arguments).env("LC_ALL", "C").env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
     let mut child = command.stdout(file.try_clone()?).stderr(file.try_clone()?).spawn()?;

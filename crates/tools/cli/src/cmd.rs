@@ -1,42 +1,26 @@
-//! One module per subcommand, with its flags and its implementation.
+//! One module per subcommand that needs a host of the cluster. The others are in `commands`.
 
-pub(crate) mod apply;
 pub(crate) mod backup;
 pub(crate) mod certificate;
 pub(crate) mod cluster;
-pub(crate) mod cluster_config;
-mod cluster_health;
 pub(crate) mod cluster_status;
-mod cluster_upgrade;
-pub(crate) mod completion;
-pub(crate) mod compose;
 pub(crate) mod config;
 pub(crate) mod daemon;
-pub(crate) mod describe;
 pub(crate) mod doctor;
 pub(crate) mod down;
-pub(crate) mod exec;
-pub(crate) mod get;
-pub(crate) mod history;
-pub(crate) mod image;
+pub(crate) mod image_prune;
 pub(crate) mod ingress;
 pub(crate) mod install;
 pub(crate) mod join;
 pub(crate) mod kubeconfig;
-pub(crate) mod kubectl;
-pub(crate) mod logs;
 pub(crate) mod migrate;
-pub(crate) mod node;
+pub(crate) mod node_delete;
 pub(crate) mod restart;
-pub(crate) mod rollout;
 pub(crate) mod sandbox;
 pub(crate) mod secrets_encrypt;
 pub(crate) mod simulate;
 pub(crate) mod status;
 pub(crate) mod token;
-pub(crate) mod ui;
 pub(crate) mod up;
 pub(crate) mod upgrade;
-pub(crate) mod version;
-pub(crate) mod volume;
-pub(crate) mod why;
+pub(crate) mod volume_restore;

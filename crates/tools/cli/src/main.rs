@@ -2,10 +2,14 @@
 
 use std::ffi::OsString;
 use std::process::ExitCode;
-use std::time::Duration;
 
-use anyhow::Context as _;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use commands::cmd::image::ImageCommand;
+use commands::cmd::node::NodeCommand;
+use commands::cmd::volume::VolumeCommand;
+use commands::context::Session;
+use commands::{forwarding, help, leading_flags, print_error};
+use daemon::block_on;
 
 /// The same allocator as the standalone API server, which is the busiest component.
 #[cfg(feature = "jemalloc")]
@@ -13,13 +17,8 @@ use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcomm
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 mod cmd;
-mod context;
-mod findings;
-mod forwarding;
-mod help;
 mod host_selection;
-mod leading_flags;
-mod printers;
+mod host_support;
 mod settings_flags;
 
 /// Run and manage an Ironclad Kubernetes cluster
@@ -74,12 +73,6 @@ enum Command {
     /// Show the control plane's members and quorum, or recover from a lost quorum
     #[command(subcommand)]
     Cluster(cmd::cluster::ClusterCommand),
-    /// Cordon, drain, uncordon or delete nodes
-    #[command(subcommand)]
-    Node(cmd::node::NodeCommand),
-    /// List, move or restore local volumes
-    #[command(subcommand)]
-    Volume(cmd::volume::VolumeCommand),
     /// Create, list or delete join tokens
     #[command(subcommand)]
     Token(cmd::token::TokenCommand),
@@ -98,61 +91,23 @@ enum Command {
     /// Print the administrator's kubeconfig, or merge it into yours
     Kubeconfig(cmd::kubeconfig::Args),
 
-    /// Build and run a Compose project or a Swarm stack
-    Compose(cmd::compose::Args),
-    /// Apply manifests from files
-    Apply(cmd::apply::ApplyArgs),
-    /// List or print resources
-    Get(cmd::get::Args),
-    /// Delete resources by name, label or file
-    Delete(cmd::apply::DeleteArgs),
-    /// Set the number of replicas of a workload
-    Scale(cmd::rollout::ScaleArgs),
-    /// Watch, undo or restart a rollout
-    #[command(subcommand)]
-    Rollout(cmd::rollout::RolloutCommand),
-    /// Wait for a condition on resources
-    Wait(cmd::rollout::WaitArgs),
-    /// Push images to the cluster, or list, load, pull or delete them
-    #[command(subcommand)]
-    Image(cmd::image::ImageCommand),
     /// Check Ingresses before the built-in controller replaces ingress-nginx
     #[command(subcommand)]
     Ingress(cmd::ingress::IngressCommand),
-    /// Run kubectl with the cluster's credentials
-    Kubectl(cmd::kubectl::Args),
 
     /// Show whether this host and its cluster work, and what to run next (start here)
     Status(cmd::status::Args),
-    /// Find out why a workload, a node or a connection does not work
-    Why(cmd::why::Args),
     /// Check that this host meets the requirements, or write a support bundle
     Doctor(cmd::doctor::Args),
-    /// Show details and events of resources
-    Describe(cmd::describe::Args),
-    /// List who changed or deleted what, with diffs
-    History(cmd::history::HistoryArgs),
-    /// Revert a change from the history
-    Undo(cmd::history::UndoArgs),
-    /// Bring back a deleted object, or a namespace with its contents
-    Undelete(cmd::history::UndeleteArgs),
-    /// Print container logs
-    Logs(cmd::logs::Args),
-    /// Run a command in a container
-    Exec(cmd::exec::ExecArgs),
-    /// Attach to a running container
-    Attach(cmd::exec::AttachArgs),
-    /// Open the web console
-    Ui(cmd::ui::Args),
 
     /// Run a command against a temporary cluster with simulated nodes
     Sandbox(cmd::sandbox::Args),
     /// Copy a Kubernetes cluster from its etcd into a new data directory
     Migrate(cmd::migrate::Args),
-    /// Print the client and server versions
-    Version(cmd::version::Args),
     /// Print a shell completion script
-    Completion(cmd::completion::Args),
+    Completion(commands::cmd::completion::Args),
+    #[command(flatten)]
+    Client(commands::Command),
 
     /// Run a single daemon, such as the scheduler
     Daemon(cmd::daemon::Args),
@@ -170,72 +125,6 @@ fn command_line() -> clap::Command {
 fn parse(arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
     let binary = OsString::from("ironclad");
     command_line().try_get_matches_from(std::iter::once(&binary).chain(arguments))
-}
-
-/// Parses a Go-style duration such as `90s`, `1m30s` or `2h`, or days such as `7d`. A bare number
-/// means seconds.
-fn parse_duration(text: &str) -> anyhow::Result<Duration> {
-    if let Ok(seconds) = text.parse() {
-        return Ok(Duration::from_secs(seconds));
-    }
-    if let Some(Ok(days)) = text.strip_suffix('d').map(str::parse::<u16>) {
-        return Ok(Duration::from_secs(u64::from(days) * 24 * 3600));
-    }
-
-    apimachinery::time::parse_duration(text)
-        .and_then(|duration| Duration::try_from(duration).ok())
-        .with_context(|| format!("invalid duration {text:?}: use a form such as 90s, 1m30s or 2h"))
-}
-
-/// Formats an error with its causes, without gRPC's status codes and the numbers of OS errors.
-fn describe_error(error: &anyhow::Error) -> String {
-    let describe = |cause: &(dyn std::error::Error + 'static)| {
-        if let Some(status) = cause.downcast_ref::<tonic::Status>() {
-            return status.message().to_owned();
-        }
-        if let Some(client::Error::Transport(text)) = cause.downcast_ref() {
-            let message = text.split_once(": ").map_or(text.as_str(), |(_code, message)| message);
-            return format!("the request to the API server failed: {message}");
-        }
-
-        let text = cause.to_string();
-        match text.split_once(" (os error ") {
-            Some((description, _)) if cause.is::<std::io::Error>() => description.to_owned(),
-            _ => text,
-        }
-    };
-    let text = error.chain().map(describe).collect::<Vec<_>>().join(": ");
-
-    let io_error = error.root_cause().downcast_ref::<std::io::Error>();
-    let is_denied = io_error.is_some_and(|e| e.kind() == std::io::ErrorKind::PermissionDenied);
-    if is_denied && !nix::unistd::geteuid().is_root() && std::env::var_os("SUDO_USER").is_none() {
-        return format!("{text}. Run this command with sudo.");
-    }
-    text
-}
-
-/// Prints an error. API errors use kubectl's format.
-fn print_error(error: &anyhow::Error) {
-    let Some(client::Error::Api { reason, message, .. }) = error.downcast_ref() else {
-        daemon::telemetry::print_fatal_error(&format!("error: {}", describe_error(error)));
-        return;
-    };
-
-    // The error's context says which operation failed.
-    let context: Vec<String> =
-        error.chain().map(ToString::to_string).filter(|text| text != message).collect();
-    let context: String = context.iter().map(|text| format!("{text}: ")).collect();
-
-    match (reason.as_str(), message.split_once(" is invalid: ")) {
-        ("Invalid", Some((object, causes))) => {
-            // Shorten `Deployment.apps "web"` to `Deployment "web"`.
-            let (kind, name) = object.split_once(' ').unwrap_or((object, ""));
-            let kind = kind.split('.').next().unwrap_or(kind);
-            eprintln!("{context}The {kind} {name} is invalid: {causes}");
-        }
-        ("", _) => eprintln!("Error from server: {context}{message}"),
-        (reason, _) => eprintln!("Error from server ({reason}): {context}{message}"),
-    }
 }
 
 /// Prints what the host libraries report.
@@ -300,40 +189,45 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Cluster(command) => exit_success(cmd::cluster::main(&command)),
         Command::Backup(command) => exit_success(cmd::backup::main(command)),
         Command::Restore(args) => exit_success(cmd::backup::restore(&args)),
-        Command::Volume(command) => exit_success(cmd::volume::main(&command)),
-        Command::Node(command) => exit_success(cmd::node::main(&command)),
         Command::Token(command) => exit_success(cmd::token::main(&command)),
         Command::Certificate(command) => exit_success(cmd::certificate::main(&command)),
         Command::Down(args) => exit_success(cmd::down::main(&args)),
         Command::Status(args) => exit_success(cmd::status::main(&args)),
         Command::Doctor(args) => exit_success(cmd::doctor::main(args)),
         Command::Kubeconfig(args) => exit_success(cmd::kubeconfig::main(&args)),
-        Command::Version(args) => exit_success(cmd::version::main(&args)),
-        Command::Completion(args) => exit_success(cmd::completion::main(&args, command_line())),
+        Command::Completion(args) => {
+            exit_success(commands::cmd::completion::main(&args, command_line()))
+        }
 
-        Command::Compose(args) => exit_success(cmd::compose::main(&args)),
-        Command::Apply(args) => exit_success(cmd::apply::apply(&args)),
-        Command::Get(args) => exit_success(cmd::get::main(&args)),
-        Command::Describe(args) => exit_success(cmd::describe::main(&args)),
-        Command::Why(args) => exit_success(cmd::why::main(&args)),
-        Command::History(args) => exit_success(cmd::history::history(&args)),
-        Command::Undo(args) => exit_success(cmd::history::undo(&args)),
-        Command::Undelete(args) => exit_success(cmd::history::undelete(&args)),
-        Command::Delete(args) => exit_success(cmd::apply::delete(&args)),
-        Command::Kubectl(args) => exit_success(cmd::kubectl::exec(&args.arguments)),
-        Command::Ui(args) => exit_success(cmd::ui::main(&args)),
-        Command::Logs(args) => exit_success(cmd::logs::main(&args)),
-        Command::Exec(args) => cmd::exec::exec(&args),
-        Command::Attach(args) => cmd::exec::attach(&args),
-        Command::Scale(args) => exit_success(cmd::rollout::scale(&args)),
-        Command::Rollout(command) => exit_success(cmd::rollout::rollout(&command)),
-        Command::Wait(args) => exit_success(cmd::rollout::wait(&args)),
-        Command::Image(command) => exit_success(cmd::image::main(&command)),
         Command::Ingress(command) => exit_success(cmd::ingress::main(&command)),
+        Command::Client(command) => run_client_command(command),
         Command::Daemon(args) => exit_success(cmd::daemon::main(&args)),
         Command::Sandbox(args) => Ok(cmd::sandbox::main(args)),
         Command::Simulate(command) => exit_success(cmd::simulate::main(command)),
     }
+}
+
+/// Runs a client command. A few of them need the libraries of the host agent.
+fn run_client_command(command: commands::Command) -> anyhow::Result<ExitCode> {
+    let result = match &command {
+        commands::Command::Node(NodeCommand::Delete(args)) => block_on(async {
+            cmd::node_delete::run(&Session::open(&args.drain.named.target).await?, args).await
+        }),
+        commands::Command::Volume(VolumeCommand::Restore(args)) => block_on(async {
+            cmd::volume_restore::restore_claim(&Session::open(&args.target).await?, args).await
+        }),
+        commands::Command::Volume(VolumeCommand::Move(args)) if args.from_backup => {
+            block_on(async {
+                cmd::volume_restore::move_from_backup(&Session::open(&args.target).await?, args)
+                    .await
+            })
+        }
+        commands::Command::Image(ImageCommand::Prune(args)) => {
+            block_on(cmd::image_prune::run(args))
+        }
+        _ => return command.run(&host_support::FullBinary),
+    };
+    result.map(|()| ExitCode::SUCCESS)
 }
 
 #[cfg(test)]
@@ -379,24 +273,24 @@ mod tests {
     }
 
     #[test]
-    fn kubectl_gets_its_arguments_unchanged() {
-        for line in ["-n shop exec web -- ls -l", "get --help", "--data-dir /a get pods"] {
-            let Command::Kubectl(args) = command(&format!("kubectl {line}")) else {
-                panic!("{line} is not a kubectl command");
-            };
-            assert_eq!(args.arguments, Vec::from_iter(line.split(' ').map(OsString::from)));
-        }
+    fn every_visible_command_is_in_one_group() {
+        let command = command_line();
+        let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+        let mut visible: Vec<&str> = visible.map(clap::Command::get_name).collect();
+        let mut grouped: Vec<&str> =
+            help::GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
+
+        visible.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, visible);
     }
 
     #[test]
-    fn go_durations_are_parsed() {
-        for (text, ms) in [("90s", 90_000), ("1m30s", 90_000), ("1.5h", 5_400_000), ("5", 5000)] {
-            assert_eq!(parse_duration(text).unwrap(), Duration::from_millis(ms), "{text}");
-        }
+    fn help_shows_groups_and_fits_the_terminal() {
+        let help = command_line().render_help().to_string();
 
-        assert_eq!(parse_duration("250ms").unwrap(), Duration::from_millis(250));
-        for bad in ["", "s", "5x", "1m3", "-5s"] {
-            assert!(parse_duration(bad).is_err(), "{bad}");
-        }
+        assert!(help.contains("\n\nHost commands:\n  up  "), "{help}");
+        assert!(help.contains("--version"), "{help}");
+        assert!(help.lines().all(|line| line.chars().count() <= 100), "{help}");
     }
 }

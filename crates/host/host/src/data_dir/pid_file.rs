@@ -103,8 +103,12 @@ fn read_live_pid(path: &Path) -> Option<Pid> {
     matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)).then_some(Pid::from_raw(pid))
 }
 
+#[cfg(not(target_os = "linux"))]
+fn wait_for_threads(_pid: i32) {}
+
 /// Waits up to ten seconds for the threads of a killed process, which hold its ports and locks
 /// while blocked on disk I/O.
+#[cfg(target_os = "linux")]
 fn wait_for_threads(pid: i32) {
     let is_dying = || {
         let stat = procfs::process::Process::new(pid).and_then(|process| process.stat());

@@ -13,13 +13,12 @@ use backup::name::{StoredBackup, Trigger};
 use backup::recovery::Recovered;
 use backup::recovery::restore::{self, RestoreOptions};
 use backup::{self, CreateOptions, s3, schedule};
+use commands::printers::Table;
 use daemon::outln;
 use host::data_dir::DataDir;
 use host::settings::shared::{self, ClusterLayer};
 use host::settings::{Overrides, Settings};
 use volume_controller::repository::Target;
-
-use crate::printers::Table;
 
 /// The `backup` commands.
 #[derive(Debug, clap::Subcommand)]

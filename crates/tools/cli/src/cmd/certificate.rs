@@ -4,14 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use commands::printers::Table;
 use daemon::{Context, block_on, outln};
 use host::data_dir::DataDir;
 use pki::admin_credentials;
 use pki::certificates::coordinator::{self, KeyKind, RotateOptions};
 use pki::certificates::{self, CertificateInfo};
 use tokio_util::sync::CancellationToken;
-
-use crate::printers::Table;
 
 /// How long `list` waits for the API server. The certificates themselves are read from disk.
 const API_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,7 +60,7 @@ pub(crate) struct RotateArgs {
     #[arg(long)]
     force: bool,
     /// How long to wait for all hosts and nodes
-    #[arg(long, value_name = "DURATION", default_value = "20m", value_parser = crate::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "20m", value_parser = commands::parse_duration)]
     timeout: Duration,
 }
 

@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 
 use backup::recovery::reset::{self, ResetOptions};
+use commands::cmd::cluster_upgrade;
 use daemon::outln;
 use host::data_dir::DataDir;
 
 use super::backup::print_next_steps;
-use super::{cluster_status, cluster_upgrade};
+use super::cluster_status;
 
 /// The `cluster` commands.
 #[derive(Debug, clap::Subcommand)]

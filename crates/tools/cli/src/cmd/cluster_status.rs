@@ -3,14 +3,13 @@
 
 use anyhow::{Context as _, anyhow};
 use client::Client;
+use commands::cmd::cluster_health::{self, Member, daemon_problems, print_members, within_timeout};
+use commands::context::ClusterFlags;
 use daemon::{block_on, outln};
 use host::data_dir::DataDir;
 use jiff::Timestamp;
 use kinds::Host;
 use membership::members::{self, MemberReport};
-
-use super::cluster_health::{self, Member, daemon_problems, print_members, within_timeout};
-use crate::context::ClusterFlags;
 
 /// Arguments of `cluster status`.
 #[derive(Debug, clap::Args)]

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use commands::cmd::cluster_config::{self, ClusterConfigCommand};
+use commands::printers::Table;
 use daemon::outln;
 use host::data_dir::DataDir;
 use host::facts::HostFacts;
@@ -9,8 +11,6 @@ use host::layout::Layout;
 use launcher::config::{HostConfig, SettingRow};
 use launcher::plan::HostPlan;
 
-use super::cluster_config::{self, ClusterConfigCommand};
-use crate::printers::Table;
 use crate::settings_flags::ConfigFlags;
 
 /// The subcommands of `config`.

@@ -1,9 +1,8 @@
 //! `ironclad ingress`: checks Ingresses before the built-in controller takes them over.
 
 use anyhow::{Context as _, ensure};
+use commands::context::{ClusterFlags, Session};
 use daemon::{block_on, outln};
-
-use crate::context::{ClusterFlags, Session};
 
 /// The `ingress` commands.
 #[derive(Debug, clap::Subcommand)]

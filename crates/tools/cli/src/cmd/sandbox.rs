@@ -6,10 +6,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::ensure;
+use commands::cmd::apply::ManifestFiles;
 use daemon::telemetry::{self, LogConfig};
 use sandbox::{FAILURE_EXIT_CODE, Manifest, Options, SpawnError};
-
-use crate::cmd::apply::ManifestFiles;
 
 /// Maximum number of simulated nodes.
 const MAX_NODES: i64 = 1000;
@@ -34,7 +33,7 @@ pub(crate) struct Args {
     #[arg(value_parser = clap::value_parser!(u16).range(0..=MAX_NODES))]
     nodes: u16,
     /// Maximum time to start the cluster and apply the manifests
-    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = crate::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = commands::parse_duration)]
     start_timeout: Duration,
     /// Print the control plane's log to standard error, at a level such as info or debug
     #[arg(long, value_name = "FILTER")]
@@ -47,7 +46,7 @@ pub(crate) struct Args {
 /// Runs the command, and returns the exit code for this process.
 pub(crate) fn main(args: Args) -> ExitCode {
     ExitCode::from(run(args).unwrap_or_else(|error| {
-        crate::print_error(&error);
+        commands::print_error(&error);
         error.downcast_ref().map_or(FAILURE_EXIT_CODE, SpawnError::exit_code)
     }))
 }

@@ -3,11 +3,10 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
+use commands::printers::Table;
 use daemon::{block_on, outln};
 use host::data_dir::DataDir;
 use pki::secrets_encrypt::{self, EncryptionStatus, Goal, ServerReport, Summary};
-
-use crate::printers::Table;
 
 /// How many characters of a configuration's digest are shown.
 const DIGEST_CHARS: usize = 8;

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use commands::context::ConnectionFlags;
 use simulator::Config;
-
-use crate::context::ConnectionFlags;
 
 /// Simulate cluster components for load testing
 #[derive(Debug, clap::Subcommand)]
@@ -42,19 +41,19 @@ pub(crate) struct SimulateNodesArgs {
     #[arg(long, default_value_t = 3)]
     zones: usize,
     /// Average time for a pod to start
-    #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = crate::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = commands::parse_duration)]
     start: Duration,
     /// Average time for a deleted pod to terminate
-    #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = crate::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = commands::parse_duration)]
     stop: Duration,
     /// Average run time of a Job's pod
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = crate::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = commands::parse_duration)]
     run: Duration,
     /// Percentage of container runs that fail
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100))]
     failing: u8,
     /// Lease renewal interval
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = crate::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = commands::parse_duration)]
     renew: Duration,
     /// Random seed for delays and failures
     #[arg(long, default_value_t = 1)]

@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use client::Client;
+use commands::cmd::cluster_health::{self, Report};
+use commands::context::ClusterFlags;
+use commands::printers::Table;
 use host::component_status::{ComponentStatus, State, names};
 use host::connection::local_admin_channel;
 use host::data_dir::DataDir;
@@ -14,10 +17,6 @@ use launcher::status::HostStatus;
 use operations::history::{History, HistoryError};
 use volume_controller::summary;
 use wire::apiserver::ListChangesRequest;
-
-use super::cluster_health::{self, Report};
-use crate::context::ClusterFlags;
-use crate::printers::Table;
 
 /// How long listing the cluster's nodes and pods may take.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,5 +1,7 @@
 //! `ironclad token`: manages the bootstrap tokens with which hosts join.
 
+use commands::context::{ClusterFlags, Session};
+use commands::printers::Table;
 use daemon::outln;
 use shell::command;
 use std::time::Duration;
@@ -12,8 +14,6 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use serde_json::{Value, json};
 
-use crate::context::{ClusterFlags, Session};
-use crate::printers::Table;
 use daemon::block_on;
 use host::apiserver_endpoints;
 use host::cluster_info::API_VIP_KEY;
@@ -46,7 +46,7 @@ pub(crate) struct CreateArgs {
     #[command(flatten)]
     target: ClusterFlags,
     /// Lifetime of the token, or 0 for no expiry
-    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = crate::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = commands::parse_duration)]
     ttl: Duration,
     /// Allow joining as a control-plane node; anyone with the token can obtain the cluster's CA
     /// keys

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, ensure};
 use backup::archive::Backup;
+use commands::printers::{Table, escape_terminal};
 use daemon::{block_on, outln};
 use host::data_dir::DataDir;
 use host::settings::BackupConfig;
@@ -12,8 +13,7 @@ use volume_controller::repository::{Target, Trigger, VolumeBackup, is_off_host};
 use volume_controller::restore::{Outcome, restore_namespace};
 use volume_controller::{Cluster, backups, summary};
 
-use crate::cmd::volume::restore::{announce, follow, follow_restores};
-use crate::printers::{Table, escape_terminal};
+use crate::cmd::volume_restore::{announce, follow, follow_restores};
 
 /// How long to wait for the API server before going on without the volumes.
 const API_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);

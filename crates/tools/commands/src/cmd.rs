@@ -1,0 +1,21 @@
+//! One module per subcommand, with its flags and its implementation.
+
+pub mod apply;
+pub mod cluster_config;
+pub mod cluster_health;
+pub mod cluster_upgrade;
+pub mod completion;
+pub(crate) mod compose;
+pub(crate) mod describe;
+pub(crate) mod exec;
+pub(crate) mod get;
+pub(crate) mod history;
+pub mod image;
+pub(crate) mod kubectl;
+pub(crate) mod logs;
+pub mod node;
+pub(crate) mod rollout;
+pub(crate) mod ui;
+pub(crate) mod version;
+pub mod volume;
+pub(crate) mod why;

@@ -1,0 +1,269 @@
+//! What `ironclad status` and `ironclad cluster status` show from the API alone. The hosts have
+//! probed themselves, so this has no health rule of its own.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use client::Client;
+use client::client::Scope;
+use daemon::outln;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kinds::condition::printable;
+use kinds::host::{DaemonState, Host, READY, StoreRole};
+use kinds::{ClusterUpgrade, ConditionStatus, cluster_upgrade};
+use operations::summary::{self, NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
+
+use crate::context::{ClusterFlags, Session};
+use crate::printers::Table;
+
+/// The leader election Leases and their display names.
+const LEADER_LEASES: [(&str, &str); 2] =
+    [("kube-scheduler", "scheduler"), ("kube-controller-manager", "controllers")];
+
+/// Time limit of each group of requests to the API server.
+const API_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The output of `ironclad status`.
+#[derive(Debug, Default)]
+pub struct Report {
+    /// What to print.
+    pub text: String,
+    /// The names of whatever does not work.
+    pub problems: Vec<String>,
+}
+
+/// Runs `ironclad status` with only a kubeconfig.
+pub fn show_status(target: &ClusterFlags) -> anyhow::Result<()> {
+    let report = daemon::block_on(within_timeout(async {
+        let client = Session::open(target).await?.client;
+        let mut report = Report::default();
+        report.add_hosts(&list_hosts(&client).await?);
+
+        match client.get::<ClusterUpgrade>("", cluster_upgrade::NAME).await {
+            Err(error) if error.is_not_found() => {}
+            found => report.add_upgrade(&found?),
+        }
+        report.add_nodes_and_pods(&client).await?;
+        Ok(report)
+    }))?;
+
+    daemon::print_stdout(&report.text);
+    ensure!(report.problems.is_empty(), "not healthy: {}.", report.problems.join(", "));
+    Ok(())
+}
+
+/// Runs `ironclad cluster status` with only a kubeconfig.
+pub async fn show_control_plane(target: &ClusterFlags) -> anyhow::Result<()> {
+    within_timeout(async {
+        let client = Session::open(target).await?.client;
+        let hosts = list_hosts(&client).await?;
+        let members = hosts.iter().filter(|host| host.is_control_plane()).map(Member::reported_by);
+        print_control_plane(&client, &Vec::from_iter(members)).await
+    })
+    .await
+}
+
+/// Runs a group of requests to the API server, with a time limit.
+pub async fn within_timeout<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let result = tokio::time::timeout(API_TIMEOUT, work).await.ok();
+    result.context("the API server does not respond. See 'ironclad status' on its host")?
+}
+
+/// Returns the hosts that belong to the cluster.
+pub async fn list_hosts(client: &Client) -> anyhow::Result<Vec<Host>> {
+    let (mut hosts, _) =
+        client.list::<Host>(&Scope::default()).await.context("cannot list hosts")?;
+    hosts.retain(|host| !host.has_left());
+    Ok(hosts)
+}
+
+/// Describes why a host is not Ready. A worker has written these texts.
+pub fn daemon_problems(host: &Host) -> Vec<String> {
+    let ready = kinds::condition::find(&host.status.conditions, READY);
+    match (host.ready(), ready) {
+        (_, None) => vec!["its host agent has not reported".to_owned()],
+        (ConditionStatus::True, _) => Vec::new(),
+        (_, Some(ready)) => {
+            let failing = host.status.daemons.iter().filter(|daemon| {
+                !matches!(daemon.state, DaemonState::Healthy | DaemonState::Unknown)
+            });
+            let mut problems = Vec::from_iter(failing.map(|daemon| {
+                let line = format!("{} is {}: {}", daemon.name, word(daemon.state), daemon.message);
+                printable(line.trim_end_matches(": "))
+            }));
+
+            if problems.is_empty() {
+                problems.push(printable(&ready.message));
+            }
+            problems
+        }
+    }
+}
+
+/// Returns the name of an enum's variant in lowercase.
+fn word(variant: impl serde::Serialize) -> String {
+    serde_json::json!(variant).as_str().unwrap_or("?").to_lowercase()
+}
+
+impl Report {
+    /// Adds a row for each host, and a line for each condition that is not true.
+    pub fn add_hosts(&mut self, hosts: &[Host]) {
+        let mut rows = vec![["HOST", "STATUS", "DAEMONS", "RELEASE"].map(str::to_owned).to_vec()];
+        let mut details = String::new();
+
+        for host in hosts {
+            let mut problems = daemon_problems(host);
+            let conditions = host.status.conditions.iter();
+            let failing = conditions
+                .filter(|found| found.type_ != READY && found.status == ConditionStatus::False);
+            problems.extend(
+                failing.map(|found| printable(&format!("not {}: {}", found.type_, found.message))),
+            );
+
+            let state = match host.ready() {
+                ConditionStatus::Unknown => "unknown",
+                ConditionStatus::False => "failed",
+                ConditionStatus::True if problems.is_empty() => "ok",
+                ConditionStatus::True => "degraded",
+            };
+            let version = host.status.release.as_ref().map_or("?", |release| &release.version);
+            rows.push(
+                [host.name(), state, &host.status.daemon_summary, version].map(printable).to_vec(),
+            );
+
+            details.extend(problems.iter().map(|problem| format!("{}: {problem}\n", host.name())));
+            if !problems.is_empty() {
+                self.problems.push(format!("host {}", host.name()));
+            }
+        }
+
+        self.text += &Table::default().format_rows(&rows);
+        if !details.is_empty() {
+            self.text += &format!("\n{details}");
+        }
+    }
+
+    fn add_upgrade(&mut self, upgrade: &ClusterUpgrade) {
+        if let Some(notice) = upgrade.notice() {
+            self.text += &format!("\nupgrade: {notice}\n");
+        }
+        if upgrade.has_failed() {
+            self.problems.push("upgrade".to_owned());
+        }
+    }
+
+    /// Adds the numbers of nodes and pods in the whole cluster.
+    pub async fn add_nodes_and_pods(&mut self, client: &Client) -> anyhow::Result<()> {
+        let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
+        let without_tunnel = nodes.iter().filter(|node| lacks_tunnel(node)).count();
+        let nodes: Vec<NodeSummary> = nodes.iter().map(NodeSummary::from).collect();
+        self.text += &format!("\n{}\n", nodes_line(&nodes));
+
+        if without_tunnel > 0 {
+            self.problems.push(format!("the tunnels of {without_tunnel} of {} nodes", nodes.len()));
+        }
+
+        let not_ready = nodes.iter().filter(|node| !node.ready).count();
+        if not_ready > 0 {
+            self.problems.push(format!("{not_ready} of {} nodes", nodes.len()));
+        }
+
+        let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
+        let pods: Vec<PodSummary> = pods.iter().map(PodSummary::from).collect();
+        for line in std::iter::once(pods_line(&pods)).chain(restarts_line(&pods)) {
+            self.text += &format!("{line}\n");
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a Ready node reports that it has no tunnel to an API server.
+fn lacks_tunnel(node: &Node) -> bool {
+    let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref());
+    NodeSummary::from(node).ready && conditions.and_then(summary::missing_tunnels).is_some()
+}
+
+/// One row of `ironclad cluster status`.
+#[derive(Debug)]
+pub struct Member {
+    /// This is also the host's identity in leader elections.
+    pub address: String,
+    /// The role of its store member.
+    pub role: Option<StoreRole>,
+    /// The release of its host.
+    pub version: Option<String>,
+    /// What does not work there.
+    pub problems: Vec<String>,
+}
+
+impl Member {
+    fn reported_by(host: &Host) -> Self {
+        let address = host.spec.member_address.map(|address| address.to_string());
+        Self {
+            address: address.unwrap_or_else(|| host.name().to_owned()),
+            role: host.status.store_role,
+            version: host.status.release.as_ref().map(|release| release.version.clone()),
+            problems: daemon_problems(host),
+        }
+    }
+}
+
+/// The elected instance of a control plane component.
+pub struct Leader {
+    /// The component's display name.
+    component: &'static str,
+    /// The holder of its Lease.
+    holder: String,
+}
+
+/// Prints the members with the components that each leads, and the numbers of nodes and pods.
+pub async fn print_control_plane(client: &Client, members: &[Member]) -> anyhow::Result<()> {
+    print_members(members, &lease_holders(client).await?);
+    if members.is_empty() {
+        outln!("Single-host control plane that other hosts cannot join.");
+    }
+
+    let mut report = Report::default();
+    report.add_nodes_and_pods(client).await?;
+    daemon::print_stdout(&report.text);
+    Ok(())
+}
+
+/// Prints the members, with the components that each leads.
+pub fn print_members(members: &[Member], leaders: &[Leader]) {
+    let mut rows =
+        vec![["HOST", "STORE", "LEADER OF", "VERSION", "HEALTH"].map(str::to_owned).to_vec()];
+    for Member { address, role, version, problems } in members {
+        let led = leaders.iter().filter(|leader| leader.holder == *address);
+        rows.push(vec![
+            address.clone(),
+            word(role),
+            Vec::from_iter(led.map(|leader| leader.component)).join(", "),
+            version.clone().unwrap_or_else(|| "?".to_owned()),
+            if problems.is_empty() { "ok".to_owned() } else { problems.join(", ") },
+        ]);
+    }
+
+    if !members.is_empty() {
+        daemon::print_stdout(&Table::default().format_rows(&rows));
+    }
+}
+
+/// Returns the leader of each component that has a Lease.
+async fn lease_holders(client: &Client) -> anyhow::Result<Vec<Leader>> {
+    let mut holders = Vec::new();
+    for (lease, component) in LEADER_LEASES {
+        match client.get::<Lease>("kube-system", lease).await {
+            Ok(lease) => {
+                let holder = lease.spec.and_then(|spec| spec.holder_identity);
+                holders.push(Leader { component, holder: holder.unwrap_or_default() });
+            }
+            // A single-host cluster may run without leader election.
+            Err(error) if error.is_not_found() => {}
+            Err(error) => return Err(error).context("cannot read the leader election Leases"),
+        }
+    }
+
+    Ok(holders)
+}
