@@ -29,8 +29,8 @@ const VM_INIT: &str = "#!/bin/sh\nmount -t proc proc /proc; /sbin/depmod; exec /
 
 /// The scenarios that every layout must pass, after the step that installs it.
 const UPGRADE: &str = "serve_page start_probes upgrade restart stop_probes uninstall";
-const CHANGES: &str = "serve_page start_probes reject_bad_file revert_failed_change disable_ingress survive_crash \
-                       stop_probes apply_edit follow_address userspace_proxy stop_and_start";
+const CHANGES: &str = "serve_page start_probes reject_bad_file revert_failed_change survive_crash \
+                       stop_probes disable_ingress apply_edit follow_address userspace_proxy stop_and_start";
 const RECOVERY: &str = "serve_page convert convert restore";
 const KEYS: &str = "serve_page encrypt_and_audit start_probes rotate_keys stop_probes fetch_page";
 

@@ -85,7 +85,7 @@ impl RestHandler {
         match self.route(&mut parts, &mut body, info).await {
             Ok(response) => response,
             Err(error) => {
-                filters::drain(&parts.headers, body).await;
+                super::message::drain(&parts.headers, body).await;
                 if error == ApiError::NoSuchPath && !self.is_builtin_group(&info.target) {
                     return full_response(
                         StatusCode::NOT_FOUND,

@@ -101,7 +101,7 @@ pub fn origin(entry: &Path) -> Origin {
 }
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
-pub const MANAGED_FILES: [&str; 24] = [
+pub const MANAGED_FILES: [&str; 25] = [
     "addresses",
     "admin.kubeconfig",
     "backup-status.json",
