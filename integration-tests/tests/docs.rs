@@ -96,8 +96,8 @@ fn config_reference_is_up_to_date() {
     let sections = [
         (
             "cluster",
-            "ClusterConfig",
-            toml::Value::try_from(::host::settings::ClusterConfig::default()),
+            "ClusterSection",
+            toml::Value::try_from(::host::settings::ClusterSection::default()),
         ),
         (
             "backup",

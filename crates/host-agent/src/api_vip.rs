@@ -10,7 +10,7 @@ use anyhow::ensure;
 use client::Client;
 use daemon::{Channel, Context};
 use host::address;
-use host::settings::ClusterConfig;
+use host::settings::ClusterSection;
 use k8s_openapi::api::core::v1::Namespace;
 use tokio::sync::watch;
 
@@ -25,7 +25,7 @@ const FAILURE_THRESHOLD: u32 = 3;
 ///
 /// # Errors
 /// If the virtual IP is one of this host's interface addresses.
-pub fn check(cluster: &ClusterConfig) -> anyhow::Result<()> {
+pub fn check(cluster: &ClusterSection) -> anyhow::Result<()> {
     let Some(address) = cluster.api_vip else { return Ok(()) };
     ensure!(
         !address::interface_addresses().contains(&address),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use daemon::net::channel::ServerUrls;
 use daemon::net::tls::TlsFiles;
 use host::facts::HostFacts;
-use host::settings::{BackupConfig, ClusterConfig};
+use host::settings::{BackupConfig, ClusterSection};
 use serde::{Deserialize, Serialize};
 
 /// The host agent's part of the host's plan.
@@ -23,7 +23,7 @@ pub struct Config {
     /// The role, name and addresses with which the host's daemons were started.
     pub host: HostFacts,
     /// The `[cluster]` section.
-    pub cluster: ClusterConfig,
+    pub cluster: ClusterSection,
     /// The cluster-wide keys for which this host was given another value than the cluster has.
     pub ignored_settings: Vec<String>,
     /// The `[backup]` section.

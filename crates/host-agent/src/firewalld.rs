@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use daemon::{Backoff, Context};
 use host::commands;
 use host::data_dir::{DataDir, write_if_changed};
-use host::settings::ClusterConfig;
+use host::settings::ClusterSection;
 
 const POLICIES_DIR: &str = "/etc/firewalld/policies";
 const FORWARD_POLICY: &str = "ironclad-pods.xml";
@@ -64,7 +64,7 @@ impl Policy {
 
 /// Returns the policies that forward traffic from and to pods, and let pods reach cluster IPs that
 /// the host itself serves.
-fn policies(cluster: &ClusterConfig) -> [Policy; 2] {
+fn policies(cluster: &ClusterSection) -> [Policy; 2] {
     let mut forward = String::new();
     let mut input = String::new();
 

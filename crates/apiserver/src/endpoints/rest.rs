@@ -17,7 +17,7 @@ use super::aggregator::Aggregator;
 use super::audit_details;
 use super::discovery::Discovery;
 use super::errors::error_response;
-use super::filters::{self, BufferedBody, request_user};
+use super::filters::{BufferedBody, request_user};
 use super::message::{HttpRequest, HttpResponse, full_response};
 use super::negotiation;
 use super::node_tunnel::TunnelHandler;

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::json;
 
 use crate::kubeconfig::{self, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
-use crate::settings::ClusterConfig;
+use crate::settings::ClusterSection;
 
 /// The key with the pod CIDRs, separated by a comma.
 pub const POD_CIDR_KEY: &str = "podCIDR";
@@ -26,7 +26,7 @@ pub const API_VIP_KEY: &str = "apiVIP";
 pub fn config_map(
     server: SocketAddr,
     ca: &str,
-    cluster: &ClusterConfig,
+    cluster: &ClusterSection,
 ) -> anyhow::Result<ConfigMap> {
     let server = SocketAddr::new(cluster.api_vip.unwrap_or(server.ip()), server.port());
     let kubeconfig = kubeconfig::without_credentials(&format!("https://{server}"), ca).to_string();

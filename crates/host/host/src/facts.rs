@@ -11,7 +11,7 @@ use crate::address;
 use crate::data_dir::join_config::JoinConfig;
 use crate::data_dir::{DataDir, write_if_changed};
 use crate::node_address::{AddressDetector, NodeAddresses};
-use crate::settings::{ClusterConfig, Settings};
+use crate::settings::{ClusterSection, Settings};
 
 /// What a host does in its cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ impl HostFacts {
 
     /// Returns the facts of a host with this `role` and these addresses, which has joined no store.
     #[must_use]
-    pub fn new(cluster: &ClusterConfig, role: Role, detected: NodeAddresses) -> Self {
+    pub fn new(cluster: &ClusterSection, role: Role, detected: NodeAddresses) -> Self {
         let has_node = role == Role::Worker || cluster.has_node();
         let is_joinable = role == Role::ControlPlane && !cluster.api_listen.ip().is_loopback();
 
@@ -120,7 +120,7 @@ impl HostFacts {
 
     /// Returns the address at which other hosts reach this host's API server.
     #[must_use]
-    pub fn external_api_address(&self, cluster: &ClusterConfig) -> SocketAddr {
+    pub fn external_api_address(&self, cluster: &ClusterSection) -> SocketAddr {
         let address = cluster.advertise_address.or(self.addresses.first().copied());
         SocketAddr::new(address.unwrap_or(cluster.api_listen.ip()), cluster.api_listen.port())
     }

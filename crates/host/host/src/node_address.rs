@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::address::{self, join_addresses};
 use crate::data_dir::join_config::JoinConfig;
 use crate::data_dir::{DataDir, write_if_changed};
-use crate::settings::ClusterConfig;
+use crate::settings::ClusterSection;
 
 /// The interval between checks of the host's addresses. A change must be seen by two checks in a
 /// row, because a DHCP client or network manager may replace addresses in several steps.
@@ -29,7 +29,7 @@ pub struct NodeAddresses {
 impl NodeAddresses {
     /// Records addresses that a route chose, so that the node keeps them for as long as the host has
     /// them. Daemons that start at different times must agree, even if the routes have changed.
-    pub(crate) fn record(&self, cluster: &ClusterConfig, data_dir: &DataDir) {
+    pub(crate) fn record(&self, cluster: &ClusterSection, data_dir: &DataDir) {
         // A host must start on a full disk.
         let file = data_dir.addresses_file();
         if !cluster.node_ip.is_empty() {
@@ -43,7 +43,7 @@ impl NodeAddresses {
 /// Chooses a node's addresses from its configuration and the host's routes.
 #[derive(Debug, Clone)]
 pub struct AddressDetector {
-    cluster: ClusterConfig,
+    cluster: ClusterSection,
     /// The addresses that the node had when it last ran.
     recorded: IpAddresses,
     /// The `host:port` of the API servers on other hosts. Empty on a cluster's first host.
@@ -54,7 +54,7 @@ pub struct AddressDetector {
 impl AddressDetector {
     /// Creates a detector for the host that uses `data_dir`.
     #[must_use]
-    pub fn new(cluster: &ClusterConfig, data_dir: &DataDir) -> Self {
+    pub fn new(cluster: &ClusterSection, data_dir: &DataDir) -> Self {
         let recorded = std::fs::read_to_string(data_dir.addresses_file()).ok();
         let joined = JoinConfig::read(data_dir).ok().flatten();
         let urls = joined.iter().flat_map(|joined| &joined.servers);

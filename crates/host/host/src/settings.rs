@@ -35,7 +35,7 @@ use daemon::telemetry::LogConfig;
 use crate::compatibility;
 use crate::data_dir::DataDir;
 pub use backup_config::{BackupConfig, S3Config, parse_recipient};
-pub use cluster_config::{ClusterConfig, Component, Mode, PodEncryption, Recovery};
+pub use cluster_config::{ClusterSection, Component, Mode, PodEncryption, Recovery};
 use recorded::Recorded;
 use release_0_2::OldSettings;
 use saved_flags::SavedFlags;
@@ -61,7 +61,7 @@ pub struct Settings {
     /// The data directory of the host.
     pub data_dir: DataDir,
     /// The settings that several daemons share.
-    pub cluster: ClusterConfig,
+    pub cluster: ClusterSection,
     /// Backups of a control-plane host.
     pub backup: BackupConfig,
     /// Logging.
@@ -320,8 +320,8 @@ fn cluster_warnings(overridden: &[Entry], shared: &SharedValues) -> Vec<String> 
 }
 
 /// Builds and validates the `[cluster]` section.
-fn build_cluster(data_dir: &DataDir, entries: &[Entry]) -> anyhow::Result<ClusterConfig> {
-    let mut cluster: ClusterConfig = entry::build(Some("cluster"), entries)?;
+fn build_cluster(data_dir: &DataDir, entries: &[Entry]) -> anyhow::Result<ClusterSection> {
+    let mut cluster: ClusterSection = entry::build(Some("cluster"), entries)?;
     let is_given = |key: &str| entries.iter().any(|entry| entry.key() == key);
     let has_pod_cidr = is_given("cluster.pod_cidr");
     let has_service_cidr = is_given("cluster.service_cidr");
@@ -379,7 +379,7 @@ fn host_keys() -> Vec<String> {
         entry::known_keys::<HealthListen>(Some("health")),
         entry::known_keys::<TlsPolicy>(Some("tls_policy")),
         entry::known_keys::<ConnectionLimits>(Some("connections")),
-        entry::known_keys::<ClusterConfig>(Some("cluster")),
+        entry::known_keys::<ClusterSection>(Some("cluster")),
     ]
     .concat()
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use apimachinery::meta;
 use apimachinery::value::Value;
-use host::settings::{ClusterConfig, Component};
+use host::settings::{ClusterSection, Component};
 
 use super::objects::Objects;
 use super::report::{Report, Section};
@@ -19,7 +19,11 @@ const DEPENDENT_PREFIXES: [&str; 3] =
 
 /// Removes the objects of the old control plane, and of add-ons whose built-in counterpart is
 /// enabled.
-pub(super) fn remove_replaced(objects: &mut Objects, cluster: &ClusterConfig, report: &mut Report) {
+pub(super) fn remove_replaced(
+    objects: &mut Objects,
+    cluster: &ClusterSection,
+    report: &mut Report,
+) {
     remove_control_plane(objects, report);
 
     if cluster.is_enabled(Component::Proxy) {
@@ -169,7 +173,7 @@ mod tests {
         let mut objects = kubeadm_objects();
         let mut report = Report::default();
 
-        remove_replaced(&mut objects, &ClusterConfig::default(), &mut report);
+        remove_replaced(&mut objects, &ClusterSection::default(), &mut report);
 
         assert_eq!(paths(&objects), ["pods/kube-system/mine-a", DNS_SERVICE]);
         assert_eq!(objects.get(DNS_SERVICE)["spec"].to_string(), r#"{"clusterIP":"10.96.0.10"}"#);
@@ -179,7 +183,7 @@ mod tests {
     #[test]
     fn add_on_is_kept_if_its_counterpart_is_disabled() {
         let mut objects = kubeadm_objects();
-        let cluster = ClusterConfig { disable: vec![Component::Dns], ..ClusterConfig::default() };
+        let cluster = ClusterSection { disable: vec![Component::Dns], ..ClusterSection::default() };
 
         remove_replaced(&mut objects, &cluster, &mut Report::default());
 

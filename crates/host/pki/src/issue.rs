@@ -8,7 +8,7 @@ use auth::pki::Subject;
 use host::address;
 use host::data_dir::DataDir;
 use host::facts::HostFacts;
-use host::settings::{ClusterConfig, Settings};
+use host::settings::{ClusterSection, Settings};
 use membership::identity::open_pki;
 use membership::members;
 
@@ -89,7 +89,7 @@ pub fn reissue_api_certificate(settings: &Settings, host: &HostFacts) -> anyhow:
 }
 
 /// Returns the names and addresses that the settings ask for.
-fn configured_api_subject(cluster: &ClusterConfig, host: &HostFacts) -> Subject {
+fn configured_api_subject(cluster: &ClusterSection, host: &HostFacts) -> Subject {
     let mut addresses = host.addresses.to_vec();
     addresses.extend([cluster.api_service_address(), cluster.api_listen.ip()]);
     addresses.extend(cluster.advertise_address);

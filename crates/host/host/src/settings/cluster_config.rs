@@ -25,7 +25,7 @@ const DNS_OFFSET: u8 = 10;
 /// The `[cluster]` section of `ironclad.toml`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct ClusterConfig {
+pub struct ClusterSection {
     /// What a control-plane host runs: `full`, `no-node` (the control plane) or `api-only` (the store and the API
     /// server). Flags: `--no-node`, `--api-only`.
     pub mode: Mode,
@@ -94,7 +94,7 @@ pub enum Mode {
     ApiOnly,
 }
 
-impl Default for ClusterConfig {
+impl Default for ClusterSection {
     fn default() -> Self {
         let private_cidr = |second_octet| {
             let base = Ipv4Addr::new(10, second_octet, 0, 0);
@@ -123,7 +123,7 @@ impl Default for ClusterConfig {
     }
 }
 
-impl ClusterConfig {
+impl ClusterSection {
     /// Returns whether `component` is not listed in `disable`.
     #[must_use]
     pub fn is_enabled(&self, component: Component) -> bool {
@@ -270,11 +270,11 @@ mod tests {
             ("192.0.2.15", Some("is in 192.0.2.10-192.0.2.20")),
             ("10.96.0.7", Some("is in 10.96.0.0/16")),
         ] {
-            let mut cluster = ClusterConfig {
+            let mut cluster = ClusterSection {
                 api_vip: api_vip.parse().ok(),
                 node_ip: "192.0.2.1".parse().unwrap(),
                 load_balancer_pools: vec!["192.0.2.10-192.0.2.20".into()],
-                ..ClusterConfig::default()
+                ..ClusterSection::default()
             };
 
             match (cluster.validate(&DataDir::new(None)), error) {

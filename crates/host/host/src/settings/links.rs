@@ -7,7 +7,7 @@
 use daemon::config::entry::{Entry, Source};
 use daemon::config::{ConfigError, DAEMON_SECTIONS};
 
-use super::{ClusterConfig, Component, Mode, Recovery};
+use super::{ClusterSection, Component, Mode, Recovery};
 
 /// A key of the `[cluster]` section, and the daemons' keys that mean the same.
 struct Link {
@@ -135,7 +135,7 @@ pub(super) fn resolve(entries: Vec<Entry>) -> Result<Vec<Entry>, ConfigError> {
 }
 
 /// Returns the daemons' settings that follow from the `[cluster]` section.
-pub(super) fn derived_entries(cluster: &ClusterConfig) -> anyhow::Result<Vec<Entry>> {
+pub(super) fn derived_entries(cluster: &ClusterSection) -> anyhow::Result<Vec<Entry>> {
     let values = toml::Table::try_from(cluster)?;
     let mut derived = Vec::new();
 
@@ -163,7 +163,7 @@ pub(super) fn derived_entries(cluster: &ClusterConfig) -> anyhow::Result<Vec<Ent
 }
 
 /// Returns the daemons' defaults under the cluster's recovery profile. Given settings override them.
-pub(super) fn profile_entries(cluster: &ClusterConfig) -> Vec<Entry> {
+pub(super) fn profile_entries(cluster: &ClusterSection) -> Vec<Entry> {
     let values: Vec<(&str, toml::Value)> = match cluster.recovery {
         Recovery::Default => Vec::new(),
         Recovery::Fast => vec![

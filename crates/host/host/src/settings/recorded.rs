@@ -4,7 +4,7 @@ use anyhow::{Context as _, ensure};
 use daemon::config::entry::{self, Entry, Source};
 use daemon::config::value::Cidrs;
 
-use super::ClusterConfig;
+use super::ClusterSection;
 use crate::address::API_PORT;
 use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
@@ -86,7 +86,7 @@ impl Recorded {
     /// Rejects changes that would break the existing cluster.
     pub(super) fn check_compatible(
         &self,
-        cluster: &ClusterConfig,
+        cluster: &ClusterSection,
         data_dir: &DataDir,
     ) -> anyhow::Result<()> {
         if let Some(joined) = &self.joined {
@@ -124,7 +124,7 @@ fn keeps_addresses(old: &Cidrs, new: &Cidrs) -> bool {
 }
 
 /// Writes `ranges.json`.
-pub(super) fn write_cidrs(cluster: &ClusterConfig, data_dir: &DataDir) -> anyhow::Result<()> {
+pub(super) fn write_cidrs(cluster: &ClusterSection, data_dir: &DataDir) -> anyhow::Result<()> {
     let ranges: RangesFile =
         (cluster.service_cidr.to_string(), cluster.pod_cidr.to_string(), Vec::new());
     crate::data_dir::write_if_changed(&data_dir.cidrs_file(), &serde_json::to_string(&ranges)?)?;

@@ -19,7 +19,7 @@ use kinds::cluster_config::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{BackupConfig, ClusterConfig};
+use super::{BackupConfig, ClusterSection};
 use crate::data_dir::{DataDir, write_if_changed};
 
 /// How long a host's daemons may take to run with new values, before it goes back.
@@ -309,7 +309,7 @@ fn is_file_key(key: &str) -> bool {
 /// Returns the cluster-wide values of a host's sections, with the contents of files in place of
 /// their paths.
 #[must_use]
-pub fn values_of(cluster: &ClusterConfig, backup: &BackupConfig) -> Values {
+pub fn values_of(cluster: &ClusterSection, backup: &BackupConfig) -> Values {
     let sections = json!({
         "cluster": serde_json::to_value(cluster).unwrap_or_default(),
         "backup": serde_json::to_value(backup).unwrap_or_default(),
@@ -334,7 +334,7 @@ pub fn values_of(cluster: &ClusterConfig, backup: &BackupConfig) -> Values {
 
 /// Returns the host's `own` entries that have no effect, because `shared` has other values.
 pub(super) fn overridden(own: &[Entry], shared: &SharedValues) -> anyhow::Result<Vec<Entry>> {
-    let mut cluster: ClusterConfig = entry::build(Some("cluster"), own)?;
+    let mut cluster: ClusterSection = entry::build(Some("cluster"), own)?;
     cluster.normalize();
     let values = values_of(&cluster, &entry::build(Some("backup"), own)?);
 
@@ -351,7 +351,7 @@ mod tests {
 
     #[test]
     fn api_and_file_have_the_same_defaults() {
-        let of_file = values_of(&ClusterConfig::default(), &BackupConfig::default());
+        let of_file = values_of(&ClusterSection::default(), &BackupConfig::default());
         assert_eq!(SharedValues::default().values(), of_file);
     }
 
@@ -361,7 +361,7 @@ mod tests {
         std::fs::write(&file, "correct horse").unwrap();
         let backup =
             BackupConfig { passphrase_file: Some(file.path().into()), ..Default::default() };
-        let share = || SharedValues::from_values(&values_of(&ClusterConfig::default(), &backup));
+        let share = || SharedValues::from_values(&values_of(&ClusterSection::default(), &backup));
 
         let shared = share().unwrap();
         assert_eq!(shared.secret.data["passphrase"], "correct horse");
