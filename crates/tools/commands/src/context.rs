@@ -72,7 +72,7 @@ pub struct Session {
     pub namespace: String,
     /// The cluster's data directory, if this is one of its control-plane hosts.
     pub local: Option<DataDir>,
-    pub channel: Channel,
+    channel: Channel,
     /// Cached discovery results, refreshed when a lookup fails.
     kinds: RwLock<Vec<ResourceKind>>,
 }
@@ -118,7 +118,8 @@ impl Session {
     }
 
     /// Returns the connection, for requests that are not gRPC.
-    pub(crate) fn channel(&self) -> Channel {
+    #[must_use]
+    pub fn channel(&self) -> Channel {
         self.channel.clone()
     }
 

@@ -102,7 +102,10 @@ pub struct DeleteArgs {
 
 impl ManifestFiles {
     /// Returns the objects of all files, each with its file name.
-    pub(crate) fn objects(&self) -> anyhow::Result<Vec<(String, Value)>> {
+    ///
+    /// # Errors
+    /// If a file cannot be read or parsed.
+    pub fn objects(&self) -> anyhow::Result<Vec<(String, Value)>> {
         let mut all_objects = Vec::new();
         for path in &self.filename {
             for file in self.expand(path)? {

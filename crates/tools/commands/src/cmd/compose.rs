@@ -27,7 +27,7 @@ use deployed::Deployed;
 For the rest, use the project's namespace:
   ironclad exec -n shop -it deploy/web -- sh
   ironclad rollout restart -n shop deploy/web")]
-pub(crate) struct Args {
+pub struct Args {
     /// Compose file; repeatable [default: compose.yaml and compose.override.yaml]
     #[arg(long, short, value_name = "FILE")]
     file: Vec<PathBuf>,

@@ -28,7 +28,7 @@ const INPUT_QUEUE_SIZE: usize = 16;
   echo hello | ironclad exec -i web-0 -- cat
 
 The exit code is the command's.")]
-pub(crate) struct ExecArgs {
+pub struct ExecArgs {
     #[command(flatten)]
     common: StreamArgs,
     /// The command to run, with its arguments

@@ -27,7 +27,7 @@ use crate::printers::{Table, escape_terminal};
   ironclad history secret/db --purge     Erase the earlier values of a Secret
 
 Shows the objects that you may read. Diffs hide the values of Secrets.")]
-pub(crate) struct HistoryArgs {
+pub struct HistoryArgs {
     #[command(flatten)]
     target: ClusterFlags,
     /// What to show [default: everything in the namespace]
@@ -86,7 +86,7 @@ struct ConfirmFlags {
   ironclad undo -n shop deploy/web    Revert the last change that a user made to an object
 
 Later changes of other fields are kept. The write is yours, and passes admission.")]
-pub(crate) struct UndoArgs {
+pub struct UndoArgs {
     #[command(flatten)]
     target: ClusterFlags,
     /// The change, or the object whose last change to revert

@@ -32,7 +32,7 @@ For kubectl's own help, run\n'ironclad kubectl help'.
 Examples:
   ironclad kubectl get pods --sort-by .metadata.name
   ironclad kubectl --data-dir /srv/lab port-forward svc/web 8080:80")]
-pub(crate) struct Args {
+pub struct Args {
     /// The arguments for kubectl
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGS")]
     pub(crate) arguments: Vec<OsString>,

@@ -38,7 +38,7 @@ const SEARCHED_RESOURCES: &[&str] = &[
   ironclad why web-0 --scheduling             Show how the scheduler rates each node
 
 Reads the cluster with your permissions and changes nothing.")]
-pub(crate) struct Args {
+pub struct Args {
     #[command(flatten)]
     target: ClusterFlags,
     /// The objects to explain [default: all that need attention, in all namespaces unless -n is set]

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("file", |arg| arg.short('f')))]
-pub struct PsArgs {
+pub(super) struct PsArgs {
     #[command(flatten)]
     pub(super) project: ProjectFlags,
     /// Only these services
@@ -31,7 +31,7 @@ pub struct PsArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct LogsArgs {
+pub(super) struct LogsArgs {
     #[command(flatten)]
     pub(super) project: ProjectFlags,
     /// Only these services

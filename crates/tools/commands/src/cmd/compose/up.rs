@@ -21,7 +21,7 @@ use crate::context::{Session, kind_of};
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("file", |arg| arg.short('f')))]
-pub struct UpArgs {
+pub(super) struct UpArgs {
     #[command(flatten)]
     project: ProjectFlags,
     /// Only these services, and those that they depend on

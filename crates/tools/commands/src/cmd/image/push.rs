@@ -8,7 +8,6 @@ use oci::archive::Archive;
 use oci::registry::{HOST, PushedImage, Version};
 
 use super::engine::{Engine, EngineFlag};
-use super::format_size;
 use super::registry::{Pushed, RepositoryClient};
 use crate::context::{ClusterFlags, ConnectionFlags, Session};
 
@@ -19,7 +18,7 @@ use crate::context::{ClusterFlags, ConnectionFlags, Session};
 Examples:
   ironclad image push -n shop web:1        Pods then use ironclad.internal/shop/web:1
   ironclad image push -n shop web:dev api:2")]
-pub(crate) struct PushArgs {
+pub struct PushArgs {
     #[command(flatten)]
     target: ClusterFlags,
     #[command(flatten)]
