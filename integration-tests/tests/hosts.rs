@@ -81,6 +81,18 @@ pub(crate) fn trials() -> Vec<Trial> {
         ],
     ));
 
+    let mut remote_missing = systemd::missing_prerequisites();
+    remote_missing.extend(host::missing_kubectl());
+    remote_missing.extend(["grpcurl", "jq"].into_iter().filter(|tool| vm::which(tool).is_none()));
+    trials.push(host::trial_unless_missing(
+        &remote_missing,
+        "root_node_several_hosts_are_operated_from_a_kubeconfig",
+        || {
+            let client = binary_path("ironctl")?.display().to_string();
+            run_on_hosts_from(systemd::debian_root, 2, "remote.sh", &client)
+        },
+    ));
+
     let mut tunnel_missing = systemd::missing_prerequisites();
     tunnel_missing.extend(host::missing_kubectl());
     tunnel_missing

@@ -14,8 +14,12 @@ run on n1 ironclad up --detach
 for host in n2 n3; do run on $host ironclad join --detach $(join_flags --control-plane); done
 # shellcheck disable=SC2046
 run on n4 ironclad join --detach $(join_flags)
-on n1 create_pod web '' ''
+on n1 ironclad apply -f - <<<'{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data},
+  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}'
+on n1 create_pod web 'volumes: [{name: v, persistentVolumeClaim: {claimName: data}}]' \
+    'securityContext: {runAsUser: 0}, volumeMounts: [{name: v, mountPath: /data}]'
 on n1 wait_until_ready pod/web
+on n1 ironclad exec web -- /demo write /data/row kept
 on n1 ironclad node delete gone --force
 before=$(containers)
 
@@ -23,6 +27,10 @@ eventually on n2 ironclad cluster upgrade $RELEASES/0.3.0 --dry-run
 run on n2 ironclad cluster upgrade $RELEASES/0.3.0
 all_run 0.3.0
 test "$(containers)" = "$before"
+
+echo "# the volume is intact"
+eventually prints 'default +data .* ok$' on n1 ironclad volume list
+prints '^kept$' on n1 ironclad exec web -- /demo cat /data/row
 
 echo "# the records have moved to the Hosts"
 for host in n1 n2 n3; do eventually prints "^$host +ControlPlane +True +9/9 +0.3.0 +(Leader|Follower)" on n1 ironclad get hosts; done
