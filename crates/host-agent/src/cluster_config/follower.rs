@@ -243,7 +243,7 @@ impl Follower {
         let accepted = record.accepted.as_ref();
         let mut values = if self.config.host.role == Role::Worker {
             SharedValues::for_worker(revision)
-        } else if accepted.is_none() && old.has_target_to_offer(&self.running, &object.spec) {
+        } else if accepted.is_none() && self.has_target_to_offer(&old, &object).await? {
             return Ok(Wanted::BackupTarget(Box::new(object)));
         } else {
             match SharedValues::with_secret(revision.clone(), client).await {
@@ -258,6 +258,19 @@ impl Follower {
 
         values.kept_keys = old.kept_keys(&self.running, accepted, &values);
         Ok(Wanted::Values(Box::new(values)))
+    }
+
+    async fn has_target_to_offer(
+        &self,
+        old: &OldSettings,
+        object: &ClusterConfig,
+    ) -> anyhow::Result<bool> {
+        let spec = Revision { settings: object.spec.clone(), ..Revision::default() };
+        match SharedValues::with_secret(spec, &self.uses.client).await {
+            Ok(cluster) => Ok(old.has_target_to_offer(&self.running, &cluster.values())),
+            Err(SecretError::Unavailable(error)) => Err(error.into()),
+            Err(_) => Ok(false),
+        }
     }
 
     /// Checks what can be known about `values` without a restart.

@@ -11,7 +11,7 @@ use daemon::config::entry::{Entry, Source};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kinds::cluster_config::{ClusterSettings, Values};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::shared::{SharedValues, is_target_key};
 use crate::data_dir::join_config::JoinConfig;
@@ -69,11 +69,13 @@ impl OldSettings {
         Ok(entries)
     }
 
-    /// Returns whether this host has a backup target for a `cluster` without any.
+    /// Returns whether this host has a bucket for a `cluster` without one. Its other values of the
+    /// target replace the cluster's, so they must include the cluster's encryption.
     #[must_use]
-    pub fn has_target_to_offer(&self, running: &Values, cluster: &ClusterSettings) -> bool {
-        let has_url = running.get("backup.s3.url").is_some_and(|url| url != "");
-        self.given.is_some() && has_url && !has_target(&cluster.values())
+    pub fn has_target_to_offer(&self, running: &Values, cluster: &Values) -> bool {
+        let mut target = cluster.iter().filter(|(key, value)| is_target_key(key) && is_set(value));
+        let is_compatible = target.all(|(key, value)| running.get(key) == Some(value));
+        self.given.is_some() && has_bucket(running) && !has_bucket(cluster) && is_compatible
     }
 
     /// Returns the keys that a host with the `running` values keeps when it follows `next`.
@@ -97,7 +99,10 @@ impl OldSettings {
 
         let may_keep = |key: &str| match (previous, &self.given) {
             (Some(previous), _) => {
-                previous.kept_keys.contains(key) && !differ(key, &previous.values())
+                let is_only_bucket =
+                    is_target_key(key) && has_bucket(running) && !has_bucket(&wanted);
+                previous.kept_keys.contains(key)
+                    && (is_only_bucket || !differ(key, &previous.values()))
             }
             (None, None) => false,
             (None, Some(given)) => match key.strip_prefix(CLUSTER_PREFIX) {
@@ -110,7 +115,15 @@ impl OldSettings {
 }
 
 fn has_target(values: &Values) -> bool {
-    values.iter().any(|(key, value)| is_target_key(key) && value != "" && *value != json!([]))
+    values.iter().any(|(key, value)| is_target_key(key) && is_set(value))
+}
+
+fn has_bucket(values: &Values) -> bool {
+    values.get("backup.s3.url").is_some_and(is_set)
+}
+
+fn is_set(value: &Value) -> bool {
+    value != "" && *value != json!([])
 }
 
 /// Returns the values that are published in `cluster_info`.
@@ -218,15 +231,31 @@ mod tests {
     }
 
     #[test]
-    fn target_is_offered_only_to_a_cluster_without_a_target_or_encryption() {
+    fn bucket_is_offered_only_to_a_cluster_without_one_whose_encryption_it_has() {
+        let both = format!("{TARGET_A}\n{ENCRYPTED}");
         for (own, cluster, expected) in [
             (TARGET_A, "", true),
             ("", "", false),
             (TARGET_A, TARGET_B, false),
             (TARGET_A, "backup.recipients = ['age1']", false),
+            (TARGET_A, ENCRYPTED, false),
+            (&both, ENCRYPTED, true),
         ] {
-            let settings = shared(cluster).revision.settings;
-            assert_eq!(old_host().has_target_to_offer(&shared(own).values(), &settings), expected);
+            let offers =
+                old_host().has_target_to_offer(&shared(own).values(), &shared(cluster).values());
+            assert_eq!(offers, expected, "{own}, {cluster}");
+        }
+    }
+
+    #[test]
+    fn only_bucket_is_kept_when_the_cluster_changes_its_encryption() {
+        let running = shared(TARGET_A).values();
+        let mut previous = shared(ENCRYPTED);
+        previous.kept_keys = old_host().kept_keys(&running, None, &previous);
+
+        for (cluster, is_kept) in [("backup.passphrase_file = 'other'", true), (TARGET_B, false)] {
+            let kept = old_host().kept_keys(&running, Some(&previous), &shared(cluster));
+            assert_eq!(kept.contains("backup.s3.url"), is_kept, "{cluster}");
         }
     }
 
