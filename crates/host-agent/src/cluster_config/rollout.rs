@@ -14,7 +14,7 @@ use daemon::{Clock, Context};
 use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
 use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
-use host::settings::release_0_2;
+use host::settings::release_0_2::{self, OldSettings};
 use host::settings::shared::{SharedRecord, SharedValues};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -81,7 +81,7 @@ pub(super) fn next_step(observed: &Observed) -> Next<Step> {
         return Next::Step(Step::RevertSpec(Box::new(reverted)));
     }
 
-    if let Some(cluster_info) = &observed.cluster_info {
+    if was_tried && let Some(cluster_info) = &observed.cluster_info {
         let mut wanted = cluster_info.clone();
         wanted.data.get_or_insert_default().extend(release_0_2::to_config_map_data(&settings));
         if wanted != *cluster_info {
@@ -313,9 +313,16 @@ impl Operation for Rollout {
     }
 
     async fn observe(&self, (): &()) -> anyhow::Result<Observed> {
+        let has_returned = OldSettings::read(&self.data_dir)?.has_returned(&self.data_dir);
+
         // In this order, older settings cannot replace newer ones in the ConfigMap.
-        let cluster_info = get_optional(&self.client, CLUSTER_INFO_NAMESPACE, CLUSTER_INFO).await?;
+        let mut cluster_info =
+            get_optional(&self.client, CLUSTER_INFO_NAMESPACE, CLUSTER_INFO).await?;
         let object = get_optional(&self.client, "", NAME).await?;
+        if has_returned && object.is_some() {
+            // The follower has yet to adopt what 0.2.0 has changed there.
+            cluster_info = None;
+        }
         Ok(Observed { object, hosts: self.hosts(), cluster_info, now: self.clock.now() })
     }
 

@@ -237,7 +237,9 @@ impl World {
                 self.restart(index);
             }
             follower::Step::Report(report) => host.reports.push(Some(report)),
-            follower::Step::OfferBackupTarget(_) => unreachable!("no host has run release 0.2.0"),
+            follower::Step::OfferBackupTarget(_) | follower::Step::AdoptOldChanges(_) => {
+                unreachable!("no host has run release 0.2.0")
+            }
         }
         Ok(())
     }

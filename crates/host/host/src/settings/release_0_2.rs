@@ -35,6 +35,9 @@ pub struct OldSettings {
     followed: Values,
     /// The values that were given on this host. `None` if it has never run 0.2.0.
     given: Option<Values>,
+    /// Whether the host has followed a `ClusterConfig` since it last ran 0.2.0, which drops this
+    /// field at each start.
+    is_superseded: bool,
 }
 
 impl OldSettings {
@@ -54,8 +57,32 @@ impl OldSettings {
         let published = published(cluster_info)?.into_iter();
         let followed = published.map(|(key, value)| (key.replace(CLUSTER_PREFIX, ""), value));
 
-        let json = serde_json::to_string(&Self { followed: followed.collect(), given: None })?;
+        let json =
+            serde_json::to_string(&Self { followed: followed.collect(), ..Self::default() })?;
         write_if_changed(&data_dir.shared_settings_file(), &json).map(drop)
+    }
+
+    /// Returns whether the host has run 0.2.0 since it last followed a `ClusterConfig`, if ever.
+    pub(super) fn is_newest(&self) -> bool {
+        self.given.is_some() && !self.is_superseded
+    }
+
+    /// Records that the host follows a `ClusterConfig`.
+    pub(super) fn supersede(data_dir: &DataDir) -> anyhow::Result<()> {
+        let old = Self::read(data_dir)?;
+        if !old.is_newest() {
+            return Ok(());
+        }
+
+        let json = serde_json::to_string(&Self { is_superseded: true, ..old })?;
+        write_if_changed(&data_dir.shared_settings_file(), &json).map(drop)
+    }
+
+    /// Returns whether this is the host's second upgrade, after a rollback to 0.2.0. The
+    /// `ClusterConfig` then lacks what was changed in between.
+    #[must_use]
+    pub fn has_returned(&self, data_dir: &DataDir) -> bool {
+        self.is_newest() && data_dir.cluster_config_file().exists()
     }
 
     /// Returns the values that replace the defaults.
@@ -97,6 +124,7 @@ impl OldSettings {
             })
         };
 
+        let defaults = SharedValues::default().values();
         let may_keep = |key: &str| match (previous, &self.given) {
             (Some(previous), _) => {
                 let is_only_bucket =
@@ -106,7 +134,7 @@ impl OldSettings {
             }
             (None, None) => false,
             (None, Some(given)) => match key.strip_prefix(CLUSTER_PREFIX) {
-                Some(name) => given.contains_key(name),
+                Some(name) => given.contains_key(name) || running.get(key) != defaults.get(key),
                 None => !is_target_key(key) || has_target(running),
             },
         };
@@ -143,6 +171,19 @@ pub fn published(cluster_info: &ConfigMap) -> anyhow::Result<Values> {
     Ok(values)
 }
 
+/// Returns `settings` with the values that hosts of 0.2.0 have published in `cluster_info`.
+///
+/// # Errors
+/// If this release cannot run with them.
+pub fn with_published(
+    settings: &ClusterSettings,
+    cluster_info: &ConfigMap,
+) -> anyhow::Result<ClusterSettings> {
+    let mut values = settings.values();
+    values.extend(published(cluster_info)?);
+    Ok(serde_json::from_value(ClusterSettings::merge_patch(&values))?)
+}
+
 /// Returns the entries of `cluster-info` from which the hosts of 0.2.0 learn `settings`.
 #[must_use]
 pub fn to_config_map_data(settings: &ClusterSettings) -> BTreeMap<String, String> {
@@ -176,6 +217,7 @@ pub fn initial_values(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::settings::shared::SharedRecord;
 
     fn shared(text: &str) -> SharedValues {
         let leaves = daemon::config::entry::leaves(&text.parse().unwrap()).into_iter();
@@ -202,6 +244,7 @@ mod tests {
             (ENCRYPTED, TARGET_B, ""),
             ("", NO_BACKUPS, ""),
             (NO_DNS, "", ""),
+            (WIREGUARD, "", ""),
             ("", TARGET_B, "backup.s3.url"),
             ("", WIREGUARD, "cluster.pod_encryption"),
         ] {
@@ -257,6 +300,36 @@ mod tests {
             let kept = old_host().kept_keys(&running, Some(&previous), &shared(cluster));
             assert_eq!(kept.contains("backup.s3.url"), is_kept, "{cluster}");
         }
+    }
+
+    #[test]
+    fn record_from_before_a_rollback_does_not_override_the_host() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::new(Some(dir.path()));
+        let run_0_2_0 =
+            || std::fs::write(data_dir.shared_settings_file(), r#"{"given": {}}"#).unwrap();
+        let has_returned = || OldSettings::read(&data_dir).unwrap().has_returned(&data_dir);
+        let record = SharedRecord::default().accepting(shared(""));
+
+        for is_second_upgrade in [false, true] {
+            run_0_2_0();
+            assert_eq!(SharedRecord::read(&data_dir).unwrap(), SharedRecord::default());
+            assert_eq!(has_returned(), is_second_upgrade);
+
+            record.write(&data_dir).unwrap();
+            assert_eq!(SharedRecord::read(&data_dir).unwrap(), record);
+            assert!(!has_returned());
+        }
+    }
+
+    #[test]
+    fn changes_after_a_rollback_are_adopted_without_touching_the_backups() {
+        let settings = |text: &str| shared(text).revision.settings;
+        let data = Some(to_config_map_data(&settings(WIREGUARD)));
+
+        let adopted =
+            with_published(&settings(TARGET_A), &ConfigMap { data, ..ConfigMap::default() });
+        assert_eq!(adopted.unwrap(), settings(&format!("{TARGET_A}\n{WIREGUARD}")));
     }
 
     #[test]

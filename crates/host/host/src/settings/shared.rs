@@ -19,6 +19,7 @@ use kinds::cluster_config::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::release_0_2::OldSettings;
 use super::{BackupConfig, ClusterSection};
 use crate::data_dir::{DataDir, write_if_changed};
 
@@ -255,11 +256,15 @@ pub struct Rejection {
 }
 
 impl SharedRecord {
-    /// Reads the file. A missing one has no values.
+    /// Reads the file. A missing one has no values, and neither has one from before a rollback to
+    /// release 0.2.0.
     ///
     /// # Errors
     /// If the file is unreadable or damaged.
     pub fn read(data_dir: &DataDir) -> anyhow::Result<Self> {
+        if OldSettings::read(data_dir)?.is_newest() {
+            return Ok(Self::default());
+        }
         super::read_json(&data_dir.cluster_config_file())
     }
 
@@ -270,7 +275,8 @@ impl SharedRecord {
     pub fn write(&self, data_dir: &DataDir) -> anyhow::Result<()> {
         self.in_effect().map_or(Ok(()), |values| values.write_files(data_dir))?;
         let json = serde_json::to_string_pretty(self)?;
-        write_if_changed(&data_dir.cluster_config_file(), &json).map(drop)
+        write_if_changed(&data_dir.cluster_config_file(), &json)?;
+        OldSettings::supersede(data_dir)
     }
 
     /// Returns the values that the next start uses.
