@@ -223,13 +223,17 @@ fn progress(status: &ClusterConfigStatus, hosts: &BTreeMap<String, HostView>) ->
     let mut failed = Vec::new();
     let mut pending = Vec::new();
     let mut unknown = Vec::new();
+    let mut differing = Vec::new();
 
     for (name, host) in hosts {
         match &host.config {
             Some(report) if report.rejected_revision == *id => {
                 failed.push(format!("{name} keeps its previous settings: {}", report.message));
             }
-            Some(report) if report.revision == *id => {}
+            Some(report) if report.revision == *id && report.kept_keys.is_empty() => {}
+            Some(report) if report.revision == *id => {
+                differing.push(format!("{name} keeps its own {}", report.kept_keys.join(", ")));
+            }
             _ if host.ready == ConditionStatus::Unknown => unknown.push(name.as_str()),
             _ => pending.push(name.as_str()),
         }
@@ -243,6 +247,12 @@ fn progress(status: &ClusterConfigStatus, hosts: &BTreeMap<String, HostView>) ->
             ConfigReason::HostsPending,
             format!("waiting for {}", pending.join(", ")),
         )
+    } else if !differing.is_empty() {
+        let message = format!(
+            "{}, from release 0.2.0. Set the cluster's values in ironclad.toml there, and run 'ironclad restart'",
+            differing.join("; ")
+        );
+        Finding::new(false, ConfigReason::HostsFailed, message)
     } else if !unknown.is_empty() {
         let message =
             format!("no report from {}. A host follows when it is back", unknown.join(", "));
@@ -351,6 +361,37 @@ impl Operation for Rollout {
             // Another host has performed the step.
             Err(error) if error.is_conflict() || error.is_already_exists() => Ok(()),
             written => Ok(written?),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn change_is_not_rolled_out_while_a_host_keeps_its_own_value() {
+        let status = ClusterConfigStatus {
+            current: Some(Revision { id: "7".into(), ..Revision::default() }),
+            ..ClusterConfigStatus::default()
+        };
+
+        for (kept_keys, expected) in [
+            (vec![], ConditionStatus::True),
+            (vec!["backup.keep".to_owned()], ConditionStatus::False),
+        ] {
+            let config = Some(HostConfigStatus {
+                revision: "7".into(),
+                kept_keys,
+                ..HostConfigStatus::default()
+            });
+            let host = HostView {
+                is_control_plane: true,
+                has_node: true,
+                ready: ConditionStatus::True,
+                config,
+            };
+            assert_eq!(progress(&status, &[("n1".to_owned(), host)].into()).status, expected);
         }
     }
 }
