@@ -29,7 +29,8 @@ use daemon::{Channel, Context};
 use host::data_dir::DataDir;
 use host::facts::Role;
 use host::node_address::AddressDetector;
-use kinds::host::{Host, are_running};
+use host::settings::shared::SharedRecord;
+use kinds::host::{DaemonState, DaemonStatus, Host, are_running};
 use membership::turns::{Participant, Turns};
 use pki::credentials::NodeCredentials;
 use tokio::sync::watch;
@@ -215,17 +216,61 @@ impl HostAgent {
         }
     }
 
-    /// Ends this host's turn to restart whenever a new probe finds that its daemons run.
+    /// Ends this host's turn to restart whenever a new probe finds that the restart is over.
     async fn end_turns(&self) -> Infallible {
+        let data_dir = DataDir::new(Some(&self.config.data_dir));
         let mut results = self.probe_results.subscribe();
         loop {
             // We hold the sender, so the channel stays open.
             let _probed = results.changed().await;
-            let is_healthy = are_running(&results.borrow_and_update().daemons);
+            let may_go_back =
+                !SharedRecord::read(&data_dir).is_ok_and(|record| record.attempt.is_none());
+            let is_over = is_restart_over(&results.borrow_and_update().daemons, may_go_back);
 
-            if is_healthy && let Err(error) = self.turns.end().await {
+            if is_over && let Err(error) = self.turns.end().await {
                 tracing::info!(%error, "failed to end this host's turn to restart, will retry");
             }
+        }
+    }
+}
+
+/// Returns whether the next host may restart. A failed daemon that the control plane does not need
+/// must not block all changes, unless this host `may_go_back` to its previous settings because of it.
+fn is_restart_over(daemons: &[DaemonStatus], may_go_back: bool) -> bool {
+    let is_excused = |daemon: &DaemonStatus| {
+        let is_essential = ["store", "apiserver"].contains(&daemon.name.as_str());
+        daemon.state == DaemonState::Failed && !is_essential && !may_go_back
+    };
+
+    let mut needed = daemons.to_vec();
+    needed.retain(|daemon| !is_excused(daemon));
+    are_running(&needed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_daemon_holds_the_turn_only_if_the_control_plane_needs_it() {
+        use DaemonState::{Failed, Healthy, Starting};
+
+        for (name, state, may_go_back, expected) in [
+            ("dns", Healthy, true, true),
+            ("dns", Failed, false, true),
+            ("dns", Failed, true, false),
+            ("dns", Starting, false, false),
+            ("store", Failed, false, false),
+            ("apiserver", Failed, false, false),
+        ] {
+            let daemon = |name, state| {
+                serde_json::from_value(
+                    serde_json::json!({"name": name, "state": state, "message": ""}),
+                )
+                .unwrap()
+            };
+            let daemons = [daemon("scheduler", Healthy), daemon(name, state)];
+            assert_eq!(is_restart_over(&daemons, may_go_back), expected, "{name} {state:?}");
         }
     }
 }
