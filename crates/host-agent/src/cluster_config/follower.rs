@@ -248,7 +248,9 @@ impl Follower {
         };
 
         let old = OldSettings::read(&self.data_dir)?;
+        let is_settled = revision.settings == object.spec && object.status.trial.is_none();
         if self.config.host.role != Role::Worker
+            && is_settled
             && old.has_returned(&self.data_dir)
             && let Some(info) = get_optional(client, CLUSTER_INFO_NAMESPACE, CLUSTER_INFO).await?
         {
