@@ -14,6 +14,7 @@
 
 mod abandoned;
 mod backend;
+mod cause;
 pub(crate) mod legacy;
 mod lock;
 mod plan;
@@ -41,10 +42,11 @@ use kinds::volume_move::{
 
 pub(crate) use abandoned::AbandonedLocks;
 use backend::{Backend, CopyPass, NodeCall};
+use cause::Cause;
 pub(crate) use lock::without_locks;
 use plan::Plan;
 pub use plan::{UnmanagedPods, check_target, with_companions};
-use steps::{Cause, FINALIZER, Observed, ObservedVolume, Step};
+use steps::{FINALIZER, Observed, ObservedVolume, Step};
 
 /// How many first copies run at once. The last copy never waits, because its pods are stopped.
 const COPY_LIMITS: Limits = Limits::queued(4, 2);

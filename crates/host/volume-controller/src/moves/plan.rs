@@ -17,8 +17,8 @@ use serde_json::Value;
 use shell::command;
 use wire::apiserver::GetVolumeCapacityRequest;
 
+use super::cause::Cause;
 use super::lock;
-use super::steps::Cause;
 use crate::cluster::{Cluster, is_ready};
 
 /// How many nodes are asked for their free space at once, and how long each may take.

@@ -17,7 +17,8 @@ use jiff::Timestamp;
 use kinds::volume_move::{CancelMode, FAILED, MovePhase, MoveReason, MoveResult};
 use testkit::sim::Rng;
 
-use super::steps::{self, Cause, Observed, Step};
+use super::cause::Cause;
+use super::steps::{self, Observed, Step};
 use super::{Moves, abandoned};
 use model::{Model, NODES, VOLUMES};
 

@@ -10,6 +10,7 @@ use kinds::volume_move::{
 };
 use operations::volumes::Volume;
 
+use super::cause::Cause;
 use super::lock;
 use super::plan::Plan;
 use crate::claims::{actual_bytes, is_outside, is_ready_on};
@@ -21,19 +22,6 @@ pub(super) const FINALIZER: &str = "ironclad.io/volume-move-cleanup";
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the pods are checked while the source keeps its copy.
 pub(super) const READY_POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The reason and the message of a condition.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Cause {
-    pub(super) reason: MoveReason,
-    pub(super) message: String,
-}
-
-impl Cause {
-    pub(super) fn new(reason: MoveReason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into() }
-    }
-}
 
 /// What a node has of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
