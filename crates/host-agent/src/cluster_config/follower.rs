@@ -14,11 +14,11 @@ use daemon::{Backoff, Context};
 use host::data_dir::DataDir;
 use host::facts::Role;
 use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
-use host::settings::Settings;
 use host::settings::release_0_2::{self, OldSettings};
 use host::settings::shared::{
     self, Attempt, START_TIMEOUT, SecretError, SharedRecord, SharedValues, is_target_key,
 };
+use host::settings::{Settings, rollback};
 use jiff::Timestamp;
 use kinds::cluster_config::{ClusterConfigStatus, HostConfigStatus, NAME, Revision, Values};
 use kinds::condition::printable;
@@ -251,7 +251,7 @@ impl Follower {
         let is_settled = revision.settings == object.spec && object.status.trial.is_none();
         if self.config.host.role != Role::Worker
             && is_settled
-            && old.has_returned(&self.data_dir)
+            && rollback::has_returned(&self.data_dir)?
             && let Some(info) = get_optional(client, CLUSTER_INFO_NAMESPACE, CLUSTER_INFO).await?
         {
             let spec = release_0_2::with_published(&object.spec, &info)?;

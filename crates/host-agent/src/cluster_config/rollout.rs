@@ -14,8 +14,8 @@ use daemon::{Clock, Context};
 use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
 use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
-use host::settings::release_0_2::{self, OldSettings};
 use host::settings::shared::{SharedRecord, SharedValues};
+use host::settings::{release_0_2, rollback};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kinds::cluster_config::{
@@ -323,7 +323,7 @@ impl Operation for Rollout {
     }
 
     async fn observe(&self, (): &()) -> anyhow::Result<Observed> {
-        let has_returned = OldSettings::read(&self.data_dir)?.has_returned(&self.data_dir);
+        let has_returned = rollback::has_returned(&self.data_dir)?;
 
         // In this order, older settings cannot replace newer ones in the ConfigMap.
         let mut cluster_info =

@@ -35,9 +35,6 @@ pub struct OldSettings {
     followed: Values,
     /// The values that were given on this host. `None` if it has never run 0.2.0.
     given: Option<Values>,
-    /// Whether the host has followed a `ClusterConfig` since it last ran 0.2.0, which drops this
-    /// field at each start.
-    is_superseded: bool,
 }
 
 impl OldSettings {
@@ -57,32 +54,8 @@ impl OldSettings {
         let published = published(cluster_info)?.into_iter();
         let followed = published.map(|(key, value)| (key.replace(CLUSTER_PREFIX, ""), value));
 
-        let json =
-            serde_json::to_string(&Self { followed: followed.collect(), ..Self::default() })?;
+        let json = serde_json::to_string(&Self { followed: followed.collect(), given: None })?;
         write_if_changed(&data_dir.shared_settings_file(), &json).map(drop)
-    }
-
-    /// Returns whether the host has run 0.2.0 since it last followed a `ClusterConfig`, if ever.
-    pub(super) fn is_newest(&self) -> bool {
-        self.given.is_some() && !self.is_superseded
-    }
-
-    /// Records that the host follows a `ClusterConfig`.
-    pub(super) fn supersede(data_dir: &DataDir) -> anyhow::Result<()> {
-        let old = Self::read(data_dir)?;
-        if !old.is_newest() {
-            return Ok(());
-        }
-
-        let json = serde_json::to_string(&Self { is_superseded: true, ..old })?;
-        write_if_changed(&data_dir.shared_settings_file(), &json).map(drop)
-    }
-
-    /// Returns whether this is the host's second upgrade, after a rollback to 0.2.0. The
-    /// `ClusterConfig` then lacks what was changed in between.
-    #[must_use]
-    pub fn has_returned(&self, data_dir: &DataDir) -> bool {
-        self.is_newest() && data_dir.cluster_config_file().exists()
     }
 
     /// Returns the values that replace the defaults.
@@ -217,6 +190,7 @@ pub fn initial_values(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::settings::rollback;
     use crate::settings::shared::SharedRecord;
 
     fn shared(text: &str) -> SharedValues {
@@ -308,7 +282,7 @@ mod tests {
         let data_dir = DataDir::new(Some(dir.path()));
         let run_0_2_0 =
             || std::fs::write(data_dir.shared_settings_file(), r#"{"given": {}}"#).unwrap();
-        let has_returned = || OldSettings::read(&data_dir).unwrap().has_returned(&data_dir);
+        let has_returned = || rollback::has_returned(&data_dir).unwrap();
         let record = SharedRecord::default().accepting(shared(""));
 
         for is_second_upgrade in [false, true] {

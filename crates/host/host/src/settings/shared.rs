@@ -19,8 +19,7 @@ use kinds::cluster_config::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::release_0_2::OldSettings;
-use super::{BackupConfig, ClusterSection};
+use super::{BackupConfig, ClusterSection, rollback};
 use crate::data_dir::{DataDir, write_if_changed};
 
 /// How long a host's daemons may take to run with new values, before it goes back.
@@ -262,7 +261,7 @@ impl SharedRecord {
     /// # Errors
     /// If the file is unreadable or damaged.
     pub fn read(data_dir: &DataDir) -> anyhow::Result<Self> {
-        if OldSettings::read(data_dir)?.is_newest() {
+        if rollback::has_returned(data_dir)? {
             return Ok(Self::default());
         }
         super::read_json(&data_dir.cluster_config_file())
@@ -276,7 +275,7 @@ impl SharedRecord {
         self.in_effect().map_or(Ok(()), |values| values.write_files(data_dir))?;
         let json = serde_json::to_string_pretty(self)?;
         write_if_changed(&data_dir.cluster_config_file(), &json)?;
-        OldSettings::supersede(data_dir)
+        rollback::mark_superseded(data_dir)
     }
 
     /// Returns the values that the next start uses.
