@@ -61,7 +61,9 @@ typed_objects::custom_resource!(VolumeMove, "ironclad.io", "v1", "volumemoves");
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(extend("x-kubernetes-validations" = [{
-    "rule": "self.claimName == oldSelf.claimName && self.?targetNode == oldSelf.?targetNode && self.?deleteUnmanagedPods.orValue(false) == oldSelf.?deleteUnmanagedPods.orValue(false)",
+    "rule": "self.claimName == oldSelf.claimName && \
+        (has(self.targetNode) ? has(oldSelf.targetNode) && self.targetNode == oldSelf.targetNode : !has(oldSelf.targetNode)) && \
+        (has(self.deleteUnmanagedPods) && self.deleteUnmanagedPods) == (has(oldSelf.deleteUnmanagedPods) && oldSelf.deleteUnmanagedPods)",
     "message": "only cancel can be changed. Create another VolumeMove",
 }]))]
 pub struct VolumeMoveSpec {
