@@ -20,6 +20,7 @@ on n1 create_pod web 'volumes: [{name: v, persistentVolumeClaim: {claimName: dat
     'securityContext: {runAsUser: 0}, volumeMounts: [{name: v, mountPath: /data}]'
 on n1 wait_until_ready pod/web
 on n1 ironclad exec web -- /demo write /data/row kept
+on n1 ironclad apply -f - <<<'{apiVersion: v1, kind: Node, metadata: {name: gone}}'
 on n1 ironclad node delete gone --force
 before=$(containers)
 
