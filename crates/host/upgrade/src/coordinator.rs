@@ -66,8 +66,8 @@ impl Operation for Coordinator {
     const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
     type Id = String;
-    /// The UID and the generation.
-    type Revision = (String, Option<i64>);
+    /// The UID, the generation and the phase. A write to the status can reopen a finished upgrade.
+    type Revision = (String, Option<i64>, UpgradePhase);
     type Observed = Option<Observed>;
     type Step = ClusterUpgradeStatus;
     type Error = anyhow::Error;
@@ -75,7 +75,7 @@ impl Operation for Coordinator {
     fn outstanding(&self) -> BTreeMap<String, Self::Revision> {
         let revision = |upgrade: Arc<ClusterUpgrade>| {
             let name = upgrade.metadata.name.clone().unwrap_or_default();
-            (name, (upgrade.uid().to_owned(), upgrade.metadata.generation))
+            (name, (upgrade.uid().to_owned(), upgrade.metadata.generation, upgrade.status.phase))
         };
         self.upgrades.list::<ClusterUpgrade>().into_iter().map(revision).collect()
     }
