@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use client::local_volumes::VolumeFormat;
+use client::undeleted_claims::FormerClaim;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
@@ -130,6 +131,19 @@ pub(crate) struct Deletion {
     pub(crate) deleted_millis: i64,
     /// The disk space that the volume occupies.
     pub(crate) used_bytes: u64,
+}
+
+impl From<FormerClaim> for Deletion {
+    fn from(claim: FormerClaim) -> Self {
+        Self {
+            namespace: claim.key.namespace,
+            namespace_uid: claim.namespace_uid,
+            claim: claim.key.name,
+            claim_uid: claim.uid,
+            storage_class: claim.storage_class,
+            ..Self::default()
+        }
+    }
 }
 
 impl Record {

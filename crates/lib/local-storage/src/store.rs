@@ -458,14 +458,14 @@ impl VolumeStore {
     /// If the volume is in use or cannot be deleted.
     pub fn delete(&self, volume: &LocalVolume, claim: Option<FormerClaim>) -> Result<()> {
         let _guard = self.lock(&volume.id);
-        let claim = claim.filter(|_| self.trash.is_enabled());
-        if claim.is_some() {
+        let deletion = if self.trash.is_enabled() { claim.map(Deletion::from) } else { None };
+        if let Some(deletion) = &deletion {
             // An undeleted claim may have been deleted again before this node noticed it.
-            self.trash.restore(&volume.id, &self.volumes)?;
+            self.trash.renew(&volume.id, deletion)?;
         }
 
         let (mut record, _) = self.locate(volume)?;
-        if let Some(FormerClaim { key, uid, namespace_uid, storage_class }) = claim
+        if let Some(deletion) = deletion
             && record.is_provisioned()
             && record.state != State::Filling
             && self.find_problem(&mut record)?.is_none()
@@ -475,14 +475,6 @@ impl VolumeStore {
                 return Err(Error::InUse);
             }
 
-            let deletion = Deletion {
-                namespace: key.namespace,
-                namespace_uid,
-                claim: key.name,
-                claim_uid: uid,
-                storage_class,
-                ..Deletion::default()
-            };
             let is_full = |dir| host::check_free_space(dir, 0).is_err();
             match self.trash.add(&record, deletion) {
                 // Deleting a volume must free a disk that is full.

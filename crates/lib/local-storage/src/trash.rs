@@ -122,6 +122,20 @@ impl Trash {
         Ok(host::sync_parent(&record.path)?)
     }
 
+    /// Records a later deletion of a volume that has not left the trash, which restarts its retention.
+    /// The data stays where it is: its PersistentVolume may be gone, so nothing would move it back.
+    pub(crate) fn renew(&self, id: &str, deletion: &Deletion) -> Result<()> {
+        let _guard = self.renaming.lock();
+        let Some(mut record) = self.records.read(id)? else { return Ok(()) };
+
+        record.deletion = Some(Deletion {
+            deleted_millis: self.clock.now().as_millisecond(),
+            used_bytes: record.deletion.map_or(0, |earlier| earlier.used_bytes),
+            ..deletion.clone()
+        });
+        self.records.write(&record)
+    }
+
     /// Moves a volume back and records it in `volumes`, unless it is not here or its path is taken.
     pub(crate) fn restore(&self, id: &str, volumes: &Records) -> Result<()> {
         let _guard = self.renaming.lock();

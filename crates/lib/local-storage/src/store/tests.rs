@@ -247,3 +247,20 @@ fn incomplete_and_ephemeral_volumes_skip_the_trash() {
     node.store.delete(&volume("pvc-2"), claim()).unwrap();
     assert_eq!(fs::read_dir(node.dir.path().join("volumes")).unwrap().count(), 0);
 }
+
+#[test]
+fn repeated_deletion_never_moves_a_volume_out_of_the_trash() {
+    let node = Node::new();
+    node.with_data();
+    node.stop_pods();
+    node.store.delete(&volume("pvc-1"), claim()).unwrap();
+
+    // Any rename in the directory would change this time.
+    let root = fs::File::open(node.dir.path().join("volumes")).unwrap();
+    root.set_modified(std::time::UNIX_EPOCH).unwrap();
+
+    let undeleted = claim().map(|claim| FormerClaim { uid: "claim-2".into(), ..claim });
+    node.store.delete(&volume("pvc-1"), undeleted).unwrap();
+    assert_eq!(root.metadata().unwrap().modified().unwrap(), std::time::UNIX_EPOCH);
+    assert_eq!(node.store.trash.list()[0].claim_uid, "claim-2");
+}
