@@ -64,6 +64,12 @@ impl CallAuthorizer {
     pub(super) async fn authorize_objects(&self, call: ObjectCall) -> Result<Request, ApiError> {
         let ObjectCall { user, key, subresource, action } = call;
         let key = key.ok_or_else(|| ApiError::bad_request("key is required"))?;
+
+        // The storage key joins both, so a slash would reach another object than the authorized one.
+        if key.namespace.contains('/') || key.name.contains('/') {
+            return Err(ApiError::bad_request("a name or namespace may not contain '/'"));
+        }
+
         let gvr = key.resource.unwrap_or_default();
 
         let unresolved = Attributes {
