@@ -2,21 +2,25 @@
 //!
 //! Upstream: `pkg/kubeapiserver/authorizer`.
 
+pub(crate) mod backup_secrets;
 pub(crate) mod configuration;
 mod decision;
 pub(crate) mod node;
 pub(crate) mod node_component;
 pub(crate) mod rbac;
+pub(crate) mod redaction;
 pub(crate) mod removed_nodes;
 mod webhook;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use api::resource::Resource;
 use apimachinery::error::{ApiError, ResourceName};
 use apimachinery::value::Value;
 use arc_swap::ArcSwap;
 use auth::User;
+use auth::node_component::is_node_component;
 use config_file::{ConfigFile, ConfigFileError};
 use daemon::{Clock, Context};
 
@@ -27,6 +31,7 @@ use configuration::Mode;
 pub(crate) use decision::{Decision, Verdict};
 use node_component::{NodeBinding, is_ingress_worker_request};
 use rbac::{Attributes, PolicyRule, RbacObjects, RbacPolicy};
+use redaction::Redaction;
 use webhook::{WebhookAuthorizer, WebhookSettings};
 
 const SETTING: &str = "authorization.config_file";
@@ -121,6 +126,39 @@ impl Authorizer {
             return Decision::new(Verdict::Deny).with_reason(removed_nodes::REMOVED_MESSAGE);
         }
 
+        // A write returns the object too.
+        if backup_secrets::is_named_by(attributes)
+            && !Box::pin(self.may_read_backup_secrets(user)).await
+        {
+            return Decision::new(Verdict::Deny).with_reason(backup_secrets::DENIED_MESSAGE);
+        }
+
+        self.ask_chain(user, attributes).await
+    }
+
+    /// Returns whether `user` has every permission, as the role `cluster-admin` grants.
+    pub(crate) async fn is_administrator(&self, user: &User) -> bool {
+        let everything =
+            Attributes { verb: "*", group: "*", resource: "*", ..Attributes::default() };
+        self.ask_chain(user, &everything).await.is_allowed()
+    }
+
+    async fn may_read_backup_secrets(&self, user: &User) -> bool {
+        user.name == backup_secrets::CONTROLLER_MANAGER_USER || self.is_administrator(user).await
+    }
+
+    /// Returns what to leave out when `user` lists or watches `resource`.
+    pub(crate) async fn redaction(&self, user: &User, resource: &Resource) -> Redaction {
+        match (resource.group.as_ref(), resource.plural.as_ref()) {
+            ("", "pods") if is_node_component(&user.name) => Redaction::PodDetails,
+            ("", "secrets") if !Box::pin(self.may_read_backup_secrets(user)).await => {
+                Redaction::BackupSecrets
+            }
+            _ => Redaction::Nothing,
+        }
+    }
+
+    async fn ask_chain(&self, user: &User, attributes: &Attributes<'_>) -> Decision {
         // As upstream, no configuration can lock out the superuser group.
         if user.in_group(auth::identity::MASTERS) {
             return Decision::new(Verdict::Allow);

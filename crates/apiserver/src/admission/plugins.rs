@@ -40,6 +40,7 @@ mod dra;
 pub(super) mod event_rate_limit;
 mod host_instructions;
 mod host_operations;
+mod ingress_restriction;
 mod limit_ranger;
 pub(crate) mod namespace_lifecycle;
 mod namespace_undelete;
@@ -200,6 +201,7 @@ impl Plugins {
         );
         validating.push(Arc::new(backup_hooks::BackupHooks));
         validating.push(Arc::new(cluster_config::ClusterConfigProtection));
+        validating.push(Arc::new(ingress_restriction::IngressRestriction));
         validating.push(Arc::new(cluster_dns::ClusterDns));
         validating.push(Arc::new(deletion_protection::DeletionProtection));
         validating.push(Arc::new(dra::DynamicResourceAllocation));

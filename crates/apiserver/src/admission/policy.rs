@@ -21,6 +21,7 @@ use super::activation::{Activation, ExpressionError};
 use super::audit_annotations;
 use super::matching::{is_exempt, match_resource, object_name, request_namespace, to_versioned};
 use super::programs::Programs;
+use crate::authorization::backup_secrets::is_backup_secret;
 use crate::authorization::rbac::Attributes;
 use crate::storage::Storage;
 
@@ -397,6 +398,16 @@ async fn resolve_params(
     } else {
         let object = attrs.storage.get_consistent(&resource, namespace, name).await;
         params.extend(object.map_err(PolicyError::Lookup)?.map(|entry| entry.parse()));
+    }
+
+    // The author of a policy needs only the permission to list its parameters.
+    if resource.group.is_empty() && resource.plural == "secrets" {
+        params.retain(|secret| {
+            !is_backup_secret(
+                apimachinery::meta::namespace(secret),
+                apimachinery::meta::name(secret),
+            )
+        });
     }
 
     match (params.is_empty(), reference["parameterNotFoundAction"].text()) {

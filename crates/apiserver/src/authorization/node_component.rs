@@ -9,7 +9,6 @@
 use std::sync::{Arc, LazyLock};
 
 use api::field_selector::FieldSelector;
-use api::resource::Resource;
 use apimachinery::raw_json::FieldFilter;
 use apimachinery::value::Value;
 use auth::User;
@@ -17,68 +16,12 @@ use auth::node_component::{PROXY_USER, bound_node, is_node_component};
 use well_known::ingress_nodes;
 
 use super::rbac::Attributes;
+use super::redaction::field_filter;
 use crate::storage::cacher::entry::Entry;
 use crate::storage::cacher::{ResourceCache, WatchCache};
 
-/// The pod fields that NetworkPolicy and host ports need. Annotations are left out on purpose:
-/// `kubectl apply` copies the whole spec into one.
-static POD_NETWORK_FIELDS: LazyLock<FieldFilter> = LazyLock::new(|| {
-    field_filter(&[
-        "apiVersion",
-        "kind",
-        "metadata.creationTimestamp",
-        "metadata.deletionTimestamp",
-        "metadata.labels",
-        "metadata.name",
-        "metadata.namespace",
-        "metadata.resourceVersion",
-        "metadata.uid",
-        "spec.containers.name",
-        "spec.containers.ports",
-        "spec.hostNetwork",
-        "spec.initContainers.name",
-        "spec.initContainers.ports",
-        "spec.initContainers.restartPolicy",
-        "spec.nodeName",
-        "status.hostIP",
-        "status.hostIPs",
-        "status.phase",
-        "status.podIP",
-        "status.podIPs",
-    ])
-});
-
 static NODE_BINDING_FIELDS: LazyLock<FieldFilter> =
     LazyLock::new(|| field_filter(&["metadata.deletionTimestamp", "metadata.labels"]));
-
-fn field_filter(paths: &[&str]) -> FieldFilter {
-    let mut filter = FieldFilter::default();
-    for path in paths {
-        filter.include(&path.split('.').collect::<Vec<_>>());
-    }
-    filter
-}
-
-/// Removes the fields that a user may not see from the objects of a list or watch.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Redaction(Option<&'static FieldFilter>);
-
-impl Redaction {
-    /// Returns the redaction that applies when `user` reads `resource`.
-    pub(crate) fn new(user: &User, resource: &Resource) -> Self {
-        let applies =
-            is_node_component(&user.name) && resource.plural == "pods" && resource.group.is_empty();
-
-        Self(applies.then(|| &*POD_NETWORK_FIELDS))
-    }
-
-    pub(crate) fn apply(self, entry: Arc<Entry>) -> Arc<Entry> {
-        match self.0 {
-            Some(fields) => Entry::from_json(fields.project(&entry.json()).into(), entry.revision),
-            None => entry,
-        }
-    }
-}
 
 /// Ties a proxy or DNS certificate to the existence of a Node.
 #[derive(Debug)]

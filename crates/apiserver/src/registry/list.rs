@@ -17,7 +17,6 @@ use storage_format::keys::cache_key;
 
 use super::Registry;
 use crate::authorization::node::ReferencedObject;
-use crate::authorization::node_component::Redaction;
 use crate::registry::Outcome;
 use crate::request::{List, ListOptions, Request};
 use crate::storage::cacher::entry::Entry;
@@ -311,7 +310,7 @@ impl Registry {
     ) -> Result<List, ApiError> {
         let page = self.list_page(request, options).await?;
         let resource = &request.resource;
-        let redaction = Redaction::new(&request.user, &request.resource);
+        let redaction = self.authorizer.redaction(&request.user, resource).await;
         let items = page.entries.into_iter().map(|(_, entry)| to_served_version(resource, entry));
 
         Ok(List {

@@ -13,7 +13,8 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::Registry;
 use super::list::{SelectionPredicate, needs_conversion, parse_version, to_served_version};
 use crate::authorization::node::ReferencedObject;
-use crate::authorization::node_component::{NodeBinding, Redaction};
+use crate::authorization::node_component::NodeBinding;
+use crate::authorization::redaction::Redaction;
 use crate::authorization::removed_nodes::is_removed;
 use crate::egress::node_dialer::NodeDialer;
 use crate::registry::Outcome;
@@ -344,6 +345,7 @@ impl Registry {
             fresh.await.ok().and_then(Result::ok).ok_or_else(store_unavailable)?;
         }
 
+        let redaction = self.authorizer.redaction(&request.user, resource).await;
         let filter = SelectionPredicate::new(request, list)?;
         let resource_cache = self.storage.resource_cache(resource);
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
@@ -377,7 +379,7 @@ impl Registry {
                 filter.name(),
             ),
             filter,
-            redaction: Redaction::new(&request.user, &request.resource),
+            redaction,
             node_binding: NodeBinding::for_request(
                 &self.storage.cache,
                 &request.user,

@@ -19,6 +19,7 @@ use daemon::{Backoff, Clock, KeyedLimiter};
 use host::settings::BackupConfig;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
+use kinds::cluster_config::PASSWORD_SECRET;
 use operations::volumes::Volume;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -32,7 +33,6 @@ use crate::repository::rest_server::{self, Access};
 use crate::repository::{Target, Trigger, VolumeBackup};
 
 const PASSWORD_NAMESPACE: &str = "kube-system";
-const PASSWORD_SECRET: &str = "volume-backup-password";
 const PASSWORD_KEY: &str = "password";
 
 /// A tenant with slow backups delays only its own.

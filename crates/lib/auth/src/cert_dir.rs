@@ -61,7 +61,7 @@ pub const COMPONENTS: [(&str, &str, Option<&str>); 6] = [
     ("controller-manager", "system:kube-controller-manager", None),
     ("proxy", "system:kube-proxy", None),
     ("dns", "system:serviceaccount:kube-system:dns", None),
-    ("ingress", "system:serviceaccount:kube-system:ingress", None),
+    ("ingress", crate::identity::INGRESS_USER, None),
 ];
 
 /// Subject alternative names in every API server certificate.

@@ -14,6 +14,9 @@ pub const UNAUTHENTICATED: &str = "system:unauthenticated";
 /// The superuser group.
 pub const MASTERS: &str = "system:masters";
 
+/// The user name of the Ingress controller on a control-plane host.
+pub const INGRESS_USER: &str = "system:serviceaccount:kube-system:ingress";
+
 /// The common names of the API server's client certificates. Node agents trust them without
 /// asking an authorizer.
 pub const API_SERVER_CLIENT_NAMES: &[&str] = &["kube-apiserver", "kube-apiserver-kubelet-client"];

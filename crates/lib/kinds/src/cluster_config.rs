@@ -35,6 +35,8 @@ pub const ROLLED_OUT: &str = "RolledOut";
 pub const SECRET_NAMESPACE: &str = "kube-system";
 /// How the name of that Secret starts. Admission guards all such Secrets like the ClusterConfig.
 pub const SECRET_PREFIX: &str = "ironclad-backup";
+/// The Secret with the password of the volumes' backups. It is guarded in the same way.
+pub const PASSWORD_SECRET: &str = "volume-backup-password";
 /// The key of [`BackupSettings::secret_name`]. It is the only one that `ironclad.toml` lacks.
 pub const SECRET_NAME_KEY: &str = "backup.secret_name";
 

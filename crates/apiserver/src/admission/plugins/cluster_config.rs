@@ -5,12 +5,12 @@
 
 use apimachinery::error::ApiError;
 use apimachinery::meta;
-use kinds::cluster_config::{self, SECRET_NAMESPACE, SECRET_PREFIX};
+use kinds::cluster_config;
 use tonic::async_trait;
 
 use super::ValidatingPlugin;
 use crate::admission::AdmissionAttributes;
-use crate::authorization::rbac::Attributes;
+use crate::authorization::backup_secrets::is_backup_secret;
 
 #[derive(Debug)]
 pub(super) struct ClusterConfigProtection;
@@ -30,9 +30,7 @@ impl ValidatingPlugin for ClusterConfigProtection {
             return Ok(());
         }
 
-        let everything =
-            Attributes { verb: "*", group: "*", resource: "*", ..Attributes::default() };
-        if attrs.authorizer.allows(&attrs.request.user, &everything).await {
+        if attrs.authorizer.is_administrator(&attrs.request.user).await {
             return Ok(());
         }
         Err(attrs.forbidden(
@@ -44,7 +42,6 @@ impl ValidatingPlugin for ClusterConfigProtection {
 /// Rewriting a Secret unchanged, as a new encryption key requires, needs no more than RBAC.
 fn changes_backup_secret(attrs: &AdmissionAttributes<'_>) -> bool {
     attrs.is_resource("", "secrets")
-        && meta::namespace(attrs.object) == SECRET_NAMESPACE
-        && meta::name(attrs.object).starts_with(SECRET_PREFIX)
+        && is_backup_secret(meta::namespace(attrs.object), meta::name(attrs.object))
         && (attrs.is_delete() || attrs.old.is_none_or(|old| old["data"] != attrs.object["data"]))
 }

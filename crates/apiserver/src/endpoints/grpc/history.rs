@@ -15,6 +15,7 @@ use wire::apiserver::{self as pb, ObjectKey};
 use super::authorization::CallAuthorizer;
 use super::{GrpcService, ResponseStream, authenticated_user, to_grpc_status};
 use crate::audit;
+use crate::authorization::backup_secrets;
 use crate::authorization::rbac::Attributes;
 use crate::endpoints::audit_details;
 use crate::history::summary::{ChangedField, changed_fields, summarize};
@@ -74,7 +75,7 @@ impl Visibility {
 
     fn is_visible(&mut self, record: &Record) -> bool {
         let get = attributes("get", record.object());
-        let may_read = if self.is_named {
+        let may_read = if self.is_named || backup_secrets::is_named_by(&get) {
             self.allows(get)
         } else {
             // A Namespace is the only object in its own history, so seeing it reveals no name.
