@@ -70,7 +70,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
         format!("Run 'ironclad cluster status{flag}' to check the control plane")
     } else if problems == ["volume backups"] {
         format!("Run 'ironclad volume list{flag}' to see each volume")
-    } else if problems == ["images"] || problems == ["upgrade"] {
+    } else if problems == ["images"] || problems == ["settings"] || problems == ["upgrade"] {
         "See the line above".to_owned()
     } else if problems.iter().all(|name| name.ends_with(" nodes") || name == "Helm charts") {
         format!("Run 'ironclad why{flag}' to find the cause")
@@ -143,8 +143,15 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
         report.problems.dedup();
 
         // A worker may not list nodes or pods, and the table already shows a failed API server.
-        let _best_effort =
-            tokio::time::timeout(SUMMARY_TIMEOUT, add_summary(data_dir, &mut report)).await;
+        let summary = cluster_health::within_timeout(add_summary(data_dir, &mut report)).await;
+        if let Err(error) = summary
+            && is_api_up
+            && !host::facts::is_worker(data_dir)?
+        {
+            report.text +=
+                &format!("\nThe other hosts and the nodes were not checked: {error:#}\n");
+            report.problems.push("the rest of the cluster".to_owned());
+        }
         Ok(report)
     })
 }
@@ -198,6 +205,12 @@ async fn add_summary(data_dir: &DataDir, report: &mut Report) -> anyhow::Result<
         host::settings::Settings::load(data_dir).and_then(|settings| HostFacts::observe(&settings))
     {
         let mut others = cluster_health::list_hosts(&client).await?;
+        let this_host = others.iter().find(|host| host.name() == own.node_name);
+        if let Some(problem) = this_host.and_then(cluster_health::rejected_settings) {
+            report.text += &format!("\n{}: {problem}\n", own.node_name);
+            report.problems.push("settings".to_owned());
+        }
+
         others.retain(|host| host.name() != own.node_name && host.status.heartbeat_time.is_some());
         if !others.is_empty() {
             report.text += "\n";

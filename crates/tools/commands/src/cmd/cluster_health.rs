@@ -7,6 +7,7 @@ use anyhow::{Context as _, ensure};
 use client::Client;
 use client::client::Scope;
 use daemon::outln;
+use jiff::SignedDuration;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kinds::condition::printable;
@@ -23,6 +24,10 @@ const LEADER_LEASES: [(&str, &str); 2] =
 
 /// Time limit of each group of requests to the API server.
 const API_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A report is stale at this age. Marking it `Unknown` is a write, which a full store or a webhook
+/// may prevent. This leaves room for clocks that differ.
+const MAX_REPORT_AGE: SignedDuration = SignedDuration::from_secs(90);
 
 /// The output of `ironclad status`.
 #[derive(Debug, Default)]
@@ -78,8 +83,23 @@ pub async fn list_hosts(client: &Client) -> anyhow::Result<Vec<Host>> {
     Ok(hosts)
 }
 
+/// Returns the age of a host's report in seconds, if it is stale.
+fn stale_report_age(host: &Host) -> Option<i64> {
+    let age = daemon::Clock::system().now().duration_since(host.status.heartbeat_time?.0);
+    (age > MAX_REPORT_AGE).then_some(age.as_secs())
+}
+
 /// Describes why a host is not Ready. A worker has written these texts.
 pub fn daemon_problems(host: &Host) -> Vec<String> {
+    if let Some(age) = stale_report_age(host)
+        && host.ready() != ConditionStatus::Unknown
+    {
+        let age = apimachinery::time::human_duration(age);
+        return vec![format!(
+            "its last report is {age} old. It is down or cannot write to the API, or a clock is wrong"
+        )];
+    }
+
     let ready = kinds::condition::find(&host.status.conditions, READY);
     match (host.ready(), ready) {
         (_, None) => vec!["its host agent has not reported".to_owned()],
@@ -99,6 +119,13 @@ pub fn daemon_problems(host: &Host) -> Vec<String> {
             problems
         }
     }
+}
+
+/// Says why a host does not run with the cluster's settings.
+pub fn rejected_settings(host: &Host) -> Option<String> {
+    let config =
+        host.status.config.as_ref().filter(|config| !config.rejected_revision.is_empty())?;
+    Some(printable(&format!("it cannot use the cluster's settings: {}", config.message)))
 }
 
 /// Returns the name of an enum's variant in lowercase.
@@ -121,7 +148,10 @@ impl Report {
                 failing.map(|found| printable(&format!("not {}: {}", found.type_, found.message))),
             );
 
+            problems.extend(rejected_settings(host));
+
             let state = match host.ready() {
+                _ if stale_report_age(host).is_some() => "unknown",
                 ConditionStatus::Unknown => "unknown",
                 ConditionStatus::False => "failed",
                 ConditionStatus::True if problems.is_empty() => "ok",
