@@ -39,6 +39,8 @@ pub enum UnmanagedPods {
 pub(crate) struct Survey {
     /// The claim's volume, and then its companions. Empty if the claim has no local volume.
     pub(super) volumes: Vec<Volume>,
+    /// Whether the claim is deleted with its pod.
+    pub(super) is_ephemeral: bool,
     /// The pods of these volumes.
     pub(super) pods: Vec<Consumer>,
     pub(super) nodes: Vec<Node>,
@@ -83,6 +85,12 @@ pub(super) fn plan(object: &VolumeMove, survey: &Survey, now: Timestamp) -> Resu
         let claim = &spec.claim_name;
         return Err(not_movable(format!("claim {claim} does not exist, or has no local volume")));
     };
+    if survey.is_ephemeral {
+        return Err(not_movable(format!(
+            "{} is ephemeral, so evicting its pod would delete it",
+            first.claim
+        )));
+    }
     if survey.volumes.len() > MAX_VOLUMES {
         return Err(not_movable(format!("its pods use more than {MAX_VOLUMES} local volumes")));
     }
@@ -246,6 +254,7 @@ pub(super) async fn survey(cluster: &Cluster, object: &VolumeMove) -> anyhow::Re
     let Some(volume) = volume else { return Ok(Survey::default()) };
 
     let mut survey = survey_volumes(cluster, with_companions(cluster, volume).await?).await?;
+    survey.is_ephemeral = client::local_volumes::is_ephemeral(&claim);
     if object.spec.target_node.is_none() {
         let ready = survey.nodes.iter().filter(|node| is_ready(node));
         let names = Vec::from_iter(ready.filter_map(|node| node.metadata.name.clone()));
@@ -267,7 +276,7 @@ async fn survey_volumes(cluster: &Cluster, volumes: Vec<Volume>) -> anyhow::Resu
     }
 
     let (nodes, _) = cluster.client.list::<Node>(&Scope::default()).await?;
-    Ok(Survey { volumes, pods, nodes, free_bytes: BTreeMap::new() })
+    Ok(Survey { volumes, pods, nodes, ..Survey::default() })
 }
 
 /// Returns `node` with the least free space among the directories of `volumes`.
@@ -410,7 +419,8 @@ pub(super) mod tests {
             survey.volumes[1].object = lock::lock(&survey.volumes[1], uid);
         }
 
-        let cases: [(Change, Result<&str, MoveReason>); 14] = [
+        let cases: [(Change, Result<&str, MoveReason>); 15] = [
+            (|survey, _| survey.is_ephemeral = true, Err(ClaimNotMovable)),
             (|_, _| {}, Ok("n3")),
             (|survey, _| cordon(survey, 2), Ok("n2")),
             (|_, object| object.spec.target_node = Some("n2".into()), Ok("n2")),
@@ -450,6 +460,7 @@ pub(super) mod tests {
         for (index, (change, expected)) in cases.into_iter().enumerate() {
             let mut survey = Survey {
                 volumes: vec![volume("a", "n1"), volume("b", "n1")],
+                is_ephemeral: false,
                 pods: vec![Consumer { pod: pod(&["a", "b"]), is_pinned: false }],
                 nodes: ["n1", "n2", "n3"].map(node).into(),
                 free_bytes: [("n1".into(), 9), ("n2".into(), 1), ("n3".into(), 2)].into(),

@@ -171,7 +171,7 @@ pub(super) fn next_step(observed: &Observed) -> Next<Step> {
 fn after_switch(observed: &Observed) -> Next<Step> {
     let VolumeMove { metadata, spec, status } = &observed.object;
     let target = &status.target_node;
-    let live = || observed.volumes.iter().filter(|volume| !volume.is_deleted());
+    let live = || observed.volumes.iter().filter(|volume| !volume.is_given_up());
     let fault = live().find_map(|volume| volume.target.fault(target));
 
     // A pod may have been scheduled just before the node affinity changed.
@@ -218,7 +218,12 @@ fn spare_copies(observed: &Observed) -> Result<Vec<SpareCopy>, Cause> {
 
         // A later move may have taken the volume to either node, or to a third.
         let current_node = volume.volume.as_ref().map(|current| &current.node);
-        let needs_kept = current_node == Some(kept_node) && !volume.is_deleted();
+        let needs_kept = if volume.is_given_up() {
+            // A target that is lost has put nothing into its trash.
+            volume.moved.switched && *kept != CopyState::Missing
+        } else {
+            current_node == Some(kept_node)
+        };
         match (kept, spare) {
             _ if current_node == Some(spare_node) => {}
             (_, CopyState::NodeRemoved) => {}
@@ -315,8 +320,47 @@ impl ObservedVolume {
         }
     }
 
+    /// A PersistentVolume that is deleted stays in use for as long as its claim exists.
+    fn is_given_up(&self) -> bool {
+        self.is_deleted() && self.claim.is_none()
+    }
+
     /// A volume with the policy `Retain` outlives its claim.
     fn is_deleted(&self) -> bool {
         self.volume.as_ref().is_none_or(Volume::is_deleted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+    use super::*;
+    use crate::moves::plan::tests::volume;
+
+    #[test]
+    fn deleting_a_volume_whose_target_is_lost_keeps_the_copy_on_the_source() {
+        let mut volume = volume("a", "n2");
+        volume.object.metadata.deletion_timestamp = Some(Time(jiff::Timestamp::UNIX_EPOCH));
+        let volume = ObservedVolume {
+            moved: MovedVolume { source_node: "n1".into(), switched: true, ..Default::default() },
+            local: volume.local.clone(),
+            volume: Some(volume),
+            is_locked: true,
+            claim: Some(PersistentVolumeClaim::default()),
+            pods: Vec::new(),
+            source: CopyState::Idle,
+            target: CopyState::NodeRemoved,
+        };
+
+        let mut object = VolumeMove::default();
+        object.status.target_node = "n2".into();
+        let mut observed =
+            Observed { object, is_from_backup: false, plan: None, volumes: vec![volume] };
+        assert!(matches!(after_switch(&observed), Next::Step(Step::Stall(_))));
+
+        observed.volumes[0].claim = None;
+        observed.volumes[0].volume = None;
+        assert!(spare_copies(&observed).unwrap().is_empty());
     }
 }
