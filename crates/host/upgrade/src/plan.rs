@@ -116,11 +116,20 @@ impl Goal {
         Ok(Change::Install(version.clone(), package))
     }
 
+    /// Returns whether the control plane gets an older release. What a worker reports does not count.
+    fn goes_back(&self, hosts: &[&Host]) -> bool {
+        let Self::Install { version, .. } = self else { return true };
+        let control_plane = hosts.iter().filter(|host| host.is_control_plane());
+        control_plane
+            .filter_map(|host| release::parse_version(&host.status.release.as_ref()?.version).ok())
+            .any(|running| running > *version)
+    }
+
     /// Divides hosts into steps: one control-plane host, or up to `batch_size` workers. No worker may
     /// be newer than an API server.
     pub(crate) fn steps<'a>(&self, hosts: &[&'a Host], batch_size: usize) -> Vec<Vec<&'a Host>> {
         let mut order = [(HostRole::ControlPlane, 1), (HostRole::Worker, batch_size.max(1))];
-        if !matches!(self, Self::Install { allow_downgrade: false, .. }) {
+        if self.goes_back(hosts) {
             order.reverse();
         }
 

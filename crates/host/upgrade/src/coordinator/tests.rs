@@ -179,3 +179,10 @@ fn only_a_failure_of_this_upgrade_at_the_hosts_step_stops_it() {
     cluster.upgrade().spec.abort = true;
     assert_eq!(cluster.step().phase, UpgradePhase::Aborted);
 }
+
+#[test]
+fn allowing_a_downgrade_does_not_upgrade_workers_first() {
+    let mut cluster = cluster();
+    cluster.upgrade().spec.allow_downgrade = true;
+    assert_eq!(cluster.step().hosts[0].name, "c1");
+}
