@@ -138,6 +138,9 @@ pub(super) fn next_step(observed: &Observed) -> Next<Step> {
 /// Decides whether the daemons work with the values of `attempt`.
 fn judge(attempt: &Attempt, observed: &Observed) -> Next<Step> {
     let broken = observed.daemons.iter().find(|daemon| {
+        if attempt.healthy_daemons.contains(&daemon.name) {
+            return daemon.state != DaemonState::Healthy;
+        }
         !are_running(std::slice::from_ref(*daemon))
             && !attempt.broken_daemons.contains(&daemon.name)
     });
@@ -177,11 +180,18 @@ impl Observed {
 
     /// Returns the record of a host that restarts with `values` at `start_time`.
     pub(super) fn attempting(&self, values: SharedValues, start_time: Timestamp) -> SharedRecord {
-        // A daemon that was only starting must still start.
-        let failed = self.daemons.iter().filter(|daemon| daemon.state == DaemonState::Failed);
-        let broken_daemons: BTreeSet<_> = failed.map(|daemon| daemon.name.clone()).collect();
+        let names_of = |state: DaemonState| {
+            let daemons = self.daemons.iter().filter(|daemon| daemon.state == state);
+            BTreeSet::from_iter(daemons.map(|daemon| daemon.name.clone()))
+        };
 
-        let attempt = Some(Attempt { values, start_time, broken_daemons });
+        // A daemon that was only starting must still start.
+        let attempt = Some(Attempt {
+            values,
+            start_time,
+            broken_daemons: names_of(DaemonState::Failed),
+            healthy_daemons: names_of(DaemonState::Healthy),
+        });
         SharedRecord { attempt, ..self.record.clone() }
     }
 }
@@ -400,5 +410,35 @@ impl Operation for Follower {
 
     fn backoff(&self, (): &()) -> Backoff {
         Backoff::new(Duration::from_millis(500), RECHECK_INTERVAL)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_that_degrade_a_healthy_daemon_are_not_accepted() {
+        for (before, is_accepted) in [(DaemonState::Healthy, false), (DaemonState::Degraded, true)]
+        {
+            let values = SharedValues::default();
+            let mut observed = Observed {
+                record: SharedRecord::default(),
+                running: values.values(),
+                daemons: vec![DaemonStatus {
+                    name: "dns".into(),
+                    state: before,
+                    message: String::new(),
+                }],
+                wanted: Wanted::Nothing,
+                ignored_keys: Vec::new(),
+                reported: None,
+                now: Timestamp::UNIX_EPOCH,
+            };
+
+            observed.record = observed.attempting(values, observed.now);
+            observed.daemons[0].state = DaemonState::Degraded;
+            assert_eq!(matches!(next_step(&observed), Next::Step(Step::Accept(_))), is_accepted);
+        }
     }
 }

@@ -235,6 +235,9 @@ pub struct Attempt {
     /// The daemons that did not run before either, and so say nothing about the values.
     #[serde(default)]
     pub broken_daemons: BTreeSet<String>,
+    /// The daemons that were healthy before, and must be again.
+    #[serde(default)]
+    pub healthy_daemons: BTreeSet<String>,
 }
 
 impl Attempt {
