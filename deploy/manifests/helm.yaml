@@ -38,8 +38,7 @@ spec:
         resources: [secrets, configmaps]
         operations: [CREATE, UPDATE, DELETE]
   validations:
-    - expression: (authorizer.group('').resource('secrets').namespace('kube-system').check('update').allowed() &&
-        request.userInfo.username != 'system:serviceaccount:kube-system:ingress') ||
+    - expression: authorizer.group('').resource('secrets').namespace('kube-system').check('update').allowed() ||
         request.userInfo.username == 'system:kube-controller-manager'
       message: this object steers a HelmChart, so only cluster administrators may create, change or delete it
       reason: Forbidden

@@ -12,6 +12,7 @@ use apimachinery::selector::LabelSelector;
 use apimachinery::value::Value;
 
 use super::AdmissionAttributes;
+use crate::authorization::backup_secrets::is_backup_secret;
 use crate::conversion;
 use crate::request::{Action, FieldValidation, WriteOptions};
 
@@ -31,7 +32,22 @@ pub(super) fn is_exempt(attrs: &AdmissionAttributes<'_>) -> bool {
         Action::Delete(_) => request.subresource == Some(Subresource::Eviction),
         _ => false,
     };
-    request.resource.group == EXEMPT_GROUP || request.is_internal() || already_admitted
+    request.resource.group == EXEMPT_GROUP
+        || request.is_internal()
+        || already_admitted
+        || steers_backups(attrs)
+}
+
+/// A user who is no administrator may own a webhook or policy, and must not see or change these.
+fn steers_backups(attrs: &AdmissionAttributes<'_>) -> bool {
+    let resource = attrs.resource;
+    if attrs.is_resource("", "secrets") {
+        let metadata = &attrs.object["metadata"];
+        let names = [metadata["name"].text(), metadata["generateName"].text()];
+        return names.iter().any(|name| is_backup_secret(&attrs.request.namespace, name));
+    }
+
+    resource.group == kinds::GROUP && resource.plural == kinds::cluster_config::DEFINITION.plural
 }
 
 /// Returns the resource that describes the written object's kind. For some subresources it differs
