@@ -1,8 +1,9 @@
 //! Checks a new move, and chooses its volumes and its target.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use apimachinery::selector::LabelSelector;
 use apimachinery::time::human_duration;
 use client::Key;
 use client::client::Scope;
@@ -10,6 +11,7 @@ use client::scheduling_helpers::{matches_node_selector_and_affinity, tolerates};
 use futures::StreamExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kinds::volume_move::{MAX_VOLUMES, MoveReason, MovedVolume, VolumeMove};
 use operations::volumes::Volume;
@@ -43,6 +45,7 @@ pub(crate) struct Survey {
     pub(super) is_ephemeral: bool,
     /// The pods of these volumes.
     pub(super) pods: Vec<Consumer>,
+    pub(super) pdbs: Vec<PodDisruptionBudget>,
     pub(super) nodes: Vec<Node>,
     /// The free space of the nodes that have reported it. It is read only to choose a target.
     pub(super) free_bytes: BTreeMap<String, i64>,
@@ -117,6 +120,7 @@ pub(super) fn plan(object: &VolumeMove, survey: &Survey, now: Timestamp) -> Resu
     if !volumes.is_empty() {
         survey.check_node(&target)?;
         survey.check_pods(unmanaged)?;
+        survey.check_pdbs()?;
     }
     if let Some(Volume { claim, .. }) = volumes.iter().find(|volume| !volume.has_data()) {
         let message = format!("{claim} has no data yet. Wait until a pod has started with it");
@@ -170,6 +174,37 @@ impl Survey {
                 continue;
             };
             return Err(Cause::new(MoveReason::PodNotMovable, message));
+        }
+        Ok(())
+    }
+
+    /// Checks that the pods can stop together. The replacement of the first waits for the move.
+    fn check_pdbs(&self) -> Result<(), Cause> {
+        for pdb in &self.pdbs {
+            let Some(selector) = pdb.spec.as_ref().and_then(|spec| spec.selector.as_ref()) else {
+                continue;
+            };
+            let Ok(selector) = LabelSelector::from_object(&serde_json::json!(selector).into())
+            else {
+                continue;
+            };
+            let pods = self.pods.iter().map(|consumer| &consumer.pod.metadata).filter(|pod| {
+                selector.matches_with(|key| pod.labels.as_ref()?.get(key).map(String::as_str))
+            });
+
+            let count = BTreeSet::from_iter(pods.map(|pod| &pod.name)).len();
+            let allowed = pdb
+                .status
+                .as_ref()
+                .and_then(|status| status.disruptions_allowed)
+                .unwrap_or_default();
+            if count > usize::try_from(allowed).unwrap_or_default().max(1) {
+                let message = format!(
+                    "{count} pods must stop together, but PodDisruptionBudget {} allows {allowed}. Change it first",
+                    Key::from_meta(&pdb.metadata)
+                );
+                return Err(Cause::new(MoveReason::PodNotMovable, message));
+            }
         }
         Ok(())
     }
@@ -255,6 +290,12 @@ pub(super) async fn survey(cluster: &Cluster, object: &VolumeMove) -> anyhow::Re
 
     let mut survey = survey_volumes(cluster, with_companions(cluster, volume).await?).await?;
     survey.is_ephemeral = client::local_volumes::is_ephemeral(&claim);
+    survey.pdbs = cluster
+        .client
+        .list(&Scope { namespace: namespace.to_owned(), ..Scope::default() })
+        .await?
+        .0;
+
     if object.spec.target_node.is_none() {
         let ready = survey.nodes.iter().filter(|node| is_ready(node));
         let names = Vec::from_iter(ready.filter_map(|node| node.metadata.name.clone()));
@@ -419,7 +460,15 @@ pub(super) mod tests {
             survey.volumes[1].object = lock::lock(&survey.volumes[1], uid);
         }
 
-        let cases: [(Change, Result<&str, MoveReason>); 15] = [
+        let cases: [(Change, Result<&str, MoveReason>); 16] = [
+            (
+                |survey, _| {
+                    survey.pods[0].pod.metadata.name = Some("first".into());
+                    survey.pods.push(Consumer { pod: pod(&["a"]), is_pinned: false });
+                    survey.pdbs.push(from_value(json!({"spec": {"selector": {}}})).unwrap());
+                },
+                Err(PodNotMovable),
+            ),
             (|survey, _| survey.is_ephemeral = true, Err(ClaimNotMovable)),
             (|_, _| {}, Ok("n3")),
             (|survey, _| cordon(survey, 2), Ok("n2")),
@@ -461,6 +510,7 @@ pub(super) mod tests {
             let mut survey = Survey {
                 volumes: vec![volume("a", "n1"), volume("b", "n1")],
                 is_ephemeral: false,
+                pdbs: Vec::new(),
                 pods: vec![Consumer { pod: pod(&["a", "b"]), is_pinned: false }],
                 nodes: ["n1", "n2", "n3"].map(node).into(),
                 free_bytes: [("n1".into(), 9), ("n2".into(), 1), ("n3".into(), 2)].into(),

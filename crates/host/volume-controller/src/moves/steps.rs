@@ -219,8 +219,8 @@ fn spare_copies(observed: &Observed) -> Result<Vec<SpareCopy>, Cause> {
         // A later move may have taken the volume to either node, or to a third.
         let current_node = volume.volume.as_ref().map(|current| &current.node);
         let needs_kept = if volume.is_given_up() {
-            // A target that is lost has put nothing into its trash.
-            volume.moved.switched && *kept != CopyState::Missing
+            // A target that has lost the data has put nothing into its trash.
+            volume.moved.switched
         } else {
             current_node == Some(kept_node)
         };
@@ -361,6 +361,9 @@ mod tests {
 
         observed.volumes[0].claim = None;
         observed.volumes[0].volume = None;
-        assert!(spare_copies(&observed).unwrap().is_empty());
+        for lost in [CopyState::NodeRemoved, CopyState::Missing] {
+            observed.volumes[0].target = lost;
+            assert!(spare_copies(&observed).unwrap().is_empty());
+        }
     }
 }
