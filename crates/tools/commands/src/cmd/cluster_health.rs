@@ -50,6 +50,8 @@ pub fn show_status(target: &ClusterFlags) -> anyhow::Result<()> {
             found => report.add_upgrade(&found?),
         }
         report.add_nodes_and_pods(&client).await?;
+        report.text += "\nNot checked from here: the pod network, pushed images, Helm charts and the history. \
+                        Run 'ironclad status' on a control-plane host.\n";
         Ok(report)
     }))?;
 
