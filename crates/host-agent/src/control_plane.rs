@@ -148,7 +148,7 @@ impl ControlPlaneAgent {
             data_dir: data_dir.clone(),
             node_name: host.node_name.clone(),
             backup: config.backup.clone(),
-            images: std::sync::Arc::new(image_controller::ImageController),
+            images: std::sync::Arc::new(image_controller::ImageController(data_dir.clone())),
         };
         let controller = volume_controller::run(volumes, volume_config, ctx.clone());
         ctx.tasks.spawn_critical("volume controller", async {

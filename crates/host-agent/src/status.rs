@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use backup::history::{self, History};
+use backup::history::{self, History, Observation};
 use client::{Cache, Client, Patch};
 use daemon::{Clock, jitter};
 use host::component_status::{ComponentStatus, State};
 use host::data_dir::DataDir;
 use jiff::Timestamp;
+use kinds::ConditionStatus;
 use kinds::condition::{self, Condition, printable};
 use kinds::host::{
     DaemonState, DaemonStatus, HEARTBEAT_INTERVAL, Host, HostStatus, READY, StoreRole, are_running,
@@ -18,6 +19,9 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::registration::Registration;
+
+/// How often the backup target is looked at. A bucket charges for each request.
+const BACKUP_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -64,7 +68,27 @@ pub(crate) struct Reporter {
 
 impl Reporter {
     /// Runs until it is dropped.
-    pub(crate) async fn run(mut self, prober: impl Prober) {
+    pub(crate) async fn run(self, prober: impl Prober) {
+        let (sender, backups) = watch::channel(None);
+        let data_dir = DataDir::new(Some(&self.config.data_dir));
+        let config = self.config.backup.clone();
+        let takes_backups =
+            self.registration.is_some() && self.config.cluster.store_endpoints.is_empty();
+        if !takes_backups || config.interval_s == 0 {
+            return self.report(prober, backups).await;
+        }
+
+        // A slow backup target must not delay the heartbeat.
+        let observe_backups = async {
+            loop {
+                sender.send_replace(Some(backup::publish::observe(&config, &data_dir).await));
+                tokio::time::sleep(BACKUP_PROBE_INTERVAL).await;
+            }
+        };
+        tokio::join!(self.report(prober, backups), observe_backups);
+    }
+
+    async fn report(mut self, prober: impl Prober, backups: watch::Receiver<Option<Observation>>) {
         let mut fast_until = Some(Instant::now() + STARTUP_PERIOD);
         let mut written_at = None;
 
@@ -72,7 +96,9 @@ impl Reporter {
             let result = prober.probe().await;
             self.results.send_replace(result.clone());
 
-            let sync = tokio::time::timeout(WRITE_TIMEOUT, self.sync(&result, &mut written_at));
+            let backups = backups.borrow().clone();
+            let sync =
+                tokio::time::timeout(WRITE_TIMEOUT, self.sync(&result, backups, &mut written_at));
             if let Err(error) = sync.await.map_err(anyhow::Error::from).flatten() {
                 let error = format!("{error:#}");
                 tracing::debug!(error, "failed to report the host's status, will retry");
@@ -89,6 +115,7 @@ impl Reporter {
     async fn sync(
         &mut self,
         result: &ProbeResult,
+        backups: Option<Observation>,
         written_at: &mut Option<Instant>,
     ) -> anyhow::Result<()> {
         // The status is also wanted if the registration fails.
@@ -106,7 +133,8 @@ impl Reporter {
         };
 
         let now = self.clock.now();
-        let status = updated_status(&stored.status, result, self.other_conditions(now), now);
+        let status =
+            updated_status(&stored.status, result, self.other_conditions(backups, now), now);
         let is_heartbeat_due =
             written_at.is_none_or(|time| time.elapsed() + PROBE_INTERVAL > HEARTBEAT_INTERVAL);
 
@@ -126,7 +154,7 @@ impl Reporter {
     }
 
     /// Returns the conditions of a control-plane host's other duties.
-    fn other_conditions(&self, now: Timestamp) -> Vec<Condition> {
+    fn other_conditions(&self, backups: Option<Observation>, now: Timestamp) -> Vec<Condition> {
         if self.registration.is_none() {
             return Vec::new();
         }
@@ -142,22 +170,17 @@ impl Reporter {
             now,
         )];
 
-        if self.config.cluster.store_endpoints.is_empty() {
+        if let Some(observed) = backups {
             let age = history::host_age(&data_dir, now);
             let ComponentStatus { state, detail, .. } =
-                History::read(&data_dir).status(&self.config.backup, age, now);
+                History::read(&data_dir).status(&observed, &self.config.backup, age, now);
 
-            if state != State::Disabled {
-                let is_healthy = state == State::Ok;
-                let reason = if is_healthy { "OnSchedule" } else { "Failing" };
-                conditions.push(Condition::new(
-                    "BackupsHealthy",
-                    is_healthy,
-                    reason.into(),
-                    &detail,
-                    now,
-                ));
-            }
+            let (status, reason) = match state {
+                State::Ok => (ConditionStatus::True, "OnSchedule"),
+                State::Warning => (ConditionStatus::Unknown, "NoBackupYet"),
+                _ => (ConditionStatus::False, "Failing"),
+            };
+            conditions.push(Condition::new("BackupsHealthy", status, reason.into(), &detail, now));
         }
         conditions
     }

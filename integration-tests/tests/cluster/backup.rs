@@ -26,6 +26,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     vec![
         host::trial("backup_restores_onto_a_new_host_unless_damaged", restores_unless_damaged),
         host::trial("backup_is_encrypted_in_the_age_format", encrypts).requires("age", has_age),
+        host::trial("backup_target_has_one_writer_and_status_looks_at_it", has_one_writer),
         host::trial("backup_is_taken_before_an_upgrade", backs_up_before_upgrade),
         host::trial("backup_schedule_uploads_to_s3_and_reports_failures", schedule_uploads)
             .requires("rclone", rclone().exists()),
@@ -113,6 +114,40 @@ fn restores_unless_damaged() -> anyhow::Result<()> {
     let stranger = start_cluster(&[])?;
     stranger.run_cli(&["down"])?;
     expect_error(stranger.run_cli(&["restore", &file]), "belongs to another cluster")
+}
+
+fn has_one_writer() -> anyhow::Result<()> {
+    let shared = tempfile::tempdir()?;
+    let original = start_cluster(&["--set", &format!("backup.dir={}", shared.path().display())])?;
+    let create = |cluster: &Cluster| {
+        let output = cluster.run_cli(&["backup", "create"])?;
+        let file = output.lines().find_map(|line| line.strip_prefix("Wrote "));
+        file.map(str::to_owned).context("no file")
+    };
+
+    fs::remove_file(create(&original)?)?;
+    expect_error(original.run_cli(&["status"]), "not healthy: backups")?;
+    let file = create(&original)?;
+    original.run_cli(&["status"])?;
+
+    let copy = Cluster::new()?;
+    copy.run_cli(&["restore", &file])?;
+    copy.up()?;
+    expect_error(create(&copy), "--take-over")?;
+    expect_error(copy.run_cli(&["status"]), "not healthy: backups")?;
+
+    copy.run_cli(&["down"])?;
+    copy.run_cli(&["restore", &file, "--take-over"])?;
+    create(&copy)?;
+    expect_error(create(&original), "--take-over")?;
+
+    // The flag of the restore does not win the target back.
+    original.run_cli(&["backup", "create", "--take-over"])?;
+    expect_error(create(&copy), "--take-over")?;
+
+    // The mount point of a disk that is not mounted is no new target.
+    fs::remove_dir_all(shared.path())?;
+    expect_error(create(&original), "Mount its disk")
 }
 
 fn encrypts() -> anyhow::Result<()> {

@@ -49,6 +49,7 @@ pub(super) fn collect(
 
     files.add_tree(PKI_DIR, &data_dir.pki(), 0)?;
     files.0.retain(|path, _| !is_host_certificate(path));
+    files.0.remove(&format!("{PKI_DIR}/{}", pki::control_plane_keys::RESTORE_FILE));
     for path in REQUIRED_FILES {
         ensure!(
             files.0.contains_key(path),

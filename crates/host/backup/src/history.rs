@@ -39,11 +39,36 @@ pub struct History {
     pub(super) error: Option<String>,
     /// An encryption key that the last backup needs and lacks. No backup expires meanwhile.
     pub(super) missing_key: Option<String>,
+    /// The last backup that was read back from the target.
+    pub(super) verified: Option<VerifiedBackup>,
     /// The last backup before an upgrade.
     last_upgrade: Option<UpgradeBackup>,
     /// The last such backup that another build took. It does not expire, because repeated attempts
     /// would otherwise delete all that the previous release can restore.
     pub(super) previous_build_backup: Option<PathBuf>,
+}
+
+/// A file in the target, as it was when it was read back.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct VerifiedBackup {
+    pub(super) target: String,
+    pub(super) file: String,
+    pub(super) bytes: u64,
+    pub(super) modified_millis: i64,
+}
+
+/// What the target has of this host's last backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Observation {
+    /// It was taken at this time, and is unchanged since it was read back.
+    Intact(Timestamp),
+    /// The target with this location has not received one.
+    NoneYet(String),
+    /// The file with this location is missing or has changed.
+    Lost(String),
+    /// The target cannot be used, for this reason.
+    Failed(String),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -59,6 +84,11 @@ impl History {
     pub fn read(data_dir: &DataDir) -> Self {
         let json = std::fs::read(data_dir.backup_status_file()).unwrap_or_default();
         serde_json::from_slice(&json).unwrap_or_default()
+    }
+
+    /// Returns the last backup that was read back, if it went to the target at `location`.
+    pub(super) fn verified_in(self, location: &str) -> Option<VerifiedBackup> {
+        self.verified.filter(|backup| backup.target == location)
     }
 
     /// Notes that `build` has taken the backup at `path` before an upgrade.
@@ -100,14 +130,25 @@ impl History {
     /// Returns the row of `ironclad status`.
     pub fn status(
         &self,
+        observed: &Observation,
         config: &BackupConfig,
         host_age: Duration,
         now: Timestamp,
     ) -> ComponentStatus {
-        let age_s = self.last_success.map(|last| (now.as_second() - last.as_second()).max(0));
-        let age = match age_s {
-            Some(age_s) => format!("the last good backup is {} old", human_duration(age_s)),
-            None => "no backup yet".to_owned(),
+        let age_of = |time: Timestamp| (now.as_second() - time.as_second()).max(0);
+        let age_s = match observed {
+            Observation::Intact(taken) => Some(age_of(*taken)),
+            _ => self.last_success.map(age_of),
+        };
+        let age = match observed {
+            Observation::Intact(taken) => {
+                format!("the last good backup is {} old", human_duration(age_of(*taken)))
+            }
+            Observation::NoneYet(target) => format!("no backup yet in {target}"),
+            Observation::Lost(file) => format!(
+                "{file} is missing or has changed. Take another backup with 'ironclad backup create'"
+            ),
+            Observation::Failed(error) => error.clone(),
         };
         let is_stale = match age_s {
             Some(age_s) => age_s.unsigned_abs() / 2 > config.interval_s,
@@ -116,6 +157,9 @@ impl History {
 
         match &self.error {
             _ if config.interval_s == 0 => ComponentStatus::new(COMPONENT, State::Disabled, age),
+            _ if matches!(observed, Observation::Lost(_) | Observation::Failed(_)) => {
+                ComponentStatus::new(COMPONENT, State::Degraded, age)
+            }
             Some(error) => {
                 ComponentStatus::new(COMPONENT, State::Degraded, format!("{age}; {error}"))
             }
@@ -130,6 +174,9 @@ impl History {
                     "{age}; the schedule is not running. Take one with 'ironclad backup create'"
                 );
                 ComponentStatus::new(COMPONENT, State::Degraded, detail)
+            }
+            None if matches!(observed, Observation::NoneYet(_)) => {
+                ComponentStatus::new(COMPONENT, State::Warning, age)
             }
             None => ComponentStatus::new(COMPONENT, State::Ok, age),
         }
@@ -161,20 +208,32 @@ mod tests {
         let hours_ago = |hours: i64| Timestamp::from_second(now.as_second() - hours * 3600).ok();
 
         let lacks_key = History { missing_key: Some("old".to_owned()), ..History::default() };
-        let status = lacks_key.status(&BackupConfig::default(), Duration::ZERO, now);
+        let status = lacks_key.status(
+            &Observation::Intact(now),
+            &BackupConfig::default(),
+            Duration::ZERO,
+            now,
+        );
         assert_eq!(status.state, State::Degraded);
 
         for (host_age_s, last_success, error, expected) in [
-            (300, None, None, State::Ok),
+            (300, None, None, State::Warning),
             (3600, None, None, State::Degraded),
             (100_000, hours_ago(13), None, State::Ok),
             (100_000, hours_ago(25), None, State::Degraded),
             (100_000, hours_ago(1), Some("the disk is full".to_owned()), State::Degraded),
         ] {
             let history = History { last_success, error, ..History::default() };
+            let observed =
+                last_success.map_or(Observation::NoneYet(String::new()), Observation::Intact);
             assert_eq!(
                 history
-                    .status(&BackupConfig::default(), Duration::from_secs(host_age_s), now)
+                    .status(
+                        &observed,
+                        &BackupConfig::default(),
+                        Duration::from_secs(host_age_s),
+                        now
+                    )
                     .state,
                 expected,
                 "{history:?}"

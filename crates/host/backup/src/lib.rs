@@ -12,10 +12,13 @@ pub mod encryption;
 pub mod history;
 pub mod name;
 pub mod namespace;
+pub mod publish;
 pub mod recovery;
 pub mod s3;
 pub mod schedule;
+pub mod target;
 pub mod upgrade;
+pub mod writer;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -96,10 +99,14 @@ pub fn create(settings: &Settings, options: &CreateOptions) -> anyhow::Result<Cr
     ensure!(read_keys() == encryption_keys, "the encryption keys are being rotated. Try again.");
     let missing_key = find_missing_encryption_key(&backup, data_dir, settings)?;
 
+    let config = match options.output {
+        Some(_) => settings.backup.clone(),
+        None => with_own_directory(settings, options.trigger)?,
+    };
     let name = BackupName::new(&backup.manifest, options.trigger, &options.encryption);
     let path = match &options.output {
         Some(output) => std::path::absolute(output)?,
-        None => prepare_directory(&settings.backup)?.join(name.to_string()),
+        None => prepare_directory(&config)?.join(name.to_string()),
     };
 
     let reserve_bytes = settings.daemon::<store::Config>("store")?.disk_reserve_bytes;
@@ -114,7 +121,7 @@ pub fn create(settings: &Settings, options: &CreateOptions) -> anyhow::Result<Cr
     // The older backups may have the last copies of a missing key.
     if options.output.is_none() && missing_key.is_none() {
         let pinned = History::read(data_dir).previous_build_backup;
-        let mut backups = list_local(&settings.backup)?;
+        let mut backups = list_local(&config)?;
         backups.retain(|backup| Some(Path::new(&backup.location)) != pinned.as_deref());
 
         for expired in name::expired(backups, &name, settings.backup.keep) {
@@ -128,6 +135,28 @@ pub fn create(settings: &Settings, options: &CreateOptions) -> anyhow::Result<Cr
         history.missing_key = missing_key;
     });
     Ok(CreatedBackup { path, manifest, is_up_to_date })
+}
+
+/// Returns the settings, with a backup directory that no other cluster writes to.
+fn with_own_directory(settings: &Settings, trigger: Trigger) -> anyhow::Result<BackupConfig> {
+    let data_dir = &settings.data_dir;
+    let mut config = settings.backup.clone();
+    let owned = daemon::block_on(async {
+        writer::require(&target::Target::in_directory(&config.dir)?, data_dir).await
+    });
+
+    // An upgrade must not fail for this, and neither must a backup on its way to a bucket.
+    match owned {
+        Err(error)
+            if config.dir.exists()
+                && (trigger == Trigger::Upgrade || !config.s3.url.is_empty()) =>
+        {
+            config.dir = data_dir.dir().join(host::data_dir::BACKUP_DIRECTORY);
+            host::warning!("writing the backup to {} instead: {error:#}", config.dir.display());
+        }
+        result => result?,
+    }
+    Ok(config)
 }
 
 /// Takes and uploads a backup with the current keys, because restoring an earlier one would bring
@@ -145,9 +174,7 @@ pub fn create_after_rotation(data_dir: &DataDir) -> anyhow::Result<Option<Create
     let options = CreateOptions { trigger: Trigger::Rotation, output: None, encryption };
     let created = create(&settings, &options)?;
 
-    if !settings.backup.s3.url.is_empty() {
-        s3::upload(&created.path, &settings.backup, data_dir)?;
-    }
+    publish::publish(&created.path, &settings.backup, data_dir)?;
     Ok(Some(created))
 }
 

@@ -1,24 +1,19 @@
-//! Copies backups to and from an S3-compatible bucket.
+//! Connects to an S3-compatible bucket, and downloads backups from it.
 
 use std::fs::File;
 use std::io::{Seek as _, Write as _};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use futures::TryStreamExt as _;
-use host::data_dir::DataDir;
-use host::settings::{BackupConfig, S3Config};
+use host::settings::S3Config;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::buffered::BufWriter;
 use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
-use tokio::io::AsyncWriteExt as _;
 
-use super::history::History;
-use super::name::{self, BackupName, StoredBackup};
+use super::name::{BackupName, StoredBackup};
 
 const SCHEME: &str = "s3://";
 
@@ -26,9 +21,6 @@ const SCHEME: &str = "s3://";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1800);
 const MAX_RETRIES: usize = 3;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How many parts of an upload are in memory at once.
-const UPLOAD_CONCURRENCY: usize = 2;
 
 /// A bucket, and a prefix or object in it.
 struct Location {
@@ -73,10 +65,6 @@ impl Location {
         Ok(Self { bucket: bucket.to_owned(), client: Arc::new(client), path: path.into() })
     }
 
-    fn object(&self, name: &BackupName) -> ObjectPath {
-        format!("{}/{name}", self.path).into()
-    }
-
     fn url(&self, object: &ObjectPath) -> String {
         format!("{SCHEME}{}/{object}", self.bucket)
     }
@@ -89,18 +77,6 @@ impl Location {
         });
 
         Ok(backups.collect())
-    }
-
-    async fn upload(&self, file: &Path, object: ObjectPath) -> anyhow::Result<()> {
-        let mut input = tokio::fs::File::open(file).await?;
-        let mut output =
-            BufWriter::new(self.client.clone(), object).with_max_concurrency(UPLOAD_CONCURRENCY);
-
-        if let Err(error) = tokio::io::copy(&mut input, &mut output).await {
-            let _best_effort = output.abort().await;
-            return Err(error.into());
-        }
-        Ok(output.shutdown().await?)
     }
 }
 
@@ -117,27 +93,6 @@ pub fn is_url(location: &str) -> bool {
 pub fn open_bucket(config: &S3Config) -> anyhow::Result<Arc<dyn ObjectStore>> {
     let Location { client, path, .. } = Location::connect(&config.url, config)?;
     Ok(Arc::new(PrefixStore::new(client, path)))
-}
-
-/// Uploads a file from the backup directory, applies retention to the bucket, and returns the URL.
-///
-/// # Errors
-/// If the bucket cannot be reached or rejects a request.
-pub fn upload(file: &Path, config: &BackupConfig, data_dir: &DataDir) -> anyhow::Result<String> {
-    let name = file.file_name().and_then(|name| BackupName::parse(name.to_str()?));
-    let name = name.with_context(|| format!("{} is not a backup", file.display()))?;
-
-    run(&format!("upload the backup to {}", config.s3.url), async {
-        let location = Location::connect(&config.s3.url, &config.s3)?;
-        location.upload(file, location.object(&name)).await?;
-
-        if History::read(data_dir).missing_key.is_none() {
-            for expired in name::expired(location.list().await?, &name, config.keep) {
-                location.client.delete(&location.object(&expired.name)).await?;
-            }
-        }
-        Ok(location.url(&location.object(&name)))
-    })
 }
 
 /// Lists the backups in the configured bucket.
@@ -191,6 +146,6 @@ fn run<T>(action: &str, requests: impl Future<Output = anyhow::Result<T>>) -> an
 }
 
 /// Each of `object_store`'s errors repeats its causes.
-fn root_cause(error: &anyhow::Error) -> String {
+pub(crate) fn root_cause(error: &anyhow::Error) -> String {
     error.root_cause().to_string().split_whitespace().collect::<Vec<_>>().join(" ")
 }

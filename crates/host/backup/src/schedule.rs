@@ -14,9 +14,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
 use super::encryption::Encryption;
-use super::history::{self, History};
+use super::history::{self, History, Observation};
 use super::name::Trigger;
-use super::{CreateOptions, s3};
+use super::{CreateOptions, publish};
 
 /// How often the schedule is checked, and the metric updated for manual backups.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ pub fn start(data_dir: &DataDir, config: &BackupConfig, ctx: &Context) {
 
     let scheduler = Scheduler {
         data_dir: data_dir.clone(),
-        interval_s,
+        config: config.clone(),
         last_success: Gauge::default(),
         failures: Counter::default(),
     };
@@ -75,24 +75,50 @@ pub fn run_once(data_dir: &DataDir, settings: &Settings) -> anyhow::Result<()> {
     }
 
     let pending = History::read(data_dir).pending_upload.filter(|file| file.exists());
-    if let Some(file) = pending.filter(|_| !config.s3.url.is_empty()) {
-        s3::upload(&file, config, data_dir)?;
+    if let Some(file) = pending {
+        publish::publish(&file, config, data_dir)?;
     }
 
     History::update(data_dir, |history| history.pending_upload = None);
     Ok(())
 }
 
+/// Has this host take its next scheduled backup within about a minute.
+pub fn make_due(data_dir: &DataDir) {
+    History::update(data_dir, |history| history.last_scheduled = None);
+}
+
+/// Allows one early backup when the target is new or has lost the last one. If that does not help,
+/// more would only displace the older backups.
+#[derive(Default)]
+struct CatchUp {
+    has_tried: bool,
+}
+
+impl CatchUp {
+    fn begin_if_needed(&mut self, observed: &Observation) -> bool {
+        match observed {
+            Observation::NoneYet(_) | Observation::Lost(_) if !self.has_tried => {
+                self.has_tried = true;
+                return true;
+            }
+            Observation::Intact(_) => self.has_tried = false,
+            _ => {}
+        }
+        false
+    }
+}
+
 struct Scheduler {
     data_dir: DataDir,
-    interval_s: u64,
+    config: BackupConfig,
     last_success: Gauge,
     failures: Counter,
 }
 
 impl Scheduler {
     async fn run(self, clock: daemon::Clock) {
-        let interval = Duration::from_secs(self.interval_s);
+        let interval = Duration::from_secs(self.config.interval_s);
         let mut backoff =
             Backoff::new(MIN_RETRY_DELAY.min(interval), MAX_RETRY_DELAY.min(interval));
 
@@ -100,13 +126,25 @@ impl Scheduler {
         let delay = History::read(&self.data_dir).initial_delay(host_age);
         let mut earliest_attempt = clock.monotonic() + delay.min(interval);
 
+        let mut catch_up = CatchUp::default();
+
         loop {
-            let history = History::read(&self.data_dir);
+            let observed = publish::observe(&self.config, &self.data_dir).await;
+            let mut history = History::read(&self.data_dir);
+
+            if catch_up.begin_if_needed(&observed)
+                && history.last_scheduled.is_some()
+                && history.pending_upload.is_none()
+            {
+                make_due(&self.data_dir);
+                history.last_scheduled = None;
+            }
+
             self.last_success.set(history.last_success.map_or(0, |time| time.as_second()));
 
             // A child that was killed after its work, as by a restart, leaves only its error.
             let is_unfinished = history.pending_upload.is_some() || history.error.is_some();
-            let has_work = history.is_due(self.interval_s, clock.now()) || is_unfinished;
+            let has_work = history.is_due(self.config.interval_s, clock.now()) || is_unfinished;
             if !has_work || clock.monotonic() < earliest_attempt {
                 tokio::time::sleep(CHECK_INTERVAL.min(interval / 2)).await;
                 continue;
@@ -142,5 +180,20 @@ impl Scheduler {
             None => ensure!(output.status.success(), "the backup ended with {}", output.status),
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_backup_is_replaced_once_until_a_good_one_is_seen() {
+        let lost = Observation::Lost(String::new());
+        let intact = Observation::Intact(jiff::Timestamp::UNIX_EPOCH);
+
+        let mut catch_up = CatchUp::default();
+        let begun = [&lost, &lost, &intact, &lost].map(|seen| catch_up.begin_if_needed(seen));
+        assert_eq!(begun, [true, false, false, true]);
     }
 }

@@ -15,6 +15,7 @@ use anyhow::{Context as _, ensure};
 use client::{Cache, InformerSpec};
 use daemon::{Backoff, Context};
 use host::component_status::{ComponentStatus, State};
+use host::data_dir::DataDir;
 use host::settings::BackupConfig;
 use kinds::Image;
 use oci::registry::REPLICAS;
@@ -34,13 +35,13 @@ const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
 const COMPONENT: &str = "images";
 
 /// Runs on the volume controller's leader, so that one host writes to the backup target.
-#[derive(Debug, Clone, Copy)]
-pub struct ImageController;
+#[derive(Debug, Clone)]
+pub struct ImageController(pub DataDir);
 
 #[tonic::async_trait]
 impl BackupTargetUser for ImageController {
     async fn lead(&self, cluster: &Cluster, config: &BackupConfig, ctx: &Context) {
-        run(cluster, config, ctx).await;
+        run(cluster, config, &self.0, ctx).await;
     }
 
     async fn recover(
@@ -54,7 +55,7 @@ impl BackupTargetUser for ImageController {
 }
 
 /// Runs until it is dropped.
-async fn run(cluster: &Cluster, config: &BackupConfig, ctx: &Context) {
+async fn run(cluster: &Cluster, config: &BackupConfig, data_dir: &DataDir, ctx: &Context) {
     let required =
         ["metadata.name", "spec.repository", "spec.manifest", "spec.bytes", "spec.pushedAt"];
     let images = InformerSpec::<Image>::all().project(&required).skip_undecodable();
@@ -82,7 +83,7 @@ async fn run(cluster: &Cluster, config: &BackupConfig, ctx: &Context) {
             }
 
             if config.interval_s > 0 && archived.as_ref() != Some(&inventory.needed) {
-                archive_all(cluster, config, &inventory).await?;
+                archive_all(cluster, config, data_dir, &inventory).await?;
                 archived = Some(inventory.needed);
             }
             repaired
@@ -186,6 +187,7 @@ async fn replicate(
 async fn archive_all(
     cluster: &Cluster,
     config: &BackupConfig,
+    data_dir: &DataDir,
     inventory: &Inventory,
 ) -> anyhow::Result<usize> {
     let target = Target::open(config)?;
@@ -193,6 +195,7 @@ async fn archive_all(
     if inventory.needed.is_empty() && contents.blobs.is_empty() {
         return Ok(0);
     }
+    backup::writer::require(&backup::target::Target::open(config)?, data_dir).await?;
     let archive = open_archive(cluster, config, target).await?;
 
     let mut outcome = Ok(0);
@@ -219,12 +222,16 @@ async fn archive_all(
 ///
 /// # Errors
 /// If a blob cannot be read or written.
-pub async fn back_up(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result<bool> {
+pub async fn back_up(
+    cluster: &Cluster,
+    config: &BackupConfig,
+    data_dir: &DataDir,
+) -> anyhow::Result<bool> {
     let inventory = Inventory::read(cluster).await?;
     if inventory.needed.is_empty() {
         return Ok(false);
     }
-    archive_all(cluster, config, &inventory).await.map(|_| true)
+    archive_all(cluster, config, data_dir, &inventory).await.map(|_| true)
 }
 
 /// Copies the blobs that no node has from `target`. `former_store` is the store of a restored

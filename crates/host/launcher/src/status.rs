@@ -94,7 +94,13 @@ impl HostStatus {
         {
             let now = daemon::Clock::system().now();
             let host_age = history::host_age(data_dir, now);
-            status.components.push(History::read(data_dir).status(&settings.backup, host_age, now));
+            let observed = backup::publish::observe(&settings.backup, data_dir).await;
+            status.components.push(History::read(data_dir).status(
+                &observed,
+                &settings.backup,
+                host_age,
+                now,
+            ));
         }
 
         match config.map(|config| config.settings.cluster.disable) {

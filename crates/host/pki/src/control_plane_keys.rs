@@ -40,9 +40,14 @@ pub struct ControlPlaneKeys(Vec<(&'static str, String)>);
 /// written.
 const SHARED_KEY_FILES: [&str; 4] = ["ca.key", "sa.key", "store/ca.crt", "store/ca.key"];
 
-/// Returns the shared files. A cluster whose CA was rotated also has a cross-signed certificate.
-fn shared_files(has_cross_signed: bool) -> impl Iterator<Item = &'static str> {
-    SHARED_KEY_FILES.into_iter().chain(has_cross_signed.then_some(CROSS_SIGNED_CA_FILE))
+/// The file that tells a restored copy of a cluster from its original.
+pub const RESTORE_FILE: &str = "restore.json";
+
+/// Returns the shared files. Two of them exist only after a rotation of the CA, or a restore.
+fn shared_files(exists: impl Fn(&str) -> bool) -> impl Iterator<Item = &'static str> {
+    let optional =
+        [CROSS_SIGNED_CA_FILE, RESTORE_FILE].into_iter().filter(move |file| exists(file));
+    SHARED_KEY_FILES.into_iter().chain(optional)
 }
 
 impl ControlPlaneKeys {
@@ -58,8 +63,10 @@ impl ControlPlaneKeys {
         );
 
         let read = |file| Ok((file, crate::key_rotation::read_pki_file(&data_dir.pki(), file)?));
-        let has_cross_signed = data_dir.pki().join(CROSS_SIGNED_CA_FILE).exists();
-        shared_files(has_cross_signed).map(read).collect::<anyhow::Result<_>>().map(Self)
+        shared_files(|file| data_dir.pki().join(file).exists())
+            .map(read)
+            .collect::<anyhow::Result<_>>()
+            .map(Self)
     }
 
     /// Encrypts the keys as Secret data, because components that read all Secrets, such as Ingress
@@ -89,8 +96,10 @@ impl ControlPlaneKeys {
                     .context("cannot decrypt the control-plane keys with the token")?,
             ))
         };
-        let has_cross_signed = data.contains_key(CROSS_SIGNED_CA_FILE);
-        shared_files(has_cross_signed).map(read).collect::<anyhow::Result<_>>().map(Self)
+        shared_files(|file| data.contains_key(file))
+            .map(read)
+            .collect::<anyhow::Result<_>>()
+            .map(Self)
     }
 
     /// Writes the keys and the CA certificate to the PKI directory.
@@ -99,6 +108,9 @@ impl ControlPlaneKeys {
             daemon::private_files::create_dir(&dir)
                 .with_context(|| format!("cannot create {}", dir.display()))?;
         }
+
+        // This host may have been part of another copy of the cluster.
+        let _usually_missing = std::fs::remove_file(data_dir.pki().join(RESTORE_FILE));
 
         let ca = ("ca.crt", ca.to_owned());
         for (file, text) in std::iter::once(&ca).chain(&self.0) {

@@ -153,6 +153,7 @@ pub(crate) type BackupTimes = Family<[(&'static str, String); 2], Gauge>;
 pub(crate) struct Backups {
     cluster: Cluster,
     config: BackupConfig,
+    data_dir: host::data_dir::DataDir,
     /// Has the claims and the local volumes.
     cache: Cache,
     events: Recorder,
@@ -178,7 +179,7 @@ pub(crate) struct Observed {
 impl Backups {
     pub(crate) fn new(
         cluster: &Cluster,
-        config: &BackupConfig,
+        config: &crate::config::Config,
         cache: &Cache,
         events: &Recorder,
         times: &BackupTimes,
@@ -186,7 +187,8 @@ impl Backups {
     ) -> Self {
         Self {
             cluster: cluster.clone(),
-            config: config.clone(),
+            config: config.backup.clone(),
+            data_dir: config.data_dir.clone(),
             cache: cache.clone(),
             events: events.clone(),
             times: times.clone(),
@@ -264,7 +266,11 @@ impl Operation for Backups {
         let Self { cluster, config, .. } = self;
         let volume = &observed.volume;
         let now = self.clock.now();
-        let result = back_up(cluster, config, volume, trigger, now).await;
+        let attempt = async {
+            backup::writer::require(&backup::target::Target::open(config)?, &self.data_dir).await?;
+            back_up(cluster, config, volume, trigger, now).await
+        };
+        let result = attempt.await;
 
         if let Err(error) = &result {
             let message = format!("{error:#}");

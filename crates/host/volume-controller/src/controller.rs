@@ -91,8 +91,7 @@ impl Controller {
         let capacity =
             Capacity { cluster: cluster.clone(), core: core.clone(), nodes: nodes.clone() };
         let populator = Populator::new(cluster, &config.backup, &core, events);
-        let backups =
-            Backups::new(cluster, &config.backup, &core, events, backup_times, &ctx.clock);
+        let backups = Backups::new(cluster, config, &core, events, backup_times, &ctx.clock);
         let undeleter =
             Undeleter { cluster: cluster.clone(), cache: core.clone(), events: events.clone() };
         let moves =

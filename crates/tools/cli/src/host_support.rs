@@ -44,7 +44,10 @@ impl Host for LocalHost {
     fn backups(&self) -> Result<HostBackups, HostError> {
         let config = Settings::load(&self.0)?.backup;
         let now = daemon::Clock::system().now();
-        let status = History::read(&self.0).status(&config, history::host_age(&self.0, now), now);
+        let observed =
+            daemon::block_on(async { Ok(backup::publish::observe(&config, &self.0).await) })?;
+        let status =
+            History::read(&self.0).status(&observed, &config, history::host_age(&self.0, now), now);
         let mut is_healthy = status.is_healthy();
         let mut summary = status.detail;
 

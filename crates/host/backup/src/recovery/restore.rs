@@ -12,6 +12,7 @@ use host::data_dir::join_config::JoinConfig;
 use host::data_dir::ownership::Marker;
 use host::data_dir::{DataDir, ENCRYPTION_KEY_FILE, MANIFESTS_ID_FILE, RECOVERY_STAGING_DIR};
 use host::layout::Layout;
+use pki::control_plane_keys::RESTORE_FILE;
 use pki::key_rotation::SERIAL_FILE;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +21,7 @@ use super::transaction::Transaction;
 use super::{Recovered, StoppedHost, check_stopped, stage_sole_member};
 use crate::archive::{Backup, Manifest};
 use crate::contents::{MANIFESTS_DIR, PKI_DIR, SETTINGS_FILE, named_file_entry};
+use crate::writer::Restore;
 
 /// The directory in the PKI for files that settings name and that a new host does not have.
 const RESTORED_FILES_DIR: &str = "restored";
@@ -32,6 +34,8 @@ type Files = BTreeMap<String, Vec<u8>>;
 pub struct RestoreOptions {
     /// Continue although other control-plane hosts are running.
     pub force: bool,
+    /// Become the writer of the backup target.
+    pub take_over: bool,
     /// The directory of the backup file, which may also have the backups of volumes.
     pub backup_dir: Option<PathBuf>,
 }
@@ -132,6 +136,16 @@ pub fn run(
 
     let is_configured = (data_dir.cidrs_file().exists() && data_dir.has_cluster())
         || (joined.is_some() && !is_worker);
+
+    // The original may still run on its own hosts.
+    if !is_configured || options.force || options.take_over {
+        let restore = Restore {
+            id: format!("{:032x}", rand::random::<u128>()),
+            takes_over_at: options.take_over.then(|| daemon::Clock::system().now()),
+        };
+        transaction.write(&pki.join(RESTORE_FILE), &serde_json::to_vec(&restore)?)?;
+    }
+
     if !is_configured {
         let node = joined.as_ref().map_or(&manifest.node, |worker| &worker.node);
         transaction.remove(&data_dir.join_config_file());

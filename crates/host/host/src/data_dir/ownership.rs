@@ -42,7 +42,7 @@ const MANAGED_ENTRIES: [(&str, &str); 11] = [
     (
         "pki",
         "admin apiserver ca ca-cross-signed cluster-id cluster-uid controller-manager dns \
-         encryption ingress migrating node node-serving proxy restored rotation-serial sa \
+         encryption ingress migrating node node-serving proxy restore restored rotation-serial sa \
          scheduler store",
     ),
     ("pki/encryption", "keys"),

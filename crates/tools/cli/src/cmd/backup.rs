@@ -59,6 +59,9 @@ pub(crate) struct CreateArgs {
     /// Encrypt to this age public key (repeatable)
     #[arg(long, value_name = "KEY", conflicts_with = "passphrase_file")]
     recipient: Vec<String>,
+    /// Become the writer of a backup target whose cluster is gone for good
+    #[arg(long, conflicts_with = "output")]
+    take_over: bool,
     /// Take the scheduled backup, if it is due. The host agent runs this.
     #[arg(long, hide = true, conflicts_with_all = ["output", "passphrase_file", "recipient"])]
     scheduled: bool,
@@ -90,6 +93,9 @@ pub(crate) struct RestoreArgs {
     /// Restore even if other control-plane hosts are running
     #[arg(long)]
     force: bool,
+    /// Go on backing up to the same target, because the original cluster is gone for good
+    #[arg(long, conflicts_with = "namespace")]
+    take_over: bool,
     /// Instead, recreate what is missing of this namespace in the running cluster, with its volumes
     #[arg(long, short, conflicts_with = "force")]
     namespace: Option<String>,
@@ -156,6 +162,13 @@ fn create(args: CreateArgs) -> anyhow::Result<()> {
         return schedule::run_once(&data_dir, &settings);
     }
 
+    if args.take_over {
+        daemon::block_on(async {
+            backup::writer::take_over(&backup::target::Target::open(&settings.backup)?, &data_dir)
+                .await
+        })?;
+    }
+
     let encryption = match args.passphrase_file {
         Some(file) => Encryption::PassphraseFile(file),
         None if args.recipient.is_empty() => Encryption::from_config(&settings.backup),
@@ -183,7 +196,10 @@ fn create(args: CreateArgs) -> anyhow::Result<()> {
 
     if !settings.backup.s3.url.is_empty() {
         outln!("Uploading to {}", settings.backup.s3.url);
-        outln!("Uploaded {}", s3::upload(&created.path, &settings.backup, &data_dir)?);
+    }
+    let location = backup::publish::publish(&created.path, &settings.backup, &data_dir)?;
+    if s3::is_url(&location) {
+        outln!("Uploaded {location}");
     }
     volumes::create(&data_dir, &settings.backup)
 }
@@ -282,7 +298,11 @@ pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     print_manifest(&manifest);
 
     let warnings = restore::rotation_warnings(&data_dir, &backup);
-    let options = RestoreOptions { force: args.force, backup_dir: args.source.dir() };
+    let options = RestoreOptions {
+        force: args.force,
+        take_over: args.take_over,
+        backup_dir: args.source.dir(),
+    };
     let recovered = restore::run(&data_dir, backup, options)?;
     outln!("Restored {} keys.", recovered.keys);
     if is_new_host {
@@ -306,6 +326,12 @@ pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
             "The backup's EncryptionConfiguration is in {}. If you have removed keys since, add them \
              to your own file again.",
             path.display()
+        );
+    }
+    if is_new_host && !args.take_over {
+        outln!(
+            "Warning: this is a copy, which does NOT back up to the target of the original cluster. If \
+             that is gone for good, run 'ironclad backup create --take-over' once this one runs."
         );
     }
     for warning in warnings {

@@ -49,7 +49,7 @@ pub(super) fn create(data_dir: &DataDir, config: &BackupConfig) -> anyhow::Resul
         }
 
         // The volumes are followed even if this fails.
-        let has_images = image_controller::back_up(&cluster, config)
+        let has_images = image_controller::back_up(&cluster, config, data_dir)
             .await
             .context("cannot back up the pushed images");
         if matches!(has_images, Ok(true)) {
