@@ -23,6 +23,7 @@ use crate::config::AdmissionConfig;
 
 mod always_pull_images;
 mod backup_hooks;
+mod backup_operations;
 mod certificate_approval;
 mod certificate_signer;
 mod certificate_signing;
@@ -133,7 +134,7 @@ impl Plugins {
         let event_rate_limit =
             Arc::new(event_rate_limit::EventRateLimit::new(limits, clock.clone()));
 
-        let mutating = enabled::<dyn MutatingPlugin>(
+        let mut mutating = enabled::<dyn MutatingPlugin>(
             config,
             vec![
                 ("NamespaceLifecycle", Arc::new(namespace_lifecycle::NamespaceLifecycle)),
@@ -161,6 +162,8 @@ impl Plugins {
                 ("PodTopologyLabels", Arc::new(pod_topology_labels::PodTopologyLabels)),
             ],
         );
+
+        mutating.push(Arc::new(backup_operations::BackupOperations));
 
         let mut validating = enabled::<dyn ValidatingPlugin>(
             config,
@@ -200,6 +203,7 @@ impl Plugins {
             ],
         );
         validating.push(Arc::new(backup_hooks::BackupHooks));
+        validating.push(Arc::new(backup_operations::BackupOperations));
         validating.push(Arc::new(cluster_config::ClusterConfigProtection));
         validating.push(Arc::new(ingress_restriction::IngressRestriction));
         validating.push(Arc::new(cluster_dns::ClusterDns));

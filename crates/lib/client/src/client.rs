@@ -190,6 +190,8 @@ pub struct Scope {
     pub projection: Vec<String>,
     /// Also return the object's table cells.
     pub cells: bool,
+    /// Also return `metadata.managedFields`.
+    pub managed_fields: bool,
     /// Start a watch without the objects that the server cannot decode, instead of failing.
     pub skip_undecodable: bool,
 }
@@ -199,6 +201,7 @@ impl Scope {
         Some(pb::Projection {
             fields: self.projection.clone(),
             cells: self.cells,
+            managed_fields: self.managed_fields,
             ..pb::Projection::default()
         })
     }

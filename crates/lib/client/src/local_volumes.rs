@@ -35,19 +35,12 @@ pub const FIRST_USE: &str = "first-use";
 /// An administrator's value of [`CREATE_ANNOTATION`].
 pub const ACCEPT_DATA_LOSS: &str = "accept-data-loss";
 
-/// Says what the volume controller must still fill the volume from: [`FROM_DATA_SOURCE`], or the
-/// name of a backup. No pod can use the volume meanwhile.
+/// Says what the volume controller must still fill the volume from: [`FROM_DATA_SOURCE`], a
+/// restore or a recovery. No pod can use the volume meanwhile.
 pub const POPULATE_ANNOTATION: &str = well_known::annotations::POPULATE_FROM;
 /// The value of [`POPULATE_ANNOTATION`] for the `dataSourceRef` of the claim.
 pub const FROM_DATA_SOURCE: &str = "data-source";
 
-/// When the last good backup of a volume was taken, in RFC 3339.
-pub const LAST_BACKUP_ANNOTATION: &str = well_known::annotations::LAST_BACKUP;
-/// Asks for a manual backup. The controller removes it after one attempt, unless its value has
-/// changed.
-pub const BACKUP_REQUEST_ANNOTATION: &str = well_known::annotations::BACKUP_REQUESTED;
-/// Says why the last backup of a volume failed.
-pub const BACKUP_ERROR_ANNOTATION: &str = well_known::annotations::BACKUP_ERROR;
 /// Says what the volume controller is doing with a volume.
 pub const PROGRESS_ANNOTATION: &str = well_known::annotations::VOLUME_PROGRESS;
 /// Says why the last attempt to fill or move a volume failed.

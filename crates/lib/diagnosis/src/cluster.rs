@@ -128,7 +128,7 @@ pub(crate) struct LogKey {
 pub(crate) struct Cluster<'a> {
     reader: &'a dyn ClusterReader,
     rule: Rule,
-    now: Timestamp,
+    pub(crate) now: Timestamp,
     lists: RefCell<HashMap<(GroupKind, String), ListResult>>,
     lookups: RefCell<HashMap<ObjectRef, Lookup>>,
     deleted_pods: RefCell<HashMap<ObjectRef, Rc<Object>>>,

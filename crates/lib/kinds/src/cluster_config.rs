@@ -44,7 +44,7 @@ pub const SECRET_NAME_KEY: &str = "backup.secret_name";
 pub const TRIAL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// The dotted key of each setting, and its path in [`ClusterSettings`].
-pub const KEYS: [(&str, &[&str]); 13] = [
+pub const KEYS: [(&str, &[&str]); 21] = [
     ("cluster.cluster_domain", &["clusterDomain"]),
     ("cluster.disable", &["disable"]),
     ("cluster.load_balancer_pools", &["loadBalancerPools"]),
@@ -53,6 +53,14 @@ pub const KEYS: [(&str, &[&str]); 13] = [
     ("backup.before_upgrade", &["backup", "beforeUpgrade"]),
     ("backup.interval_s", &["backup", "intervalSeconds"]),
     ("backup.keep", &["backup", "keep"]),
+    ("backup.keep_hourly", &["backup", "keepHourly"]),
+    ("backup.keep_daily", &["backup", "keepDaily"]),
+    ("backup.keep_weekly", &["backup", "keepWeekly"]),
+    ("backup.keep_monthly", &["backup", "keepMonthly"]),
+    ("backup.keep_deleted_days", &["backup", "keepDeletedDays"]),
+    ("backup.deleted_quota_gib", &["backup", "deletedQuotaGib"]),
+    ("backup.verify_mib", &["backup", "verifyMib"]),
+    ("backup.rehearsal_interval_s", &["backup", "rehearsalIntervalSeconds"]),
     ("backup.recipients", &["backup", "recipients"]),
     ("backup.s3.endpoint", &["backup", "s3", "endpoint"]),
     ("backup.s3.region", &["backup", "s3", "region"]),
@@ -162,9 +170,33 @@ pub struct BackupSettings {
     /// Seconds between scheduled backups. 0 turns them off.
     #[schemars(range(max = u32::MAX))]
     pub interval_seconds: u64,
-    /// How many scheduled backups are kept, and how many from before upgrades.
+    /// How many of the last scheduled backups are kept, and how many from before upgrades.
     #[schemars(range(min = 1, max = u32::MAX))]
     pub keep: u64,
+    /// For how many hours the last scheduled backup of each is kept too.
+    #[schemars(range(min = 0, max = u32::MAX))]
+    pub keep_hourly: u32,
+    /// The same for days.
+    #[schemars(range(min = 0, max = u32::MAX))]
+    pub keep_daily: u32,
+    /// The same for weeks.
+    #[schemars(range(min = 0, max = u32::MAX))]
+    pub keep_weekly: u32,
+    /// The same for months.
+    #[schemars(range(min = 0, max = u32::MAX))]
+    pub keep_monthly: u32,
+    /// For how many days the backups of a deleted claim are kept.
+    #[schemars(range(min = 1, max = u32::MAX))]
+    pub keep_deleted_days: u32,
+    /// GiB of backups of a namespace's deleted claims. Beyond that, they expire after three days.
+    #[schemars(range(min = 0, max = u32::MAX))]
+    pub deleted_quota_gib: u32,
+    /// MiB of a volume's backups that are read back after each backup, and on each day without one.
+    #[schemars(range(min = 1, max = u32::MAX))]
+    pub verify_mib: u32,
+    /// Seconds between rehearsals of the restore of each namespace with volumes. 0 turns them off.
+    #[schemars(range(min = 0, max = u32::MAX))]
+    pub rehearsal_interval_seconds: u32,
     /// Take a backup before another release first opens the store.
     pub before_upgrade: bool,
     /// Encrypt backups to these age public keys.
@@ -187,6 +219,14 @@ impl Default for BackupSettings {
         Self {
             interval_seconds: 12 * 3600,
             keep: 5,
+            keep_hourly: 24,
+            keep_daily: 7,
+            keep_weekly: 4,
+            keep_monthly: 6,
+            keep_deleted_days: 30,
+            deleted_quota_gib: 100,
+            verify_mib: 1024,
+            rehearsal_interval_seconds: 0,
             before_upgrade: true,
             recipients: Vec::new(),
             s3: S3Target::default(),

@@ -90,6 +90,12 @@ pub fn find<'a, R>(conditions: &'a [Condition<R>], type_: &str) -> Option<&'a Co
     conditions.iter().find(|condition| condition.type_ == type_)
 }
 
+/// Returns the condition of a type if it is True.
+#[must_use]
+pub fn find_true<'a, R>(conditions: &'a [Condition<R>], type_: &str) -> Option<&'a Condition<R>> {
+    find(conditions, type_).filter(|condition| condition.status == ConditionStatus::True)
+}
+
 /// Adds or replaces a condition. It keeps its transition time unless its status changes.
 ///
 /// Upstream: `meta.SetStatusCondition`.

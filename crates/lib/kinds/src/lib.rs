@@ -3,21 +3,27 @@
 //! Each kind is one module with its structs and its [`Definition`]. The API server derives the
 //! schema from the structs, so their doc comments are what `kubectl explain` prints. See ADR 46.
 
+pub mod backup_report;
 pub mod cluster_config;
 pub mod cluster_upgrade;
 pub mod condition;
 mod definition;
 pub mod host;
 pub mod image;
+pub mod recovery_point;
+pub mod restore;
 mod schema;
 pub mod volume_move;
 
+pub use backup_report::BackupReport;
 pub use cluster_config::ClusterConfig;
 pub use cluster_upgrade::ClusterUpgrade;
 pub use condition::{Condition, ConditionStatus, Time};
 pub use definition::{Column, Definition, Scope};
 pub use host::Host;
 pub use image::Image;
+pub use recovery_point::{ClusterRecoveryPoint, RecoveryPoint};
+pub use restore::{NamespaceRestore, VolumeRestore};
 pub use volume_move::VolumeMove;
 
 /// The name of the API group.
@@ -27,9 +33,14 @@ pub const VERSION: &str = "v1";
 
 /// All kinds that the API server serves.
 pub const DEFINITIONS: &[Definition] = &[
+    backup_report::DEFINITION,
     cluster_config::DEFINITION,
     cluster_upgrade::DEFINITION,
     host::DEFINITION,
     image::DEFINITION,
+    recovery_point::DEFINITION,
+    recovery_point::CLUSTER_DEFINITION,
+    restore::NAMESPACE_DEFINITION,
+    restore::VOLUME_DEFINITION,
     volume_move::DEFINITION,
 ];

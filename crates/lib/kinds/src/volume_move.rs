@@ -4,7 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::condition::{self, Condition, ConditionStatus};
+use crate::condition::{self, Condition};
 use crate::definition::{Column, Definition, Scope};
 
 /// How `VolumeMove` is served.
@@ -232,8 +232,7 @@ impl VolumeMoveStatus {
     /// Returns the condition of a type if it is True.
     #[must_use]
     pub fn true_condition(&self, type_: &str) -> Option<&Condition<MoveReason>> {
-        condition::find(&self.conditions, type_)
-            .filter(|condition| condition.status == ConditionStatus::True)
+        condition::find_true(&self.conditions, type_)
     }
 
     /// Says what the move is doing, for people.

@@ -5,3 +5,6 @@ pub const FLEET: &str = "ironclad.io/fleet";
 
 /// On a local PersistentVolume: the node with the authoritative copy of the data.
 pub const VOLUME_NODE: &str = "ironclad.io/node";
+
+/// Marks the scratch namespace of a rehearsal, which is not backed up. The value is its original.
+pub const REHEARSAL: &str = "ironclad.io/rehearsal-of";

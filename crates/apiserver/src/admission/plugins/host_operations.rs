@@ -32,7 +32,7 @@ impl ValidatingPlugin for HostOperations {
 }
 
 /// The schema cannot express every type, and every host must be able to read these objects.
-fn decode<T: Object>(attrs: &AdmissionAttributes<'_>) -> Result<T, ApiError> {
+pub(super) fn decode<T: Object>(attrs: &AdmissionAttributes<'_>) -> Result<T, ApiError> {
     T::read(&attrs.object.to_bytes()).map_err(|error| attrs.forbidden(error.to_string()))
 }
 

@@ -63,6 +63,9 @@ forward_to_agent! {
     discard(VolumeRequest) -> VolumeState;
     create_snapshot(VolumeSnapshotRequest) -> VolumeSnapshotReply;
     delete_snapshot(VolumeSnapshotRequest) -> VolumeSnapshotReply;
+    capture(CaptureRequest) -> CaptureReply;
+    list_copies(ListCopiesRequest) -> ListCopiesReply;
+    replace(ReplaceVolumeRequest) -> VolumeState;
     list_trash(TrashRequest) -> TrashReply;
     empty_trash(TrashRequest) -> TrashReply;
 }

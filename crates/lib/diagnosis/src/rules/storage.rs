@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
+use kinds::recovery_point::{LastBackup, RecoveryPoint};
 use kinds::volume_move::{STALLED, VolumeMove};
 use serde_json::json;
 use shell::command;
@@ -56,7 +57,8 @@ pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
             let finding = failed_copy(cluster, &volume)
                 .or_else(|| stalled_move(cluster, claim))
                 .or_else(|| missing_data(cluster, claim, &volume.name))
-                .or_else(|| failed_expansion(claim));
+                .or_else(|| failed_expansion(claim))
+                .or_else(|| failed_backup(cluster, claim, &volume.name));
             return Assessment::new(format!("bound to {volume}"), finding);
         }
         "Lost" => {
@@ -127,6 +129,21 @@ fn stalled_move(cluster: &Cluster, claim: &Object) -> Option<Finding> {
         let finding = Finding::new("VolumeMoveStalled", &object.reference, cause).degraded();
         Some(finding.advice("Remove the cause, or cancel the move. Ironclad keeps trying"))
     })
+}
+
+/// Reports a volume whose last backup has failed, is damaged or is overdue.
+fn failed_backup(cluster: &Cluster, claim: &Object, volume: &str) -> Option<Finding> {
+    if claim.annotation("ironclad.io/backup").as_deref() == Some("false") {
+        return None;
+    }
+
+    let points = cluster.list_if_allowed(&GroupKind::of::<RecoveryPoint>(), claim.namespace());
+    let points: Vec<RecoveryPoint> = points.iter().map(|point| point.field(&[])).collect();
+    let problem = LastBackup::of(volume, &points, cluster.now).problem?;
+
+    let cause = format!("{} is not backed up: {}.", claim.reference, text::clause(&problem));
+    let finding = Finding::new("VolumeNotBackedUp", &claim.reference, cause).degraded();
+    Some(finding.advice("Remove the cause, and take a backup with 'ironclad backup create'"))
 }
 
 /// Reports a bound volume whose data has disappeared, which only the Events of its pods show.

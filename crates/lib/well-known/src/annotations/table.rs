@@ -81,6 +81,8 @@ options! {
     AUTO_ROLLBACK: bool = "ironclad.io/auto-rollback", on "Deployment";
     /// With `false`, backups leave out the volume.
     BACKUP: bool = "ironclad.io/backup", on "PersistentVolumeClaim";
+    /// With `true`, backups read the volume while its pods write. They need no space for a snapshot, but are not crash-consistent.
+    BACKUP_LIVE: bool = "ironclad.io/backup-live", on "PersistentVolumeClaim";
     /// On `kube-system`, the time zone of CronJobs without `timeZone`. Without it, that is UTC.
     CRONJOB_TIME_ZONE: String = "ironclad.io/cronjob-time-zone", on "Namespace";
     /// Further DNS names in the namespace. They may have underscores and dots.
@@ -116,10 +118,8 @@ records! {
     ACME_DIRECTORY = "ironclad.io/acme-directory", on "Secret";
     /// A digest of what was applied for a Gateway.
     APPLIED_DIGEST = "ironclad.io/applied-digest", on "Service, EndpointSlice";
-    /// Why the last backup failed.
+    /// Why the last backup of 0.2.0 failed. Later releases write RecoveryPoints.
     BACKUP_ERROR = "ironclad.io/backup-error", on "PersistentVolume";
-    /// Asks for a manual backup. It is removed after one attempt, unless its value has changed.
-    BACKUP_REQUESTED = "ironclad.io/backup-requested", on "PersistentVolume";
     /// Identifies the CA bundle that the node runs with.
     CA_BUNDLE = "ironclad.io/ca-bundle", on "Node";
     /// The UID of the claim's namespace. A volume without it cannot be undeleted.
@@ -142,22 +142,22 @@ records! {
     VOLUME_ERROR = "ironclad.io/error", on "PersistentVolume";
     /// The UID under which the blobs of a restored namespace were stored.
     IMAGE_STORE = "ironclad.io/image-store", on "Namespace";
-    /// When the last good backup was taken, in RFC 3339.
+    /// When 0.2.0 took its last backup. Later releases write RecoveryPoints.
     LAST_BACKUP = "ironclad.io/last-backup", on "PersistentVolume, PersistentVolumeClaim";
     /// Which other nodes the node can reach, as JSON.
     PEERS = "ironclad.io/peers", on "Lease";
-    /// The data source or backup that the volume must still be filled from.
+    /// Keeps pods from the volume until its data source, a restore or a recovery has filled it.
     POPULATE_FROM = "ironclad.io/populate-from", on "PersistentVolume";
-    /// The directory of that backup, if it is not the configured target.
-    POPULATE_FROM_DIRECTORY = "ironclad.io/populate-from-directory", on "PersistentVolume";
     /// The node's earlier certificate, as PEM.
     PREVIOUS_CERTIFICATE = "ironclad.io/previous-certificate", on "CertificateSigningRequest";
     /// The earlier key's signature of the request, as base64.
     PREVIOUS_KEY_SIGNATURE = "ironclad.io/previous-key-signature", on "CertificateSigningRequest";
-    /// How far filling or backing up the volume is.
+    /// How far filling the volume from its data source is.
     VOLUME_PROGRESS = "ironclad.io/progress", on "PersistentVolume";
     /// When its last pods failed, as JSON. The back-off depends on it.
     RECENT_FAILURES = "ironclad.io/recent-failures", on "Job";
+    /// The flags of the restore of the cluster that has brought the volume back, as JSON.
+    RECOVERY = "ironclad.io/recovery", on "PersistentVolume";
     /// The backup that the claim was created for.
     RESTORED_FROM = "ironclad.io/restored-from", on "PersistentVolumeClaim";
     /// Why it was last rolled back.

@@ -1,0 +1,105 @@
+//! `BackupReport`: what the volume controller has last found in the backup target. See ADR 50.
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::condition::Time;
+use crate::definition::{Column, Definition, Scope};
+
+/// How `BackupReport` is served.
+pub const DEFINITION: Definition = Definition::of::<BackupReport>(
+    Scope::Cluster,
+    &[
+        Column::string("Target", ".status.location"),
+        Column::string("State", ".status.checks[0].state"),
+        Column::date("Checked", ".status.checkTime"),
+        Column::string("Message", ".status.checks[0].message"),
+    ],
+);
+
+/// The name of the only object.
+pub const NAME: &str = "cluster";
+
+/// The name of the check that says whether all volumes can be restored.
+pub const VOLUMES_CHECK: &str = "volume backups";
+
+/// What the target held longer ago than this is unknown.
+const MAX_CHECK_AGE: SignedDuration = SignedDuration::from_mins(15);
+
+/// Returns whether a look at the target still counts.
+#[must_use]
+pub fn is_recent(check_time: Option<Time>, now: Timestamp) -> bool {
+    check_time.is_some_and(|time| now.duration_since(time.0).abs() <= MAX_CHECK_AGE)
+}
+
+/// Says whether the backups of the local volumes can be restored. The volume controller lists the
+/// target every five minutes, and writes the object named cluster.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct BackupReport {
+    /// The standard metadata.
+    #[schemars(skip)]
+    pub metadata: ObjectMeta,
+    /// When to look again.
+    #[serde(default)]
+    pub spec: BackupReportSpec,
+    /// What was found.
+    #[serde(default)]
+    pub status: BackupReportStatus,
+}
+
+typed_objects::custom_resource!(BackupReport, "ironclad.io", "v1", "backupreports");
+
+/// When to look again.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct BackupReportSpec {
+    /// Change this to have the target listed now. 'ironclad status' does.
+    #[schemars(length(max = 63))]
+    pub check_request: String,
+}
+
+/// What was found in the target.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct BackupReportStatus {
+    /// The generation of the spec when the check began.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
+    /// When it began. A report that is older than 15 minutes says nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub check_time: Option<Time>,
+    /// The bucket, or the directory with its host.
+    pub location: String,
+    /// The results.
+    pub checks: Vec<Check>,
+}
+
+/// One row of 'ironclad status'.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Check {
+    /// What was checked.
+    pub name: String,
+    /// The result.
+    pub state: CheckState,
+    /// What was found, and what to do.
+    pub message: String,
+}
+
+/// The result of a check, from best to worst.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+pub enum CheckState {
+    /// It was read back from the target.
+    Ok,
+    /// It works as configured, but that leaves a risk.
+    Warning,
+    /// The schedule is turned off.
+    Disabled,
+    /// It needs attention.
+    #[default]
+    Degraded,
+}
