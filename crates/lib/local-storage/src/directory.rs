@@ -62,6 +62,11 @@ pub(crate) fn current_identity(path: &Path) -> io::Result<Option<String>> {
     Ok(if_exists(fs::metadata(path))?.as_ref().map(identity))
 }
 
+/// Returns that identity as the `Volumes` service reports it.
+pub(crate) fn copy_identity(path: &Path) -> io::Result<Option<String>> {
+    Ok(current_identity(path)?.map(|identity| identity.trim().replace(' ', "-")))
+}
+
 /// Denies the host's other users access to the directory that holds the volumes.
 ///
 /// # Errors

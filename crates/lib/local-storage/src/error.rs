@@ -7,7 +7,7 @@ use client::local_volumes::{ACCEPT_DATA_LOSS, CREATE_ANNOTATION};
 use shell::command;
 use tonic::{Code, Status};
 
-pub(crate) type Result<T> = std::result::Result<T, Error>;
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why an operation on a local volume failed.
 #[derive(Debug, thiserror::Error)]
@@ -91,6 +91,13 @@ pub enum Error {
         reserve_bytes: u64,
     },
 
+    /// A backup has no room for its snapshot. It deletes nothing to get some.
+    #[error(
+        "the disk is too full for a temporary snapshot of {} MiB. Free some space, or annotate the \
+         claim with ironclad.io/backup-live=true for backups that are not crash-consistent",
+        .0 >> 20
+    )]
+    NoRoomForSnapshot(u64),
     /// A snapshot would have paused a pod for too long.
     #[error(
         "the pod changes too much data to copy it in a pause of {} seconds. Try again under less \

@@ -50,6 +50,22 @@ pub fn check_free_space(path: &Path, bytes: u64) -> Result<()> {
     Ok(())
 }
 
+/// Like [`check_free_space`], but also leaves the space below which the trash is emptied.
+///
+/// # Errors
+/// `DiskFull` if `bytes` do not fit.
+pub fn check_spare_space(path: &Path, bytes: u64) -> Result<()> {
+    check_free_space(path, bytes.saturating_add(disk_space(path)?.reserve / 4))
+}
+
+/// Returns whether the file system of `dir` can copy a file without using space.
+pub(crate) fn has_reflinks(dir: &Path) -> bool {
+    let clone = || -> io::Result<()> {
+        Ok(rustix::fs::ioctl_ficlone(tempfile::tempfile_in(dir)?, tempfile::tempfile_in(dir)?)?)
+    };
+    clone().is_ok()
+}
+
 /// Runs a command to its end, and returns its standard output.
 pub(crate) fn run(tool: &'static str, options: &[&str], paths: &[&Path]) -> Result<String> {
     let arguments = options.iter().map(OsStr::new).chain(paths.iter().map(|path| path.as_os_str()));
@@ -79,6 +95,12 @@ pub(crate) fn remove_tree(path: &Path) -> Result<()> {
 pub(crate) fn used_bytes(path: &Path) -> Option<u64> {
     let options = ["--summarize", "--one-file-system", "--block-size=1", "--"];
     run("du", &options, &[path]).ok()?.split_whitespace().next()?.parse().ok()
+}
+
+/// Returns when anything in a tree last changed, in Unix milliseconds. A pod cannot set `ctime`.
+pub(crate) fn last_write_millis(path: &Path) -> Option<i64> {
+    let options = ["--summarize", "--one-file-system", "--time=ctime", "--time-style=+%s%3N", "--"];
+    run("du", &options, &[path]).ok()?.split_whitespace().nth(1)?.parse().ok()
 }
 
 /// Returns whether something is mounted at `path`.

@@ -9,6 +9,7 @@
 //!
 //! The contents of a volume are hostile input. Nothing here follows a symlink in it.
 
+mod copies;
 mod copy;
 pub mod csi;
 mod directory;
@@ -23,7 +24,7 @@ pub mod tools;
 mod trash;
 
 pub use error::Error;
-pub use host::check_free_space;
+pub use host::{check_free_space, check_spare_space};
 pub use image::detach_all as detach_block_devices;
 pub use snapshot::{SnapshotInfo, TemporarySnapshot};
 pub use store::{Contents, Creation, PodCgroups, Source, StoreConfig, VolumeStore};

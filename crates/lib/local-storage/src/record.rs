@@ -129,6 +129,9 @@ pub(crate) struct Deletion {
     pub(crate) storage_class: String,
     /// In Unix milliseconds.
     pub(crate) deleted_millis: i64,
+    /// When the data last changed, in Unix milliseconds.
+    #[serde(default)]
+    pub(crate) last_write_millis: Option<i64>,
     /// The disk space that the volume occupies.
     pub(crate) used_bytes: u64,
 }

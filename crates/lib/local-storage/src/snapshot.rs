@@ -3,19 +3,27 @@
 //! An image is reflinked where the host's file system can do that, which is atomic. Everything else
 //! is copied while its pods run, and they are paused only for what they changed meanwhile.
 
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::sync::Arc;
 use std::time::Duration;
+
+use wire::apiserver::{CapturedVolume, LocalVolume};
 
 use crate::copy::TreeCopy;
 use crate::error::{Error, Result};
 use crate::pause::{MAX_PAUSE, Pause};
 use crate::record::{Format, Record, SNAPSHOT_PREFIX, State};
 use crate::store::{Contents, VolumeStore};
-use crate::{host, image};
+use crate::{directory, host, image, trash};
 
 /// The start of the ID of a snapshot that must not outlive the process.
 const TEMPORARY_PREFIX: &str = "temporary-";
+/// The same for the snapshots of backups.
+const CAPTURE_PREFIX: &str = "temporary-backup-";
+
+/// File times come from a clock that lags by up to a timer tick.
+const FILE_CLOCK_LAG_MILLIS: i64 = 20;
 
 /// The passes before the pause end after this many, or when one is as short as `SHORT_PASS`.
 const MAX_LIVE_PASSES: usize = 4;
@@ -42,6 +50,45 @@ pub struct TemporarySnapshot {
     pub id: String,
 }
 
+/// Whether a snapshot may empty the trash to get space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TrashPolicy {
+    Empty,
+    Keep,
+}
+
+/// A volume, and where its files are copied to.
+struct FileCopy<'a> {
+    volume: &'a Record,
+    destination: &'a Contents,
+}
+
+/// A volume, and the snapshot that shares the blocks of its image.
+struct Reflink<'a> {
+    volume: &'a Record,
+    snapshot: Record,
+}
+
+/// Why a copy of several volumes has failed, and the ID of the one that caused it.
+struct Failure {
+    volume_id: String,
+    error: Error,
+}
+
+impl Failure {
+    fn of(volume: &Record) -> impl Fn(Error) -> Self {
+        |error| Self { volume_id: volume.id.clone(), error }
+    }
+}
+
+impl TemporarySnapshot {
+    /// Takes over the deletion of an existing snapshot.
+    #[must_use]
+    pub fn adopt(store: Arc<VolumeStore>, id: String) -> Self {
+        Self { store, id }
+    }
+}
+
 impl Drop for TemporarySnapshot {
     fn drop(&mut self) {
         if let Err(error) = self.store.delete_snapshot(&self.id) {
@@ -62,14 +109,19 @@ impl VolumeStore {
                 return Err(Error::Conflict(id.to_owned()));
             }
             Some(old) if old.state == State::Ready => old,
-            _ => self.take_snapshot(&self.complete_volume(volume_id)?, id)?,
+            _ => {
+                let volume = self.complete_volume(volume_id)?;
+                self.take_snapshots(&[volume], &[id.to_owned()], TrashPolicy::Empty)
+                    .map_err(|failure| failure.error)?;
+                self.snapshots.get(id)?
+            }
         };
 
         let Record { created_seconds, capacity_bytes, .. } = snapshot;
         Ok(SnapshotInfo { created_seconds, capacity_bytes })
     }
 
-    /// Takes a snapshot for a backup or a copy to another node.
+    /// Takes a snapshot for a copy to another node.
     ///
     /// # Errors
     /// As for [`Self::create_snapshot`].
@@ -80,6 +132,67 @@ impl VolumeStore {
         let id = format!("{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>());
         self.create_snapshot(volume_id, &id)?;
         Ok(TemporarySnapshot { store: self.clone(), id })
+    }
+
+    /// Takes snapshots of `volumes` at one instant, for a backup. A volume that fails is left out.
+    /// Each lasts until it is deleted, the next capture, or the next start.
+    pub fn capture(&self, volumes: &[LocalVolume]) -> Vec<CapturedVolume> {
+        let failed = |volume_id, error: Error| CapturedVolume {
+            volume_id,
+            error: error.to_string(),
+            ..CapturedVolume::default()
+        };
+        let mut results = Vec::new();
+        let mut records = Vec::new();
+
+        for volume in volumes {
+            match self.prepare_capture(volume) {
+                Ok(record) => records.push(record),
+                Err(error) => results.push(failed(volume.id.clone(), error)),
+            }
+        }
+
+        while !records.is_empty() {
+            let ids = Vec::from_iter(
+                records.iter().map(|_| format!("{CAPTURE_PREFIX}{:016x}", rand::random::<u64>())),
+            );
+            match self.take_snapshots(&records, &ids, TrashPolicy::Keep) {
+                Ok(captured_millis) => {
+                    results.extend(records.drain(..).zip(ids).map(|(volume, snapshot_id)| {
+                        CapturedVolume {
+                            identity: directory::copy_identity(&volume.path)
+                                .ok()
+                                .flatten()
+                                .unwrap_or_default(),
+                            volume_id: volume.id,
+                            error: String::new(),
+                            snapshot_id,
+                            captured_millis,
+                        }
+                    }))
+                }
+                Err(Failure { volume_id, error }) => {
+                    records.retain(|volume| volume.id != volume_id);
+                    results.push(failed(volume_id, error));
+                }
+            }
+        }
+        results
+    }
+
+    /// Deletes what a controller that has crashed has left of the last capture.
+    fn prepare_capture(&self, volume: &LocalVolume) -> Result<Record> {
+        for snapshot in self.snapshots.list() {
+            if snapshot.id.starts_with(CAPTURE_PREFIX)
+                && snapshot.state == State::Ready
+                && snapshot.source.as_ref() == Some(&volume.id)
+            {
+                self.delete_snapshot(&snapshot.id)?;
+            }
+        }
+
+        self.verify(volume)?;
+        self.complete_volume(&volume.id)
     }
 
     /// Deletes a snapshot if it exists.
@@ -117,38 +230,113 @@ impl VolumeStore {
         self.snapshots.list().into_iter().filter(is_leftover).map(|record| record.id).collect()
     }
 
-    fn take_snapshot(&self, volume: &Record, id: &str) -> Result<Record> {
-        let path = volume.root().join(format!("{SNAPSHOT_PREFIX}{id}"));
-        let mut snapshot = Record::new(id, path, volume.format, volume.capacity_bytes);
-        snapshot.state = State::Filling;
-        snapshot.source = Some(volume.id.clone());
-        self.snapshots.write(&snapshot)?;
+    /// Takes the snapshots `ids` of `volumes`, all or none. Returns their time in Unix milliseconds.
+    fn take_snapshots(
+        &self,
+        volumes: &[Record],
+        ids: &[String],
+        policy: TrashPolicy,
+    ) -> Result<i64, Failure> {
+        self.ensure_room(volumes, policy)?;
 
-        if let Err(error) = self.fill_snapshot(volume, &mut snapshot) {
-            host::remove_tree(&snapshot.path)?;
-            self.snapshots.remove(id)?;
-            return Err(error);
+        let mut snapshots = Vec::from_iter(volumes.iter().zip(ids).map(|(volume, id)| {
+            let path = volume.root().join(format!("{SNAPSHOT_PREFIX}{id}"));
+            Record {
+                state: State::Filling,
+                source: Some(volume.id.clone()),
+                ..Record::new(id, path, volume.format, volume.capacity_bytes)
+            }
+        }));
+
+        let result = self.fill_snapshots(volumes, &mut snapshots, policy);
+        if result.is_err() {
+            for snapshot in &snapshots {
+                let _retried_at_the_next_start = host::remove_tree(&snapshot.path)
+                    .and_then(|()| self.snapshots.remove(&snapshot.id));
+            }
         }
-
-        snapshot.state = State::Ready;
-        self.snapshots.write(&snapshot)?;
-        Ok(snapshot)
+        result
     }
 
-    fn fill_snapshot(&self, volume: &Record, snapshot: &mut Record) -> Result<()> {
-        host::remove_tree(&snapshot.path)?;
-        self.trash.ensure_free_space(volume.root(), 0)?;
-        fs::create_dir(&snapshot.path)?;
+    /// Estimates the snapshots before anything is copied or deleted. Small volumes get room first.
+    fn ensure_room(&self, volumes: &[Record], policy: TrashPolicy) -> Result<(), Failure> {
+        let mut sizes = Vec::new();
+        for volume in volumes {
+            // The image of a block volume is allocated in full, but its copy has holes.
+            let bytes = if volume.format == Format::Block || host::has_reflinks(volume.root()) {
+                None
+            } else {
+                host::used_bytes(self.open_files(volume).map_err(Failure::of(volume))?.path())
+            };
+            sizes.push((bytes.unwrap_or_default(), volume));
+        }
+        sizes.sort_by_key(|(bytes, _)| *bytes);
 
-        if volume.format == Format::Directory || !self.reflink_image(volume, snapshot)? {
-            if volume.format != Format::Block {
-                snapshot.format = Format::Directory;
+        let mut bytes_by_disk = HashMap::<_, u64>::new();
+        for (bytes, volume) in sizes {
+            let root = volume.root();
+            let total = bytes_by_disk.entry(trash::device(root)).or_default();
+            *total += bytes;
+
+            let result = match policy {
+                TrashPolicy::Empty => self.trash.ensure_free_space(root, *total),
+                TrashPolicy::Keep => {
+                    host::check_spare_space(root, *total).or(Err(Error::NoRoomForSnapshot(bytes)))
+                }
+            };
+            result.map_err(Failure::of(volume))?;
+        }
+        Ok(())
+    }
+
+    fn fill_snapshots(
+        &self,
+        volumes: &[Record],
+        snapshots: &mut [Record],
+        policy: TrashPolicy,
+    ) -> Result<i64, Failure> {
+        let mut time_millis = self.clock.now().as_millisecond() - FILE_CLOCK_LAG_MILLIS;
+        let mut destinations = Vec::new();
+        let mut reflinks = Vec::new();
+
+        for (volume, snapshot) in volumes.iter().zip(&mut *snapshots) {
+            match self.begin_snapshot(volume, snapshot).map_err(Failure::of(volume))? {
+                Some(destination) => destinations.push((volume, destination)),
+                None => reflinks.push(Reflink { volume, snapshot: snapshot.clone() }),
             }
-            self.copy_consistently(volume, &self.open_files(snapshot)?)?;
         }
 
-        snapshot.created_seconds = self.clock.now().as_second();
-        host::sync_file_system(&snapshot.path)
+        // One reflink is atomic by itself.
+        let copies = Vec::from_iter(
+            destinations.iter().map(|(volume, destination)| FileCopy { volume, destination }),
+        );
+        if !copies.is_empty() || reflinks.len() > 1 {
+            time_millis = self.copy_together(&copies, &reflinks, policy)?;
+        }
+
+        for (volume, snapshot) in volumes.iter().zip(snapshots) {
+            snapshot.created_seconds = self.clock.now().as_second();
+            snapshot.state = State::Ready;
+            host::sync_file_system(&snapshot.path)
+                .and_then(|()| self.snapshots.write(snapshot))
+                .map_err(Failure::of(volume))?;
+        }
+        Ok(time_millis)
+    }
+
+    /// Creates a snapshot's directory. Returns where to copy the files, unless the image is reflinked.
+    fn begin_snapshot(&self, volume: &Record, snapshot: &mut Record) -> Result<Option<Contents>> {
+        self.snapshots.write(snapshot)?;
+        host::remove_tree(&snapshot.path)?;
+        fs::create_dir(&snapshot.path)?;
+
+        if volume.format != Format::Directory && self.reflink_image(volume, snapshot)? {
+            return Ok(None);
+        }
+        if volume.format != Format::Block {
+            snapshot.format = Format::Directory;
+        }
+        self.open_files(snapshot).map(Some)
     }
 
     /// Returns `false` if the host's file system has no reflinks.
@@ -160,7 +348,7 @@ impl VolumeStore {
             None => {}
         }
 
-        let copy = File::create_new(snapshot.image_file())?;
+        let copy = File::create(snapshot.image_file())?;
         let is_cloned = rustix::fs::ioctl_ficlone(copy, File::open(volume.image_file())?).is_ok();
         if !is_cloned {
             fs::remove_file(snapshot.image_file())?;
@@ -170,53 +358,108 @@ impl VolumeStore {
 
     /// Copies the files that a volume has at one instant.
     pub(crate) fn copy_consistently(&self, volume: &Record, destination: &Contents) -> Result<()> {
-        let source = self.open_files(volume)?;
-        let mut copy = TreeCopy::new(source.path(), destination.path());
-        let checkpoint = || self.checkpoint(destination);
+        let copied =
+            self.copy_together(&[FileCopy { volume, destination }], &[], TrashPolicy::Empty);
+        copied.map(drop).map_err(|failure| failure.error)
+    }
 
-        let mut last_pass = Duration::ZERO;
+    /// Copies what one or more volumes have at one instant, and returns that in Unix milliseconds.
+    fn copy_together(
+        &self,
+        copies: &[FileCopy<'_>],
+        reflinks: &[Reflink<'_>],
+        policy: TrashPolicy,
+    ) -> Result<i64, Failure> {
+        let checkpoint = |destination: &Contents| match policy {
+            TrashPolicy::Empty => self.checkpoint(destination),
+            TrashPolicy::Keep if self.ctx.shutdown.is_cancelled() => Err(Error::Interrupted),
+            TrashPolicy::Keep => host::check_spare_space(destination.path(), 0),
+        };
+
+        let sources = copies
+            .iter()
+            .map(|copy| self.open_files(copy.volume).map_err(Failure::of(copy.volume)));
+        let sources: Vec<Contents> = sources.collect::<Result<_, _>>()?;
+        let mut trees = Vec::from_iter(
+            copies
+                .iter()
+                .zip(&sources)
+                .map(|(copy, source)| TreeCopy::new(source.path(), copy.destination.path())),
+        );
+
+        let mut last_passes = vec![Duration::ZERO; copies.len()];
         for _ in 0..MAX_LIVE_PASSES {
-            // A write through a memory mapping changes `ctime` only if its page was clean.
-            let settled_before = self.clock.now().as_second() - SETTLE_SECONDS;
-            host::sync_file_system(source.path())?;
+            for (index, FileCopy { volume, destination }) in copies.iter().enumerate() {
+                // A write through a memory mapping changes `ctime` only if its page was clean.
+                let settled_before = self.clock.now().as_second() - SETTLE_SECONDS;
+                host::sync_file_system(sources[index].path()).map_err(Failure::of(volume))?;
 
-            let started = self.clock.monotonic();
-            copy.pass(settled_before, &checkpoint)?;
-            last_pass = self.clock.monotonic() - started;
-            if last_pass < SHORT_PASS {
+                let started = self.clock.monotonic();
+                trees[index]
+                    .pass(settled_before, &|| checkpoint(destination))
+                    .map_err(Failure::of(volume))?;
+                last_passes[index] = self.clock.monotonic() - started;
+            }
+            if last_passes.iter().sum::<Duration>() < SHORT_PASS {
                 break;
             }
         }
 
-        // The lock keeps further pods from starting, and the volume from being deleted.
-        let _guard = self.lock(&volume.id);
-        self.check_complete(&mut self.volumes.get(&volume.id)?)?;
-        let cgroups = self.cgroups_of_users(&volume.id);
+        // The locks keep further pods from starting, and the volumes from being deleted.
+        let mut volumes = Vec::from_iter(
+            copies.iter().map(|copy| copy.volume).chain(reflinks.iter().map(|link| link.volume)),
+        );
+        volumes.sort_by_key(|volume| &volume.id);
+        volumes.dedup_by_key(|volume| &volume.id);
+        let _guards = Vec::from_iter(volumes.iter().map(|volume| self.lock(&volume.id)));
+        for volume in &volumes {
+            self.complete_volume(&volume.id).map_err(Failure::of(volume))?;
+        }
+
+        let slowest = copies.iter().zip(&last_passes).max_by_key(|(_, time)| **time);
+        let blame_slowest = Failure::of(slowest.map_or(volumes[0], |(copy, _)| copy.volume));
+        let pause = self.pause_users(&volumes, last_passes.iter().sum()).map_err(&blame_slowest)?;
+        let paused_at = self.clock.now().as_millisecond();
+
+        for (FileCopy { volume, destination }, tree) in copies.iter().zip(&mut trees) {
+            let in_time = || match &pause {
+                Some(pause) if self.clock.monotonic() >= pause.deadline => {
+                    Err(Error::PauseTooLong(MAX_PAUSE))
+                }
+                _ => checkpoint(destination),
+            };
+            tree.pass(i64::MIN, &in_time).map_err(Failure::of(volume))?;
+        }
+        for Reflink { volume, snapshot } in reflinks {
+            if !self.reflink_image(volume, snapshot).map_err(Failure::of(volume))? {
+                return Err(Failure::of(volume)(Error::Interrupted));
+            }
+        }
+
+        if let Some(pause) = pause {
+            if !pause.is_intact().unwrap_or(false) {
+                return Err(blame_slowest(Error::PauseTooLong(MAX_PAUSE)));
+            }
+            drop(pause);
+
+            let pause_ms = self.clock.now().as_millisecond() - paused_at;
+            tracing::info!(volume = volumes[0].id, pause_ms, "paused pods for a snapshot");
+        }
+        Ok(paused_at - FILE_CLOCK_LAG_MILLIS)
+    }
+
+    /// Pauses the pods of `volumes` for work that is `expected` to take this long, if there are any.
+    fn pause_users(&self, volumes: &[&Record], expected: Duration) -> Result<Option<Pause>> {
+        let cgroups =
+            Vec::from_iter(volumes.iter().flat_map(|volume| self.cgroups_of_users(&volume.id)));
         if cgroups.is_empty() {
-            return copy.pass(i64::MIN, &checkpoint);
+            return Ok(None);
         }
 
         // Do not pause the pods for an attempt that cannot succeed.
-        if last_pass > MAX_PAUSE {
+        if expected > MAX_PAUSE {
             return Err(Error::PauseTooLong(MAX_PAUSE));
         }
-
-        let pause = Pause::begin(cgroups, &self.clock)?;
-        let started = self.clock.monotonic();
-        copy.pass(i64::MIN, &|| {
-            if self.clock.monotonic() < pause.deadline {
-                checkpoint()
-            } else {
-                Err(Error::PauseTooLong(MAX_PAUSE))
-            }
-        })?;
-        if !pause.is_intact()? {
-            return Err(Error::PauseTooLong(MAX_PAUSE));
-        }
-
-        drop(pause);
-        let pause_ms = (self.clock.monotonic() - started).as_millis();
-        tracing::info!(volume = volume.id, pause_ms, "paused pods for a snapshot");
-        Ok(())
+        Pause::begin(cgroups, &self.clock).map(Some)
     }
 }

@@ -102,13 +102,13 @@ impl Contents {
 
 /// The volumes and snapshots of this node.
 pub struct VolumeStore {
-    config: StoreConfig,
+    pub(crate) config: StoreConfig,
     pub(crate) volumes: Records,
     pub(crate) snapshots: Records,
     /// The deleted volumes.
     pub trash: Trash,
     pub(crate) clock: Clock,
-    ctx: Context,
+    pub(crate) ctx: Context,
     /// The names that an operation has locked.
     locked: Mutex<HashSet<String>>,
     unlocked: Condvar,
@@ -178,13 +178,6 @@ impl VolumeStore {
     #[must_use]
     pub fn scratch_dir(&self) -> PathBuf {
         self.config.data_dir.join(STATE_DIR).join("scratch")
-    }
-
-    /// Returns since when this host has been restoring the volumes of the one that it replaces.
-    /// `ironclad backup restore` leaves this file beside the node agent's directory.
-    #[must_use]
-    pub fn recovery_start(&self) -> Option<std::time::SystemTime> {
-        self.config.data_dir.with_file_name("restore-volumes.json").metadata().ok()?.modified().ok()
     }
 
     fn mounts_dir(&self) -> PathBuf {
@@ -290,7 +283,14 @@ impl VolumeStore {
             Err(Error::DataMissing { .. } | Error::Incomplete) => false,
             result => result.map(|()| true)?,
         };
-        Ok(VolumeState { has_data, in_use: self.is_in_use(&record)? })
+        let identity = if has_data { directory::copy_identity(&record.path)? } else { None };
+
+        Ok(VolumeState {
+            has_data,
+            in_use: self.is_in_use(&record)?,
+            identity: identity.unwrap_or_default(),
+            pod_uids: self.users(&volume.id),
+        })
     }
 
     /// Creates a volume that no pod can use until [`Self::finish`], and copies `source` into it.
@@ -530,6 +530,14 @@ impl VolumeStore {
         Ok(storage_of(&self.complete_volume(id)?))
     }
 
+    /// Returns the files of a complete volume, to which its pods may be writing.
+    ///
+    /// # Errors
+    /// If the data is missing or incomplete.
+    pub fn open_live_files(&self, id: &str) -> Result<Contents> {
+        self.open_files(&self.complete_volume(id)?)
+    }
+
     /// Like [`Self::open_storage`], for a volume that is being filled.
     ///
     /// # Errors
@@ -582,7 +590,7 @@ impl VolumeStore {
         self.users(id).iter().flat_map(|uid| (self.config.pod_cgroups)(uid)).collect()
     }
 
-    fn is_in_use(&self, record: &Record) -> Result<bool> {
+    pub(crate) fn is_in_use(&self, record: &Record) -> Result<bool> {
         let is_attached =
             record.format != Format::Directory && image::device(&record.image_file())?.is_some();
         Ok(is_attached || !self.users(&record.id).is_empty())
@@ -615,7 +623,7 @@ impl VolumeStore {
     }
 
     /// Returns the record of a volume or a new one, and whether this node has had the volume.
-    fn locate(&self, volume: &LocalVolume) -> Result<(Record, bool)> {
+    pub(crate) fn locate(&self, volume: &LocalVolume) -> Result<(Record, bool)> {
         let root = if volume.root.is_empty() {
             &self.config.default_root
         } else {
@@ -703,7 +711,7 @@ fn mark_incomplete(record: &Record) -> Result<()> {
     Ok(host::sync_parent(&marker)?)
 }
 
-fn clear_incomplete(record: &Record) -> Result<()> {
+pub(crate) fn clear_incomplete(record: &Record) -> Result<()> {
     let marker = record.incomplete_marker();
     if if_exists(fs::remove_dir_all(&marker))?.is_some() {
         host::sync_parent(&marker)?;

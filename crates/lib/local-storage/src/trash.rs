@@ -33,7 +33,7 @@ pub struct Trash {
     deleting: Mutex<()>,
 }
 
-fn trashed_path(record: &Record) -> PathBuf {
+pub(crate) fn trashed_path(record: &Record) -> PathBuf {
     record.root().join(format!("{TRASH_PREFIX}{}", record.id))
 }
 
@@ -42,7 +42,7 @@ fn deleting_path(record: &Record) -> PathBuf {
 }
 
 /// Returns the file system that holds `path`, or would hold it.
-fn device(path: &Path) -> Option<u64> {
+pub(crate) fn device(path: &Path) -> Option<u64> {
     path.ancestors().find_map(|path| path.metadata().ok()).map(|metadata| metadata.dev())
 }
 
@@ -66,7 +66,7 @@ impl Trash {
     }
 
     /// Returns the records, oldest first.
-    fn records(&self) -> Vec<Record> {
+    pub(crate) fn records(&self) -> Vec<Record> {
         let mut records = self.records.list();
         records
             .sort_by_key(|record| record.deletion.as_ref().map(|deletion| deletion.deleted_millis));
@@ -112,6 +112,7 @@ impl Trash {
         let deletion = Some(Deletion {
             deleted_millis: self.clock.now().as_millisecond(),
             used_bytes: host::used_bytes(&record.path).unwrap_or_default(),
+            last_write_millis: host::last_write_millis(&record.path),
             ..deletion
         });
         let record = Record { state: State::Ready, operation: None, deletion, ..record.clone() };
@@ -128,9 +129,11 @@ impl Trash {
         let _guard = self.renaming.lock();
         let Some(mut record) = self.records.read(id)? else { return Ok(()) };
 
+        let earlier = record.deletion.unwrap_or_default();
         record.deletion = Some(Deletion {
             deleted_millis: self.clock.now().as_millisecond(),
-            used_bytes: record.deletion.map_or(0, |earlier| earlier.used_bytes),
+            used_bytes: earlier.used_bytes,
+            last_write_millis: earlier.last_write_millis,
             ..deletion.clone()
         });
         self.records.write(&record)
@@ -149,6 +152,14 @@ impl Trash {
         host::sync_parent(&record.path)?;
         tracing::info!(volume = id, "restored a volume from the trash");
         self.records.remove(id)
+    }
+
+    /// Moves the data of a volume in the trash to `path`.
+    pub(crate) fn take(&self, record: &Record, path: &Path) -> Result<()> {
+        let _guard = self.renaming.lock();
+        fs::rename(trashed_path(record), path)?;
+        host::sync_parent(path)?;
+        self.records.remove(&record.id)
     }
 
     /// Deletes a volume for good, unless it has left the trash since `record` was read.

@@ -1,5 +1,6 @@
 //! Reads the PersistentVolumes of the built-in driver.
 
+pub mod copies;
 pub mod trash;
 
 use std::collections::BTreeMap;
@@ -10,6 +11,7 @@ use client::local_volumes::{self, ERROR_ANNOTATION, LocalVolume, PROGRESS_ANNOTA
 use client::{Client, Key};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use kinds::recovery_point::{LastBackup, RecoveryPoint};
 use wire::apiserver as pb;
 
 /// A local volume that has a node and a claim.
@@ -53,24 +55,6 @@ impl Volume {
     #[must_use]
     pub fn error(&self) -> Option<&str> {
         self.annotation(ERROR_ANNOTATION)
-    }
-
-    /// Returns when the last good backup was taken.
-    #[must_use]
-    pub fn last_backup(&self) -> Option<Timestamp> {
-        apimachinery::time::parse(self.annotation(local_volumes::LAST_BACKUP_ANNOTATION)?)
-    }
-
-    /// Returns whether a manual backup is waiting or running.
-    #[must_use]
-    pub fn is_backup_requested(&self) -> bool {
-        self.annotation(local_volumes::BACKUP_REQUEST_ANNOTATION).is_some()
-    }
-
-    /// Returns why the last backup failed, if it did.
-    #[must_use]
-    pub fn backup_error(&self) -> Option<&str> {
-        self.annotation(local_volumes::BACKUP_ERROR_ANNOTATION)
     }
 
     /// Returns whether the volume is still being filled from a snapshot, claim or backup.
@@ -133,13 +117,15 @@ pub struct BoundVolume {
     pub is_backed_up: bool,
     /// Whether the claim is deleted with its pod.
     pub is_ephemeral: bool,
+    /// What the recovery points say about it.
+    pub last_backup: LastBackup,
 }
 
 impl BoundVolume {
     /// Returns the age of the last good backup, or why there is none.
     #[must_use]
     pub fn backup_age(&self, now: Timestamp) -> String {
-        match self.volume.last_backup() {
+        match self.last_backup.time {
             _ if !self.is_backed_up => "opted out".to_owned(),
             Some(time) => human_duration((now.as_second() - time.as_second()).max(0)),
             None => "none".to_owned(),
@@ -170,12 +156,34 @@ pub async fn list_bound(client: &Client) -> Result<Vec<BoundVolume>, client::Err
     let claims: BTreeMap<Key, _> =
         claims.iter().map(|claim| (Key::from_meta(&claim.metadata), claim)).collect();
 
+    let points = recovery_points(client, "").await?;
+    let now = daemon::Clock::system().now();
+
     let bind = |volume: Volume| {
         let claim = claims
             .get(&volume.claim)
             .filter(|claim| claim.metadata.uid.as_deref() == volume.claim_uid())?;
         let is_ephemeral = local_volumes::is_ephemeral(claim);
-        Some(BoundVolume { is_backed_up: local_volumes::is_backed_up(claim), is_ephemeral, volume })
+        Some(BoundVolume {
+            is_backed_up: local_volumes::is_backed_up(claim),
+            is_ephemeral,
+            last_backup: LastBackup::of(volume.name(), &points, now),
+            volume,
+        })
     };
     Ok(list(client).await?.into_iter().filter_map(bind).collect())
+}
+
+/// Lists the recovery points of a namespace, or of all. An API server of 0.2.0 has none.
+///
+/// # Errors
+/// If the request fails.
+pub async fn recovery_points(
+    client: &Client,
+    namespace: &str,
+) -> Result<Vec<RecoveryPoint>, client::Error> {
+    match client.list(&Scope { namespace: namespace.to_owned(), ..Scope::default() }).await {
+        Err(error) if error.is_not_found() => Ok(Vec::new()),
+        listed => Ok(listed?.0),
+    }
 }

@@ -73,7 +73,7 @@ impl VolumeService {
         let kind = start.kind();
         let volume = match start.subject.clone().and_then(|subject| subject.source) {
             Some(Subject::Volume(volume)) => volume,
-            Some(Subject::SnapshotId(id)) if kind == Kind::SendFiles => {
+            Some(Subject::SnapshotId(id)) if matches!(kind, Kind::SendFiles | Kind::BackUp) => {
                 let contents = self.store.run(move |store| store.open_snapshot(&id)).await?;
                 return Ok(TransferData {
                     contents,
@@ -84,24 +84,60 @@ impl VolumeService {
             _ => return Err(Status::invalid_argument("the transfer names no volume")),
         };
 
+        let mut captured = None;
+        if kind == Kind::BackUp {
+            let request =
+                pb::CaptureRequest { volumes: vec![volume.clone()], ..Default::default() };
+            let result = self.capture_between_hooks(request).await?.pop().unwrap_or_default();
+            if !result.error.is_empty() {
+                return Err(Status::failed_precondition(result.error));
+            }
+            captured = Some(TemporarySnapshot::adopt(self.store.clone(), result.snapshot_id));
+        }
+        Ok(self.store.run(move |store| open_volume(store, &volume, kind, captured)).await?)
+    }
+
+    async fn capture_between_hooks(
+        &self,
+        request: pb::CaptureRequest,
+    ) -> Result<Vec<pb::CapturedVolume>, Status> {
+        let volumes = request.volumes.iter().chain(&request.live_volumes);
+        let users = Vec::from_iter(volumes.flat_map(|volume| self.store.users(&volume.id)));
         let mut pods = self.cache.list::<Pod>();
-        let users = self.store.users(&volume.id);
-        pods.retain(|pod| kind == Kind::BackUp && users.iter().any(|user| user == uid(pod)));
+        pods.retain(|pod| users.iter().any(|user| user == uid(pod)));
+
+        let started_millis = self.ctx.clock.now().as_millisecond();
+        let capture = move |store: &Arc<VolumeStore>| {
+            let live = request.live_volumes.iter().map(|volume| pb::CapturedVolume {
+                volume_id: volume.id.clone(),
+                identity: store.inspect(volume).unwrap_or_default().identity,
+                captured_millis: started_millis,
+                ..Default::default()
+            });
+            Ok(Vec::from_iter(store.capture(&request.volumes).into_iter().chain(live)))
+        };
 
         // The post hooks undo the pre hooks, so they run whatever has failed.
-        let opened = match backup_hooks::run(&self.runtime, &pods, Phase::Pre).await {
-            Ok(()) => Ok(self.store.run(move |store| open_volume(store, &volume, kind)).await),
+        let captured = match backup_hooks::run(&self.runtime, &pods, Phase::Pre).await {
+            Ok(()) => Ok(self.store.run(capture).await),
             Err(error) => Err(error),
         };
         let post = backup_hooks::run(&self.runtime, &pods, Phase::Post).await;
 
         let hook_failed = |error| Status::failed_precondition(format!("{error:#}"));
-        let data = opened.map_err(hook_failed)??;
+        let captured = captured.map_err(hook_failed)??;
         if let Err(error) = post {
-            self.close(data).await;
+            self.delete_captured(captured).await;
             return Err(hook_failed(error));
         }
-        Ok(data)
+        Ok(captured)
+    }
+
+    async fn delete_captured(&self, captured: Vec<pb::CapturedVolume>) {
+        for volume in captured.into_iter().filter(|volume| !volume.snapshot_id.is_empty()) {
+            let _retried_by_the_next_capture =
+                self.store.run(move |store| store.delete_snapshot(&volume.snapshot_id)).await;
+        }
     }
 
     async fn close(&self, data: TransferData) {
@@ -123,7 +159,7 @@ impl VolumeService {
             Kind::ReceiveFiles | Kind::VerifyStorage => {
                 Tool::rsync_receiver(contents, Comparison::Checksum)
             }
-            Kind::BackUp => Tool::restic_backup(password, contents),
+            Kind::BackUp | Kind::BackUpLive => Tool::restic_backup(password, contents),
             Kind::Restore => {
                 Tool::restic_restore(password, &start.restic_snapshot, contents, restore_options)
             }
@@ -133,21 +169,38 @@ impl VolumeService {
             Some(Input::Data(data)) => data,
             _ => Bytes::new(),
         });
-        tool.run(&self.store.scratch_dir(), tokio::io::join(StreamReader::new(input), output)).await
+        tool.run(&self.store.scratch_dir(), tokio::io::join(StreamReader::new(input), output))
+            .await?;
+
+        // restic does not notice if what it reads is being deleted.
+        match (start.kind(), start.subject.clone().and_then(|subject| subject.source)) {
+            (Kind::BackUp, Some(Subject::SnapshotId(id))) => {
+                self.store.run(move |store| store.open_snapshot(&id).map(drop)).await
+            }
+            (Kind::BackUpLive, Some(Subject::Volume(volume))) => {
+                self.store.run(move |store| store.verify(&volume)).await
+            }
+            _ => Ok(()),
+        }
     }
 }
 
+/// `snapshot` is one that was taken for this transfer.
 fn open_volume(
     store: &Arc<VolumeStore>,
     volume: &pb::LocalVolume,
     kind: Kind,
+    mut snapshot: Option<TemporarySnapshot>,
 ) -> Result<TransferData, local_storage::Error> {
-    let mut snapshot = None;
     let contents = match kind {
         Kind::SendFiles | Kind::BackUp => {
             store.verify(volume)?;
-            store
-                .open_snapshot(&snapshot.insert(store.create_temporary_snapshot(&volume.id)?).id)?
+            let taken =
+                snapshot.take().map_or_else(|| store.create_temporary_snapshot(&volume.id), Ok)?;
+            store.open_snapshot(&snapshot.insert(taken).id)?
+        }
+        Kind::BackUpLive => {
+            store.verify(volume).and_then(|()| store.open_live_files(&volume.id))?
         }
         Kind::SendStorage => store.verify(volume).and_then(|()| store.open_storage(&volume.id))?,
         Kind::ReceiveStorage | Kind::VerifyStorage => store.open_prepared_storage(&volume.id)?,
@@ -248,6 +301,39 @@ impl Volumes for VolumeService {
         let id = request.into_inner().snapshot_id;
         self.store.run(move |store| store.delete_snapshot(&id)).await?;
         Ok(Response::new(pb::VolumeSnapshotReply::default()))
+    }
+
+    async fn capture(&self, request: Request<pb::CaptureRequest>) -> Reply<pb::CaptureReply> {
+        // A task of its own runs the post hooks and cleans up, even if the caller disconnects.
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let service = self.clone();
+        self.ctx.tasks.spawn(async move {
+            let result = service.capture_between_hooks(request.into_inner()).await;
+            if let Err(Ok(unwanted)) = sender.send(result) {
+                service.delete_captured(unwanted).await;
+            }
+        });
+
+        let volumes = receiver.await.map_err(|_| local_storage::Error::Interrupted)??;
+        Ok(Response::new(pb::CaptureReply { volumes }))
+    }
+
+    async fn list_copies(
+        &self,
+        request: Request<pb::ListCopiesRequest>,
+    ) -> Reply<pb::ListCopiesReply> {
+        let pb::ListCopiesRequest { namespace, roots, .. } = request.into_inner();
+        let namespace = Some(namespace).filter(|name| !name.is_empty());
+        let roots = Vec::from_iter(roots.into_iter().map(Into::into));
+
+        let copies = self.store.run(move |store| store.list_copies(namespace.as_deref(), &roots));
+        Ok(Response::new(pb::ListCopiesReply { copies: copies.await? }))
+    }
+
+    async fn replace(&self, request: Request<pb::ReplaceVolumeRequest>) -> Reply<pb::VolumeState> {
+        let request = request.into_inner();
+        let subject = pb::VolumeRequest { volume: request.volume.clone(), ..Default::default() };
+        self.change(subject, move |store, _, _| store.replace(&request)).await
     }
 
     async fn list_trash(&self, request: Request<pb::TrashRequest>) -> Reply<pb::TrashReply> {

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use client::local_volumes::{
@@ -120,12 +120,7 @@ impl VolumeManager {
             return Err(VolumeError::OnOtherNode(node.to_owned()));
         }
 
-        // A volume that was unused at the cluster's backup may have been used, and backed up, since.
-        let created = pv.metadata.creation_timestamp.as_ref().map(|time| SystemTime::from(time.0));
-        let may_have_backup = store.recovery_start().is_some_and(|start| created < Some(start));
-
         let creation = match annotation(&pv.metadata, CREATE_ANNOTATION) {
-            Some(FIRST_USE) if may_have_backup => Creation::Never,
             Some(FIRST_USE) => Creation::FirstUse,
             Some(ACCEPT_DATA_LOSS) => Creation::Always,
             _ => Creation::Never,

@@ -15,9 +15,8 @@ use std::sync::Arc;
 
 use apimachinery::meta;
 use apimachinery::value::Value;
+use client::Key;
 use client::client::DeleteOptions;
-use client::local_volumes::BACKUP_REQUEST_ANNOTATION;
-use client::{Key, Patch};
 use maud::{Markup, html};
 use operations::drain::DrainError;
 use operations::history::HistoryError;
@@ -48,7 +47,7 @@ pub(crate) enum Action {
     Cordon,
     Uncordon,
     Drain,
-    /// Request a backup of a local volume.
+    /// Request a backup of a claim's namespace.
     BackUp,
     Create,
     Edit,
@@ -90,7 +89,7 @@ impl Action {
                 matches!(id, "deployments.apps" | "statefulsets.apps" | "daemonsets.apps")
             }
             Self::Cordon | Self::Uncordon | Self::Drain => id == "nodes",
-            Self::BackUp => id == "persistentvolumes",
+            Self::BackUp => id == "persistentvolumeclaims",
             Self::Edit | Self::Fix => resource.has_verb("update"),
             Self::Delete => resource.has_verb("delete"),
             Self::Reveal => secrets::is_secret(object),
@@ -367,14 +366,14 @@ async fn delete(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
 /// Asks the volume controller for a backup, as `ironclad backup create` does.
 async fn back_up(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
     if context.step != Step::Confirm {
-        let text = "This backs up a snapshot of the volume. Its pods keep running.";
+        let text = "This backs up all volumes and objects of the namespace. Its pods keep running.";
         return Ok(context.confirmation(&html! { p { (text) } }));
     }
 
-    let ActionContext { cluster, resource, key, .. } = context;
-    let annotations = serde_json::json!({BACKUP_REQUEST_ANNOTATION: cluster.clock.now()});
-    let patch = Patch::Merge(serde_json::json!({"metadata": {"annotations": annotations}}));
-    cluster.client.patch_raw(&resource.kind, key, patch).await?;
+    let mut point = kinds::RecoveryPoint::default();
+    point.metadata.namespace = Some(context.key.namespace.clone());
+    point.metadata.generate_name = Some("requested-".to_owned());
+    context.cluster.client.create(&point).await?;
     Ok(context.done("is waiting for its backup"))
 }
 

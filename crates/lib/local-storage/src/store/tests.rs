@@ -264,3 +264,54 @@ fn repeated_deletion_never_moves_a_volume_out_of_the_trash() {
     assert_eq!(root.metadata().unwrap().modified().unwrap(), std::time::UNIX_EPOCH);
     assert_eq!(node.store.trash.list()[0].claim_uid, "claim-2");
 }
+
+#[test]
+fn capture_leaves_out_a_missing_volume_and_replaces_its_predecessor() {
+    let node = Node::new();
+    node.with_data();
+    node.store.capture(&[volume("pvc-1")]);
+
+    let [missing, captured] = &node.store.capture(&[volume("pvc-2"), volume("pvc-1")])[..] else {
+        panic!("each volume has a result")
+    };
+    assert!(missing.error.contains("is missing"), "{missing:?}");
+    assert!(node.store.open_snapshot(&captured.snapshot_id).unwrap().path().join("table").exists());
+    assert_eq!(node.store.snapshots.list().len(), 1);
+}
+
+#[test]
+fn replaced_data_goes_to_the_trash_and_can_return() {
+    let node = Node::new();
+    let file = node.with_data();
+    node.store.prepare(&volume("pvc-2"), "restore", None).unwrap();
+    node.store.finish("pvc-2", "restore").unwrap();
+
+    let [old, new] = ["pvc-1", "pvc-2"].map(|id| wire::apiserver::ReplaceVolumeRequest {
+        volume: Some(volume("pvc-1")),
+        source_identity: node.store.inspect(&volume(id)).unwrap().identity,
+        ..Default::default()
+    });
+    assert!(matches!(node.store.replace(&new), Err(Error::InUse)));
+
+    node.stop_pods();
+    node.store.replace(&new).unwrap();
+    node.store.replace(&new).unwrap();
+    assert!(!file.exists() && node.store.inspect(&volume("pvc-1")).unwrap().has_data);
+    assert_eq!(node.store.trash.list().len(), 1);
+
+    node.store.replace(&old).unwrap();
+    assert_eq!(fs::read_to_string(file).unwrap(), "rows");
+}
+
+#[test]
+fn copy_keeps_its_identity_and_owner_after_a_purge() {
+    let node = Node::new();
+    node.with_data();
+    let identity = node.store.inspect(&volume("pvc-1")).unwrap().identity;
+    fs::remove_dir_all(&node.store.config.data_dir).unwrap();
+
+    let copies = node.store.list_copies(Some("shop"), &[]).unwrap();
+    assert_eq!((&copies[0].identity, copies[0].claim.as_str()), (&identity, "db"));
+    assert_eq!(host::last_write_millis(copies[0].path.as_ref()), Some(copies[0].last_write_millis));
+    assert!(node.store.list_copies(Some("other"), &[]).unwrap().is_empty());
+}

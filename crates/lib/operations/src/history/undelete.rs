@@ -404,6 +404,10 @@ impl Restoration {
                 Some("would be a new snapshot, without the old data")
             }
             ("ironclad.io", "volumemoves") => Some("would move its volumes again"),
+            ("ironclad.io", "volumerestores" | "namespacerestores" | "clusterrecoverypoints") => {
+                Some("would run again")
+            }
+            ("ironclad.io", "recoverypoints") => Some("returns by itself while its backup exists"),
             ("", "persistentvolumes")
                 if object["spec"]["persistentVolumeReclaimPolicy"].text() == "Delete" =>
             {

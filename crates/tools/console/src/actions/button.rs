@@ -62,11 +62,10 @@ impl ActionButton {
 
         Some(match self.action {
             Action::Scale => Permission { subresource: "scale", ..on_object("patch") },
-            Action::Restart
-            | Action::Rollback
-            | Action::Cordon
-            | Action::Uncordon
-            | Action::BackUp => on_object("patch"),
+            Action::Restart | Action::Rollback | Action::Cordon | Action::Uncordon => {
+                on_object("patch")
+            }
+            Action::BackUp => in_namespace("create", "recoverypoints.ironclad.io"),
             Action::Drain => on_pods("eviction"),
             Action::Edit | Action::Fix | Action::Undo => on_object("update"),
             Action::Delete => on_object("delete"),

@@ -6,6 +6,7 @@ use apimachinery::meta;
 use client::Key;
 use client::local_volumes::{self as local, NODE_LABEL};
 use jiff::Timestamp;
+use kinds::recovery_point::{LastBackup, RecoveryPoint};
 use kinds::volume_move::{STALLED, VolumeMove};
 use maud::{Markup, html};
 use wire::apiserver::TrashRequest;
@@ -30,6 +31,7 @@ use crate::widgets::{
 const CLAIMS: &str = "persistentvolumeclaims";
 const VOLUMES: &str = "persistentvolumes";
 const MOVES: &str = "volumemoves.ironclad.io";
+const RECOVERY_POINTS: &str = "recoverypoints.ironclad.io";
 
 const MAX_ROWS: usize = 100;
 const MAX_USERS: usize = 3;
@@ -273,19 +275,21 @@ pub(super) fn backups(frame: &mut Frame, route: &Route) -> Markup {
                 td { (local_node(volume).unwrap_or_default()) }
                 td { (format_bytes(capacity(claim))) }
                 td.wrap { (backup_state(frame, claim, volume)) }
-                td.actions { (backup_button(frame, claim, volume)) }
+                td.actions { (backup_button(frame, claim)) }
             }
         }
     };
-    let volume_backups = placeholder(&claims).or(placeholder(&volumes)).unwrap_or_else(|| html! {
-        @if local.is_empty() {
-            (empty_state("No local volumes", "Backups include those of the built-in driver."))
-        }
-        @else {
-            (table(&["Claim", "Node", "Size", "Last backup", ""], &rows))
-            (overflow_note(local.len(), MAX_ROWS))
-            p.note {
-                "Restore one with " code { "sudo ironclad volume restore -n NAMESPACE CLAIM" } "."
+    let volume_backups = placeholder(&claims).or(placeholder(&volumes)).unwrap_or_else(|| {
+        html! {
+            @if local.is_empty() {
+                (empty_state("No local volumes", "Backups include those of the built-in driver."))
+            }
+            @else {
+                (table(&["Claim", "Node", "Size", "Last backup", ""], &rows))
+                (overflow_note(local.len(), MAX_ROWS))
+                p.note {
+                    "Restore one with " code { "ironclad volume restore -n NAMESPACE CLAIM" } "."
+                }
             }
         }
     });
@@ -331,26 +335,32 @@ fn is_excluded(claim: &Object) -> bool {
     is_ephemeral || well_known::annotations::BACKUP.is_disabled(&claim.value)
 }
 
-fn backup_state(frame: &Frame, claim: &Object, volume: &Object) -> Markup {
-    let annotation = |name| meta::annotation(&volume.value, name);
-    let error = annotation(local::BACKUP_ERROR_ANNOTATION);
-    let last = annotation(local::LAST_BACKUP_ANNOTATION).map(|time| frame.ago(time));
+fn backup_state(frame: &mut Frame, claim: &Object, volume: &Object) -> Markup {
+    if is_excluded(claim) {
+        return badge(&Health::Inactive.with("Excluded"));
+    }
 
-    let status: Status = match &last {
-        _ if is_excluded(claim) => Health::Inactive.with("Excluded"),
-        _ if annotation(local::BACKUP_REQUEST_ANNOTATION).is_some() => {
+    let points = frame.list_complete(RECOVERY_POINTS, &claim.namespace);
+    let points: Vec<RecoveryPoint> = points
+        .iter()
+        .filter_map(|point| client::json::from_slice(&point.value.to_bytes()).ok())
+        .collect();
+    let LastBackup { time, problem } = LastBackup::of(&volume.name, &points, frame.now);
+    let age = time.map_or("Never".to_owned(), |time| format!("{} ago", frame.age_of(time)));
+
+    let status: Status = match time {
+        _ if problem.is_some() => Health::Failing.with(&age),
+        _ if points.iter().any(RecoveryPoint::is_outstanding) => {
             Health::Progressing.with("Requested")
         }
-        Some(age) if error.is_some() => Health::Failing.with(age),
-        Some(age) => Health::Healthy.with(age),
-        None if error.is_some() => Health::Failing.with("Never"),
-        None => Health::Degraded.with("Never"),
+        Some(_) => Health::Healthy.with(&age),
+        None => Health::Degraded.with(&age),
     };
-    html! { (badge(&status)) @if let Some(error) = error { small.tinted.failing { (error) } } }
+    html! { (badge(&status)) @if let Some(text) = problem { small.tinted.failing { (text) } } }
 }
 
-fn backup_button(frame: &mut Frame, claim: &Object, volume: &Object) -> Markup {
-    let button = ActionButton::for_object(Action::BackUp, VOLUMES, volume);
+fn backup_button(frame: &mut Frame, claim: &Object) -> Markup {
+    let button = ActionButton::for_object(Action::BackUp, CLAIMS, claim);
     html! { @if !is_excluded(claim) { (button.render(frame)) } }
 }
 
@@ -370,7 +380,7 @@ pub(super) fn claim_card(frame: &mut Frame, claim: &Object) -> Markup {
     if let Some(volume) = volume.filter(|volume| local_node(volume).is_some()) {
         let backup = html! {
             span.controls {
-                (backup_state(frame, claim, &volume)) (backup_button(frame, claim, &volume))
+                (backup_state(frame, claim, &volume)) (backup_button(frame, claim))
             }
         };
         facts = with_location(frame, facts, &volume).with("Last backup", backup);
@@ -381,7 +391,6 @@ pub(super) fn claim_card(frame: &mut Frame, claim: &Object) -> Markup {
 pub(super) fn volume_card(frame: &Frame, volume: &Object) -> Markup {
     let spec = &volume.value["spec"];
     let claim = |field| spec["claimRef"][field].text();
-    let last_backup = meta::annotation(&volume.value, local::LAST_BACKUP_ANNOTATION);
 
     let facts = Facts::default()
         .with(
@@ -401,8 +410,7 @@ pub(super) fn volume_card(frame: &Frame, volume: &Object) -> Markup {
                 ("NFS", "nfs"),
                 ("Mount options", "mountOptions"),
             ],
-        )
-        .with("Last backup", frame.ago(last_backup.unwrap_or_default()));
+        );
     with_location(frame, facts, volume).card("Storage")
 }
 
