@@ -147,6 +147,8 @@ impl ControlPlaneAgent {
         let volume_config = volume_controller::Config {
             data_dir: data_dir.clone(),
             node_name: host.node_name.clone(),
+            has_node: host.has_node,
+            has_network_policies: cluster.is_enabled(Component::NetworkPolicy),
             backup: config.backup.clone(),
             images: std::sync::Arc::new(image_controller::ImageController(data_dir.clone())),
         };

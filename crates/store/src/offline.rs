@@ -9,12 +9,15 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 
+use bytes::Bytes;
 use daemon::SystemDisk;
+use wire::etcdserverpb::{DeleteRangeRequest, PutRequest};
 
 use crate::apply::StateMachine;
 use crate::cmd::snapshot::{create_store, prepare_data_dir};
 use crate::config::Config;
 use crate::membership::{Identity, Membership};
+use crate::mvcc::Op;
 use crate::raft::replica::ReplicaError;
 use crate::server::startup::DataDir;
 use crate::server::{join, salvage};
@@ -135,6 +138,19 @@ impl StoreState {
         self.0.mvcc.index().iter().filter_map(|(key, history)| {
             Some((key.as_ref(), history.live_at(self.revision())?.value.as_deref()?))
         })
+    }
+
+    /// Sets the value of a key, or deletes the key with `None`.
+    ///
+    /// # Errors
+    /// If the store rejects the write.
+    pub fn write(&mut self, key: Bytes, value: Option<Bytes>) -> anyhow::Result<()> {
+        let op = match value {
+            Some(value) => Op::Put(PutRequest { key, value, ..PutRequest::default() }),
+            None => Op::Delete(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }),
+        };
+        self.0.mvcc.apply(&op, &()).reply?;
+        Ok(())
     }
 
     /// Returns the size of all keys and values, in bytes.

@@ -1,8 +1,8 @@
 //! Backups of a control-plane host.
 //!
 //! A backup is one file that suffices to rebuild the cluster on another host: the store's state,
-//! the PKI, the settings and the manifests directory. Volume data is backed up beside it, by the
-//! volume controller. Images are not backed up.
+//! the PKI, the settings and the manifests directory. Volumes and pushed images are backed up beside
+//! it, by the volume controller.
 //! The state is read from the store's files, so a backup needs neither a running cluster nor a
 //! quorum. [`recovery`] restores it.
 
@@ -14,6 +14,7 @@ pub mod name;
 pub mod namespace;
 pub mod publish;
 pub mod recovery;
+pub mod retention;
 pub mod s3;
 pub mod schedule;
 pub mod target;
@@ -124,7 +125,7 @@ pub fn create(settings: &Settings, options: &CreateOptions) -> anyhow::Result<Cr
         let mut backups = list_local(&config)?;
         backups.retain(|backup| Some(Path::new(&backup.location)) != pinned.as_deref());
 
-        for expired in name::expired(backups, &name, settings.backup.keep) {
+        for expired in name::expired(backups, &name, &config) {
             std::fs::remove_file(&expired.location)
                 .with_context(|| format!("cannot delete the old backup {}", expired.location))?;
         }

@@ -2,12 +2,14 @@
 
 use std::fmt;
 
+use host::settings::BackupConfig;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 use super::archive::Manifest;
 use super::encryption::Encryption;
+use super::retention;
 
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 
@@ -116,12 +118,12 @@ impl fmt::Display for BackupName {
     }
 }
 
-/// Returns the backups to delete so that `keep` remain of those like `newest`: of the same cluster,
-/// node and trigger. Manual backups never expire.
+/// Returns the backups to delete among those like `newest`: of the same cluster, node and trigger.
+/// Manual backups never expire.
 pub(super) fn expired(
     mut backups: Vec<StoredBackup>,
     newest: &BackupName,
-    keep: usize,
+    config: &BackupConfig,
 ) -> Vec<StoredBackup> {
     // The new backup is kept even if others claim to be newer, because the clock was set back.
     backups.retain(|StoredBackup { name, .. }| {
@@ -133,13 +135,33 @@ pub(super) fn expired(
     });
 
     backups.sort_by_key(|backup| backup.name.created_at);
-    backups.truncate(backups.len().saturating_sub(keep.saturating_sub(1)));
+    let times = backups
+        .iter()
+        .map(|backup| backup.name.created_at.min(newest.created_at))
+        .chain([newest.created_at]);
+    let kept = retention::kept(&times.collect(), config);
+
+    backups.truncate(backups.len().saturating_sub(config.keep.saturating_sub(1)));
+    if newest.trigger == Trigger::Scheduled {
+        backups.retain(|backup| !kept.contains(&backup.name.created_at));
+    }
     backups
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn keeping(keep: usize) -> BackupConfig {
+        BackupConfig {
+            keep,
+            keep_hourly: 0,
+            keep_daily: 0,
+            keep_weekly: 0,
+            keep_monthly: 0,
+            ..BackupConfig::default()
+        }
+    }
 
     fn stored(cluster: &str, node: &str, day: u8, trigger: &str) -> StoredBackup {
         let location =
@@ -169,7 +191,7 @@ mod tests {
             stored("c1", "n1", 4, "scheduled"),
         ];
 
-        let expired = expired(backups, &stored("c1", "n1", 4, "scheduled").name, 2);
+        let expired = expired(backups, &stored("c1", "n1", 4, "scheduled").name, &keeping(2));
 
         assert_eq!(expired.len(), 1);
         assert_eq!(expired[0].location, stored("c1", "n1", 2, "scheduled").location);
@@ -179,7 +201,7 @@ mod tests {
     fn retention_keeps_the_new_backup_after_the_clock_was_set_back() {
         let backups = vec![stored("c", "n", 1, "scheduled"), stored("c", "n", 9, "scheduled")];
 
-        let expired = expired(backups, &stored("c", "n", 1, "scheduled").name, 1);
+        let expired = expired(backups, &stored("c", "n", 1, "scheduled").name, &keeping(1));
 
         assert_eq!(expired.len(), 1);
         assert_eq!(expired[0].location, stored("c", "n", 9, "scheduled").location);

@@ -57,7 +57,7 @@ pub fn publish(file: &Path, config: &BackupConfig, data_dir: &DataDir) -> anyhow
 
         if is_bucket && History::read(data_dir).missing_key.is_none() {
             writer::require(&target, data_dir).await?;
-            for expired in name::expired(target.list_archives().await?, &name, config.keep) {
+            for expired in name::expired(target.list_archives().await?, &name, config) {
                 target.delete(&expired.name.to_string()).await?;
             }
         }

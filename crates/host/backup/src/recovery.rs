@@ -12,6 +12,7 @@ pub mod reset;
 pub mod restore;
 mod survivors;
 mod transaction;
+pub mod volumes;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

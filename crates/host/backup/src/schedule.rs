@@ -83,7 +83,7 @@ pub fn run_once(data_dir: &DataDir, settings: &Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Has this host take its next scheduled backup within about a minute.
+/// Has this host take its next scheduled backup soon.
 pub fn make_due(data_dir: &DataDir) {
     History::update(data_dir, |history| history.last_scheduled = None);
 }
@@ -150,7 +150,10 @@ impl Scheduler {
                 continue;
             }
 
-            let error = self.run_child().await.err().map(|error| format!("{error:#}"));
+            let error = run_child(&self.data_dir, "--scheduled")
+                .await
+                .err()
+                .map(|error| format!("{error:#}"));
             if let Some(error) = &error {
                 tracing::warn!(error, "scheduled backup failed, will retry");
                 self.failures.inc();
@@ -164,23 +167,31 @@ impl Scheduler {
             History::update(&self.data_dir, |history| history.error = error);
         }
     }
+}
 
-    async fn run_child(&self) -> anyhow::Result<()> {
-        let mut command = tokio::process::Command::from(host::process::self_command_as("ironclad"));
-        command.args(["backup", "create", "--scheduled", "--data-dir"]);
-        command.arg(self.data_dir.dir());
-        command.stdin(Stdio::null()).kill_on_drop(true);
+/// Takes a manual backup of the cluster's state in a child process, and brings it into the target.
+///
+/// # Errors
+/// If the child fails.
+pub async fn take_manual(data_dir: &DataDir) -> anyhow::Result<()> {
+    run_child(data_dir, "--state-only").await
+}
 
-        let output = tokio::time::timeout(BACKUP_TIMEOUT, command.output()).await.ok();
-        let output = output.context("the backup timed out")?.context("cannot start the backup")?;
+async fn run_child(data_dir: &DataDir, mode: &str) -> anyhow::Result<()> {
+    let mut command = tokio::process::Command::from(host::process::self_command_as("ironclad"));
+    command.args(["backup", "create", mode, "--data-dir"]);
+    command.arg(data_dir.dir());
+    command.stdin(Stdio::null()).kill_on_drop(true);
 
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        match stderr.lines().rev().find_map(|line| line.strip_prefix("error: ")) {
-            Some(message) => ensure!(output.status.success(), "{message}"),
-            None => ensure!(output.status.success(), "the backup ended with {}", output.status),
-        }
-        Ok(())
+    let output = tokio::time::timeout(BACKUP_TIMEOUT, command.output()).await.ok();
+    let output = output.context("the backup timed out")?.context("cannot start the backup")?;
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    match stderr.lines().rev().find_map(|line| line.strip_prefix("error: ")) {
+        Some(message) => ensure!(output.status.success(), "{message}"),
+        None => ensure!(output.status.success(), "the backup ended with {}", output.status),
     }
+    Ok(())
 }
 
 #[cfg(test)]

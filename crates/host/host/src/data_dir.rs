@@ -185,12 +185,6 @@ impl DataDir {
         self.0.join("backup-status.json")
     }
 
-    /// Returns the file by which a restore asks for the volumes of the host that this one replaces.
-    #[must_use]
-    pub fn restore_volumes_file(&self) -> PathBuf {
-        self.0.join("restore-volumes.json")
-    }
-
     /// Returns the file with the time at which this host last restored the cluster, in RFC 3339.
     #[must_use]
     pub fn restored_at_file(&self) -> PathBuf {

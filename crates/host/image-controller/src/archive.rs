@@ -5,12 +5,13 @@
 #![allow(deprecated)] // age prefers post-quantum keys, but this one is never shared.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use age::x25519::Identity;
-use anyhow::{anyhow, ensure};
-use aws_lc_rs::hmac;
+use anyhow::ensure;
+use backup::target::Target;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -24,8 +25,10 @@ use tokio::io::AsyncWriteExt as _;
 use tonic::Status;
 
 use crate::inventory::BlobId;
+use volume_controller::catalog::IMAGES_DIR;
 use volume_controller::node_error;
-use volume_controller::repository::{IMAGES_DIR, Target};
+use volume_controller::passwords::Password;
+use volume_controller::repository::check_free_space;
 
 const UNUSED_DIR: &str = "unused-images";
 
@@ -41,6 +44,43 @@ pub(crate) struct Contents {
     files: BTreeMap<BlobId, ObjectMeta>,
     /// A marker was written when its blob was found to be unused.
     unused_markers: BTreeMap<BlobId, ObjectMeta>,
+}
+
+impl Contents {
+    /// Returns the path and size of the file of each of `blobs` that the target has.
+    pub(crate) fn files_of(&self, blobs: &BTreeSet<BlobId>) -> BTreeMap<String, u64> {
+        let files = blobs.iter().filter_map(|blob| self.files.get(blob));
+        files.map(|file| (file.location.to_string(), file.size)).collect()
+    }
+
+    /// Returns the blobs whose files have these `paths`.
+    pub(crate) fn blobs_at(&self, paths: &BTreeSet<&str>) -> BTreeSet<BlobId> {
+        let files = self.files.iter().filter(|(_, file)| paths.contains(file.location.as_ref()));
+        files.map(|(blob, _)| blob.clone()).collect()
+    }
+
+    /// Returns some of `blobs` at random, of about `budget_bytes` together. Each file that is smaller
+    /// than `plain_bytes` says is among them.
+    pub(crate) fn sample(
+        &self,
+        blobs: &BTreeSet<BlobId>,
+        budget_bytes: u64,
+        plain_bytes: impl Fn(&BlobId) -> u64,
+    ) -> BTreeSet<BlobId> {
+        let order = RandomState::new();
+        let mut files = Vec::from_iter(self.files.iter().filter(|(blob, _)| blobs.contains(blob)));
+        files.sort_by_key(|(_, file)| order.hash_one(&file.location));
+
+        let mut sample = BTreeSet::new();
+        let mut bytes = 0;
+        for (blob, file) in files {
+            if bytes < budget_bytes || file.size < plain_bytes(blob) {
+                bytes += file.size;
+                sample.insert(blob.clone());
+            }
+        }
+        sample
+    }
 }
 
 fn path(dir: &str, blob: &BlobId) -> ObjectPath {
@@ -112,12 +152,8 @@ pub(crate) struct Archive {
 }
 
 impl Archive {
-    pub(crate) fn new(target: Target, password: &str) -> anyhow::Result<Self> {
-        let secret = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, password.as_bytes()), b"images");
-        let prefix = bech32::Hrp::parse("AGE-SECRET-KEY-")?;
-        let encoded = bech32::encode_upper::<bech32::Bech32>(prefix, secret.as_ref())?;
-
-        Ok(Self { target, identity: encoded.parse().map_err(|reason| anyhow!("{reason}"))? })
+    pub(crate) fn new(target: Target, password: &Password) -> anyhow::Result<Self> {
+        Ok(Self { target, identity: password.age_identity("images")? })
     }
 
     /// Encrypts and stores a blob. The file appears only when it is complete.
@@ -148,7 +184,7 @@ impl Archive {
         let mut digester = blob.digest.digester();
 
         while let Some(chunk) = data.try_next().await.map_err(node_error)? {
-            self.target.check_free_space(chunk.len())?;
+            check_free_space(&self.target, chunk.len())?;
             digester.update(&chunk);
             encrypted.write_all(&chunk)?;
             file.put(buffer.take()).await.map_err(|error| self.target.explain(&error.into()))?;
@@ -252,14 +288,14 @@ mod tests {
     async fn blob_opens_only_with_its_password_and_expires_when_long_unused() {
         let dir = tempfile::tempdir().unwrap();
         let target = Target::in_directory(dir.path()).unwrap();
-        let archive = Archive::new(target.clone(), "password").unwrap();
+        let archive = Archive::new(target.clone(), &"password".into()).unwrap();
         let blob = BlobId { store: "shop_1".into(), digest: Digest::of(b"layer") };
         let data = |text: &'static str| futures::stream::iter([Ok(text.into())]).boxed();
 
         archive.write(&blob, data("other")).await.unwrap_err();
         archive.write(&blob, data("layer")).await.unwrap();
         archive.verify(&blob).await.unwrap();
-        Archive::new(target.clone(), "wrong").unwrap().verify(&blob).await.unwrap_err();
+        Archive::new(target.clone(), &"wrong".into()).unwrap().verify(&blob).await.unwrap_err();
 
         // Columns: whether an image needs the blob, the days from now, whether it remains.
         for (is_needed, days, remains) in [

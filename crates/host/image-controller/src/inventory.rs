@@ -63,6 +63,8 @@ pub(crate) struct Inventory {
     /// The storage nodes that have responded, in their order.
     pub(crate) nodes: Vec<NodeBlobs>,
     pub(crate) ready_nodes: usize,
+    /// The stores of rehearsals, which are not backed up.
+    pub(crate) scratch_stores: BTreeSet<String>,
 }
 
 /// Lists all images. 0.2.0 had no schema, and one invalid object must not hide the others.
@@ -100,6 +102,19 @@ impl Inventory {
             .map(|namespace| (&namespace.metadata.name, store_name(&namespace.metadata)))
             .collect();
 
+        let is_scratch = |namespace: &&Namespace| {
+            namespace
+                .metadata
+                .labels
+                .as_ref()
+                .is_some_and(|labels| labels.contains_key(well_known::labels::REHEARSAL))
+        };
+        let scratch_stores = namespaces
+            .iter()
+            .filter(is_scratch)
+            .map(|namespace| store_name(&namespace.metadata))
+            .collect();
+
         let mut needed = BTreeSet::new();
         for Image { metadata, spec } in images {
             let Some(store) = stores.get(&metadata.namespace) else { continue };
@@ -116,7 +131,21 @@ impl Inventory {
 
         let nodes =
             futures::future::join_all(names.into_iter().map(|name| list_node(cluster, name))).await;
-        Ok(Self { needed, nodes: nodes.into_iter().flatten().collect(), ready_nodes })
+        Ok(Self {
+            needed,
+            nodes: nodes.into_iter().flatten().collect(),
+            ready_nodes,
+            scratch_stores,
+        })
+    }
+
+    /// Returns the needed blobs that belong into the backup target.
+    pub(crate) fn to_archive(&self) -> BTreeSet<BlobId> {
+        self.needed
+            .iter()
+            .filter(|blob| !self.scratch_stores.contains(&blob.store))
+            .cloned()
+            .collect()
     }
 
     /// Returns the names of the nodes that have a blob.

@@ -8,19 +8,22 @@ mod archive;
 mod collect;
 mod inventory;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use backup::target::Target;
 use client::{Cache, InformerSpec};
 use daemon::{Backoff, Context};
 use host::component_status::{ComponentStatus, State};
 use host::data_dir::DataDir;
 use host::settings::BackupConfig;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::Image;
 use oci::registry::REPLICAS;
-use volume_controller::repository::Target;
-use volume_controller::{BackupTargetUser, Cluster, backups, node_error};
+use volume_controller::catalog::CatalogReader;
+use volume_controller::passwords::{self, Password};
+use volume_controller::{BackupTargetUser, Cluster, node_error};
 
 use archive::Archive;
 pub use collect::{Collected, GRACE_PERIOD, collect};
@@ -31,6 +34,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The pause after a change, in which a push finishes.
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// How much of a namespace's archived blobs each recovery point reads back.
+const VERIFY_BUDGET_BYTES: u64 = 256 << 20;
 
 const COMPONENT: &str = "images";
 
@@ -44,13 +50,64 @@ impl BackupTargetUser for ImageController {
         run(cluster, config, &self.0, ctx).await;
     }
 
-    async fn recover(
+    async fn back_up(
         &self,
         cluster: &Cluster,
-        config: &BackupConfig,
-        target: Target,
+        target: &Target,
+        password: &Password,
+        namespace: &str,
+    ) -> anyhow::Result<BTreeMap<String, u64>> {
+        let mut inventory = Inventory::read(cluster).await?;
+        inventory.needed.retain(|blob| blob.namespace() == namespace);
+        if inventory.needed.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+
+        let archive = Archive::new(target.clone(), password)?;
+        let contents = archive::list(target).await?;
+        let plain_bytes = |blob: &BlobId| {
+            inventory
+                .nodes
+                .iter()
+                .find_map(|node| node.blobs.get(blob).copied())
+                .unwrap_or_default()
+        };
+
+        let mut lacking = &inventory.needed - &contents.blobs;
+        for blob in contents.sample(&inventory.needed, VERIFY_BUDGET_BYTES, plain_bytes) {
+            if archive.verify(&blob).await.is_err() {
+                lacking.insert(blob);
+            }
+        }
+
+        archive_blobs(cluster, &archive, &inventory, &lacking).await?;
+        Ok(archive::list(target).await?.files_of(&inventory.needed))
+    }
+
+    async fn restore(
+        &self,
+        cluster: &Cluster,
+        target: &Target,
+        password: &Password,
+        former: &ObjectMeta,
+        namespace: &str,
     ) -> anyhow::Result<()> {
-        restore_from(cluster, config, target, None).await
+        let mut inventory = Inventory::read(cluster).await?;
+        inventory.needed.retain(|blob| blob.namespace() == namespace);
+        ensure!(
+            inventory.needed.is_empty() || !inventory.nodes.is_empty(),
+            "no node can take the images yet"
+        );
+
+        let archived_as =
+            |blob: &BlobId| BlobId { store: oci::registry::store_name(former), ..blob.clone() };
+        repair(
+            cluster,
+            &mut inventory,
+            async { Archive::new(target.clone(), password) },
+            archived_as,
+        )
+        .await
     }
 }
 
@@ -75,7 +132,7 @@ async fn run(cluster: &Cluster, config: &BackupConfig, data_dir: &DataDir, ctx: 
         let mut step = async || {
             let mut inventory = Inventory::read(cluster).await?;
             let repaired =
-                repair(cluster, config, &mut inventory, Target::open(config), BlobId::clone).await;
+                repair(cluster, &mut inventory, open_archive(cluster, config), BlobId::clone).await;
             if is_collection_due {
                 next_collection = ctx.clock.monotonic() + GRACE_PERIOD;
                 collect(cluster, GRACE_PERIOD, ctx.clock.now()).await?;
@@ -106,30 +163,23 @@ async fn run(cluster: &Cluster, config: &BackupConfig, data_dir: &DataDir, ctx: 
     }
 }
 
-async fn open_archive(
-    cluster: &Cluster,
-    config: &BackupConfig,
-    target: Target,
-) -> anyhow::Result<Archive> {
-    Archive::new(target, &backups::password(cluster, config).await?)
+async fn open_archive(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result<Archive> {
+    Archive::new(Target::open(config)?, &passwords::own(cluster, config).await?)
 }
 
-/// Restores lost blobs from `target`, and copies each blob to the nodes that should have it.
-/// `archived_as` returns the name of a blob in `target`.
+/// Restores lost blobs from an archive, and copies each blob to the nodes that should have it.
+/// `archived_as` returns the name of a blob in the archive.
 async fn repair(
     cluster: &Cluster,
-    config: &BackupConfig,
     inventory: &mut Inventory,
-    target: anyhow::Result<Target>,
+    open: impl Future<Output = anyhow::Result<Archive>>,
     archived_as: impl Fn(&BlobId) -> BlobId,
 ) -> anyhow::Result<()> {
     // One blob that cannot be copied must not keep the others from it.
     let mut outcome = Ok(());
     let mut archive = None;
     if inventory.lost().next().is_some() {
-        outcome = async { open_archive(cluster, config, target?).await }
-            .await
-            .map(|opened| archive = Some(opened));
+        outcome = open.await.map(|opened| archive = Some(opened));
     }
 
     for blob in inventory.needed.clone() {
@@ -183,87 +233,56 @@ async fn replicate(
     outcome
 }
 
-/// Copies the blobs that the backup target lacks, and expires unused ones. Returns how many it copied.
+/// Copies the blobs that the backup target lacks, and expires those that nothing names.
 async fn archive_all(
     cluster: &Cluster,
     config: &BackupConfig,
     data_dir: &DataDir,
     inventory: &Inventory,
-) -> anyhow::Result<usize> {
+) -> anyhow::Result<()> {
     let target = Target::open(config)?;
     let contents = archive::list(&target).await?;
-    if inventory.needed.is_empty() && contents.blobs.is_empty() {
-        return Ok(0);
+    let mut needed = inventory.to_archive();
+    if needed.is_empty() && contents.blobs.is_empty() {
+        return Ok(());
     }
-    backup::writer::require(&backup::target::Target::open(config)?, data_dir).await?;
-    let archive = open_archive(cluster, config, target).await?;
 
-    let mut outcome = Ok(0);
-    for blob in inventory.needed.difference(&contents.blobs) {
+    backup::writer::require(&target, data_dir).await?;
+    let archive = open_archive(cluster, config).await?;
+    let outcome = archive_blobs(cluster, &archive, inventory, &(&needed - &contents.blobs)).await;
+
+    let catalog = CatalogReader::default().read(&target, "").await?;
+    let in_points = catalog.points.iter().flat_map(|point| point.images.keys());
+    needed.extend(contents.blobs_at(&in_points.map(String::as_str).collect()));
+
+    backup::writer::require(&target, data_dir).await?;
+    archive.expire(&contents, &needed, daemon::Clock::system().now()).await?;
+    outcome
+}
+
+/// Writes blobs to the archive, and reads each back. One that fails does not stop the others.
+async fn archive_blobs(
+    cluster: &Cluster,
+    archive: &Archive,
+    inventory: &Inventory,
+    blobs: &BTreeSet<BlobId>,
+) -> anyhow::Result<()> {
+    let mut outcome = Ok(());
+    for blob in blobs {
         let copy = async {
             let holders = inventory.holders(blob);
             let holder = holders.first().context("no Ready node has it")?;
             let data =
                 blob.on(cluster, holder).read(&blob.digest, 0, 0).await.map_err(node_error)?;
-            archive.write(blob, data).await
+            archive.write(blob, data).await?;
+            archive.verify(blob).await
         };
+
         let copied = tokio::time::timeout(inventory.copy_timeout(blob), copy).await;
-        let copied = copied
-            .unwrap_or_else(|elapsed| Err(elapsed.into()))
-            .with_context(|| format!("cannot back up {blob}"));
-        outcome = outcome.and_then(|count| copied.map(|()| count + 1));
+        let copied = copied.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        outcome = outcome.and(copied.with_context(|| format!("cannot back up {blob}")));
     }
-
-    archive.expire(&contents, &inventory.needed, daemon::Clock::system().now()).await?;
     outcome
-}
-
-/// Brings the backup of the pushed images up to date. Returns `false` if there are none.
-///
-/// # Errors
-/// If a blob cannot be read or written.
-pub async fn back_up(
-    cluster: &Cluster,
-    config: &BackupConfig,
-    data_dir: &DataDir,
-) -> anyhow::Result<bool> {
-    let inventory = Inventory::read(cluster).await?;
-    if inventory.needed.is_empty() {
-        return Ok(false);
-    }
-    archive_all(cluster, config, data_dir, &inventory).await.map(|_| true)
-}
-
-/// Copies the blobs that no node has from `target`. `former_store` is the store of a restored
-/// namespace in the backup, which differs if the namespace had been recreated.
-///
-/// # Errors
-/// If one cannot be read or written.
-pub async fn restore_from(
-    cluster: &Cluster,
-    config: &BackupConfig,
-    target: Target,
-    former_store: Option<&str>,
-) -> anyhow::Result<()> {
-    let mut inventory = Inventory::read(cluster).await?;
-    if inventory.lost().next().is_none() {
-        return Ok(());
-    }
-
-    let archived = archive::list(&target).await?.blobs;
-    let archived_as = |blob: &BlobId| {
-        let former = former_store.map(|store| BlobId { store: store.to_owned(), ..blob.clone() });
-        let former = former
-            .filter(|former| former.namespace() == blob.namespace() && archived.contains(former));
-        former.unwrap_or(blob.clone())
-    };
-    inventory.needed.retain(|blob| archived.contains(&archived_as(blob)));
-
-    ensure!(
-        inventory.needed.is_empty() || !inventory.nodes.is_empty(),
-        "no node can take the images yet"
-    );
-    repair(cluster, config, &mut inventory, Ok(target), archived_as).await
 }
 
 /// Decrypts and checks each blob in `target`, and returns their number.
@@ -273,7 +292,7 @@ pub async fn restore_from(
 pub async fn verify(target: &Target, backup: &backup::archive::Backup) -> anyhow::Result<usize> {
     let blobs = archive::list(target).await?.blobs;
     if !blobs.is_empty() {
-        let archive = Archive::new(target.clone(), &backups::password_in(backup).await?)?;
+        let archive = Archive::new(target.clone(), &passwords::in_archive(backup).await?)?;
         for blob in &blobs {
             archive
                 .verify(blob)
@@ -298,7 +317,7 @@ pub async fn status(
 
     let backed_up = async { archive::list(&Target::open(config)?).await };
     let is_backed_up =
-        backed_up.await.is_ok_and(|contents| contents.blobs.is_superset(&inventory.needed));
+        backed_up.await.is_ok_and(|contents| contents.blobs.is_superset(&inventory.to_archive()));
     let backup = if is_backed_up { "backed up" } else { "not backed up yet" };
 
     let (state, detail) = match inventory.lost().next() {

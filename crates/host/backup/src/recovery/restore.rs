@@ -4,7 +4,7 @@
 //! the manifests directory and the node name of the host that was backed up.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use daemon::config::entry::{self, Entry, Leaf, Source};
@@ -14,10 +14,10 @@ use host::data_dir::{DataDir, ENCRYPTION_KEY_FILE, MANIFESTS_ID_FILE, RECOVERY_S
 use host::layout::Layout;
 use pki::control_plane_keys::RESTORE_FILE;
 use pki::key_rotation::SERIAL_FILE;
-use serde::{Deserialize, Serialize};
 
 use super::survivors::OtherMembers;
 use super::transaction::Transaction;
+use super::volumes::{self, RecoveryOptions};
 use super::{Recovered, StoppedHost, check_stopped, stage_sole_member};
 use crate::archive::{Backup, Manifest};
 use crate::contents::{MANIFESTS_DIR, PKI_DIR, SETTINGS_FILE, named_file_entry};
@@ -36,18 +36,8 @@ pub struct RestoreOptions {
     pub force: bool,
     /// Become the writer of the backup target.
     pub take_over: bool,
-    /// The directory of the backup file, which may also have the backups of volumes.
-    pub backup_dir: Option<PathBuf>,
-}
-
-/// The contents of `restore-volumes.json`, from which the volume controller restores the data.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ReplacedHost {
-    /// The node name of the host that was backed up.
-    pub node: String,
-    /// See [`RestoreOptions::backup_dir`].
-    pub backup_dir: Option<PathBuf>,
+    /// Which data the local volumes get.
+    pub volumes: RecoveryOptions,
 }
 
 /// Checks what can be checked before the backup is downloaded and read.
@@ -89,12 +79,10 @@ pub fn rotation_warnings(data_dir: &DataDir, backup: &Backup) -> Vec<&'static st
 /// If the host is running or belongs to another cluster, or without `force` if other members run.
 pub fn run(
     data_dir: &DataDir,
-    backup: Backup,
-    options: RestoreOptions,
+    mut backup: Backup,
+    mut options: RestoreOptions,
 ) -> anyhow::Result<Recovered> {
-    let Backup { manifest, files, state } = backup;
-    check_same_cluster(data_dir, &manifest, &files)?;
-
+    check_same_cluster(data_dir, &backup.manifest, &backup.files)?;
     let host = StoppedHost::lock(data_dir)?;
     let others = OtherMembers::probe(data_dir)?;
     ensure!(
@@ -111,6 +99,12 @@ pub fn run(
         !is_worker || !layout.uses_systemd(),
         "this host is installed as a worker. Run 'ironclad uninstall' first, without --purge."
     );
+
+    let is_configured = (data_dir.cidrs_file().exists() && data_dir.has_cluster())
+        || (joined.is_some() && !is_worker);
+    options.volumes.replaced_node = (!is_configured).then(|| backup.manifest.node.clone());
+    daemon::block_on(volumes::hold(&mut backup, &options.volumes))?;
+    let Backup { manifest, files, state } = backup;
 
     // The store is staged first: its staging directory shows that a restore has begun.
     let key_count = state.key_count();
@@ -134,9 +128,6 @@ pub fn run(
         transaction.remove(&pki.join(SERIAL_FILE));
     }
 
-    let is_configured = (data_dir.cidrs_file().exists() && data_dir.has_cluster())
-        || (joined.is_some() && !is_worker);
-
     // The original may still run on its own hosts.
     if !is_configured || options.force || options.take_over {
         let restore = Restore {
@@ -152,9 +143,6 @@ pub fn run(
         transaction.remove(&data_dir.cluster_config_file());
         transaction.write(&data_dir.node_name_file(), node.as_bytes())?;
         stage_settings(&mut transaction, data_dir, &files)?;
-
-        let replaced = ReplacedHost { node: manifest.node, backup_dir: options.backup_dir };
-        transaction.write(&data_dir.restore_volumes_file(), &serde_json::to_vec(&replaced)?)?;
     }
 
     // The host keeps its own EncryptionConfiguration, which may have dropped the backup's keys.

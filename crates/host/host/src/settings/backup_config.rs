@@ -16,9 +16,25 @@ use crate::data_dir::{BACKUP_DIRECTORY, DataDir};
 pub struct BackupConfig {
     /// Seconds between scheduled backups. 0 turns them off.
     pub interval_s: u64,
-    /// How many scheduled backups are kept, and how many from before upgrades. Manual backups are
+    /// How many of the last scheduled backups are kept, and how many from before upgrades. Manual backups are
     /// never deleted.
     pub keep: usize,
+    /// For how many hours the last scheduled backup of each is kept too.
+    pub keep_hourly: u32,
+    /// The same for days.
+    pub keep_daily: u32,
+    /// The same for weeks.
+    pub keep_weekly: u32,
+    /// The same for months.
+    pub keep_monthly: u32,
+    /// For how many days the backups of a deleted claim are kept.
+    pub keep_deleted_days: u32,
+    /// GiB of backups of a namespace's deleted claims. Beyond that, they expire after three days.
+    pub deleted_quota_gib: u32,
+    /// MiB of a volume's backups that are read back after each backup, and on each day without one.
+    pub verify_mib: u32,
+    /// Seconds between rehearsals of the restore of each namespace with volumes. 0 turns them off.
+    pub rehearsal_interval_s: u32,
     /// Directory for backups. A relative path is in the data directory.
     pub dir: PathBuf,
     /// Take a backup before another release first opens the store.
@@ -59,6 +75,14 @@ impl Default for BackupConfig {
         Self {
             interval_s: 12 * 3600,
             keep: 5,
+            keep_hourly: 24,
+            keep_daily: 7,
+            keep_weekly: 4,
+            keep_monthly: 6,
+            keep_deleted_days: 30,
+            deleted_quota_gib: 100,
+            verify_mib: 1024,
+            rehearsal_interval_s: 0,
             dir: BACKUP_DIRECTORY.into(),
             before_upgrade: true,
             passphrase_file: None,
@@ -74,6 +98,8 @@ impl BackupConfig {
     pub(super) fn validate(&mut self, data_dir: &DataDir) -> anyhow::Result<()> {
         self.dir = data_dir.resolve(&self.dir, BACKUP_DIRECTORY);
         ensure!(self.keep > 0, "keep must be at least 1. To turn backups off, set interval_s to 0");
+        ensure!(self.keep_deleted_days > 0, "keep_deleted_days must be at least 1");
+        ensure!(self.verify_mib > 0, "verify_mib must be at least 1");
         ensure!(
             self.passphrase_file.is_none() || self.recipients.is_empty(),
             "recipients cannot be combined with passphrase_file"
