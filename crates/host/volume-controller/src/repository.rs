@@ -1,322 +1,185 @@
-//! The backups of volumes in the backup directory or the S3 bucket.
-//!
-//! | Path | Contents |
-//! |---|---|
-//! | `volumes/NAMESPACE/CLAIM/VOLUME/` | A restic repository. |
-//! | `volume-index/NAMESPACE/CLAIM/VOLUME/SNAPSHOT.json` | A [`VolumeBackup`], written once restic has succeeded. |
-//! | `images/STORE/DIGEST` | A blob of the cluster's registry, encrypted with age. |
-//!
-//! Listing and retention use only the index, which no node can write.
+//! The restic repository of one volume: creates, checks and prunes it.
 
 pub(crate) mod rest_server;
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
-use anyhow::{Context as _, anyhow};
-use aws_lc_rs::hmac;
-use bytes::Bytes;
-use client::Key;
-use futures::{StreamExt as _, TryStreamExt as _};
-use host::settings::BackupConfig;
+use anyhow::ensure;
+use backup::target::Target;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use local_storage::tools::Tool;
-use nix::sys::statfs;
-use object_store::local::LocalFileSystem;
-use object_store::path::Path as ObjectPath;
-use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore, ObjectStoreExt as _};
-use serde::{Deserialize, Serialize};
 
+use crate::catalog::{
+    self, CHECKS_DIR, CheckRecord, REPOSITORIES_DIR, RepositoryState, TOMBSTONES_DIR,
+};
 use crate::cluster::CHUNK_BYTES;
-use rest_server::Access;
+use crate::passwords::Password;
+use rest_server::{Access, LostFile};
 
-const REPOSITORIES_DIR: &str = "volumes";
-const INDEX_DIR: &str = "volume-index";
-/// The directory with the blobs of pushed images.
-pub const IMAGES_DIR: &str = "images";
-
-/// Has an empty file for each snapshot that restic must still forget. It is inside a repository.
-const TOMBSTONES_DIR: &str = "expired";
-
-/// How many index files are read at once.
-const LIST_CONCURRENCY: usize = 16;
-
-/// The file systems whose data is on other hosts: NFS, SMB2, CIFS, Ceph and FUSE.
-const REMOTE_FILE_SYSTEMS: [u32; 5] = [0x6969, 0xFE53_4D42, 0xFF53_4D42, 0x00C3_6400, 0x6573_5546];
-
-/// Why a backup was taken.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Trigger {
-    /// An administrator asked for it. It never expires.
-    Manual,
-    /// `backup.interval_s` had passed.
-    Scheduled,
-}
-
-/// One good backup of a volume.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct VolumeBackup {
-    /// The ID of the restic snapshot.
-    pub snapshot: String,
-    /// When the backup began.
-    pub created_at: Timestamp,
-    /// Why it was taken.
-    pub trigger: Trigger,
-    /// The name of the PersistentVolume.
-    pub volume: String,
-    /// The node that had the volume.
-    pub node: String,
-    /// The claim, as it was then.
-    pub claim: PersistentVolumeClaim,
-}
-
-impl VolumeBackup {
-    /// Returns the namespace and name of the claim.
-    #[must_use]
-    pub fn claim_key(&self) -> Key {
-        Key::from_meta(&self.claim.metadata)
-    }
-
-    /// Returns the start of the snapshot's ID, as restic shows it.
-    #[must_use]
-    pub fn short_id(&self) -> &str {
-        self.snapshot.get(..8).unwrap_or(&self.snapshot)
-    }
-
-    /// Returns `NAMESPACE/CLAIM/VOLUME/SNAPSHOT`.
-    pub(crate) fn name(&self) -> String {
-        format!("{}/{}/{}", self.claim_key(), self.volume, self.snapshot)
-    }
-
-    fn index_file(&self) -> ObjectPath {
-        format!("{INDEX_DIR}/{}.json", self.name()).into()
-    }
-}
-
-/// Where the backups of volumes are.
-#[derive(Debug, Clone)]
-pub struct Target {
-    /// The files.
-    pub store: Arc<dyn ObjectStore>,
-    /// A directory or an `s3://` URL.
-    pub location: String,
-    /// Set for a directory.
-    pub(crate) dir: Option<PathBuf>,
-}
-
-/// Returns whether the backups of volumes survive the loss of this host.
-#[must_use]
-pub fn is_off_host(config: &BackupConfig) -> bool {
-    let is_remote =
-        |disk: statfs::Statfs| REMOTE_FILE_SYSTEMS.contains(&(disk.filesystem_type().0 as u32));
-    !config.s3.url.is_empty() || statfs::statfs(&config.dir).is_ok_and(is_remote)
-}
-
-impl Target {
-    /// Returns the bucket if one is configured, and otherwise the backup directory.
-    ///
-    /// # Errors
-    /// If the settings are invalid.
-    pub fn open(config: &BackupConfig) -> anyhow::Result<Self> {
-        if config.s3.url.is_empty() {
-            return Self::in_directory(&config.dir);
-        }
-
-        let store = backup::s3::open_bucket(&config.s3)?;
-        Ok(Self { store, location: config.s3.url.trim_end_matches('/').to_owned(), dir: None })
-    }
-
-    /// Returns the backups that were copied into `dir` with a backup of the cluster, or else the
-    /// configured ones.
-    ///
-    /// # Errors
-    /// If the settings are invalid.
-    pub fn beside(dir: Option<&Path>, config: &BackupConfig) -> anyhow::Result<Self> {
-        let is_copy = |dir: &&Path| *dir != config.dir && Self::exists_in(dir);
-        dir.filter(is_copy).map_or_else(|| Self::open(config), Self::in_directory)
-    }
-
-    /// Returns whether a directory has backups of volumes or images.
-    #[must_use]
-    pub fn exists_in(dir: &Path) -> bool {
-        dir.join(INDEX_DIR).is_dir() || dir.join(IMAGES_DIR).is_dir()
-    }
-
-    /// Returns the backups in a directory, which need not exist yet.
-    ///
-    /// # Errors
-    /// If the path is not absolute.
-    pub fn in_directory(dir: &Path) -> anyhow::Result<Self> {
-        let files = LocalFileSystem::new().with_fsync(true);
-        let prefix = ObjectPath::from_absolute_path(dir)?;
-        let store = Arc::new(PrefixStore::new(files, prefix));
-        Ok(Self { store, location: dir.display().to_string(), dir: Some(dir.to_owned()) })
-    }
-
-    /// Describes a failure of the target in one line. `object_store`'s errors repeat their causes.
-    #[must_use]
-    pub fn explain(&self, error: &anyhow::Error) -> anyhow::Error {
-        let cause = error.root_cause().to_string();
-        let cause = cause.split_whitespace().collect::<Vec<_>>().join(" ");
-        let advice = if self.dir.is_none() { ". Check the settings in [backup.s3]" } else { "" };
-        anyhow!("cannot use {}: {cause}{advice}", self.location)
-    }
-
-    /// Checks that writing `bytes` leaves the host enough space.
-    ///
-    /// # Errors
-    /// If it does not.
-    pub fn check_free_space(&self, bytes: usize) -> Result<(), local_storage::Error> {
-        self.dir.iter().try_for_each(|dir| local_storage::check_free_space(dir, bytes as u64))
-    }
-
-    /// Creates the directory and some of its subdirectories, readable only by this user.
-    ///
-    /// # Errors
-    /// If one cannot be created.
-    pub fn create_dirs(&self, names: &[&str]) -> std::io::Result<()> {
-        let Some(dir) = &self.dir else { return Ok(()) };
-        let dirs = std::iter::once(dir.clone()).chain(names.iter().map(|name| dir.join(name)));
-        dirs.filter(|dir| !dir.exists()).try_for_each(|dir| daemon::private_files::create_dir(&dir))
-    }
-
-    /// Writes a file durably.
-    pub(crate) async fn put(&self, path: &ObjectPath, data: Bytes) -> anyhow::Result<()> {
-        self.create_dirs(&[REPOSITORIES_DIR, INDEX_DIR])?;
-        self.store.put(path, data.into()).await?;
-        Ok(())
-    }
-
-    async fn list_files(&self, prefix: &ObjectPath) -> anyhow::Result<Vec<ObjectPath>> {
-        let files = self.store.list(Some(prefix)).map_ok(|file| file.location).try_collect().await;
-        files.map_err(|error| self.explain(&error.into()))
-    }
-
-    /// Lists the backups of one claim, or of all, oldest first.
-    ///
-    /// # Errors
-    /// If the target cannot be read.
-    pub async fn list(&self, claim: Option<&Key>) -> anyhow::Result<Vec<VolumeBackup>> {
-        let prefix = claim.map_or(INDEX_DIR.to_owned(), |claim| format!("{INDEX_DIR}/{claim}"));
-        let read = |path: ObjectPath| {
-            let store = self.store.clone();
-            async move {
-                let json = store.get(&path).await?.bytes().await?;
-                serde_json::from_slice(&json).map_err(|error| anyhow!("{path} is damaged: {error}"))
-            }
-        };
-
-        let files = futures::stream::iter(self.list_files(&prefix.into()).await?);
-        let backups = files.map(read).buffer_unordered(LIST_CONCURRENCY).try_collect().await;
-        let mut backups: Vec<VolumeBackup> = backups.map_err(|error| self.explain(&error))?;
-        backups.sort_by_key(|backup| backup.created_at);
-        Ok(backups)
-    }
-
-    /// Adds a backup to the index.
-    pub(crate) async fn record(&self, backup: &VolumeBackup) -> anyhow::Result<()> {
-        let json = serde_json::to_vec_pretty(backup)?;
-        self.put(&backup.index_file(), json.into()).await.map_err(|error| self.explain(&error))
-    }
-
-    /// Returns the repository `NAMESPACE/CLAIM/VOLUME`, which opens with the cluster's `password`.
-    #[must_use]
-    pub fn repository(&self, name: &str, password: &str) -> Repository {
-        Repository { target: self.clone(), name: name.to_owned(), password: password.to_owned() }
-    }
+/// Checks that writing `bytes` to a directory leaves the host enough space, and its trash alone.
+///
+/// # Errors
+/// If it does not.
+pub fn check_free_space(target: &Target, bytes: usize) -> Result<(), local_storage::Error> {
+    target.dir.iter().try_for_each(|dir| local_storage::check_spare_space(dir, bytes as u64))
 }
 
 /// The restic repository of one volume.
 #[derive(Clone)]
 pub struct Repository {
-    pub(crate) target: Target,
+    target: Target,
     name: String,
-    password: String,
+    password: Password,
 }
 
 impl Repository {
-    pub(crate) fn path(&self, file: &str) -> ObjectPath {
-        format!("{REPOSITORIES_DIR}/{}/{file}", self.name).into()
+    /// Returns the repository `NAMESPACE/CLAIM/VOLUME`, which need not exist yet.
+    #[must_use]
+    pub fn new(target: &Target, name: &str, password: &Password) -> Self {
+        Self { target: target.clone(), name: name.to_owned(), password: password.clone() }
+    }
+
+    fn path(&self, file: &str) -> String {
+        format!("{REPOSITORIES_DIR}/{}/{file}", self.name)
+    }
+
+    fn record_path(&self) -> String {
+        format!("{CHECKS_DIR}/{}.json", self.name)
     }
 
     /// Returns the repository's second password, which a node gets. It opens no other repository.
     pub(crate) fn node_password(&self) -> String {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, self.password.as_bytes());
-        hex::encode(hmac::sign(&key, self.name.as_bytes()))
+        hex::encode(self.password.derive(&self.name))
     }
 
-    async fn count(&self, directory: &str) -> anyhow::Result<usize> {
-        Ok(self.target.list_files(&self.path(directory)).await?.len())
+    async fn state(&self) -> anyhow::Result<RepositoryState> {
+        catalog::read_repository(&self.target, &self.name).await
     }
 
     /// Runs restic on this host.
-    async fn run(&self, tool: Tool<'_>) -> anyhow::Result<()> {
+    async fn run(&self, access: Access, tool: Tool<'_>) -> anyhow::Result<()> {
         let (tool_end, server_end) = tokio::io::duplex(CHUNK_BYTES);
         let client = async { Ok(tool.run(&std::env::temp_dir(), tool_end).await?) };
-        rest_server::serve(self, Access::Full, server_end, client).await.map(drop)
+        Box::pin(rest_server::serve(self, access, server_end, Box::pin(client))).await.map(drop)
     }
 
     async fn restic(&self, arguments: &[&str]) -> anyhow::Result<()> {
-        self.run(Tool::restic(&self.password, arguments)).await
+        self.run(Access::Full, Tool::restic(self.password.text(), arguments)).await
+    }
+
+    /// Runs restic with the password and the access that a restore has.
+    async fn read_only_restic(&self, arguments: &[&str]) -> anyhow::Result<()> {
+        self.run(
+            Access::Read,
+            Tool::restic(&self.node_password(), &[arguments, &["--no-lock"]].concat()),
+        )
+        .await
+    }
+
+    /// Returns whether the password opens the repository.
+    pub(crate) async fn opens(&self) -> bool {
+        self.read_only_restic(&["cat", "config"]).await.is_ok()
     }
 
     /// Creates the repository if it does not exist, or finishes an interrupted creation.
     pub(crate) async fn prepare(&self) -> anyhow::Result<()> {
-        match self.target.store.head(&self.path("config")).await {
-            Ok(_) => {}
-            Err(object_store::Error::NotFound { .. }) => self.initialize().await?,
-            Err(error) => return Err(self.target.explain(&error.into())),
-        }
+        let files = self.state().await?.files;
+        let mut keys = Vec::from_iter(files.keys().filter(|path| path.starts_with("keys/")));
 
-        if self.count("keys").await? < 2 {
-            self.run(Tool::restic_add_key(&self.password, &self.node_password())).await?;
+        if !files.contains_key("config") {
+            // restic writes the key first.
+            ensure!(keys.len() == files.len(), LostFile("config".to_owned()));
+            for key in keys.drain(..) {
+                self.target.delete(&self.path(key)).await?;
+            }
+            self.restic(&["init"]).await?;
+        }
+        if keys.len() < 2 {
+            self.run(
+                Access::Full,
+                Tool::restic_add_key(self.password.text(), &self.node_password()),
+            )
+            .await?;
         }
         self.remove_stale_locks().await
     }
 
-    async fn initialize(&self) -> anyhow::Result<()> {
-        anyhow::ensure!(
-            self.count("data").await? == 0,
-            "the repository {}/{} has lost its config file. Restore that, or move the repository away",
-            self.target.location,
-            self.path("")
-        );
-
-        // restic writes the key first.
-        for key in self.target.list_files(&self.path("keys")).await? {
-            self.target.store.delete(&key).await?;
-        }
-        self.restic(&["init"]).await
-    }
-
     async fn remove_stale_locks(&self) -> anyhow::Result<()> {
-        if self.count("locks").await? > 0 {
+        if !self.target.list_files(&self.path("locks")).await?.is_empty() {
             self.restic(&["unlock"]).await?;
         }
         Ok(())
     }
 
-    /// Deletes backups, and the data that only they need.
-    pub(crate) async fn forget(&self, backups: &[VolumeBackup]) -> anyhow::Result<()> {
-        // The index never lists a backup that is gone. The tombstones outlast a crash in between.
-        for backup in backups {
-            self.target
-                .put(&self.path(&format!("{TOMBSTONES_DIR}/{}", backup.snapshot)), Bytes::new())
-                .await?;
-            self.target.store.delete(&backup.index_file()).await?;
-        }
+    pub(crate) async fn write_record(&self, record: &CheckRecord) -> anyhow::Result<()> {
+        self.target.write(&self.record_path(), serde_json::to_vec(record)?.into()).await
+    }
 
-        let tombstones = self.target.list_files(&self.path(TOMBSTONES_DIR)).await?;
+    /// Checks the structure, reads about `budget_bytes` of the files back, and records the result.
+    ///
+    /// # Errors
+    /// If that cannot be done. Damage is part of the result.
+    pub(crate) async fn check(
+        &self,
+        budget_bytes: u64,
+        now: Timestamp,
+    ) -> anyhow::Result<RepositoryState> {
+        let mut state = self.state().await?;
+        let sample = Sample::of(&state, budget_bytes);
+        let corrupt = self.find_corrupt_file(sample.files).await?;
+
+        state.record.damage = match &corrupt {
+            Some(path) => Some(format!("its file {path} is corrupt")),
+            None => self.find_structural_damage().await?,
+        };
+        state.record.next_file = corrupt.unwrap_or(sample.next_file);
+        state.record.files.clone_from(&state.files);
+        state.record.checked_at = Some(now);
+
+        self.write_record(&state.record).await?;
+        Ok(state)
+    }
+
+    /// restic names each file after the digest of its contents.
+    async fn find_corrupt_file(&self, paths: BTreeSet<String>) -> anyhow::Result<Option<String>> {
+        for path in paths {
+            let data = self.target.read(&self.path(&path)).await?.unwrap_or_default();
+            if !path.ends_with(&catalog::sha256(&data)) {
+                return Ok(Some(path));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn find_structural_damage(&self) -> anyhow::Result<Option<String>> {
+        let Err(error) = self.read_only_restic(&["check"]).await else { return Ok(None) };
+
+        // A restic that was killed has printed nothing, and has found nothing.
+        let is_damage = match error.downcast_ref() {
+            Some(local_storage::Error::ToolFailed { output, .. }) => !output.is_empty(),
+            _ => error.is::<LostFile>(),
+        };
+        if is_damage { Ok(Some(error.to_string())) } else { Err(error) }
+    }
+
+    /// Notes that a snapshot has expired. That outlasts a crash after its manifest is deleted.
+    pub(crate) async fn add_tombstone(&self, snapshot: &str) -> anyhow::Result<()> {
+        self.target
+            .write(&self.path(&format!("{TOMBSTONES_DIR}/{snapshot}")), bytes::Bytes::new())
+            .await
+    }
+
+    /// Deletes snapshots, the data that only they need, and their tombstones. Check it afterwards.
+    pub(crate) async fn forget(&self, snapshots: &[String]) -> anyhow::Result<()> {
         let mut arguments = vec!["forget", "--prune", "--"];
-        arguments.extend(tombstones.iter().filter_map(ObjectPath::filename));
+        arguments.extend(snapshots.iter().map(String::as_str));
+
+        self.remove_stale_locks().await?;
+        self.expect_deletions().await?;
         self.restic(&arguments).await?;
 
-        for tombstone in &tombstones {
-            self.target.store.delete(tombstone).await?;
+        for snapshot in snapshots {
+            self.target.delete(&self.path(&format!("{TOMBSTONES_DIR}/{snapshot}"))).await?;
         }
         Ok(())
     }
@@ -324,21 +187,94 @@ impl Repository {
     /// Deletes the data of failed backups. It would let the next one resume.
     pub(crate) async fn prune(&self) -> anyhow::Result<()> {
         self.restic(&["unlock", "--remove-all"]).await?;
+        self.expect_deletions().await?;
         self.restic(&["prune"]).await
     }
 
-    /// Reads and checks all data, and that the repository has the snapshots of `backups`.
+    /// Marks the repository as unchecked, so that the files that restic deletes do not count as lost.
+    async fn expect_deletions(&self) -> anyhow::Result<()> {
+        let mut record = self.state().await?.record;
+        record.files.clear();
+        self.write_record(&record).await
+    }
+
+    /// Deletes all of restic's files. The tombstones are last, so that a crash repeats this.
+    pub(crate) async fn delete(&self) -> anyhow::Result<()> {
+        let state = self.state().await?;
+        for path in state.files.keys() {
+            self.target.delete(&self.path(path)).await?;
+        }
+
+        self.target.delete(&self.record_path()).await?;
+        for snapshot in &state.tombstones {
+            self.target.delete(&self.path(&format!("{TOMBSTONES_DIR}/{snapshot}"))).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads and decrypts all data. It writes nothing, so any cluster may do it.
     ///
     /// # Errors
     /// If anything is missing or damaged.
-    pub async fn verify(&self, backups: &[VolumeBackup]) -> anyhow::Result<()> {
-        let snapshots = self.target.list_files(&self.path("snapshots")).await?;
-        for backup in backups {
-            let found = snapshots.iter().find(|file| file.filename() == Some(&backup.snapshot));
-            found.with_context(|| format!("the snapshot {} is missing", backup.short_id()))?;
+    pub async fn read_all_data(&self) -> anyhow::Result<()> {
+        self.read_only_restic(&["check", "--read-data"]).await
+    }
+}
+
+/// The files that one check reads.
+struct Sample {
+    files: BTreeSet<String>,
+    /// Where the next check goes on.
+    next_file: String,
+}
+
+impl Sample {
+    /// Spends up to half of the budget on new and changed files, and the rest on all files in turn.
+    fn of(state: &RepositoryState, budget_bytes: u64) -> Self {
+        let mut all = Vec::from_iter(state.files.iter().filter(|(path, _)| *path != "config"));
+        let start = all.partition_point(|(path, _)| **path < state.record.next_file);
+        all.rotate_left(start);
+
+        let mut files = BTreeSet::new();
+        let mut bytes = 0;
+        for (path, info) in &all {
+            if state.record.files.get(*path) != Some(info) && bytes + info.bytes <= budget_bytes / 2
+            {
+                files.insert((*path).clone());
+                bytes += info.bytes;
+            }
         }
 
-        self.remove_stale_locks().await?;
-        self.restic(&["check", "--read-data"]).await
+        for (path, info) in all {
+            if bytes >= budget_bytes {
+                return Self { files, next_file: path.clone() };
+            }
+            if files.insert(path.clone()) {
+                bytes += info.bytes;
+            }
+        }
+        Self { files, next_file: String::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::FileInfo;
+
+    #[test]
+    fn checks_read_new_files_at_once_and_all_others_in_turn() {
+        let file = FileInfo { bytes: 10, ..FileInfo::default() };
+        let mut state = RepositoryState::default();
+        state.record.files = ["a", "b", "c", "d"].map(|name| (name.to_owned(), file)).into();
+        state.files = state.record.files.clone();
+        state.files.insert("n".to_owned(), file);
+
+        for expected in ["an", "bc", "dn", "ab"] {
+            let sample = Sample::of(&state, 20);
+            assert_eq!(String::from_iter(sample.files), expected);
+            state.record.next_file = sample.next_file;
+            state.record.files = state.files.clone();
+        }
     }
 }

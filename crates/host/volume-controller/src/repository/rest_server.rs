@@ -18,7 +18,8 @@ use serde_json::json;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
-use super::Repository;
+use super::{Repository, check_free_space};
+use crate::catalog::{REPOSITORIES_DIR, is_digest, sha256};
 
 /// restic aims for files of 16 MiB. The index of one huge directory can be larger.
 pub(crate) const MAX_FILE_BYTES: usize = 128 << 20;
@@ -34,6 +35,11 @@ pub(crate) enum Access {
     Append,
     Full,
 }
+
+/// restic has asked for a file that is gone. It would retry that for many minutes.
+#[derive(Debug, thiserror::Error)]
+#[error("the repository has lost its file {0}")]
+pub(crate) struct LostFile(pub(super) String);
 
 /// What a request names.
 #[derive(Debug, PartialEq, Eq)]
@@ -51,9 +57,6 @@ enum Resource<'a> {
 impl<'a> Resource<'a> {
     fn parse(path: &'a str) -> Option<Self> {
         let path = path.strip_prefix('/')?;
-        let is_digest =
-            |name: &str| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-
         match path.split_once('/') {
             None if path.is_empty() => Some(Self::Root),
             None if path == "config" => Some(Self::Config),
@@ -112,7 +115,7 @@ pub(crate) async fn serve(
 ) -> anyhow::Result<Option<String>> {
     let session =
         Arc::new(Session { repository: repository.clone(), access, snapshot: Mutex::default() });
-    let (failure_tx, mut failures) = mpsc::channel(1);
+    let (failure_tx, mut failures) = mpsc::channel::<anyhow::Error>(1);
 
     let service = hyper::service::service_fn(|request| {
         let session = session.clone();
@@ -135,7 +138,9 @@ pub(crate) async fn serve(
 
     tokio::select! {
         biased;
-        Some(error) = failures.recv() => Err(repository.target.explain(&error)),
+        Some(error) = failures.recv() => {
+            Err(if error.is::<LostFile>() { error } else { repository.target.explain(&error) })
+        }
         result = client => result.map(|()| session.snapshot.lock().take()),
         never = connection => never,
     }
@@ -161,12 +166,15 @@ impl Session {
         }
 
         let store = &self.repository.target.store;
-        let path = self.repository.path(&resource.path());
+        let path = self.repository.path(&resource.path()).into();
         let result = match (parts.method, &resource) {
             (_, Resource::Root) => Ok(empty(StatusCode::OK)),
             (_, Resource::Directory(_)) => {
                 let files = store
                     .list(Some(&path))
+                    .try_filter(|file| {
+                        std::future::ready(file.location.filename().is_some_and(is_digest))
+                    })
                     .map_ok(|file| json!({"name": file.location.filename(), "size": file.size}));
                 let files: Vec<_> = files.try_collect().await?;
                 let response = Response::builder().header(header::CONTENT_TYPE, LIST_CONTENT_TYPE);
@@ -188,6 +196,9 @@ impl Session {
         };
 
         match result {
+            Err(object_store::Error::NotFound { .. }) if self.access == Access::Read => {
+                Err(LostFile(resource.path()).into())
+            }
             Err(object_store::Error::NotFound { .. }) => Ok(empty(StatusCode::NOT_FOUND)),
             result => Ok(result?),
         }
@@ -224,17 +235,19 @@ impl Session {
     ) -> anyhow::Result<Response<Full<Bytes>>> {
         // So a file can only be replaced by itself.
         if let Resource::File { name, .. } = resource
-            && hex::encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &data)) != *name
+            && sha256(&data) != *name
         {
             return Ok(empty(StatusCode::BAD_REQUEST));
         }
 
         // Freeing space with `restic prune` must work on a disk that is too full for backups.
         if self.access != Access::Full {
-            self.repository.target.check_free_space(data.len())?;
+            check_free_space(&self.repository.target, data.len())?;
         }
 
-        self.repository.target.put(&self.repository.path(&resource.path()), data).await?;
+        let target = &self.repository.target;
+        target.create_dirs(&[REPOSITORIES_DIR])?;
+        target.store.put(&self.repository.path(&resource.path()).into(), data.into()).await?;
         if let Resource::File { directory: "snapshots", name } = resource {
             *self.snapshot.lock() = Some((*name).to_owned());
         }
