@@ -1,0 +1,617 @@
+//! Chooses the copy that each claim gets, and stops if that passes over a newer one. All of it is pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use client::Key;
+use client::local_volumes::annotation;
+use kinds::restore::{
+    CopyKind, CopyVerdict, KnownCopy, RestoreOptions, RestoreReason, RestoredVolume,
+};
+use well_known::annotations::RESTORED_FROM;
+
+use super::copies::{DataCopy, Source, Tenant, is_in_time, names_point, node_id};
+use super::request::{Cause, Restore};
+use super::survey::{Survey, VolumeInfo};
+use crate::catalog::{Point, sha256};
+use crate::claims::connected_claims;
+
+/// How many copies of a claim a status lists with each verdict.
+const MAX_LISTED_COPIES: usize = 5;
+
+/// What a restore has found, and will do.
+#[derive(Debug, Default)]
+pub(crate) struct Plan {
+    pub(crate) copies: Vec<KnownCopy>,
+    pub(crate) volumes: Vec<RestoredVolume>,
+    /// The ID of the point with the namespace's metadata and objects.
+    pub(crate) point: Option<String>,
+    pub(crate) notes: Vec<String>,
+    /// Why the restore must not start.
+    pub(crate) obstacle: Option<Cause>,
+}
+
+/// What one claim gets.
+enum Choice<'a> {
+    /// It keeps its data.
+    Keep,
+    Restore(DataCopy<'a>),
+    /// It has no copy to get.
+    Nothing,
+}
+
+struct Planner<'a> {
+    restore: &'a Restore,
+    options: &'a RestoreOptions,
+    survey: &'a Survey,
+    tenant: Tenant<'a>,
+    /// The point that `spec.from` names.
+    named_point: Option<&'a Point>,
+    choices: BTreeMap<String, Choice<'a>>,
+}
+
+fn unsuitable<T>(message: String) -> Result<T, Cause> {
+    Err(Cause::new(RestoreReason::Unsuitable, message))
+}
+
+pub(crate) fn plan(restore: &Restore, survey: &Survey) -> Plan {
+    let mut plan = Plan::default();
+    let options = &restore.spec.options;
+
+    let result = Tenant::of(restore, survey).and_then(|tenant| {
+        let mut points = tenant.points.iter().map(|found| found.point);
+        let named_point =
+            points.rfind(|point| options.from.iter().any(|word| names_point(word, point)));
+        Planner { restore, options, survey, tenant, named_point, choices: BTreeMap::new() }
+            .run(&mut plan)
+    });
+    plan.obstacle = result.err();
+    plan
+}
+
+impl<'a> Planner<'a> {
+    fn run(mut self, plan: &mut Plan) -> Result<(), Cause> {
+        if self.options.target_claim_name.is_some() && self.options.claim_name.is_none() {
+            return unsuitable("targetClaimName needs claimName".to_owned());
+        }
+
+        let eligible = Vec::from_iter(
+            self.tenant
+                .points
+                .iter()
+                .map(|found| found.point)
+                .filter(|point| self.is_eligible(point)),
+        );
+        plan.point = eligible.last().map(|point| point.id.clone());
+
+        let mut pending = self.first_claims(&eligible);
+        while let Some(claim) = pending.pop() {
+            if !self.choices.contains_key(&claim) {
+                let choice = self.choose(&claim);
+                pending.extend(self.companions(&claim, &choice));
+                self.choices.insert(claim, choice);
+            }
+        }
+
+        for (claim, choice) in &self.choices {
+            plan.copies.extend(self.judge_copies(claim, choice));
+        }
+        plan.notes = self.notes();
+
+        self.check_request(plan)?;
+        check_newer_copies(&plan.copies)?;
+        for (claim, choice) in &self.choices {
+            self.check_history(claim, choice)?;
+            self.check_companions(claim, choice)?;
+        }
+        for (claim, choice) in &self.choices {
+            plan.volumes.extend(self.place(claim, choice)?);
+        }
+        Ok(())
+    }
+
+    fn is_eligible(&self, point: &Point) -> bool {
+        is_in_time(point.created_at, self.options)
+            && self.named_point.is_none_or(|named| named.id == point.id)
+    }
+
+    /// Returns whether the data returns to the claim that it came from.
+    fn is_in_place(&self, claim: &str) -> bool {
+        self.restore.target_claim(claim) == Key::new(&self.restore.spec.namespace, claim)
+    }
+
+    fn target_volume(&self, claim: &str) -> Option<&'a VolumeInfo> {
+        self.survey.volume_of(&self.restore.target_claim(claim))
+    }
+
+    /// Returns whether pods can use data of this volume now.
+    fn has_data(&self, volume: &VolumeInfo) -> bool {
+        !volume.is_held && self.survey.data_on(&volume.node, &volume.name).is_some()
+    }
+
+    /// Returns the claims that the request names.
+    fn first_claims(&self, eligible: &[&Point]) -> Vec<String> {
+        if let Some(claim) = &self.options.claim_name {
+            return vec![claim.clone()];
+        }
+
+        // A point of 0.2.0 has one volume.
+        let start = eligible.iter().rposition(|point| !point.is_legacy()).unwrap_or_default();
+        let mut claims = Vec::new();
+        for point in &eligible[start..] {
+            claims.extend(point.volumes.iter().map(|backup| backup.claim_name().to_owned()));
+            claims.extend(point.failed_volumes.iter().map(|failed| failed.claim.clone()));
+        }
+
+        let namespace = self.restore.target_namespace();
+        let held = self.survey.volumes.iter().filter(|volume| {
+            volume.is_held && volume.is_bound && volume.claim.namespace == namespace
+        });
+        claims.extend(held.map(|volume| volume.claim.name.clone()));
+        claims
+    }
+
+    fn choose(&self, claim: &str) -> Choice<'a> {
+        if !self.options.replace
+            && self.target_volume(claim).is_some_and(|volume| self.has_data(volume))
+        {
+            return Choice::Keep;
+        }
+
+        let copies = self.tenant.copies(claim);
+        let named = copies.iter().find(|copy| {
+            matches!(copy.source, Source::Node(_)) && self.options.from.contains(&copy.id)
+        });
+
+        let backups = || {
+            copies.iter().filter(|copy| copy.point().is_some_and(|point| self.is_eligible(point)))
+        };
+        let undamaged = || backups().filter(|copy| copy.kind != CopyKind::DamagedBackup);
+        let is_whole = |copy: &&DataCopy<'_>| match copy.source {
+            Source::Backup(found, backup) => {
+                self.options.skip_companions || found.catalog.has_companions(found.point, backup)
+            }
+            _ => false,
+        };
+
+        // Damage may not affect every snapshot of a repository, so the user may try one.
+        let damaged = self.named_point.and_then(|_| backups().next());
+        let chosen =
+            named.or_else(|| undamaged().find(is_whole)).or_else(|| undamaged().next()).or(damaged);
+        chosen.cloned().map_or(Choice::Nothing, Choice::Restore)
+    }
+
+    /// Returns the claims that must be restored with `claim`, or must go to its new node.
+    fn companions(&self, claim: &str, choice: &Choice<'_>) -> Vec<String> {
+        let Choice::Restore(copy) = choice else { return Vec::new() };
+        if self.options.skip_companions || !self.is_in_place(claim) {
+            return Vec::new();
+        }
+
+        let backup =
+            copy.backup().or_else(|| self.tenant.copies(claim).iter().find_map(DataCopy::backup));
+        let mut companions = backup.map(|backup| backup.companions.clone()).unwrap_or_default();
+        if self
+            .target_volume(claim)
+            .is_some_and(|volume| !self.survey.nodes.by_node.contains_key(&volume.node))
+        {
+            let claims_of_pods =
+                Vec::from_iter(self.survey.pods.iter().map(|pod| pod.claims.clone()));
+            companions.extend(
+                connected_claims(claim, &claims_of_pods)
+                    .into_iter()
+                    .filter(|other| self.target_volume(other).is_some()),
+            );
+        }
+        companions
+    }
+
+    /// Says what the restore does with each copy of a claim.
+    fn judge_copies(&self, claim: &str, choice: &Choice<'_>) -> Vec<KnownCopy> {
+        let copies = self.tenant.copies(claim);
+        let mut counts = BTreeMap::<CopyVerdict, usize>::new();
+        let mut listed = Vec::new();
+
+        for copy in &copies {
+            let verdict = match choice {
+                Choice::Keep if copy.kind == CopyKind::Current && self.is_in_place(claim) => {
+                    CopyVerdict::Chosen
+                }
+                Choice::Restore(chosen) => self.verdict(claim, copy, chosen, &copies),
+                _ => CopyVerdict::Unused,
+            };
+
+            let count = counts.entry(verdict).or_default();
+            *count += 1;
+            if *count <= MAX_LISTED_COPIES {
+                let DataCopy { id, kind, location, time, .. } = copy.clone();
+                listed.push(KnownCopy {
+                    claim_name: claim.to_owned(),
+                    id,
+                    kind,
+                    location: location.to_owned(),
+                    time: time.map(Into::into),
+                    verdict,
+                });
+            }
+        }
+        listed
+    }
+
+    fn verdict(
+        &self,
+        claim: &str,
+        copy: &DataCopy<'_>,
+        chosen: &DataCopy<'_>,
+        all: &[DataCopy<'_>],
+    ) -> CopyVerdict {
+        let options = self.options;
+        if (&copy.id, copy.location, copy.time) == (&chosen.id, chosen.location, chosen.time) {
+            return CopyVerdict::Chosen;
+        }
+
+        // A second claim takes nothing away from one that still has its data.
+        let is_second_claim = !self.is_in_place(claim)
+            && (self.restore.spec.rehearsal
+                || all.iter().any(|copy| copy.kind == CopyKind::Current));
+        let may_hold_target =
+            self.target_volume(claim).is_some_and(|volume| copy.id == node_id(&volume.node));
+        let is_older =
+            copy.time.is_some() && (copy.time <= chosen.time || chosen.is_origin_of(copy));
+        if is_older || (is_second_claim && !may_hold_target) {
+            return CopyVerdict::Unused;
+        }
+
+        // A user who chooses a time or a point knows that later backups exist, but may not know of
+        // data that no backup has.
+        let is_chosen_by_name = self.named_point.is_some() || chosen.backup().is_none();
+        let is_known_to_user = match copy.source {
+            Source::Backup(found, _) => {
+                is_chosen_by_name || !is_in_time(found.point.created_at, options)
+            }
+            Source::OutOfReach => {
+                self.named_point.is_some()
+                    || copy.time.is_some_and(|time| !is_in_time(time, options))
+            }
+            Source::Node(_) if all.iter().any(|backup| copy.is_contained_in(backup)) => {
+                return CopyVerdict::Unused;
+            }
+            Source::Node(_) => copy.kind == CopyKind::Current && options.replace,
+            Source::SilentNode => false,
+        };
+        if is_known_to_user || options.decline_all || options.decline.contains(&copy.id) {
+            CopyVerdict::Declined
+        } else {
+            CopyVerdict::Newer
+        }
+    }
+
+    /// Names the claims that are not restored.
+    fn notes(&self) -> Vec<String> {
+        let mut notes =
+            Vec::from_iter(self.choices.iter().filter_map(|(claim, choice)| match choice {
+                Choice::Keep => Some(format!(
+                    "claim {} has data, and keeps it",
+                    self.restore.target_claim(claim).name
+                )),
+                Choice::Nothing => Some(format!("claim {claim} has no usable backup")),
+                Choice::Restore(_) => None,
+            }));
+
+        if self.options.claim_name.is_none() && !self.restore.spec.rehearsal {
+            let mut others = self.tenant.claims_on_nodes();
+            others.extend(
+                self.tenant
+                    .points
+                    .iter()
+                    .flat_map(|found| &found.point.volumes)
+                    .map(|backup| backup.claim_name()),
+            );
+            others.retain(|claim| {
+                !self.choices.contains_key(*claim) && self.target_volume(claim).is_none()
+            });
+            notes.extend(others.iter().map(|claim| {
+                format!("claim {claim} is not in this recovery point, but has data in the trash, on a node or in another point")
+            }));
+        }
+        notes
+    }
+
+    /// Checks that there is something to restore, and that it is what the request names.
+    fn check_request(&self, plan: &Plan) -> Result<(), Cause> {
+        let no_backup = |message: String| Err(Cause::new(RestoreReason::NoBackup, message));
+        let namespace = &self.restore.spec.namespace;
+        let mut hint = self
+            .survey
+            .unreadable_targets
+            .values()
+            .next()
+            .map(|error| format!(": {error}"))
+            .unwrap_or_default();
+        if let (Some(foreign), None) = (self.tenant.foreign_points.last(), &self.restore.requester)
+        {
+            hint += &format!(
+                ". An earlier namespace of that name has the point {}",
+                foreign.point.name
+            );
+        }
+
+        let chosen = Vec::from_iter(self.choices.values().filter_map(|choice| {
+            if let Choice::Restore(copy) = choice { Some(copy) } else { None }
+        }));
+        match self.options.claim_name.as_ref().map(|claim| (claim, &self.choices[claim])) {
+            Some((claim, Choice::Keep)) => {
+                let target = self.restore.target_claim(claim);
+                return Err(Cause::new(
+                    RestoreReason::ClaimHasData,
+                    format!("claim {target} exists and has data"),
+                ));
+            }
+            Some((claim, Choice::Nothing)) => {
+                return no_backup(format!(
+                    "{namespace}/{claim} has no backup that matches and is undamaged{hint}"
+                ));
+            }
+            None if plan.point.is_none() && chosen.is_empty() => {
+                return no_backup(format!(
+                    "namespace {namespace} has no backup that matches{hint}"
+                ));
+            }
+            _ => {}
+        }
+
+        let is_used = |word: &&String| {
+            self.named_point.is_some_and(|point| names_point(word, point))
+                || chosen.iter().any(|copy| copy.id == **word)
+        };
+        match self.options.from.iter().find(|word| !is_used(word)) {
+            Some(word) => {
+                no_backup(format!("{word} names no copy that can be restored here{hint}"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The newest backup of a claim that was recreated may be of an empty volume.
+    fn check_history(&self, claim: &str, choice: &Choice<'_>) -> Result<(), Cause> {
+        let Choice::Restore(chosen) = choice else { return Ok(()) };
+        let Some(newest) = chosen.backup() else { return Ok(()) };
+
+        let is_explicit = self.named_point.is_some()
+            || self.options.time.is_some()
+            || self.restore.spec.rehearsal;
+        let has_lost_it = self.target_volume(claim).is_some_and(|volume| {
+            volume.is_held || (volume.name == newest.volume && !self.has_data(volume))
+        });
+        if is_explicit || has_lost_it || annotation(&newest.claim.metadata, RESTORED_FROM).is_some()
+        {
+            return Ok(());
+        }
+
+        let copies = self.tenant.copies(claim);
+        let Some(former) = copies.iter().find(|copy| {
+            copy.time < chosen.time
+                && copy.backup().is_some_and(|backup| backup.volume != newest.volume)
+        }) else {
+            return Ok(());
+        };
+        let message = format!(
+            "claim {claim} has been recreated. Restore from {} for its former volume, or from {} for its latest one",
+            former.id, chosen.id
+        );
+        Err(Cause::new(RestoreReason::Ambiguous, message))
+    }
+
+    /// The volumes of a pod, such as a database and its WAL, must come from one instant.
+    fn check_companions(&self, claim: &str, choice: &Choice<'_>) -> Result<(), Cause> {
+        let Choice::Restore(DataCopy { source: Source::Backup(found, backup), .. }) = choice else {
+            return Ok(());
+        };
+        let differs = |companion: &&String| match self.choices.get(*companion) {
+            Some(Choice::Keep) => true,
+            Some(Choice::Restore(other)) => {
+                other.point().is_none_or(|point| point.id != found.point.id)
+            }
+            Some(Choice::Nothing) => self
+                .tenant
+                .copies(companion)
+                .iter()
+                .any(|copy| matches!(copy.source, Source::Node(_))),
+            None => false,
+        };
+
+        match backup.companions.iter().find(differs) {
+            Some(companion) if !self.options.skip_companions => Err(Cause::new(
+                RestoreReason::Ambiguous,
+                format!(
+                    "the claims {claim} and {companion} belong to one pod, and would have data from different times. Replace both from one point, or skip the companions"
+                ),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Decides which volume and node get the data of a claim.
+    fn place(&self, claim: &str, choice: &Choice<'_>) -> Result<Option<RestoredVolume>, Cause> {
+        let key = self.restore.target_claim(claim);
+        let existing = self.target_volume(claim);
+        let is_stranded =
+            existing.is_some_and(|volume| !self.survey.nodes.by_node.contains_key(&volume.node));
+
+        // A stranded companion without a backup only follows the others, so that its pod is scheduled.
+        let copy = match choice {
+            Choice::Restore(copy) => Some(copy),
+            Choice::Nothing if is_stranded && self.options.claim_name.is_some() => None,
+            _ => return Ok(None),
+        };
+
+        let mut point = copy.and_then(DataCopy::point);
+        let mut identity = None;
+        if let Some(DataCopy { source: Source::Node(data), kind, id, .. }) = copy {
+            point = self.tenant.copies(claim).iter().find_map(DataCopy::point);
+            if *kind == CopyKind::Retained
+                || !self.is_in_place(claim)
+                || (existing.is_none() && point.is_none())
+            {
+                return unsuitable(format!(
+                    "the copy {id} returns only with its own claim. Undelete that"
+                ));
+            }
+            identity = Some(data.identity.clone());
+        }
+
+        let node = self.choose_node(claim, copy)?;
+        let volume_name = self.volume_name(claim, copy)?;
+        self.check_pods(&key, &node, copy)?;
+
+        Ok(Some(RestoredVolume {
+            source_claim_name: claim.to_owned(),
+            claim_name: key.name,
+            previous_node: existing.map(|volume| volume.node.clone()),
+            previous_identity: self.survey.data_on(&node, &volume_name).cloned(),
+            recovery_point: point.map(|point| point.id.clone()),
+            volume_name,
+            node,
+            identity,
+        }))
+    }
+
+    fn choose_node(&self, claim: &str, copy: Option<&DataCopy<'_>>) -> Result<String, Cause> {
+        let Survey { nodes, schedulable_nodes, .. } = self.survey;
+        let existing = self.target_volume(claim);
+        let fixed = match copy {
+            Some(DataCopy { source: Source::Node(_), location, .. }) => Some(*location),
+            _ => existing
+                .filter(|volume| self.survey.data_on(&volume.node, &volume.name).is_some())
+                .map(|volume| volume.node.as_str()),
+        };
+
+        match (fixed, &self.options.node) {
+            (Some(fixed), Some(wanted)) if fixed != wanted => {
+                return unsuitable(format!(
+                    "the data of claim {claim} is on node {fixed}. Restore it there, and then move it"
+                ));
+            }
+            (Some(fixed), _) => return Ok(fixed.to_owned()),
+            (None, Some(wanted)) if schedulable_nodes.contains(wanted) => return Ok(wanted.clone()),
+            (None, Some(wanted)) => {
+                return unsuitable(format!(
+                    "node {wanted} does not exist, is not Ready, or is cordoned"
+                ));
+            }
+            (None, None) => {}
+        }
+
+        // The same choices for all claims keep those of one pod together.
+        let backup = copy.and_then(DataCopy::backup);
+        let companions = backup
+            .iter()
+            .flat_map(|backup| &backup.companions)
+            .filter_map(|other| self.target_volume(other));
+        let current = existing
+            .into_iter()
+            .chain(companions)
+            .map(|volume| &volume.node)
+            .find(|node| nodes.by_node.contains_key(*node));
+        let former =
+            backup.map(|backup| &backup.node).filter(|node| schedulable_nodes.contains(node));
+        current
+            .or(former)
+            .or(schedulable_nodes.first())
+            .cloned()
+            .map_or_else(|| unsuitable("no node is Ready".to_owned()), Ok)
+    }
+
+    fn volume_name(&self, claim: &str, copy: Option<&DataCopy<'_>>) -> Result<String, Cause> {
+        let key = self.restore.target_claim(claim);
+        let info = self.survey.claims.get(&key);
+        if info.is_some_and(|info| info.is_deleted) {
+            return unsuitable(format!(
+                "claim {key} is being deleted. Stop its pods, and try again"
+            ));
+        }
+        if info.is_some() && self.options.storage_class_name.is_some() {
+            return unsuitable(format!("claim {key} exists, so its StorageClass cannot be chosen"));
+        }
+
+        if let Some(volume) = self.target_volume(claim) {
+            if volume.is_busy && self.survey.nodes.by_node.contains_key(&volume.node) {
+                return unsuitable(format!(
+                    "claim {key} is being moved or cloned. Wait for that, or cancel it"
+                ));
+            }
+            return Ok(volume.name.clone());
+        }
+
+        // A tenant can name any volume in a claim, so only its own former one is accepted.
+        let former = copy.and_then(DataCopy::backup).map(|backup| &backup.volume);
+        match info.and_then(|info| info.volume_name.as_ref()) {
+            None => Ok(format!(
+                "pvc-{:.32}",
+                sha256(format!("{}/{claim}", self.restore.uid()).as_bytes())
+            )),
+            Some(name)
+                if former == Some(name)
+                    && self.is_in_place(claim)
+                    && self.survey.volumes.iter().all(|volume| volume.name != *name) =>
+            {
+                Ok(name.clone())
+            }
+            Some(name) => unsuitable(format!(
+                "claim {key} exists, and names the volume {name}. Delete it, or restore under another name"
+            )),
+        }
+    }
+
+    fn check_pods(
+        &self,
+        claim: &Key,
+        node: &str,
+        copy: Option<&DataCopy<'_>>,
+    ) -> Result<(), Cause> {
+        if self.options.delete_unmanaged_pods
+            || copy.is_some_and(|copy| copy.kind == CopyKind::Current)
+        {
+            return Ok(());
+        }
+
+        let mut unmanaged = self
+            .survey
+            .pods
+            .iter()
+            .filter(|pod| !pod.has_controller && pod.claims.contains(&claim.name));
+        match unmanaged
+            .find(|pod| pod.is_running || pod.node.as_ref().is_some_and(|bound| bound != node))
+        {
+            Some(pod) => unsuitable(format!(
+                "pod {} uses claim {claim}, and no controller would recreate it. To delete it, pass --force or set spec.deleteUnmanagedPods",
+                pod.name
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+fn check_newer_copies(copies: &[KnownCopy]) -> Result<(), Cause> {
+    let newer = copies.iter().filter(|copy| copy.verdict == CopyVerdict::Newer);
+    let descriptions = BTreeSet::from_iter(newer.map(
+        |KnownCopy { claim_name, id, kind, location, .. }| match kind {
+            CopyKind::Unreachable => format!("{id} cannot be read, and may have newer data"),
+            CopyKind::Trash => {
+                format!("claim {claim_name} has newer data in the trash of {location} ({id})")
+            }
+            CopyKind::Current | CopyKind::Leftover | CopyKind::Retained => {
+                format!("claim {claim_name} has newer data on {location} ({id})")
+            }
+            _ => format!("claim {claim_name} has a newer backup that is damaged or partial ({id})"),
+        },
+    ));
+
+    if descriptions.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "{}. Restore from the newer copy, or decline it",
+        Vec::from_iter(descriptions).join("; ")
+    );
+    Err(Cause::new(RestoreReason::NewerCopy, message))
+}

@@ -1,0 +1,161 @@
+//! One type for a `VolumeRestore` and a `NamespaceRestore`.
+
+use anyhow::ensure;
+use client::{Cache, Key, Patch};
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kinds::restore::{NamespaceRestoreSpec, Requester, RestorePhase, RestoreReason, RestoreStatus};
+use kinds::{NamespaceRestore, VolumeRestore};
+use serde_json::json;
+
+use crate::cluster::Cluster;
+
+/// How the ID starts under which a node keeps restored data until the switch. The UID follows.
+pub(super) const STAGING_PREFIX: &str = "pvc-restore-";
+
+/// Why a restore has ended, or cannot start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Cause {
+    pub(crate) reason: RestoreReason,
+    pub(crate) message: String,
+}
+
+impl Cause {
+    pub(crate) fn new(reason: RestoreReason, message: impl Into<String>) -> Self {
+        Self { reason, message: message.into() }
+    }
+}
+
+/// A restore of either kind.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Restore {
+    pub(crate) metadata: ObjectMeta,
+    pub(crate) spec: NamespaceRestoreSpec,
+    /// `None` for an administrator's `NamespaceRestore`.
+    pub(crate) requester: Option<Requester>,
+    pub(crate) status: RestoreStatus,
+}
+
+impl From<NamespaceRestore> for Restore {
+    fn from(NamespaceRestore { metadata, spec, status }: NamespaceRestore) -> Self {
+        Self { metadata, spec, requester: None, status }
+    }
+}
+
+impl From<VolumeRestore> for Restore {
+    fn from(VolumeRestore { metadata, spec, status }: VolumeRestore) -> Self {
+        let namespace = metadata.namespace.clone().unwrap_or_default();
+        let anonymous =
+            Requester { username: "system:anonymous".to_owned(), ..Requester::default() };
+
+        Self {
+            metadata,
+            spec: NamespaceRestoreSpec { namespace, options: spec.options, ..Default::default() },
+            requester: Some(spec.requester.unwrap_or(anonymous)),
+            status,
+        }
+    }
+}
+
+impl Restore {
+    pub(crate) fn cached(cache: &Cache) -> Vec<Self> {
+        let of_tenants =
+            cache.list::<VolumeRestore>().into_iter().map(|object| (*object).clone().into());
+        let others =
+            cache.list::<NamespaceRestore>().into_iter().map(|object| (*object).clone().into());
+        of_tenants.chain(others).collect()
+    }
+
+    /// Lists all restores, oldest first.
+    pub(crate) async fn list(cluster: &Cluster) -> anyhow::Result<Vec<Self>> {
+        let mut restores =
+            Vec::from_iter(cluster.list::<VolumeRestore>("").await?.into_iter().map(Self::from));
+        restores.extend(cluster.list::<NamespaceRestore>("").await?.into_iter().map(Self::from));
+        restores.sort_by_key(Self::created_at);
+        Ok(restores)
+    }
+
+    pub(super) async fn read(cluster: &Cluster, key: &Key) -> anyhow::Result<Self> {
+        if key.namespace.is_empty() {
+            return Ok(cluster.client.get::<NamespaceRestore>("", &key.name).await?.into());
+        }
+        Ok(cluster.client.get::<VolumeRestore>(&key.namespace, &key.name).await?.into())
+    }
+
+    pub(super) async fn delete(&self, cluster: &Cluster) -> anyhow::Result<()> {
+        match self.requester {
+            Some(_) => cluster.delete::<VolumeRestore>(&self.metadata).await,
+            None => cluster.delete::<NamespaceRestore>(&self.metadata).await,
+        }
+    }
+
+    /// Changes the status, unless another leader has advanced the restore since it was read.
+    pub(super) async fn update_status(
+        &self,
+        cluster: &Cluster,
+        change: impl FnOnce(&mut RestoreStatus),
+    ) -> anyhow::Result<()> {
+        let key = Key::from_meta(&self.metadata);
+        let mut latest = Self::read(cluster, &key).await?;
+        ensure!(
+            latest.uid() == self.uid() && latest.status.phase == self.status.phase,
+            "the restore has changed"
+        );
+
+        change(&mut latest.status);
+        let version = latest.metadata.resource_version;
+        let patch = Patch::Merge(
+            json!({"metadata": {"resourceVersion": version}, "status": latest.status}),
+        );
+        match self.requester {
+            Some(_) => drop(
+                cluster
+                    .client
+                    .patch_status::<VolumeRestore>(&key.namespace, &key.name, patch)
+                    .await?,
+            ),
+            None => {
+                drop(cluster.client.patch_status::<NamespaceRestore>("", &key.name, patch).await?)
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn uid(&self) -> &str {
+        self.metadata.uid.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) fn created_at(&self) -> Timestamp {
+        self.metadata.creation_timestamp.as_ref().map(|time| time.0).unwrap_or_default()
+    }
+
+    /// Returns when it reached its phase.
+    pub(crate) fn phase_time(&self) -> Timestamp {
+        self.status.phase_time.map_or(self.created_at(), |time| time.0)
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.status.phase != RestorePhase::Finished
+    }
+
+    /// Returns whether it also restores objects and images.
+    pub(crate) fn has_objects(&self) -> bool {
+        self.spec.options.claim_name.is_none() && !self.spec.options.skip_objects
+    }
+
+    /// Returns the namespace that it writes to.
+    pub(crate) fn target_namespace(&self) -> String {
+        if self.spec.rehearsal {
+            return format!("rehearsal-{:.13}", self.uid());
+        }
+        self.spec.target_namespace.as_ref().unwrap_or(&self.spec.namespace).clone()
+    }
+
+    /// Returns the claim that gets the data of the claim `source`.
+    pub(crate) fn target_claim(&self, source: &str) -> Key {
+        Key::new(
+            self.target_namespace(),
+            self.spec.options.target_claim_name.as_deref().unwrap_or(source),
+        )
+    }
+}
