@@ -1,0 +1,407 @@
+//! Backs up the API objects of a namespace, and creates those that are missing again.
+#![allow(deprecated)] // See `passwords`.
+
+use std::io::{BufReader, Write as _};
+
+use anyhow::{Context as _, ensure};
+use apimachinery::history::UNDELETED_FROM_ANNOTATION;
+use backup::target::Target;
+use client::client::Scope;
+use client::{Key, Kind};
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use kinds::cluster_config::{PASSWORD_SECRET, SECRET_NAMESPACE, SECRET_PREFIX};
+use oci::registry::{HOST, STORE_ANNOTATION};
+use serde_json::{Value, json};
+use wire::apiserver::ResourceKind;
+
+use crate::catalog::{Point, sha256};
+use crate::cluster::Cluster;
+use crate::passwords::Password;
+use crate::repository::check_free_space;
+
+const KEY_PURPOSE: &str = "objects";
+
+/// The most JSON in one point. A restore holds it in memory.
+const MAX_BYTES: usize = 128 << 20;
+
+/// The kinds that report or request something, and must not come back.
+const TRANSIENT_KINDS: [&str; 7] = [
+    "Event",
+    "Lease",
+    "PodMetrics",
+    "RecoveryPoint",
+    "VolumeMove",
+    "VolumeRestore",
+    "VolumeSnapshot",
+];
+
+/// The annotations that tie a claim to its former volume and node.
+pub(crate) const BINDING_ANNOTATIONS: [&str; 4] = [
+    well_known::annotations::LAST_BACKUP,
+    "pv.kubernetes.io/bind-completed",
+    "pv.kubernetes.io/bound-by-controller",
+    "volume.kubernetes.io/selected-node",
+];
+
+/// The kinds that start pods. They are restored last.
+const WORKLOAD_KINDS: [&str; 8] = [
+    "CronJob",
+    "DaemonSet",
+    "Deployment",
+    "Job",
+    "Pod",
+    "ReplicaSet",
+    "ReplicationController",
+    "StatefulSet",
+];
+
+/// Writes the objects of the namespace of `point` to the target, and notes their digest in it.
+pub(crate) async fn back_up(
+    cluster: &Cluster,
+    target: &Target,
+    password: &Password,
+    point: &mut Point,
+) -> anyhow::Result<()> {
+    let scope = Scope {
+        namespace: point.namespace_name().to_owned(),
+        managed_fields: true,
+        ..Scope::default()
+    };
+    let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
+    let mut bytes = 0;
+    let mut listed = std::collections::BTreeSet::new();
+
+    for served in cluster.client.resources().await? {
+        let resource = served.resource.unwrap_or_default();
+        let is_stored =
+            ["create", "list"].iter().all(|verb| served.verbs.iter().any(|known| known == verb));
+        if !served.namespaced || !is_stored || TRANSIENT_KINDS.contains(&&*served.kind) {
+            continue;
+        }
+        // The first version of a kind is the preferred one.
+        if !listed.insert((resource.group.clone(), served.kind.clone())) {
+            continue;
+        }
+
+        // One kind whose conversion webhook is down must not cost the others their backup.
+        let kind =
+            Kind { group: resource.group, version: resource.version, resource: resource.resource };
+        let objects = match cluster.client.list_raw(&kind, &scope).await {
+            Ok((objects, _)) => objects,
+            Err(error) => {
+                point.errors.push(format!("cannot list {kind}: {error}"));
+                continue;
+            }
+        };
+
+        for object in objects {
+            let opens_backups = served.kind == "Secret"
+                && object.namespace == SECRET_NAMESPACE
+                && (object.name == PASSWORD_SECRET || object.name.starts_with(SECRET_PREFIX));
+            if !opens_backups {
+                bytes += object.json.len();
+                ensure!(bytes <= MAX_BYTES, "they exceed {} MiB", MAX_BYTES >> 20);
+                compressed.write_all(&object.json)?;
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    let encrypted =
+        age::encrypt(&password.age_identity(KEY_PURPOSE)?.to_public(), &compressed.finish()?)?;
+    let digest = sha256(&encrypted);
+    check_free_space(target, encrypted.len())?;
+    target.write(&point.objects_path(), encrypted.into()).await?;
+    point.objects_digest = Some(digest);
+    Ok(())
+}
+
+/// Returns the objects of a point, as they were stored.
+pub(crate) async fn read(
+    target: &Target,
+    password: &Password,
+    point: &Point,
+) -> anyhow::Result<Vec<Value>> {
+    let path = point.objects_path();
+    let encrypted = target.read(&path).await?.with_context(|| format!("{path} is missing"))?;
+    let compressed = age::decrypt(&password.age_identity(KEY_PURPOSE)?, &encrypted)
+        .with_context(|| format!("{path} is damaged"))?;
+
+    let json = BufReader::new(GzDecoder::new(compressed.as_slice()));
+    Ok(serde_json::Deserializer::from_reader(json).into_iter().collect::<Result<_, _>>()?)
+}
+
+/// Returns what to create of the `stored` objects of the namespace `from`, in the namespace `to`.
+#[must_use]
+pub fn prepare(stored: Vec<Value>, from: &str, to: &str) -> Vec<Value> {
+    let mut objects = Vec::from_iter(stored.into_iter().filter_map(prepare_object));
+    if from != to {
+        objects.iter_mut().for_each(|object| relocate(object, from, to));
+    }
+
+    objects.sort_by_key(|object| match text(&object["kind"]) {
+        "Namespace" => 0,
+        "PersistentVolumeClaim" | "Role" => 1,
+        _ if !is_workload(object) => 2,
+        _ => 3,
+    });
+    objects
+}
+
+/// Returns whether an object starts pods.
+#[must_use]
+pub fn is_workload(object: &Value) -> bool {
+    WORKLOAD_KINDS.contains(&text(&object["kind"]))
+}
+
+/// Moves an object to another namespace, whose original may still exist.
+fn relocate(object: &mut Value, from: &str, to: &str) {
+    let field = if object["kind"] == "Namespace" { "name" } else { "namespace" };
+    object["metadata"][field] = to.into();
+
+    match text(&object["kind"]) {
+        "Namespace" => remove_keys(
+            &mut object["metadata"]["annotations"],
+            &[STORE_ANNOTATION, UNDELETED_FROM_ANNOTATION],
+        ),
+        "RoleBinding" => {
+            for subject in
+                items_mut(object, "/subjects").filter(|subject| subject["namespace"] == from)
+            {
+                subject["namespace"] = to.into();
+            }
+        }
+        "Service" => {
+            remove_keys(&mut object["spec"], &["healthCheckNodePort"]);
+            items_mut(object, "/spec/ports").for_each(|port| remove_keys(port, &["nodePort"]));
+        }
+        _ => rename_images(object, &format!("{HOST}/{from}/"), &format!("{HOST}/{to}/")),
+    }
+}
+
+fn rename_images(value: &mut Value, old_prefix: &str, new_prefix: &str) {
+    match value {
+        Value::String(name) if name.starts_with(old_prefix) => {
+            name.replace_range(..old_prefix.len(), new_prefix)
+        }
+        Value::Array(items) => {
+            items.iter_mut().for_each(|item| rename_images(item, old_prefix, new_prefix))
+        }
+        Value::Object(fields) => {
+            fields.values_mut().for_each(|field| rename_images(field, old_prefix, new_prefix))
+        }
+        _ => {}
+    }
+}
+
+/// What [`create_missing`] has done.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    /// A line for each object that exists now.
+    pub notes: Vec<String>,
+    /// A line for each that does not, or that lacks its data.
+    pub failures: Vec<String>,
+}
+
+/// Creates those `objects` that are missing, with the rights of `author`. It changes nothing that
+/// exists, so it can be repeated.
+///
+/// # Errors
+/// If the namespace or a claim cannot be created. A StatefulSet would replace the claim with an
+/// empty one.
+pub async fn create_missing(
+    cluster: &Cluster,
+    author: &Cluster,
+    objects: &[Value],
+    outcome: &mut Outcome,
+) -> anyhow::Result<()> {
+    let resources = cluster.client.resources().await?;
+
+    for object in objects {
+        let kind = text(&object["kind"]);
+        let label = format!("{}/{}", kind.to_lowercase(), text(&object["metadata"]["name"]));
+
+        // Only the registry writes Images. Their blobs are the namespace's own.
+        let author = if kind == "Image" && object["apiVersion"] == "ironclad.io/v1" {
+            cluster
+        } else {
+            author
+        };
+        match create(cluster, author, &resources, object).await {
+            Ok(false) => outcome.notes.push(format!("{label} exists, and is unchanged")),
+            // The claim still names its old volume, so it gets no empty one.
+            Ok(true)
+                if kind == "PersistentVolumeClaim" && object["spec"]["volumeName"].is_string() =>
+            {
+                outcome.failures.push(format!("{label} has no backup, so its pods wait. For an empty volume, delete it and apply its manifest"));
+            }
+            Ok(true) => outcome.notes.push(format!("{label} created")),
+            Err(error) if matches!(kind, "Namespace" | "PersistentVolumeClaim") => {
+                return Err(error.context(format!("cannot create {label}")));
+            }
+            Err(error) => outcome.failures.push(format!("{label} failed: {error:#}")),
+        }
+    }
+    Ok(())
+}
+
+/// Returns `false` if the object exists already.
+async fn create(
+    cluster: &Cluster,
+    author: &Cluster,
+    resources: &[ResourceKind],
+    object: &Value,
+) -> anyhow::Result<bool> {
+    let key = Key::new(text(&object["metadata"]["namespace"]), text(&object["metadata"]["name"]));
+    let (group, version) = text(&object["apiVersion"]).rsplit_once('/').unwrap_or(("", "v1"));
+
+    let mut served = resources
+        .iter()
+        .filter(|served| object["kind"] == served.kind)
+        .filter_map(|served| served.resource.as_ref());
+    let served = served
+        .find(|served| served.group == group)
+        .context("the cluster does not serve this kind. Install its CRD")?;
+    let kind = Kind {
+        group: group.to_owned(),
+        version: version.to_owned(),
+        resource: served.resource.clone(),
+    };
+
+    // A permission or a Service's node port would be checked before the name.
+    if cluster.client.get_raw(&kind, &key.namespace, &key.name).await.is_ok() {
+        return Ok(false);
+    }
+    match author.client.create_raw(&kind, &key.namespace, object.to_string().into()).await {
+        Err(error) if error.is_already_exists() => Ok(false),
+        result => Ok(result.map(|_| true)?),
+    }
+}
+
+/// Returns the items of the list at a JSON pointer.
+pub(crate) fn items_mut<'a>(
+    value: &'a mut Value,
+    pointer: &str,
+) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    value.pointer_mut(pointer).and_then(Value::as_array_mut).into_iter().flatten()
+}
+
+pub(crate) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+pub(crate) fn remove_keys(value: &mut Value, keys: &[&str]) {
+    if let Some(map) = value.as_object_mut() {
+        map.retain(|key, _| !keys.contains(&key.as_str()));
+    }
+}
+
+/// Turns a stored object into one that can be created. Returns `None` if a controller recreates it,
+/// or if it has finished.
+pub(crate) fn prepare_object(mut object: Value) -> Option<Value> {
+    let kind = text(&object["kind"]).to_owned();
+    let metadata = &object["metadata"];
+    let owner = metadata["ownerReferences"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|owner| owner["controller"] == true);
+
+    // An operator would replace its claims and its passwords with new ones.
+    let holds_state = matches!(&*kind, "PersistentVolumeClaim" | "Secret" | "ConfigMap");
+    let is_generated = owner.is_some_and(|owner| !holds_state || owner["kind"] == "Pod")
+        || TRANSIENT_KINDS.contains(&&*kind)
+        || metadata["labels"]["endpoints.kubernetes.io/managed-by"].is_string()
+        || metadata["name"] == "kube-root-ca.crt"
+        || object["type"] == "kubernetes.io/service-account-token";
+    let has_finished = match &*kind {
+        "Pod" => matches!(text(&object["status"]["phase"]), "Succeeded" | "Failed"),
+        "Job" => object["status"]["conditions"].as_array().into_iter().flatten().any(|condition| {
+            matches!(text(&condition["type"]), "Complete" | "Failed")
+                && condition["status"] == "True"
+        }),
+        _ => false,
+    };
+    if is_generated
+        || has_finished
+        || (kind != "Namespace" && metadata["deletionTimestamp"].is_string())
+    {
+        return None;
+    }
+
+    // The namespace gets a new UID, and keeps its pushed images.
+    if kind == "Namespace" && metadata["annotations"][STORE_ANNOTATION].is_null() {
+        object["metadata"]["annotations"][STORE_ANNOTATION] = metadata["uid"].clone();
+    }
+
+    remove_keys(&mut object, &["status"]);
+    let kept = ["name", "namespace", "labels", "annotations", "managedFields"];
+    object["metadata"].as_object_mut()?.retain(|key, _| kept.contains(&key.as_str()));
+
+    let mut remove = |pointer: &str, keys: &[&str]| {
+        object.pointer_mut(pointer).into_iter().for_each(|value| remove_keys(value, keys));
+    };
+    match &*kind {
+        "PersistentVolumeClaim" => remove("/metadata/annotations", &BINDING_ANNOTATIONS),
+        "Pod" => remove("/spec", &["nodeName", "priority", "ephemeralContainers"]),
+        "Job" => {
+            let uid_labels = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+            remove("/metadata/labels", &uid_labels);
+            remove("/spec/template/metadata/labels", &uid_labels);
+            remove("/spec/selector/matchLabels", &uid_labels);
+        }
+        _ => {}
+    }
+    if kind == "Service" && object["spec"]["clusterIP"] != json!("None") {
+        remove_keys(&mut object["spec"], &["clusterIP", "clusterIPs"]);
+    }
+    Some(object)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_objects_that_nothing_recreates_are_restored() {
+        let owned = |owner: &str| json!({"name": "a", "ownerReferences": [{"kind": owner, "controller": true}]});
+        for (object, is_restored) in [
+            (json!({"kind": "Deployment", "metadata": {"name": "a"}}), true),
+            (json!({"kind": "ReplicaSet", "metadata": owned("Deployment")}), false),
+            (json!({"kind": "VolumeMove", "metadata": {"name": "a"}}), false),
+            (json!({"kind": "Secret", "metadata": owned("Cluster")}), true),
+            (json!({"kind": "PersistentVolumeClaim", "metadata": owned("StatefulSet")}), true),
+            (json!({"kind": "PersistentVolumeClaim", "metadata": owned("Pod")}), false),
+            (
+                json!({"kind": "Job", "metadata": {}, "status": {"conditions": [{"type": "Complete", "status": "True"}]}}),
+                false,
+            ),
+        ] {
+            assert_eq!(prepare_object(object.clone()).is_some(), is_restored, "{object}");
+        }
+    }
+
+    #[test]
+    fn restored_service_gets_a_new_cluster_ip_unless_it_is_headless() {
+        for (ip, expected) in [("10.43.0.9", json!({})), ("None", json!({"clusterIP": "None"}))] {
+            let service = json!({"kind": "Service", "metadata": {"name": "a", "uid": "u"}, "spec": {"clusterIP": ip}});
+            let restored = prepare_object(service).unwrap();
+            assert_eq!(
+                restored,
+                json!({"kind": "Service", "metadata": {"name": "a"}, "spec": expected})
+            );
+        }
+    }
+
+    #[test]
+    fn copy_under_another_name_uses_its_own_images_and_service_accounts() {
+        let stored = vec![
+            json!({"kind": "Pod", "metadata": {}, "spec": {"containers": [{"image": "ironclad.internal/shop/web:1"}]}}),
+            json!({"kind": "RoleBinding", "metadata": {}, "subjects": [{"namespace": "shop"}]}),
+        ];
+        let copy = json!(prepare(stored, "shop", "copy")).to_string();
+        assert!(!copy.contains("shop") && copy.contains("internal/copy/web"), "{copy}");
+    }
+}

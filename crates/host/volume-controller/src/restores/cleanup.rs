@@ -1,0 +1,66 @@
+//! Deletes what restores and backups leave behind: unused data on nodes, and old requests.
+
+use std::collections::BTreeSet;
+
+use client::local_volumes::LocalVolume;
+use jiff::{SignedDuration, Timestamp};
+use kinds::ClusterRecoveryPoint;
+use operations::volumes::copies::NodeCopies;
+use wire::apiserver::VolumeRequest;
+
+use super::request::{Restore, STAGING_PREFIX};
+use crate::cluster::Cluster;
+
+/// How long the object of a finished operation stays.
+const RETENTION: SignedDuration = SignedDuration::from_hours(24);
+
+/// `restores` must have been listed after `copies`, oldest first.
+pub(crate) async fn run(
+    cluster: &Cluster,
+    restores: &[Restore],
+    copies: &NodeCopies,
+    now: Timestamp,
+) -> anyhow::Result<()> {
+    for (node, copy) in copies.iter() {
+        let Some((uid, _)) =
+            copy.volume_id.strip_prefix(STAGING_PREFIX).and_then(|rest| rest.rsplit_once('-'))
+        else {
+            continue;
+        };
+        if restores.iter().any(|restore| restore.uid() == uid && restore.is_running()) {
+            continue;
+        }
+
+        let volume = LocalVolume {
+            id: copy.volume_id.clone(),
+            directory: copy.volume_id.clone(),
+            ..LocalVolume::default()
+        };
+        let request =
+            VolumeRequest { node: node.clone(), volume: Some(volume), operation: uid.to_owned() };
+        let _repeated_by_the_next_pass = cluster.nodes().discard(request).await;
+    }
+
+    // `status` shows the last rehearsal of each namespace.
+    let mut rehearsed = BTreeSet::new();
+    for restore in restores.iter().rev().filter(|restore| !restore.is_running()) {
+        let is_last_rehearsal = restore.spec.rehearsal && rehearsed.insert(&restore.spec.namespace);
+
+        // A GitOps tool would create an object with a fixed name again, and so repeat the restore.
+        if !is_last_rehearsal
+            && restore.metadata.generate_name.is_some()
+            && now > restore.phase_time() + RETENTION
+        {
+            restore.delete(cluster).await?;
+        }
+    }
+
+    for ClusterRecoveryPoint { metadata, status, .. } in cluster.list("").await? {
+        let is_old =
+            metadata.creation_timestamp.as_ref().is_some_and(|time| now > time.0 + RETENTION * 7);
+        if is_old && status.phase.is_finished() && metadata.generate_name.is_some() {
+            cluster.delete::<ClusterRecoveryPoint>(&metadata).await?;
+        }
+    }
+    Ok(())
+}
