@@ -1,4 +1,6 @@
-//! Facts about claims and their pods that moves and restores share.
+//! Facts about claims and their pods that moves, backups and restores share.
+
+use std::collections::BTreeSet;
 
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
@@ -19,4 +21,18 @@ pub(crate) fn is_ready_on(pod: &Pod, node: &str) -> bool {
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     !is_outside(pod, node)
         && conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
+/// Returns `claim` and all claims that share a pod with it, directly or through other claims.
+pub(crate) fn connected_claims(claim: &str, claims_of_pods: &[Vec<String>]) -> BTreeSet<String> {
+    let mut unvisited = Vec::from_iter(claims_of_pods);
+    let mut connected = BTreeSet::new();
+    let mut pending = vec![claim.to_owned()];
+
+    while let Some(claim) = pending.pop() {
+        pending
+            .extend(unvisited.extract_if(.., |claims| claims.contains(&claim)).flatten().cloned());
+        connected.insert(claim);
+    }
+    connected
 }

@@ -12,11 +12,16 @@ use client::{Cache, Client, EventType, Key, Patch, Recorder, local_volumes};
 use daemon::Channel;
 use futures::StreamExt as _;
 use futures::future::select;
+use http::{HeaderMap, HeaderName};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kinds::restore::Requester;
 use operations::volumes::Volume;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tokio::io::{AsyncWriteExt as _, DuplexStream};
 use tokio_util::io::ReaderStream;
+use tower::ServiceExt as _;
 use wire::apiserver as pb;
 use wire::apiserver::transfer_input::Input;
 use wire::apiserver::volumes_client::VolumesClient;
@@ -46,6 +51,8 @@ pub(crate) struct DataSource {
 #[derive(Clone)]
 pub struct Cluster {
     pub(crate) client: Client,
+    /// The connection of `client`.
+    pub(crate) objects: Channel,
     /// The connection for bulk data.
     pub(crate) data: Channel,
 }
@@ -60,7 +67,7 @@ impl Cluster {
     /// Uses `objects` for API objects, and `data` for the bulk data of volumes.
     #[must_use]
     pub fn new(objects: Channel, data: Channel) -> Self {
-        Self { client: Client::new(objects, COMPONENT), data }
+        Self { client: Client::new(objects.clone(), COMPONENT), objects, data }
     }
 
     /// Returns the client for API objects.
@@ -89,6 +96,67 @@ impl Cluster {
             Err(error) if error.is_not_found() => Ok(None),
             result => Ok(Some(result?)),
         }
+    }
+
+    /// Lists the objects of a namespace, or of all if that is empty.
+    pub(crate) async fn list<T: Object>(&self, namespace: &str) -> anyhow::Result<Vec<T>> {
+        let scope = Scope { namespace: namespace.to_owned(), ..Scope::default() };
+        Ok(self.client.list(&scope).await?.0)
+    }
+
+    pub(crate) async fn create_if_missing<T: Object>(&self, object: &T) -> anyhow::Result<()> {
+        match self.client.create(object).await {
+            Err(error) if !error.is_already_exists() => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Deletes an object, unless it is gone or has been recreated.
+    pub(crate) async fn delete<T: Object>(&self, metadata: &ObjectMeta) -> anyhow::Result<()> {
+        let key = Key::from_meta(metadata);
+        let options = DeleteOptions {
+            uid: metadata.uid.clone().unwrap_or_default(),
+            ..DeleteOptions::default()
+        };
+        match self.client.delete::<T>(&key.namespace, &key.name, options).await {
+            Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Merges `status` into that of an object, unless the object has been recreated.
+    pub(crate) async fn patch_status<T: Object>(
+        &self,
+        metadata: &ObjectMeta,
+        status: Value,
+    ) -> anyhow::Result<()> {
+        let key = Key::from_meta(metadata);
+        let patch = Patch::Merge(json!({"metadata": {"uid": metadata.uid}, "status": status}));
+        Ok(self.client.patch_status::<T>(&key.namespace, &key.name, patch).await.map(drop)?)
+    }
+
+    /// Returns a connection with the rights of `user`.
+    pub(crate) fn impersonating(&self, user: &Requester) -> anyhow::Result<Self> {
+        let mut headers = HeaderMap::new();
+        headers.insert("impersonate-user", user.username.as_bytes().try_into()?);
+        for group in &user.groups {
+            headers.append("impersonate-group", group.as_bytes().try_into()?);
+        }
+        for (key, values) in &user.extra {
+            let name: HeaderName =
+                format!("impersonate-extra-{}", utf8_percent_encode(key, NON_ALPHANUMERIC))
+                    .parse()?;
+            for value in values {
+                headers.append(&name, value.as_bytes().try_into()?);
+            }
+        }
+
+        let channel =
+            Channel::new(self.objects.clone().map_request(move |mut request: http::Request<_>| {
+                request.headers_mut().extend(headers.clone());
+                request
+            }));
+        Ok(Self::new(channel.clone(), channel))
     }
 
     /// Reads a local volume.
@@ -160,14 +228,6 @@ impl Cluster {
         }
     }
 
-    /// Returns whether a Node exists and is Ready.
-    ///
-    /// # Errors
-    /// If the request fails.
-    pub async fn is_node_ready(&self, name: &str) -> anyhow::Result<bool> {
-        Ok(self.find::<Node>("", name).await?.as_ref().is_some_and(is_ready))
-    }
-
     pub(crate) async fn inspect(
         &self,
         volume: &Volume,
@@ -237,24 +297,10 @@ impl Cluster {
         volume: &Volume,
         activity: &str,
         bytes: &AtomicU64,
-        work: impl Future<Output = anyhow::Result<T>>,
-    ) -> anyhow::Result<T> {
-        let report = async {
-            loop {
-                let text = match bytes.load(Ordering::Relaxed) >> 20 {
-                    0 => activity.to_owned(),
-                    mebibytes => format!("{activity}: {mebibytes} MiB sent"),
-                };
-                let _only_informative =
-                    self.annotate(volume, json!({PROGRESS_ANNOTATION: text})).await;
-                tokio::time::sleep(PROGRESS_INTERVAL).await;
-            }
-        };
-
-        tokio::select! {
-            result = work => result,
-            never = report => never,
-        }
+        work: impl Future<Output = T>,
+    ) -> T {
+        let show = |text: String| self.annotate(volume, json!({PROGRESS_ANNOTATION: text}));
+        report_progress(activity, bytes, show, work).await
     }
 
     /// Runs a tool on a node, connected to `peer`, and adds what passes to `bytes`.
@@ -307,6 +353,30 @@ impl Cluster {
             Ok(Err(other)) => Err(anyhow!("{error}; {other}")),
             _ => Err(error),
         }
+    }
+}
+
+/// Runs `work`, and keeps calling `show` with `activity` and the bytes that it counts.
+pub(crate) async fn report_progress<T, Shown: Future>(
+    activity: &str,
+    bytes: &AtomicU64,
+    show: impl Fn(String) -> Shown,
+    work: impl Future<Output = T>,
+) -> T {
+    let report = async {
+        loop {
+            let text = match bytes.load(Ordering::Relaxed) >> 20 {
+                0 => activity.to_owned(),
+                mebibytes => format!("{activity}: {mebibytes} MiB sent"),
+            };
+            drop(Box::pin(show(text)).await);
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+        }
+    };
+
+    tokio::select! {
+        result = work => result,
+        never = report => never,
     }
 }
 

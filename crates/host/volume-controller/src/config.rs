@@ -1,14 +1,17 @@
 //! The settings that the host agent passes to the volume controller.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use backup::target::Target;
 use daemon::Context;
 use host::data_dir::DataDir;
 use host::settings::BackupConfig;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::cluster::Cluster;
-use crate::repository::Target;
+use crate::passwords::Password;
 
 /// Another controller that keeps data in the backup target, and so runs on the same leader.
 #[tonic::async_trait]
@@ -16,15 +19,29 @@ pub trait BackupTargetUser: Debug + Send + Sync {
     /// Runs until it is dropped.
     async fn lead(&self, cluster: &Cluster, config: &BackupConfig, ctx: &Context);
 
-    /// Restores what a replaced host has lost, from a target that is not the configured one.
+    /// Copies a namespace's pushed images to `target`. Returns the path and size of each file.
     ///
     /// # Errors
-    /// If something is not restored yet.
-    async fn recover(
+    /// If one cannot be read or written.
+    async fn back_up(
         &self,
         cluster: &Cluster,
-        config: &BackupConfig,
-        target: Target,
+        target: &Target,
+        password: &Password,
+        namespace: &str,
+    ) -> anyhow::Result<BTreeMap<String, u64>>;
+
+    /// Copies the images of `namespace` that no node has from the backups of the namespace `former`.
+    ///
+    /// # Errors
+    /// If one cannot be read or written.
+    async fn restore(
+        &self,
+        cluster: &Cluster,
+        target: &Target,
+        password: &Password,
+        former: &ObjectMeta,
+        namespace: &str,
     ) -> anyhow::Result<()>;
 }
 
@@ -35,6 +52,10 @@ pub struct Config {
     pub data_dir: DataDir,
     /// The host's node name, which is also its identity in the leader election.
     pub node_name: String,
+    /// Whether the host runs that node.
+    pub has_node: bool,
+    /// Whether NetworkPolicies are enforced, which isolate a rehearsal.
+    pub has_network_policies: bool,
     /// The `[backup]` section.
     pub backup: BackupConfig,
     /// The image controller.

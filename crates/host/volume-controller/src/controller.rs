@@ -9,7 +9,9 @@ use client::{Cache, InformerSpec, Recorder, operation};
 use daemon::Context;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
-use kinds::VolumeMove;
+use kinds::{
+    BackupReport, ClusterRecoveryPoint, NamespaceRestore, RecoveryPoint, VolumeMove, VolumeRestore,
+};
 
 use crate::backups::{BackupTimes, Backups};
 use crate::capacity::{Capacity, nodes_with_driver};
@@ -17,9 +19,11 @@ use crate::cluster::{COMPONENT, Cluster};
 use crate::config::Config;
 use crate::moves::{AbandonedLocks, Moves};
 use crate::populate::Populator;
-use crate::setup::Setup;
+use crate::restores::Restores;
+use crate::restores::recovery::Recovery;
 use crate::snapshots::jobs as snapshot_jobs;
 use crate::snapshots::resources::CustomResourceDefinition;
+use crate::targets::Targets;
 use crate::trash::Undeleter;
 
 /// Runs the controller until shutdown, whenever this host is the leader.
@@ -83,15 +87,27 @@ impl Controller {
             .kind(crds)
             .start(ctx);
 
-        // An API server of 0.2.0 does not serve this kind, so nothing else may wait for this cache.
-        let requests = InformerSpec::<VolumeMove>::all().skip_undecodable();
-        let requests = Cache::builder(cluster.client.clone()).kind(requests).start(ctx);
+        // An API server of 0.2.0 does not serve these kinds, so nothing else may wait for this cache.
+        let requests = Cache::builder(cluster.client.clone())
+            .kind(InformerSpec::<BackupReport>::all().skip_undecodable())
+            .kind(InformerSpec::<ClusterRecoveryPoint>::all().skip_undecodable())
+            .kind(InformerSpec::<NamespaceRestore>::all().skip_undecodable())
+            .kind(InformerSpec::<RecoveryPoint>::all().skip_undecodable())
+            .kind(InformerSpec::<VolumeMove>::all().skip_undecodable())
+            .kind(InformerSpec::<VolumeRestore>::all().skip_undecodable())
+            .start(ctx);
 
-        let setup = Setup { cluster: cluster.clone(), config: config.clone() };
         let capacity =
             Capacity { cluster: cluster.clone(), core: core.clone(), nodes: nodes.clone() };
-        let populator = Populator::new(cluster, &config.backup, &core, events);
-        let backups = Backups::new(cluster, config, &core, events, backup_times, &ctx.clock);
+        let populator = Populator::new(cluster, &core, events);
+        let targets = Arc::new(Targets::new(config));
+        let backups = Backups::new(cluster, config, &targets, &requests, &ctx.clock);
+        let restores = Arc::new(Restores::new(cluster, config, &targets, &requests, &ctx.clock));
+        let recovery = Recovery {
+            restores: restores.clone(),
+            cache: core.clone(),
+            started_at: ctx.clock.now(),
+        };
         let undeleter =
             Undeleter { cluster: cluster.clone(), cache: core.clone(), events: events.clone() };
         let moves =
@@ -101,11 +117,13 @@ impl Controller {
         let only_core = [&core];
         let core_and_nodes = [&core, nodes];
         let only_requests = [&requests];
+        let core_and_requests = [&core, &requests];
         tokio::join!(
-            operation::run(Arc::new(setup), &[], ctx),
             operation::run(Arc::new(capacity), &core_and_nodes, ctx),
             operation::run(Arc::new(populator), &only_core, ctx),
-            operation::run(Arc::new(backups), &only_core, ctx),
+            Box::pin(backups.run(&core, events, backup_times, ctx)),
+            operation::run(restores, &only_requests, ctx),
+            operation::run(Arc::new(recovery), &core_and_requests, ctx),
             operation::run(Arc::new(undeleter), &only_core, ctx),
             operation::run(Arc::new(moves), &only_requests, ctx),
             operation::run(Arc::new(locks), &only_core, ctx),

@@ -5,28 +5,32 @@
 //! the nodes through the API server, and all data passes through it.
 //!
 //! - `controller` elects the leader, which runs each of the following as a `client::operation`.
-//! - [`moves`] carries out VolumeMoves.
-//! - `snapshots`, `populate`, [`backups`] and `capacity` do what their names say.
+//! - `moves` carries out VolumeMoves.
+//! - `backups` takes, checks and expires recovery points, and `restores` brings them back.
+//! - `snapshots`, `populate` and `capacity` do what their names say.
 //! - `trash` brings back the volumes of undeleted claims.
-//! - [`repository`] keeps one restic repository per volume.
-//! - [`restore`], [`reassign`] and [`summary`] serve the commands that run on a host.
 //!
-//! See ADR 36.
+//! The commands that run on a host also use the [`catalog`] of a target, the restic [`repository`]
+//! of a volume, the [`objects`] of a namespace and the [`passwords`]. See ADR 36 and ADR 50.
 
-pub mod backups;
+mod backups;
 mod capacity;
+pub mod catalog;
 mod claims;
 mod cluster;
 mod config;
 mod controller;
-pub mod moves;
+mod hold;
+mod moves;
+pub mod objects;
+pub mod passwords;
 mod populate;
-pub mod reassign;
 pub mod repository;
-pub mod restore;
-mod setup;
+mod restores;
+#[cfg(test)]
+mod simulation;
 mod snapshots;
-pub mod summary;
+mod targets;
 mod trash;
 
 pub use cluster::{Cluster, node_error};

@@ -45,7 +45,6 @@ use backend::{Backend, CopyPass, NodeCall};
 use cause::Cause;
 pub(crate) use lock::without_locks;
 use plan::Plan;
-pub use plan::{UnmanagedPods, check_target, with_companions};
 use steps::{FINALIZER, Observed, ObservedVolume, Step};
 
 /// How many first copies run at once. The last copy never waits, because its pods are stopped.

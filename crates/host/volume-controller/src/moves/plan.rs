@@ -13,6 +13,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use kinds::recovery_point::{LastBackup, RecoveryPoint};
 use kinds::volume_move::{MAX_VOLUMES, MoveReason, MovedVolume, VolumeMove};
 use operations::volumes::Volume;
 use serde_json::Value;
@@ -21,6 +22,7 @@ use wire::apiserver::GetVolumeCapacityRequest;
 
 use super::cause::Cause;
 use super::lock;
+use crate::claims::connected_claims;
 use crate::cluster::{Cluster, is_ready};
 
 /// How many nodes are asked for their free space at once, and how long each may take.
@@ -29,7 +31,7 @@ const CAPACITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What to do about pods that no controller would recreate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UnmanagedPods {
+enum UnmanagedPods {
     /// Reject the move.
     Keep,
     /// Delete them.
@@ -46,6 +48,7 @@ pub(crate) struct Survey {
     /// The pods of these volumes.
     pub(super) pods: Vec<Consumer>,
     pub(super) pdbs: Vec<PodDisruptionBudget>,
+    pub(super) points: Vec<RecoveryPoint>,
     pub(super) nodes: Vec<Node>,
     /// The free space of the nodes that have reported it. It is read only to choose a target.
     pub(super) free_bytes: BTreeMap<String, i64>,
@@ -140,7 +143,7 @@ impl Survey {
             return Ok(());
         }
 
-        let message = match volume.last_backup() {
+        let message = match LastBackup::of(volume.name(), &self.points, now).time {
             None => {
                 format!("node {node} is not Ready, and {claim} has no backup. Bring the node back")
             }
@@ -290,11 +293,8 @@ pub(super) async fn survey(cluster: &Cluster, object: &VolumeMove) -> anyhow::Re
 
     let mut survey = survey_volumes(cluster, with_companions(cluster, volume).await?).await?;
     survey.is_ephemeral = client::local_volumes::is_ephemeral(&claim);
-    survey.pdbs = cluster
-        .client
-        .list(&Scope { namespace: namespace.to_owned(), ..Scope::default() })
-        .await?
-        .0;
+    survey.pdbs = cluster.list(namespace).await?;
+    survey.points = cluster.list(namespace).await?;
 
     if object.spec.target_node.is_none() {
         let ready = survey.nodes.iter().filter(|node| is_ready(node));
@@ -346,10 +346,7 @@ async fn is_pinned(cluster: &Cluster, pod: &Pod) -> bool {
 }
 
 /// Returns `volume` and the other local volumes of its pods, which can only move together.
-///
-/// # Errors
-/// If an API request fails.
-pub async fn with_companions(cluster: &Cluster, volume: Volume) -> anyhow::Result<Vec<Volume>> {
+async fn with_companions(cluster: &Cluster, volume: Volume) -> anyhow::Result<Vec<Volume>> {
     let pods = cluster.active_pods(&volume.claim.namespace).await?;
     Ok(group(volume, cluster.volumes().await?, &pods))
 }
@@ -366,36 +363,12 @@ fn group(volume: Volume, mut others: Vec<Volume>, pods: &[Pod]) -> Vec<Volume> {
     let claims_of_pods = pods.iter().map(|pod| {
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let sources = volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref());
-        Vec::from_iter(sources.map(|source| source.claim_name.as_str()))
+        Vec::from_iter(sources.map(|source| source.claim_name.clone()))
     });
-    let mut claims_of_pods = Vec::from_iter(claims_of_pods);
 
-    let mut group = vec![volume];
-    let mut next = 0;
-    while let Some(member) = group.get(next) {
-        let name = member.claim.name.as_str();
-        let sharing = claims_of_pods.extract_if(.., |claims| claims.contains(&name));
-        let claims = Vec::from_iter(sharing.flatten().map(str::to_owned));
-
-        group.extend(others.extract_if(.., |other| claims.contains(&other.claim.name)));
-        next += 1;
-    }
-    group
-}
-
-/// Checks that the pods of `volumes` would come back on `target`.
-///
-/// # Errors
-/// With the first reason why they would not.
-pub async fn check_target(
-    cluster: &Cluster,
-    volumes: &[Volume],
-    target: &str,
-    unmanaged: UnmanagedPods,
-) -> anyhow::Result<()> {
-    let survey = survey_volumes(cluster, volumes.to_vec()).await?;
-    let checked = survey.check_node(target).and_then(|()| survey.check_pods(unmanaged));
-    checked.map_err(|cause| anyhow::anyhow!(cause.message))
+    let connected = connected_claims(&volume.claim.name, &Vec::from_iter(claims_of_pods));
+    others.retain(|other| connected.contains(&other.claim.name));
+    std::iter::once(volume).chain(others).collect()
 }
 
 #[cfg(test)]
@@ -511,6 +484,7 @@ pub(super) mod tests {
                 volumes: vec![volume("a", "n1"), volume("b", "n1")],
                 is_ephemeral: false,
                 pdbs: Vec::new(),
+                points: Vec::new(),
                 pods: vec![Consumer { pod: pod(&["a", "b"]), is_pinned: false }],
                 nodes: ["n1", "n2", "n3"].map(node).into(),
                 free_bytes: [("n1".into(), 9), ("n2".into(), 1), ("n3".into(), 2)].into(),
