@@ -1,6 +1,8 @@
 //! One module per subcommand, with its flags and its implementation.
 
 pub mod apply;
+pub mod backup;
+pub mod backup_checks;
 pub mod cluster_config;
 pub mod cluster_health;
 pub mod cluster_upgrade;
@@ -14,6 +16,7 @@ pub mod image;
 pub(crate) mod kubectl;
 pub(crate) mod logs;
 pub mod node;
+pub mod restore;
 pub(crate) mod rollout;
 pub(crate) mod ui;
 pub(crate) mod version;

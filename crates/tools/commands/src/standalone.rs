@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use crate::cmd::{cluster_config, cluster_health, cluster_upgrade, completion};
+use crate::cmd::{backup, cluster_config, cluster_health, cluster_upgrade, completion};
 use crate::context::ClusterFlags;
 use crate::host_support::HostSupport;
 use crate::{Command, forwarding, help, leading_flags};
@@ -22,7 +22,7 @@ struct Cli {
     command: StandaloneCommand,
 }
 
-/// The full binary has the first three too, and adds what it sees on its own host.
+/// The full binary has the first four too, and adds what it sees on its own host.
 #[derive(Debug, Subcommand)]
 enum StandaloneCommand {
     /// Show whether the cluster works (start here)
@@ -33,6 +33,9 @@ enum StandaloneCommand {
     /// Show or change the settings of the cluster
     #[command(subcommand)]
     Config(cluster_config::ClusterConfigCommand),
+    /// Create, list, restore or rehearse backups
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
     /// Print a shell completion script
     Completion(completion::Args),
     #[command(flatten)]
@@ -89,6 +92,7 @@ fn run(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
         }
         StandaloneCommand::Cluster(ClusterCommand::Upgrade(args)) => cluster_upgrade::main(&args)?,
         StandaloneCommand::Config(command) => cluster_config::main(&command)?,
+        StandaloneCommand::Backup(command) => backup::main(&command)?,
         StandaloneCommand::Completion(args) => completion::main(&args, command_line())?,
     }
     Ok(ExitCode::SUCCESS)

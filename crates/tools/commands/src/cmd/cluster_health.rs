@@ -10,6 +10,7 @@ use daemon::outln;
 use jiff::SignedDuration;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
+use kinds::backup_report::CheckState;
 use kinds::condition::printable;
 use kinds::host::{DaemonState, Host, READY, StoreRole};
 use kinds::{ClusterUpgrade, ConditionStatus, cluster_upgrade};
@@ -40,20 +41,31 @@ pub struct Report {
 
 /// Runs `ironclad status` with only a kubeconfig.
 pub fn show_status(target: &ClusterFlags) -> anyhow::Result<()> {
-    let report = daemon::block_on(within_timeout(async {
-        let client = Session::open(target).await?.client;
-        let mut report = Report::default();
-        report.add_hosts(&list_hosts(&client).await?);
+    let mut report = Report::default();
+    daemon::block_on(async {
+        let client = within_timeout(async {
+            let client = Session::open(target).await?.client;
+            report.add_hosts(&list_hosts(&client).await?);
 
-        match client.get::<ClusterUpgrade>("", cluster_upgrade::NAME).await {
-            Err(error) if error.is_not_found() => {}
-            found => report.add_upgrade(&found?),
+            match client.get::<ClusterUpgrade>("", cluster_upgrade::NAME).await {
+                Err(error) if error.is_not_found() => {}
+                found => report.add_upgrade(&found?),
+            }
+            report.add_nodes_and_pods(&client).await?;
+            Ok(client)
+        });
+
+        for check in super::backup_checks::check_now(&client.await?).await {
+            report.text +=
+                &format!("{}  {}  {}\n", check.name, word(check.state), printable(&check.message));
+            if check.state == CheckState::Degraded {
+                report.problems.push(check.name);
+            }
         }
-        report.add_nodes_and_pods(&client).await?;
-        report.text += "\nNot checked from here: the pod network, pushed images, Helm charts and the history. \
-                        Run 'ironclad status' on a control-plane host.\n";
-        Ok(report)
-    }))?;
+        Ok(())
+    })?;
+    report.text += "\nNot checked from here: the pod network, pushed images, Helm charts and the history. \
+                    Run 'ironclad status' on a control-plane host.\n";
 
     daemon::print_stdout(&report.text);
     ensure!(report.problems.is_empty(), "not healthy: {}.", report.problems.join(", "));
@@ -131,7 +143,7 @@ pub fn rejected_settings(host: &Host) -> Option<String> {
 }
 
 /// Returns the name of an enum's variant in lowercase.
-fn word(variant: impl serde::Serialize) -> String {
+pub(super) fn word(variant: impl serde::Serialize) -> String {
     serde_json::json!(variant).as_str().unwrap_or("?").to_lowercase()
 }
 

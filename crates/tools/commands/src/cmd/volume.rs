@@ -1,17 +1,18 @@
 //! `ironclad volume`: lists, moves and restores local volumes, and shows their trash.
 //!
 //! The volume controller does the work. These commands request it and follow it, so interrupting
-//! one changes nothing, and repeating it resumes following. Only `restore` needs a control-plane host.
+//! one changes nothing, and repeating it resumes following.
 
 mod list;
 pub(super) mod moves;
+mod restore;
 mod trash;
 
 use daemon::block_on;
 
 use crate::context::{ClusterFlags, Session};
-pub use list::recorded_state;
-pub use moves::MoveArgs;
+use moves::MoveArgs;
+use restore::RestoreArgs;
 
 /// The `volume` commands.
 #[derive(Debug, clap::Subcommand)]
@@ -25,7 +26,7 @@ pub enum VolumeCommand {
     },
     /// Move a claim's volume to another node, with a short stop of its pods
     Move(MoveArgs),
-    /// Restore a claim's volume from a backup, into a new claim by default
+    /// Restore a claim's volume from a backup or another copy
     Restore(RestoreArgs),
     /// List the deleted volumes that 'ironclad undelete' can still bring back
     Trash {
@@ -47,32 +48,6 @@ pub enum VolumeCommand {
     },
 }
 
-/// Arguments of `volume restore`.
-#[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Run it on a control-plane host. It never overwrites data: to restore under \
-    the old name, the claim must be deleted or its data missing."
-)]
-pub struct RestoreArgs {
-    /// The cluster and the namespace.
-    #[command(flatten)]
-    pub target: ClusterFlags,
-    /// Name of the PersistentVolumeClaim that was backed up
-    pub claim: String,
-    /// Claim to restore into [default: CLAIM-restored, or CLAIM if its data is gone]
-    #[arg(long, value_name = "CLAIM")]
-    pub to: Option<String>,
-    /// ID from 'ironclad backup list' [default: the newest]
-    #[arg(long, value_name = "ID")]
-    pub backup: Option<String>,
-    /// Node for a new claim [default: the one that had the volume]
-    #[arg(long, value_name = "NODE")]
-    pub node: Option<String>,
-    /// StorageClass for a new claim [default: that of the old one]
-    #[arg(long, value_name = "NAME")]
-    pub storage_class: Option<String>,
-}
-
 /// Runs a `volume` command.
 pub(crate) fn main(command: &VolumeCommand) -> anyhow::Result<()> {
     let target = match command {
@@ -89,10 +64,10 @@ pub(crate) fn main(command: &VolumeCommand) -> anyhow::Result<()> {
         match command {
             VolumeCommand::List { .. } => list::run(&session, namespace).await,
             VolumeCommand::Move(args) if args.from_backup => {
-                Err(crate::needs_full_binary("volume move --from-backup"))
+                restore::move_from_backup(&session, args).await
             }
             VolumeCommand::Move(args) => moves::run(&session, args).await,
-            VolumeCommand::Restore(_) => Err(crate::needs_full_binary("volume restore")),
+            VolumeCommand::Restore(args) => restore::run(&session, args).await,
             VolumeCommand::Trash { .. } => trash::list(&session, namespace).await,
             VolumeCommand::EmptyTrash { claim, all, .. } => {
                 trash::empty(&session, namespace, claim.as_deref(), *all).await

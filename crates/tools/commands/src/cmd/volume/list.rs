@@ -9,7 +9,9 @@ use daemon::{Clock, outln};
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
 use kinds::VolumeMove;
+use operations::volumes::copies::ask_nodes;
 use operations::volumes::{BoundVolume, Volume, list_bound};
+use wire::apiserver::volume_copy::State;
 use wire::apiserver::volumes_client::VolumesClient;
 
 use crate::context::Session;
@@ -25,9 +27,53 @@ pub(super) async fn run(session: &Session, namespace: Option<&str>) -> anyhow::R
     volumes.retain(|bound| namespace.is_none_or(|name| name == bound.volume.claim.namespace));
     if volumes.is_empty() {
         outln!("No local volumes found.");
-        return Ok(());
+    } else {
+        print_volumes(session, &volumes).await?;
+    }
+    print_unclaimed_copies(session, &volumes, namespace).await
+}
+
+/// Shows the data on the nodes that no claim has, apart from the trash.
+async fn print_unclaimed_copies(
+    session: &Session,
+    volumes: &[BoundVolume],
+    namespace: Option<&str>,
+) -> anyhow::Result<()> {
+    let found = match ask_nodes(&session.client, &session.channel(), None).await {
+        Err(error) if error.is_forbidden() => {
+            eprintln!("warning: you may not ask the nodes for data without a claim.");
+            return Ok(());
+        }
+        found => found?,
+    };
+
+    let mut rows = vec![["NODE", "FORMER CLAIM", "DIRECTORY"].map(str::to_owned).to_vec()];
+    for (node, copy) in found.iter() {
+        let is_claimed = volumes
+            .iter()
+            .any(|bound| bound.volume.name() == copy.volume_id && bound.volume.node == *node);
+        let is_selected = namespace.is_none_or(|name| name == copy.namespace);
+        if is_selected && !is_claimed && matches!(copy.state(), State::Idle | State::InUse) {
+            let claim = if copy.claim.is_empty() {
+                "unknown".to_owned()
+            } else {
+                format!("{}/{}", copy.namespace, copy.claim)
+            };
+            rows.push(vec![node.clone(), escape_terminal(&claim), escape_terminal(&copy.path)]);
+        }
     }
 
+    if rows.len() > 1 {
+        outln!("\nThe nodes also have these copies, which no claim uses:");
+        daemon::print_stdout(&Table::default().format_rows(&rows));
+    }
+    if !found.unreachable.is_empty() {
+        eprintln!("warning: cannot ask {} for data without a claim.", found.unreachable.join(", "));
+    }
+    Ok(())
+}
+
+async fn print_volumes(session: &Session, volumes: &[BoundVolume]) -> anyhow::Result<()> {
     let scope = Scope { projection: vec!["metadata.name".to_owned()], ..Scope::default() };
     let nodes = session.client.list::<Node>(&scope).await.ok();
     let is_removed = |name: &String| {
@@ -57,7 +103,7 @@ pub(super) async fn run(session: &Session, namespace: Option<&str>) -> anyhow::R
             Some(object) => object.status.activity(),
             None => match recorded_state(volume) {
                 Some(state) => state,
-                None => inspected_state(session, volume).await,
+                None => inspected_state(session, bound).await,
             },
         };
         vec![
@@ -87,12 +133,16 @@ pub(super) fn format_name(format: VolumeFormat) -> &'static str {
 }
 
 /// Asks a volume's node whether it still has the data.
-async fn inspected_state(session: &Session, volume: &Volume) -> String {
+async fn inspected_state(session: &Session, bound: &BoundVolume) -> String {
+    let volume = &bound.volume;
     let mut nodes = VolumesClient::new(session.channel());
     let inspection = nodes.inspect(volume.request(&volume.node, ""));
 
     match tokio::time::timeout(INSPECT_TIMEOUT, inspection).await {
-        Ok(Ok(state)) if state.get_ref().has_data => "ok".to_owned(),
+        Ok(Ok(state)) if state.get_ref().has_data => match &bound.last_backup.problem {
+            Some(problem) if bound.is_backed_up => escape_terminal(problem),
+            _ => "ok".to_owned(),
+        },
         Ok(Ok(_)) => "its data is missing. See 'ironclad why'".to_owned(),
         Ok(Err(status)) => format!("not checked: {}", escape_terminal(status.message())),
         Err(_) => "not checked: its node does not respond".to_owned(),
@@ -100,14 +150,13 @@ async fn inspected_state(session: &Session, volume: &Volume) -> String {
 }
 
 /// Describes the operation or the failure that the controller has recorded for a volume.
-pub fn recorded_state(volume: &Volume) -> Option<String> {
+fn recorded_state(volume: &Volume) -> Option<String> {
     let activity = match volume.progress() {
         Some(progress) => progress,
         None if volume.is_populating() => "waiting to be filled",
-        None if volume.is_backup_requested() => "waiting for a backup",
         None if volume.error().is_some() => "failed",
         None if !volume.has_data() => "not used yet",
-        None => return volume.backup_error().map(|error| format!("the backup failed: {error}")),
+        None => return None,
     };
 
     Some(match volume.error() {
