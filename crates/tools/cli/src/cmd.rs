@@ -23,4 +23,3 @@ pub(crate) mod status;
 pub(crate) mod token;
 pub(crate) mod up;
 pub(crate) mod upgrade;
-pub(crate) mod volume_restore;

@@ -8,6 +8,7 @@ use std::ffi::OsString;
 
 use anyhow::bail;
 use clap::{ArgMatches, Command};
+use commands::context::ClusterFlags;
 use host::connection::KubeconfigTarget;
 use host::data_dir::DataDir;
 
@@ -51,6 +52,25 @@ pub(crate) fn add_data_dir(
     Ok(())
 }
 
+/// Returns the data directory of the selected cluster, or `None` if that runs on other hosts.
+pub(crate) fn local_data_dir(target: &ClusterFlags) -> anyhow::Result<Option<DataDir>> {
+    let selection = target.selection();
+    let own = DataDir::new(selection.data_dir.as_deref());
+    let has_flag = selection.kubeconfig.is_some() || selection.context.is_some();
+
+    let has_variable = !selection.explicit_files().is_empty();
+    if !has_flag && !has_variable && (selection.data_dir.is_some() || own.has_cluster()) {
+        return Ok(Some(own));
+    }
+
+    match selection.resolve() {
+        Ok(selected) => Ok(selected.local),
+        Err(error) if has_flag => Err(error),
+        // KUBECONFIG is often set before the cluster exists.
+        Err(_) => Ok(Some(own)),
+    }
+}
+
 /// Classifies the parsed command. Returns `None` for a client command, or if it has `--data-dir`.
 fn host_command(mut command: &Command, mut matches: &ArgMatches) -> Option<HostCommand> {
     let mut names = Vec::new();
@@ -61,10 +81,14 @@ fn host_command(mut command: &Command, mut matches: &ArgMatches) -> Option<HostC
     }
 
     let has_flag = |id: &str| command.get_arguments().any(|flag| flag.get_id() == id);
+    // A namespace is restored through the API alone, unless a file has its objects.
+    let restores_on_host = matches!(names.as_slice(), ["restore"] | ["backup", "restore"])
+        && (matches.contains_id("source") || !matches.contains_id("namespace"));
+
     let access = match names.as_slice() {
         _ if has_flag("root") && matches.contains_id("root") => return None,
         ["install" | "upgrade" | "uninstall"] if !has_flag("data_dir") => Access::Services,
-        _ if has_flag("context") || !has_flag("data_dir") => return None,
+        _ if (has_flag("context") && !restores_on_host) || !has_flag("data_dir") => return None,
         _ if matches.contains_id("data_dir") => return None,
         _ if has_flag("purge") && matches.get_flag("purge") => Access::Destroy,
         ["restore"] | ["backup", "restore"] | ["cluster", "reset"] => Access::Destroy,
@@ -125,7 +149,9 @@ mod tests {
             ("status", None),
             ("doctor", Some(Access::Use)),
             ("stop", Some(Access::Use)),
-            ("backup create", Some(Access::Use)),
+            ("backup verify a", Some(Access::Use)),
+            ("backup restore -n shop", None),
+            ("backup restore --at 1h", Some(Access::Destroy)),
             ("up", Some(Access::Create)),
             ("join", Some(Access::Create)),
             ("migrate --from-etcd http://a:1 --pki b", Some(Access::Create)),

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use commands::cmd::image::ImageCommand;
 use commands::cmd::node::NodeCommand;
-use commands::cmd::volume::VolumeCommand;
 use commands::context::Session;
 use commands::{forwarding, help, leading_flags, print_error};
 use daemon::block_on;
@@ -76,7 +75,7 @@ enum Command {
     /// Create, list or delete join tokens
     #[command(subcommand)]
     Token(cmd::token::TokenCommand),
-    /// Create, list, verify or restore backups
+    /// Create, list, verify, restore or rehearse backups
     #[command(subcommand)]
     Backup(cmd::backup::BackupCommand),
     /// Restore the cluster from a backup; the same as 'backup restore'
@@ -213,15 +212,6 @@ fn run_client_command(command: commands::Command) -> anyhow::Result<ExitCode> {
         commands::Command::Node(NodeCommand::Delete(args)) => block_on(async {
             cmd::node_delete::run(&Session::open(&args.drain.named.target).await?, args).await
         }),
-        commands::Command::Volume(VolumeCommand::Restore(args)) => block_on(async {
-            cmd::volume_restore::restore_claim(&Session::open(&args.target).await?, args).await
-        }),
-        commands::Command::Volume(VolumeCommand::Move(args)) if args.from_backup => {
-            block_on(async {
-                cmd::volume_restore::move_from_backup(&Session::open(&args.target).await?, args)
-                    .await
-            })
-        }
         commands::Command::Image(ImageCommand::Prune(args)) => {
             block_on(cmd::image_prune::run(args))
         }

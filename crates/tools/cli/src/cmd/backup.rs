@@ -1,44 +1,42 @@
 //! `ironclad backup`: creates, lists, verifies and restores backups.
 
+mod namespace;
 pub(crate) mod volumes;
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
-use apimachinery::time::human_duration;
+use anyhow::{Context as _, ensure};
 use backup::archive::{self, Backup, Manifest};
 use backup::encryption::{Decryption, Encryption};
 use backup::name::{StoredBackup, Trigger};
 use backup::recovery::Recovered;
 use backup::recovery::restore::{self, RestoreOptions};
+use backup::recovery::volumes::RecoveryOptions;
+use backup::target::Target;
 use backup::{self, CreateOptions, s3, schedule};
+use commands::cmd::backup as remote;
+use commands::cmd::restore::{RestoreFlags, age};
+use commands::context::ClusterFlags;
 use commands::printers::Table;
-use daemon::outln;
+use daemon::{block_on, outln};
 use host::data_dir::DataDir;
 use host::settings::shared::{self, ClusterLayer};
-use host::settings::{Overrides, Settings};
-use volume_controller::repository::Target;
+use host::settings::{BackupConfig, Overrides, Settings};
 
 /// The `backup` commands.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Back up the cluster's objects, keys and settings, and its local volumes
+    /// Back up the cluster's objects, keys, settings and local volumes, or with -n one namespace
     Create(CreateArgs),
     /// List the backups in the backup directory and the S3 bucket
-    List(HostArgs),
+    List(ClusterFlags),
     /// Check that a backup is intact, and read the backups of all volumes
-    Verify(SourceArgs),
-    /// Restore the cluster on this or a new host, or restore one namespace
-    Restore(RestoreArgs),
-}
-
-/// Selects the host's data directory.
-#[derive(Debug, clap::Args)]
-pub(crate) struct HostArgs {
-    /// Data directory of the cluster [default: /var/lib/ironclad for root]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    Verify(VerifyArgs),
+    /// Restore the cluster on this or a new host, or with -n what a namespace has lost
+    Restore(Box<RestoreArgs>),
+    /// Restore a namespace into an isolated scratch one, start it, and delete it
+    Rehearse(remote::RehearseArgs),
 }
 
 /// Arguments of `backup create`.
@@ -49,9 +47,9 @@ pub(crate) struct HostArgs {
 )]
 pub(crate) struct CreateArgs {
     #[command(flatten)]
-    host: HostArgs,
+    shared: remote::CreateArgs,
     /// Write only this new file, without volumes, and upload nothing [default: a file in the backup directory]
-    #[arg(long, short, value_name = "FILE")]
+    #[arg(long, short, value_name = "FILE", conflicts_with = "take_over")]
     output: Option<PathBuf>,
     /// Encrypt with the passphrase in this file
     #[arg(long, value_name = "FILE")]
@@ -59,22 +57,17 @@ pub(crate) struct CreateArgs {
     /// Encrypt to this age public key (repeatable)
     #[arg(long, value_name = "KEY", conflicts_with = "passphrase_file")]
     recipient: Vec<String>,
-    /// Become the writer of a backup target whose cluster is gone for good
-    #[arg(long, conflicts_with = "output")]
-    take_over: bool,
     /// Take the scheduled backup, if it is due. The host agent runs this.
     #[arg(long, hide = true, conflicts_with_all = ["output", "passphrase_file", "recipient"])]
     scheduled: bool,
+    /// Take no recovery points. The volume controller runs this after it has taken them.
+    #[arg(long, hide = true)]
+    state_only: bool,
 }
 
-/// Selects and opens a backup.
+/// The flags that open an encrypted backup.
 #[derive(Debug, clap::Args)]
-pub(crate) struct SourceArgs {
-    /// A file, a name from 'ironclad backup list', or an s3:// URL
-    #[arg(value_name = "FILE")]
-    source: String,
-    #[command(flatten)]
-    host: HostArgs,
+struct KeyFlags {
     /// Decrypt with the passphrase in this file [default: backup.passphrase_file]
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
@@ -83,91 +76,146 @@ pub(crate) struct SourceArgs {
     identity: Option<PathBuf>,
 }
 
+/// Arguments of `backup verify`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct VerifyArgs {
+    /// A file, a name from 'ironclad backup list', or an s3:// URL
+    #[arg(value_name = "FILE")]
+    source: String,
+    /// Data directory of the cluster [default: /var/lib/ironclad for root]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    keys: KeyFlags,
+}
+
 /// Arguments of `backup restore`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Stop Ironclad on all control-plane hosts first. The old data is kept \
-    aside.\nA new host also gets the data of its volumes back. On other hosts, volumes are not changed.")]
+#[command(
+    after_help = "Without -n, stop Ironclad on all control-plane hosts first. The old data is kept \
+    aside.\nEach volume then gets its newest surviving data, or with --at its backup from that time."
+)]
 pub(crate) struct RestoreArgs {
+    /// A file, a name from 'ironclad backup list', or an s3:// URL
+    #[arg(value_name = "FILE", required_unless_present_any = ["namespace", "at"])]
+    source: Option<String>,
     #[command(flatten)]
-    source: SourceArgs,
-    /// Restore even if other control-plane hosts are running
-    #[arg(long)]
-    force: bool,
+    keys: KeyFlags,
+    #[command(flatten)]
+    shared: remote::NamespaceArgs,
     /// Go on backing up to the same target, because the original cluster is gone for good
     #[arg(long, conflicts_with = "namespace")]
     take_over: bool,
-    /// Instead, recreate what is missing of this namespace in the running cluster, with its volumes
-    #[arg(long, short, conflicts_with = "force")]
-    namespace: Option<String>,
 }
 
-impl SourceArgs {
-    /// Returns the directory of the backup file, if it was given as a path.
-    fn dir(&self) -> Option<PathBuf> {
-        Some(std::fs::canonicalize(&self.source).ok()?.parent()?.to_owned())
+/// Returns the directory of a backup file, if that also has backups of volumes or images.
+fn volumes_beside(source: &str) -> Option<PathBuf> {
+    let dir = std::fs::canonicalize(source).ok()?.parent()?.to_owned();
+    ["recovery-points", "volume-index", "images"]
+        .iter()
+        .any(|name| dir.join(name).is_dir())
+        .then_some(dir)
+}
+
+/// Returns where the volumes of a backup file are. With a bucket, `backup.dir` has only old ones.
+fn target_of(source: &str, config: &BackupConfig) -> anyhow::Result<Target> {
+    let is_configured =
+        |dir: &Path| config.dir.canonicalize().is_ok_and(|configured| configured == dir);
+    match volumes_beside(source) {
+        Some(dir) if !is_configured(&dir) => Target::in_directory(&dir),
+        _ => Target::open(config),
     }
 }
 
-impl HostArgs {
-    fn data_dir(&self) -> DataDir {
-        DataDir::new(self.data_dir.as_deref())
+/// Loads the settings, but a bucket or passphrase that is given on this host wins. The cluster's
+/// may be outdated, and cannot be changed without an API server.
+fn recovery_settings(data_dir: &DataDir) -> anyhow::Result<Settings> {
+    let settings = Settings::load(data_dir)?;
+    if !settings.ignored_keys.iter().any(|key| shared::is_target_key(key)) {
+        return Ok(settings);
     }
 
-    fn settings(&self) -> anyhow::Result<Settings> {
-        Settings::load(&self.data_dir())
+    host::warning!("using the [backup] settings of this host, which differ from the cluster's");
+    let own = Overrides { cluster_layer: ClusterLayer::Omitted, ..Overrides::default() };
+    Settings::load_with(data_dir, &own, Vec::new(), daemon::config::entry::environment())
+}
+
+/// Returns the data directory whose backups a command means, or `None` for a cluster elsewhere.
+fn backup_host(target: &ClusterFlags) -> anyhow::Result<Option<DataDir>> {
+    let selection = target.selection();
+    let has_flag = selection.kubeconfig.is_some() || selection.context.is_some();
+    let own = DataDir::new(selection.data_dir.as_deref());
+    if selection.data_dir.is_some() && !has_flag {
+        return Ok(Some(own));
     }
 
-    /// Like [`Self::settings`], but a bucket or passphrase that is given on this host wins. The
-    /// cluster's may be outdated, and cannot be changed without an API server.
-    fn recovery_settings(&self) -> anyhow::Result<Settings> {
-        let settings = self.settings()?;
-        if !settings.ignored_keys.iter().any(|key| shared::is_target_key(key)) {
-            return Ok(settings);
-        }
-
-        host::warning!("using the [backup] settings of this host, which differ from the cluster's");
-        let own = Overrides { cluster_layer: ClusterLayer::Omitted, ..Overrides::default() };
-        Settings::load_with(
-            &self.data_dir(),
-            &own,
-            Vec::new(),
-            daemon::config::entry::environment(),
-        )
+    // After a disaster, the kubeconfig names the lost cluster, and the new host knows only the target.
+    let selected = crate::host_selection::local_data_dir(target)?;
+    let has_target = || {
+        Settings::load(&own).is_ok_and(|settings| {
+            !settings.backup.s3.url.is_empty() || settings.backup.dir.is_dir()
+        })
+    };
+    if selected.is_none() && !has_flag && (own.has_cluster() || has_target()) {
+        eprintln!(
+            "note: acting on {} on this host. For another cluster, pass --kubeconfig.",
+            own.dir().display()
+        );
+        return Ok(Some(own));
     }
+    Ok(selected)
 }
 
 /// Runs a `backup` command.
 pub(crate) fn main(command: BackupCommand) -> anyhow::Result<()> {
     match command {
         BackupCommand::Create(args) => create(args),
-        BackupCommand::List(host) => list(&host),
+        BackupCommand::List(target) => list(&target),
         BackupCommand::Restore(args) => restore(&args),
+        BackupCommand::Rehearse(args) => block_on(remote::rehearse(&args)),
         BackupCommand::Verify(args) => {
-            let backup = read(&args)?;
+            let data_dir = DataDir::new(args.data_dir.as_deref());
+            let backup = read(&args.source, &args.keys, &data_dir)?;
             outln!("{} is intact.", args.source);
             print_manifest(&backup.manifest);
 
-            // A user who may not read the host's settings can verify only the file.
-            let Ok(settings) = args.host.settings() else { return Ok(()) };
-            volumes::verify(&backup, &Target::beside(args.dir().as_deref(), &settings.backup)?)
+            let Ok(settings) = Settings::load(&data_dir) else {
+                outln!("The volumes were not checked, because the host's settings cannot be read.");
+                return Ok(());
+            };
+            block_on(async {
+                volumes::verify(&backup, &target_of(&args.source, &settings.backup)?).await
+            })
         }
     }
 }
 
 fn create(args: CreateArgs) -> anyhow::Result<()> {
-    let data_dir = args.host.data_dir();
+    let target = &args.shared.target;
+    let host = if target.namespace.is_some() { None } else { backup_host(target)? };
+    let Some(data_dir) = host else {
+        ensure!(
+            args.output.is_none() && args.passphrase_file.is_none() && args.recipient.is_empty(),
+            "--output, --passphrase-file and --recipient are for a whole cluster, on a control-plane host"
+        );
+        return block_on(remote::create(&args.shared));
+    };
+
     data_dir.check_visible()?;
-    let settings = args.host.settings()?;
+    let settings = Settings::load(&data_dir)?;
     if args.scheduled {
         return schedule::run_once(&data_dir, &settings);
     }
 
-    if args.take_over {
-        daemon::block_on(async {
-            backup::writer::take_over(&backup::target::Target::open(&settings.backup)?, &data_dir)
-                .await
+    if args.shared.take_over {
+        block_on(async {
+            backup::writer::take_over(&Target::open(&settings.backup)?, &data_dir).await
         })?;
     }
+
+    // The state comes last, so that it has the points and their password. It is saved even if they fail.
+    let has_volumes = args.output.is_none() && !args.state_only;
+    let points = if has_volumes { block_on(volumes::create(&data_dir)) } else { Ok(None) };
 
     let encryption = match args.passphrase_file {
         Some(file) => Encryption::PassphraseFile(file),
@@ -201,33 +249,57 @@ fn create(args: CreateArgs) -> anyhow::Result<()> {
     if s3::is_url(&location) {
         outln!("Uploaded {location}");
     }
-    volumes::create(&data_dir, &settings.backup)
+    points?.iter().try_for_each(remote::report)
 }
 
-fn list(host: &HostArgs) -> anyhow::Result<()> {
-    host.data_dir().check_visible()?;
-    let config = host.settings()?.backup;
-    let mut backups = backup::list_local(&config)?;
+fn list(target: &ClusterFlags) -> anyhow::Result<()> {
+    let Some(data_dir) = backup_host(target)? else { return block_on(remote::list(target)) };
+    data_dir.check_visible()?;
+    let config = Settings::load(&data_dir)?.backup;
 
     // The local backups are shown even if the bucket fails.
-    let mut outcome = Ok(());
-    if !config.s3.url.is_empty() {
-        outcome = s3::list(&config.s3).map(|uploaded| backups.extend(uploaded));
-    }
-
-    if backups.is_empty() {
+    let mut backups = Vec::new();
+    let outcome = find_archives(&config, &mut backups);
+    if !backups.is_empty() {
+        print_archives(&backups);
+    } else if outcome.is_ok() {
         outln!(
             "No backups found in {}. Take one with 'ironclad backup create'.",
             config.dir.display()
         );
-        return outcome.and_then(|()| volumes::list(&config));
     }
 
+    outcome?;
+    block_on(async { volumes::list(&Target::open(&config)?, target.namespace.as_deref()).await })
+}
+
+/// Adds the backups in the directory and the bucket to `backups`, oldest first.
+fn find_archives(config: &BackupConfig, backups: &mut Vec<StoredBackup>) -> anyhow::Result<()> {
+    backups.extend(backup::list_local(config)?);
+    let uploaded = if config.s3.url.is_empty() { Ok(Vec::new()) } else { s3::list(&config.s3) };
+    let outcome = uploaded.map(|uploaded| backups.extend(uploaded));
+
     backups.sort_by_key(|backup| backup.name.created_at);
+    outcome
+}
+
+fn print_archives(backups: &[StoredBackup]) {
     let heading = ["AGE", "NODE", "TRIGGER", "SIZE", "LOCATION"].map(str::to_owned).to_vec();
     let rows: Vec<Vec<String>> = std::iter::once(heading).chain(backups.iter().map(row)).collect();
     daemon::print_stdout(&Table::default().format_rows(&rows));
-    outcome.and_then(|()| volumes::list(&config))
+}
+
+/// Returns the location of the last backup of the cluster's state that is not after `time`.
+fn archive_at(backups: &[StoredBackup], time: jiff::Timestamp) -> anyhow::Result<&str> {
+    let last = backups.iter().rfind(|backup| backup.name.created_at <= time);
+    let last = last.with_context(|| {
+        format!("no backup is from before {time:.0}. See 'ironclad backup list'")
+    })?;
+    ensure!(
+        backups.iter().all(|backup| backup.name.cluster == last.name.cluster),
+        "the backups are of several clusters. Name one from 'ironclad backup list'"
+    );
+    Ok(&last.location)
 }
 
 fn row(backup: &StoredBackup) -> Vec<String> {
@@ -240,18 +312,13 @@ fn row(backup: &StoredBackup) -> Vec<String> {
     ]
 }
 
-fn age(time: jiff::Timestamp) -> String {
-    human_duration((daemon::Clock::system().now().as_second() - time.as_second()).max(0))
-}
-
 /// Reads and verifies a backup.
-fn read(args: &SourceArgs) -> anyhow::Result<Backup> {
+fn read(source: &str, keys: &KeyFlags, data_dir: &DataDir) -> anyhow::Result<Backup> {
     // A file can be verified by a user who may not read the host's settings.
-    let source = &args.source;
-    let config = match args.host.recovery_settings() {
+    let config = match recovery_settings(data_dir) {
         Ok(settings) => settings.backup,
         Err(error) if s3::is_url(source) => return Err(error),
-        Err(_) => host::settings::BackupConfig::default(),
+        Err(_) => BackupConfig::default(),
     };
 
     let file = if s3::is_url(source) {
@@ -264,8 +331,8 @@ fn read(args: &SourceArgs) -> anyhow::Result<Backup> {
     };
 
     let decryption = Decryption {
-        passphrase_file: args.passphrase_file.clone().or(config.passphrase_file),
-        identity_file: args.identity.clone(),
+        passphrase_file: keys.passphrase_file.clone().or(config.passphrase_file),
+        identity_file: keys.identity.clone(),
     };
     archive::read(file, &decryption).with_context(|| format!("cannot use {source}"))
 }
@@ -283,41 +350,100 @@ fn print_manifest(manifest: &Manifest) {
 
 /// Runs `backup restore`.
 pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
-    let data_dir = args.source.host.data_dir();
-    if let Some(namespace) = &args.namespace {
-        let config = args.source.host.settings()?.backup;
-        let target = Target::beside(args.source.dir().as_deref(), &config)?;
-        return volumes::restore(&data_dir, &config, &target, &read(&args.source)?, namespace);
+    let remote::NamespaceArgs { target, flags, .. } = &args.shared;
+    if target.namespace.is_some() && args.source.is_none() {
+        return block_on(remote::restore_namespace(&args.shared));
     }
+
+    let selection = target.selection();
+    ensure!(
+        selection.kubeconfig.is_none() && selection.context.is_none(),
+        "a backup file is restored on a control-plane host. Leave out --kubeconfig and --context"
+    );
+    let data_dir = DataDir::new(selection.data_dir.as_deref());
+
+    if let (Some(_), Some(source)) = (&target.namespace, &args.source) {
+        let config = recovery_settings(&data_dir)?.backup;
+        let archive = read(source, &args.keys, &data_dir)?;
+        return block_on(async {
+            namespace::restore(
+                &data_dir,
+                &target_of(source, &config)?,
+                &archive,
+                args.shared.spec()?,
+            )
+            .await
+        });
+    }
+
+    ensure!(
+        *flags
+            == RestoreFlags {
+                at: flags.at,
+                decline_newer: flags.decline_newer,
+                ..RestoreFlags::default()
+            },
+        "only --at and --decline-newer choose the data of a whole cluster. The other flags need --namespace"
+    );
     restore::check_host(&data_dir)?;
 
-    let backup = read(&args.source)?;
+    let mut known = Vec::new();
+    let listed = recovery_settings(&data_dir)
+        .and_then(|settings| find_archives(&settings.backup, &mut known));
+    let source = match (args.source.as_deref(), listed) {
+        (Some(source), Ok(())) => source,
+        (Some(source), Err(error)) => {
+            outln!("Warning: cannot look for newer backups: {error:#}");
+            source
+        }
+        (None, listed) => listed.and_then(|()| archive_at(&known, flags.at.unwrap_or_default()))?,
+    };
+    let source = source.to_owned();
+    restore_cluster(args, &data_dir, &source, known)
+}
+
+/// Replaces the state of the cluster. `known` are all backups of it.
+fn restore_cluster(
+    args: &RestoreArgs,
+    data_dir: &DataDir,
+    source: &str,
+    mut known: Vec<StoredBackup>,
+) -> anyhow::Result<()> {
+    let backup = read(source, &args.keys, data_dir)?;
     let manifest = backup.manifest.clone();
     let is_new_host = !data_dir.has_cluster();
-    outln!("Restoring {}", args.source.source);
+    outln!("Restoring {source}");
     print_manifest(&manifest);
 
-    let warnings = restore::rotation_warnings(&data_dir, &backup);
-    let options = RestoreOptions {
-        force: args.force,
-        take_over: args.take_over,
-        backup_dir: args.source.dir(),
-    };
-    let recovered = restore::run(&data_dir, backup, options)?;
-    outln!("Restored {} keys.", recovered.keys);
-    if is_new_host {
-        outln!(
-            "Once the cluster runs, it restores this host's volumes from their last backups. Follow \
-             that with 'ironclad volume list'."
-        );
-    } else {
-        outln!(
-            "This host keeps its own settings and manifests directory. Volumes are not changed."
-        );
+    known.retain(|other| {
+        manifest.cluster_id.starts_with(&other.name.cluster)
+            && other.name.created_at > manifest.created_at
+    });
+    if !known.is_empty() {
+        outln!("Warning: you have passed over these newer backups:");
+        print_archives(&known);
     }
-    if let Some(dir) = args.source.dir().filter(|dir| is_new_host && Target::exists_in(dir)) {
+
+    let warnings = restore::rotation_warnings(data_dir, &backup);
+    let volumes = RecoveryOptions {
+        directory: volumes_beside(source),
+        time: args.shared.flags.at,
+        decline_newer: args.shared.flags.decline_newer,
+        replaced_node: None,
+    };
+    let options = RestoreOptions { force: args.shared.force, take_over: args.take_over, volumes };
+    let recovered = restore::run(data_dir, backup, options)?;
+
+    outln!("Restored {} keys.", recovered.keys);
+    outln!(
+        "Once the cluster runs, it looks for all copies of each volume. Where the choice is in doubt, \
+         the pods wait for you. Follow that with 'ironclad volume list'."
+    );
+    if !is_new_host {
+        outln!("This host keeps its own settings and manifests directory.");
+    } else if let Some(dir) = volumes_beside(source) {
         outln!(
-            "Keep {} until then. To go on using the backups there, make it backup.dir.",
+            "Keep {} until then. To get pushed images back, and to go on using the backups there, make it backup.dir.",
             dir.display()
         );
     }
@@ -337,7 +463,7 @@ pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     for warning in warnings {
         outln!("Warning: {warning}");
     }
-    print_next_steps(&data_dir, &recovered);
+    print_next_steps(data_dir, &recovered);
 
     if let Some(address) = manifest.address.filter(|_| is_new_host) {
         outln!(

@@ -13,9 +13,9 @@ use host::connection::local_admin_channel;
 use host::data_dir::DataDir;
 use host::facts::HostFacts;
 use host::layout::Layout;
+use kinds::backup_report::{Check, CheckState};
 use launcher::status::HostStatus;
 use operations::history::{History, HistoryError};
-use volume_controller::summary;
 use wire::apiserver::ListChangesRequest;
 
 /// How long listing the cluster's nodes and pods may take.
@@ -37,29 +37,10 @@ pub(crate) struct Args {
     target: ClusterFlags,
 }
 
-/// Returns the data directory of the selected cluster, or `None` if that runs on other hosts.
-fn local_data_dir(target: &ClusterFlags) -> anyhow::Result<Option<DataDir>> {
-    let selection = target.selection();
-    let own = DataDir::new(selection.data_dir.as_deref());
-    let has_flag = selection.kubeconfig.is_some() || selection.context.is_some();
-
-    let has_variable = !selection.explicit_files().is_empty();
-    if !has_flag && !has_variable && (selection.data_dir.is_some() || own.has_cluster()) {
-        return Ok(Some(own));
-    }
-
-    match selection.resolve() {
-        Ok(selected) => Ok(selected.local),
-        Err(error) if has_flag => Err(error),
-        // KUBECONFIG is often set before the cluster exists.
-        Err(_) => Ok(Some(own)),
-    }
-}
-
 /// Runs the command.
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     daemon::net::tls::install_provider();
-    let Some(data_dir) = local_data_dir(&args.target)? else {
+    let Some(data_dir) = crate::host_selection::local_data_dir(&args.target)? else {
         return cluster_health::show_status(&args.target);
     };
     let Report { text, problems } = report(&data_dir)?;
@@ -124,7 +105,7 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
         let is_api_up =
             components.iter().any(|row| row.name == names::API_SERVER && row.is_healthy());
         if is_api_up {
-            components.extend(optional_rows(volume_backups(data_dir)).await);
+            components.extend(volume_backups(data_dir).await?);
             components.extend(optional_rows(pushed_images(data_dir)).await);
             components.extend(optional_rows(failed_charts(data_dir)).await);
             components.extend(optional_rows(broken_history(data_dir)).await);
@@ -171,12 +152,22 @@ async fn broken_history(data_dir: &DataDir) -> anyhow::Result<Option<ComponentSt
     })
 }
 
-async fn volume_backups(data_dir: &DataDir) -> anyhow::Result<Option<ComponentStatus>> {
-    let config = host::settings::Settings::load(data_dir)?.backup;
-    let volumes =
-        operations::volumes::list_bound(super::backup::volumes::connect(data_dir)?.client())
-            .await?;
-    Ok(summary::status(&volumes, &config, daemon::Clock::system().now()))
+async fn volume_backups(data_dir: &DataDir) -> anyhow::Result<Vec<ComponentStatus>> {
+    if host::facts::is_worker(data_dir)? {
+        return Ok(Vec::new());
+    }
+
+    let row = |check: Check| {
+        let state = match check.state {
+            CheckState::Ok => State::Ok,
+            CheckState::Warning => State::Warning,
+            CheckState::Disabled => State::Disabled,
+            CheckState::Degraded => State::Degraded,
+        };
+        ComponentStatus::new(&check.name, state, check.message)
+    };
+    let client = Client::new(local_admin_channel(data_dir)?, "ironclad");
+    Ok(commands::cmd::backup_checks::check_now(&client).await.into_iter().map(row).collect())
 }
 
 async fn pushed_images(data_dir: &DataDir) -> anyhow::Result<Option<ComponentStatus>> {

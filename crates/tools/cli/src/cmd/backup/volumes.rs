@@ -1,19 +1,24 @@
 //! The parts of `ironclad backup` that concern the data of local volumes and pushed images.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use anyhow::{Context as _, ensure};
 use backup::archive::Backup;
+use backup::namespace::read_resource;
+use backup::target::Target;
+use client::client::Scope;
+use commands::cmd::restore::age;
 use commands::printers::{Table, escape_terminal};
-use daemon::{block_on, outln};
+use daemon::outln;
 use host::data_dir::DataDir;
-use host::settings::BackupConfig;
-use shell::command;
-use volume_controller::repository::{Target, Trigger, VolumeBackup, is_off_host};
-use volume_controller::restore::{Outcome, restore_namespace};
-use volume_controller::{Cluster, backups, summary};
-
-use crate::cmd::volume_restore::{announce, follow, follow_restores};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kinds::recovery_point::{
+    ClusterRecoveryPointSpec, ClusterRecoveryPointStatus, LastBackup, RecoveryPoint, Trigger,
+};
+use operations::volumes::Volume;
+use volume_controller::catalog::{CatalogReader, Integrity};
+use volume_controller::repository::Repository;
+use volume_controller::{Cluster, passwords};
 
 /// How long to wait for the API server before going on without the volumes.
 const API_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
@@ -25,195 +30,159 @@ pub(crate) fn connect(data_dir: &DataDir) -> anyhow::Result<Cluster> {
     Ok(Cluster::new(channel.clone(), channel))
 }
 
-/// Backs up the pushed images, and all local volumes that have not opted out.
-pub(super) fn create(data_dir: &DataDir, config: &BackupConfig) -> anyhow::Result<()> {
-    block_on(async {
-        let listed = tokio::time::timeout(API_TIMEOUT, async {
-            let cluster = connect(data_dir)?;
-            anyhow::Ok((operations::volumes::list_bound(cluster.client()).await?, cluster))
-        });
-        let is_down = |error: &anyhow::Error| {
-            error.downcast_ref::<client::Error>().is_none_or(client::Error::is_unavailable)
-        };
-        let Some(listed) = listed.await.ok().filter(|listed| !listed.as_ref().is_err_and(is_down))
-        else {
+/// Takes a recovery point of each namespace with data. Returns `None` if there is none, or no API server.
+pub(super) async fn create(
+    data_dir: &DataDir,
+) -> anyhow::Result<Option<ClusterRecoveryPointStatus>> {
+    let has_data = tokio::time::timeout(API_TIMEOUT, async {
+        let cluster = connect(data_dir)?;
+        let volumes = operations::volumes::list(cluster.client()).await?;
+        let (images, _) = cluster.client().list::<kinds::Image>(&Scope::default()).await?;
+        anyhow::Ok(!volumes.is_empty() || !images.is_empty())
+    });
+    let is_down = |error: &anyhow::Error| {
+        error.downcast_ref::<client::Error>().is_none_or(client::Error::is_unavailable)
+    };
+
+    match has_data.await {
+        Ok(Ok(true)) => {
+            let spec = ClusterRecoveryPointSpec { skip_state: true, take_over: false };
+            commands::cmd::backup::back_up_cluster(connect(data_dir)?.client(), spec)
+                .await
+                .map(Some)
+        }
+        Ok(Ok(false)) => Ok(None),
+        Ok(Err(error)) if !is_down(&error) => Err(error.context("cannot list the volumes")),
+        _ => {
             eprintln!("warning: the API server does not respond, so no volume was backed up.");
-            return Ok(());
-        };
-        let (volumes, cluster) = listed.context("cannot list the volumes")?;
-
-        let mut names = Vec::new();
-        for bound in volumes.iter().filter(|bound| bound.is_backed_up && bound.volume.has_data()) {
-            backups::request(&cluster, &bound.volume).await?;
-            names.push(bound.volume.name().to_owned());
+            Ok(None)
         }
-
-        // The volumes are followed even if this fails.
-        let has_images = image_controller::back_up(&cluster, config, data_dir)
-            .await
-            .context("cannot back up the pushed images");
-        if matches!(has_images, Ok(true)) {
-            outln!("pushed images: backed up");
-        }
-        if names.is_empty() {
-            return has_images.map(drop);
-        }
-
-        let mut failures = 0;
-        for volume in follow(&cluster, &names, |volume| !volume.is_backup_requested()).await? {
-            match volume.backup_error() {
-                Some(error) => outln!("{}: failed: {}", volume.claim, escape_terminal(error)),
-                None => outln!("{}: backed up", volume.claim),
-            }
-            failures += usize::from(volume.backup_error().is_some());
-        }
-
-        ensure!(failures == 0, "{failures} of {} volumes were not backed up", names.len());
-        if !is_off_host(config) {
-            eprintln!("warning: {}.", summary::NOT_PROTECTED);
-        }
-        has_images.map(drop)
-    })
+    }
 }
 
-/// Prints the backups of all volumes.
-pub(super) fn list(config: &BackupConfig) -> anyhow::Result<()> {
-    let mut backups = block_on(async { Target::open(config)?.list(None).await })?;
+/// Prints the backups of the volumes of one namespace, or of all.
+pub(super) async fn list(target: &Target, namespace: Option<&str>) -> anyhow::Result<()> {
+    let catalog = CatalogReader::default().read(target, namespace.unwrap_or_default()).await?;
+    warn_of_stray_files(target, &catalog.stray_files);
+    let mut backups = Vec::from_iter(catalog.backups());
     if backups.is_empty() {
         return Ok(());
     }
 
-    backups.sort_by_key(VolumeBackup::claim_key);
-    let row = |backup: &VolumeBackup| {
-        let trigger = if backup.trigger == Trigger::Manual { "manual" } else { "scheduled" };
-        let claim = backup.claim_key();
-        let id = backup.short_id().to_owned();
-        vec![
-            super::age(backup.created_at),
-            claim.namespace,
-            claim.name,
-            trigger.to_owned(),
-            id,
-            backup.volume.clone(),
-        ]
-    };
+    backups.sort_by_key(|(point, backup)| (point.namespace_name(), backup.claim_name()));
+    let heading = ["AGE", "NAMESPACE", "CLAIM", "TRIGGER", "ID", "VOLUME", "POINT", "STATE"];
+    let mut rows = vec![heading.map(str::to_owned).to_vec()];
+    for (point, backup) in backups {
+        let trigger = match point.trigger {
+            Trigger::Requested => "requested",
+            Trigger::Manual => "manual",
+            Trigger::Scheduled => "scheduled",
+        };
+        let state = match catalog.integrity(backup) {
+            Integrity::Damaged(_) => "damaged",
+            Integrity::Unchecked => "not verified",
+            Integrity::Verified if backup.is_live => "verified, not crash-consistent",
+            Integrity::Verified => "verified",
+        };
+        let row = [
+            &age(point.created_at),
+            point.namespace_name(),
+            backup.claim_name(),
+            trigger,
+            backup.short_id(),
+            &backup.volume,
+            &point.name,
+            state,
+        ];
+        rows.push(row.map(escape_terminal).to_vec());
+    }
 
-    let heading =
-        ["AGE", "NAMESPACE", "CLAIM", "TRIGGER", "ID", "VOLUME"].map(str::to_owned).to_vec();
-    let rows: Vec<Vec<String>> = std::iter::once(heading).chain(backups.iter().map(row)).collect();
     outln!("");
     daemon::print_stdout(&Table::default().format_rows(&rows));
     Ok(())
 }
 
-/// Reads all data of the volumes' repositories, with the password that `backup` has.
-pub(super) fn verify(backup: &Backup, target: &Target) -> anyhow::Result<()> {
-    block_on(async {
-        let mut repositories: BTreeMap<String, Vec<VolumeBackup>> = BTreeMap::new();
-        for found in target.list(None).await? {
-            repositories
-                .entry(format!("{}/{}", found.claim_key(), found.volume))
-                .or_default()
-                .push(found);
-        }
-
-        let blobs = image_controller::verify(target, backup).await;
-        if let Ok(count @ 1..) = blobs {
-            outln!("The {count} layers and manifests of pushed images are intact.");
-        }
-        if repositories.is_empty() {
-            outln!("{} has no backups of volumes.", target.location);
-            return blobs.map(drop);
-        }
-
-        let password = backups::password_in(backup).await?;
-        let mut failures = 0;
-        for (name, backups) in &repositories {
-            outln!("Reading {}/volumes/{name}", target.location);
-            match target.repository(name, &password).verify(backups).await {
-                Ok(()) => outln!("  intact"),
-                Err(error) => {
-                    outln!("  failed: {error:#}");
-                    failures += 1;
-                }
-            }
-        }
-
-        ensure!(
-            failures == 0,
-            "the backups of {failures} of {} volumes failed the check",
-            repositories.len()
+fn warn_of_stray_files(target: &Target, paths: &[String]) {
+    for path in paths {
+        eprintln!(
+            "warning: {}/{} is damaged or no part of a backup.",
+            target.location,
+            escape_terminal(path)
         );
-        blobs.map(drop)
-    })
+    }
 }
 
-/// Recreates what is missing of one namespace in the running cluster.
-pub(super) fn restore(
-    data_dir: &DataDir,
-    config: &BackupConfig,
-    target: &Target,
-    backup: &Backup,
-    namespace: &str,
-) -> anyhow::Result<()> {
-    block_on(async {
-        let objects = backup::namespace::read_objects(backup, namespace).await?;
-        let cluster = connect(data_dir)?;
-        let client =
-            client::Client::new(host::connection::local_admin_channel(data_dir)?, "ironclad");
-        ensure!(
-            !client.resources().await.is_err_and(|error| error.is_unavailable()),
-            "a namespace is restored into a running cluster, but the API server does not \
-             respond. Start it with '{}'",
-            host::layout::start_command(data_dir)
+/// Reads all backups of volumes and images that the password in `archive` opens.
+pub(super) async fn verify(archive: &Backup, target: &Target) -> anyhow::Result<()> {
+    let mut catalog = CatalogReader::default().read(target, "").await?;
+    warn_of_stray_files(target, &catalog.stray_files);
+    let mut failures = Vec::new();
+
+    match image_controller::verify(target, archive).await {
+        Ok(0) => {}
+        Ok(count) => outln!("The {count} layers and manifests of pushed images are intact."),
+        Err(error) => failures.push(format!("{error:#}")),
+    }
+
+    let cluster_id = &archive.manifest.cluster_id;
+    catalog.points.retain(|point| point.cluster_id.as_ref().is_none_or(|id| id == cluster_id));
+    for point in &catalog.points {
+        failures.extend(
+            catalog.lost_file(point).map(|path| format!("{path} is missing or has changed")),
         );
+    }
 
-        let former = objects.iter().find(|object| object["kind"] == "Namespace");
-        let former = former
-            .and_then(|namespace| client::json::from_value(namespace["metadata"].clone()).ok());
-        let former_store = former.as_ref().map(oci::registry::store_name);
+    let repositories = BTreeSet::from_iter(catalog.backups().map(|(_, backup)| &backup.repository));
+    for name in &repositories {
+        outln!("Reading {}/volumes/{}", target.location, escape_terminal(name));
+        let password = passwords::in_archive(archive).await?;
+        let mut damage = Repository::new(target, name, &password)
+            .read_all_data()
+            .await
+            .err()
+            .map(|error| format!("{error:#}"));
 
-        let mut volumes = Vec::new();
-        let mut failures = 0;
-
-        let report = |object: &str, outcome| match outcome {
-            Outcome::Created => outln!("{object} created"),
-            Outcome::Kept => outln!("{object} exists, and is unchanged"),
-            Outcome::Restoring(volume, backup) => {
-                announce(&backup, &backup.claim_key());
-                volumes.push(volume);
+        // restic does not know of a snapshot that is missing.
+        for (_, backup) in catalog.backups().filter(|(_, backup)| backup.repository == **name) {
+            if let Integrity::Damaged(cause) = catalog.integrity(backup) {
+                damage.get_or_insert(cause);
             }
-            Outcome::NoBackup => {
-                outln!(
-                    "{object} has no backup, so its pods wait. For an empty volume, run {} and apply its manifest",
-                    command!("kubectl delete -n {} {}", namespace, object.to_string())
-                        .in_sentence()
-                );
-                failures += 1;
-            }
-            Outcome::Failed(error) => {
-                outln!("{object} failed: {error:#}");
-                failures += 1;
-            }
-        };
-        let restored = restore_namespace(&cluster, target, objects, report).await;
-        restored.with_context(|| {
-            format!("cannot restore namespace {namespace} into the running cluster")
-        })?;
+        }
+        match damage {
+            None => outln!("  intact"),
+            Some(cause) => failures.push(format!("{name}: {cause}")),
+        }
+    }
 
-        let has_images = image_controller::restore_from(
-            &cluster,
-            config,
-            target.clone(),
-            former_store.as_deref(),
-        )
-        .await;
-        follow_restores(&cluster, &volumes).await?;
-        has_images.context("cannot restore the pushed images")?;
-        ensure!(
-            failures == 0,
-            "the namespace is not restored completely. See the lines above. You can repeat this command"
-        );
-        Ok(())
-    })
+    // The archive names the volumes that had a backup then, so an emptied target does not pass.
+    for volume in backed_up_volumes(archive).await.context("cannot read the recovery points")? {
+        if !catalog.backups().any(|(_, backup)| backup.volume == volume.name()) {
+            failures.push(format!("{} has no backup of {}", target.location, volume.claim));
+        }
+    }
+
+    for failure in &failures {
+        outln!("failed: {}", escape_terminal(failure));
+    }
+    ensure!(
+        failures.is_empty(),
+        "the backups of volumes or images failed the check. Take new ones with 'ironclad backup create'"
+    );
+    if repositories.is_empty() {
+        outln!("{} has no backups of volumes.", target.location);
+    }
+    Ok(())
+}
+
+async fn backed_up_volumes(archive: &Backup) -> anyhow::Result<Vec<Volume>> {
+    let points: Vec<RecoveryPoint> = client::json::from_value(
+        read_resource(archive, "ironclad.io/recoverypoints").await?.into(),
+    )?;
+    let objects: Vec<PersistentVolume> =
+        client::json::from_value(read_resource(archive, "persistentvolumes").await?.into())?;
+
+    let has_backup = |volume: &Volume| {
+        LastBackup::of(volume.name(), &points, archive.manifest.created_at).time.is_some()
+    };
+    Ok(objects.iter().filter_map(Volume::new).filter(has_backup).collect())
 }
