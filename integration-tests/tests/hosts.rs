@@ -172,6 +172,10 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_node_storage_drill_moves", || run_on_hosts(2, "moves.sh", "")),
             ("root_node_storage_drill_failover", || run_on_hosts(3, "failover.sh", "")),
             ("root_node_storage_drill_backups", || run_on_hosts(2, "backups.sh", "")),
+            ("root_node_storage_drill_runbook_with_services", || run_on_hosts(2, "runbook.sh", "")),
+            ("root_node_storage_drill_runbook_with_one_process", || {
+                run_on_hosts(2, "runbook.sh", "--one-process")
+            }),
         ],
     ));
 

@@ -128,6 +128,7 @@ volumes: {data: }";
     tour.succeeds("volume list @ -n shop", "data")?;
     tour.fails("volume move @ -n shop data --to absent", "absent")?;
     tour.fails("volume restore @ -n shop data", "backup")?;
+    tour.fails("backup rehearse @ -n default", "no backup")?;
     tour.succeeds("volume trash @", "No volumes")?;
     tour.fails("volume empty-trash @ -n shop data", "no volume of shop/data")?;
     tour.succeeds("ingress check-nginx @", "")?;
@@ -343,7 +344,9 @@ fn client_binary_works() -> anyhow::Result<()> {
     host::block_on(eventually("the host has reported", async || client("status").map(drop)))?;
     ensure!(client("volume list")?.contains("No local volumes"));
 
-    let error = client("volume restore db").err().context("it needs the backup target")?;
+    ensure!(client("backup list")?.contains("No recovery points"));
+
+    let error = client("image prune").err().context("it needs the image controller")?;
     ensure!(error.to_string().contains("Run it on a control-plane host"), "{error}");
     Ok(())
 }

@@ -230,7 +230,9 @@ fn schedule_uploads() -> anyhow::Result<()> {
     );
 
     let cluster = Cluster::new()?;
-    let settings = format!("[backup]\ninterval_s = 2\nkeep = 2\n{s3_settings}");
+    let settings = format!(
+        "[backup]\ninterval_s = 2\nkeep = 2\nkeep_hourly = 0\nkeep_daily = 0\nkeep_weekly = 0\nkeep_monthly = 0\n{s3_settings}"
+    );
     fs::write(cluster.dir().join("ironclad.toml"), settings)?;
     cluster.up()?;
     create_config_map(&cluster, "precious")?;

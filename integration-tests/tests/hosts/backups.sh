@@ -48,7 +48,7 @@ start_s3
 on n1 rm /etc/ironclad/ironclad.toml
 kubectl -n kube-system create secret generic ironclad-backup --from-literal access_key_id=drill-id --from-literal secret_access_key=drill-secret
 run on n1 ironclad config set backup.s3.url=s3://bucket/lab backup.s3.endpoint=http://10.83.0.254:9000 \
-    backup.secret_name=ironclad-backup backup.interval_s=10 backup.keep=2
+    backup.secret_name=ironclad-backup backup.interval_s=10 backup.keep=2 backup.keep_{hourly,daily,weekly,monthly}=0
 eventually prints 1 count_scheduled
 first_id=$(on n1 ironclad backup list | awk '$3 == "db" {print $5; exit}')
 eventually fails prints "$first_id" on n1 ironclad backup list
@@ -69,7 +69,6 @@ in_pod db 'rm /data/fail; test ! -e /data/during-backup'
 echo "# an unreachable bucket is reported"
 kill "$s3" && wait "$s3" || true
 rejected 'Check the settings in \[backup.s3\]' on n1 ironclad backup create
-kubectl annotate pv "$(volume_of db)" ironclad.io/backup-requested=true
 eventually prints 'db .*the backup failed: cannot use s3://bucket/lab' on n1 ironclad volume list
 start_s3
 
@@ -77,7 +76,7 @@ echo "# a backup resumes after the controller has crashed"
 start_load && mark_recovery_point
 on n1 ironclad backup create &
 command=$!
-POLL_SECONDS=0.1 eventually prints 'db .*backing up' on n1 ironclad volume list
+POLL_SECONDS=0.1 eventually prints 'backing up db' kubectl get recoverypoints -o wide
 on n1 crash ironclad-host-agent
 run wait $command
 stop_load
@@ -99,7 +98,9 @@ kubectl delete statefulset/db-restored pvc/db-restored
 echo "# a deleted namespace comes back with its objects and data"
 backup=$(newest_backup n1)
 kubectl delete namespace shop
-run on n1 ironclad backup restore "$backup" --namespace shop
+eventually prints 'shop +db ' on n1 ironclad volume trash
+rejected 'newer data' on n1 ironclad backup restore "$backup" --namespace shop
+run on n1 ironclad backup restore "$backup" --namespace shop --decline-newer
 check_database db
 prints cHJlY2lvdXM= kubectl get secret/login service/db -o yaml
 prints 'statefulset/db exists' on n1 ironclad backup restore "$backup" --namespace shop
@@ -111,7 +112,7 @@ power_off n1
 stop_load
 hosts=(n2)
 on n2 configure_s3
-run on n2 sh -c "/release/ironclad backup restore \$(/release/ironclad backup list | grep -o 's3://.*tar.gz' | tail -n 1)"
+run on n2 sh -c "/release/ironclad backup restore --take-over \$(/release/ironclad backup list | grep -o 's3://.*tar.gz' | tail -n 1)"
 run on n2 /release/ironclad install --one-process --node-name n2
 use_cluster n2
 kubectl config set-context --current --namespace shop

@@ -128,7 +128,7 @@ stop_load
 eventually prints NotReady kubectl get node n2
 rejected 'last backup of default/db is .* old.*--from-backup' remote volume move db --to n1
 rejected 'has no backup' remote volume move scratch --to n1
-run on n1 ironclad volume move db --to n1 --from-backup
+run remote volume move db --to n1 --from-backup
 check_database db
 on n1 check_difficult_files db
 

@@ -82,7 +82,13 @@ create_claim() {
 }
 
 # start_database NAME [POD_ANNOTATIONS]: runs PostgreSQL on the claim NAME. It initializes an empty volume.
+# $WAL_CLAIM names a second claim for the WAL.
 start_database() {
+    local wal_volume="" wal_mount=""
+    if [ -n "${WAL_CLAIM:-}" ]; then
+        wal_volume="{name: wal, persistentVolumeClaim: {claimName: $WAL_CLAIM}}" wal_mount="{name: wal, mountPath: /wal}"
+    fi
+
     kubectl apply -f - <<YAML
 apiVersion: apps/v1
 kind: StatefulSet
@@ -92,7 +98,7 @@ spec:
   template:
     metadata: {labels: {app: $1}, annotations: {${2:-}}}
     spec:
-      volumes: [{name: data, persistentVolumeClaim: {claimName: $1}}]
+      volumes: [{name: data, persistentVolumeClaim: {claimName: $1}}, $wal_volume]
       containers:
         - name: db
           image: ecosystem/postgresql:1
@@ -100,12 +106,12 @@ spec:
           args:
             - -ec
             - |
-              [ -e /data/pg ] || /postgresql/bin/initdb --username postgres --data-checksums --no-sync >/dev/null
+              [ -e /data/pg ] || /postgresql/bin/initdb --username postgres --data-checksums --no-sync ${WAL_CLAIM:+--waldir /wal/pg} >/dev/null
               echo 'host all all all trust' >/data/pg/pg_hba.conf
               /postgresql/bin/postgres -h '*' -k /tmp -c max_wal_size=64MB &
               trap 'kill -INT \$!; wait' TERM
               wait
-          volumeMounts: [{name: data, mountPath: /data}]
+          volumeMounts: [{name: data, mountPath: /data}, $wal_mount]
           readinessProbe: {tcpSocket: {port: 5432}, periodSeconds: 1}
 YAML
 }
