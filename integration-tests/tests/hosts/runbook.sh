@@ -36,6 +36,11 @@ create_claim db local-path 400Mi && create_claim wal local-path 400Mi
 WAL_CLAIM=wal start_database db
 connect db && create_tables
 
+echo "# a file whose volumes have no backup does not pass, even if it names no recovery point"
+on n1 ironclad backup create --output /tmp/early.tar.gz
+on n1 mkdir /tmp/recovery-points
+rejected 'lacks the backup of shop/db' on n1 ironclad backup verify /tmp/early.tar.gz
+
 echo "# a tenant backs up and goes back with kubectl alone, but cannot reach another namespace"
 start_load && mark_recovery_point
 tenant create -f - <<<'{apiVersion: ironclad.io/v1, kind: RecoveryPoint, metadata: {name: friday}}'
@@ -47,6 +52,14 @@ run tenant wait volumerestore/undo --for condition=Complete --timeout 2m
 check_database db
 prints 'shop +wal' on n1 ironclad volume trash
 rejected orbidden tenant create -f - <<<'{apiVersion: ironclad.io/v1, kind: NamespaceRestore, metadata: {name: theft}}'
+
+echo "# a restore gives no right to destroy data"
+kubectl create role restorer --verb create --resource volumerestores
+kubectl create rolebinding bob --role restorer --user bob
+eventually kubectl --as bob auth can-i create volumerestores
+kubectl --as bob create -f - <<<'{apiVersion: ironclad.io/v1, kind: VolumeRestore, metadata: {name: denied}, spec: {replace: true, declineAll: true}}'
+eventually prints 'permission to delete' kubectl get volumerestore denied
+prints 'moves to the trash' kubectl get volumerestore denied -o 'jsonpath={.status.notes}'
 
 follow n1 "Nothing is lost yet"
 fails prints rehears kubectl get namespaces --field-selector status.phase=Active >/dev/null

@@ -308,8 +308,14 @@ impl Catalog {
     }
 
     /// Returns the repository for a new backup of the volume `NAMESPACE/CLAIM/VOLUME`. restic would
-    /// take lost data for saved, so a damaged repository gets a successor.
-    pub(crate) fn repository_for(&self, volume: &str, key_id: &str) -> String {
+    /// take lost data for saved, so a damaged repository gets a successor. So does one that
+    /// has vanished since its `last_use`, because its files may still be put back.
+    pub(crate) fn repository_for(
+        &self,
+        volume: &str,
+        key_id: &str,
+        last_use: Option<Timestamp>,
+    ) -> String {
         let is_usable = |name: &String| {
             let has_other_key = self.backups().any(|(point, backup)| {
                 backup.repository == *name && point.key_id.as_ref().is_some_and(|id| id != key_id)
@@ -319,13 +325,28 @@ impl Catalog {
 
         let last =
             self.backups().rfind(|(_, backup)| backup.repository.split('_').next() == Some(volume));
-        let known = last
-            .map(|(_, backup)| backup.repository.clone())
-            .into_iter()
-            .chain([volume.to_owned()]);
-        known
-            .chain((2_u32..).map(|number| format!("{volume}_{number}")))
-            .find(is_usable)
-            .unwrap_or_default()
+        let mut known = Vec::from_iter(last.map(|(_, backup)| backup.repository.clone()));
+        known.retain(|name| self.repositories.contains_key(name));
+        known.push(match last_use {
+            Some(time) if !self.repositories.contains_key(volume) => {
+                format!("{volume}_{}", time.as_second())
+            }
+            _ => volume.to_owned(),
+        });
+
+        let successors = (2_u32..).map(|number| format!("{volume}_{number}"));
+        known.into_iter().chain(successors).find(is_usable).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn vanished_repository_is_not_created_again() {
+        let empty = Catalog::default();
+        assert_eq!(empty.repository_for("a/b/c", "", None), "a/b/c");
+        assert_eq!(empty.repository_for("a/b/c", "", Timestamp::from_second(77).ok()), "a/b/c_77");
     }
 }

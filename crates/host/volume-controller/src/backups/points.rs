@@ -329,10 +329,22 @@ impl Attempt<'_> {
         let volume = &subject.volume;
         let now = self.backups.clock.now();
 
+        let mut earlier =
+            self.backups.cluster.list::<RecoveryPoint>(&volume.claim.namespace).await?;
+        earlier.retain(|point| {
+            point.status.location == self.catalog.location
+                && point.status.volumes.iter().any(|listed| {
+                    listed.volume_name == volume.name()
+                        && listed.state != kinds::recovery_point::BackupState::Failed
+                })
+        });
+        let last_use = earlier.iter().filter_map(|point| Some(point.status.time?.0)).max();
+
         loop {
             let name = self.catalog.repository_for(
                 &format!("{}/{}", volume.claim, volume.name()),
                 &self.password.id(),
+                last_use,
             );
             let is_new = !self.catalog.repositories.contains_key(&name);
             let repository =

@@ -11,6 +11,7 @@ use client::local_volumes::{self, LocalVolume, VolumeFormat};
 use client::undeleted_claims::NAMESPACE_UID_ANNOTATION;
 use client::{Key, Patch};
 use daemon::Clock;
+use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kinds::condition::{self, Condition, printable};
@@ -192,8 +193,37 @@ impl Execution<'_> {
         restore.update_status(cluster, record).await
     }
 
-    /// Checks the passwords and StorageClasses before anything is created.
+    /// The controller switches the data itself, so the user must be able to destroy it anyway.
+    async fn check_rights(&self) -> anyhow::Result<()> {
+        let kind = client::Kind {
+            group: "authorization.k8s.io".to_owned(),
+            version: "v1".to_owned(),
+            resource: "selfsubjectaccessreviews".to_owned(),
+        };
+
+        for resource in ["persistentvolumeclaims", "pods"] {
+            let attributes = json!({"namespace": self.restore.target_namespace(), "verb": "delete", "resource": resource});
+            let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview", "spec": {"resourceAttributes": attributes}});
+            let response =
+                self.author.client.create_raw(&kind, "", review.to_string().into()).await?;
+
+            let status = serde_json::from_slice::<SelfSubjectAccessReview>(&response.json)?.status;
+            ensure!(
+                status.is_some_and(|status| status.allowed),
+                "restoring an existing claim needs the permission to delete {resource}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks the rights, passwords and StorageClasses before anything is created.
     async fn check_sources(&self, volumes: &[RestoredVolume]) -> anyhow::Result<()> {
+        if self.restore.requester.is_some()
+            && volumes.iter().any(|planned| planned.previous_node.is_some())
+        {
+            self.check_rights().await?;
+        }
+
         for id in BTreeSet::from_iter(
             volumes.iter().filter_map(|planned| planned.recovery_point.as_deref()),
         ) {

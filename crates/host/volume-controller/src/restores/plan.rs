@@ -285,7 +285,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Names the claims that are not restored.
+    /// Names the claims that are not restored, or that lose data.
     fn notes(&self) -> Vec<String> {
         let mut notes =
             Vec::from_iter(self.choices.iter().filter_map(|(claim, choice)| match choice {
@@ -294,6 +294,14 @@ impl<'a> Planner<'a> {
                     self.restore.target_claim(claim).name
                 )),
                 Choice::Nothing => Some(format!("claim {claim} has no usable backup")),
+                Choice::Restore(_)
+                    if self.target_volume(claim).is_some_and(|volume| self.has_data(volume)) =>
+                {
+                    Some(format!(
+                        "claim {} has data, which a restore moves to the trash",
+                        self.restore.target_claim(claim)
+                    ))
+                }
                 Choice::Restore(_) => None,
             }));
 

@@ -293,8 +293,11 @@ impl World {
             }
 
             let mut backup = VolumeBackup {
-                repository: self.targets[0]
-                    .repository_for(&format!("{NAMESPACE}/{}/{volume}", report.claim), cluster),
+                repository: self.targets[0].repository_for(
+                    &format!("{NAMESPACE}/{}/{volume}", report.claim),
+                    cluster,
+                    None,
+                ),
                 snapshot: format!("{}-{}", report.claim, point.id),
                 companions: CLAIMS
                     .into_iter()

@@ -1,6 +1,6 @@
 //! The parts of `ironclad backup` that concern the data of local volumes and pushed images.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
 use backup::archive::Backup;
@@ -11,12 +11,12 @@ use commands::cmd::restore::age;
 use commands::printers::{Table, escape_terminal};
 use daemon::outln;
 use host::data_dir::DataDir;
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kinds::recovery_point::{
     ClusterRecoveryPointSpec, ClusterRecoveryPointStatus, LastBackup, RecoveryPoint, Trigger,
 };
 use operations::volumes::Volume;
-use volume_controller::catalog::{CatalogReader, Integrity};
+use volume_controller::catalog::{Catalog, CatalogReader, Integrity};
 use volume_controller::repository::Repository;
 use volume_controller::{Cluster, passwords};
 
@@ -126,7 +126,16 @@ pub(super) async fn verify(archive: &Backup, target: &Target) -> anyhow::Result<
 
     let cluster_id = &archive.manifest.cluster_id;
     catalog.points.retain(|point| point.cluster_id.as_ref().is_none_or(|id| id == cluster_id));
-    for point in &catalog.points {
+
+    // Damage counts if it affects a volume's newest backup, or the one that belongs to the archive.
+    let mut needed = BTreeMap::new();
+    for (point, backup) in catalog.backups() {
+        needed.insert(
+            (&backup.volume, point.created_at <= archive.manifest.created_at),
+            (point, backup),
+        );
+    }
+    for (point, _) in needed.values() {
         failures.extend(
             catalog.lost_file(point).map(|path| format!("{path} is missing or has changed")),
         );
@@ -150,15 +159,19 @@ pub(super) async fn verify(archive: &Backup, target: &Target) -> anyhow::Result<
         }
         match damage {
             None => outln!("  intact"),
-            Some(cause) => failures.push(format!("{name}: {cause}")),
+            Some(cause) if needed.values().any(|(_, backup)| backup.repository == **name) => {
+                failures.push(format!("{name}: {cause}"))
+            }
+            Some(cause) => {
+                outln!("  warning: these older backups are damaged: {}", escape_terminal(&cause))
+            }
         }
     }
 
-    // The archive names the volumes that had a backup then, so an emptied target does not pass.
-    for volume in backed_up_volumes(archive).await.context("cannot read the recovery points")? {
-        if !catalog.backups().any(|(_, backup)| backup.volume == volume.name()) {
-            failures.push(format!("{} has no backup of {}", target.location, volume.claim));
-        }
+    for claim in
+        unprotected_claims(archive, &catalog).await.context("cannot read the archive's volumes")?
+    {
+        failures.push(format!("{} lacks the backup of {claim}", target.location));
     }
 
     for failure in &failures {
@@ -174,15 +187,33 @@ pub(super) async fn verify(archive: &Backup, target: &Target) -> anyhow::Result<
     Ok(())
 }
 
-async fn backed_up_volumes(archive: &Backup) -> anyhow::Result<Vec<Volume>> {
-    let points: Vec<RecoveryPoint> = client::json::from_value(
-        read_resource(archive, "ironclad.io/recoverypoints").await?.into(),
-    )?;
+/// Returns the claims in `archive` that have no backup, or only an older one than they had then.
+async fn unprotected_claims(
+    archive: &Backup,
+    catalog: &Catalog,
+) -> anyhow::Result<Vec<client::Key>> {
+    let read = async |resource| read_resource(archive, resource).await.map(serde_json::Value::from);
+    let points: Vec<RecoveryPoint> =
+        client::json::from_value(read("ironclad.io/recoverypoints").await?)?;
     let objects: Vec<PersistentVolume> =
-        client::json::from_value(read_resource(archive, "persistentvolumes").await?.into())?;
+        client::json::from_value(read("persistentvolumes").await?)?;
+    let mut claims: Vec<PersistentVolumeClaim> =
+        client::json::from_value(read("persistentvolumeclaims").await?)?;
+    claims.retain(client::local_volumes::is_backed_up);
 
-    let has_backup = |volume: &Volume| {
-        LastBackup::of(volume.name(), &points, archive.manifest.created_at).time.is_some()
+    let is_unprotected = |volume: &Volume| {
+        let known = LastBackup::of(volume.name(), &points, archive.manifest.created_at).time;
+        let has_backup = catalog.backups().any(|(point, backup)| {
+            backup.volume == volume.name() && Some(point.created_at) >= known
+        });
+        let is_wanted =
+            claims.iter().any(|claim| claim.metadata.uid.as_deref() == volume.claim_uid());
+        is_wanted && volume.has_data() && !has_backup
     };
-    Ok(objects.iter().filter_map(Volume::new).filter(has_backup).collect())
+    Ok(objects
+        .iter()
+        .filter_map(Volume::new)
+        .filter(is_unprotected)
+        .map(|volume| volume.claim)
+        .collect())
 }
