@@ -192,9 +192,12 @@ async fn unprotected_claims(
     archive: &Backup,
     catalog: &Catalog,
 ) -> anyhow::Result<Vec<client::Key>> {
+    let client::Kind { group, resource, .. } = client::Kind::of::<RecoveryPoint>();
+    let points_resource = format!("{group}/{resource}");
+
     let read = async |resource| read_resource(archive, resource).await.map(serde_json::Value::from);
     let points: Vec<RecoveryPoint> =
-        client::json::from_value(read("ironclad.io/recoverypoints").await?)?;
+        client::json::from_value(read(points_resource.as_str()).await?)?;
     let objects: Vec<PersistentVolume> =
         client::json::from_value(read("persistentvolumes").await?)?;
     let mut claims: Vec<PersistentVolumeClaim> =
@@ -203,8 +206,17 @@ async fn unprotected_claims(
 
     let is_unprotected = |volume: &Volume| {
         let known = LastBackup::of(volume.name(), &points, archive.manifest.created_at).time;
+
+        // A manual point never expires, so a later one is no substitute.
+        let manual = points.iter().find(|point| {
+            point.spec.trigger == Trigger::Manual
+                && point.status.time.map(|time| time.0) == known
+                && point.status.volumes.iter().any(|listed| listed.volume_name == volume.name())
+        });
         let has_backup = catalog.backups().any(|(point, backup)| {
-            backup.volume == volume.name() && Some(point.created_at) >= known
+            backup.volume == volume.name()
+                && Some(point.created_at) >= known
+                && manual.is_none_or(|manual| manual.id() == point.id)
         });
         let is_wanted =
             claims.iter().any(|claim| claim.metadata.uid.as_deref() == volume.claim_uid());
