@@ -57,7 +57,7 @@ prints '^[23]$' count_scheduled
 size=$(bucket_kib)
 run on n1 ironclad backup create
 ((size > 95000 && $(bucket_kib) - size < 20000))
-prints 'volume backups +ok' on n1 ironclad status
+eventually prints 'volume backups +ok' on n1 ironclad status
 prints 'volume_backup_last_success.*"db".* [1-9]' on n1 fetch 127.0.0.1:2382/metrics
 in_pod db 'rm /data/large'
 
