@@ -9,6 +9,15 @@ go_dir=$CACHE_DIR/ironclad-ecosystem-go
 # from_pypi PACKAGE... DIR
 from_pypi() { /usr/bin/python3 -m pip install --quiet --no-compile --target "${@: -1}" "${@:1:$#-1}"; }
 
+# from_debian13 PACKAGE... DIR: unpacks packages with their dependencies, and runs none of their scripts.
+from_debian13() (
+  umask 022
+  install_missing mmdebstrap debian-archive-keyring &&
+    mmdebstrap --quiet --mode=chrootless --variant=extract --include="${*:1:$#-1}" --skip=check/chrootless,cleanup \
+      trixie "${@: -1}" &&
+    cd "${@: -1}" && rm -rf var/{cache,lib}/apt etc/{apt,hostname,resolv.conf} {dev,tmp}/* usr/share/{doc,info,locale,man}
+)
+
 # build_go DIR MODULE...: builds the packages and tools of the Go module in DIR, and links the sources of the MODULEs,
 # which have manifests.
 build_go() {
@@ -25,6 +34,8 @@ build_go() {
 [ "$(id -u)" -ne 0 ] || install_missing buildah docker-registry git knot postgresql redis-server skopeo
 fetch ecosystem-conda from_conda argocd-cli=3.4.3 opentofu=1.11.5 terraform-provider-kubernetes=3.1.0 traefik=3.7.1
 fetch compose from_conda docker-compose=5.5.1
+fetch compose-apps from_debian13 base-files coreutils dash grep hostname sed util-linux gunicorn mariadb-server miniflux \
+  php-cli postgresql python3-django wordpress
 fetch ansible from_pypi ansible==12.3.0 kubernetes==36.0.3 jsonpatch==1.33
 fetch patroni from_pypi 'patroni[kubernetes]==4.1.6' psycopg2-binary==2.9.13
 

@@ -22,6 +22,16 @@ const SOFTWARE: &[(&str, &[&str])] = &[
         &["ironclad-ecosystem-go/bin/cert-manager", "ironclad-ecosystem-go/bin/pebble"],
     ),
     ("compose", &["ironclad-compose/bin/docker-compose"]),
+    (
+        "compose-differential",
+        &[
+            "ironclad-compose/bin/docker-compose",
+            "/usr/bin/docker",
+            "/usr/bin/docker-registry",
+            "/usr/bin/jq",
+            "/usr/bin/perl",
+        ],
+    ),
     ("csi-sanity", &["ironclad-ecosystem-go/bin/csi-sanity"]),
     ("external-metrics", &["ironclad-ecosystem-go/bin/test-adapter"]),
     ("gateway-api", &["ironclad-ecosystem-go/bin/gateway-conformance"]),

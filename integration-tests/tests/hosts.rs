@@ -35,6 +35,9 @@ const COMPOSE_FILES: [&str; 5] = [
     "/usr/bin/skopeo",
 ];
 
+/// What the drill that adopts real applications from Docker needs beyond that.
+const ADOPTION_FILES: [&str; 2] = ["ironclad-compose/bin/docker-compose", "ironclad-compose-apps"];
+
 /// The root filesystem with cloud-init and an SSH server.
 const DEBIAN_CLOUD: &str = "ironclad-debian-cloud";
 
@@ -190,6 +193,15 @@ pub(crate) fn trials() -> Vec<Trial> {
                 run_on_hosts(2, "compose.sh", "--one-process")
             }),
         ],
+    ));
+
+    let mut adoption_missing = compose_missing;
+    adoption_missing
+        .extend(ADOPTION_FILES.into_iter().filter(|file| !host::cache_path(file).exists()));
+    trials.push(host::trial_unless_missing(
+        &adoption_missing,
+        "root_node_compose_drill_adopts_real_apps",
+        || run_on_hosts(2, "adoption.sh", ""),
     ));
 
     let has_qemu = vm::which(&format!("qemu-system-{}", std::env::consts::ARCH)).is_some();

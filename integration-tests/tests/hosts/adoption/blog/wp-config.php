@@ -1,0 +1,10 @@
+<?php
+define('DB_HOST', 'db');
+define('DB_NAME', 'wordpress');
+define('DB_USER', 'wordpress');
+define('DB_PASSWORD', getenv('DB_PASSWORD'));
+define('DISABLE_WP_CRON', true);
+define('WP_HTTP_BLOCK_EXTERNAL', true);
+$table_prefix = 'wp_';
+
+require_once ABSPATH . 'wp-settings.php';

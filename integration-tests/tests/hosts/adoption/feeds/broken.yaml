@@ -1,0 +1,3 @@
+services:
+  web:
+    command: miniflux -no-such-flag
