@@ -260,11 +260,12 @@ impl History {
         opened.context("the earlier version cannot be read")
     }
 
-    /// Returns the last version of the newest deleted object that `get` names, unless its namespace
-    /// was deleted too. The caller has authorized the read.
+    /// Returns the last version of the newest deleted object that `get` names and that has `uid`,
+    /// unless its namespace was deleted too. The caller has authorized the read.
     pub(crate) async fn last_deleted(
         self: &Arc<Self>,
         get: &Request,
+        uid: Option<String>,
     ) -> Result<Option<Value>, ApiError> {
         let Request { user, resource, namespace, name, .. } = get;
         let _slot = self.begin_read(user).await;
@@ -277,8 +278,11 @@ impl History {
         };
 
         let history = self.clone();
-        let page =
-            self.list(request, move |record| !history.is_in_former_namespace(record)).await?;
+        let is_wanted = move |record: &Record| {
+            uid.as_ref().is_none_or(|uid| *uid == record.change.uid)
+                && !history.is_in_former_namespace(record)
+        };
+        let page = self.list(request, is_wanted).await?;
         let Some(record) = page.records.first() else { return Ok(None) };
         let versions = self.versions(record).await.ok();
         Ok(versions.and_then(|json| apimachinery::codec::json::parse(&json.before).ok()))

@@ -293,6 +293,10 @@ async fn build_server(
         authorizer: Arc::new(call_authorizer),
         nodes,
         images: images.clone(),
+        node_calls: Arc::new(
+            daemon::KeyedLimiter::new(grpc::NODE_CALL_LIMITS)
+                .with_metric("node_calls", &ctx.metrics),
+        ),
         releases: config.releases_dir.clone().map(|dir| grpc::release_store(dir, ctx)),
         ctx: ctx.clone(),
     };

@@ -306,3 +306,37 @@ async fn node_stats_permission_does_not_expose_the_pod_list() {
         assert_eq!(monitor.stats(request).await.unwrap_err().code(), expected, "{page}");
     }
 }
+
+#[tokio::test]
+async fn exec_permission_alone_allows_no_other_user_and_no_file_access() {
+    let mut servers = ApiServers::prepare(1).unwrap();
+    let tokens = servers.pki().join("tokens.csv");
+    std::fs::write(&tokens, "secret,support,1\n").unwrap();
+    servers.settings.push(format!("tokens.file={}", tokens.display()));
+    servers.start_store().unwrap();
+    servers.start_server(0).unwrap();
+    servers.wait_until_ready(0).await.unwrap();
+
+    let rule = json!({"apiGroups": [""], "resources": ["pods/exec"], "verbs": ["create"]});
+    grant(&servers, "support", rule).await;
+    let channel =
+        daemon::net::channel::with_bearer_token(connect(&servers, None), "secret").unwrap();
+
+    // The pod does not exist, so an authorized exec fails with NOT_FOUND.
+    for (user, expected) in [("", Code::NotFound), ("root", Code::PermissionDenied)] {
+        let start = pb::exec_input::Start {
+            namespace: "default".into(),
+            pod: "p".into(),
+            user: user.into(),
+            ..Default::default()
+        };
+        let input = pb::ExecInput { input: Some(pb::exec_input::Input::Start(start)) };
+        let reply = NodeClient::new(channel.clone()).exec(futures::stream::iter([input])).await;
+        assert_eq!(reply.unwrap_err().code(), expected, "{user}");
+    }
+
+    for method in ["Containers/InspectImage", "Containers/ReadFiles", "HostPorts/Check"] {
+        let status = call_raw(channel.clone(), &format!("/ironclad.api.v1.{method}"), &[]).await;
+        assert_eq!(status.unwrap().code(), Code::PermissionDenied, "{method}");
+    }
+}

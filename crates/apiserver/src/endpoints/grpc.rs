@@ -29,6 +29,7 @@ use crate::request::{
 };
 use authorization::{CallAuthorizer, ObjectCall};
 pub(crate) use blobs::release_store;
+pub(crate) use containers::NODE_CALL_LIMITS;
 
 /// An idle watch gets a bookmark after this long, so that it can resume from a recent revision.
 const BOOKMARK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
@@ -39,9 +40,11 @@ const HISTORY_ID_KEY: &str = "ironclad-history-id";
 mod aggregated;
 pub(crate) mod authorization;
 mod blobs;
+mod containers;
 mod diagnose;
 pub(crate) mod explain;
 mod history;
+mod host_ports;
 mod json_struct;
 mod manifests;
 pub(crate) mod projection;
@@ -60,8 +63,8 @@ const CHUNK_ITEMS: usize = 500;
 /// below 4 MiB, the default message limit of gRPC clients.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Implements the `Objects`, `Manifests`, `History`, `Node`, `Images`, `Blobs`, `ImageSources` and
-/// `Volumes` gRPC services.
+/// Implements the `Objects`, `Manifests`, `History`, `Node`, `Images`, `Blobs`, `ImageSources`,
+/// `Containers`, `HostPorts` and `Volumes` gRPC services.
 #[derive(Debug, Clone)]
 pub(crate) struct GrpcService {
     pub(crate) registry: Arc<Registry>,
@@ -69,6 +72,8 @@ pub(crate) struct GrpcService {
     pub(crate) aggregator: Arc<Aggregator>,
     pub(crate) nodes: Arc<NodeConnections>,
     pub(crate) images: Arc<crate::image_registry::ImageRegistry>,
+    /// Enforces the [`NODE_CALL_LIMITS`].
+    pub(crate) node_calls: Arc<daemon::KeyedLimiter>,
     /// The files of a cluster upgrade, if this server keeps any.
     pub(crate) releases: Option<oci::blob_server::BlobServer>,
     pub(crate) ctx: daemon::Context,
@@ -79,8 +84,10 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
     let reflection = daemon::reflection_service(
         wire::DESCRIPTORS,
         &[
+            "ironclad.api.v1.Containers",
             "ironclad.api.v1.Diagnosis",
             "ironclad.api.v1.History",
+            "ironclad.api.v1.HostPorts",
             "ironclad.api.v1.Images",
             "ironclad.api.v1.Manifests",
             "ironclad.api.v1.Node",
@@ -92,6 +99,8 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
     let (reporter, health) = tonic_health::server::health_reporter();
     let node = pb::node_server::NodeServer::new(service.clone());
     let images = pb::images_server::ImagesServer::new(service.clone());
+    let containers = pb::containers_server::ContainersServer::new(service.clone());
+    let host_ports = pb::host_ports_server::HostPortsServer::new(service.clone());
     let volumes = pb::volumes_server::VolumesServer::new(service.clone());
     let blobs = pb::blobs_server::BlobsServer::new(service.clone());
     let image_sources = pb::image_sources_server::ImageSourcesServer::new(service.clone());
@@ -114,6 +123,8 @@ pub(crate) fn routes(service: GrpcService, checker: Arc<super::health::HealthChe
         .add_service(history)
         .add_service(node)
         .add_service(images)
+        .add_service(containers)
+        .add_service(host_ports)
         .add_service(volumes)
         .add_service(blobs)
         .add_service(image_sources)

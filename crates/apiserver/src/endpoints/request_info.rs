@@ -88,6 +88,8 @@ impl GrpcMethodKind {
             }
             "Node/Exec" | "Node/Attach" | "Node/PortForward" | "Images/Load"
             | "Placement/Answer" | "Volumes/Transfer" | "Blobs/Write" => Self::ClientStreaming,
+            "Containers/ReadFiles" => Self::ServerStreaming,
+            "Containers/WriteFiles" => Self::ClientStreaming,
             // These calls take as long as copying or deleting the volume's data.
             method if method.starts_with("Volumes/") => Self::ServerStreaming,
             "Blobs/Read" | "Blobs/List" | "ImageSources/Locate" | "ImageSources/Read" => {

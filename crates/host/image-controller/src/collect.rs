@@ -122,7 +122,7 @@ fn unused_manifests(
     unused.map(|(key, _)| key.clone()).collect()
 }
 
-/// Returns the pushed images that pods run, or that workloads and their old revisions name by digest.
+/// Returns the pushed images that pods run, or that workloads, revisions and releases name by digest.
 async fn manifests_in_use(cluster: &Cluster) -> anyhow::Result<BTreeSet<ManifestId>> {
     let template = "spec.template.spec";
     let kinds = [
@@ -135,11 +135,12 @@ async fn manifests_in_use(cluster: &Cluster) -> anyhow::Result<BTreeSet<Manifest
         (Kind::of::<Job>(), template),
         (Kind::of::<CronJob>(), "spec.jobTemplate.spec.template.spec"),
         (Kind::of::<ControllerRevision>(), "data.spec.template.spec"),
+        (Kind::of::<kinds::ComposeRelease>(), "spec"),
     ];
 
     let mut in_use = BTreeSet::new();
     for (kind, pod_spec) in kinds {
-        let fields = ["containers.image", "initContainers.image", "volumes.image"];
+        let fields = ["containers.image", "initContainers.image", "volumes.image", "images"];
         let mut projection = Vec::from(fields.map(|field| format!("{pod_spec}.{field}")));
         projection.push("status.containerStatuses.imageID".to_owned());
 

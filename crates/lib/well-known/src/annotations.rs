@@ -8,6 +8,6 @@ mod option;
 mod table;
 mod warnings;
 
-pub use option::{Annotated, Bytes, Format, UserOption};
+pub use option::{Annotated, Bytes, Format, LinkedFolder, RestartLimit, UserOption};
 pub use table::*;
 pub use warnings::warnings;

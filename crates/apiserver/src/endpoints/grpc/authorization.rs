@@ -224,6 +224,37 @@ impl CallAuthorizer {
         self.authorize_pod(user, verb, subresource.subresource(), namespace, name, options).await
     }
 
+    /// Authorizes an exec to act as another user than the container's. That is for those who could
+    /// also create a pod with that user.
+    pub(super) async fn authorize_any_container_user(
+        &self,
+        exec: &Request,
+    ) -> Result<(), ApiError> {
+        let attributes =
+            Attributes { verb: "create", subresource: "", name: "", ..exec.attributes() };
+        self.authorizer.check(&exec.user, &attributes).await
+    }
+
+    /// Authorizes a check of host ports, which tells no more than creating a Service would.
+    pub(super) async fn authorize_port_check(
+        &self,
+        user: &User,
+        namespace: &str,
+    ) -> Result<(), ApiError> {
+        let attributes = Attributes {
+            verb: "create",
+            version: "v1",
+            resource: "services",
+            namespace,
+            ..Attributes::default()
+        };
+        audit_details::record_grpc_operation(
+            &Attributes { subresource: "hostports", ..attributes },
+            None,
+        )?;
+        self.authorizer.check(user, &attributes).await
+    }
+
     /// Authorizes asking for a pod's scheduling explanation, and returns the request for the pod.
     pub(super) async fn authorize_explain(
         &self,

@@ -35,9 +35,27 @@ pub(super) fn missing_start_error() -> Status {
     to_grpc_status(&ApiError::bad_request("the first message must be a start message"))
 }
 
+/// Returns the command that admission and the audit log see. `PodExecOptions` has no fields for the
+/// overrides, and a policy that allows only some commands must not miss an `LD_PRELOAD`. The values
+/// of variables may be secret, and are left out.
+fn reviewed_command(start: &pb::exec_input::Start) -> Vec<String> {
+    let names = start.environment.iter().filter_map(|variable| variable.split('=').next());
+    let overrides = [("user", start.user.as_str()), ("workdir", start.working_dir.as_str())]
+        .into_iter()
+        .chain(names.map(|name| ("env", name)))
+        .filter(|(_, value)| !value.is_empty());
+
+    let mut command = Vec::from_iter(overrides.map(|(flag, value)| format!("--{flag}={value}")));
+    if !command.is_empty() {
+        command.insert(0, "ironclad:exec".to_owned());
+    }
+    command.extend_from_slice(&start.command);
+    command
+}
+
 impl GrpcService {
     /// Authorizes a pod subresource and runs admission on its connect `options`.
-    async fn admit_pod_stream(
+    pub(super) async fn admit_pod_stream(
         &self,
         user: Arc<User>,
         subresource: StreamingSubresource,
@@ -61,7 +79,7 @@ impl GrpcService {
         admit.await.map_err(|error| to_grpc_status(&error))
     }
 
-    async fn locate(
+    pub(super) async fn locate(
         &self,
         request: &Request,
         container: Option<&str>,
@@ -70,20 +88,22 @@ impl GrpcService {
         location.map_err(|error| to_grpc_status(&error))
     }
 
-    /// Locates a container of the last deleted pod with the request's name, in this namespace and
-    /// not in an earlier one with the same name.
+    /// Locates a container of a deleted pod, in this namespace and not in an earlier one with the
+    /// same name. Without a UID, it is the last pod with the request's name.
     async fn locate_deleted(
         &self,
         request: &Request,
-        container: &str,
+        logs: &pb::LogsRequest,
     ) -> Result<ContainerLocation, ApiError> {
         let Request { namespace, name, .. } = request;
         if namespace.is_empty() || name.is_empty() {
             return Err(ApiError::bad_request("the pod's namespace and name are required"));
         }
 
-        let pod = self.registry.history.last_deleted(request).await?;
-        let location = locate_in_pod(&pod.ok_or_else(|| request.not_found())?, Some(container))?;
+        let pod =
+            self.registry.history.last_deleted(request, super::non_empty(logs.uid.clone())).await?;
+        let location =
+            locate_in_pod(&pod.ok_or_else(|| request.not_found())?, Some(&logs.container))?;
 
         if location.node.is_empty() {
             return Err(ApiError::bad_request(format!(
@@ -114,14 +134,20 @@ impl GrpcService {
             "PodAttachOptions"
         };
 
+        let command = reviewed_command(&start);
         let options = apimachinery::json!({
-            "apiVersion": "v1", "kind": kind, "container": start.container, "command": start.command,
+            "apiVersion": "v1", "kind": kind, "container": start.container, "command": command,
             "stdin": start.stdin, "stdout": start.stdout, "stderr": start.stderr, "tty": start.tty,
         });
 
         let request = self
             .admit_pod_stream(user, subresource, &start.namespace, &start.pod, Some(options))
             .await?;
+        if !start.user.is_empty() {
+            let authorized = self.authorizer.authorize_any_container_user(&request).await;
+            authorized.map_err(|error| to_grpc_status(&error))?;
+        }
+
         let location = self.locate(&request, Some(&start.container)).await?;
         start.uid.clone_from(&location.uid);
         start.container.clone_from(&location.container);
@@ -159,7 +185,7 @@ impl Node for GrpcService {
             .admit_pod_stream(user, subresource, &message.namespace, &message.pod, None)
             .await?;
         let location = if message.deleted {
-            let location = self.locate_deleted(&request, &message.container).await;
+            let location = self.locate_deleted(&request, &message).await;
             location.map_err(|error| to_grpc_status(&error))?
         } else {
             self.locate(&request, Some(&message.container)).await?

@@ -95,6 +95,7 @@ pub(crate) async fn serve_remote_command(
         stdout: query.flag("stdout"),
         stderr: query.flag("stderr"),
         tty: query.flag("tty"),
+        ..Start::default()
     };
 
     let is_exec = request.subresource == Some(Subresource::Exec);

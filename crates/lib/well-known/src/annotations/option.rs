@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
+use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use apimachinery::quantity::Quantity;
@@ -78,6 +79,71 @@ impl Format for Bytes {
 
     fn parse(text: &str) -> Option<Self> {
         Quantity::parse(text).ok()?.value().try_into().ok().map(Self)
+    }
+}
+
+/// Those of Docker's restart policies that can leave a container exited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RestartLimit {
+    /// `no`
+    Never,
+    /// `on-failure`, or `on-failure:RETRIES`.
+    OnFailure(Option<u32>),
+}
+
+impl RestartLimit {
+    /// Returns whether a container is restarted that has exited after `restarts` restarts.
+    #[must_use]
+    pub fn restarts(self, exit_code: i32, restarts: u32) -> bool {
+        match self {
+            Self::Never => false,
+            Self::OnFailure(limit) => exit_code != 0 && limit.is_none_or(|limit| restarts < limit),
+        }
+    }
+}
+
+impl Format for RestartLimit {
+    const EXPECTED: &'static str = "no, on-failure or on-failure:RETRIES";
+
+    fn parse(text: &str) -> Option<Self> {
+        match text {
+            "no" => Some(Self::Never),
+            "on-failure" | "on-failure:0" => Some(Self::OnFailure(None)),
+            _ => Some(Self::OnFailure(Some(text.strip_prefix("on-failure:")?.parse().ok()?))),
+        }
+    }
+}
+
+impl fmt::Display for RestartLimit {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Never => formatter.write_str("no"),
+            Self::OnFailure(None) => formatter.write_str("on-failure"),
+            Self::OnFailure(Some(retries)) => write!(formatter, "on-failure:{retries}"),
+        }
+    }
+}
+
+/// A user's folder on a node, parts of which are the data of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct LinkedFolder {
+    /// Absolute.
+    pub path: PathBuf,
+    /// Files and directories, relative to `path`. None is inside another. An empty one is the whole folder.
+    pub entries: Vec<PathBuf>,
+}
+
+impl Format for LinkedFolder {
+    const EXPECTED: &'static str = "JSON with an absolute path and relative entries";
+
+    fn parse(text: &str) -> Option<Self> {
+        let folder: Self = serde_json::from_str(text).ok()?;
+        let is_plain =
+            |path: &Path| path.components().all(|part| matches!(part, Component::Normal(_)));
+
+        let is_valid = folder.path.strip_prefix("/").is_ok_and(is_plain)
+            && folder.entries.iter().all(|entry| is_plain(entry));
+        is_valid.then_some(folder)
     }
 }
 
