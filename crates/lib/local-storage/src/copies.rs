@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::host::{self, if_exists};
 use crate::record::{Deletion, Format, Record, State, TRASH_PREFIX};
 use crate::store::{VolumeStore, clear_incomplete};
-use crate::{directory, trash};
+use crate::{directory, folder, trash};
 
 /// How the directory of a provisioned volume starts.
 const VOLUME_PREFIX: &str = "pvc-";
@@ -40,6 +40,7 @@ impl VolumeStore {
                 continue;
             }
 
+            let linked = record.as_ref().and_then(|record| record.folder.clone());
             let last_write = match record.and_then(|record| record.deletion) {
                 Some(deletion) => deletion.last_write_millis.or(Some(deletion.deleted_millis)),
                 None if namespace.is_none()
@@ -50,6 +51,13 @@ impl VolumeStore {
                 None => host::last_write_millis(&path),
             };
             copy.last_write_millis = last_write.unwrap_or(self.clock.now().as_millisecond());
+            if let Some(linked) = linked
+                && namespace.is_some()
+            {
+                copy.last_write_millis = copy
+                    .last_write_millis
+                    .max(folder::last_write_millis(&linked).unwrap_or_default());
+            }
             copies.push(copy);
         }
         Ok(copies)
@@ -84,6 +92,7 @@ impl VolumeStore {
                 ..Deletion::default()
             };
 
+            folder::remove_marker(&record)?;
             if record.state == State::Filling && !directory::has_other_data(&record)? {
                 host::remove_tree(&record.path)?;
             } else if fs::remove_dir(&record.path).is_err() {
@@ -93,7 +102,11 @@ impl VolumeStore {
 
         // The rename is last, so that a repeated call can tell that all is done.
         let capacity_bytes = source.as_ref().unwrap_or(&record).capacity_bytes;
-        record = Record::new(&record.id, record.path, record.format, capacity_bytes);
+        record = Record {
+            replaces_folder: record.folder.is_some(),
+            folder: record.folder.or(source.as_ref().and_then(|source| source.folder.clone())),
+            ..Record::new(&record.id, record.path, record.format, capacity_bytes)
+        };
         record.identity = directory::current_identity(&path)?;
         clear_incomplete(&record)?;
         self.volumes.write(&record)?;

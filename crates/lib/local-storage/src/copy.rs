@@ -45,6 +45,8 @@ struct Version {
 pub(crate) struct TreeCopy<'a> {
     source: &'a Path,
     destination: &'a Path,
+    /// The paths in the destination to which the copy is limited.
+    selection: Option<Vec<PathBuf>>,
     /// What each file of the destination, by its inode, is known to be a complete copy of.
     copied: HashMap<u64, Version>,
 }
@@ -52,7 +54,13 @@ pub(crate) struct TreeCopy<'a> {
 impl<'a> TreeCopy<'a> {
     /// Both directories must exist.
     pub(crate) fn new(source: &'a Path, destination: &'a Path) -> Self {
-        Self { source, destination, copied: HashMap::new() }
+        Self { source, destination, selection: None, copied: HashMap::new() }
+    }
+
+    /// Limits the copy to some relative paths, with their contents and their parents.
+    pub(crate) fn only(self, paths: Option<&[PathBuf]>) -> Self {
+        let in_destination = |path| self.destination.join(path);
+        Self { selection: paths.map(|paths| paths.iter().map(in_destination).collect()), ..self }
     }
 
     /// Makes the destination equal to the source, as far as that does not change meanwhile.
@@ -66,6 +74,7 @@ impl<'a> TreeCopy<'a> {
     ) -> Result<()> {
         let mut pass = Pass {
             copied: &mut self.copied,
+            selection: self.selection.as_deref(),
             settled_before,
             checkpoint,
             first_links: HashMap::new(),
@@ -81,6 +90,7 @@ impl<'a> TreeCopy<'a> {
 
 struct Pass<'a> {
     copied: &'a mut HashMap<u64, Version>,
+    selection: Option<&'a [PathBuf]>,
     settled_before: i64,
     checkpoint: &'a dyn Fn() -> Result<()>,
     /// The copy of each file with several names, by its device and inode.
@@ -103,6 +113,14 @@ impl Pass<'_> {
             let name = entry?.file_name();
             self.count_name(name.len())?;
             names.insert(name);
+        }
+        if let Some(selection) = self.selection {
+            names.retain(|name| {
+                let path = destination.join(name);
+                selection
+                    .iter()
+                    .any(|selected| selected.starts_with(&path) || path.starts_with(selected))
+            });
         }
 
         for entry in fs::read_dir(destination)? {

@@ -33,6 +33,24 @@ pub enum Error {
         problem: &'static str,
     },
 
+    /// Part of a user's folder has disappeared.
+    #[error("the bind mount {} is missing, or has become a link. Bring it back with 'ironclad volume \
+         restore --replace', or run 'ironclad compose up' in its project", .0.display())]
+    FolderMissing(PathBuf),
+
+    /// The volume was linked to a folder, but neither the node nor the PersistentVolume names that.
+    #[error("the data is in the folder that {} names. Run 'ironclad compose up' there", .0.display())]
+    FolderUnknown(PathBuf),
+
+    /// A restore and a user's folder both have data.
+    #[error("{} exists, and differs from its backup in {}. Move away the one that is not wanted", .existing.display(), .restored.display())]
+    FolderConflict {
+        /// The files of the backup.
+        restored: PathBuf,
+        /// The files in the folder.
+        existing: PathBuf,
+    },
+
     /// The volume is being filled.
     #[error("the data of the volume is still being copied. See 'ironclad volume list'")]
     Incomplete,

@@ -14,6 +14,7 @@ mod copy;
 pub mod csi;
 mod directory;
 mod error;
+mod folder;
 mod host;
 mod image;
 mod pause;
@@ -24,8 +25,10 @@ pub mod tools;
 mod trash;
 
 pub use error::Error;
+pub use folder::FolderMount;
 pub use host::{check_free_space, check_spare_space};
 pub use image::detach_all as detach_block_devices;
+pub use pause::Pause;
 pub use snapshot::{SnapshotInfo, TemporarySnapshot};
 pub use store::{Contents, Creation, PodCgroups, Source, StoreConfig, VolumeStore};
 pub use trash::Trash;

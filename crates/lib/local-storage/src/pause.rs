@@ -82,27 +82,49 @@ pub(crate) fn resume(cgroups: &[String]) {
 }
 
 /// Paused pods, which resume when this is dropped.
-pub(crate) struct Pause {
+pub struct Pause {
     cgroups: Vec<String>,
     watchdog: Child,
     /// When the pods must resume, on the monotonic clock.
     pub(crate) deadline: Duration,
-    _guard: MutexGuard<'static, ()>,
+    _guard: Option<MutexGuard<'static, ()>>,
 }
 
 impl Pause {
     /// Freezes those `cgroups` that exist, and waits until their processes have stopped.
     pub(crate) fn begin(cgroups: Vec<String>, clock: &Clock) -> Result<Self> {
+        Self::freeze(cgroups, MAX_PAUSE, Some(PAUSE_LOCK.lock()), clock)
+    }
+
+    /// Freezes one container for at most `limit`. This is independent of a pause of its pod, but the
+    /// caller must not pause the container twice at once.
+    ///
+    /// # Errors
+    /// If the cgroup does not exist, or its processes do not stop.
+    pub fn of_container(cgroup: String, limit: Duration, clock: &Clock) -> Result<Self> {
+        let cgroups = vec![cgroup];
+        if Freezer::of_host().dirs(&cgroups).is_empty() {
+            return Err(Error::Invalid("the container has no cgroup to pause it with"));
+        }
+        Self::freeze(cgroups, limit, None, clock)
+    }
+
+    fn freeze(
+        cgroups: Vec<String>,
+        limit: Duration,
+        guard: Option<MutexGuard<'static, ()>>,
+        clock: &Clock,
+    ) -> Result<Self> {
         let freezer = Freezer::of_host();
         if !Path::new(freezer.mount).exists() {
             return Err(Error::Invalid("this host has no cgroup freezer to pause the pod with"));
         }
 
-        let guard = PAUSE_LOCK.lock();
-        let deadline = clock.monotonic() + MAX_PAUSE;
+        let started = clock.monotonic();
+        let deadline = started + limit;
         let dirs = freezer.dirs(&cgroups);
         let watchdog = Command::new("sh")
-            .args(["-c", WATCHDOG, "resume-pods", &MAX_PAUSE.as_secs().to_string(), freezer.thawed])
+            .args(["-c", WATCHDOG, "resume-pods", &limit.as_secs().to_string(), freezer.thawed])
             .args(dirs.iter().map(|dir| dir.join(freezer.control_file)))
             .stdin(Stdio::piped())
             .stderr(Stdio::null())
@@ -118,7 +140,7 @@ impl Pause {
             if pause.is_intact()? {
                 return Ok(pause);
             }
-            if clock.monotonic() + FREEZE_POLL_INTERVAL * 100 >= deadline {
+            if clock.monotonic() + FREEZE_POLL_INTERVAL * 100 >= started + MAX_PAUSE {
                 return Err(Error::PauseTooLong(MAX_PAUSE));
             }
             std::thread::sleep(FREEZE_POLL_INTERVAL);
@@ -127,7 +149,10 @@ impl Pause {
 
     /// Returns whether all pods are paused. The watchdog may have resumed them, or one may have
     /// started since.
-    pub(crate) fn is_intact(&self) -> io::Result<bool> {
+    ///
+    /// # Errors
+    /// If the state of a cgroup cannot be read.
+    pub fn is_intact(&self) -> io::Result<bool> {
         let freezer = Freezer::of_host();
         freezer
             .dirs(&self.cgroups)

@@ -9,6 +9,7 @@ use std::{fs, io};
 use client::local_volumes::VolumeFormat;
 use client::undeleted_claims::FormerClaim;
 use serde::{Deserialize, Serialize};
+use well_known::annotations::LinkedFolder;
 
 use crate::error::{Error, Result};
 use crate::host::{if_exists, sync_parent};
@@ -114,6 +115,12 @@ pub(crate) struct Record {
     /// Set for a volume in the trash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) deletion: Option<Deletion>,
+    /// The user's folder that has the data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) folder: Option<LinkedFolder>,
+    /// A restore has compared the files in `path` with those of the folder, and has chosen the former.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) replaces_folder: bool,
 }
 
 /// Whose volume was deleted, and when.
@@ -164,6 +171,8 @@ impl Record {
             source: None,
             created_seconds: 0,
             deletion: None,
+            folder: None,
+            replaces_folder: false,
         }
     }
 

@@ -192,6 +192,7 @@ impl VolumeStore {
         }
 
         self.verify(volume)?;
+        self.link_folder(&volume.id, None)?;
         self.complete_volume(&volume.id)
     }
 
@@ -263,7 +264,9 @@ impl VolumeStore {
         let mut sizes = Vec::new();
         for volume in volumes {
             // The image of a block volume is allocated in full, but its copy has holes.
-            let bytes = if volume.format == Format::Block || host::has_reflinks(volume.root()) {
+            let bytes = if let Some(folder) = &volume.folder {
+                folder.entries.iter().map(|entry| host::used_bytes(&folder.path.join(entry))).sum()
+            } else if volume.format == Format::Block || host::has_reflinks(volume.root()) {
                 None
             } else {
                 host::used_bytes(self.open_files(volume).map_err(Failure::of(volume))?.path())
@@ -380,12 +383,9 @@ impl VolumeStore {
             .iter()
             .map(|copy| self.open_files(copy.volume).map_err(Failure::of(copy.volume)));
         let sources: Vec<Contents> = sources.collect::<Result<_, _>>()?;
-        let mut trees = Vec::from_iter(
-            copies
-                .iter()
-                .zip(&sources)
-                .map(|(copy, source)| TreeCopy::new(source.path(), copy.destination.path())),
-        );
+        let mut trees = Vec::from_iter(copies.iter().zip(&sources).map(|(copy, source)| {
+            TreeCopy::new(source.path(), copy.destination.path()).only(source.entries())
+        }));
 
         let mut last_passes = vec![Duration::ZERO; copies.len()];
         for _ in 0..MAX_LIVE_PASSES {

@@ -12,6 +12,7 @@ use client::local_volumes::LocalVolume;
 use client::undeleted_claims::FormerClaim;
 use daemon::{Clock, Context};
 use parking_lot::{Condvar, Mutex};
+use well_known::annotations::LinkedFolder;
 use wire::apiserver::VolumeState;
 
 use crate::copy::{self, TreeCopy};
@@ -20,7 +21,7 @@ use crate::host::{self, if_exists};
 use crate::image::{self, TemporaryMount};
 use crate::record::{Deletion, Format, Record, Records, STATE_DIR, State, volume_records_dir};
 use crate::trash::Trash;
-use crate::{directory, pause};
+use crate::{directory, folder, pause};
 
 /// Has an entry for each local volume of a pod. The agent deletes it with the pod's other volumes.
 const POD_MARKERS_DIR: &str = "volumes/ironclad.io~local";
@@ -70,6 +71,8 @@ enum Location {
     /// A directory with only an image.
     Image(PathBuf),
     Mounted(TemporaryMount),
+    /// Parts of a user's folder, which are only read.
+    Folder(LinkedFolder),
 }
 
 impl Contents {
@@ -79,7 +82,13 @@ impl Contents {
         match &self.0 {
             Location::Files(path) | Location::Image(path) => path,
             Location::Mounted(mount) => &mount.0,
+            Location::Folder(folder) => &folder.path,
         }
+    }
+
+    /// Returns the relative paths that belong to the volume, unless all do.
+    pub(crate) fn entries(&self) -> Option<&[PathBuf]> {
+        if let Location::Folder(folder) = &self.0 { Some(&folder.entries) } else { None }
     }
 
     pub(crate) fn is_image(&self) -> bool {
@@ -90,12 +99,15 @@ impl Contents {
     pub(crate) fn check_free_space(&self) -> Result<()> {
         match &self.0 {
             Location::Files(path) | Location::Image(path) => host::check_free_space(path, 0),
-            Location::Mounted(_) => Ok(()),
+            Location::Mounted(_) | Location::Folder(_) => Ok(()),
         }
     }
 
     /// Deletes all files.
     pub(crate) fn clear(&self) -> Result<()> {
+        if self.entries().is_some() {
+            return Err(Error::Occupied(self.path().to_owned()));
+        }
         copy::clear(self.path())
     }
 }
@@ -413,6 +425,7 @@ impl VolumeStore {
         let (mut record, _) = self.locate(volume)?;
         self.check_complete(&mut record)?;
 
+        check_movable(&record)?;
         if record.state == State::Sealed && !record.is_sealed_by(operation) {
             return Err(Error::Sealed);
         }
@@ -527,7 +540,9 @@ impl VolumeStore {
     /// # Errors
     /// If the data is missing or incomplete.
     pub fn open_storage(&self, id: &str) -> Result<Contents> {
-        Ok(storage_of(&self.complete_volume(id)?))
+        let record = self.complete_volume(id)?;
+        check_movable(&record)?;
+        Ok(storage_of(&record))
     }
 
     /// Returns the files of a complete volume, to which its pods may be writing.
@@ -566,6 +581,9 @@ impl VolumeStore {
 
     /// Returns the files that a pod sees. For a block volume, that is one image file.
     pub(crate) fn open_files(&self, record: &Record) -> Result<Contents> {
+        if let Some(folder) = folder::current(record)? {
+            return Ok(Contents(Location::Folder(folder.clone())));
+        }
         if record.format.fs_type().is_none() {
             return Ok(storage_of(record));
         }
@@ -697,6 +715,13 @@ impl VolumeStore {
             Format::Directory => Ok(directory::find_problem(record)?),
             _ => Ok((!image::exists(record)?).then_some("does not exist")),
         }
+    }
+}
+
+fn check_movable(record: &Record) -> Result<()> {
+    match folder::current(record)? {
+        Some(_) => Err(Error::Invalid("the volume is a folder of its node, so it cannot move")),
+        None => Ok(()),
     }
 }
 

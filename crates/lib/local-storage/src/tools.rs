@@ -202,7 +202,11 @@ impl<'a> Tool<'a> {
     #[must_use]
     pub fn restic_backup(password: &str, contents: &'a Contents) -> Self {
         // Every snapshot has new inodes, so comparing with the previous backup saves nothing.
-        let tool = Self::restic(password, &["backup", "--force", DATA_DIR]);
+        let paths = contents.entries().map_or(vec![DATA_DIR.to_owned()], |entries| {
+            entries.iter().map(|entry| format!("{DATA_DIR}/{}", entry.display())).collect()
+        });
+        let arguments = ["backup", "--force"].into_iter().chain(paths.iter().map(String::as_str));
+        let tool = Self::restic(password, &Vec::from_iter(arguments));
         Self { volume: Some((contents, Access::Read)), ..tool }
     }
 

@@ -20,7 +20,7 @@ use local_storage::{Creation, StoreConfig, VolumeStore};
 use serde_json::json;
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
-use well_known::annotations::VOLUME_ERROR;
+use well_known::annotations::{FOLDER, VOLUME_ERROR};
 
 use super::VolumeManager;
 use super::csi::registry::CsiDriverRegistry;
@@ -100,6 +100,22 @@ pub(super) async fn undelete(
     store.run(move |store| store.undelete(&id)).await
 }
 
+/// Tells the store which folder of the host has the data of a PersistentVolume, if one does.
+pub(super) async fn link_folder(
+    store: &Arc<VolumeStore>,
+    pv: &PersistentVolume,
+) -> Result<(), local_storage::Error> {
+    let folder = FOLDER.get(&pv.metadata);
+    if folder.is_none() && FOLDER.is_set(&pv.metadata) {
+        return Err(local_storage::Error::Invalid(
+            "the annotation with the volume's folder is invalid",
+        ));
+    }
+
+    let id = pv.metadata.name.clone().unwrap_or_default();
+    store.run(move |store| store.link_folder(&id, folder)).await
+}
+
 impl VolumeManager {
     /// Creates a local volume at its first use, or checks that its data is here and complete.
     /// Returns its directory.
@@ -131,6 +147,7 @@ impl VolumeManager {
         let pod_uid = uid(pod).to_owned();
         let path = store.run(move |store| store.acquire(&described, creation, &pod_uid)).await?;
 
+        link_folder(store, pv).await?;
         if let Err(error) = store.restrict_root(volume) {
             let pod = client::plan::object_reference(pod);
             self.record_event(pod, EventType::Warning, "VolumeNotPrivate", &error.to_string());

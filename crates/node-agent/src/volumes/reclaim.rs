@@ -85,7 +85,14 @@ async fn protect(
 
     undelete(store, pv).await?;
     match store.run(move |store| store.verify(&volume)).await {
-        Ok(()) => Ok(remove_create_annotation(client, pv).await?),
+        Ok(()) => {
+            // Backups must find the folder of a volume that no pod uses, but a restore may still replace it.
+            if local_volumes::annotation(&pv.metadata, local_volumes::POPULATE_ANNOTATION).is_none()
+            {
+                super::local::link_folder(store, pv).await?;
+            }
+            Ok(remove_create_annotation(client, pv).await?)
+        }
         // A pod that needs the volume creates it or reports this.
         Err(local_storage::Error::DataMissing { .. } | local_storage::Error::Incomplete) => Ok(()),
         Err(error) => Err(error.into()),

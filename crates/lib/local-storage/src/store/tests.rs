@@ -315,3 +315,119 @@ fn copy_keeps_its_identity_and_owner_after_a_purge() {
     assert_eq!(host::last_write_millis(copies[0].path.as_ref()), Some(copies[0].last_write_millis));
     assert!(node.store.list_copies(Some("other"), &[]).unwrap().is_empty());
 }
+
+mod linked_folder {
+    use wire::apiserver::ReplaceVolumeRequest;
+
+    use super::*;
+
+    /// Creates a project whose bind mounts are `data/db` and `site.conf`.
+    fn project(node: &Node) -> LinkedFolder {
+        let path = node.dir.path().canonicalize().unwrap().join("shop");
+        fs::create_dir_all(path.join("data/db")).unwrap();
+        for file in ["data/db/table", "data/notes", "site.conf", ".env"] {
+            fs::write(path.join(file), "first").unwrap();
+        }
+        LinkedFolder { path, entries: vec!["data/db".into(), "site.conf".into()] }
+    }
+
+    fn link(node: &Node, folder: &LinkedFolder) -> PathBuf {
+        let directory = node.acquire(Creation::FirstUse, "pod").unwrap();
+        node.store.link_folder("pvc-1", Some(folder.clone())).unwrap();
+        node.stop_pods();
+        directory
+    }
+
+    /// Fills the volume `pvc-2` with what `pvc-1` has now.
+    fn back_up(node: &Node) {
+        node.store
+            .prepare(&volume("pvc-2"), "restore", Some(&Source::Volume("pvc-1".into())))
+            .unwrap();
+        node.store.finish("pvc-2", "restore").unwrap();
+    }
+
+    fn table(folder: &LinkedFolder) -> String {
+        fs::read_to_string(folder.path.join("data/db/table")).unwrap()
+    }
+
+    #[test]
+    fn pods_and_snapshots_get_only_the_entries() {
+        let node = Node::new();
+        let folder = project(&node);
+        let directory = link(&node, &folder);
+
+        let mount = |path: &str| node.store.folder_mount(&directory, path.as_ref());
+        assert_eq!(mount("data/db/table").unwrap().unwrap().root, folder.path.join("data/db"));
+        assert!(mount("").is_err() && mount(".env").is_err() && mount("data").is_err());
+
+        node.store.create_snapshot("pvc-1", "one").unwrap();
+        let snapshot = node.store.open_snapshot("one").unwrap();
+        let has = |path| snapshot.path().join(path).exists();
+        assert!(has("data/db/table") && has("site.conf") && !has(".env") && !has("data/notes"));
+
+        fs::remove_file(folder.path.join("site.conf")).unwrap();
+        assert!(matches!(node.store.create_snapshot("pvc-1", "two"), Err(Error::FolderMissing(_))));
+    }
+
+    #[test]
+    fn folder_is_neither_moved_nor_deleted() {
+        let node = Node::new();
+        let folder = project(&node);
+        link(&node, &folder);
+
+        node.store.seal(&volume("pvc-1"), "move").unwrap_err();
+        node.store.delete(&volume("pvc-1"), None).unwrap();
+        assert_eq!(table(&folder), "first");
+    }
+
+    #[test]
+    fn directory_without_its_record_does_not_pass_for_the_data() {
+        let node = Node::new();
+        link(&node, &project(&node));
+        node.store.forget("pvc-1").unwrap();
+
+        node.acquire(Creation::Never, "pod").unwrap();
+        assert!(matches!(node.store.link_folder("pvc-1", None), Err(Error::FolderUnknown(_))));
+        node.store.create_snapshot("pvc-1", "one").unwrap_err();
+    }
+
+    #[test]
+    fn replacement_sets_the_newer_files_aside() {
+        let node = Node::new();
+        let folder = project(&node);
+        link(&node, &folder);
+        back_up(&node);
+        fs::write(folder.path.join("data/db/table"), "second").unwrap();
+
+        let request = ReplaceVolumeRequest {
+            volume: Some(volume("pvc-1")),
+            source_identity: node.store.inspect(&volume("pvc-2")).unwrap().identity,
+            ..ReplaceVolumeRequest::default()
+        };
+        node.store.replace(&request).unwrap();
+        link(&node, &folder);
+
+        assert_eq!(table(&folder), "first");
+        let mut siblings = fs::read_dir(folder.path.join("data")).unwrap().flatten();
+        assert!(siblings.any(|sibling| {
+            fs::read(sibling.path().join("table")).is_ok_and(|rows| rows == b"second")
+        }));
+    }
+
+    #[test]
+    fn restore_on_a_new_host_fills_the_folder_unless_that_has_other_data() {
+        let node = Node::new();
+        let folder = project(&node);
+        link(&node, &folder);
+        back_up(&node);
+
+        fs::write(folder.path.join("data/db/table"), "second").unwrap();
+        let link_restored = || node.store.link_folder("pvc-2", Some(folder.clone()));
+        assert!(matches!(link_restored(), Err(Error::FolderConflict { .. })));
+        assert_eq!(table(&folder), "second");
+
+        fs::remove_dir_all(folder.path.join("data")).unwrap();
+        link_restored().unwrap();
+        assert_eq!(table(&folder), "first");
+    }
+}

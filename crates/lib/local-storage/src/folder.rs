@@ -1,0 +1,256 @@
+//! Volumes whose data is in a user's own folder, such as the bind mounts of a Compose project (ADR 51).
+//!
+//! Pods and snapshots use the folder. The volume still has a directory of its own, which is all that
+//! is ever trashed or deleted. A restore fills that directory, and its files then move to the folder.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use well_known::annotations::LinkedFolder;
+
+use crate::error::{Error, Result};
+use crate::host::{self, if_exists};
+use crate::record::{Format, Record, State};
+use crate::store::VolumeStore;
+
+/// In the volume's directory. It outlives the record, so that the directory never passes for the data.
+const MARKER_FILE: &str = ".ironclad-folder";
+/// In the volume's directory: files that the folder has got, while they are deleted.
+const DELIVERED_NAME: &str = ".ironclad-delivered";
+/// Follows the name of a file that is being copied into the folder.
+const PARTIAL_SUFFIX: &str = ".ironclad-partial";
+/// Follows the name of a file that a restore has replaced, and precedes the time.
+const REPLACED_INFIX: &str = ".replaced-";
+
+/// Where a container's mount of a linked volume is.
+#[derive(Debug, PartialEq, Eq)]
+pub struct FolderMount {
+    /// A directory that no pod can replace.
+    pub root: PathBuf,
+    /// The path below it, which must not be allowed to lead out of it. It may be empty.
+    pub sub_path: PathBuf,
+}
+
+impl VolumeStore {
+    /// Records the folder that a PersistentVolume names, and moves restored files there. Without a
+    /// `folder`, an earlier link stays, as for a claim that was undeleted.
+    ///
+    /// # Errors
+    /// If the volume is no plain directory, or restored files conflict with those of the folder.
+    pub fn link_folder(&self, id: &str, folder: Option<LinkedFolder>) -> Result<()> {
+        let record = self.volumes.get(id)?;
+        if folder.is_none() && record.folder.is_none() {
+            return check_not_linked(&record);
+        }
+
+        let _guard = self.lock(id);
+        let mut record = self.complete_volume(id)?;
+        if record.format != Format::Directory {
+            return Err(Error::Invalid("only a plain directory can be linked to a folder"));
+        }
+        let Some(folder) = folder.or(record.folder.take()) else { return Ok(()) };
+        record.folder = Some(folder.clone());
+        self.volumes.write(&record)?;
+
+        let suffix = format!("{REPLACED_INFIX}{}", self.clock.now().strftime("%Y%m%d-%H%M%S%.3f"));
+        deliver(&record, &folder, &suffix)?;
+
+        let marker = record.path.join(MARKER_FILE);
+        if !exists(&marker)? {
+            fs::write(&marker, format!("The data is in {}.\n", folder.path.display()))?;
+            host::sync_parent(&marker)?;
+        }
+        self.volumes.write(&Record { replaces_folder: false, ..record })
+    }
+
+    /// Returns where `sub_path` of the volume in `directory` is, if that is linked to a folder.
+    ///
+    /// # Errors
+    /// If the path is not part of the volume, or is missing.
+    pub fn folder_mount(&self, directory: &Path, sub_path: &Path) -> Result<Option<FolderMount>> {
+        if !directory.join(MARKER_FILE).exists() {
+            return Ok(None);
+        }
+        let record = self.volumes.list().into_iter().find(|record| record.path == directory);
+        let Some(folder) = record.and_then(|record| record.folder) else { return Ok(None) };
+
+        let (entry, rest) = folder
+            .entries
+            .iter()
+            .find_map(|entry| Some((entry, sub_path.strip_prefix(entry).ok()?)))
+            .ok_or(Error::Invalid("the volume has only the bind mounts of its Compose project"))?;
+        let root = checked_entry(&folder, entry)?;
+        Ok(Some(FolderMount { root, sub_path: rest.to_owned() }))
+    }
+}
+
+fn exists(path: &Path) -> io::Result<bool> {
+    Ok(if_exists(path.symlink_metadata())?.is_some())
+}
+
+fn check_not_linked(record: &Record) -> Result<()> {
+    if record.path.join(MARKER_FILE).exists() {
+        return Err(Error::FolderUnknown(record.path.join(MARKER_FILE)));
+    }
+    Ok(())
+}
+
+/// Returns the path of an entry. One that has become a link would be in no snapshot.
+fn checked_entry(folder: &LinkedFolder, entry: &Path) -> Result<PathBuf> {
+    let path = folder.path.join(entry);
+    match if_exists(path.canonicalize())? {
+        Some(real) if real == folder.path.canonicalize()?.join(entry) => Ok(real),
+        _ => Err(Error::FolderMissing(path)),
+    }
+}
+
+/// Returns the folder that has a volume's files now, or `None` if its own directory has them.
+pub(crate) fn current(record: &Record) -> Result<Option<&LinkedFolder>> {
+    if record.state == State::Filling {
+        return Ok(None);
+    }
+    let Some(folder) = &record.folder else { return check_not_linked(record).map(|()| None) };
+
+    if !undelivered(record, folder)?.is_empty() {
+        return Err(Error::Incomplete);
+    }
+    for entry in &folder.entries {
+        checked_entry(folder, entry)?;
+    }
+    Ok(Some(folder))
+}
+
+/// Keeps the directory of a linked volume out of the trash. Its data is set aside in the folder.
+pub(crate) fn remove_marker(record: &Record) -> io::Result<()> {
+    if record.folder.is_some() {
+        if_exists(fs::remove_file(record.path.join(MARKER_FILE)))?;
+    }
+    Ok(())
+}
+
+/// Returns when a linked volume's files last changed, in Unix milliseconds.
+pub(crate) fn last_write_millis(folder: &LinkedFolder) -> Option<i64> {
+    let paths = folder.entries.iter().map(|entry| folder.path.join(entry));
+    paths.filter_map(|path| host::last_write_millis(&path)).max()
+}
+
+fn is_whole(folder: &LinkedFolder) -> bool {
+    folder.entries.iter().any(|entry| entry.as_os_str().is_empty())
+}
+
+fn names_in(dir: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    let entries = if_exists(fs::read_dir(dir))?.into_iter().flatten();
+    entries.map(|entry| Ok(entry?.file_name().into())).collect()
+}
+
+/// Returns the relative paths that a restore has put into the volume's own directory.
+fn undelivered(record: &Record, folder: &LinkedFolder) -> Result<BTreeSet<PathBuf>> {
+    // The marker is written last. What it is found beside belongs to no entry of that time.
+    if exists(&record.path.join(MARKER_FILE))? && !record.replaces_folder {
+        return Ok(BTreeSet::new());
+    }
+    if is_whole(folder) {
+        let mut names = names_in(&record.path)?;
+        names.retain(|name| name != Path::new(MARKER_FILE) && name != Path::new(DELIVERED_NAME));
+        return Ok(names);
+    }
+
+    let directory = record.path.canonicalize()?;
+    let mut found = BTreeSet::new();
+    for entry in &folder.entries {
+        let path = directory.join(entry);
+        if !exists(&path)? {
+            continue;
+        }
+
+        // A tenant can restore any of its volumes into this one.
+        if if_exists(path.canonicalize())? != Some(path) {
+            return Err(Error::Invalid("the restored data has a link in place of a bind mount"));
+        }
+        found.insert(entry.clone());
+    }
+    Ok(found)
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
+/// What the folder has at the path of a restored file or directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occupant {
+    Nothing,
+    SameFiles,
+    OtherFiles,
+}
+
+fn occupant(restored: &Path, target: &Path) -> Result<Occupant> {
+    if !exists(target)? || fs::remove_dir(target).is_ok() {
+        return Ok(Occupant::Nothing);
+    }
+
+    // `diff` would wait for a pipe that it is given, and look for a file in a directory.
+    let file_type = restored.symlink_metadata()?.file_type();
+    let is_comparable = file_type == target.symlink_metadata()?.file_type()
+        && (file_type.is_dir() || file_type.is_file() || file_type.is_symlink());
+    let options = ["--recursive", "--brief", "--no-dereference", "--"];
+    let is_same = is_comparable && host::run("diff", &options, &[restored, target]).is_ok();
+    Ok(if is_same { Occupant::SameFiles } else { Occupant::OtherFiles })
+}
+
+/// Moves restored files to the folder. What they replace stays there, with `suffix` after its name.
+fn deliver(record: &Record, folder: &LinkedFolder, suffix: &str) -> Result<()> {
+    let mut deliveries = Vec::new();
+    for name in undelivered(record, folder)? {
+        let restored = record.path.join(&name);
+        let target = folder.path.join(&name);
+        let occupant = occupant(&restored, &target)?;
+
+        // The restore has not seen this folder, which may be newer than the backup.
+        if occupant == Occupant::OtherFiles && !record.replaces_folder {
+            return Err(Error::FolderConflict { restored, existing: target });
+        }
+        deliveries.push((restored, target, occupant));
+    }
+
+    for (restored, target, occupant) in deliveries {
+        if occupant == Occupant::OtherFiles {
+            fs::rename(&target, with_suffix(&target, suffix))?;
+        }
+        if occupant != Occupant::SameFiles {
+            move_or_copy(&restored, &target)?;
+        }
+
+        // Half of a tree must never be delivered again.
+        let delivered = record.path.join(DELIVERED_NAME);
+        host::remove_tree(&delivered)?;
+        if_exists(fs::rename(&restored, &delivered))?;
+        host::sync_parent(&restored)?;
+        host::remove_tree(&delivered)?;
+        for parent in restored.ancestors().skip(1).take_while(|parent| *parent != record.path) {
+            let _has_other_entries = fs::remove_dir(parent);
+        }
+    }
+    Ok(())
+}
+
+fn move_or_copy(restored: &Path, target: &Path) -> Result<()> {
+    let parent = target.parent().unwrap_or(target);
+    fs::create_dir_all(parent)?;
+
+    match fs::rename(restored, target) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+            let partial = with_suffix(target, PARTIAL_SUFFIX);
+            host::remove_tree(&partial)?;
+            host::check_free_space(parent, host::used_bytes(restored).unwrap_or_default())?;
+            host::run("cp", &["--archive", "--no-target-directory", "--"], &[restored, &partial])?;
+            host::sync_file_system(parent)?;
+            fs::rename(&partial, target)?;
+        }
+        result => result?,
+    }
+    Ok(host::sync_parent(target)?)
+}
