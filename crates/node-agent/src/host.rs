@@ -7,4 +7,5 @@ pub mod machine_info;
 pub mod mounts;
 pub mod priority;
 pub mod resolver;
+pub(crate) mod sockets;
 pub(crate) mod userns;

@@ -7,6 +7,7 @@ pub mod builtin;
 pub(crate) mod content;
 pub(crate) mod gc;
 pub mod import;
+pub(crate) mod inspect;
 pub(crate) mod puller;
 pub(crate) mod transfer;
 pub(crate) mod unpack;

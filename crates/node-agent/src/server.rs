@@ -7,10 +7,13 @@
 
 pub(crate) mod attach;
 mod blobs;
+mod container_root;
+mod containers;
+mod exec_overrides;
+mod host_ports;
 pub(crate) mod http_endpoints;
 pub(crate) mod idle_timeout;
 pub(crate) mod images;
-mod sockets;
 mod state_metrics;
 mod system_logs;
 pub(crate) mod tunnel_targets;
@@ -23,7 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client::{Cache, Client};
-use daemon::Context;
+use daemon::{Context, KeyedLimiter, KeyedMutex};
 use futures::{StreamExt, TryStreamExt as _};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
@@ -37,9 +40,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use wire::apiserver as pb;
+use wire::apiserver::containers_server::ContainersServer;
+use wire::apiserver::host_ports_server::HostPortsServer;
 use wire::apiserver::node_server::{Node, NodeServer};
 use wire::apiserver::system_logs_server::SystemLogsServer;
 
+use crate::host::sockets;
 use crate::logs::deleted_pods::{DeletedPodLogs, instance_logs};
 use crate::logs::{LogOptions, LogReader, symlinks};
 use crate::pod::runtime_config::NodeInfo;
@@ -83,6 +89,10 @@ pub struct NodeService {
     usage_history: Arc<Mutex<UsageHistory>>,
     pub(crate) probe_metrics: Arc<ProbeMetrics>,
     recent_grants: secure_serving::RecentGrants,
+    file_access: Arc<KeyedLimiter>,
+    /// Held for a container's ID while it is paused.
+    pauses: Arc<KeyedMutex>,
+    port_checks: Arc<tokio::sync::Mutex<()>>,
     pub(crate) volumes: Option<crate::volumes::VolumeManager>,
     pub(crate) blobs: Option<BlobService>,
     pub(crate) deleted_pod_logs: Option<Arc<DeletedPodLogs>>,
@@ -119,6 +129,9 @@ impl NodeService {
             usage_history: Arc::default(),
             probe_metrics,
             recent_grants: secure_serving::RecentGrants::default(),
+            file_access: Arc::new(KeyedLimiter::new(containers::FILE_ACCESS_LIMITS)),
+            pauses: Arc::default(),
+            port_checks: Arc::default(),
             volumes: None,
             blobs: None,
             deleted_pod_logs: None,
@@ -137,6 +150,18 @@ impl NodeService {
     #[must_use]
     pub fn system_logs_server(&self) -> SystemLogsServer<Self> {
         SystemLogsServer::new(self.clone())
+    }
+
+    /// Returns the gRPC server for the files and images of containers.
+    #[must_use]
+    pub fn containers_server(&self) -> ContainersServer<Self> {
+        ContainersServer::new(self.clone())
+    }
+
+    /// Returns the gRPC server that checks the host's ports.
+    #[must_use]
+    pub fn host_ports_server(&self) -> HostPortsServer<Self> {
+        HostPortsServer::new(self.clone())
     }
 
     /// Returns the image service for this node.
@@ -771,6 +796,7 @@ impl Node for NodeService {
         let (idle, mut input) = IdleTimeout::new(self.idle_timeout, request.into_inner());
         let start = exec_start(first_message(&mut input).await?)?;
         let container = self.running_container(&start).await?;
+        let overrides = self.exec_overrides(&start, &container).await?;
 
         if !self.runtime.is_containerd() {
             return self.relay(
@@ -785,6 +811,7 @@ impl Node for NodeService {
             args: start.command.clone(),
             stdin: start.stdin,
             tty: start.tty,
+            overrides,
         };
 
         let id = format!("exec-{:016x}", rand::random::<u64>());

@@ -125,8 +125,8 @@ fn record_name(id: &str, credential: Option<&RegistryCredentials>) -> String {
 }
 
 /// Returns the record that a pushed image was resolved for a pod. It is deleted with the pod.
-fn pod_record(pod_dir: &Path, id: &str) -> PathBuf {
-    pod_dir.join("images").join(hash_name(id))
+fn pod_record(pod_dir: &Path, id_or_name: &str) -> PathBuf {
+    pod_dir.join("images").join(hash_name(id_or_name))
 }
 
 /// Durably creates the directory that represents a record.
@@ -184,6 +184,11 @@ impl ImagePuller {
     /// Returns whether the control plane has allowed the pod in `pod_dir` to use a pushed image.
     pub(crate) fn was_resolved_for(pod_dir: &Path, image: &Image) -> bool {
         pod_record(pod_dir, &image.id).exists()
+    }
+
+    /// Returns the digest to which the control plane has resolved a pod's pushed image.
+    pub(crate) fn resolved_digest(pod_dir: &Path, name: &str) -> Option<String> {
+        fs::read_to_string(pod_record(pod_dir, name)).ok()
     }
 
     /// Makes sure that a container of `image` gets layers that survive a power cut.
@@ -375,7 +380,8 @@ impl ImagePuller {
             Some(image) if self.is_intact(&by_digest).await => image.id,
             _ => self.fetch_pushed(pull, &root, &by_digest).await?,
         };
-        Ok(write_record(&pod_record(&pull.pod_dir, &id))?)
+        write_record(&pod_record(&pull.pod_dir, &id))?;
+        Ok(fs::write(pod_record(&pull.pod_dir, name), root.digest.as_str())?)
     }
 
     /// Returns whether a fetched image passes verification. Release 0.2.0 named them without it.

@@ -258,6 +258,7 @@ async fn check_exec(runtime: &Runtime, scratch: &Path, id: &str) -> anyhow::Resu
         args: vec!["/demo".into(), "cat".into()],
         stdin: true,
         tty: false,
+        overrides: Default::default(),
     };
 
     let mut process =

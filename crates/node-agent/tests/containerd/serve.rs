@@ -22,6 +22,7 @@ use testkit::wait::eventually_within;
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 use wire::apiserver as pb;
+use wire::apiserver::containers_client::ContainersClient;
 use wire::apiserver::exec_input::Input;
 use wire::apiserver::exec_output::Output;
 use wire::apiserver::node_client::NodeClient;
@@ -98,11 +99,14 @@ async fn check_node_service(
         dir,
         node,
     );
-    let routes = tonic::service::Routes::new(service.server());
-    let client = NodeClient::new(daemon::net::channel::in_memory(routes, ()));
+    let routes =
+        tonic::service::Routes::new(service.containers_server()).add_service(service.server());
+    let channel = daemon::net::channel::in_memory(routes, ());
+    let client = NodeClient::new(channel.clone());
 
     check_logs(client.clone()).await.context("logs")?;
     check_exec(client.clone()).await.context("exec")?;
+    check_files(ContainersClient::new(channel)).await.context("files")?;
     check_port_forward(client.clone()).await.context("port-forward")?;
     check_stats(client.clone()).await.context("stats")?;
     check_follow_ends_with_container(client, &runtime, &id).await.context("follow")
@@ -176,6 +180,39 @@ async fn check_logs(mut client: Client) -> anyhow::Result<()> {
     Ok(())
 }
 
+async fn check_files(mut client: ContainersClient<daemon::Channel>) -> anyhow::Result<()> {
+    use pb::file_chunk::Chunk;
+    use pb::write_files_input::{Input, Start};
+
+    let container = Some(pb::ContainerRef {
+        namespace: "default".into(),
+        pod: "web".into(),
+        ..Default::default()
+    });
+    let stamp = Some(pb::FileStamp { size_bytes: 2, modified_nanos: 7 });
+    let entry =
+        pb::FileEntry { path: "file".into(), mode: 0o640, uid: 5, stamp, ..Default::default() };
+    let chunks = [Chunk::Entry(entry), Chunk::Data("hi".into())]
+        .map(|chunk| pb::FileChunk { chunk: Some(chunk) });
+
+    let start = Input::Start(Start { container: container.clone(), path: "/../etc".into() });
+    let inputs = [start].into_iter().chain(chunks.clone().map(Input::Chunk));
+    let inputs = Vec::from_iter(inputs.map(|input| pb::WriteFilesInput { input: Some(input) }));
+    client.write_files(tokio_stream::iter(inputs)).await?;
+
+    let request =
+        pb::ReadFilesRequest { container, path: "/etc".into(), pause: true, only_entries: false };
+    let read: Result<Vec<_>, _> =
+        client.read_files(request.clone()).await?.into_inner().collect().await;
+    ensure!(read?.windows(2).any(|pair| pair == chunks), "the written file was not read");
+
+    for path in ["/absent", "/proc/1/environ", "/proc/1/root/etc", "/dev/zero"] {
+        let request = pb::ReadFilesRequest { path: path.into(), ..request.clone() };
+        ensure!(client.read_files(request).await.is_err(), "{path} was read");
+    }
+    Ok(())
+}
+
 fn exec_start(command: &[&str], stdin: bool) -> pb::ExecInput {
     let start = pb::exec_input::Start {
         namespace: "default".into(),
@@ -187,6 +224,7 @@ fn exec_start(command: &[&str], stdin: bool) -> pb::ExecInput {
         stdout: true,
         stderr: true,
         tty: false,
+        ..Default::default()
     };
     pb::ExecInput { input: Some(Input::Start(start)) }
 }

@@ -96,6 +96,8 @@ impl NodeRunner {
         if let Some(local) = &self.control_plane {
             let routes = tonic::service::Routes::new(service.clone().server());
             let routes = routes.add_service(service.system_logs_server());
+            let routes = routes.add_service(service.containers_server());
+            let routes = routes.add_service(service.host_ports_server());
             let mut routes = routes.add_service(service.images().server());
             if let Some(volumes) = service.volumes() {
                 routes = routes.add_service(volumes.server());

@@ -23,7 +23,7 @@ fn read_listeners(table: impl io::Read) -> io::Result<Vec<SocketAddr>> {
 }
 
 /// Returns the listening sockets in the network namespace of a process, unless that is the node's.
-pub(super) fn listening(pid: u32) -> io::Result<Vec<SocketAddr>> {
+pub(crate) fn listening(pid: u32) -> io::Result<Vec<SocketAddr>> {
     if fs::metadata(format!("/proc/{pid}/ns/net"))?.ino()
         == fs::metadata("/proc/thread-self/ns/net")?.ino()
     {
