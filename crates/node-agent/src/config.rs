@@ -63,8 +63,8 @@ pub struct Config {
     pub taints: Vec<String>,
     /// Maximum number of pods on the node. Kubelet: `maxPods`.
     pub pods_max: u32,
-    /// Unsafe sysctls that pods may set, as names or patterns such as `kernel.msg*`. Kubelet:
-    /// `allowedUnsafeSysctls`.
+    /// Unsafe sysctls that pods may set, as names or patterns such as `kernel.msg*`. The defaults
+    /// affect only the pod's own network namespace. Kubelet: `allowedUnsafeSysctls`.
     pub allowed_unsafe_sysctls: Vec<String>,
     /// Apply the `RuntimeDefault` seccomp profile to containers that specify none. Kubelet:
     /// `seccompDefault`.
@@ -254,7 +254,14 @@ impl Default for Config {
             labels: BTreeMap::new(),
             taints: Vec::new(),
             pods_max: 110,
-            allowed_unsafe_sysctls: Vec::new(),
+            allowed_unsafe_sysctls: [
+                "net.core.somaxconn",
+                "net.ipv4.ip_forward",
+                "net.ipv4.conf.*",
+                "net.ipv6.conf.*",
+            ]
+            .map(str::to_owned)
+            .into(),
             seccomp_default: false,
             enable_system_log_handler: true,
             cluster_dns: None,

@@ -40,6 +40,7 @@ pub mod pod_workers;
 pub mod prober;
 mod retention;
 pub mod runtime;
+mod secret_arguments;
 pub mod server;
 mod startup;
 mod static_pods;
@@ -59,6 +60,8 @@ use daemon::{Channel, Context, DaemonFuture, HostPort};
 use tonic::{Request, Status};
 use tower::Service as _;
 use wire::apiserver::blobs_server::BlobsServer;
+use wire::apiserver::containers_server::ContainersServer;
+use wire::apiserver::host_ports_server::HostPortsServer;
 use wire::apiserver::image_cache_server::ImageCacheServer;
 use wire::apiserver::images_server::ImagesServer;
 use wire::apiserver::node_server::NodeServer;
@@ -192,6 +195,10 @@ async fn serve_node_api(
     let images = ImagesServer::with_interceptor(service.images(), authorize_caller);
     let logs = SystemLogsServer::with_interceptor(service.clone(), authorize_caller);
     let mut routes = tonic::service::Routes::new(node_server).add_service(images).add_service(logs);
+    routes =
+        routes.add_service(ContainersServer::with_interceptor(service.clone(), authorize_caller));
+    routes =
+        routes.add_service(HostPortsServer::with_interceptor(service.clone(), authorize_caller));
     if let Some(volumes) = service.volumes() {
         routes = routes.add_service(VolumesServer::with_interceptor(volumes, authorize_caller));
     }

@@ -13,15 +13,17 @@ pub mod env_file;
 pub mod eviction;
 pub mod expansion;
 pub mod limits;
+pub(crate) mod options;
 pub mod preemption;
 pub mod probe_results;
 pub mod resources;
 pub mod restart;
+pub(crate) mod restart_limit;
 pub mod runtime_config;
 pub mod status;
 pub mod sync;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -186,6 +188,8 @@ pub struct PodState {
     pub stopping: HashMap<String, Timestamp>,
     /// Why containers were stopped, by container ID.
     pub stop_reasons: HashMap<String, sync::KillReason>,
+    /// The IDs of the containers that joined the network of a pod that has since been replaced.
+    pub in_replaced_network: HashSet<String>,
     /// The limits applied by an in-place resize, by container ID.
     pub resized: HashMap<String, String>,
     /// Why the requested resize is deferred or infeasible.

@@ -34,6 +34,7 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
+use well_known::annotations::NETWORK_OF;
 
 use crate::allocation::AllocationManager;
 use crate::cm::dra::DraManager;
@@ -44,6 +45,7 @@ use crate::logs::symlinks;
 use crate::metrics::KubeletMetrics;
 use crate::pod::eviction::EVICTED_REASON;
 use crate::pod::restart::should_restart;
+use crate::pod::restart_limit::{ExitOutcome, exit_outcome};
 use crate::pod::runtime_config::NodeInfo;
 use crate::pod::sync::{
     KillReason, PodAction, PodActions, active_deadline_remaining, compute_orphan_actions,
@@ -82,6 +84,9 @@ const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often a deferred resize is retried.
 const RESIZE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How often a pod checks whether the pod whose network it has joined was replaced.
+const NETWORK_OWNER_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Maximum number of consecutive syncs without a pause. Exceeding it indicates a bug.
 const MAX_CONSECUTIVE_SYNCS: u32 = 200;
@@ -284,6 +289,7 @@ impl PodWorker {
         self.enforce_active_deadline(&pod, &runtime_pod, now);
         self.handle_pod_update(&pod);
         self.record_backoff_events(&pod, &runtime_pod, now);
+        self.check_network_owner(&pod, &runtime_pod).await;
 
         let actions = compute_pod_actions(&pod, &runtime_pod, &self.state, now);
         self.lifecycle = self.lifecycle.advance(&pod, &self.state, &actions);
@@ -333,6 +339,14 @@ impl PodWorker {
 
         self.execute_actions(&pod, &runtime_pod, actions, now).await?;
         Ok(PodSyncResult::Again)
+    }
+
+    /// Finds the containers that must restart to follow the pod whose network they share.
+    async fn check_network_owner(&mut self, pod: &Pod, runtime_pod: &RuntimePod) {
+        match Box::pin(self.deps.runtime.containers_in_replaced_network(pod, runtime_pod)).await {
+            Ok(ids) => self.state.in_replaced_network = ids,
+            Err(error) => tracing::debug!(%error, "failed to find the owner of the pod's network"),
+        }
     }
 
     /// Marks the pod as failed if it has run for longer than `activeDeadlineSeconds`.
@@ -394,8 +408,13 @@ impl PodWorker {
         let refresh = self.next_refresh(pod);
         let deferred =
             self.state.resize_rejection.as_ref().filter(|error| error.reason == "Deferred");
+        let shares_network = NETWORK_OF.is_set(&pod.metadata) && !actions.is_terminated;
+        let network = shares_network.then_some(NETWORK_OWNER_POLL_INTERVAL);
 
-        [soonest, refresh, deferred.map(|_| RESIZE_POLL_INTERVAL)].into_iter().flatten().min()
+        [soonest, refresh, network, deferred.map(|_| RESIZE_POLL_INTERVAL)]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Stops and removes a pod that exists only in the runtime.
@@ -557,8 +576,11 @@ impl PodWorker {
             let (container_type, container) = find_container(pod, name)?;
             let is_unreported = self.containers.reported_crashes.get(name) != Some(&instance.id);
 
-            (is_unreported && should_restart(spec, container_type, &container, instance))
-                .then(|| (name.clone(), instance.id.clone()))
+            let restarts = match exit_outcome(pod, runtime_pod, &self.state, instance, now) {
+                Some(outcome) => outcome == ExitOutcome::Restart,
+                None => should_restart(spec, container_type, &container, instance),
+            };
+            (is_unreported && restarts).then(|| (name.clone(), instance.id.clone()))
         });
 
         for (name, id) in backing_off.collect::<Vec<_>>() {

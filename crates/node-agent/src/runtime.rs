@@ -10,6 +10,8 @@ pub mod containerd;
 mod convert;
 mod generic;
 mod instrumented;
+pub(crate) mod shared_network;
+pub(crate) mod ulimits;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};

@@ -306,6 +306,7 @@ impl Wiring<'_> {
         };
 
         let prober = Prober {
+            volumes: self.volumes.clone(),
             runtime: self.runtime.clone(),
             node: node.clone(),
             events: self.events.clone(),

@@ -11,6 +11,8 @@ mod cluster_trust_bundle;
 pub mod csi;
 mod error;
 mod expand;
+pub(crate) mod fill;
+pub(crate) mod host_devices;
 mod image;
 pub(crate) mod local;
 mod nfs;
@@ -45,6 +47,7 @@ use parking_lot::Mutex;
 use tonic::transport::Channel;
 
 use crate::host::mounts::{SUB_PATHS_DIR, unmount_below};
+use crate::images::inspect::MountedImage;
 use crate::metrics::{KubeletMetrics, Outcome};
 use crate::pod::env::{self, EnvSources};
 use crate::pod::limits::SetupError;
@@ -392,6 +395,24 @@ impl VolumeManager {
             .find(|dir| atomic_writer::has_data(dir))
     }
 
+    fn image_id_file(&self, pod: &Pod, volume: &str) -> PathBuf {
+        self.pod_dir(uid(pod)).join(format!("{volume}.image-id"))
+    }
+
+    /// Returns an image volume of a pod, if it has been mounted.
+    pub(crate) fn mounted_image(&self, pod: &Pod, name: &str) -> Option<MountedImage> {
+        let volumes = pod.spec.as_ref()?.volumes.as_ref()?;
+        let source = volumes.iter().find(|volume| volume.name == name)?.image.as_ref()?;
+        let pod_dir = self.pod_dir(uid(pod));
+        let root = pod_dir.join(IMAGE_VOLUMES_DIR).join(name);
+        if !is_mounted(&root).ok()? {
+            return None;
+        }
+
+        let id = fs::read_to_string(self.image_id_file(pod, name)).ok()?;
+        Some(MountedImage { reference: source.reference.clone()?, id, root, pod_dir })
+    }
+
     /// Mounts the image with the ID `image` as a volume, and returns the path.
     ///
     /// # Errors
@@ -406,6 +427,12 @@ impl VolumeManager {
         let mount_result = async {
             fs::create_dir_all(&dir)?;
             if !is_mounted(&dir)? {
+                // The view keeps its first image, even if it is mounted again after a reboot.
+                let record = self.image_id_file(pod, volume);
+                if !record.exists() {
+                    fs::write(record, image)?;
+                }
+
                 image::mount_image_view(
                     &self.channel,
                     image,
@@ -642,7 +669,9 @@ impl VolumeManager {
             let is_image = volume.is_some_and(|volume| volume.image.is_some());
             let forced_read_only =
                 is_projection || is_image || volume.is_some_and(pvc::is_read_only);
-            let path = resolve_sub_path(volume_path, volume_mount, env, is_image, || {
+            let is_claim = volume.is_some_and(|volume| volume.persistent_volume_claim.is_some());
+            let store = if is_claim { self.local.as_deref() } else { None };
+            let path = resolve_sub_path(volume_path, store, volume_mount, env, is_image, || {
                 sub_paths_dir.join(index.to_string())
             });
 
@@ -947,6 +976,7 @@ fn check_host_path(path: &str, path_type: &str) -> io::Result<PathBuf> {
 /// `mount_point`.
 fn resolve_sub_path(
     volume: &Path,
+    store: Option<&local_storage::VolumeStore>,
     volume_mount: &VolumeMount,
     variables: &[(String, String)],
     read_only: bool,
@@ -955,10 +985,19 @@ fn resolve_sub_path(
     let sub_path = match (&volume_mount.sub_path_expr, &volume_mount.sub_path) {
         (Some(text), _) if !text.is_empty() => env::expand_sub_path_expr(text, variables)?,
         (_, Some(path)) if !path.is_empty() => path.clone(),
-        _ => return Ok(volume.to_owned()),
+        _ => String::new(),
     };
 
-    let opened = subpath::open_sub_path(volume, &sub_path, read_only)?;
+    let linked = store.map(|store| store.folder_mount(volume, sub_path.as_ref())).transpose()?;
+    let (root, sub_path) = match linked.flatten() {
+        Some(mount) => (mount.root, mount.sub_path.display().to_string()),
+        None => (volume.to_owned(), sub_path),
+    };
+    if sub_path.is_empty() {
+        return Ok(root);
+    }
+
+    let opened = subpath::open_sub_path(&root, &sub_path, read_only)?;
     subpath::bind_mount_sub_path(opened, &mount_point())?;
     Ok(mount_point())
 }

@@ -1,8 +1,11 @@
 //! The restart backoff for crashing containers (`CrashLoopBackOff`).
 
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::Pod;
+use well_known::annotations::RESTART;
 
-const INITIAL_DELAY_SECONDS: i64 = 10;
+const INITIAL_DELAY: SignedDuration = SignedDuration::from_secs(10);
+const DOCKER_INITIAL_DELAY: SignedDuration = SignedDuration::from_millis(100);
 const MAX_DELAY_SECONDS: i64 = 300;
 
 /// The backoff resets after a container has run for this long.
@@ -16,13 +19,30 @@ pub fn is_valid_wait(remaining: &SignedDuration) -> bool {
 }
 
 /// The crash loop backoff of one container.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrashLoopBackoff {
-    delay_seconds: i64,
+    initial_delay: SignedDuration,
+    delay: SignedDuration,
     updated: Option<Timestamp>,
 }
 
+impl Default for CrashLoopBackoff {
+    fn default() -> Self {
+        Self { initial_delay: INITIAL_DELAY, delay: SignedDuration::ZERO, updated: None }
+    }
+}
+
 impl CrashLoopBackoff {
+    /// Returns the backoff for a container of `pod`. With Docker's restart policy, the first retries
+    /// are as fast as Docker's.
+    #[must_use]
+    pub fn for_pod(pod: &Pod) -> Self {
+        match RESTART.get(&pod.metadata) {
+            Some(_) => Self { initial_delay: DOCKER_INITIAL_DELAY, ..Self::default() },
+            None => Self::default(),
+        }
+    }
+
     /// Returns whether the last restart was so long before `at` that the delay starts over.
     fn has_expired(&self, at: Timestamp) -> bool {
         let since = self.updated.map(|updated| at.duration_since(updated).as_secs());
@@ -37,24 +57,27 @@ impl CrashLoopBackoff {
             return None;
         }
 
-        let remaining =
-            SignedDuration::from_secs(self.delay_seconds) - now.duration_since(finished);
+        let remaining = self.delay - now.duration_since(finished);
         Some(remaining).filter(is_valid_wait)
     }
 
     /// Records that a container that exited at `finished` is being restarted, and doubles the
     /// delay.
     pub fn record_restart(&mut self, finished: Timestamp, now: Timestamp) {
-        let next = (self.delay_seconds * 2).clamp(INITIAL_DELAY_SECONDS, MAX_DELAY_SECONDS);
-        self.delay_seconds = if self.has_expired(finished) { INITIAL_DELAY_SECONDS } else { next };
+        let next = (self.delay * 2).min(SignedDuration::from_secs(MAX_DELAY_SECONDS));
+        self.delay = if self.has_expired(finished) { self.initial_delay } else { next };
         self.updated = Some(now);
     }
 
     /// Formats the current delay like a Go duration: `10s`, `1m20s` or `5m0s`.
     #[must_use]
     pub fn format_delay(&self) -> String {
-        let minutes = self.delay_seconds / 60;
-        let seconds = self.delay_seconds % 60;
+        if self.delay.as_secs() == 0 {
+            return format!("{}ms", self.delay.as_millis());
+        }
+
+        let minutes = self.delay.as_secs() / 60;
+        let seconds = self.delay.as_secs() % 60;
         if minutes > 0 { format!("{minutes}m{seconds}s") } else { format!("{seconds}s") }
     }
 }

@@ -320,7 +320,7 @@ pub fn signal_number(name: &str) -> Option<u32> {
     };
 
     if let Some(rest) = alias.strip_prefix("SIGRTMIN") {
-        return Some(SIGRTMIN + rest.trim_start_matches('+').parse().unwrap_or(0));
+        return Some(SIGRTMIN.saturating_add(rest.trim_start_matches('+').parse().unwrap_or(0)));
     }
 
     if let Some(rest) = alias.strip_prefix("SIGRTMAX") {
@@ -507,7 +507,9 @@ pub fn container_config(
         working_dir: container.working_dir.clone().unwrap_or_default(),
         spec_hash: container_spec_hash(container),
         grace_period_seconds: termination_grace_seconds(&spec),
-        stop_signal: stop_signal(container).to_owned(),
+        stop_signal: well_known::annotations::STOP_SIGNAL
+            .get(&pod.metadata)
+            .unwrap_or(stop_signal(container).to_owned()),
         message_path: container
             .termination_message_path
             .clone()

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, PodSpec};
 use super::backoff::is_valid_wait;
 use super::resources::container_limits;
 use super::restart::{PodRestart, is_pod_finished, should_restart};
+use super::restart_limit::{ExitOutcome, exit_outcome};
 use super::runtime_config::{container_spec_hash, termination_grace_seconds};
 use super::{
     ContainerType, PodState, RuntimeContainer, RuntimePod, RuntimeState, Sandbox, containers,
@@ -191,6 +192,7 @@ pub fn compute_pod_actions(
         }
         Some(sandbox) => {
             let mut planner = ContainerPlanner {
+                pod,
                 spec,
                 runtime_pod,
                 pod_state,
@@ -400,6 +402,7 @@ fn plan_garbage_collection(
 
 /// Plans the container steps for a pod with a ready sandbox.
 struct ContainerPlanner<'a> {
+    pod: &'a Pod,
     spec: &'a PodSpec,
     runtime_pod: &'a RuntimePod,
     pod_state: &'a PodState,
@@ -528,6 +531,8 @@ impl ContainerPlanner<'_> {
             Some(KillReason::Changed)
         } else if resize == Some(ResizeMethod::Restart) {
             Some(KillReason::Resized)
+        } else if self.pod_state.in_replaced_network.contains(&instance.id) {
+            Some(KillReason::Sandbox)
         } else if probe_results.started == Some(false) {
             Some(KillReason::Startup)
         } else if probe_results.alive == Some(false) {
@@ -572,6 +577,15 @@ impl ContainerPlanner<'_> {
                 self.now,
                 self.actions,
             );
+        }
+
+        let outcome = latest.and_then(|latest| {
+            exit_outcome(self.pod, self.runtime_pod, self.pod_state, latest, self.now)
+        });
+        match outcome {
+            Some(ExitOutcome::StayExited) => return,
+            Some(ExitOutcome::Undecided(wait)) => return self.actions.resync_within(wait),
+            Some(ExitOutcome::Restart) | None => {}
         }
 
         // A completed container is not rerun in a new sandbox, unless it was stopped to replace the
@@ -714,6 +728,35 @@ mod tests {
         });
 
         text.collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn restart_annotation_applies_only_to_containers_that_exited_by_themselves() {
+        // Columns: annotation, exit code, restarts, sandbox, reported state, steps.
+        for (limit, exit_code, attempt, sandbox, reported, expected) in [
+            ("no", 0, 0, "s", "running", ""),
+            ("no", 1, 0, "s", "running", ""),
+            ("no", 0, 0, "dead", "running", "start x 1"),
+            ("no", 1, 0, "dead", "terminated", ""),
+            ("on-failure", 0, 0, "s", "running", ""),
+            ("on-failure:2", 1, 1, "s", "running", "start x 2"),
+            ("on-failure:2", 1, 2, "s", "running", ""),
+        ] {
+            let mut instance = new_instance("x", RuntimeState::Exited, exit_code, attempt);
+            instance.sandbox_id = sandbox.to_owned();
+
+            let annotation = well_known::annotations::RESTART.name;
+            let state = serde_json::json!({reported: {"containerID": instance.id}});
+            let pod = serde_json::json!({
+                "metadata": {"annotations": {annotation: limit}},
+                "spec": {"containers": [spec("x")]},
+                "status": {"containerStatuses": [{"name": "x", "state": state}]},
+            });
+            let pod: Pod = serde_json::from_value(pod).unwrap();
+
+            let actual = steps(&pod, &runtime_pod_with(vec![instance]), &PodState::default());
+            assert_eq!(actual, expected, "{limit} {exit_code} {attempt} {sandbox}");
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::PodWorker;
 use super::lifecycle::PodLifecycle;
 use super::start::{ContainerPlacement, SandboxFailure};
+use crate::pod::backoff::CrashLoopBackoff;
 use crate::pod::limits::{POD_TOO_LARGE, SetupError};
 use crate::pod::sync::{PodAction, PodActions, active_deadline_remaining};
 use crate::pod::{RuntimePod, RuntimeState, find_container};
@@ -46,7 +47,8 @@ impl PodWorker {
                 }
                 PodAction::Start { name, attempt, last_exit, sandbox } => {
                     if let Some(last_exit) = last_exit {
-                        let backoff = self.state.backoff.entry(name.clone()).or_default();
+                        let backoff = self.state.backoff.entry(name.clone());
+                        let backoff = backoff.or_insert_with(|| CrashLoopBackoff::for_pod(pod));
                         backoff.record_restart(last_exit, now);
                     }
 

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use well_known::annotations::RESTART;
+
 use super::PodWorker;
 use crate::host::cgroup;
 use crate::pod::sync::compute_pod_actions;
@@ -109,6 +111,12 @@ impl PodWorker {
     pub(super) fn report_early_exits(&mut self) {
         let Some((pod, mut runtime_pod)) = self.last_sync.idle.take() else { return };
         let exits = self.updates.exits();
+
+        // Whether such an exit is final depends on the current state of the sandbox.
+        if RESTART.is_set(&pod.metadata) {
+            return;
+        }
+
         let mut any_exited = false;
 
         for container in runtime_pod

@@ -32,16 +32,24 @@ use crate::pod::limits::{
     self, LimitError, PULL_SECRETS_BYTES_MAX, REFERENCED_BYTES_MAX, REFERENCED_OBJECTS_MAX,
     SetupError,
 };
+use crate::pod::options::{ContainerOptions, Ulimit};
 use crate::pod::runtime_config::{self, Mount, NodeInfo, SandboxSpec};
 use crate::pod::{ContainerType, WaitingReason, host_network, namespace, uid};
-use crate::runtime::{Image, Runtime, cdi};
+use crate::prober::handlers::{HandlerTarget, run_hook};
+use crate::runtime::shared_network::NetworkOwner;
+use crate::runtime::{Image, Runtime, cdi, ulimits};
+use crate::secret_arguments::SecretArguments;
+use crate::volumes::fill::FillError;
 use crate::volumes::object_cache::{Interner, Referenced};
 use crate::volumes::watch_manager::StaleFlag;
-use crate::volumes::{ObjectReferences, VolumeManager, read_env_files};
+use crate::volumes::{ObjectReferences, VolumeManager, host_devices, read_env_files};
 
 const FAILED_CREATE_SANDBOX: &str = "FailedCreatePodSandBox";
 
 const CONFIG_RETRY: SignedDuration = SignedDuration::from_secs(5);
+
+/// Retry interval for a container that waits for another pod.
+const OTHER_POD_RETRY: SignedDuration = SignedDuration::from_secs(1);
 
 /// Retry interval for a container that exceeds a limit. Each attempt costs work up to that limit.
 const TOO_LARGE_RETRY: SignedDuration = SignedDuration::from_secs(60);
@@ -61,11 +69,11 @@ pub(crate) struct StartFailure {
 }
 
 impl StartFailure {
-    /// Returns the message for a `Failed` event, or `None` if an event has already been recorded.
+    /// Returns the message for a `Failed` event, or `None` if no further event is due.
     pub(crate) fn event_message(&self) -> Option<String> {
         let WaitingReason { reason, message } = &self.waiting;
         match reason.as_str() {
-            "PostStartHookError" => None,
+            "PostStartHookError" | "ContainerCreating" => None,
             "ErrImagePull" | "ErrImageNeverPull" | "InvalidImageName" => {
                 Some(format!("Error: {reason}"))
             }
@@ -75,6 +83,10 @@ impl StartFailure {
 
     fn inspect_error(image: &str, error: &crate::runtime::Error) -> Self {
         Self::new("ImageInspectError", format!("Failed to inspect image {image:?}: {error}"))
+    }
+
+    fn waiting_for_other_pod(message: String) -> Self {
+        Self { retry_after: OTHER_POD_RETRY, ..Self::new("ContainerCreating", message) }
     }
 
     fn config_error(error: impl std::fmt::Display) -> Self {
@@ -416,6 +428,10 @@ impl ContainerStarter {
         placement: ContainerPlacement<'_>,
     ) -> Result<(), StartFailure> {
         let ContainerPlacement { sandbox, target_id, ips } = placement;
+        let options =
+            ContainerOptions::parse(pod, container).map_err(StartFailure::config_error)?;
+        let network_owner = self.find_network_owner(pod, &options).await?;
+
         let image_name = container.image.clone().unwrap_or_default();
         let image = self
             .ensure_image(pod, container, &image_name, container.image_pull_policy.as_deref())
@@ -455,10 +471,13 @@ impl ContainerStarter {
         config.mounts =
             deps.volumes.container_mounts(pod, container, &volumes, &env, &deps.node)?;
         config.devices = crate::volumes::container_devices(pod, container, &volumes)?;
+        host_devices::convert_mounts(&mut config, &options.devices)
+            .map_err(StartFailure::config_error)?;
+        Box::pin(self.fill_volumes(pod, &options, &config)).await?;
 
         let mut sandbox_spec = runtime_config::sandbox_config(pod, &deps.node, 0);
         sandbox_spec.userns_base = self.userns_base(pod).map_err(StartFailure::config_error)?;
-        self.add_managed_files(pod, container, &ips, &mut config).map_err(|error| {
+        self.add_managed_files(pod, container, &ips, &options, &mut config).map_err(|error| {
             StartFailure::new(
                 "CreateContainerError",
                 format!("set up the container's termination log and hosts file: {error}"),
@@ -466,6 +485,11 @@ impl ContainerStarter {
         })?;
 
         config.env = env;
+        let secrets = &SecretArguments::take(pod, &mut config.env).map_err(SetupError::from)?;
+        secrets
+            .save(&deps.volumes.pod_dir(uid(pod)), &container.name)
+            .map_err(StartFailure::config_error)?;
+
         let container_ref = ContainerRef { pod_uid: uid(pod), name: &container.name };
         deps.devices
             .allocate_for_container(&deps.assignments, container_ref, &mut config)
@@ -477,13 +501,65 @@ impl ContainerStarter {
             .extend(deps.dra.cdi_devices(pod, container).map_err(StartFailure::config_error)?);
         let start = async {
             let _uninterruptible = self.runtime_call.lock().await;
-            let id = self.create_container(sandbox, &config, &sandbox_spec).await?;
-            self.start_created_container(pod, &container.name, attempt, &id).await.map(|()| id)
+            let id = self
+                .create_container(sandbox, &config, &sandbox_spec, &options.ulimits, network_owner)
+                .await?;
+            self.start_created_container(pod, &container.name, attempt, &id, secrets)
+                .await
+                .map(|()| id)
         };
         let id = deps.container_starts.run(Box::pin(start)).await?;
 
         if container_type != ContainerType::Init {
-            self.run_post_start_hook(pod, container, &id, &ips).await?;
+            let ip = ips.first().or(deps.node.ips.first()).map_or("127.0.0.1", String::as_str);
+            self.run_post_start_hook(pod, HandlerTarget { id: &id, container, ip, secrets })
+                .await?;
+        }
+
+        Ok(())
+    }
+
+    /// Returns the sandbox whose network the container joins, if that is not its own.
+    async fn find_network_owner(
+        &self,
+        pod: &Pod,
+        options: &ContainerOptions,
+    ) -> Result<Option<NetworkOwner>, StartFailure> {
+        let owner = self.deps.runtime.network_owner(pod, &options.network_of).await;
+        let owner = owner.map_err(StartFailure::config_error)?;
+        if owner.is_some() || options.network_of.is_empty() {
+            return Ok(owner);
+        }
+
+        let labels = options.network_of.iter().map(|(key, value)| format!("{key}={value}"));
+        Err(StartFailure::waiting_for_other_pod(format!(
+            "waiting to join the network of a pod with the labels {:.500}. It must run on this \
+             node, in this namespace, and have a network of its own",
+            Vec::from_iter(labels).join(",")
+        )))
+    }
+
+    /// Copies the image's files into the empty volumes that `options` lists.
+    async fn fill_volumes(
+        &self,
+        pod: &Pod,
+        options: &ContainerOptions,
+        config: &runtime_config::ContainerRunSpec,
+    ) -> Result<(), StartFailure> {
+        for mount in &config.mounts {
+            let path = &mount.container_path;
+            if !options.fill_from_image.contains(&PathBuf::from(path)) {
+                continue;
+            }
+
+            let filled = self.deps.volumes.fill_from_image(pod, &config.image_id, mount).await;
+            filled.map_err(|error| {
+                let message = format!("cannot fill the volume at {path} from the image: {error}");
+                match error {
+                    FillError::Busy => StartFailure::waiting_for_other_pod(message),
+                    _ => StartFailure::config_error(message),
+                }
+            })?;
         }
 
         Ok(())
@@ -496,6 +572,7 @@ impl ContainerStarter {
         name: &str,
         attempt: u32,
         id: &str,
+        secrets: &SecretArguments,
     ) -> Result<(), StartFailure> {
         let deps = &self.deps;
         if let Err(error) =
@@ -506,21 +583,22 @@ impl ContainerStarter {
 
         let event_ref = object_ref(pod, Some(name));
         deps.events.record(event_ref.clone(), EventType::Normal, "Created", "Container created");
-        deps.runtime
-            .start_container(id)
-            .await
-            .map_err(|error| StartFailure::new("RunContainerError", error.description()))?;
+        deps.runtime.start_container(id).await.map_err(|error| {
+            StartFailure::new("RunContainerError", secrets.redact(error.description()))
+        })?;
 
         deps.events.record(event_ref, EventType::Normal, "Started", "Container started");
         Ok(())
     }
 
-    /// Creates a container, applying CDI edits and recursive read-only mounts to its OCI spec.
+    /// Creates a container, and edits its OCI spec for what CRI cannot express.
     async fn create_container(
         &self,
         sandbox: &str,
         config: &runtime_config::ContainerRunSpec,
         sandbox_spec: &SandboxSpec,
+        limits: &[Ulimit],
+        network_owner: Option<NetworkOwner>,
     ) -> Result<String, StartFailure> {
         let failed = |message: String| StartFailure::new("CreateContainerError", message);
         let edits =
@@ -530,9 +608,17 @@ impl ContainerStarter {
         let id = id.map_err(|error| failed(error.description().to_owned()))?;
         let has_recursive_mount = config.mounts.iter().any(|mount| mount.recursive);
 
-        if has_recursive_mount || !edits.is_empty() {
+        if has_recursive_mount || !edits.is_empty() || !limits.is_empty() || network_owner.is_some()
+        {
             let change = |spec: &mut serde_json::Value| {
                 apply_recursive_read_only(spec, &config.mounts);
+                for limit in limits {
+                    ulimits::apply(spec, *limit);
+                }
+                if let Some(owner) = &network_owner {
+                    owner.apply(spec)?;
+                }
+
                 let mut edits = edits.iter();
                 let edited =
                     edits.try_for_each(|edits| cdi::apply(spec, edits, cdi::stat_host_device));
@@ -577,15 +663,12 @@ impl ContainerStarter {
     async fn run_post_start_hook(
         &self,
         pod: &Pod,
-        container: &ContainerSpec,
-        id: &str,
-        ips: &[String],
+        target: HandlerTarget<'_>,
     ) -> Result<(), StartFailure> {
+        let HandlerTarget { id, container, .. } = target;
         let hook = container.lifecycle.as_ref().and_then(|l| l.post_start.as_ref());
         let Some(hook) = hook else { return Ok(()) };
-        let ip = ips.first().or(self.deps.node.ips.first()).map_or("127.0.0.1", String::as_str);
-        let result =
-            crate::prober::handlers::run_hook(&self.deps.runtime, id, hook, container, ip).await;
+        let result = run_hook(&self.deps.runtime, hook, target).await;
         let Err(error) = result else { return Ok(()) };
 
         // Keep the hook's output out of events, because it may contain secrets.
@@ -636,6 +719,7 @@ impl ContainerStarter {
         pod: &Pod,
         container: &ContainerSpec,
         ips: &[String],
+        options: &ContainerOptions,
         config: &mut runtime_config::ContainerRunSpec,
     ) -> std::io::Result<()> {
         let dir = self.deps.volumes.pod_dir(uid(pod));
@@ -656,7 +740,8 @@ impl ContainerStarter {
 
         if !config.mounts.iter().any(|mount| mount.container_path == "/etc/hosts") {
             let hosts = dir.join("etc-hosts");
-            std::fs::write(&hosts, self.render_hosts_file(pod, ips))?;
+            let entries = options.hosts_entries(ips, &self.deps.node.ips);
+            std::fs::write(&hosts, self.render_hosts_file(pod, ips) + &entries)?;
 
             // The file must be readable by every container user, whatever our umask.
             std::fs::set_permissions(&hosts, std::os::unix::fs::PermissionsExt::from_mode(0o644))?;

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use super::PodWorker;
 use crate::pod::RuntimePod;
 use crate::pod::status::{generate_pod_status, resize_event, status_merge_patch};
+use crate::secret_arguments::redact_status;
 use crate::status_manager::RejectionFlag;
 
 /// What the worker has reported about its pod.
@@ -56,6 +57,7 @@ impl PodWorker {
         }
 
         let mut desired = generate_pod_status(pod, runtime_pod, &self.state, &self.deps.node, now);
+        redact_status(&mut desired, &self.deps.volumes.pod_dir(&self.uid));
         self.record_start_latency(pod, &desired);
         let last_status = self.status.last_queued.as_ref().or(pod.status.as_ref());
 

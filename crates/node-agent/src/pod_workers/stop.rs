@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use client::{EventType, Recorder};
 use jiff::SignedDuration;
-use k8s_openapi::api::core::v1::{Container as ContainerSpec, ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
@@ -16,7 +16,9 @@ use crate::events::object_ref;
 use crate::pod::runtime_config::signal_number;
 use crate::pod::sync::KillReason;
 use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState, find_container, restart_policy};
+use crate::prober::handlers::{HandlerTarget, run_hook};
 use crate::runtime::Runtime;
+use crate::secret_arguments::SecretArguments;
 
 /// Delays the restart after an image change. Clients, including the conformance tests, expect the
 /// pod to still be ready right after the update.
@@ -102,20 +104,15 @@ impl PodWorker {
         let ip = runtime_pod.sandboxes.first().and_then(|s| s.ips.first());
         let ip = ip.or(deps.node.ips.first()).cloned().unwrap_or_default();
         let event_ref = object_ref(pod, Some(&instance.name));
+        let secrets = SecretArguments::load(&deps.volumes.pod_dir(&self.uid), &instance.name);
         let hook_done = CancellationToken::new();
 
         self.containers.pre_stop_hooks.insert(id.clone(), hook_done.clone());
         self.deps.ctx.tasks.spawn(
             async move {
-                let hook = run_pre_stop_hook(
-                    &deps.runtime,
-                    &deps.events,
-                    &container,
-                    &id,
-                    &ip,
-                    grace,
-                    event_ref,
-                );
+                let target =
+                    HandlerTarget { id: &id, container: &container, ip: &ip, secrets: &secrets };
+                let hook = run_pre_stop_hook(&deps.runtime, &deps.events, target, grace, event_ref);
                 if deps.ctx.shutdown.run_until_cancelled(hook).await.is_some() {
                     hook_done.cancel();
                 }
@@ -192,14 +189,13 @@ impl PodWorker {
 async fn run_pre_stop_hook(
     runtime: &Runtime,
     events: &Recorder,
-    container: &ContainerSpec,
-    id: &str,
-    ip: &str,
+    target: HandlerTarget<'_>,
     grace: Duration,
     event_ref: ObjectReference,
 ) {
+    let HandlerTarget { id, container, .. } = target;
     let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref()) else { return };
-    let hook = crate::prober::handlers::run_hook(runtime, id, hook, container, ip);
+    let hook = run_hook(runtime, hook, target);
     let message = match tokio::time::timeout(grace, hook).await {
         Ok(Ok(())) => return,
         Ok(Err(error)) => error.to_string(),

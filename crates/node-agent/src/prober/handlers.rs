@@ -19,11 +19,9 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::pod::expansion::ArgumentExpander;
-use crate::pod::limits::PROBE_EXPANSION_BYTES_MAX;
+use crate::pod::limits::{LimitError, PROBE_EXPANSION_BYTES_MAX};
 use crate::runtime::{ExecOutput, Runtime};
-
-/// Maximum command output to report, in bytes.
-const MAX_OUTPUT_BYTES: usize = 10 << 10;
+use crate::secret_arguments::SecretArguments;
 
 /// Maximum response body to read, in bytes.
 const MAX_RESPONSE_BYTES: usize = 10 << 10;
@@ -74,6 +72,9 @@ pub enum HandlerError {
     /// The runtime cannot run the command.
     #[error(transparent)]
     Runtime(#[from] crate::runtime::Error),
+    /// The command is too large with its secret arguments.
+    #[error(transparent)]
+    TooLarge(#[from] LimitError),
     /// The command failed.
     #[error("command '{command}' exited with {code}: , message: {output:?}")]
     Exit {
@@ -186,18 +187,27 @@ impl HandlerError {
     }
 }
 
-/// Runs one probe attempt against a container with pod IP `ip`. Returns a warning if it succeeded
-/// with one.
+/// The running container that a probe or hook acts on.
+#[derive(Clone, Copy)]
+pub(crate) struct HandlerTarget<'a> {
+    /// The container ID.
+    pub(crate) id: &'a str,
+    pub(crate) container: &'a Container,
+    /// The pod IP.
+    pub(crate) ip: &'a str,
+    pub(crate) secrets: &'a SecretArguments,
+}
+
+/// Runs one probe attempt. Returns a warning if it succeeded with one.
 ///
 /// # Errors
 /// The failure, worded for the `Unhealthy` event.
-pub async fn run_probe(
+pub(crate) async fn run_probe(
     runtime: &Runtime,
-    container_id: &str,
     probe: &Probe,
-    container: &Container,
-    ip: &str,
+    target: HandlerTarget<'_>,
 ) -> Result<Option<String>, ProbeError> {
+    let HandlerTarget { container, ip, .. } = target;
     let seconds = u64::try_from(probe.timeout_seconds.unwrap_or(1)).unwrap_or(1).max(1);
     let timeout = Duration::from_secs(seconds);
     if let Some(exec) = &probe.exec {
@@ -207,12 +217,13 @@ pub async fn run_probe(
             .flatten()
             .map(|v| (v.name.clone(), v.value.clone().unwrap_or_default()));
 
-        let variables = Vec::from_iter(std::collections::BTreeMap::from_iter(literal_env));
+        let variables = literal_env.chain(target.secrets.variables());
+        let variables = Vec::from_iter(std::collections::BTreeMap::from_iter(variables));
         let words = exec.command.as_deref().unwrap_or_default();
         let command = ArgumentExpander::for_growth(&variables, words, PROBE_EXPANSION_BYTES_MAX)
             .expand(words)
             .map_err(|error| ProbeError::Unknown(error.to_string()))?;
-        return exec_probe(runtime, container_id, &command, timeout).await.map(|()| None);
+        return exec_probe(runtime, target, &command, timeout).await.map(|()| None);
     }
 
     let failed = |error: HandlerError| ProbeError::Failed(error.to_string());
@@ -239,17 +250,17 @@ pub async fn run_probe(
 ///
 /// # Errors
 /// The failure, worded for the event.
-pub async fn run_hook(
+pub(crate) async fn run_hook(
     runtime: &Runtime,
-    container_id: &str,
     handler: &LifecycleHandler,
-    container: &Container,
-    ip: &str,
+    target: HandlerTarget<'_>,
 ) -> Result<(), HandlerError> {
+    let HandlerTarget { id, container, ip, secrets } = target;
     if let Some(exec) = &handler.exec {
         let command = exec.command.clone().unwrap_or_default();
+        let result = runtime.exec_sync(id, &secrets.expand_hook(&command)?, HOOK_TIMEOUT).await;
         let ExecOutput { exit_code: code, output } =
-            runtime.exec_sync(container_id, &command, HOOK_TIMEOUT).await?;
+            result.map_err(|error| crate::runtime::Error::other(secrets.redact(&error.message)))?;
         if code == 0 {
             return Ok(());
         }
@@ -257,7 +268,7 @@ pub async fn run_hook(
         return Err(HandlerError::Exit {
             command: command.join(" "),
             code,
-            output: truncate_output(&output),
+            output: secrets.redact(&String::from_utf8_lossy(&output)),
         });
     }
 
@@ -276,7 +287,7 @@ pub async fn run_hook(
 }
 
 /// Resolves a numeric or named container port.
-fn resolve_port(port: &IntOrString, container: &Container) -> Result<u16, HandlerError> {
+pub(super) fn resolve_port(port: &IntOrString, container: &Container) -> Result<u16, HandlerError> {
     let number = match port {
         IntOrString::Int(number) => *number,
         IntOrString::String(name) => {
@@ -298,27 +309,25 @@ fn resolve_port(port: &IntOrString, container: &Container) -> Result<u16, Handle
     }
 }
 
-/// Truncates a command's output for reporting.
-fn truncate_output(output: &[u8]) -> String {
-    String::from_utf8_lossy(&output[..output.len().min(MAX_OUTPUT_BYTES)]).into_owned()
-}
-
 async fn exec_probe(
     runtime: &Runtime,
-    container_id: &str,
+    target: HandlerTarget<'_>,
     command: &[String],
     timeout: Duration,
 ) -> Result<(), ProbeError> {
+    let HandlerTarget { id, secrets, .. } = target;
     let timeout_markers = ["DeadlineExceeded", "Timeout expired"];
-    match runtime.exec_sync(container_id, command, timeout).await {
+    match runtime.exec_sync(id, command, timeout).await {
         Ok(ExecOutput { exit_code: 0, .. }) => Ok(()),
-        Ok(ExecOutput { output, .. }) => Err(ProbeError::Failed(truncate_output(&output))),
+        Ok(ExecOutput { output, .. }) => {
+            Err(ProbeError::Failed(secrets.redact(&String::from_utf8_lossy(&output))))
+        }
         Err(error) if timeout_markers.iter().any(|text| error.message.contains(text)) => {
             let text =
                 format!("command timed out: {command:?} timed out after {}s", timeout.as_secs());
-            Err(ProbeError::Failed(text))
+            Err(ProbeError::Failed(secrets.redact(&text)))
         }
-        Err(error) => Err(ProbeError::Unknown(error.message)),
+        Err(error) => Err(ProbeError::Unknown(secrets.redact(&error.message))),
     }
 }
 

@@ -13,13 +13,18 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, Probe};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use well_known::annotations::PATIENT_STARTUP;
 
 use crate::events::object_ref;
+use crate::host::sockets;
+use crate::pod::options::network_owner_labels;
 use crate::pod::probe_results::{ProbeResults, ProbeType, ThresholdCounter};
 use crate::pod::runtime_config::NodeInfo;
 use crate::pod::{self, ContainerType, RuntimePod, RuntimeState, containers};
-use crate::prober::handlers::ProbeError;
+use crate::prober::handlers::{HandlerTarget, ProbeError, resolve_port, run_probe};
 use crate::runtime::Runtime;
+use crate::secret_arguments::SecretArguments;
+use crate::volumes::VolumeManager;
 
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -61,6 +66,8 @@ impl ProbeMetrics {
 
 /// What the probes of all pods need to run and to report their outcome.
 pub(crate) struct Prober {
+    /// Locates the directories of pods.
+    pub(crate) volumes: VolumeManager,
     pub(crate) runtime: Runtime,
     pub(crate) node: Arc<NodeInfo>,
     pub(crate) events: Recorder,
@@ -177,6 +184,7 @@ impl ProbeManager {
                     probe: probe.clone(),
                     probe_type,
                     id: instance.id.clone(),
+                    sandbox_id: instance.sandbox_id.clone(),
                     started_at: instance.started_at,
                     ip: ip.clone(),
                 };
@@ -201,6 +209,7 @@ struct ProbeWorker {
     probe: Probe,
     probe_type: ProbeType,
     id: String,
+    sandbox_id: String,
     started_at: Option<jiff::Timestamp>,
     ip: String,
 }
@@ -229,18 +238,19 @@ impl ProbeWorker {
         let delay = seconds(self.probe.initial_delay_seconds, 0);
         tokio::time::sleep(delay.saturating_sub(age.unwrap_or_default())).await;
 
+        let pod_dir = self.prober.volumes.pod_dir(pod::uid(&self.pod));
+        let secrets = &SecretArguments::load(&pod_dir, &self.container.name);
+        let target =
+            HandlerTarget { id: &self.id, container: &self.container, ip: &self.ip, secrets };
+
+        if self.probe_type == ProbeType::Startup && PATIENT_STARTUP.is_enabled(&self.pod.metadata) {
+            self.wait_for_patient_startup(target, period).await;
+            return self.report_result(true, String::new());
+        }
+
         let mut counter = ThresholdCounter::default();
         loop {
-            let probe = &self.probe;
-            let runtime = &self.prober.runtime;
-            let result = crate::prober::handlers::run_probe(
-                runtime,
-                &self.id,
-                probe,
-                &self.container,
-                &self.ip,
-            )
-            .await;
+            let result = run_probe(&self.prober.runtime, &self.probe, target).await;
 
             let name = &self.container.name;
             let probe_type = self.probe_type.as_str();
@@ -292,6 +302,47 @@ impl ProbeWorker {
 
             tokio::time::sleep(period).await;
         }
+    }
+
+    /// Waits until the probe succeeds or reaches its failure threshold, and records no events.
+    async fn wait_for_patient_startup(&self, target: HandlerTarget<'_>, period: Duration) {
+        let mut counter = ThresholdCounter::default();
+        loop {
+            let succeeded = match self.is_listening().await {
+                Some(is_listening) => is_listening,
+                None => run_probe(&self.prober.runtime, &self.probe, target).await.is_ok(),
+            };
+            if counter.record(succeeded, &self.probe).is_some() {
+                return;
+            }
+
+            tokio::time::sleep(period).await;
+        }
+    }
+
+    /// Returns whether other pods can connect to the probe's port or any of the container's. Returns
+    /// `None` if this is no TCP probe or the sockets are unknown, as in the host's network.
+    async fn is_listening(&self) -> Option<bool> {
+        let probed = resolve_port(&self.probe.tcp_socket.as_ref()?.port, &self.container).ok();
+
+        let runtime = &self.prober.runtime;
+        let labels = network_owner_labels(&self.pod).ok()?;
+        let owner = runtime.network_owner(&self.pod, &labels).await.ok()?;
+        let sandbox = owner.as_ref().map_or(&self.sandbox_id, |owner| &owner.sandbox_id);
+        let pid = runtime.sandbox_pid(sandbox).await.ok()?;
+
+        let listed = self.prober.ctx.tasks.spawn_blocking(move || sockets::listening(pid)).await;
+        let is_declared = |number: u16| {
+            let mut ports = self.container.ports.iter().flatten();
+            probed == Some(number) || ports.any(|port| port.container_port == i32::from(number))
+        };
+
+        let mut listeners = listed.ok()?.ok()?.into_iter();
+        Some(
+            listeners.any(|socket| {
+                !socket.ip().to_canonical().is_loopback() && is_declared(socket.port())
+            }),
+        )
     }
 
     /// Returns whether the stored status shows this instance as started, for example from before an

@@ -5,6 +5,7 @@
 //! while the pod exists.
 
 use std::collections::HashMap;
+use std::fs::File;
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
@@ -14,6 +15,7 @@ use nix::mount::{MsFlags, mount};
 use tonic::Code;
 use tonic::transport::Channel;
 
+use super::subpath::proc_fd_path;
 use crate::host::machine_info::has_selinux;
 use crate::images::content::with_namespace_and_timeout;
 use crate::images::unpack::ensure_unpacked;
@@ -71,6 +73,12 @@ pub(super) async fn remove_image_view(channel: &Channel, key: &str) -> anyhow::R
     allow(Code::NotFound, removed).context("cannot remove snapshot")
 }
 
+/// Returns `DIR` from overlay options with `lowerdir=DIR/ID/fs:…`.
+fn layers_dir(options: &str) -> Option<&str> {
+    let (_, layers) = options.split_once("lowerdir=")?;
+    Path::new(layers.split(':').next()?).ancestors().nth(2)?.to_str()
+}
+
 /// Mounts a snapshot view read-only at `dir`. containerd describes a single layer as a bind mount,
 /// and several as an overlay.
 fn mount_snapshot(snapshot_mount: &Mount, dir: &Path) -> anyhow::Result<()> {
@@ -91,7 +99,16 @@ fn mount_snapshot(snapshot_mount: &Mount, dir: &Path) -> anyhow::Result<()> {
     let lower_dirs = [format!("lowerdir={}:{}", snapshot_mount.source, dir.display())];
     let options = if is_one_layer { &lower_dirs[..] } else { &snapshot_mount.options };
     let options = options.iter().map(String::as_str).filter(|option| *option != "ro");
-    let options = options.chain(label).collect::<Vec<_>>().join(",");
+    let mut options = options.chain(label).collect::<Vec<_>>().join(",");
+
+    // The full paths of about 40 layers fill the options, so name their directory by a descriptor.
+    let opened_layers_dir;
+    if options.len() > MAX_MOUNT_OPTIONS_BYTES
+        && let Some(layers_dir) = layers_dir(&options)
+    {
+        opened_layers_dir = File::open(layers_dir)?;
+        options = options.replace(layers_dir, &proc_fd_path(&opened_layers_dir).to_string_lossy());
+    }
 
     if options.len() > MAX_MOUNT_OPTIONS_BYTES {
         bail!("the image has too many layers to be a volume");

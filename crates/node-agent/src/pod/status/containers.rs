@@ -10,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::{StatusBuilder, should_restart};
 use crate::pod::resources::container_limits;
+use crate::pod::restart_limit::{ExitOutcome, exit_outcome};
 use crate::pod::runtime_config::{NodeInfo, resolve_recursive_read_only, stop_signal};
 use crate::pod::sync::KillReason;
 use crate::pod::{ContainerType, RuntimeContainer, RuntimeState, name, namespace, uid};
@@ -117,7 +118,9 @@ impl StatusBuilder<'_> {
                     }
                     // Report it as waiting, because the API server treats a termination as final if
                     // the restart policy alone would not restart it.
-                    None if instance.stop_reason.is_some() => {
+                    None if instance.stop_reason.is_some()
+                        || self.exit_outcome(instance).is_some() =>
+                    {
                         (self.initial_waiting_state(container), Some(terminated_state))
                     }
                     None => (terminated_state, previous),
@@ -135,12 +138,20 @@ impl StatusBuilder<'_> {
     ) -> bool {
         let terminating =
             self.pod.metadata.deletion_timestamp.is_some() || self.pod_state.evicted.is_some();
-        let ended = self.is_terminal() || instance.stop_reason == Some(KillReason::Ending);
+        if terminating || self.is_terminal() {
+            return false;
+        }
+        if let Some(outcome) = self.exit_outcome(instance) {
+            return outcome != ExitOutcome::StayExited;
+        }
 
-        !terminating
-            && !ended
+        instance.stop_reason != Some(KillReason::Ending)
             && (!self.pod_restart.is_current(instance)
                 || should_restart(self.spec, container_type, container, instance))
+    }
+
+    fn exit_outcome(&self, instance: &RuntimeContainer) -> Option<ExitOutcome> {
+        exit_outcome(self.pod, self.runtime_pod, self.pod_state, instance, self.now)
     }
 
     fn crash_loop_state(
@@ -148,6 +159,10 @@ impl StatusBuilder<'_> {
         container: &ContainerSpec,
         instance: &RuntimeContainer,
     ) -> Option<ContainerState> {
+        if matches!(self.exit_outcome(instance), Some(ExitOutcome::Undecided(_))) {
+            return None;
+        }
+
         let backoff = self.pod_state.backoff.get(&container.name)?;
         backoff.remaining(instance.finished_at?, self.now)?;
 

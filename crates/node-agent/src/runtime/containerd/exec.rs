@@ -2,7 +2,7 @@
 //!
 //! An exec is an additional process in the container's task, with FIFOs for its standard streams.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use containerd_client::services::v1::containers_client::ContainersClient;
 use containerd_client::services::v1::tasks_client::TasksClient;
 use containerd_client::services::v1::{
     CloseIoRequest, Container, DeleteProcessRequest, DeleteTaskRequest, ExecProcessRequest,
-    GetContainerRequest, KillRequest, ListContainersRequest, ResizePtyRequest, StartRequest,
-    UpdateContainerRequest, WaitRequest,
+    GetContainerRequest, GetRequest, KillRequest, ListContainersRequest, ResizePtyRequest,
+    StartRequest, UpdateContainerRequest, WaitRequest,
 };
 use nix::sys::stat::Mode;
 use serde_json::Value;
@@ -36,6 +36,31 @@ pub struct ExecCommand {
     pub stdin: bool,
     /// Whether to allocate a TTY.
     pub tty: bool,
+    /// How the command differs from the container's own process.
+    pub overrides: ExecOverrides,
+}
+
+/// What an exec does not inherit from its container.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExecOverrides {
+    /// Variables that are added or replaced.
+    pub environment: BTreeMap<String, String>,
+    /// An absolute path in the container.
+    pub working_dir: Option<String>,
+    /// The user and all of its groups.
+    pub user: Option<ExecUser>,
+}
+
+/// The `user` of an OCI process.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ExecUser {
+    /// The user ID.
+    pub uid: u32,
+    /// The primary group ID.
+    pub gid: u32,
+    /// The supplementary group IDs.
+    pub additional_gids: BTreeSet<u32>,
 }
 
 /// A running exec process. End it with `ExecProcess::finish` or `ExecProcess::abandon`.
@@ -292,7 +317,10 @@ pub(crate) async fn delete_leaked_task(channel: &Channel, id: &str) -> anyhow::R
 }
 
 /// Returns containerd's record of a container and its OCI spec.
-async fn get_container(channel: &Channel, id: &str) -> anyhow::Result<(Container, Value)> {
+pub(crate) async fn get_container(
+    channel: &Channel,
+    id: &str,
+) -> anyhow::Result<(Container, Value)> {
     let request = GetContainerRequest { id: id.to_owned() };
     let mut containers = ContainersClient::new(channel.clone());
     let call = containers.get(with_namespace(request, None));
@@ -305,6 +333,29 @@ async fn get_container(channel: &Channel, id: &str) -> anyhow::Result<(Container
         serde_json::from_slice(&spec.value).context("cannot read the container's spec")?;
 
     Ok((container, spec))
+}
+
+/// Returns the PID of a running container whose processes are those of the host's kernel.
+///
+/// # Errors
+/// If the container is not running, or is in a sandbox such as gVisor's or Kata's.
+pub(crate) async fn native_pid(channel: &Channel, id: &str) -> anyhow::Result<u32> {
+    use containerd_client::types::v1::Status;
+
+    let (container, _) = get_container(channel, id).await?;
+    let shim = container.runtime.unwrap_or_default().name;
+    anyhow::ensure!(shim == "io.containerd.runc.v2", "the runtime {shim} is not supported");
+
+    let request = GetRequest { container_id: id.to_owned(), exec_id: String::new() };
+    let mut request = with_namespace(request, None);
+    request.set_timeout(CALL_TIMEOUT);
+    let reply = TasksClient::new(channel.clone()).get(request).await;
+    let reply = reply.map_err(|status| anyhow::anyhow!("{}", status.message()))?;
+
+    let process = reply.into_inner().process.unwrap_or_default();
+    let is_running = matches!(process.status(), Status::Running | Status::Paused);
+    anyhow::ensure!(is_running, "the container is not running");
+    Ok(process.pid)
 }
 
 /// Edits the OCI spec of a container that has not started yet.
@@ -344,6 +395,21 @@ async fn exec_spec(channel: &Channel, command: &ExecCommand) -> anyhow::Result<p
     {
         env.retain(|v| !v.as_str().is_some_and(|v| v.starts_with("TERM=")));
         env.push(Value::from("TERM=xterm"));
+    }
+
+    let ExecOverrides { environment, working_dir, user } = &command.overrides;
+    let inherited = process["env"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let inherited = inherited.filter(|variable| {
+        variable.split_once('=').is_none_or(|(name, _)| !environment.contains_key(name))
+    });
+    let added = environment.iter().map(|(name, value)| format!("{name}={value}"));
+    process["env"] = inherited.map(str::to_owned).chain(added).collect();
+
+    if let Some(working_dir) = working_dir {
+        process["cwd"] = Value::from(working_dir.as_str());
+    }
+    if let Some(user) = user {
+        process["user"] = serde_json::to_value(user)?;
     }
 
     Ok(prost_types::Any {
