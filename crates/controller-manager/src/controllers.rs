@@ -11,6 +11,7 @@ pub mod device_taint_eviction;
 pub mod disruption;
 pub mod endpoints;
 pub mod endpointslice;
+pub mod finished_workload;
 pub mod garbage_collector;
 pub mod host_lifecycle;
 pub mod job;

@@ -21,6 +21,7 @@ use daemon::metrics::track_certificates;
 use daemon::{Channel, Context, DaemonFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
+use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use secure_serving::SecureServing;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
@@ -38,6 +39,7 @@ mod settings;
 mod transform;
 
 pub use config::{Config, SigningConfig};
+use controllers::finished_workload::FinishedWorkloadController;
 use controllers::volume::{attach_detach, ephemeral, expand, persistent_volume, protection};
 use controllers::{
     admission_policy_status, bootstrap, clusterrole_aggregation, cronjob, csr, daemonset,
@@ -72,6 +74,8 @@ pub const CONTROLLERS: &[ControllerDescriptor] = &[
     // Workloads.
     register::<deployment::DeploymentController>("deployment-controller"),
     register::<deployment::auto_rollback::AutoRollbackController>("deployment-controller"),
+    register::<FinishedWorkloadController<Deployment>>("deployment-controller"),
+    register::<FinishedWorkloadController<StatefulSet>>("statefulset-controller"),
     register::<replicaset::ReplicaSetController>("replicaset-controller"),
     register::<replicaset::ReplicationManager>("replication-controller"),
     register::<daemonset::DaemonSetController>("daemonset-controller"),

@@ -38,6 +38,7 @@ pub mod network_policy;
 mod network_policy_controller;
 pub mod pod_network;
 mod port_protector;
+mod port_publisher;
 mod predicates;
 mod protected_ports;
 pub mod proxier;
@@ -58,6 +59,7 @@ use model::{Address, DnsServer, HealthCheck, LocalNode, ServiceModel, host_ports
 pub use config::{PodNetworkBackend, ProxyMode};
 use parking_lot::Mutex;
 use port_protector::{Change, PortProtector};
+use port_publisher::PortPublisher;
 use proxier::nftables::NodeSets;
 use proxier::nftables::firewall::{self, ClusterTraffic};
 use proxier::nftables::monitor::NftablesMonitor;
@@ -135,6 +137,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     let client = Client::new(channel, "kube-proxy").with_metrics(&ctx);
     let events = Recorder::start(client.clone(), "kube-proxy", &config.node_name, &ctx);
     let mut protector = PortProtector::new(config, events.clone(), ctx.clock.clone()).await?;
+    let mut publisher = PortPublisher::new(&config.node_name, events.clone(), &ctx)?;
     let repairs = Repairs::new(&ctx.metrics);
     let (blocked, mut blocked_cidrs) = watch::channel(BTreeSet::new());
     let (encrypted, mut encrypted_nodes) = watch::channel(None);
@@ -196,8 +199,9 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
         let protection = protector.refresh(&cache, nodes_changed)?;
 
         if let Change::Addresses(affected) = &protection {
-            keys.extend(affected.iter().cloned());
+            keys.extend(affected.iter().cloned().chain(publisher.keys()));
         }
+        keys.extend(publisher.take_retries());
 
         // These changes can affect any Service, so recompute all of them.
         if !synced
@@ -217,7 +221,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
         let admitted = keys.into_iter().map(|key| {
             let requested =
                 requested_frontends(&cache, &key, local_node, config).redirect_dns(dns_server);
-            let frontends = requested.admit(&key, &mut protector, &events);
+            let frontends = requested.admit(&key, &mut protector, &mut publisher, &events);
             (key, frontends)
         });
         let change = data_plane.update(admitted);
@@ -262,6 +266,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
             () = ctx.shutdown.cancelled() => {}
             () = tokio::time::sleep(resync_delay.unwrap_or(Duration::MAX)) => {}
             () = tokio::time::sleep(protector.refresh_interval().unwrap_or(Duration::MAX)), if synced => {}
+            () = tokio::time::sleep(publisher.retry_delay().unwrap_or(Duration::MAX)), if synced => {}
             Ok(()) = reachability.changed() => {}
             Ok(()) = blocked_cidrs.changed() => {}
             () = table.damaged() => {}
@@ -498,6 +503,8 @@ fn track_changes(cache: &Cache, host_ports: bool) -> DirtyKeys {
 struct RequestedFrontends {
     /// `None` if the object was deleted.
     object: Option<ObjectReference>,
+    /// The object, if it is a Service.
+    service: Option<Arc<Service>>,
     ipv4: ServiceModel<Ipv4Addr>,
     ipv6: ServiceModel<Ipv6Addr>,
 }
@@ -526,6 +533,7 @@ impl RequestedFrontends {
         mut self,
         key: &Key,
         protector: &mut PortProtector,
+        publisher: &mut PortPublisher,
         events: &Recorder,
     ) -> AdmittedFrontends {
         if let Some(object) = &self.object
@@ -539,6 +547,8 @@ impl RequestedFrontends {
             );
         }
 
+        let service = self.service.as_deref();
+        publisher.publish(key, service, &mut self.ipv4, &mut self.ipv6, protector.current());
         protector.filter(key, self.object, &mut self.ipv4, &mut self.ipv6);
         AdmittedFrontends { ipv4: self.ipv4, ipv6: self.ipv6 }
     }
@@ -556,6 +566,7 @@ fn requested_frontends(
         let Some(pod) = cache.get::<Pod>(&key.namespace, name) else { return Default::default() };
         return RequestedFrontends {
             object: Some(object_reference(&*pod)),
+            service: None,
             ipv4: host_ports::pod_frontends(&pod),
             ipv6: host_ports::pod_frontends(&pod),
         };
@@ -569,6 +580,7 @@ fn requested_frontends(
         object: service.as_deref().map(object_reference),
         ipv4: ServiceModel::new(service.as_slice(), &slices, local_node),
         ipv6: ServiceModel::new(service.as_slice(), &slices, local_node),
+        service,
     }
 }
 

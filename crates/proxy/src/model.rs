@@ -5,6 +5,7 @@
 
 pub mod change_tracker;
 pub mod host_ports;
+pub(crate) mod published_ports;
 pub mod ruleset;
 pub(crate) mod service_limits;
 
@@ -17,7 +18,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
-use well_known::annotations::ALL_PORTS;
+use well_known::annotations::{ALL_PORTS, HOST_PORTS, SERVE_UNREADY};
 
 use service_limits::ServiceLimits;
 
@@ -30,6 +31,10 @@ pub enum Protocol {
     Udp,
     /// SCTP
     Sctp,
+    /// ICMP, which has only [`ANY_PORT`].
+    Icmp,
+    /// The same for IPv6.
+    IcmpV6,
 }
 
 impl Protocol {
@@ -51,6 +56,8 @@ impl Protocol {
             Self::Tcp => 6,
             Self::Udp => 17,
             Self::Sctp => 132,
+            Self::Icmp => 1,
+            Self::IcmpV6 => 58,
         }
     }
 }
@@ -179,7 +186,7 @@ pub struct Backend<A = Ipv4Addr> {
     pub masquerade: Masquerade,
     /// The allowed client CIDRs (`loadBalancerSourceRanges`). Empty allows all.
     pub source_ranges: Vec<Cidr<A>>,
-    /// Whether this is a pod's `hostPort`, which uses nftables in every mode.
+    /// Whether this is a pod's `hostPort` or a published port, which use nftables in every mode.
     pub host_port: bool,
     /// Accepts only traffic from pods and nodes. Set for `externalTrafficPolicy: Local` without
     /// local endpoints.
@@ -189,6 +196,12 @@ pub struct Backend<A = Ipv4Addr> {
 }
 
 impl<A> Backend<A> {
+    /// Returns whether this is a pod's `hostPort`. Only those use DNAT on loopback addresses.
+    #[must_use]
+    pub fn is_pod_host_port(&self) -> bool {
+        self.host_port && !self.load_balancer
+    }
+
     /// Returns whether this is the backend of a Service's cluster IP.
     #[must_use]
     pub fn is_cluster_ip(&self) -> bool {
@@ -344,6 +357,23 @@ fn serving_while_terminating(endpoint: &Endpoint) -> bool {
         && conditions.and_then(|c| c.serving) != Some(false)
 }
 
+fn is_not_terminating(endpoint: &Endpoint) -> bool {
+    endpoint.conditions.as_ref().and_then(|conditions| conditions.terminating) != Some(true)
+}
+
+/// Selects endpoints by their conditions.
+type EndpointTier = fn(&Endpoint) -> bool;
+
+/// Returns the kinds of endpoints that a Service uses, best first: ready ones, then serving and
+/// terminating ones (KEP-1669), and then unready ones if it asks for that.
+fn endpoint_tiers(service: &Service) -> &'static [EndpointTier] {
+    if SERVE_UNREADY.is_enabled(&service.metadata) {
+        &[is_ready, serving_while_terminating, is_not_terminating]
+    } else {
+        &[is_ready, serving_while_terminating]
+    }
+}
+
 /// An EndpointSlice endpoint with its resolved address and port.
 type ResolvedEndpoint<'a, A> = (&'a Endpoint, ServiceEndpoint<A>);
 
@@ -410,6 +440,8 @@ enum TrafficPolicy {
     Cluster,
     /// Use only endpoints on this node.
     Local,
+    /// Use those of the endpoints of `Cluster` that are on this node, or else all of them.
+    PreferLocal,
 }
 
 impl TrafficPolicy {
@@ -445,7 +477,7 @@ fn granted_ports(service: &Service) -> Option<BTreeSet<(Protocol, i32)>> {
 
 /// Returns the backend of a Service port's external IPs, LoadBalancer IPs and node port, using
 /// `backend` to select endpoints.
-fn external_backend<A>(
+fn external_backend<A: Address>(
     policy: TrafficPolicy,
     backend: impl Fn(TrafficPolicy, Masquerade) -> Backend<A>,
 ) -> Backend<A> {
@@ -453,7 +485,15 @@ fn external_backend<A>(
         return backend(policy, Masquerade::Always);
     }
 
-    let local = backend(policy, Masquerade::Never);
+    let local = backend(TrafficPolicy::Local, Masquerade::Never);
+    if policy == TrafficPolicy::PreferLocal {
+        // An unready local endpoint must not win over a ready one elsewhere.
+        let all = backend(TrafficPolicy::Cluster, Masquerade::Always);
+        let is_local_usable =
+            local.endpoints.first().is_some_and(|endpoint| all.endpoints.contains(endpoint));
+        return if is_local_usable { local } else { all };
+    }
+
     if !local.endpoints.is_empty() {
         return local;
     }
@@ -462,11 +502,11 @@ fn external_backend<A>(
     Backend { internal_only: true, ..backend(TrafficPolicy::Cluster, Masquerade::External) }
 }
 
-/// Selects the endpoints of a Service port. Uses ready endpoints, falling back to serving and
-/// terminating ones (KEP-1669). Applies the `Local` policy or topology hints, and uses endpoints on
-/// unreachable nodes only as a last resort.
+/// Selects the endpoints of a Service port. Uses the first of the `tiers` that has any. Applies the
+/// `Local` policy or topology hints, and uses endpoints on unreachable nodes only as a last resort.
 fn select_endpoints<A: Address>(
     slices: &[SlicePort<'_>],
+    tiers: &[EndpointTier],
     examined_max: usize,
     policy: TrafficPolicy,
     local_node: LocalNode<'_>,
@@ -475,7 +515,7 @@ fn select_endpoints<A: Address>(
     let allowed_by_policy = |endpoint: &&Endpoint| {
         !local_only || endpoint.node_name.as_deref() == Some(local_node.node)
     };
-    let collect = |condition: fn(&Endpoint) -> bool| -> Vec<ResolvedEndpoint<'_, A>> {
+    let collect = |condition: &EndpointTier| -> Vec<ResolvedEndpoint<'_, A>> {
         let endpoints = slices.iter().flat_map(|port| {
             port.slice.endpoints.iter().flatten().map(move |endpoint| (endpoint, port.number))
         });
@@ -490,10 +530,8 @@ fn select_endpoints<A: Address>(
             .collect()
     };
 
-    let mut candidates = collect(is_ready);
-    if candidates.is_empty() {
-        candidates = collect(serving_while_terminating);
-    }
+    let mut candidates =
+        tiers.iter().map(collect).find(|tier| !tier.is_empty()).unwrap_or_default();
 
     let reachable = |e: &Endpoint| {
         e.node_name.as_ref().is_none_or(|node| !local_node.unreachable.contains(node))
@@ -610,7 +648,13 @@ impl<A: Address> ServiceModel<A> {
             return;
         };
         let internal_policy = TrafficPolicy::parse(spec.internal_traffic_policy.as_deref());
-        let external_policy = TrafficPolicy::parse(spec.external_traffic_policy.as_deref());
+        let external_policy = match TrafficPolicy::parse(spec.external_traffic_policy.as_deref()) {
+            TrafficPolicy::Cluster if HOST_PORTS.is_set(&service.metadata) => {
+                TrafficPolicy::PreferLocal
+            }
+            policy => policy,
+        };
+        let tiers = endpoint_tiers(service);
         self.add_health_check(service, spec, slices, local_node);
         let has_affinity = spec.session_affinity.as_deref() == Some("ClientIP");
         let affinity_s = has_affinity.then(|| affinity_timeout_s(spec));
@@ -647,7 +691,7 @@ impl<A: Address> ServiceModel<A> {
             limits.is_exceeded |= endpoints.sum::<usize>() > examined_max;
 
             let backend = |policy: TrafficPolicy, masquerade: Masquerade| Backend {
-                endpoints: select_endpoints(slices, examined_max, policy, local_node),
+                endpoints: select_endpoints(slices, tiers, examined_max, policy, local_node),
                 affinity_s,
                 masquerade,
                 ..Backend::default()
@@ -692,17 +736,18 @@ impl<A: Address> ServiceModel<A> {
             let slices = Vec::from_iter(slices.map(|slice| SlicePort { slice, number: ANY_PORT }));
             self.add_any_port(
                 cluster_ip,
-                select_endpoints(&slices, examined_max, internal_policy, local_node),
+                select_endpoints(&slices, tiers, examined_max, internal_policy, local_node),
             );
         }
     }
 
-    /// Forwards the ports of a cluster IP that its Service does not list.
+    /// Forwards the ports of a cluster IP that its Service does not list, and pings.
     fn add_any_port(&mut self, cluster_ip: A, mut endpoints: Vec<ServiceEndpoint<A>>) {
         endpoints.truncate(ANY_PORT_ENDPOINTS_MAX);
         let backend = Backend { endpoints, masquerade: Masquerade::External, ..Backend::default() };
 
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
+        let icmp = if cluster_ip.into().is_ipv4() { Protocol::Icmp } else { Protocol::IcmpV6 };
+        for protocol in [Protocol::Tcp, Protocol::Udp, icmp] {
             self.frontends
                 .insert(Frontend::Address(cluster_ip, protocol, ANY_PORT), backend.clone());
         }
@@ -721,7 +766,8 @@ mod tests {
         });
 
         for (key, value) in more.as_object().into_iter().flatten() {
-            service["spec"][key] = value.clone();
+            let section = if key == "annotations" { "metadata" } else { "spec" };
+            service[section][key] = value.clone();
         }
 
         let slice = json!({
@@ -765,6 +811,34 @@ mod tests {
             json!({}),
         );
         assert_eq!(addresses(&model, CLUSTER), ["10.0.0.1"]);
+    }
+
+    #[test]
+    fn published_port_prefers_local_endpoints_within_the_best_tier() {
+        let ready = json!({"ready": true});
+        let draining = json!({"ready": false, "serving": true, "terminating": true});
+        let unready = json!({"ready": false});
+        let stopped = json!({"ready": false, "serving": false, "terminating": true});
+
+        for (local, remote, expected, masquerade) in [
+            (&ready, &ready, "10.0.0.1", Masquerade::Never),
+            (&unready, &ready, "10.0.0.2", Masquerade::Always),
+            (&unready, &draining, "10.0.0.2", Masquerade::Always),
+            (&unready, &unready, "10.0.0.1", Masquerade::Never),
+            (&stopped, &unready, "10.0.0.2", Masquerade::Always),
+        ] {
+            let model = model(
+                json!([
+                    {"addresses": ["10.0.0.1"], "nodeName": "n1", "conditions": local},
+                    {"addresses": ["10.0.0.2"], "nodeName": "n2", "conditions": remote}
+                ]),
+                json!({"annotations": {HOST_PORTS.name: "*", SERVE_UNREADY.name: "true"}}),
+            );
+
+            let frontend = Frontend::NodePort(Protocol::Tcp, 30080);
+            assert_eq!(addresses(&model, frontend), [expected], "{local} {remote}");
+            assert_eq!(model.frontends[&frontend].masquerade, masquerade, "{local} {remote}");
+        }
     }
 
     #[test]

@@ -150,6 +150,11 @@ impl PortProtector {
         Ok(change)
     }
 
+    /// Returns the state as of the last refresh.
+    pub(crate) fn current(&self) -> &ProtectedPorts {
+        &self.current
+    }
+
     /// Returns how soon [`Self::refresh`] must run again even if no object changes.
     pub(crate) fn refresh_interval(&self) -> Option<Duration> {
         (!self.watched.is_empty()).then_some(RESYNC_INTERVAL)

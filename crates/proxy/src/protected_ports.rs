@@ -15,6 +15,8 @@ use crate::model::{Address, DNS_PORT, Frontend, Protocol, ServiceModel};
 /// Default of the `protected_ports` setting: SSH, the store's client and peer ports, the API
 /// server, the node agent, the proxy's health check, the metrics of the controller manager and the
 /// scheduler, and the pod network's VXLAN tunnel.
+///
+/// The API server's `HostPorts.Check` has the same list.
 pub(crate) const DEFAULT_PORTS: [&str; 9] = [
     "22/tcp",
     "2379/tcp",
@@ -26,6 +28,10 @@ pub(crate) const DEFAULT_PORTS: [&str; 9] = [
     "10259/tcp",
     "8472/udp",
 ];
+
+/// The TCP ports of the daemons' health checks and metrics on 127.0.0.1. DNAT does not affect them,
+/// but a published port could be bound while their daemon restarts.
+const LOOPBACK_PORTS: [u16; 6] = [2381, 2382, 9153, 10248, 10249, 10254];
 
 /// A port number with its protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,6 +72,8 @@ impl fmt::Display for Port {
             Protocol::Tcp => "TCP",
             Protocol::Udp => "UDP",
             Protocol::Sctp => "SCTP",
+            Protocol::Icmp => "ICMP",
+            Protocol::IcmpV6 => "ICMPv6",
         };
         write!(formatter, "{}/{protocol}", self.number)
     }
@@ -149,6 +157,21 @@ impl ProtectedPorts {
             }
         });
         model.health_checks.retain(|number, _| allows(None, Port::tcp(*number), false));
+    }
+
+    /// Returns whether a Service must not have a socket with this port, on any address of this host.
+    pub(crate) fn forbids_binding(&self, port: Port) -> bool {
+        self.protects_locally(port)
+            || LOOPBACK_PORTS.map(Port::tcp).contains(&port)
+            || self.is_ingress_port(None, port)
+            || self.dns.is_some_and(|dns| dns.port() == port.number)
+    }
+
+    /// Returns whether a Service may publish ports on an address here.
+    pub(crate) fn is_own_address(&self, address: IpAddr) -> bool {
+        let is_local =
+            address.is_unspecified() || address.is_loopback() || self.local.contains(&address);
+        is_local && self.dns.is_none_or(|dns| dns.ip() != address)
     }
 
     /// Returns whether the Ingress controller has `port` on `address`, or for `None` on this host.

@@ -224,7 +224,8 @@ impl<A: IpFamily> Proxier<A> {
         ctx.tasks.spawn_blocking(clear).await?;
         self.tcp_cleaner.schedule(removed);
 
-        for pod in host_ports.frontends.values().flat_map(|backend| &backend.endpoints) {
+        let of_pods = host_ports.frontends.values().filter(|backend| backend.is_pod_host_port());
+        for pod in of_pods.flat_map(|backend| &backend.endpoints) {
             // IPv6 has no `route_localnet` equivalent.
             let IpAddr::V4(pod) = pod.address.into() else { continue };
             match routes::enable_route_localnet(&self.handle, pod).await {

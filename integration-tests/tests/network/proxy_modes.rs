@@ -37,6 +37,7 @@ mod localhost;
 mod netns;
 mod node;
 mod protected_ports;
+mod published_ports;
 mod races;
 mod restart;
 mod sctp;
@@ -65,7 +66,7 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(2);
 type Case = (&'static str, fn(ProxyMode));
 
 /// Cases that run in every mode.
-const CASES: [Case; 18] = [
+const CASES: [Case; 19] = [
     ("a node's first Service is applied atomically", races::first_service),
     ("Services reach their pods and reject without endpoints", services_reach_endpoints),
     (
@@ -82,6 +83,7 @@ const CASES: [Case; 18] = [
     ("connections to a dead pod are retried on another", races::dead_pod),
     ("NetworkPolicies hold for clients of Services", network_policies_apply),
     ("host ports lead to their pods", host_ports::host_ports),
+    ("published ports act like sockets of the host", published_ports::act_like_sockets),
     ("Services and pods do not get protected ports", protected_ports::stay_with_the_host),
     ("the daemon syncs from the API and survives restarts", daemon_survives_restarts),
     ("NodePorts work on localhost, which stays private", localhost::node_ports),

@@ -37,7 +37,7 @@ const REVISION_HISTORY_ANNOTATION: &str = "deployment.kubernetes.io/revision-his
 const HISTORY_BYTES_MAX: usize = 2000;
 
 /// Deployment annotations that are not copied to its ReplicaSets.
-const ANNOTATIONS_TO_SKIP: [&str; 9] = [
+const ANNOTATIONS_TO_SKIP: [&str; 10] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION_ANNOTATION,
     REVISION_HISTORY_ANNOTATION,
@@ -45,6 +45,7 @@ const ANNOTATIONS_TO_SKIP: [&str; 9] = [
     MAX_REPLICAS_ANNOTATION,
     rollback::ROLLBACK_TO,
     annotations::CONFIG_HASHES,
+    annotations::FINISHED_AT,
     annotations::ROLLED_BACK,
     annotations::ROLLED_OUT,
 ];

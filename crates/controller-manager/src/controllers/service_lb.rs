@@ -5,6 +5,7 @@
 //! publishes the node IPs, and each node forwards the Service's ports. Two Services then cannot
 //! share a port, so the later one waits, and the same holds for the ports of the Ingress
 //! controller. Services with another `loadBalancerClass` are ignored.
+//! A Service with `ironclad.io/host-ports` gets the node IPs even if there are pools.
 //!
 //! A Service's status, which its editors cannot write, records the addresses and ports that it
 //! holds, and the proxies forward no others. Age decides only among Services that hold nothing yet,
@@ -24,6 +25,7 @@ use k8s_openapi::api::core::v1::{Node, NodeAddress, PortStatus, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use serde_json::json;
+use well_known::annotations::HOST_PORTS;
 
 use crate::controllers::endpoints::{ip_families, ip_family};
 
@@ -229,6 +231,21 @@ fn is_managed(service: &Service) -> bool {
     })
 }
 
+fn has_pool_address(service: &Service, pools: &AddressPools) -> bool {
+    ingress_ips(service).iter().filter_map(|ip| ip.parse().ok()).any(|ip| pools.contains(ip))
+}
+
+/// Returns whether a Service belongs on a pool address. One with host ports only keeps the address
+/// that it has, and only while none of its ports is limited to addresses of the nodes.
+fn uses_pools(service: &Service, pools: &AddressPools) -> bool {
+    let has_class = service.spec.as_ref().is_some_and(|spec| spec.load_balancer_class.is_some());
+
+    match HOST_PORTS.get(&service.metadata) {
+        Some(entries) if !has_class => entries == ["*"] && has_pool_address(service, pools),
+        _ => true,
+    }
+}
+
 fn is_traffic_policy_local(service: &Service) -> bool {
     let policy = service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref());
     policy == Some("Local")
@@ -308,9 +325,18 @@ fn lost_ports(service: &Service, others: &[Arc<Service>]) -> BTreeSet<Port> {
 }
 
 /// Like [`lost_ports`], on the nodes' addresses. The node ports of all Services are there too.
-fn lost_ports_on_nodes(service: &Service, others: &[Arc<Service>]) -> BTreeSet<Port> {
+fn lost_ports_on_nodes(
+    service: &Service,
+    others: &[Arc<Service>],
+    pools: Option<&AddressPools>,
+) -> BTreeSet<Port> {
+    let mut on_nodes = others.to_vec();
+    if let Some(pools) = pools {
+        on_nodes.retain(|other| !uses_pools(other, pools) && !has_pool_address(other, pools));
+    }
+
     let own = port_claims(service);
-    let mut lost = lost_ports(service, others);
+    let mut lost = lost_ports(service, &on_nodes);
     for other in others.iter().filter(|other| other.metadata.uid != service.metadata.uid) {
         lost.extend(
             node_ports(other).into_iter().filter(|port| own.get(port) == Some(&Tenure::Requested)),
@@ -535,7 +561,7 @@ impl Controller for ServiceLbController {
 
         match &pools {
             _ if !is_managed(&service) => {}
-            Some(pools) => {
+            Some(pools) if uses_pools(&service, pools) => {
                 let mut others = cache.list::<Service>();
                 match allocate_from_pools(&service, &others, pools) {
                     Ok(allocated) => addresses = allocated,
@@ -550,7 +576,9 @@ impl Controller for ServiceLbController {
                     && (is_joined(&service) || ingress_ips(&service).is_disjoint(&addresses));
             }
             None if class.is_some() => allocation_error = Some(AllocationError::NoPools),
-            None => {
+            // The ports that it held in a pool give it no claim on the nodes, so clear them first.
+            Some(pools) if has_pool_address(&service, pools) => {}
+            _ => {
                 let with_pods = is_traffic_policy_local(&service).then(|| {
                     let service = format!("{}/{}", key.namespace, key.name);
                     let slices = cache.by_index::<EndpointSlice>("service", &service);
@@ -568,7 +596,7 @@ impl Controller for ServiceLbController {
                 if addresses.is_empty() {
                     addresses = ingress_ips(&service);
                 }
-                lost = lost_ports_on_nodes(&service, &cache.list());
+                lost = lost_ports_on_nodes(&service, &cache.list(), pools.as_deref());
 
                 let claimed = ingress_ports::claimed_sockets(cache);
                 allocation_error = remove_claimed_addresses(&service, &mut addresses, &claimed);
@@ -708,6 +736,22 @@ mod tests {
         let with_pods = BTreeSet::from(["2".to_owned(), "4".to_owned()]);
         let local = node_ips(&nodes, Some(&with_pods), &versions);
         assert_eq!(local, ["10.0.0.4", "2001:db8::4"].map(str::to_owned).into());
+    }
+
+    #[test]
+    fn service_with_host_ports_only_keeps_a_pool_address() {
+        let pools = AddressPools::parse(&["192.0.2.0/24".to_owned()]).unwrap();
+
+        for (annotation, address, expected) in
+            [("*", "10.0.0.1", false), ("*", "192.0.2.1", true), ("*,db=::1", "192.0.2.1", false)]
+        {
+            let service = json!({
+                "metadata": {"annotations": {HOST_PORTS.name: annotation}},
+                "status": {"loadBalancer": {"ingress": [{"ip": address}]}},
+            });
+            let service: Service = client::json::from_value(service).unwrap();
+            assert_eq!(uses_pools(&service, &pools), expected, "{annotation} {address}");
+        }
     }
 
     #[test]

@@ -167,7 +167,9 @@ pub fn build_ruleset<A: Address>(model: &ServiceModel<A>, balancer: Balancer) ->
         rules
             .set_members
             .extend(backend.internal_only.then_some((FrontendSet::InternalOnly, *frontend)));
-        rules.set_members.extend(backend.host_port.then_some((FrontendSet::HostPort, *frontend)));
+        rules
+            .set_members
+            .extend(backend.is_pod_host_port().then_some((FrontendSet::HostPort, *frontend)));
 
         let mut chain_rules = Vec::new();
         if !backend.source_ranges.is_empty() {

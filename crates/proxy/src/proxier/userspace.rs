@@ -29,6 +29,7 @@ use crate::proxier::nftables::IpFamily;
 use crate::repairs::Repairs;
 
 mod netns;
+pub(crate) mod relay;
 mod udp;
 
 use netns::ServiceNetns;
@@ -287,22 +288,32 @@ impl<A: IpFamily> UserspaceProxy<A> {
             Frontend::Address(address, protocol, port) => (address, protocol, port),
             Frontend::NodePort(protocol, port) => (A::ANY, protocol, port),
         };
-        let shared = self.shared.clone();
-        let ctx = &self.shared.ctx;
-        let shutdown = ctx.shutdown.clone();
         let bind = move || bind(SocketAddr::new(address.into(), port), protocol);
         let socket = match self.netns.as_ref().filter(|_| in_netns) {
             Some(netns) => netns.run(bind).await??,
             None => bind()?,
         };
 
-        if protocol == Protocol::Udp {
-            let serving = udp::serve(shared, frontend, UdpSocket::from_std(socket.into())?);
-            return Ok(ctx.tasks.spawn(shutdown.run_until_cancelled_owned(serving)));
-        }
-        let serving = accept(shared, frontend, TcpListener::from_std(socket.into())?);
-        Ok(ctx.tasks.spawn(shutdown.run_until_cancelled_owned(serving)))
+        Ok(serve(self.shared.clone(), frontend, protocol, socket)?)
     }
+}
+
+/// Starts the task that serves a bound socket.
+fn serve<A: IpFamily>(
+    shared: Arc<ProxyState<A>>,
+    frontend: Frontend<A>,
+    protocol: Protocol,
+    socket: OwnedFd,
+) -> std::io::Result<ListenerTask> {
+    let ctx = shared.ctx.clone();
+    let shutdown = ctx.shutdown.clone();
+
+    if protocol == Protocol::Udp {
+        let serving = udp::serve(shared, frontend, UdpSocket::from_std(socket.into())?);
+        return Ok(ctx.tasks.spawn(shutdown.run_until_cancelled_owned(serving)));
+    }
+    let serving = accept(shared, frontend, TcpListener::from_std(socket.into())?);
+    Ok(ctx.tasks.spawn(shutdown.run_until_cancelled_owned(serving)))
 }
 
 /// Binds a single-family socket, so that the other family can use the same port. UDP sockets report
@@ -400,7 +411,8 @@ async fn proxy_connection<A: IpFamily>(
     mut client: TcpStream,
     _permit: OwnedSemaphorePermit,
 ) -> std::io::Result<()> {
-    let Some(peer) = A::from_ip(client.peer_addr()?.ip()) else { return Ok(()) };
+    // Only a relay without source ranges has clients of the other family.
+    let peer = A::from_ip(client.peer_addr()?.ip()).unwrap_or(A::ANY);
     for target in shared.choose(&frontend, peer).into_iter().take(CONNECT_ATTEMPTS_MAX) {
         let connecting = TcpStream::connect(SocketAddr::new(target.address.into(), target.port));
         let Ok(Ok(mut pod)) = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await else {

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use k8s_openapi::api::core::v1::{Pod, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
-use well_known::annotations::ALL_PORTS;
+use well_known::annotations::{ALL_PORTS, SERVE_UNREADY};
 
 use crate::cluster::Cluster;
 use crate::command;
@@ -217,7 +217,12 @@ fn find_endpoints(
     if flows.is_empty() {
         let findings = service::backend_findings(cluster, service).into_iter().chain(wrong_target);
         let findings = findings.chain(service::unmatched_slice_port(cluster, service));
-        return trace.fail("Endpoints", "none is ready", findings);
+        let detail = if SERVE_UNREADY.is_enabled(service) {
+            "none is ready, so any that are not ready get the traffic"
+        } else {
+            "none is ready"
+        };
+        return trace.fail("Endpoints", detail, findings);
     }
 
     if spec.internal_traffic_policy.as_deref() == Some("Local") {

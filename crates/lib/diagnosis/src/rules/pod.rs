@@ -16,6 +16,7 @@ mod scheduling;
 use k8s_openapi::api::core::v1::{Node, Pod, PodStatus};
 use serde_json::{Value, json};
 use shell::command;
+use well_known::annotations::RESTART;
 
 use super::{missing, node};
 use crate::cluster::{Cluster, Lookup};
@@ -58,6 +59,9 @@ pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
     if phase == "Failed" {
         return Assessment::new("terminated with an error", failure(&pod));
     }
+    if RESTART.get(object).is_some() && has_completed(&pod) {
+        return Assessment::healthy("completed");
+    }
     if is_ready {
         let summary = format!("runs on {node_name} and is ready");
         return Assessment::new(summary, container::check_all(&pod)).at_most(Health::Degraded);
@@ -69,6 +73,14 @@ pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
         (node, _) => Assessment::new(format!("not started on {node}"), not_ready(&pod, node)),
     };
     assessment.at_least(Health::Progressing)
+}
+
+/// Returns whether all regular containers have exited successfully.
+fn has_completed(pod: &PodContext) -> bool {
+    let regular = pod.containers().filter(|container| container.role == Role::Regular);
+    let succeeded =
+        regular.filter(|container| container.terminated().is_some_and(|exit| exit.exit_code == 0));
+    succeeded.count() == pod.spec.containers.len()
 }
 
 /// Returns the mistakes in a pod's spec, and what its ready containers are failing at.

@@ -10,6 +10,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 use shell::command;
+use well_known::annotations::HOST_PORTS;
 
 use super::connection::dns;
 use super::selector::{self, MISMATCH_DISTANCE, correct};
@@ -85,6 +86,7 @@ pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
 
     findings.extend(unmatched_slice_port(cluster, service));
     findings.extend(surprises(cluster, service, &spec, &pods));
+    findings.extend(unavailable_host_port(cluster, service));
 
     if let Some(conflict) = ingress_port_conflict(cluster, service, &spec) {
         findings.push(conflict);
@@ -560,6 +562,22 @@ fn ingress_port_conflict(
     Some(finding)
 }
 
+/// Reports a port of `ironclad.io/host-ports` that a node's proxy could not bind.
+fn unavailable_host_port(cluster: &Cluster, service: &Object) -> Option<Finding> {
+    if !HOST_PORTS.is_set(service) {
+        return None;
+    }
+
+    let event = cluster.last_event(service, &["HostPortUnavailable", "HostPortsPublished"]);
+    let event = event.filter(|event| event.reason == "HostPortUnavailable")?;
+
+    let finding = Finding::new("HostPortUnavailable", &service.reference, event.message.clone())
+        .degraded()
+        .events([event])
+        .advice("Use another port, or stop the process that 'ss -tulpn' shows on the node");
+    Some(finding)
+}
+
 fn missing_address(cluster: &Cluster, service: &Object, spec: &ServiceSpec) -> Option<Finding> {
     let this = &service.reference;
     let addresses = service.status::<ServiceStatus>().load_balancer.and_then(|lb| lb.ingress);
@@ -602,8 +620,10 @@ fn missing_address(cluster: &Cluster, service: &Object, spec: &ServiceSpec) -> O
     .progressing_if(event.is_none() && cluster.age_seconds(service) < ADDRESS_GRACE_SECONDS)
     .events(event)
     .evidence(EvidenceSource::Spec, competitors)
-    .advice(
-        "Use another port or class, or add an address pool; see docs/operations/load-balancers.md",
-    );
+    .advice(if HOST_PORTS.is_set(service) {
+        "Publish another port"
+    } else {
+        "Use another port or class, or add an address pool; see docs/operations/load-balancers.md"
+    });
     Some(finding)
 }

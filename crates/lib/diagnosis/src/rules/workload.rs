@@ -7,6 +7,7 @@ use k8s_openapi::api::apps::v1::{
 use k8s_openapi::api::core::v1::{Node, Pod, Service, ServiceSpec};
 use serde_json::json;
 use shell::command;
+use well_known::annotations::FINISHED_AT;
 
 use super::template::TemplateOwner;
 use super::{admission, selector};
@@ -73,6 +74,7 @@ impl Replicas {
         }
 
         let mut summary = match desired {
+            0 if workload.annotation(FINISHED_AT).is_some() => "completed".to_owned(),
             0 => "scaled to zero".to_owned(),
             _ => format!("{available} of {} available", text::count(desired, "replica")),
         };

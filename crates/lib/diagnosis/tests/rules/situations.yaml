@@ -380,6 +380,10 @@ situations:
     Ingress.networking.k8s.io/a/i: {spec: {defaultBackend: {service: {name: db, port: {number: 81}}}}, status: *served}
 
 # Workloads
+- alarm: To run it again
+  pod: &once {metadata: {annotations: {ironclad.io/restart: "no"}}}
+  status: {state: {waiting: null, terminated: {exitCode: 3}}}
+- {quiet: A container that may finish has succeeded, pod: *once, status: {state: {waiting: null, terminated: {exitCode: 0}}}}
 - {alarm: "(SysctlForbidden): forbidden sysctl", pod: {status: {phase: Failed, reason: SysctlForbidden, message: "Pod was rejected: forbidden sysctl"}}}
 - alarm: has no port 80
   ask: Job.batch/a/j

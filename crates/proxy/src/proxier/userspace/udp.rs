@@ -96,8 +96,7 @@ async fn start_session<A: IpFamily>(
     let io_error = |message: &'static str| std::io::Error::other(message);
     let permit = shared.udp_sessions.clone().try_acquire_owned();
     let permit = permit.map_err(|_| io_error("too many connections"))?;
-    let client =
-        A::from_ip(key.client.ip()).ok_or_else(|| io_error("a client of the other family"))?;
+    let client = A::from_ip(key.client.ip()).unwrap_or(A::ANY);
     let target = shared.choose(&frontend, client).into_iter().next();
     let target = target.ok_or_else(|| io_error("no pod for this client"))?;
     let pod = Arc::new(UdpSocket::bind(SocketAddr::new(A::ANY.into(), 0)).await?);

@@ -3,9 +3,11 @@
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::ContainerStateTerminated;
 use serde_json::json;
+use well_known::annotations::RESTART;
 
 use super::context::{ContainerContext, PodContext, Role, Run, explains_exit, logs_command};
 use super::{crash, image, log, mistakes, probe};
+use crate::command;
 use crate::finding::{EvidenceSource, Finding, Fix, Health};
 use crate::rules::sockets::Listeners;
 use crate::text;
@@ -81,12 +83,15 @@ fn check(container: &ContainerContext) -> Option<Finding> {
         "CreateContainerConfigError" | "CreateContainerError" | "RunContainerError" => {
             return Some(start_failure(container, container.waiting_message()));
         }
+        "ContainerCreating" if !container.waiting_message().is_empty() => {
+            return Some(waiting_for_other_pod(container));
+        }
         _ => {}
     }
 
     let Some(started) = container.running_since() else {
         let exit = container.last_exit().filter(|exit| !is_expected(container, exit))?;
-        return Some(explain_exit(container, exit));
+        return Some(note_restart_limit(container, explain_exit(container, exit)));
     };
 
     // A container in a crash loop is running for part of the time.
@@ -105,6 +110,29 @@ fn check(container: &ContainerContext) -> Option<Finding> {
     }
 }
 
+/// Explains a container that needs another pod's network, or a volume that another pod is filling.
+fn waiting_for_other_pod(container: &ContainerContext) -> Finding {
+    let pod = container.pod;
+    let cause = format!("{container} has not started: {}.", container.waiting_message());
+
+    pod.finding("WaitingForOtherPod", cause)
+        .progressing_if(pod.cluster.age_seconds(pod.object) < INIT_WAIT_SECONDS)
+        .advice("Check the other pod")
+}
+
+/// Adds that a failed container stays exited, if `ironclad.io/restart` has that effect.
+fn note_restart_limit(container: &ContainerContext, finding: Finding) -> Finding {
+    let pod = container.pod.object;
+    let Some(limit) = RESTART.get(pod) else { return finding };
+    if container.role != Role::Regular || container.terminated().is_none() {
+        return finding;
+    }
+
+    finding
+        .spec(format!("It is not restarted, because {RESTART} is \"{limit}\""))
+        .fix("To run it again, delete the pod", command::delete(&pod.reference))
+}
+
 /// Returns whether an exit is the normal end of the container.
 fn is_expected(container: &ContainerContext, exit: &ContainerStateTerminated) -> bool {
     let pod_policy = &container.pod.spec.restart_policy;
@@ -114,6 +142,9 @@ fn is_expected(container: &ContainerContext, exit: &ContainerStateTerminated) ->
     match container.role {
         Role::Init => exit.exit_code == 0,
         Role::Sidecar => container.pod.object.is_finished(),
+        Role::Regular if RESTART.get(container.pod.object).is_some() => {
+            exit.exit_code == 0 && container.waiting_reason() != "CrashLoopBackOff"
+        }
         Role::Regular => succeeded && policy.is_some_and(|policy| policy != "Always"),
     }
 }
