@@ -52,6 +52,11 @@ impl<'a> Item<'a> {
         value
     }
 
+    /// Returns whether this has the value of a variable, and so belongs in a Secret.
+    pub(crate) fn has_variables(&self) -> bool {
+        self.node.has_variables()
+    }
+
     pub(crate) fn is_null(&self) -> bool {
         matches!(self.node.content, Content::Null)
     }
@@ -68,6 +73,11 @@ impl<'a> Item<'a> {
     /// Returns whether this is a mapping with the key, without marking that as read.
     pub(crate) fn has(&self, key: &str) -> bool {
         self.node.get(key).is_some()
+    }
+
+    /// Returns a field of a mapping that is set and not null, without marking it as read.
+    pub(crate) fn peek(&self, key: &str) -> Option<Self> {
+        self.node.get(key).map(|node| self.child(key, node)).filter(|item| !item.is_null())
     }
 
     pub(crate) fn boolean(&self) -> Option<bool> {
@@ -157,11 +167,7 @@ impl<'a> Fields<'a> {
     /// Returns a field that is set and not null.
     pub(crate) fn get(&self, key: &'static str) -> Option<Item<'a>> {
         self.known.borrow_mut().insert(key);
-        self.item
-            .node
-            .get(key)
-            .map(|node| self.item.child(key, node))
-            .filter(|item| !item.is_null())
+        self.item.peek(key)
     }
 
     pub(crate) fn text(&self, key: &'static str) -> Option<&'a str> {

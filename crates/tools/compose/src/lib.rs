@@ -2,20 +2,25 @@
 //!
 //! - `load` parses the files, interpolates variables, and applies `include`, `extends` and overrides.
 //! - `item` reads the result. It reports each field that nobody has read, so none is dropped silently.
-//! - `convert` builds the manifests.
+//! - `convert` builds the manifests, from the project and from what `up` has `observed`.
 //!
 //! Each value keeps its file and line, for the [`Problem`]s. No crate for Compose's model does that.
-//! The input follows the [Compose specification](https://compose-spec.io). See ADR 38.
+//! The input follows the [Compose specification](https://compose-spec.io). See ADRs 38 and 51.
 
 mod application;
 mod convert;
 mod item;
 mod load;
+mod observed;
 mod problem;
 #[cfg(test)]
 mod tests;
 
-pub use application::{Application, Build, Condition, Dependency, Host, Service, labels};
+pub use application::{
+    Application, Bind, Build, Condition, DEFAULT_VOLUME_SIZE, Dependency, Host, ImageSource,
+    OUTSIDE_DIR, PullPolicy, Service, VolumeOrigin, labels,
+};
 pub use convert::{Options, convert, enabled_services};
-pub use load::{LoadOptions, Project};
+pub use load::{Inputs, LoadOptions, NamedVolume, Project, RunOverrides};
+pub use observed::{BindLocation, Image, ImageConfig, Observed, Placement};
 pub use problem::{Problem, Rejected, Severity};

@@ -4,11 +4,12 @@ pub(crate) mod document;
 mod merge;
 pub(crate) mod variables;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use crate::problem::{Location, Problems, Rejected, SourceFile};
+use crate::item::Item;
+use crate::problem::{Location, Problems, Reference, Rejected, SourceFile};
 use document::{Content, Node};
 use merge::{merge, normalize_service};
 use variables::Variables;
@@ -21,6 +22,9 @@ const EXTENSIONS: [&str; 2] = ["yaml", "yml"];
 const MAX_NESTING: usize = 10;
 
 const MAX_LABEL_BYTES: usize = 63;
+/// Leaves room for the suffixes of pods and of other objects.
+const MAX_NAME_BYTES: usize = 50;
+const HASH_CHARS: usize = 6;
 
 /// What selects a project.
 #[derive(Debug, Clone, Default)]
@@ -43,16 +47,83 @@ pub struct LoadOptions {
 pub struct Project {
     /// The name, as a DNS label.
     pub name: String,
-    pub(crate) dir: PathBuf,
+    /// The name that Docker gives it.
+    pub docker_name: String,
+    /// The absolute directory of the first Compose file.
+    pub dir: PathBuf,
+    /// The names that the process's environment has.
+    environment_names: BTreeSet<String>,
+    /// The links that the command line has named, and whose targets may therefore be read.
+    trusted_files: Vec<PathBuf>,
     pub(crate) document: Node,
     pub(crate) variables: Variables,
     pub(crate) problems: Problems,
+}
+
+/// An entry of the top-level `volumes`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NamedVolume {
+    /// The name that Docker gives it.
+    pub docker_name: String,
+    /// Something else has created it.
+    pub is_external: bool,
+}
+
+/// The variables and optional env files of a project, by name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Inputs {
+    /// Those that are there, and that the next release should have too.
+    pub present: BTreeSet<String>,
+    /// Those that are missing, possibly by accident.
+    pub missing: BTreeSet<String>,
+    /// Those of `missing` that have no default.
+    pub blank: BTreeSet<String>,
+}
+
+/// What `run` changes about a service.
+#[derive(Debug, Clone, Default)]
+pub struct RunOverrides {
+    /// Replaces `command`, unless it is empty.
+    pub command: Vec<String>,
+    /// Replaces `entrypoint`, and removes `command`.
+    pub entrypoint: Option<String>,
+    /// Replaces `user`.
+    pub user: Option<String>,
+    /// Replaces `working_dir`.
+    pub working_dir: Option<String>,
+    /// Further variables, as `NAME=VALUE` or `NAME`.
+    pub environment: Vec<String>,
 }
 
 /// Turns any name into a DNS label, such as `My_App` into `my-app`.
 pub(crate) fn dns_label(name: &str) -> String {
     let name = name.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     format!("{:.MAX_LABEL_BYTES$}", name.trim_matches('-')).trim_end_matches('-').to_owned()
+}
+
+/// Like [`dns_label`], but short, and different for different names.
+pub(crate) fn unique_label(name: &str) -> String {
+    const PREFIX_BYTES: usize = MAX_NAME_BYTES - HASH_CHARS - 1;
+    let hash = oci::Digest::of(name.as_bytes());
+    dns_label(&format!("{:.PREFIX_BYTES$}-{:.HASH_CHARS$}", dns_label(name), hash.hex()))
+}
+
+/// Resolves the links in the part of an absolute path that exists.
+pub(crate) fn real_path(path: &Path) -> PathBuf {
+    let resolve = |existing: &Path| {
+        let mut real = existing.canonicalize().ok()?;
+        real.extend(path.strip_prefix(existing).ok()?);
+        Some(real)
+    };
+    path.ancestors().find_map(resolve).unwrap_or(path.to_owned())
+}
+
+/// Returns the message for a path that a link takes out of the directory that it shares with `dir`.
+/// A folder from a stranger could otherwise upload any file of the user, and not show it.
+fn escaping_link(dir: &Path, path: &Path) -> Option<String> {
+    let shared = dir.ancestors().find(|ancestor| path.starts_with(ancestor))?;
+    let real = real_path(path);
+    (!real.starts_with(real_path(shared))).then(|| format!("a link leads out of the project, to {}. If that may be uploaded, name it by its own path", real.display()))
 }
 
 /// Joins paths, and resolves `.` and `..` without following symlinks.
@@ -139,6 +210,9 @@ impl Project {
         variables.0.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
 
         let document = loader.read_all(&files, &dir, &variables, 0);
+        let docker_name = name
+            .to_ascii_lowercase()
+            .replace(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c), "");
         let name = dns_label(&name);
         if name.is_empty() {
             problems.error(
@@ -148,41 +222,168 @@ impl Project {
         }
 
         problems.check()?;
-        Ok(Self { name, dir, document, variables, problems })
+        let environment_names = options.environment.keys().cloned().collect();
+        let trusted_files =
+            absolute(&options.env_files).iter().map(|file| real_path(file)).collect();
+        Ok(Self {
+            name,
+            docker_name,
+            dir,
+            environment_names,
+            trusted_files,
+            document,
+            variables,
+            problems,
+        })
+    }
+
+    pub(crate) fn services(&self) -> impl Iterator<Item = (&str, &Node)> {
+        self.document.get("services").into_iter().flat_map(Node::entries)
     }
 
     /// Returns the names of the workloads of all services, including those of other profiles.
     #[must_use]
-    pub fn service_names(&self) -> Vec<String> {
-        match self.document.get("services").map(|node| &node.content) {
-            Some(Content::Map(services)) => {
-                services.keys().map(|name| Self::workload_name(name)).collect()
-            }
-            _ => Vec::new(),
-        }
+    pub fn service_names(&self) -> BTreeSet<String> {
+        self.services().map(|(name, _)| Self::workload_name(name)).collect()
     }
 
-    /// Returns the claims of the volumes that are `external`, by their key and by their `name`.
+    /// Returns the top-level `volumes`, by the names of their claims.
     #[must_use]
-    pub fn external_claims(&self) -> Vec<String> {
-        let Some(Content::Map(volumes)) = self.document.get("volumes").map(|node| &node.content)
-        else {
-            return Vec::new();
-        };
+    pub fn volume_claims(&self) -> BTreeMap<String, NamedVolume> {
+        let volumes = self.document.get("volumes").into_iter().flat_map(Node::entries);
+        volumes.filter_map(|(key, _)| self.volume_claim(key)).collect()
+    }
 
-        let external = volumes.iter().filter(|(_, volume)| {
-            volume.get("external").is_some_and(|external| external.text() != Some("false"))
-        });
-        let names = external.flat_map(|(key, volume)| {
-            volume.get("name").and_then(Node::text).into_iter().chain([key.as_str()])
-        });
-        names.map(dns_label).collect()
+    pub(crate) fn volume_claim(&self, key: &str) -> Option<(String, NamedVolume)> {
+        let volume = self.document.get("volumes")?.get(key)?;
+        let external = volume.get("external");
+        let is_external = external.is_some_and(|external| external.text() != Some("false"));
+        let name = external
+            .and_then(|legacy| legacy.get("name"))
+            .or(volume.get("name"))
+            .and_then(Node::text);
+        let default_name =
+            if is_external { key.to_owned() } else { format!("{}_{key}", self.docker_name) };
+
+        // Naming a volume as Docker does by default changes nothing.
+        let is_default = |name: &&str| {
+            !is_external && dns_label(name) == dns_label(&format!("{}_{key}", self.name))
+        };
+        let claim = dns_label(name.filter(|name| !is_default(name)).unwrap_or(key));
+        Some((
+            claim,
+            NamedVolume { docker_name: name.map_or(default_name, str::to_owned), is_external },
+        ))
+    }
+
+    /// Returns the name of the claim with a project's bind mounts.
+    #[must_use]
+    pub fn files_claim(project: &str) -> String {
+        // No volume's claim has a dot.
+        format!("{project}.files")
     }
 
     /// Returns the name of a service's workload, such as `my-db` for `my_db`.
     #[must_use]
     pub fn workload_name(service: &str) -> String {
-        dns_label(service)
+        let name = dns_label(service);
+        match name.starts_with(char::is_alphabetic) {
+            true if name.len() <= MAX_NAME_BYTES => name,
+            true => unique_label(&name),
+            false => unique_label(&format!("service-{name}")),
+        }
+    }
+
+    /// Returns the repository in the cluster's registry for an image of the local engine.
+    #[must_use]
+    pub fn repository_name(image: &str) -> String {
+        unique_label(image)
+    }
+
+    /// Returns the name of a project as a DNS label.
+    #[must_use]
+    pub fn normalized_name(name: &str) -> String {
+        dns_label(name)
+    }
+
+    /// Reports an error at `item` if a link takes `path` out of the project.
+    pub(crate) fn check_links(&self, path: &Path, item: &Item<'_>) -> Option<()> {
+        match escaping_link(&self.dir, path) {
+            Some(message) if !self.trusted_files.contains(&real_path(path)) => {
+                item.error(message);
+                None
+            }
+            _ => Some(()),
+        }
+    }
+
+    /// Returns which variables and optional env files are there.
+    #[must_use]
+    pub fn inputs(&self) -> Inputs {
+        let mut inputs = Inputs::default();
+        let mut references = self.problems.references.borrow().clone();
+
+        for (_, service) in self.services() {
+            let variables = service.get("environment").into_iter().flat_map(Node::entries);
+            let passed_on = variables.filter(|(_, value)| value.text().is_none());
+            references.extend(passed_on.map(|(name, _)| Reference {
+                name: name.to_owned(),
+                is_set: self.variables.get(name).is_some(),
+                has_default: true,
+            }));
+
+            for file in service.get("env_file").into_iter().flat_map(Node::as_items) {
+                let Some(path) = file.get("path").and_then(Node::text) else { continue };
+                let exists = join(&file.location.file.base_dir, path).exists();
+                let names = if exists { &mut inputs.present } else { &mut inputs.missing };
+                names.insert(path.to_owned());
+            }
+        }
+
+        // A default applies on purpose if a variable was removed from a file that still has others, or
+        // was only set for one command.
+        let is_from_file = |name: &String| {
+            !self.environment_names.contains(name) && name != "COMPOSE_PROJECT_NAME"
+        };
+        let has_env_file = self.variables.0.keys().any(is_from_file);
+        for Reference { name, is_set, has_default } in references {
+            if is_set && (!has_default || is_from_file(&name)) {
+                inputs.present.insert(name);
+            } else if !is_set && !has_default {
+                inputs.missing.insert(name.clone());
+                inputs.blank.insert(name);
+            } else if !is_set && !has_env_file {
+                inputs.missing.insert(name);
+            }
+        }
+        inputs
+    }
+
+    /// Changes a service for one `run`. The new values are treated as secret.
+    pub fn override_service(&mut self, name: &str, overrides: &RunOverrides) {
+        let Some(service) =
+            self.document.get_mut("services").and_then(|services| services.get_mut(name))
+        else {
+            return;
+        };
+        let blank = Node { is_interpolated: true, ..service.with(Content::Null) };
+        let text = |text: &String| blank.with(Content::Text(text.clone()));
+        let list = |items: &[String]| blank.with(Content::List(items.iter().map(text).collect()));
+
+        if overrides.entrypoint.is_some() {
+            service.remove("command");
+        }
+        let fields = [
+            ("command", (!overrides.command.is_empty()).then(|| list(&overrides.command))),
+            ("entrypoint", overrides.entrypoint.as_ref().map(text)),
+            ("user", overrides.user.as_ref().map(text)),
+            ("working_dir", overrides.working_dir.as_ref().map(text)),
+            ("environment", Some(list(&overrides.environment))),
+        ];
+        let fields = fields.into_iter().filter_map(|(key, node)| Some((key.to_owned(), node?)));
+        let mut changes = blank.with(Content::Map(fields.collect()));
+        normalize_service(&mut changes);
+        merge(service, "", changes);
     }
 }
 
@@ -200,6 +401,13 @@ impl Loader<'_> {
     fn variables(&self, environment: &Variables, files: &[PathBuf], dir: &Path) -> Variables {
         let default = Some(dir.join(".env")).filter(|path| files.is_empty() && path.is_file());
         let mut all = environment.clone();
+
+        if let Some(path) = &default
+            && let Some(message) = escaping_link(dir, path)
+        {
+            self.problems.error(&self.whole_file(path), format!("{message}, with --env-file"));
+            return all;
+        }
 
         for path in files.iter().chain(&default) {
             match all.read_file(path, self.display_name(path), self.problems) {
@@ -226,6 +434,7 @@ impl Loader<'_> {
             content: Content::Map(BTreeMap::new()),
             location,
             tag: document::MergeTag::Merge,
+            is_interpolated: false,
         };
 
         for mut document in files.iter().flat_map(|file| self.parse(file, base_dir, variables)) {
@@ -270,6 +479,11 @@ impl Loader<'_> {
         };
 
         let dir = paths(entry.get("project_directory")).pop().unwrap_or(parent(first).to_owned());
+        for path in files.iter().chain(&paths(entry.get("env_file"))).chain([&dir]) {
+            if let Some(message) = escaping_link(&entry.location.file.base_dir, path) {
+                return self.problems.error(&entry.location, message);
+            }
+        }
         let variables = self.variables(variables, &paths(entry.get("env_file")), &dir);
         let mut included = self.read_all(&files, &dir, &variables, depth + 1);
         included.remove("name");
@@ -303,6 +517,12 @@ impl Loader<'_> {
             .get("file")
             .and_then(Node::text)
             .map(|file| join(&extends.location.file.base_dir, file));
+        if let Some(message) =
+            file.as_ref().and_then(|file| escaping_link(&extends.location.file.base_dir, file))
+        {
+            self.problems.error(&extends.location, message);
+            return service;
+        }
         let other = file.and_then(|file| self.parse(&file, parent(&file), variables).pop());
         let document = other.as_ref().unwrap_or(document);
 

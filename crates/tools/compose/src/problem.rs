@@ -61,11 +61,23 @@ pub struct Rejected(pub Vec<Problem>);
 
 /// Collects problems, so that one run reports all of them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Problems(RefCell<BTreeSet<Problem>>);
+pub(crate) struct Problems {
+    all: RefCell<BTreeSet<Problem>>,
+    /// The variables that were referred to. Whether a missing one is a problem depends on the last release.
+    pub(crate) references: RefCell<BTreeSet<Reference>>,
+}
+
+/// One use of a variable.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Reference {
+    pub(crate) name: String,
+    pub(crate) is_set: bool,
+    pub(crate) has_default: bool,
+}
 
 impl Problems {
     pub(crate) fn add(&self, severity: Severity, location: &Location, message: impl Into<String>) {
-        self.0.borrow_mut().insert(Problem {
+        self.all.borrow_mut().insert(Problem {
             location: location.clone(),
             severity,
             message: message.into(),
@@ -78,7 +90,7 @@ impl Problems {
 
     /// Returns the warnings, in the order of their lines, unless there is an error.
     pub(crate) fn check(&self) -> Result<Vec<Problem>, Rejected> {
-        let all = Vec::from_iter(self.0.borrow().iter().cloned());
+        let all = Vec::from_iter(self.all.borrow().iter().cloned());
         if all.iter().any(|problem| problem.severity == Severity::Error) {
             Err(Rejected(all))
         } else {

@@ -5,14 +5,26 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use shell::command;
+use well_known::annotations::COMPOSE_VOLUME;
 
 use super::manifest::{MAX_DATA_BYTES, Owner, data_key, name_of};
+use crate::application::{DEFAULT_VOLUME_SIZE, VolumeOrigin};
 use crate::item::{Fields, Item};
 use crate::load::{Project, dns_label};
+use crate::observed::{Observed, Placement};
 use crate::problem::Severity::{Error, Warning};
 
-/// What a claim requests by default. The default StorageClass does not enforce it.
-const DEFAULT_VOLUME_SIZE: &str = "10Gi";
+/// The built-in StorageClass whose volumes are plain directories.
+const DIRECTORY_CLASS: &str = "local-path";
+
+/// What has the files of a named volume.
+pub(super) enum Backing<'a> {
+    Claim(String),
+    /// The `device` of a volume with the option `bind`.
+    Bind(&'a str),
+    /// Another source of a pod's volume.
+    Inline(Value),
+}
 
 /// Which of the two kinds of files a service uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,12 +47,13 @@ pub(super) struct Network {
 pub(super) struct MountedFile {
     pub(super) object_name: String,
     pub(super) key: String,
-    /// Empty for an external one.
-    pub(super) content: Vec<u8>,
+    /// It is in a ConfigMap that the user has created. All others are in Secrets.
+    pub(super) is_external_config: bool,
 }
 
 pub(super) struct Definitions<'a> {
     project: &'a Project,
+    observed: &'a Observed,
     sections: BTreeMap<&'static str, BTreeMap<&'a str, Item<'a>>>,
     /// By kind and name, each with the name or path that it has to Docker.
     used: RefCell<BTreeMap<(String, String), (String, Value)>>,
@@ -59,15 +72,35 @@ fn external_name<'a>(fields: &Fields<'a>, key: &'a str) -> (bool, &'a str) {
     (is_external, name.unwrap_or(key))
 }
 
-impl<'a> Definitions<'a> {
-    pub(super) fn read(top: &Fields<'a>, project: &'a Project) -> Self {
-        let section = |name| (name, top.entries(name).into_iter().collect());
-        let sections = ["configs", "networks", "secrets", "volumes"].map(section).into();
-        Self { project, sections, used: RefCell::default() }
+/// Converts the options of Docker's driver `local`, which are those of `mount`.
+fn local_driver_backing<'a>(options: &Fields<'a>) -> Option<Backing<'a>> {
+    let [file_system, flags, device] =
+        ["type", "o", "device"].map(|key| options.text(key).unwrap_or_default());
+    if flags.split(',').any(|flag| matches!(flag, "bind" | "rbind")) {
+        return Some(Backing::Bind(device));
+    }
+    if !matches!(file_system, "nfs" | "nfs4") {
+        return None;
     }
 
-    fn owner(&self) -> Owner<'a> {
-        Owner { project: &self.project.name, service: None }
+    let (server, path) = device.rsplit_once(':')?;
+    let address = flags.split(',').find_map(|flag| flag.strip_prefix("addr="));
+    let is_read_only = flags.split(',').any(|flag| flag == "ro");
+    options.item.warn("of the options of NFS, only addr and ro have an effect");
+    Some(Backing::Inline(
+        json!({"nfs": {"server": address.unwrap_or(server), "path": path, "readOnly": is_read_only}}),
+    ))
+}
+
+impl<'a> Definitions<'a> {
+    pub(super) fn read(top: &Fields<'a>, project: &'a Project, observed: &'a Observed) -> Self {
+        let section = |name| (name, top.entries(name).into_iter().collect());
+        let sections = ["configs", "networks", "secrets", "volumes"].map(section).into();
+        Self { project, observed, sections, used: RefCell::default() }
+    }
+
+    pub(super) fn owner(&self) -> Owner<'a> {
+        Owner { project: &self.project.name, service: None, salt: self.observed.salt.as_deref() }
     }
 
     /// Opens a definition, or reports at `user` that it is missing.
@@ -96,44 +129,70 @@ impl<'a> Definitions<'a> {
         self.used.borrow().values().map(|(_, object)| object.clone()).collect()
     }
 
-    /// Adds a claim with the default settings for the folder or anonymous volume `origin`.
-    pub(super) fn add_claim(&self, name: &str, origin: &str, user: &Item<'_>) -> String {
-        self.mark_used(self.claim_object(name, None, None), origin, user);
-        dns_label(name)
+    /// Adds a claim of 0.2.0 for the folder or anonymous volume `description`.
+    pub(super) fn keep_legacy_claim(&self, name: &str, description: &str, user: &Item<'_>) {
+        self.mark_used(self.claim_object(name, None), description, user);
     }
 
-    fn claim_object(&self, name: &str, size: Option<String>, class: Option<&str>) -> Value {
-        let spec = json!({
-            "accessModes": ["ReadWriteOnce"], "storageClassName": class,
-            "resources": {"requests": {"storage": size.as_deref().unwrap_or(DEFAULT_VOLUME_SIZE)}},
+    /// Adds the claim of an anonymous volume, and returns it.
+    pub(super) fn add_claim(&self, name: &str, origin: &VolumeOrigin, user: &Item<'_>) -> Value {
+        let claim = self.claim_object(name, Some(origin));
+        self.mark_used(claim.clone(), "an anonymous volume", user);
+        claim
+    }
+
+    /// Adds the claim with the bind mounts, and returns its name.
+    pub(super) fn files_claim(&self, user: &Item<'_>) -> String {
+        let name = Project::files_claim(&self.project.name);
+        let mut claim = self.claim_object(&name, Some(&VolumeOrigin::Files));
+        if self.observed.placement != Placement::Uploaded {
+            claim["spec"]["storageClassName"] = DIRECTORY_CLASS.into();
+        }
+        self.mark_used(claim, "the bind mounts", user);
+        name
+    }
+
+    fn claim_object(&self, name: &str, origin: Option<&VolumeOrigin>) -> Value {
+        let body = json!({
+        "metadata": {"annotations": {COMPOSE_VOLUME: origin.map(|origin| json!(origin).to_string())}},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": DEFAULT_VOLUME_SIZE}}},
         });
-        self.owner().object("v1", "PersistentVolumeClaim", &dns_label(name), json!({"spec": spec}))
+        self.owner().object("v1", "PersistentVolumeClaim", name, body)
     }
 
-    /// Returns the claim of a named volume.
-    pub(super) fn claim(&self, volume: &str, user: &Item<'_>) -> Option<String> {
+    /// Returns what has the files of a named volume.
+    pub(super) fn volume(&self, volume: &str, user: &Item<'_>) -> Option<Backing<'a>> {
         let (key, fields) = self.find("volumes", volume, user)?;
-        let (is_external, name) = external_name(&fields, key);
+        let (name, named) = self.project.volume_claim(key)?;
+        let (is_external, _) = external_name(&fields, key);
 
-        // Naming a volume as Docker does by default changes nothing.
-        let default_name = dns_label(&format!("{}_{key}", self.project.name));
-        let name =
-            fields.text("name").filter(|name| dns_label(name) != default_name).unwrap_or(name);
+        let mut claim = self.claim_object(&name, Some(&VolumeOrigin::Named));
+        if let Some(extension) = fields.fields("x-ironclad") {
+            if let Some(size) = extension.get("size").and_then(|size| size.size()) {
+                claim["spec"]["resources"]["requests"]["storage"] = size.into();
+            }
+            if let Some(class) = extension.text("storage_class") {
+                claim["spec"]["storageClassName"] = class.into();
+            }
+        }
 
         let advice =
             "Name a StorageClass with x-ironclad.storage_class, or create a claim and set external";
-        fields.unsupported(Error, &["driver_opts"], advice);
         if fields.text("driver").is_some_and(|driver| driver != "local") {
             fields.unsupported(Error, &["driver"], advice);
         }
-
-        let extension = fields.fields("x-ironclad");
-        let size = extension.as_ref().and_then(|extension| extension.get("size")?.size());
-        let class = extension.as_ref().and_then(|extension| extension.text("storage_class"));
-        if !is_external {
-            self.mark_used(self.claim_object(name, size, class), name, user);
+        if let Some(options) = fields.fields("driver_opts") {
+            let backing = local_driver_backing(&options);
+            if backing.is_none() {
+                fields.unsupported(Error, &["driver_opts"], advice);
+            }
+            return backing;
         }
-        Some(dns_label(name))
+
+        if !is_external {
+            self.mark_used(claim, &named.docker_name, user);
+        }
+        Some(Backing::Claim(name))
     }
 
     /// Returns a secret or a config.
@@ -152,15 +211,15 @@ impl<'a> Definitions<'a> {
             "Use file or environment",
         );
 
-        let mut file =
-            MountedFile { object_name: dns_label(name), key: data_key(name), content: Vec::new() };
+        let mut file = MountedFile {
+            object_name: dns_label(name),
+            key: data_key(name),
+            is_external_config: is_external && kind == FileKind::Config,
+        };
         if !is_external {
-            file.content = self.content(&fields)?;
-            let data = [(file.key.clone(), file.content.clone())].into();
-            let object = match kind {
-                FileKind::Secret => self.owner().secret(&file.object_name, &data),
-                FileKind::Config => self.owner().config_map(&file.object_name, &data),
-            };
+            let data = [(file.key.clone(), self.content(&fields)?)].into();
+            let suffix = if kind == FileKind::Config { ".config" } else { "" };
+            let object = self.owner().secret(&format!("{}{suffix}", file.object_name), &data);
             file.object_name = name_of(&object).to_owned();
             self.mark_used(object, key, user);
         } else {
@@ -182,7 +241,13 @@ impl<'a> Definitions<'a> {
         Some(file)
     }
 
+    fn check_file(&self, fields: &Fields<'_>) -> Option<()> {
+        let Some(path) = fields.text("file") else { return Some(()) };
+        self.project.check_links(&fields.item.resolve(path), &fields.item)
+    }
+
     fn content(&self, fields: &Fields<'_>) -> Option<Vec<u8>> {
+        self.check_file(fields)?;
         let content =
             match (fields.text("file"), fields.text("environment"), fields.text("content")) {
                 (Some(path), None, None) => std::fs::read(fields.item.resolve(path))
@@ -208,6 +273,7 @@ impl<'a> Definitions<'a> {
     pub(super) fn build_secret(&self, source: &str, id: &str, user: &Item<'_>) -> Option<String> {
         let (key, fields) = self.find("secrets", source, user)?;
         external_name(&fields, key);
+        self.check_file(&fields)?;
 
         let file =
             fields.text("file").map(|path| format!("src={}", fields.item.resolve(path).display()));

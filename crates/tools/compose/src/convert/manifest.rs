@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::application::labels;
 
-/// The most data in one ConfigMap or Secret.
+/// The most data in one Secret.
 pub(super) const MAX_DATA_BYTES: u64 = 1_000_000;
 
 /// The fields for which an empty value has a meaning.
@@ -45,6 +45,8 @@ pub(super) struct Owner<'a> {
     pub(super) project: &'a str,
     /// `None` for an object that services share.
     pub(super) service: Option<&'a str>,
+    /// See [`crate::Observed::salt`].
+    pub(super) salt: Option<&'a str>,
 }
 
 impl Owner<'_> {
@@ -71,29 +73,18 @@ impl Owner<'_> {
         body
     }
 
-    /// Appends a hash of the data to the name, as Kustomize does. A change then replaces the pods,
-    /// and leaves the old ones and a rollback with the old data.
-    fn versioned(self, kind: &str, name: &str, body: Value) -> Value {
-        let hash = oci::Digest::of(body.to_string().as_bytes());
-        self.object("v1", kind, &format!("{name}-{:.8}", hash.hex()), body)
-    }
-
-    pub(super) fn config_map(self, name: &str, files: &BTreeMap<String, Vec<u8>>) -> Value {
-        let mut body = json!({});
-        for (key, content) in files {
-            match str::from_utf8(content) {
-                Ok(text) => body["data"][key] = text.into(),
-                Err(_) => body["binaryData"][key] = BASE64_STANDARD.encode(content).into(),
-            }
-        }
-        self.versioned("ConfigMap", name, body)
-    }
-
-    /// Uses `data`, because an apply cannot remove a key that was written as `stringData`.
+    /// Returns a Secret whose name ends with a hash of its data, as Kustomize's do. A change then
+    /// replaces the pods, and leaves the old ones and a rollback with the old data. The salt keeps
+    /// those who can read the name from testing guesses of a password.
     pub(super) fn secret(self, name: &str, files: &BTreeMap<String, Vec<u8>>) -> Value {
+        // An apply cannot remove a key that was written as `stringData`.
         let data: BTreeMap<_, _> =
             files.iter().map(|(key, file)| (key, BASE64_STANDARD.encode(file))).collect();
-        self.versioned("Secret", name, json!({"data": data}))
+        let body = json!({"data": data});
+
+        let hash = self.salt.map(|salt| oci::Digest::of(format!("{salt}{body}").as_bytes()));
+        let suffix = hash.map(|hash| format!("-{:.8}", hash.hex())).unwrap_or_default();
+        self.object("v1", "Secret", &format!("{name}{suffix}"), body)
     }
 }
 

@@ -1,101 +1,97 @@
-//! `volumes`, `tmpfs`, `secrets` and `configs` of a service.
-//!
-//! The project's folder is not on the nodes, so a bind mount of it becomes a read-only copy in a
-//! ConfigMap, or a claim if it is an empty directory for data.
+//! `volumes`, `volumes_from`, `tmpfs`, `devices`, `secrets` and `configs` of a service, and the `VOLUME`s of its image.
+
+mod bind;
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
 use super::Scope;
-use super::build::BuildModel;
-use super::definitions::FileKind;
-use super::manifest::{MAX_DATA_BYTES, Owner, data_key, flag, name_of};
+use super::definitions::{Backing, FileKind};
+use super::deploy::Deploy;
+use super::manifest::{Owner, flag};
+use crate::application::{Bind, VolumeOrigin};
 use crate::item::{Fields, Item, parse_size};
-use crate::load::dns_label;
-use crate::problem::Severity::{Error, Warning};
+use crate::load::{Project, dns_label, real_path, unique_label};
+use crate::problem::Severity::Warning;
 
-/// The most files and directories below one bind mount.
-const MAX_FILES: usize = 500;
-
-/// The mode of copied programs. Other files have Kubernetes' default, 0644.
-const EXECUTABLE_MODE: u32 = 0o755;
-
-/// Files that keep an otherwise empty directory in Git.
-const PLACEHOLDERS: [&str; 3] = [".gitkeep", ".gitignore", ".keep"];
-
-/// Directories in which databases keep their data. A copy of one would be read-only and stale.
-const DATA_DIRS: [&str; 6] = [
-    "/var/lib/postgresql",
-    "/var/lib/mysql",
-    "/var/lib/rabbitmq",
-    "/data/db",
-    "/bitnami",
-    "/var/opt/mssql",
-];
-
-/// Directories in which an image usually has files of its own.
-const PROGRAM_DIRS: [&str; 2] = ["/etc/", "/usr/"];
-
-/// The endings of the names of files that belong in a Secret.
-const SENSITIVE_SUFFIXES: [&str; 3] = [".env", ".key", ".pem"];
-
-/// A claim that a service mounts, or the directory of a database on the node.
-#[derive(Clone)]
-pub(super) struct ClaimUse<'a> {
-    pub(super) item: Item<'a>,
-    /// The name of the claim, or the absolute path.
-    pub(super) claim: String,
-    pub(super) is_writable: bool,
-    /// It is mounted where a database keeps its data.
-    pub(super) is_database_dir: bool,
-}
-
-impl ClaimUse<'_> {
-    pub(super) fn is_on_host(&self) -> bool {
-        self.claim.starts_with('/')
-    }
-}
+/// How deeply `volumes_from` may nest. This also ends cycles.
+const MAX_INHERITANCE: usize = 4;
+/// The most replicas whose claims are created in advance. The StatefulSet creates the others.
+const MAX_REPLICAS_WITH_CLAIMS: u32 = 100;
 
 /// The storage of one service.
 #[derive(Default)]
-pub(super) struct Mounts<'a> {
+pub(super) struct Mounts {
     /// The pod's volumes, by name.
     pub(super) volumes: BTreeMap<String, Value>,
     pub(super) volume_mounts: Vec<Value>,
-    pub(super) claims: Vec<ClaimUse<'a>>,
-    /// It can write to a directory of the node.
-    pub(super) writes_to_host: bool,
-    /// The ConfigMaps and Secrets with files of the project.
+    /// The anonymous volumes of a service with several replicas.
+    pub(super) claim_templates: Vec<Value>,
+    /// The targets at which an empty volume gets the image's files.
+    pub(super) filled_targets: Vec<String>,
+    pub(super) device_targets: Vec<String>,
+    pub(super) binds: Vec<Bind>,
+    /// The Secrets with files of the project.
     pub(super) copies: Vec<Value>,
-    /// The contents of all mounted files.
-    pub(super) contents: Vec<Vec<u8>>,
+
+    pub(super) has_claims: bool,
+    pub(super) has_anonymous_volumes: bool,
+    pub(super) writes_to_volumes: bool,
+    pub(super) reads_from_node: bool,
+    pub(super) writes_to_node: bool,
 }
 
 enum Source<'a> {
     Named(&'a str),
     Anonymous,
+    /// An anonymous volume of the service with this name.
+    Inherited(&'a str),
     Bind(&'a str),
-    Memory { size: Option<String> },
+    Device(&'a str),
+    Memory {
+        size: Option<String>,
+    },
     Image(&'a str),
-    File { kind: FileKind, name: &'a str, mode: Option<u32> },
+    File {
+        kind: FileKind,
+        name: &'a str,
+        mode: Option<u32>,
+    },
 }
 
-/// An entry of any of the four fields.
+/// An entry of any of these fields.
 struct Mount<'a> {
     item: Item<'a>,
     source: Source<'a>,
     target: String,
     is_read_only: bool,
     sub_path: Option<&'a str>,
+    /// An empty volume gets the image's files.
+    is_filled: bool,
+    /// It is a `VOLUME` that the file does not mention.
+    is_from_image: bool,
+    /// A missing source of a bind mount becomes an empty directory.
+    creates_source: bool,
+    /// The mode as Docker names it, such as `rslave`.
+    propagation: Option<&'a str>,
 }
 
 impl<'a> Mount<'a> {
     fn new(item: &Item<'a>, source: Source<'a>, target: &str) -> Self {
         let target = crate::load::join(Path::new("/"), target).display().to_string();
-        Self { item: item.clone(), source, target, is_read_only: false, sub_path: None }
+        Self {
+            item: item.clone(),
+            source,
+            target,
+            is_read_only: false,
+            sub_path: None,
+            is_filled: true,
+            is_from_image: false,
+            creates_source: true,
+            propagation: None,
+        }
     }
 
     /// Parses `[SOURCE:]TARGET[:OPTIONS]`.
@@ -112,14 +108,27 @@ impl<'a> Mount<'a> {
         )?;
 
         let is_read_only = options.split(',').any(|option| option == "ro");
-        let is_harmless = |option| {
+        let is_filled = !options.split(',').any(|option| option == "nocopy");
+        let propagation = options
+            .split(',')
+            .find(|option| option.ends_with("slave") || option.ends_with("shared"));
+        let is_known = |option| {
             matches!(
                 option,
-                "" | "ro" | "rw" | "z" | "Z" | "nocopy" | "cached" | "delegated" | "consistent"
-            )
+                "" | "ro"
+                    | "rw"
+                    | "z"
+                    | "Z"
+                    | "nocopy"
+                    | "cached"
+                    | "delegated"
+                    | "consistent"
+                    | "private"
+                    | "rprivate"
+            ) || propagation == Some(option)
         };
-        if !options.split(',').all(is_harmless) {
-            item.warn(format_args!("of the options {options}, only ro has an effect"));
+        if let Some(option) = options.split(',').find(|option| !is_known(option)) {
+            item.warn(format_args!("the option {option} has no effect"));
         }
 
         let source = match source {
@@ -127,7 +136,7 @@ impl<'a> Mount<'a> {
             Some(name) => Source::Named(name),
             None => Source::Anonymous,
         };
-        Some(Self { is_read_only, ..Self::new(item, source, target) })
+        Some(Self { is_read_only, is_filled, propagation, ..Self::new(item, source, target) })
     }
 
     fn from_volume(item: &Item<'a>) -> Option<Self> {
@@ -138,21 +147,28 @@ impl<'a> Mount<'a> {
         let fields = item.fields();
         let is_read_only = fields.is_true("read_only");
         fields.accept(&["consistency"]);
+        let mut creates_source = true;
+        let mut propagation = None;
         if let Some(bind) = fields.fields("bind") {
-            bind.accept(&["create_host_path", "selinux"]);
+            bind.accept(&["selinux"]);
             bind.unsupported(
                 Warning,
-                &["propagation", "recursive"],
-                "Set mountPropagation in the converted manifest",
+                &["recursive"],
+                "Set recursiveReadOnly in the converted manifest",
             );
+            creates_source =
+                bind.get("create_host_path").and_then(|item| item.boolean()) != Some(false);
+            propagation = bind.text("propagation");
         }
+
+        let mut is_filled = true;
         let size = fields.fields("tmpfs").and_then(|tmpfs| {
             tmpfs.unsupported(Warning, &["mode"], "Every user can write to it");
             tmpfs.get("size")?.size()
         });
         let [volume_path, image_path] = ["volume", "image"].map(|key| {
             let settings = fields.fields(key)?;
-            settings.accept(&["nocopy"]);
+            is_filled &= !settings.is_true("nocopy");
             settings.text("subpath")
         });
 
@@ -168,6 +184,9 @@ impl<'a> Mount<'a> {
             item.expect(source, "the type volume, bind, tmpfs or image, with its source")?;
         Some(Self {
             is_read_only,
+            is_filled,
+            creates_source,
+            propagation,
             sub_path: volume_path.or(image_path),
             ..Self::new(item, source, target?)
         })
@@ -214,111 +233,121 @@ impl<'a> Mount<'a> {
         })
     }
 
-    fn is_database_dir(&self) -> bool {
-        DATA_DIRS.iter().any(|dir| self.target.starts_with(dir))
+    /// Parses `SOURCE[:TARGET][:PERMISSIONS]`, or the long form.
+    fn from_device(item: &Item<'a>) -> Option<Self> {
+        let parts = match item.short_form() {
+            Some(text) => Vec::from_iter(text.split(':')),
+            None => {
+                let fields = item.fields();
+                ["source", "target", "permissions"]
+                    .into_iter()
+                    .filter_map(|key| fields.text(key))
+                    .collect()
+            }
+        };
+
+        let source = item.expect(
+            parts.first().filter(|source| source.starts_with("/dev/")),
+            "a path below /dev",
+        )?;
+        let target = parts.iter().rfind(|part| part.starts_with('/'))?;
+        let is_read_only = parts.last().is_some_and(|last| !last.contains(['/', 'w']));
+        Some(Self { is_read_only, ..Self::new(item, Source::Device(source), target) })
     }
 }
 
-/// A file of the project.
-struct ProjectFile {
-    /// Relative to the bind mount.
-    path: String,
-    content: Vec<u8>,
-    is_executable: bool,
-}
+/// Returns the volumes of a service, from the least to the most specific.
+fn volumes_of<'a>(name: &str, scope: &Scope<'a>, depth: usize) -> Vec<Mount<'a>> {
+    let Some(service) = scope.services.get(name) else { return Vec::new() };
+    let list = |key| service.peek(key).map(|field| field.list()).unwrap_or_default();
 
-/// Reads a file or a directory. Returns `false` if it is too large for a ConfigMap.
-fn read_tree(
-    path: &Path,
-    relative: &Path,
-    files: &mut Vec<ProjectFile>,
-    remaining: &mut usize,
-) -> std::io::Result<bool> {
-    let metadata = path.metadata()?;
-    let used: u64 = files.iter().map(|file| file.content.len() as u64).sum();
-    *remaining = remaining.saturating_sub(1);
-    if *remaining == 0
-        || (!metadata.is_dir() && (!metadata.is_file() || used + metadata.len() > MAX_DATA_BYTES))
-    {
-        return Ok(false);
-    }
+    let image = scope.image_of(name);
+    let targets = image.into_iter().flat_map(|image| image.volumes());
+    let mut mounts = Vec::from_iter(targets.map(|target| Mount {
+        is_from_image: true,
+        ..Mount::new(service, Source::Anonymous, target)
+    }));
 
-    if metadata.is_file() {
-        let is_executable = metadata.permissions().mode() & 0o100 != 0;
-        files.push(ProjectFile {
-            path: relative.display().to_string(),
-            content: std::fs::read(path)?,
-            is_executable,
-        });
-        return Ok(true);
-    }
-
-    let mut names = std::fs::read_dir(path)?
-        .map(|entry| Ok(entry?.file_name()))
-        .collect::<std::io::Result<Vec<_>>>()?;
-    names.sort();
-    for name in names.iter().filter(|name| {
-        *name != ".git" && !PLACEHOLDERS.iter().any(|placeholder| name == placeholder)
-    }) {
-        if !read_tree(&path.join(name), &relative.join(name), files, remaining)? {
-            return Ok(false);
+    if depth < MAX_INHERITANCE {
+        for text in list("volumes_from").iter().filter_map(Item::text) {
+            let (other, mode) = text.split_once(':').unwrap_or((text, ""));
+            for mut mount in volumes_of(other, scope, depth + 1) {
+                mount.is_read_only |= mode == "ro";
+                if matches!(mount.source, Source::Anonymous) {
+                    mount.source = Source::Inherited(other);
+                }
+                mounts.push(mount);
+            }
         }
     }
-    Ok(true)
+
+    mounts.extend(list("volumes").iter().filter_map(Mount::from_volume));
+    mounts
 }
 
-/// Returns the volume for a Secret or a ConfigMap.
-fn file_volume(kind: FileKind, name: &str, items: Value) -> Value {
-    match kind {
-        FileKind::Secret => json!({"secret": {"secretName": name, "items": items}}),
-        FileKind::Config => json!({"configMap": {"name": name, "items": items}}),
-    }
+/// Returns the sources of the bind mounts that any service can write to.
+pub(super) fn writable_paths(scope: &Scope<'_>) -> Vec<PathBuf> {
+    let mounts = scope.services.keys().flat_map(|name| volumes_of(name, scope, 0));
+    let source_of = |mount: Mount<'_>| match mount.source {
+        Source::Bind(source) if !mount.is_read_only => {
+            Some(real_path(&bind::local_path(source, &mount.item, scope)))
+        }
+        _ => None,
+    };
+    mounts.filter_map(source_of).collect()
 }
 
 /// Converts the mounts of one service.
 struct Converter<'a, 's> {
-    mounts: Mounts<'a>,
+    mounts: Mounts,
     owner: Owner<'s>,
-    build: Option<&'s BuildModel>,
+    deploy: &'s Deploy<'a>,
+    is_privileged: bool,
     scope: &'s Scope<'a>,
     /// All mounts of the service, by target.
     all: &'s BTreeMap<String, Mount<'a>>,
 }
 
-impl<'a> Mounts<'a> {
-    pub(super) fn read(
+impl Mounts {
+    pub(super) fn read<'a>(
+        name: &str,
         fields: &Fields<'a>,
         owner: Owner<'_>,
-        build: Option<&BuildModel>,
+        deploy: &Deploy<'a>,
         scope: &Scope<'a>,
     ) -> Self {
-        let mut all = Vec::from_iter(fields.list("volumes").iter().filter_map(Mount::from_volume));
+        fields.accept(&["volumes", "volumes_from"]);
+        let mut all = volumes_of(name, scope, 0);
         all.extend(fields.list("tmpfs").iter().filter_map(Mount::from_tmpfs));
+        all.extend(fields.list("devices").iter().filter_map(Mount::from_device));
         all.extend(
             fields
                 .get("shm_size")
                 .map(|item| Mount::new(&item, Source::Memory { size: item.size() }, "/dev/shm")),
         );
-        all.extend(
-            fields
-                .list("secrets")
-                .iter()
-                .filter_map(|secret| Mount::from_file(secret, FileKind::Secret)),
-        );
-        all.extend(
-            fields
-                .list("configs")
-                .iter()
-                .filter_map(|config| Mount::from_file(config, FileKind::Config)),
-        );
+        for (key, kind) in [("secrets", FileKind::Secret), ("configs", FileKind::Config)] {
+            all.extend(fields.list(key).iter().filter_map(|file| Mount::from_file(file, kind)));
+        }
 
         // An override replaces the mount at the same path. A directory precedes what is inside it.
         let by_target =
             BTreeMap::from_iter(all.into_iter().map(|mount| (mount.target.clone(), mount)));
-        let mut converter =
-            Converter { mounts: Self::default(), owner, build, scope, all: &by_target };
+        let is_privileged = fields.is_true("privileged");
+        let mut converter = Converter {
+            mounts: Self::default(),
+            owner,
+            deploy,
+            is_privileged,
+            scope,
+            all: &by_target,
+        };
         by_target.values().for_each(|mount| converter.add(mount).unwrap_or_default());
         converter.mounts
+    }
+
+    /// Returns whether the service can write anything that outlives its containers.
+    pub(super) fn has_data(&self) -> bool {
+        self.writes_to_volumes || self.writes_to_node
     }
 }
 
@@ -328,34 +357,39 @@ impl<'a> Converter<'a, '_> {
         let definitions = &self.scope.definitions;
 
         match &mount.source {
-            Source::Named(name) => {
-                let may_have_files =
-                    self.build.is_some() || PROGRAM_DIRS.iter().any(|dir| target.starts_with(dir));
-                let claim = definitions.claim(name, item)?;
-                let is_new = !self.scope.options.claims.contains(&claim);
-                if is_new && may_have_files && !mount.is_read_only && !mount.is_database_dir() {
-                    item.warn(format_args!(
-                        "a new volume is empty. Unlike with Docker, it gets no files from the \
-                         image's {target}"
-                    ));
+            Source::Named(name) => match definitions.volume(name, item)? {
+                Backing::Claim(claim) => self.add_volume(mount, &claim),
+                Backing::Bind(path) => {
+                    let path = Path::new(path).join(mount.sub_path.unwrap_or_default());
+                    let bind = Mount {
+                        is_read_only: mount.is_read_only,
+                        ..Mount::new(item, Source::Anonymous, target)
+                    };
+                    self.add_bind(&bind, path.to_str()?)?;
                 }
-                self.add_claim(mount, claim);
-            }
-            // It usually shields a directory such as node_modules from a bind mount.
-            Source::Anonymous
-                if (self.build.is_some() && !mount.is_database_dir())
-                    || target.ends_with("/node_modules") =>
-            {
-                item.warn(format_args!(
-                    "{target} has the image's files, and loses changes at a restart. Name the \
-                     volume to keep them"
-                ));
+                Backing::Inline(volume) => {
+                    self.mounts.writes_to_volumes |= !mount.is_read_only;
+                    self.attach(mount, name, volume, mount.sub_path);
+                }
+            },
+            Source::Anonymous if self.deploy.is_global => {
+                item.warn(format_args!("an update of a global service loses what is in {target}. Mount a path of the nodes there"));
+                self.mounts.filled_targets.push(target.clone());
+                self.attach(mount, target, json!({"emptyDir": {}}), None);
             }
             Source::Anonymous => {
-                let name = format!("{}{target}", self.owner.service?);
-                self.add_claim(mount, definitions.add_claim(&name, &name, item));
+                let replicas = if self.deploy.is_one_shot { 1 } else { self.deploy.replicas };
+                self.add_anonymous(mount, self.owner.service?, replicas);
+            }
+            Source::Inherited(service) => {
+                self.add_anonymous(mount, &Project::workload_name(service), 1)
             }
             Source::Bind(path) => self.add_bind(mount, path)?,
+            Source::Device(path) => {
+                self.mounts.reads_from_node = true;
+                self.mounts.device_targets.push(target.clone());
+                self.attach(mount, path, json!({"hostPath": {"path": path}}), None);
+            }
             Source::Memory { size } => self.attach(
                 mount,
                 target,
@@ -369,190 +403,91 @@ impl<'a> Converter<'a, '_> {
                 let file = definitions.file(*kind, name, item)?;
 
                 // Without `items`, a missing key would be mounted as an empty directory.
-                let items =
-                    file.content.is_empty().then(|| json!([{"key": file.key, "path": file.key}]));
-                let mut volume = file_volume(*kind, &file.object_name, json!(items));
-                volume
-                    .as_object_mut()?
-                    .values_mut()
-                    .for_each(|source| source["defaultMode"] = json!(mode));
+                let items = json!([{"key": file.key, "path": file.key, "mode": mode}]);
+                let volume = match file.is_external_config {
+                    true => json!({"configMap": {"name": file.object_name, "items": items}}),
+                    false => json!({"secret": {"secretName": file.object_name, "items": items}}),
+                };
                 self.attach(mount, name, volume, Some(&file.key));
-                self.mounts.contents.push(file.content);
             }
         }
         Some(())
+    }
+
+    /// Each replica gets a claim, named as a StatefulSet would, so that the first keeps its data when
+    /// the service is scaled.
+    fn add_anonymous(&mut self, mount: &Mount<'a>, service: &str, replicas: u32) {
+        let Scope { project, options, definitions, .. } = self.scope;
+        let Mount { item, target, .. } = mount;
+
+        self.mounts.has_anonymous_volumes = true;
+
+        let legacy_name = dns_label(&format!("{service}{target}"));
+        if options.observed.legacy_claims.contains(&legacy_name)
+            && !mount.is_from_image
+            && !project.volume_claims().contains_key(&legacy_name)
+        {
+            definitions.keep_legacy_claim(&legacy_name, target, item);
+            return self.add_volume(mount, &legacy_name);
+        }
+
+        let template = unique_label(target);
+        let origin =
+            VolumeOrigin::Anonymous { service: service.to_owned(), target: target.clone() };
+        let name_of = |ordinal: u32| format!("{template}-{service}-{ordinal}");
+        let mut claim = definitions.add_claim(&name_of(0), &origin, item);
+        if replicas <= 1 {
+            return self.add_volume(mount, &name_of(0));
+        }
+
+        for ordinal in 1..replicas.min(MAX_REPLICAS_WITH_CLAIMS) {
+            definitions.add_claim(&name_of(ordinal), &origin, item);
+        }
+        claim["metadata"]["name"] = template.as_str().into();
+        self.mounts.claim_templates.push(claim);
+        self.mounts.writes_to_volumes = true;
+        self.mounts.filled_targets.extend(mount.is_filled.then(|| target.clone()));
+        self.mounts.volume_mounts.push(
+            json!({"name": template, "mountPath": target, "readOnly": flag(mount.is_read_only)}),
+        );
+    }
+
+    /// Mounts a claim that starts with the image's files. Those of 0.2.0 stay as they are.
+    fn add_volume(&mut self, mount: &Mount<'a>, claim: &str) {
+        if mount.is_filled && !self.scope.options.observed.legacy_claims.contains(claim) {
+            self.mounts.filled_targets.push(mount.target.clone());
+        }
+        self.add_claim(mount, claim, mount.sub_path);
+    }
+
+    fn add_claim(&mut self, mount: &Mount<'a>, claim: &str, sub_path: Option<&str>) {
+        self.mounts.has_claims = true;
+        self.mounts.writes_to_volumes |= !mount.is_read_only;
+        self.attach(mount, claim, json!({"persistentVolumeClaim": {"claimName": claim}}), sub_path);
     }
 
     /// Mounts a volume, which gets a name like `name` unless the pod has it already.
     fn attach(&mut self, mount: &Mount<'_>, name: &str, volume: Value, sub_path: Option<&str>) {
         let volumes = &mut self.mounts.volumes;
         let mut name = dns_label(name);
-        if name.is_empty() || volumes.get(&name).is_some_and(|other| *other != volume) {
+        let is_taken = |other: &Value| *other != volume || volume["emptyDir"].is_object();
+        if name.is_empty() || volumes.get(&name).is_some_and(is_taken) {
             name = dns_label(&format!("v{}-{name}", volumes.len()));
         }
-
         volumes.insert(name.clone(), volume);
+
+        let propagation = match mount.propagation {
+            Some("shared" | "rshared") if self.is_privileged => Some("Bidirectional"),
+            Some("shared" | "rshared") => {
+                mount.item.warn("only a privileged service shares its mounts with the node");
+                Some("HostToContainer")
+            }
+            Some("slave" | "rslave") => Some("HostToContainer"),
+            _ => None,
+        };
         self.mounts.volume_mounts.push(json!({
-            "name": name, "mountPath": mount.target, "subPath": sub_path, "readOnly": flag(mount.is_read_only),
-        }));
-    }
-
-    fn add_claim(&mut self, mount: &Mount<'a>, claim: String) {
-        self.attach(
-            mount,
-            &claim,
-            json!({"persistentVolumeClaim": {"claimName": claim}}),
-            mount.sub_path,
-        );
-        self.record_use(mount, claim);
-    }
-
-    fn record_use(&mut self, mount: &Mount<'a>, claim: String) {
-        self.mounts.claims.push(ClaimUse {
-            item: mount.item.clone(),
-            claim,
-            is_writable: !mount.is_read_only,
-            is_database_dir: mount.is_database_dir(),
-        });
-    }
-
-    fn add_bind(&mut self, mount: &Mount<'a>, source: &str) -> Option<()> {
-        let Mount { item, target, .. } = mount;
-        let home = self.scope.project.variables.get("HOME").unwrap_or_default();
-        let in_home = source.strip_prefix('~').map(|rest| format!("{home}{rest}"));
-        let path = item.resolve(in_home.as_deref().unwrap_or(source));
-
-        if source.ends_with("docker.sock") {
-            item.error(
-                "the cluster runs no Docker. For a proxy, use --host. For a dashboard, use \
-                 'ironclad ui'",
-            );
-        } else if source.starts_with('/') && !path.starts_with(&self.scope.project.dir) {
-            item.warn(format_args!(
-                "{source} is the path on whichever node runs the service, and is in no backup. \
-                 For data, use a named volume"
-            ));
-            self.mounts.writes_to_host |= !mount.is_read_only;
-            self.attach(mount, source, json!({"hostPath": {"path": path}}), None);
-            if mount.is_database_dir() {
-                self.record_use(mount, path.display().to_string());
-            }
-        } else if self.build.is_some_and(|build| build.context.as_ref() == Some(&path)) {
-            item.warn(format_args!(
-                "{source} is not mounted, so the Dockerfile must copy it. What the service \
-                 writes to {target} is lost at a restart"
-            ));
-        } else {
-            self.add_project_path(mount, source, &path)?;
-        }
-        Some(())
-    }
-
-    fn add_project_path(&mut self, mount: &Mount<'a>, source: &str, path: &Path) -> Option<()> {
-        let item = &mount.item;
-        let mut files = Vec::new();
-        let fits = match read_tree(path, Path::new(""), &mut files, &mut { MAX_FILES }) {
-            Err(_) if !path.exists() && !mount.is_read_only && path.extension().is_none() => true,
-            read => read
-                .inspect_err(|error| item.error(format_args!("cannot read {source}: {error}")))
-                .ok()?,
-        };
-
-        let name =
-            path.strip_prefix(&self.scope.project.dir).ok().or(path.file_name().map(Path::new))?;
-        let name = name.display().to_string();
-        let claim = dns_label(if name.is_empty() { "project" } else { &name });
-        let is_claim = self.scope.options.claims.contains(&claim) && !path.is_file();
-
-        if (is_claim || (fits && files.is_empty())) && !mount.is_read_only {
-            let reason =
-                if is_claim { "the folder is not used" } else { "the folder has no files" };
-            item.warn(format_args!("{source} is the volume {claim} in the cluster, and {reason}"));
-            self.add_claim(
-                mount,
-                self.scope.definitions.add_claim(&claim, &path.display().to_string(), item),
-            );
-        } else if !fits || (mount.is_database_dir() && !mount.is_read_only && path.is_dir()) {
-            let advice =
-                "Copy it into the image, or use a named volume and fill that with 'kubectl cp'";
-            item.report(
-                Error,
-                format_args!(
-                    "{source} holds a database, or more than 1 MB or {MAX_FILES} files. {advice}"
-                ),
-            );
-        } else {
-            if !mount.is_read_only {
-                item.warn(format_args!(
-                    "the service gets a read-only copy of {source}. Add :ro, or use a named \
-                     volume for data"
-                ));
-            }
-            self.add_copy(mount, &name, path, files)?;
-        }
-        Some(())
-    }
-
-    /// A copy is read-only, so it must already have the mount points of the mounts inside it.
-    fn add_mount_points(&self, copy: &Mount<'_>, files: &mut Vec<ProjectFile>) {
-        for inner in self.all.values() {
-            let Some(path) = inner.target.strip_prefix(&format!("{}/", copy.target)) else {
-                continue;
-            };
-            let is_file = match inner.source {
-                Source::Bind(source) => inner.item.resolve(source).is_file(),
-                ref source => matches!(source, Source::File { .. }),
-            };
-
-            if !files.iter().any(|file| Path::new(&file.path).starts_with(path)) {
-                let path = if is_file { path.to_owned() } else { format!("{path}/.keep") };
-                files.push(ProjectFile { path, content: Vec::new(), is_executable: false });
-            }
-        }
-    }
-
-    fn add_copy(
-        &mut self,
-        mount: &Mount<'a>,
-        name: &str,
-        path: &Path,
-        mut files: Vec<ProjectFile>,
-    ) -> Option<()> {
-        let mut sub_path = None;
-        if path.is_file() {
-            files[0].path = path.file_name()?.to_string_lossy().into_owned();
-            sub_path = Some(files[0].path.clone());
-        }
-
-        self.add_mount_points(mount, &mut files);
-        let is_secret = files
-            .iter()
-            .any(|file| SENSITIVE_SUFFIXES.iter().any(|suffix| file.path.ends_with(suffix)));
-
-        let mut data = BTreeMap::new();
-        let mut items = Vec::new();
-        for (index, file) in files.into_iter().enumerate() {
-            let key = Some(data_key(&file.path)).filter(|key| !data.contains_key(key));
-            let key = key.unwrap_or(format!("{index}_{}", data_key(&file.path)));
-            items.push(json!({"key": key, "path": file.path, "mode": file.is_executable.then_some(EXECUTABLE_MODE)}));
-            data.insert(key, file.content);
-        }
-        if items.iter().all(|item| item["key"] == item["path"] && item["mode"].is_null()) {
-            items.clear();
-        }
-
-        let object_name = dns_label(&format!("{}-{name}", self.owner.service?));
-        let (kind, object) = match is_secret {
-            true => (FileKind::Secret, self.owner.secret(&object_name, &data)),
-            false => (FileKind::Config, self.owner.config_map(&object_name, &data)),
-        };
-        let volume = file_volume(kind, name_of(&object), items.into());
-        if !self.mounts.copies.contains(&object) {
-            self.mounts.copies.push(object);
-        }
-
-        self.attach(mount, name, volume, sub_path.as_deref());
-        self.mounts.contents.extend(data.into_values());
-        Some(())
+            "name": name, "mountPath": mount.target, "subPath": sub_path.filter(|path| !path.is_empty()),
+            "readOnly": flag(mount.is_read_only), "mountPropagation": propagation,
+}));
     }
 }

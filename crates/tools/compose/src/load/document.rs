@@ -19,6 +19,8 @@ pub(crate) struct Node {
     /// For the value of a mapping, this is the line of its key.
     pub(crate) location: Location,
     pub(super) tag: MergeTag,
+    /// Its text has the value of a variable, which may be a password.
+    pub(super) is_interpolated: bool,
 }
 
 /// Scalars stay text, because interpolation makes any of them one.
@@ -43,7 +45,23 @@ pub(super) enum MergeTag {
 impl Node {
     /// Returns a node with other content at the same place.
     pub(super) fn with(&self, content: Content) -> Self {
-        Self { content, location: self.location.clone(), tag: MergeTag::Merge }
+        Self {
+            content,
+            location: self.location.clone(),
+            tag: MergeTag::Merge,
+            is_interpolated: self.is_interpolated,
+        }
+    }
+
+    /// Returns whether this text, or an item of this list, has the value of a variable.
+    pub(crate) fn has_variables(&self) -> bool {
+        self.as_items().iter().any(|node| node.is_interpolated)
+    }
+
+    /// Returns the entries of a mapping, or else none.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (&str, &Self)> {
+        let map = if let Content::Map(map) = &self.content { Some(map) } else { None };
+        map.into_iter().flatten().map(|(key, node)| (key.as_str(), node))
     }
 
     pub(crate) fn text(&self) -> Option<&str> {
@@ -139,6 +157,7 @@ impl<'a> Reader<'a> {
             _ => MergeTag::Merge,
         };
 
+        let mut is_interpolated = false;
         let content = match event {
             Event::Scalar(text, ScalarStyle::Plain, ..)
                 if matches!(&*text, "" | "~" | "null" | "Null" | "NULL") =>
@@ -146,7 +165,9 @@ impl<'a> Reader<'a> {
                 Content::Null
             }
             Event::Scalar(text, ..) => {
-                Content::Text(self.variables.interpolate(&text, &location, self.problems))
+                let value = self.variables.interpolate(&text, &location, self.problems);
+                is_interpolated = value != text.replace("$$", "$");
+                Content::Text(value)
             }
             Event::SequenceStart(..) => self.read_list(depth)?,
             Event::MappingStart(..) => self.read_map(depth)?,
@@ -154,7 +175,7 @@ impl<'a> Reader<'a> {
             _ => return self.fail(&location, "invalid YAML"),
         };
 
-        let node = Node { content, location, tag };
+        let node = Node { content, location, tag, is_interpolated };
         self.anchors.extend(anchor.map(|id| (id, node.clone())));
         Some(node)
     }

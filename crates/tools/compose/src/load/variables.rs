@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::problem::{Location, Problems, Severity, SourceFile};
+use crate::problem::{Location, Problems, Reference, Severity, SourceFile};
 
 /// The variables that `${NAME}` refers to.
 #[derive(Debug, Clone, Default)]
@@ -93,6 +93,12 @@ impl Variables {
         // With a colon, an empty value counts as none.
         let operation = modifier.strip_prefix(':').unwrap_or(modifier);
         let value = self.get(name).filter(|value| !value.is_empty() || operation == modifier);
+
+        problems.references.borrow_mut().insert(Reference {
+            name: name.to_owned(),
+            is_set: self.get(name).is_some(),
+            has_default: operation.starts_with(['-', '+']),
+        });
 
         let (severity, message) = match (operation.split_at_checked(1), value) {
             (Some(("-" | "?", _)), Some(value)) => return value.to_owned(),
