@@ -7,14 +7,17 @@ mod build;
 mod container;
 mod definitions;
 mod deploy;
+mod health;
 mod manifest;
 mod mounts;
 mod network;
 mod ports;
+mod proxy_labels;
 mod service;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use serde_json::Value;
 
@@ -22,6 +25,7 @@ use crate::application::{Application, Condition, Host, Service};
 use crate::item::Item;
 use crate::load::Project;
 use crate::load::document::{Content, Node};
+use crate::observed::{Image, Observed};
 use crate::problem::Rejected;
 use definitions::Definitions;
 use service::ServiceModel;
@@ -37,8 +41,10 @@ pub struct Options {
     pub services: Vec<String>,
     /// Public host names, in addition to those in the file.
     pub hosts: Vec<Host>,
-    /// The project's claims in the cluster. A folder that has become one stays one.
-    pub claims: BTreeSet<String>,
+    /// The replicas of services, in place of those in the file.
+    pub scale: BTreeMap<String, u32>,
+    /// What `up` has seen of the images and the cluster.
+    pub observed: Observed,
 }
 
 /// What the conversion of every service needs.
@@ -46,6 +52,24 @@ struct Scope<'a> {
     project: &'a Project,
     options: &'a Options,
     definitions: Definitions<'a>,
+    /// All services, including those of other profiles.
+    services: BTreeMap<&'a str, Item<'a>>,
+    /// The sources of the bind mounts that any of them can write to.
+    writable_paths: Vec<PathBuf>,
+}
+
+impl<'a> Scope<'a> {
+    fn image_of(&self, service: &str) -> Option<&'a Image> {
+        self.options.observed.images.get(&Project::workload_name(service))
+    }
+
+    /// Returns whether any service waits until this one has completed.
+    fn is_awaited(&self, service: &str) -> bool {
+        let mut conditions = self.project.services().filter_map(|(_, other)| {
+            other.get("depends_on")?.get(service)?.get("condition")?.text()
+        });
+        conditions.any(|condition| condition == "service_completed_successfully")
+    }
 }
 
 /// Converts the enabled services of a project.
@@ -59,10 +83,19 @@ pub fn convert(project: &Project, options: &Options) -> Result<Application, Reje
     top.accept(&["name", "version"]);
     top.unsupported(crate::Severity::Error, &["models"], "Run the model's server as a service");
 
-    let scope = Scope { project, options, definitions: Definitions::read(&top, project) };
-    let enabled = enabled_services(project, options);
     let items = top.entries("services");
-    for name in options.services.iter().chain(options.hosts.iter().map(|host| &host.service)) {
+    let mut scope = Scope {
+        project,
+        options,
+        definitions: Definitions::read(&top, project, &options.observed),
+        services: items.iter().cloned().collect(),
+        writable_paths: Vec::new(),
+    };
+    scope.writable_paths = mounts::writable_paths(&scope);
+
+    let enabled = enabled_services(project, options);
+    let routed = options.hosts.iter().map(|host| &host.service);
+    for name in options.services.iter().chain(routed).chain(options.scale.keys()) {
         if !enabled.contains(name.as_str()) {
             root.error(format_args!("there is no service {name:?} in the enabled profiles"));
         }
@@ -80,18 +113,21 @@ pub fn convert(project: &Project, options: &Options) -> Result<Application, Reje
     }
     models.sort_by_key(|model| model.compose_name);
 
-    ports::add_mentioned(&mut models);
-    resolve_dependencies(&mut models);
-    workload::check_shared_volumes(&models);
-    network::check_node_ports(&models);
+    resolve_dependencies(&mut models, &scope);
+    network::check_conflicts(&models);
 
     let mut shared = network::policies(&models, &scope);
     shared.extend(scope.definitions.used_objects());
     let services = Vec::from_iter(
-        in_start_order(&models).into_iter().map(|model| write_service(model, &scope)),
+        in_start_order(&models).into_iter().map(|model| write_service(model, &models, &scope)),
     );
 
-    let mut application = Application { shared, services, warnings: Vec::new() };
+    let mut application = Application {
+        shared,
+        services,
+        warnings: Vec::new(),
+        notes: workload::differences(&models),
+    };
     check_unique_names(&application, &root);
     drop(top);
     application.warnings = problems.check()?;
@@ -134,9 +170,9 @@ pub fn enabled_services<'a>(project: &'a Project, options: &Options) -> BTreeSet
 }
 
 /// Checks `depends_on`, and applies what it and `links` say about the other service.
-fn resolve_dependencies(models: &mut [ServiceModel<'_>]) {
+fn resolve_dependencies(models: &mut [ServiceModel<'_>], scope: &Scope<'_>) {
     let links = Vec::from_iter(models.iter().flat_map(|model| model.links.clone()));
-    let mut awaited = BTreeSet::new();
+    let network_owners = BTreeSet::from_iter(models.iter().filter_map(|model| model.network_owner));
 
     for link in links {
         let Some(target) = models.iter_mut().find(|model| model.compose_name == link.service)
@@ -151,36 +187,12 @@ fn resolve_dependencies(models: &mut [ServiceModel<'_>]) {
         };
 
         target.aliases.extend(link.alias);
-        match link.condition {
-            Condition::Completed => target.deploy.is_one_shot = true,
-            Condition::Healthy if !target.has_health_check => link.item.warn(
-                "that service has no healthcheck in this file, and one in its image does not \
-                 run. Copy it here",
-            ),
-            _ => {}
-        }
-        awaited.insert(link.service);
-    }
-
-    // `restart: "no"` is also how people write Compose's default for a server.
-    for model in models {
-        let is_server =
-            model.has_health_check || !model.ports.is_empty() || model.is_plain_database();
-        if is_server || model.deploy.is_one_shot {
-            continue;
-        }
-
-        if model.deploy.never_restarts && !awaited.contains(model.compose_name) {
-            model.deploy.is_one_shot = true;
-            model.item.warn(
-                "it has no ports and is never restarted, so it runs once, as a Job. For a worker, \
-                 set restart: always",
-            );
-        } else if model.deploy.never_restarts || model.deploy.retries.is_some() {
-            model.item.warn(
-                "it is restarted whenever it exits. If it should run once, set x-ironclad.job: \
-                 true",
-            );
+        target.shares_network = network_owners.contains(link.service);
+        if link.condition == Condition::Healthy
+            && target.health_check.is_none()
+            && scope.image_of(link.service).is_some()
+        {
+            link.item.warn("neither that service nor its image has a healthcheck");
         }
     }
 }
@@ -203,20 +215,27 @@ fn in_start_order<'m, 'a>(models: &'m [ServiceModel<'a>]) -> Vec<&'m ServiceMode
     sorted
 }
 
-fn write_service(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Service {
+fn write_service(model: &ServiceModel<'_>, all: &[ServiceModel<'_>], scope: &Scope<'_>) -> Service {
     let mut objects = model.objects.clone();
-    objects.extend(network::service_objects(model, scope));
+    objects.extend(network::service_objects(model, all, scope));
 
     let dependency = |link: &service::Link<'_>| crate::Dependency {
         service: Project::workload_name(link.service),
         condition: link.condition,
+        restart: link.restart,
     };
     Service {
         name: model.name.clone(),
-        is_database: model.is_database(),
+        has_data: model.mounts.has_data(),
+        health_deadline_seconds: model
+            .health_check
+            .as_ref()
+            .map(health::HealthCheck::deadline_seconds),
         workload: workload::write(model, scope),
         objects,
-        build: model.build.as_ref().map(|build| build.command.clone()),
+        image: model.image.clone(),
+        command: model.command.clone(),
+        binds: model.mounts.binds.clone(),
         dependencies: model.links.iter().map(dependency).collect(),
     }
 }

@@ -4,28 +4,23 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
+use well_known::annotations::SECRET_ARGUMENT_PREFIX;
 
 use super::manifest::{Owner, data_key, escape_dollars, flag, name_of};
 use crate::item::{Fields, Item};
 use crate::load::variables::Variables;
-use crate::load::{Project, dns_label};
+use crate::load::{Project, dns_label, unique_label};
+use crate::observed::Image;
 use crate::problem::Severity::{Error, Warning};
 
-/// Parts of the names of variables that belong in a Secret.
-const SENSITIVE_WORDS: [&str; 7] = ["PASS", "PWD", "SECRET", "TOKEN", "KEY", "CREDENTIAL", "SALT"];
+/// How long Docker waits for a container to stop.
+const DEFAULT_GRACE_SECONDS: u32 = 10;
 
-/// Docker's defaults for a health check.
-const DEFAULT_INTERVAL_SECONDS: u32 = 30;
-const DEFAULT_TIMEOUT_SECONDS: u32 = 30;
-const DEFAULT_RETRIES: u32 = 3;
+/// The limits that a pod may set.
+const ULIMIT_NAMES: [&str; 5] = ["core", "memlock", "nofile", "nproc", "stack"];
 
-/// A health check with a longer interval gets a startup probe, so that the pod is ready sooner.
-const MAX_STARTUP_PERIOD_SECONDS: u32 = 5;
-/// Docker never restarts a container that is slow to become healthy, so that probe is patient.
-const MIN_STARTUP_SECONDS: u32 = 3600;
-
-/// The sysctls that Kubernetes lets every pod set.
-const SAFE_SYSCTLS: [&str; 8] = [
+/// The starts of the names of the sysctls that a node allows by default.
+const SAFE_SYSCTLS: [&str; 12] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
     "net.ipv4.ip_local_reserved_ports",
@@ -34,21 +29,18 @@ const SAFE_SYSCTLS: [&str; 8] = [
     "net.ipv4.tcp_fin_timeout",
     "net.ipv4.tcp_keepalive_",
     "net.ipv4.tcp_syncookies",
+    "net.core.somaxconn",
+    "net.ipv4.ip_forward",
+    "net.ipv4.conf.",
+    "net.ipv6.conf.",
 ];
 
-/// The variables of a container.
+/// The variables of a container. Any may be a password, so all go into a Secret.
 #[derive(Default)]
 pub(super) struct Environment {
-    plain: BTreeMap<String, String>,
-    /// Those from files, and those that look like credentials.
-    secret: BTreeMap<String, String>,
-}
-
-fn is_sensitive(name: &str, value: &str) -> bool {
-    let name = name.to_ascii_uppercase();
-    let has_credentials = value.split_once("://").is_some_and(|(_, rest)| rest.contains('@'));
-    has_credentials
-        || (SENSITIVE_WORDS.iter().any(|word| name.contains(word)) && !name.ends_with("_FILE"))
+    variables: BTreeMap<String, String>,
+    /// The words of commands that have the value of a variable.
+    secret_words: Vec<String>,
 }
 
 fn read_env_file(entry: &Item<'_>, project: &Project, earlier: &Variables) -> Option<Variables> {
@@ -61,6 +53,7 @@ fn read_env_file(entry: &Item<'_>, project: &Project, earlier: &Variables) -> Op
     let is_raw = fields.iter().any(|fields| fields.text("format") == Some("raw"));
 
     let file = entry.resolve(path);
+    project.check_links(&file, entry)?;
     let known =
         Variables(earlier.0.clone().into_iter().chain(project.variables.0.clone()).collect());
     let read = if is_raw {
@@ -90,45 +83,57 @@ impl Environment {
         for entry in fields.list("env_file") {
             from_files.0.extend(read_env_file(&entry, project, &from_files).unwrap_or_default().0);
         }
-        let mut environment = Self { secret: from_files.0, ..Self::default() };
+        let mut variables = from_files.0;
 
         for (name, item) in fields.entries("environment") {
             let value = if item.is_null() { project.variables.get(name) } else { item.text() };
-            environment.secret.remove(name);
+            variables.remove(name);
             let Some(value) = value else { continue };
             check_template(&item, value);
-
-            let is_secret = is_sensitive(name, value) && data_key(name) == name;
-            let variables =
-                if is_secret { &mut environment.secret } else { &mut environment.plain };
             variables.insert(name.to_owned(), value.to_owned());
         }
-        environment
+        Self { variables, secret_words: Vec::new() }
     }
 
-    /// Returns each variable as `NAME=VALUE`.
-    pub(super) fn values(&self) -> impl Iterator<Item = Vec<u8>> {
-        self.plain
-            .iter()
-            .chain(&self.secret)
-            .map(|(name, value)| format!("{name}={value}").into_bytes())
+    pub(super) fn has_secret_arguments(&self) -> bool {
+        !self.secret_words.is_empty()
+    }
+
+    /// Puts a word into the Secret, and returns a reference to it.
+    fn hide(&mut self, word: &str) -> String {
+        self.secret_words.push(word.to_owned());
+        format!("$({SECRET_ARGUMENT_PREFIX}{})", self.secret_words.len() - 1)
+    }
+
+    /// Returns a word of the command `item` as a manifest may show it.
+    pub(super) fn argument(&mut self, item: &Item<'_>, word: &str) -> String {
+        if item.has_variables() { self.hide(word) } else { escape_dollars(word) }
     }
 
     /// Adds the variables to a container, and returns the Secret that it then needs.
     pub(super) fn add_to(&self, container: &mut Value, owner: Owner<'_>) -> Option<Value> {
-        let plain = self
-            .plain
+        let words = self
+            .secret_words
             .iter()
-            .map(|(name, value)| json!({"name": name, "value": escape_dollars(value)}));
-        container["env"] = plain.collect();
-        if self.secret.is_empty() {
+            .enumerate()
+            .map(|(index, word)| (format!("{SECRET_ARGUMENT_PREFIX}{index}"), word.clone()));
+        let variables = BTreeMap::from_iter(self.variables.clone().into_iter().chain(words));
+        if variables.is_empty() {
             return None;
         }
 
-        let data =
-            self.secret.iter().map(|(name, value)| (name.clone(), value.clone().into_bytes()));
+        let is_valid_key = |name: &String| data_key(name) == *name;
+        let key_of =
+            |name: &String| if is_valid_key(name) { name.clone() } else { unique_label(name) };
+        let data = variables.iter().map(|(name, value)| (key_of(name), value.clone().into_bytes()));
         let secret = owner.secret(&format!("{}-env", owner.service?), &data.collect());
-        container["envFrom"] = json!([{"secretRef": {"name": name_of(&secret)}}]);
+
+        if variables.keys().all(is_valid_key) {
+            container["envFrom"] = json!([{"secretRef": {"name": name_of(&secret)}}]);
+        } else {
+            let reference = |name| json!({"name": name, "valueFrom": {"secretKeyRef": {"name": name_of(&secret), "key": key_of(name)}}});
+            container["env"] = variables.keys().map(reference).collect();
+        }
         Some(secret)
     }
 }
@@ -146,42 +151,45 @@ fn words(item: &Item<'_>) -> Vec<String> {
     }
 }
 
-/// Returns the container, without its name, image, ports, variables, mounts and resources.
-pub(super) fn read(fields: &Fields<'_>) -> Value {
-    let escaped = |item| Vec::from_iter(words(&item).iter().map(|word| escape_dollars(word)));
-    let mut command = fields.get("entrypoint").map(escaped);
-    let mut args = fields.get("command").map(escaped);
+/// Returns the whole command line. An entrypoint in the file also replaces the image's command.
+pub(super) fn command_line(fields: &Fields<'_>, image: Option<&Image>) -> Vec<String> {
+    let config = image.map(|image| image.config.clone()).unwrap_or_default();
+    let parts = match ["entrypoint", "command"].map(|key| fields.get(key).map(|item| words(&item)))
+    {
+        [None, command] => [config.entrypoint, command.or(config.cmd)],
+        own => own,
+    };
+    parts.into_iter().flatten().flatten().collect()
+}
 
-    // To Kubernetes, an empty command means the image's own.
+/// Returns the container, without its name, image, ports, variables, mounts and resources.
+pub(super) fn read(
+    fields: &Fields<'_>,
+    image: Option<&Image>,
+    environment: &mut Environment,
+) -> Value {
+    let [mut command, mut args] = ["entrypoint", "command"].map(|key| {
+        let item = fields.get(key)?;
+        Some(Vec::from_iter(words(&item).iter().map(|word| environment.argument(&item, word))))
+    });
+
+    // To Kubernetes, an empty list means the image's own.
     if command.as_ref().is_some_and(Vec::is_empty) {
         command = args.take();
     }
 
-    let pull_policy = match fields.text("pull_policy") {
-        Some("always") => "Always",
-        None | Some("missing" | "if_not_present" | "build") => "IfNotPresent",
-        Some("never") if fields.get("build").is_some() => "IfNotPresent",
-        Some("never") => "Never",
-        Some(_) => {
-            fields.unsupported(Warning, &["pull_policy"], "Use always or missing");
-            "IfNotPresent"
-        }
-    };
-
-    let mut container = json!({
-        "command": command, "args": args, "imagePullPolicy": pull_policy,
-        "workingDir": fields.text("working_dir"),
-        "stdin": flag(fields.is_true("stdin_open")), "tty": flag(fields.is_true("tty")),
-        "securityContext": security_context(fields),
-        "lifecycle": {"postStart": hook(fields, "post_start"), "preStop": hook(fields, "pre_stop")},
-    });
-    if let Some(check) = fields.fields("healthcheck") {
-        add_probes(&mut container, &check);
-    }
-    container
+    json!({
+            "command": command, "args": args, "workingDir": fields.text("working_dir"),
+            "stdin": flag(fields.is_true("stdin_open")), "tty": flag(fields.is_true("tty")),
+            "securityContext": security_context(fields, image),
+            "lifecycle": {
+                "postStart": hook(fields, "post_start", environment),
+                "preStop": hook(fields, "pre_stop", environment),
+            },
+    })
 }
 
-fn hook(fields: &Fields<'_>, key: &'static str) -> Option<Value> {
+fn hook(fields: &Fields<'_>, key: &'static str, environment: &mut Environment) -> Option<Value> {
     let hooks = fields.list(key);
     hooks
         .iter()
@@ -194,77 +202,60 @@ fn hook(fields: &Fields<'_>, key: &'static str) -> Option<Value> {
         &["user", "privileged", "working_dir", "environment"],
         "A hook runs as the container does",
     );
-    Some(
-        json!({"exec": {"command": words(&hook.item.expect(hook.get("command"), "the field command")?)}}),
-    )
-}
 
-/// An unhealthy container gets no traffic. As in Compose, it is not restarted.
-fn add_probes(container: &mut Value, check: &Fields<'_>) {
-    let positive = |key| check.seconds(key).filter(|seconds| *seconds > 0);
-    let interval = positive("interval").unwrap_or(DEFAULT_INTERVAL_SECONDS);
-    let timeout = positive("timeout").unwrap_or(DEFAULT_TIMEOUT_SECONDS);
-    let retries = check.number("retries").filter(|retries| *retries > 0).unwrap_or(DEFAULT_RETRIES);
-    let startup_seconds = positive("start_period").unwrap_or(0).max(MIN_STARTUP_SECONDS);
-    let startup_period = positive("start_interval").unwrap_or(2);
-
-    let test = check.get("test");
-    let words = match &test {
-        _ if check.is_true("disable") => vec!["NONE"],
-        Some(test) => {
-            test.short_form().map_or_else(|| check.texts("test"), |line| vec!["CMD-SHELL", line])
-        }
-        None => {
-            return check
-                .item
-                .warn("has no effect, because the image's own test does not run. Add test");
-        }
-    };
-    let command = match words.split_first() {
-        Some((&"CMD", command)) if !command.is_empty() => {
-            Vec::from_iter(command.iter().map(|argument| escape_dollars(argument)))
-        }
-        Some((&"CMD-SHELL", line)) => {
-            vec!["/bin/sh".to_owned(), "-c".to_owned(), escape_dollars(&line.join(" "))]
-        }
-        // `false` keeps the default probe away, and is removed later.
-        Some((&"NONE", _)) => return container["readinessProbe"] = false.into(),
-        _ => return check.item.error("test must begin with CMD, CMD-SHELL or NONE"),
-    };
-
-    let probe = |period: u32, failures: u32| {
-        json!({
-            "exec": {"command": command},
-            "periodSeconds": period, "timeoutSeconds": timeout, "failureThreshold": failures,
-        })
-    };
-    container["readinessProbe"] = probe(interval, retries);
-    if interval > MAX_STARTUP_PERIOD_SECONDS {
-        container["startupProbe"] = probe(startup_period, startup_seconds.div_ceil(startup_period));
+    let item = hook.item.expect(hook.get("command"), "the field command")?;
+    let mut command = words(&item);
+    if item.has_variables() {
+        command = command.iter().map(|word| environment.hide(word)).collect();
     }
+    Some(json!({"exec": {"command": command}}))
 }
 
-fn known_id(name: &str) -> Option<u32> {
-    match name {
-        "root" => Some(0),
-        "nobody" | "nogroup" => Some(65534),
-        _ => name.parse().ok(),
+/// Returns the ID of a user or group, with `look_up`. Kubernetes knows no names.
+fn numeric_id(
+    item: &Item<'_>,
+    name: &str,
+    image: Option<&Image>,
+    look_up: fn(&Image, &str) -> Option<u32>,
+) -> Option<u32> {
+    let id = look_up(image.unwrap_or(&Image::default()), name);
+    match (id, image) {
+        (None, Some(_)) => {
+            item.error(format_args!("the image has no user or group {name}. Give its number"))
+        }
+        (None, None) => {
+            item.warn(format_args!("only 'up' finds the number of {name} in the image"))
+        }
+        (Some(_), _) => {}
     }
+    id
 }
 
-/// Returns the number of a user or group. Kubernetes does not look names up in the image.
-fn numeric_id(item: &Item<'_>, name: &str) -> Option<u32> {
-    item.expect(known_id(name), format_args!("a number. 'docker run IMAGE id {name}' prints it"))
-}
-
-/// Returns the `user` if it is a name that only the image knows, alone or with its own group.
+/// Returns the `user` if it is a name.
 pub(super) fn user_name<'a>(fields: &Fields<'a>) -> Option<&'a str> {
-    let text = fields.text("user")?;
-    let (user, group) = text.split_once(':').unwrap_or((text, text));
-    Some(user).filter(|user| !user.is_empty() && *user == group && known_id(user).is_none())
+    let user = fields.text("user")?.split(':').next()?;
+    (!user.is_empty() && Image::default().user_id(user).is_none()).then_some(user)
 }
 
-fn security_context(fields: &Fields<'_>) -> Value {
+/// Returns `ulimits` as `NAME=SOFT:HARD`.
+pub(super) fn ulimits(fields: &Fields<'_>) -> Vec<String> {
+    let convert = |(name, item): (&str, Item<'_>)| {
+        if !ULIMIT_NAMES.contains(&name) {
+            item.warn("has no effect. Containers get that limit from containerd's service");
+            return None;
+        }
+
+        let pair = item.is_mapping().then(|| item.fields());
+        let [soft, hard] = ["soft", "hard"].map(|key| match &pair {
+            Some(pair) => item.expect(pair.number::<i64>(key), format_args!("the field {key}")),
+            None => item.number(),
+        });
+        Some(format!("{name}={}:{}", soft?, hard?))
+    };
+    fields.entries("ulimits").into_iter().filter_map(convert).collect()
+}
+
+fn security_context(fields: &Fields<'_>, image: Option<&Image>) -> Value {
     let capabilities = |key| {
         Vec::from_iter(
             fields
@@ -281,11 +272,24 @@ fn security_context(fields: &Fields<'_>) -> Value {
         "seccompProfile": {"type": "RuntimeDefault"},
     });
 
-    if let Some(item) = fields.get("user").filter(|_| user_name(fields).is_none()) {
-        let ids = item.text().unwrap_or_default().split(':').filter(|name| !name.is_empty());
-        for (field, name) in ["runAsUser", "runAsGroup"].into_iter().zip(ids) {
-            context[field] = json!(numeric_id(&item, name));
+    if let Some(item) = fields.get("user") {
+        let text = item.text().unwrap_or_default();
+        let (user, group) = text.split_once(':').unwrap_or((text, ""));
+        if !user.is_empty() {
+            context["runAsUser"] = json!(numeric_id(&item, user, image, Image::user_id));
         }
+        context["runAsGroup"] = json!(match group {
+            "" => image.and_then(|image| image.primary_group_id(user)),
+            name => numeric_id(&item, name, image, Image::group_id),
+        });
+    }
+    // Kubernetes ignores the group of an image's `USER`.
+    if context["runAsUser"].is_null()
+        && let Some(image) = image
+        && let Some((user, group)) = image.config.user.split_once(':')
+    {
+        context["runAsUser"] = json!(image.user_id(user));
+        context["runAsGroup"] = json!(image.group_id(group));
     }
 
     for item in fields.list("security_opt") {
@@ -308,8 +312,13 @@ fn security_context(fields: &Fields<'_>) -> Value {
     context
 }
 
+/// Returns the service whose network this one joins.
+pub(super) fn network_owner<'a>(fields: &Fields<'a>) -> Option<&'a str> {
+    fields.text("network_mode")?.strip_prefix("service:")
+}
+
 /// Returns the pod's spec, without its containers, volumes and scheduling.
-pub(super) fn read_pod(fields: &Fields<'_>) -> Value {
+pub(super) fn read_pod(fields: &Fields<'_>, image: Option<&Image>) -> Value {
     let is_host = |key, others: &[&str]| {
         let mode = fields.text(key);
         if mode.is_some_and(|mode| mode != "host" && !others.contains(&mode)) {
@@ -321,11 +330,15 @@ pub(super) fn read_pod(fields: &Fields<'_>) -> Value {
         }
         mode == Some("host")
     };
-    let host_network = is_host("network_mode", &["bridge", "default", "none"]);
+    let host_network =
+        network_owner(fields).is_none() && is_host("network_mode", &["bridge", "default", "none"]);
     let host_pid = is_host("pid", &[]);
 
     let groups = Vec::from_iter(
-        fields.list("group_add").iter().filter_map(|group| numeric_id(group, group.text()?)),
+        fields
+            .list("group_add")
+            .iter()
+            .filter_map(|group| numeric_id(group, group.text()?, image, Image::group_id)),
     );
     json!({
         // Docker gives a container neither credentials nor variables such as REDIS_PORT.
@@ -334,10 +347,10 @@ pub(super) fn read_pod(fields: &Fields<'_>) -> Value {
         "hostPID": flag(host_pid), "hostIPC": flag(is_host("ipc", &["private", "shareable"])),
         // The sandbox's process then reaps orphans.
         "shareProcessNamespace": flag(fields.is_true("init") && !host_pid),
-        "hostname": host_name(fields).map(|name| dns_label(name.split('.').next().unwrap_or(name))),
-        "hostAliases": host_aliases(fields), "dnsConfig": dns_config(fields),
+        "hostnameOverride": if host_network { None } else { valid_host_name(fields) },
+        "hostAliases": ExtraHosts::read(fields).aliases, "dnsConfig": dns_config(fields),
         "runtimeClassName": fields.text("runtime").filter(|name| *name != "runc").map(dns_label),
-        "terminationGracePeriodSeconds": fields.seconds("stop_grace_period"),
+        "terminationGracePeriodSeconds": fields.seconds("stop_grace_period").unwrap_or(DEFAULT_GRACE_SECONDS),
         "securityContext": {"supplementalGroups": groups, "sysctls": sysctls(fields)},
     })
 }
@@ -357,6 +370,17 @@ fn check_template(item: &Item<'_>, text: &str) -> bool {
 pub(super) fn host_name<'a>(fields: &Fields<'a>) -> Option<&'a str> {
     let item = fields.get("hostname")?;
     item.text().filter(|name| !check_template(&item, name))
+}
+
+fn valid_host_name(fields: &Fields<'_>) -> Option<String> {
+    let name = host_name(fields)?;
+    let valid = Vec::from_iter(name.split('.').map(dns_label)).join(".");
+    if valid != name {
+        fields
+            .get("hostname")?
+            .warn(format_args!("is {valid}, because Kubernetes allows no other characters"));
+    }
+    Some(valid)
 }
 
 fn sysctls(fields: &Fields<'_>) -> Vec<Value> {
@@ -387,35 +411,49 @@ fn dns_config(fields: &Fields<'_>) -> Value {
     json!({"searches": fields.texts("dns_search"), "options": options})
 }
 
-fn host_aliases(fields: &Fields<'_>) -> Vec<Value> {
-    let Some(hosts) = fields.get("extra_hosts") else { return Vec::new() };
-    let entries = if hosts.is_mapping() {
-        Vec::from_iter(
-            hosts
-                .entries()
-                .into_iter()
-                .map(|(name, address)| (address.text().map(|ip| (name, ip)), address)),
-        )
-    } else {
-        let split = |text| str::split_once(text, '=').or(str::split_once(text, ':'));
-        Vec::from_iter(hosts.list().into_iter().map(|entry| (entry.text().and_then(split), entry)))
-    };
+/// The field `extra_hosts`.
+#[derive(Default)]
+pub(super) struct ExtraHosts {
+    aliases: Vec<Value>,
+    /// The names of `host-gateway`.
+    pub(super) node_names: Vec<String>,
+}
 
-    let mut aliases = BTreeMap::<IpAddr, Vec<String>>::new();
-    for (entry, item) in entries {
-        let (name, address) = entry.unwrap_or_default();
-        let name = name.to_ascii_lowercase();
-        if !name.is_empty() && !apimachinery::names::validate_dns_subdomain(&name).is_empty() {
-            item.error("Kubernetes allows only letters, digits, dashes and dots in this name");
-        } else if address == "host-gateway" {
-            item.warn(
-                "host-gateway has no effect. Connect to the node's name, or give its address",
-            );
-        } else if let Some(address) =
-            item.expect(address.trim_matches(['[', ']']).parse().ok(), "NAME=ADDRESS")
-        {
-            aliases.entry(address).or_default().push(name);
+impl ExtraHosts {
+    pub(super) fn read(fields: &Fields<'_>) -> Self {
+        let Some(hosts) = fields.get("extra_hosts") else { return Self::default() };
+        let entries = if hosts.is_mapping() {
+            Vec::from_iter(
+                hosts
+                    .entries()
+                    .into_iter()
+                    .map(|(name, address)| (address.text().map(|ip| (name, ip)), address)),
+            )
+        } else {
+            let split = |text| str::split_once(text, '=').or(str::split_once(text, ':'));
+            Vec::from_iter(
+                hosts.list().into_iter().map(|entry| (entry.text().and_then(split), entry)),
+            )
+        };
+
+        let mut node_names = Vec::new();
+        let mut aliases = BTreeMap::<IpAddr, Vec<String>>::new();
+        for (entry, item) in entries {
+            let (name, address) = entry.unwrap_or_default();
+            let name = name.to_ascii_lowercase();
+            if !name.is_empty() && !apimachinery::names::validate_dns_subdomain(&name).is_empty() {
+                item.error("Kubernetes allows only letters, digits, dashes and dots in this name");
+            } else if address == "host-gateway" {
+                node_names.push(name);
+            } else if let Some(address) =
+                item.expect(address.trim_matches(['[', ']']).parse().ok(), "NAME=ADDRESS")
+            {
+                aliases.entry(address).or_default().push(name);
+            }
         }
+
+        let aliases =
+            aliases.into_iter().map(|(address, names)| json!({"ip": address, "hostnames": names}));
+        Self { aliases: aliases.collect(), node_names }
     }
-    aliases.into_iter().map(|(address, names)| json!({"ip": address, "hostnames": names})).collect()
 }

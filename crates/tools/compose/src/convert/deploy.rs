@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use crate::item::{Fields, Item};
 use crate::problem::Severity::{Error, Warning};
+use well_known::annotations::{Format as _, RestartLimit};
 use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
 pub(super) const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
@@ -17,6 +18,15 @@ pub(super) enum UpdateOrder {
     StopFirst,
 }
 
+/// What the file says about restarts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Restart {
+    #[default]
+    Unspecified,
+    Always,
+    Limited(RestartLimit),
+}
+
 #[derive(Default)]
 pub(super) struct Deploy<'a> {
     pub(super) replicas: u32,
@@ -24,10 +34,9 @@ pub(super) struct Deploy<'a> {
     pub(super) is_global: bool,
     /// It runs to completion.
     pub(super) is_one_shot: bool,
-    /// The file says explicitly that it is not restarted.
-    pub(super) never_restarts: bool,
-    /// How often a one-shot service is retried. `None` is not at all.
-    pub(super) retries: Option<u32>,
+    pub(super) restart: Restart,
+    /// Its name resolves to its pods.
+    pub(super) is_headless: bool,
     pub(super) resources: Value,
 
     /// The requirements on a node's labels.
@@ -35,6 +44,8 @@ pub(super) struct Deploy<'a> {
     /// The node labels over whose values the pods are spread.
     pub(super) spread_labels: Vec<&'a str>,
     pub(super) is_one_per_node: bool,
+    /// The file says where the service runs.
+    pub(super) has_constraints: bool,
 
     pub(super) order: Option<UpdateOrder>,
     pub(super) parallelism: Option<u32>,
@@ -42,9 +53,6 @@ pub(super) struct Deploy<'a> {
     pub(super) rolls_back: bool,
     pub(super) annotations: Vec<(&'a str, &'a str)>,
 }
-
-/// How often Kubernetes retries a Job by default.
-const DEFAULT_RETRIES: u32 = 6;
 
 /// Returns the name by which Kubernetes knows an architecture.
 fn architecture(name: &str) -> &str {
@@ -108,16 +116,17 @@ impl<'a> Deploy<'a> {
         };
 
         if let Some(item) = service.get("restart") {
-            match item.text().unwrap_or_default().split(':').collect::<Vec<_>>()[..] {
-                ["no" | "false"] => deploy.never_restarts = true,
-                ["on-failure"] => deploy.retries = Some(DEFAULT_RETRIES),
-                ["on-failure", count] => {
-                    deploy.retries = item.expect(count.parse().ok(), "a number of retries")
-                }
-                ["always" | "unless-stopped"] => {}
-                _ => item.error("expected no, always, on-failure or unless-stopped"),
-            }
+            let restart = match item.text().unwrap_or_default() {
+                "" => Some(Restart::Unspecified),
+                "always" | "unless-stopped" => Some(Restart::Always),
+                "false" => Some(Restart::Limited(RestartLimit::Never)),
+                text => RestartLimit::parse(text).map(Restart::Limited),
+            };
+            deploy.restart = item
+                .expect(restart, "no, always, on-failure or unless-stopped")
+                .unwrap_or_default();
         }
+
         if let Some(name) = service.text("platform").and_then(|platform| platform.split('/').nth(1))
         {
             let values = [architecture(name)];
@@ -157,18 +166,19 @@ impl<'a> Deploy<'a> {
                 item.warn(
                     "has no effect. To give the service a host name, use --host or x-ironclad.host",
                 );
-            } else {
+            } else if !item.has_variables() {
                 self.annotations.push((key, item.short_form().unwrap_or_default()));
             }
         }
 
-        if fields.text("endpoint_mode").is_some_and(|mode| mode != "vip") {
-            fields.unsupported(
-                Warning,
-                &["endpoint_mode"],
-                "The name tasks.SERVICE resolves to each pod",
-            );
+        // Only Swarm reads these fields, and it restarts a service by default.
+        let is_for_swarm =
+            ["mode", "placement", "update_config"].into_iter().any(|key| fields.get(key).is_some());
+        if is_for_swarm && !self.is_one_shot && self.restart == Restart::Unspecified {
+            self.restart = Restart::Always;
         }
+
+        self.is_headless = fields.text("endpoint_mode") == Some("dnsrr");
         fields.unsupported(Warning, &["rollback_config"], "A rollback uses update_config");
         fields.fields("resources").iter().for_each(|resources| self.read_resources(resources));
         fields.fields("placement").iter().for_each(|placement| self.read_placement(placement));
@@ -177,10 +187,13 @@ impl<'a> Deploy<'a> {
         if let Some(policy) = fields.fields("restart_policy") {
             let condition = policy.text("condition");
             let attempts = policy.number("max_attempts");
-            self.never_restarts |= condition == Some("none");
-            self.retries = attempts
-                .or((condition == Some("on-failure")).then_some(DEFAULT_RETRIES))
-                .or(self.retries);
+            self.restart = match condition {
+                Some("none") => Restart::Limited(RestartLimit::Never),
+                Some("on-failure") => {
+                    Restart::Limited(RestartLimit::OnFailure(attempts.filter(|count| *count > 0)))
+                }
+                _ => Restart::Always,
+            };
             policy.unsupported(
                 Warning,
                 &["delay", "window"],
@@ -225,6 +238,7 @@ impl<'a> Deploy<'a> {
     }
 
     fn read_placement(&mut self, fields: &Fields<'a>) {
+        self.has_constraints = true;
         self.node_requirements
             .extend(fields.list("constraints").iter().filter_map(node_requirement));
         for preference in fields.list("preferences").iter().map(Item::fields) {

@@ -4,17 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::names::validate_dns1035_label;
 use serde_json::{Value, json};
-use well_known::annotations::{ALL_PORTS, DNS_ALIASES};
+use well_known::annotations::{ALL_PORTS, DNS_ALIASES, HOST_PORTS, SERVE_UNREADY};
 
 use super::Scope;
 use super::definitions::Network;
-use super::manifest::{Owner, flag};
+use super::manifest::flag;
 use super::ports::{Port, Publication};
 use super::service::ServiceModel;
 use crate::application::labels;
+use crate::problem::Severity;
 
 /// The ports on which the Ingress controller serves.
 const INGRESS_PORTS: [u16; 2] = [80, 443];
+
+/// A Service with an address must list a port. Nothing listens on this one, which is `discard`.
+const PLACEHOLDER_PORT: u16 = 9;
 
 const NETWORKING_API: &str = "networking.k8s.io/v1";
 
@@ -47,35 +51,46 @@ fn service_port(number: u16, target: Port) -> Value {
 }
 
 /// Returns the objects through which a service is reached.
-pub(super) fn service_objects(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Vec<Value> {
+pub(super) fn service_objects(
+    model: &ServiceModel<'_>,
+    all: &[ServiceModel<'_>],
+    scope: &Scope<'_>,
+) -> Vec<Value> {
     let mut objects = Vec::new();
     if !model.deploy.is_one_shot {
         objects.extend(name_services(model, scope));
     }
 
     let public = published_ports(model);
-    objects.extend(publishing_services(model, scope, &public));
-    objects.extend(ingress(model, scope));
+    objects.extend(publishing_service(model, scope, &public));
+    objects.extend(ingress(model, all, scope));
 
-    let mut open = BTreeSet::from_iter(public.iter().map(|(port, _)| *port));
-    open.extend(
-        model.ports.hosts.iter().filter_map(|host| host.port.or(model.ports.main())).map(Port::tcp),
-    );
-    objects.extend(own_policy(model, scope, &open));
+    if !model.uses_host_network() {
+        let mut open = model.ports.routed();
+        open.extend(public.iter().map(|publication| publication.target));
+        objects.extend(opening_policy(model, scope, &open));
+        objects.extend(confining_policy(model, scope));
+    }
     objects
 }
 
 /// Returns the Services that give a service its names.
 ///
-/// With a known port, it gets a stable address, which clients such as nginx need because they resolve
-/// a name only once. Otherwise its name resolves to its pods.
+/// It gets a stable address, which clients such as nginx need because they resolve a name only once.
 fn name_services(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Vec<Value> {
     let owner = model.owner(scope);
-    let ports =
-        Vec::from_iter(model.ports.known().into_iter().map(|port| service_port(port.number, port)));
+    let mut known = model.ports.known();
+    if model.deploy.is_headless && model.ports.hosts.is_empty() {
+        known.clear();
+    } else if known.is_empty() {
+        known.insert(Port::tcp(PLACEHOLDER_PORT));
+    }
+
+    let ports = Vec::from_iter(known.into_iter().map(|port| service_port(port.number, port)));
     let service = |name: &str, ports: &[Value], aliases: &[&str]| {
         let annotations = json!({
             ALL_PORTS.name: (!ports.is_empty()).then_some("true"),
+            SERVE_UNREADY.name: (!ports.is_empty()).then_some("true"),
             DNS_ALIASES.name: (!aliases.is_empty()).then(|| aliases.join(",")),
         });
 
@@ -97,8 +112,14 @@ fn name_services(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Vec<Value> {
         .iter()
         .chain([&model.compose_name])
         .filter(|alias| !alias.eq_ignore_ascii_case(&model.name));
-    let (valid, others): (Vec<&str>, Vec<&str>) =
+    let (valid, mut others): (Vec<&str>, Vec<&str>) =
         names.partition(|name| validate_dns1035_label(name).is_empty());
+
+    // The name of Docker's first container.
+    let container_name = format!("{}-{}-1", scope.project.docker_name, model.compose_name);
+    if !model.item.has("container_name") {
+        others.push(&container_name);
+    }
     let mut services = vec![service(&model.name, &ports, &others)];
     services.extend(valid.iter().map(|alias| service(alias, &ports, &[])));
 
@@ -113,78 +134,112 @@ fn name_services(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Vec<Value> {
     services
 }
 
-fn is_ingress_port(port: Port, publication: Publication) -> bool {
-    let (Publication::AllNodes(number) | Publication::OwnNode(number)) = publication else {
-        return false;
-    };
-    port.protocol == "TCP" && INGRESS_PORTS.contains(&number)
+fn is_ingress_port(publication: &Publication<'_>) -> bool {
+    publication.target.protocol == "TCP" && INGRESS_PORTS.contains(&publication.number)
 }
 
-/// Rejects a project that needs a port of the nodes twice. Host names need ports 80 and 443.
-pub(super) fn check_node_ports(models: &[ServiceModel<'_>]) {
+/// Rejects a project that needs a port of the nodes, or a route, twice. Host names need ports 80 and 443.
+pub(super) fn check_conflicts(models: &[ServiceModel<'_>]) {
     let has_host_names = models.iter().any(|model| !model.ports.hosts.is_empty());
     let mut publishers = BTreeMap::new();
+    let mut routes = BTreeMap::new();
 
     for model in models {
-        for (item, port, publication) in &model.ports.published {
-            if has_host_names && is_ingress_port(*port, *publication) {
-                if model.ports.hosts.is_empty() {
-                    item.error(
-                        "host names need ports 80 and 443 of the nodes. Publish another port, or \
-                         give this service a host name too",
-                    );
-                }
-            } else if let Publication::AllNodes(number) = publication
-                && let Some(other) = publishers.insert((number, port.protocol), model.compose_name)
+        let name = model.compose_name;
+        for publication in published_ports(model) {
+            let Publication { item, target, number, .. } = publication;
+            if has_host_names && is_ingress_port(publication) {
+                item.error(
+                    "host names need ports 80 and 443 of the nodes. Publish another port, or \
+                     give this service a host name too",
+                );
+            } else if !publication.is_on_own_node
+                && let Some((other, other_target)) =
+                    publishers.insert((number, target.protocol), (name, target))
+                && (other, other_target) != (name, target)
             {
                 item.error(format_args!("{other} publishes port {number} too. Choose another"));
+            }
+        }
+
+        for host in &model.ports.hosts {
+            if let Some(other) =
+                routes.insert((&host.name, &host.path), name).filter(|other| *other != name)
+            {
+                model.item.error(format_args!(
+                    "{other} has {}{} too. Give one a path, or pass --host {other}=",
+                    host.name, host.path
+                ));
             }
         }
     }
 }
 
 /// Returns the ports that are published. A host name takes the place of ports 80 and 443.
-fn published_ports(model: &ServiceModel<'_>) -> Vec<(Port, Publication)> {
-    let all = model.ports.published.iter().map(|(_, port, publication)| (*port, *publication));
-    all.filter(|(port, how)| model.ports.hosts.is_empty() || !is_ingress_port(*port, *how))
+pub(super) fn published_ports<'m, 'a>(model: &'m ServiceModel<'a>) -> Vec<&'m Publication<'a>> {
+    if model.uses_host_network() {
+        return Vec::new();
+    }
+    let all = model.ports.published.iter();
+    all.filter(|publication| model.ports.hosts.is_empty() || !is_ingress_port(publication))
         .collect()
 }
 
-fn publishing_services(
+fn publishing_service(
     model: &ServiceModel<'_>,
     scope: &Scope<'_>,
-    public: &[(Port, Publication)],
-) -> Vec<Value> {
-    let mut fixed = Vec::new();
-    let mut chosen = Vec::new();
-    for (port, publication) in public.iter().filter(|_| !model.uses_host_network()) {
-        match publication {
-            Publication::AllNodes(number) => fixed.push(service_port(*number, *port)),
-            Publication::NodePort => chosen.push(service_port(port.number, *port)),
-            Publication::OwnNode(_) => {}
+    public: &[&Publication<'_>],
+) -> Option<Value> {
+    let mut addresses = BTreeMap::<_, BTreeSet<_>>::new();
+    for publication in public.iter().filter(|publication| !publication.is_on_own_node) {
+        addresses
+            .entry((publication.number, publication.target))
+            .or_default()
+            .insert(publication.address);
+    }
+    if addresses.is_empty() {
+        return None;
+    }
+
+    let mut ports = Vec::new();
+    let mut limits = vec!["*".to_owned()];
+    for ((number, target), addresses) in addresses {
+        let port = service_port(number, target);
+        if !addresses.contains(&None) {
+            let name = port["name"].as_str()?;
+            limits.extend(addresses.iter().flatten().map(|address| format!("{name}={address}")));
         }
+        ports.push(port);
     }
 
     let owner = model.owner(scope);
-    let services = [
-        ("published", json!({"type": "LoadBalancer", "ports": fixed})),
-        ("node-ports", json!({"type": "NodePort", "ports": chosen})),
-    ];
-    let service = |(suffix, mut spec): (&str, Value)| {
-        spec["selector"] = owner.selector();
-        owner.object("v1", "Service", &format!("{}-{suffix}", model.name), json!({"spec": spec}))
-    };
-    services.into_iter().filter(|(_, spec)| spec["ports"] != json!([])).map(service).collect()
+    let body = json!({
+            "metadata": {"annotations": {HOST_PORTS.name: limits.join(","), SERVE_UNREADY.name: "true"}},
+            "spec": {
+                "type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ipFamilyPolicy": "PreferDualStack",
+                "selector": owner.selector(), "ports": ports,
+            },
+    });
+    Some(owner.object("v1", "Service", &format!("{}-published", model.name), body))
 }
 
-fn ingress(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Option<Value> {
+fn ingress(model: &ServiceModel<'_>, all: &[ServiceModel<'_>], scope: &Scope<'_>) -> Option<Value> {
     let hosts = &model.ports.hosts;
     let first = hosts.first()?;
     let Some(main_port) = model.ports.main() else {
-        model.item.error(format_args!(
-            "declares no port for {0}. Add it to expose, or write {0}:PORT",
-            first.name
-        ));
+        // An image that has not been read may expose one.
+        let severity = if scope.image_of(model.compose_name).is_some() {
+            Severity::Error
+        } else {
+            Severity::Warning
+        };
+        model.item.report(
+            severity,
+            format_args!(
+                "declares no port for {0}. Add it to expose, or write {0}:PORT",
+                first.name
+            ),
+        );
         return None;
     };
 
@@ -197,49 +252,80 @@ fn ingress(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Option<Value> {
         ));
     }
 
-    let mut names = BTreeSet::new();
-    let rules = hosts.iter().filter(|host| names.insert(&host.name)).map(|host| {
+    let mut routes = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for host in hosts {
         let backend = json!({"service": {"name": model.name, "port": {"number": host.port.unwrap_or(main_port)}}});
-        json!({"host": host.name, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}})
-    });
-    let rules = Vec::from_iter(rules);
+        let path = json!({"path": host.path, "pathType": "Prefix", "backend": backend});
+        routes.entry(&host.name).or_default().insert(&host.path, path);
+    }
+    let rules = Vec::from_iter(routes.iter().map(
+        |(name, paths)| json!({"host": name, "http": {"paths": Vec::from_iter(paths.values())}}),
+    ));
+    let mut body = json!({"spec": {"rules": rules}});
 
-    let body = json!({
-        "metadata": {"annotations": {"kubernetes.io/tls-acme": "true"}},
-        "spec": {"rules": rules, "tls": [{"hosts": names, "secretName": format!("{}-tls", model.name)}]},
-    });
+    // Of the services that share a host name, the one with the first path orders the certificate.
+    let orders_certificate = |name: &&String| {
+        let sharers =
+            all.iter().flat_map(|other| &other.ports.hosts).filter(|host| host.name == **name);
+        sharers.min_by_key(|host| &host.path).is_some_and(|host| host.service == model.compose_name)
+    };
+    let names = Vec::from_iter(routes.into_keys().filter(orders_certificate));
+    if !names.is_empty() {
+        body["metadata"]["annotations"]["kubernetes.io/tls-acme"] = "true".into();
+        body["spec"]["tls"] =
+            json!([{"hosts": names, "secretName": format!("{}-tls", model.name)}]);
+    }
     Some(model.owner(scope).object(NETWORKING_API, "Ingress", &model.name, body))
 }
 
-/// Opens a service's public ports, and keeps one without a route to the outside from reaching it.
-fn own_policy(model: &ServiceModel<'_>, scope: &Scope<'_>, open: &BTreeSet<Port>) -> Option<Value> {
-    let is_confined = model.networks.iter().all(|network| network.is_internal);
-    if model.uses_host_network() || (open.is_empty() && !is_confined) {
+/// Opens a service's public ports. Other ports get another policy, so that both exist during an update.
+fn opening_policy(
+    model: &ServiceModel<'_>,
+    scope: &Scope<'_>,
+    open: &BTreeSet<Port>,
+) -> Option<Value> {
+    if open.is_empty() {
         return None;
     }
 
-    let ports = Vec::from_iter(
+    let ports = Value::from_iter(
         open.iter().map(|port| json!({"port": port.number, "protocol": protocol_field(*port)})),
     );
+    let name =
+        format!("{}-ports-{:.6}", model.name, oci::Digest::of(ports.to_string().as_bytes()).hex());
     let owner = model.owner(scope);
-    let mut spec = json!({
-        "podSelector": {"matchLabels": owner.selector()},
-        "policyTypes": ["Ingress", is_confined.then_some("Egress")],
-        "ingress": [(!ports.is_empty()).then(|| json!({"ports": ports}))],
-    });
+    let spec =
+        json!({"podSelector": {"matchLabels": owner.selector()}, "ingress": [{"ports": ports}]});
+    Some(owner.object(NETWORKING_API, "NetworkPolicy", &name, json!({"spec": spec})))
+}
 
-    if is_confined && !model.networks.is_empty() {
+/// Keeps a service without a route to the outside from reaching it, also in `run`.
+fn confining_policy(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Option<Value> {
+    if !model.is_confined() {
+        return None;
+    }
+
+    let owner = model.owner(scope);
+    let selector = json!({labels::PROJECT: owner.project, labels::COMPONENT: model.name});
+    let mut spec =
+        json!({"podSelector": {"matchLabels": selector}, "policyTypes": ["Ingress", "Egress"]});
+    if !model.networks.is_empty() {
         let peers =
             Vec::from_iter(model.networks.iter().map(|network| network.peer(owner.project)));
         spec["egress"] =
             json!([{"to": peers}, {"ports": [{"port": 53, "protocol": "UDP"}, {"port": 53}]}]);
     }
-    Some(owner.object(NETWORKING_API, "NetworkPolicy", &model.name, json!({"spec": spec})))
+    Some(owner.object(
+        NETWORKING_API,
+        "NetworkPolicy",
+        &format!("{}-internal", model.name),
+        json!({"spec": spec}),
+    ))
 }
 
 /// Returns a policy for each network, which admits connections from that network only.
 pub(super) fn policies(models: &[ServiceModel<'_>], scope: &Scope<'_>) -> Vec<Value> {
-    let owner = Owner { project: &scope.project.name, service: None };
+    let owner = scope.definitions.owner();
     let policy = |network: &Network| {
         let spec = json!({
             "podSelector": {"matchLabels": {labels::PROJECT: owner.project, network.label(): "true"}},

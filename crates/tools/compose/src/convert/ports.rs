@@ -1,19 +1,19 @@
-//! The ports of a service: those that it publishes or exposes, and those that others mention.
+//! The ports of a service: those that it publishes, and those that it or its image exposes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use super::Scope;
-use super::service::ServiceModel;
+
 use crate::application::Host;
 use crate::item::{Fields, Item};
 
 /// Each port of a range is an entry of a Service.
-const MAX_RANGE_PORTS: usize = 100;
+const MAX_RANGE_PORTS: usize = 1001;
 
-/// What precedes the address of a backend in a URL, or in the configuration of nginx and Caddy.
-const BACKEND_PREFIXES: [&str; 5] = ["//", "@", "server ", "_pass ", "reverse_proxy "];
+/// Where a port is published if the file does not say. It is above Linux's ephemeral ports.
+const CHOSEN_PORTS: RangeInclusive<u16> = 61_000..=65_535;
 
 /// Of several ports, one of these is the most likely to serve the site.
 const HTTP_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
@@ -32,27 +32,32 @@ impl Port {
     }
 }
 
-/// How a port is reached from outside.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Publication {
-    /// On this port of every node, as in Swarm's routing mesh.
-    AllNodes(u16),
-    /// On this port of the pod's own node (`mode: host`).
-    OwnNode(u16),
-    /// On a port that the cluster chooses.
-    NodePort,
+/// A port of the nodes that leads to a container.
+pub(super) struct Publication<'a> {
+    pub(super) item: Item<'a>,
+    pub(super) target: Port,
+    pub(super) number: u16,
+    /// `None` is all addresses.
+    pub(super) address: Option<IpAddr>,
+    /// Only the pod's own node has the port (`mode: host`).
+    pub(super) is_on_own_node: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Ports<'a> {
-    pub(super) published: Vec<(Item<'a>, Port, Publication)>,
+    pub(super) published: Vec<Publication<'a>>,
     /// The container ports of `ports`, and then those of `expose`.
     declared: Vec<Port>,
-    /// TCP ports that other services connect to, such as 8000 in `http://web:8000`.
-    mentioned: BTreeSet<u16>,
-    /// Those that are only likely, such as the Dockerfile's.
-    guessed: Vec<u16>,
+    /// Those of the image's `EXPOSE`.
+    pub(super) exposed: Vec<Port>,
     pub(super) hosts: Vec<Host>,
+}
+
+/// Returns a port that stays the same for the same `name`.
+fn choose_port(name: &str) -> u16 {
+    let hash =
+        u16::from_str_radix(&oci::Digest::of(name.as_bytes()).hex()[..4], 16).unwrap_or_default();
+    CHOSEN_PORTS.start() + hash % (CHOSEN_PORTS.end() - CHOSEN_PORTS.start())
 }
 
 fn parse_range(item: &Item<'_>, text: &str) -> Option<RangeInclusive<u16>> {
@@ -112,7 +117,16 @@ impl<'a> Ports<'a> {
         scope: &Scope<'_>,
     ) -> Self {
         let mut ports = Self::default();
-        fields.list("ports").iter().for_each(|item| ports.add_mapping(item).unwrap_or_default());
+        let owner = format!("{}/{service}", scope.options.namespace);
+        fields
+            .list("ports")
+            .iter()
+            .for_each(|item| ports.add_mapping(item, &owner).unwrap_or_default());
+
+        let exposed = scope.image_of(service).into_iter().flat_map(|image| image.exposed_ports());
+        let numbers = exposed.filter_map(|port| port.trim_end_matches("/tcp").parse().ok());
+        ports.exposed =
+            numbers.filter(|number| *number > 0).take(MAX_RANGE_PORTS).map(Port::tcp).collect();
 
         for item in fields.list("expose") {
             let text = item.text().unwrap_or_default();
@@ -129,7 +143,7 @@ impl<'a> Ports<'a> {
                 let host = format!("{service}={}", item.text().unwrap_or_default()).parse().ok();
                 ports
                     .hosts
-                    .extend(item.expect(host, "HOST or HOST:PORT, such as shop.example.com"));
+                    .extend(item.expect(host, "HOST[:PORT][/PATH], such as shop.example.com"));
             }
         }
         ports
@@ -139,23 +153,17 @@ impl<'a> Ports<'a> {
         ports
     }
 
-    fn add_mapping(&mut self, item: &Item<'a>) -> Option<()> {
+    fn add_mapping(&mut self, item: &Item<'a>, owner: &str) -> Option<()> {
         let mapping = Mapping::parse(item)?;
         let protocol = parse_protocol(item, mapping.protocol)?;
         let targets = parse_range(item, mapping.target)?.map(|number| Port { number, protocol });
         self.declared.extend(targets.clone());
 
-        // A port that was meant for one address must not become public.
-        let address = mapping.address.trim_matches(['[', ']']);
-        if !address.is_empty()
-            && !item.expect(address.parse::<IpAddr>().ok(), "an IP address")?.is_unspecified()
-        {
-            item.warn(format_args!(
-                "is not published, because it cannot be limited to {address}. Use 'kubectl \
-                 port-forward'"
-            ));
-            return Some(());
-        }
+        let address = match mapping.address.trim_matches(['[', ']']) {
+            "" => None,
+            text => Some(item.expect(text.parse::<IpAddr>().ok(), "an IP address")?),
+        };
+        let address = address.filter(|address| !address.is_unspecified());
 
         let published = match mapping.published {
             "" | "0" => None,
@@ -170,94 +178,47 @@ impl<'a> Ports<'a> {
         )?;
 
         let mut published = published.into_iter().flatten();
-        for port in targets {
-            let publication = match published.next() {
-                Some(number) if mapping.is_host_mode => Publication::OwnNode(number),
-                Some(number) => Publication::AllNodes(number),
-                None => Publication::NodePort,
-            };
-            if !self.published.iter().any(|(_, other, how)| (*other, *how) == (port, publication)) {
-                self.published.push((item.clone(), port, publication));
-            }
+        for target in targets {
+            let number = published
+                .next()
+                .unwrap_or_else(|| choose_port(&format!("{owner}:{}", target.number)));
+            let is_on_own_node = mapping.is_host_mode && address.is_none();
+            self.published.push(Publication {
+                item: item.clone(),
+                target,
+                number,
+                address,
+                is_on_own_node,
+            });
         }
         Some(())
     }
 
-    /// Returns whether nothing says that the service listens.
-    pub(super) fn is_empty(&self) -> bool {
-        self.declared.is_empty() && self.mentioned.is_empty() && self.hosts.is_empty()
+    /// Returns whether the file says that the service listens.
+    pub(super) fn are_declared(&self) -> bool {
+        !self.declared.is_empty() || !self.hosts.is_empty()
     }
 
     /// Returns all ports that the service may listen on.
     pub(super) fn known(&self) -> BTreeSet<Port> {
-        let numbers = self
-            .mentioned
-            .iter()
-            .chain(&self.guessed)
-            .copied()
-            .chain(self.hosts.iter().filter_map(|host| host.port));
-        numbers.map(Port::tcp).chain(self.declared.iter().copied()).collect()
+        let routed = self.hosts.iter().filter_map(|host| host.port).map(Port::tcp);
+        routed.chain(self.declared.iter().chain(&self.exposed).copied()).collect()
     }
 
-    /// Returns the TCP port on which the service most certainly listens.
+    /// Returns the port for a host name that names none. The user is told if there was a choice.
     pub(super) fn main(&self) -> Option<u16> {
-        let on_port_80 =
-            self.published.iter().filter(|(.., how)| *how == Publication::AllNodes(80));
-        let usual = self.declared.iter().filter(|port| HTTP_PORTS.contains(&port.number));
-        let declared = on_port_80
-            .map(|(_, port, _)| port)
-            .chain(usual)
-            .chain(&self.declared)
-            .find(|port| port.protocol == "TCP");
-        let for_host = self.hosts.iter().find_map(|host| host.port);
-        let guess = self.guessed.first().filter(|_| !self.hosts.is_empty());
+        let candidates = if self.declared.is_empty() { &self.exposed } else { &self.declared };
+        let on_port_80 = self.published.iter().filter(|publication| publication.number == 80);
+        let usual = candidates.iter().filter(|port| HTTP_PORTS.contains(&port.number));
 
-        for_host.or(declared.map(|port| port.number)).or(self.mentioned.first().or(guess).copied())
+        let mut ranked =
+            on_port_80.map(|publication| &publication.target).chain(usual).chain(candidates);
+        let best = ranked.find(|port| port.protocol == "TCP").map(|port| port.number);
+        best.or(self.hosts.iter().find_map(|host| host.port))
     }
 
-    /// Records each `name:PORT` in `text`.
-    fn add_mentions(&mut self, name: &str, text: &str) {
-        let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
-
-        for (start, _) in text.match_indices(&format!("{name}:")) {
-            let before = &text[..start];
-            let after = &text[start + name.len() + 1..];
-            let (digits, rest) =
-                after.split_at(after.find(|c: char| !c.is_ascii_digit()).unwrap_or(after.len()));
-
-            // In `postgres://db:123@host`, that is a user and a password.
-            let Some(port) = digits.parse().ok().filter(|port| *port > 0) else { continue };
-            if rest.starts_with(|c: char| c.is_alphabetic() || "@.".contains(c)) {
-                continue;
-            }
-
-            if BACKEND_PREFIXES.iter().any(|prefix| before.ends_with(prefix)) {
-                self.mentioned.insert(port);
-            } else if !before.ends_with(is_name_char) {
-                self.guessed.push(port);
-            }
-        }
-
-        let url = format!("http://{name}");
-        let has_default_port = |(start, _)| {
-            !text[start + url.len()..].starts_with(|c| c == ':' || (c != '/' && is_name_char(c)))
-        };
-        self.guessed.extend(text.match_indices(&url).any(has_default_port).then_some(80));
-    }
-}
-
-/// Finds the ports that the file does not declare. A Service needs one to get a stable address.
-pub(super) fn add_mentioned(models: &mut [ServiceModel<'_>]) {
-    let contents = models.iter().flat_map(|model| {
-        model.configuration.iter().chain(model.build.iter().flat_map(|build| &build.configuration))
-    });
-    let lines = contents.flat_map(|content| str::from_utf8(content).unwrap_or_default().lines());
-    let text = Vec::from_iter(lines.filter(|line| !line.trim_start().starts_with('#'))).join("\n");
-
-    for model in models {
-        model.ports.guessed.extend(model.build.iter().flat_map(|build| &build.exposed_ports));
-        for name in model.aliases.iter().chain([&model.compose_name]) {
-            model.ports.add_mentions(name, &text);
-        }
+    /// Returns the ports to which host names lead.
+    pub(super) fn routed(&self) -> BTreeSet<Port> {
+        self.hosts.iter().filter_map(|host| host.port.or(self.main())).map(Port::tcp).collect()
     }
 }

@@ -3,23 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::names;
-use serde_json::{Value, json};
-use well_known::annotations::USER_NAME;
+use serde_json::Value;
+use well_known::annotations::{
+    DEVICES, FILL_FROM_IMAGE, IMAGE_ID, NETWORK_OF, NODE_NAMES, OWN_NAMES, SECRET_ARGUMENTS,
+    STOP_SIGNAL, ULIMITS, USER_NAME,
+};
 
-use super::build::BuildModel;
 use super::definitions::Network;
 use super::deploy::Deploy;
+use super::health::HealthCheck;
 use super::manifest::Owner;
 use super::mounts::Mounts;
 use super::ports::Ports;
-use super::{Scope, container};
-use crate::application::Condition;
+use super::{Scope, build, container};
+use crate::application::{Condition, ImageSource, labels};
 use crate::item::{Fields, Item};
-use crate::load::dns_label;
+use crate::load::Project;
 use crate::problem::Severity::{self, Error, Warning};
-
-/// Leaves room for the suffixes of pods and of other objects.
-const MAX_NAME_BYTES: usize = 50;
 
 /// The fields that a cluster cannot honour, with the reason or an alternative.
 const UNSUPPORTED: &[(Severity, &[&str], &str)] = &[
@@ -28,11 +28,15 @@ const UNSUPPORTED: &[(Severity, &[&str], &str)] = &[
         &["logging"],
         "The node keeps and rotates the logs. Read them with 'ironclad compose logs'",
     ),
-    (Warning, &["ulimits"], "Containers get the limits of containerd's service"),
     (Warning, &["develop"], "Run 'ironclad compose up' after a change"),
-    (Warning, &["stop_signal"], "Set STOPSIGNAL in the image"),
     (Warning, &["external_links"], "Connect to SERVICE.PROJECT through an external network"),
     (Warning, &["domainname", "mac_address"], "The cluster assigns it"),
+    (Warning, &["pull_refresh_after"], "Use pull_policy: every_DURATION"),
+    (
+        Error,
+        &["pre_start"],
+        "Make it a service, and depend on it with service_completed_successfully",
+    ),
     (Warning, &["label_file"], "Use labels"),
     (Warning, &["pids_limit"], "Set a limit for all pods in the node agent's settings"),
     (
@@ -57,25 +61,22 @@ const UNSUPPORTED: &[(Severity, &[&str], &str)] = &[
         ],
         "Use deploy.resources",
     ),
-    (
-        Error,
-        &["devices", "device_cgroup_rules"],
-        "Mount the device under volumes, and set privileged: true",
-    ),
-    (Error, &["volumes_from"], "List the named volumes in both services"),
+    (Error, &["device_cgroup_rules"], "List the devices under devices"),
     (Error, &["use_api_socket"], "The cluster runs no Docker"),
     (Error, &["models", "provider"], "Run it as an ordinary service"),
     (Error, &["credential_spec", "isolation"], "The nodes run Linux"),
-    (Error, &["userns_mode", "uts"], "Remove it, or edit the output of 'ironclad compose convert'"),
+    (Error, &["uts"], "Remove it, or edit the output of 'ironclad compose convert'"),
 ];
 
-/// An entry of `depends_on` or `links`.
+/// An entry of `depends_on`, or another field that names a service.
 #[derive(Clone)]
 pub(super) struct Link<'a> {
     pub(super) item: Item<'a>,
     pub(super) service: &'a str,
     pub(super) condition: Condition,
     pub(super) is_required: bool,
+    /// The dependant is restarted with that service.
+    pub(super) restart: bool,
     pub(super) alias: Option<&'a str>,
 }
 
@@ -85,26 +86,58 @@ pub(super) struct ServiceModel<'a> {
     pub(super) compose_name: &'a str,
     /// The name of its objects.
     pub(super) name: String,
-    pub(super) image: Option<&'a str>,
-    pub(super) build: Option<BuildModel>,
+    pub(super) image: ImageSource,
+    pub(super) command: Vec<String>,
 
     /// The parts of the container and the pod's spec that depend on nothing else.
     pub(super) container: Value,
     pub(super) pod: Value,
-    pub(super) annotations: BTreeMap<&'a str, &'a str>,
-    pub(super) has_health_check: bool,
+    pub(super) annotations: BTreeMap<&'a str, String>,
+    pub(super) health_check: Option<HealthCheck>,
     pub(super) deploy: Deploy<'a>,
-    pub(super) mounts: Mounts<'a>,
+    pub(super) mounts: Mounts,
 
     pub(super) ports: Ports<'a>,
     pub(super) networks: BTreeSet<Network>,
     pub(super) aliases: BTreeSet<&'a str>,
     pub(super) links: Vec<Link<'a>>,
 
-    /// Its own Secret and ConfigMaps.
+    /// The service whose network it joins.
+    pub(super) network_owner: Option<&'a str>,
+    /// Another service joins its network.
+    pub(super) shares_network: bool,
+
+    /// Its own Secrets.
     pub(super) objects: Vec<Value>,
-    /// Its variables, arguments and files, which may name other services.
-    pub(super) configuration: Vec<Vec<u8>>,
+}
+
+/// Returns where the image comes from. A service can use the image that an `earlier` one builds.
+fn read_image(
+    fields: &Fields<'_>,
+    name: &str,
+    scope: &Scope<'_>,
+    earlier: &[ServiceModel<'_>],
+) -> ImageSource {
+    let image = fields.text("image");
+    if image.is_none() && fields.get("build").is_none() {
+        fields.item.error("expected image or build");
+    }
+    if let Some(image) = image.filter(|image| !oci::reference::is_valid_reference(image)) {
+        fields.item.error(format_args!("{image:?} is not a valid image name"));
+    }
+
+    let mut builders = earlier.iter().filter(|other| image == Some(&other.image.name));
+    let build = build::read(fields, name, scope)
+        .or_else(|| builders.find_map(|builder| builder.image.build.clone()));
+    let built_name = format!("{}/{}/{name}:latest", oci::registry::HOST, scope.options.namespace);
+    let pull_policy = fields
+        .get("pull_policy")
+        .and_then(|item| item.text()?.parse().inspect_err(|error| item.error(error)).ok());
+    ImageSource {
+        name: image.map_or(built_name, str::to_owned),
+        build,
+        pull_policy: pull_policy.unwrap_or_default(),
+    }
 }
 
 impl<'a> ServiceModel<'a> {
@@ -120,79 +153,111 @@ impl<'a> ServiceModel<'a> {
         UNSUPPORTED
             .iter()
             .for_each(|(severity, keys, advice)| fields.unsupported(*severity, keys, advice));
-
-        let name = dns_label(compose_name);
-        if !name.starts_with(char::is_alphabetic) || name.len() > MAX_NAME_BYTES {
-            item.error(format_args!(
-                "a name must begin with a letter, and have at most {MAX_NAME_BYTES} characters"
-            ));
-        }
-        let owner = Owner { project: &scope.project.name, service: Some(&name) };
-
-        let image = fields.text("image");
-        let mut builders = earlier.iter().filter(|other| image.is_some() && other.image == image);
-        let build = BuildModel::read(&fields, &name, scope)
-            .or_else(|| builders.find_map(|builder| builder.build.clone()));
-        if image.is_none() && fields.get("build").is_none() {
-            item.error("expected image or build");
-        }
-        if let Some(image) = image.filter(|image| !oci::reference::is_valid_reference(image)) {
-            item.error(format_args!("{image:?} is not a valid image name"));
+        if fields.text("userns_mode").is_some_and(|mode| mode != "host") {
+            fields.unsupported(Error, &["userns_mode"], "Set hostUsers in the converted manifest");
         }
 
-        let environment = container::Environment::read(&fields, scope.project);
-        let mut container = container::read(&fields);
+        let name = Project::workload_name(compose_name);
+        let owner = Owner { service: Some(&name), ..scope.definitions.owner() };
+        let image = scope.image_of(compose_name);
+
+        let mut environment = container::Environment::read(&fields, scope.project);
+        let mut container = container::read(&fields, image, &mut environment);
+        let health_check = HealthCheck::read(&fields, image, &mut environment);
         let secret = environment.add_to(&mut container, owner);
-        let mounts = Mounts::read(&fields, owner, build.as_ref(), scope);
-        let has_health_check = container["readinessProbe"].is_object();
-        if !has_health_check && build.as_ref().is_some_and(|build| build.has_health_check) {
-            item.warn(
-                "the Dockerfile's HEALTHCHECK does not run. Copy it to healthcheck in this file",
-            );
-        }
 
-        let mut configuration =
-            Vec::from_iter(environment.values().chain(mounts.contents.iter().cloned()));
-        configuration
-            .push(json!([container["command"], container["args"]]).to_string().into_bytes());
+        let mut deploy = Deploy::read(&fields, extension.as_ref());
+        deploy.replicas = scope.options.scale.get(compose_name).copied().unwrap_or(deploy.replicas);
+        deploy.is_one_shot |= scope.is_awaited(compose_name);
+        let mounts = Mounts::read(compose_name, &fields, owner, &deploy, scope);
 
         let mut model = Self {
             item: item.clone(),
             compose_name,
-            image,
-            pod: container::read_pod(&fields),
+            image: read_image(&fields, &name, scope, earlier),
+            command: container::command_line(&fields, image),
+            pod: container::read_pod(&fields, image),
             annotations: read_annotations(&fields),
-            has_health_check,
-            deploy: Deploy::read(&fields, extension.as_ref()),
             ports: Ports::read(&fields, extension.as_ref(), compose_name, scope),
             networks: BTreeSet::new(),
             aliases: BTreeSet::from_iter(fields.text("container_name")),
             links: read_links(&fields),
+            network_owner: container::network_owner(&fields),
+            shares_network: false,
             objects: secret.into_iter().chain(mounts.copies.iter().cloned()).collect(),
             name,
-            build,
             container,
+            health_check,
+            deploy,
             mounts,
-            configuration,
         };
-        model.annotations.extend(container::user_name(&fields).map(|name| (USER_NAME.name, name)));
         model.aliases.extend(container::host_name(&fields));
-
-        // A Service leads to no pod until the health check passes, but the pod's host name does.
-        let test = model.container["readinessProbe"]["exec"].to_string();
-        let names_itself = [format!("//{compose_name}"), format!(" {compose_name}:")]
-            .iter()
-            .any(|pattern| test.contains(pattern));
-        if names_itself && model.pod["hostname"].is_null() && !model.is_stateful() {
-            model.pod["hostname"] = model.name.as_str().into();
-        }
-
         model.read_networks(&fields, scope);
+
+        model.add_node_options(&fields, scope);
+        if environment.has_secret_arguments() {
+            model.annotations.insert(SECRET_ARGUMENTS.name, "true".to_owned());
+        }
         model
     }
 
+    /// Adds the annotations with which the node agent does what Docker does and Kubernetes does not.
+    fn add_node_options(&mut self, fields: &Fields<'a>, scope: &Scope<'a>) {
+        match scope.image_of(self.compose_name) {
+            Some(image) => self.annotations.extend([(IMAGE_ID, image.id.clone())]),
+            None => self
+                .annotations
+                .extend(container::user_name(fields).map(|name| (USER_NAME.name, name.to_owned()))),
+        }
+
+        if let Some(item) = fields.get("stop_signal") {
+            let name = item.text().unwrap_or_default().to_uppercase();
+            item.expect(
+                name.starts_with(char::is_alphabetic).then_some(()),
+                "a name such as SIGINT",
+            );
+            self.annotations
+                .insert(STOP_SIGNAL.name, format!("SIG{}", name.trim_start_matches("SIG")));
+        }
+
+        // Servers such as Kafka bind to the address of their own name.
+        let mut own_names = Vec::new();
+        if !self.networks.is_empty() {
+            own_names.extend(
+                [self.compose_name]
+                    .into_iter()
+                    .chain(fields.text("container_name"))
+                    .map(str::to_owned),
+            );
+        }
+        let network_labels = self.network_owner.map(|owner| {
+            vec![
+                format!("{}={}", labels::PROJECT, scope.project.name),
+                format!("{}={}", labels::SERVICE, Project::workload_name(owner)),
+            ]
+        });
+
+        for (option, values) in [
+            (DEVICES, self.mounts.device_targets.clone()),
+            (FILL_FROM_IMAGE, self.mounts.filled_targets.clone()),
+            (NETWORK_OF, network_labels.unwrap_or_default()),
+            (NODE_NAMES, container::ExtraHosts::read(fields).node_names),
+            (OWN_NAMES, own_names),
+            (ULIMITS, container::ulimits(fields)),
+        ] {
+            if !values.is_empty() {
+                self.annotations.insert(option.name, values.join(","));
+            }
+        }
+    }
+
     pub(super) fn owner<'s>(&'s self, scope: &'s Scope<'_>) -> Owner<'s> {
-        Owner { project: &scope.project.name, service: Some(&self.name) }
+        Owner { service: Some(&self.name), ..scope.definitions.owner() }
+    }
+
+    /// Returns whether none of its networks leads to the outside.
+    pub(super) fn is_confined(&self) -> bool {
+        self.networks.iter().all(|network| network.is_internal)
     }
 
     pub(super) fn uses_host_network(&self) -> bool {
@@ -201,7 +266,10 @@ impl<'a> ServiceModel<'a> {
 
     fn read_networks(&mut self, fields: &Fields<'a>, scope: &Scope<'a>) {
         let mut entries = fields.entries("networks");
-        if self.uses_host_network() || fields.text("network_mode") == Some("none") {
+        if self.uses_host_network()
+            || self.network_owner.is_some()
+            || fields.text("network_mode") == Some("none")
+        {
             entries.clear();
         } else if entries.is_empty() {
             self.networks.extend(scope.definitions.network("default", &self.item));
@@ -244,25 +312,46 @@ fn read_links<'a>(fields: &Fields<'a>) -> Vec<Link<'a>> {
             "the condition service_started, service_healthy or service_completed_successfully";
         let condition = item.expect(condition, expected).unwrap_or(Condition::Started);
 
-        if settings.is_true("restart") {
-            settings.unsupported(Warning, &["restart"], "The service must reconnect by itself");
-        }
+        let restart = settings.is_true("restart");
         let is_required =
             settings.get("required").is_none_or(|required| required.boolean() != Some(false));
-        links.push(Link { item, service, condition, is_required, alias: None });
+        links.push(Link { item, service, condition, is_required, restart, alias: None });
     }
 
     for item in fields.list("links") {
         let Some(text) = item.text() else { continue };
         let (service, alias) =
             text.split_once(':').map_or((text, None), |(name, alias)| (name, Some(alias)));
-        links.push(Link { item, service, condition: Condition::Started, is_required: true, alias });
+        links.push(Link {
+            item,
+            service,
+            condition: Condition::Started,
+            is_required: true,
+            restart: false,
+            alias,
+        });
+    }
+
+    let on_start = |item, service, restart| Link {
+        item,
+        service,
+        condition: Condition::Started,
+        is_required: true,
+        restart,
+        alias: None,
+    };
+    for item in fields.list("volumes_from") {
+        let service = item.text().and_then(|text| text.split(':').next());
+        links.extend(service.map(|service| on_start(item, service, false)));
+    }
+    if let Some((item, owner)) = fields.get("network_mode").zip(container::network_owner(fields)) {
+        links.push(on_start(item, owner, true));
     }
     links
 }
 
-/// Docker's labels may have any value, so they become annotations.
-fn read_annotations<'a>(fields: &Fields<'a>) -> BTreeMap<&'a str, &'a str> {
+/// Docker's labels may have any value, so they become annotations. A variable's value could be a password.
+fn read_annotations<'a>(fields: &Fields<'a>) -> BTreeMap<&'a str, String> {
     let mut annotations = BTreeMap::new();
     for (key, item) in fields.entries("labels").into_iter().chain(fields.entries("annotations")) {
         if key.starts_with("traefik.") || key.starts_with("caddy") {
@@ -278,8 +367,12 @@ fn read_annotations<'a>(fields: &Fields<'a>) -> BTreeMap<&'a str, &'a str> {
         }
 
         if names::validate_qualified_name(key).is_empty() {
-            annotations
-                .insert(key, if item.is_null() { "" } else { item.text().unwrap_or_default() });
+            let value = if item.has_variables() {
+                "<hidden>"
+            } else {
+                item.short_form().unwrap_or_default()
+            };
+            annotations.insert(key, value.to_owned());
         }
     }
     annotations

@@ -1,43 +1,26 @@
 //! Writes the Deployment, StatefulSet, DaemonSet or Job of a service.
 
-use std::collections::BTreeMap;
-
-use well_known::annotations::AUTO_ROLLBACK;
+use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
+use well_known::annotations::{AUTO_ROLLBACK, PATIENT_STARTUP, RESTART, RestartLimit};
 
 use super::Scope;
-use super::deploy::{HOSTNAME_LABEL, UpdateOrder};
-use super::network::protocol_field;
-use super::ports::Publication;
+use super::deploy::{HOSTNAME_LABEL, Restart, UpdateOrder};
+use super::network::{protocol_field, published_ports};
+use super::ports::Port;
 use super::service::ServiceModel;
+use crate::application::{PullPolicy, labels};
+use crate::load::Project;
 
-/// The images whose data two processes must never share.
-const DATABASE_IMAGES: [&str; 17] = [
-    "cassandra",
-    "clickhouse",
-    "couchdb",
-    "elasticsearch",
-    "etcd",
-    "influxdb",
-    "mariadb",
-    "mongo",
-    "mssql",
-    "mysql",
-    "opensearch",
-    "pgvector",
-    "postgis",
-    "postgres",
-    "redis",
-    "timescaledb",
-    "valkey",
-];
+/// How long a rollout waits for a new container to listen: on the port of a host name, on a published
+/// port, and on one that is only exposed.
+const ROUTED_LISTEN_SECONDS: u32 = 900;
+const PUBLISHED_LISTEN_SECONDS: u32 = 60;
+const EXPOSED_LISTEN_SECONDS: u32 = 20;
 
-/// Those of them that are often run as a cache, without a volume.
-const CACHE_IMAGES: [&str; 2] = ["redis", "valkey"];
-
-/// They block a client that connects without logging in, as a TCP probe does.
-const UNPROBED_IMAGES: [&str; 2] = ["mariadb", "mysql"];
+/// How often Kubernetes retries a Job by default.
+const DEFAULT_RETRIES: u32 = 6;
 
 /// How long a stopping pod keeps serving, until no proxy sends it requests any more.
 const DRAIN_SECONDS: u32 = 5;
@@ -47,92 +30,85 @@ const ROLLBACK_DEADLINE_SECONDS: u32 = 120;
 /// Kubernetes' default progress deadline, which must exceed `minReadySeconds`.
 const DEFAULT_DEADLINE_SECONDS: u32 = 600;
 
+const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
+
 impl ServiceModel<'_> {
-    fn runs_any_of(&self, images: &[&str]) -> bool {
-        let name = oci::reference::repository_of(self.image.unwrap_or_default());
-        let is_tool =
-            ["exporter", "express", "admin", "backup", "commander", "insight", "postgrest"]
-                .iter()
-                .any(|word| name.contains(word));
-        !is_tool && name.split('/').any(|part| images.iter().any(|image| part.starts_with(image)))
+    /// Returns whether the file or the image says that it is a server. With another command, the
+    /// image of a server may be a worker.
+    fn takes_traffic(&self) -> bool {
+        let has_own_command =
+            !self.container["command"].is_null() || !self.container["args"].is_null();
+        !self.deploy.is_one_shot
+            && (self.ports.are_declared() || (!self.ports.exposed.is_empty() && !has_own_command))
     }
 
-    /// Returns whether it runs the image of a database as that is.
-    pub(super) fn is_plain_database(&self) -> bool {
-        self.runs_any_of(&DATABASE_IMAGES)
-            && self.container["command"].is_null()
-            && self.container["args"].is_null()
-    }
-
-    /// Returns whether it runs a database server. A client of the same image has another entrypoint.
-    pub(super) fn is_database(&self) -> bool {
-        let has_data_dir =
-            self.mounts.claims.iter().any(|usage| usage.is_writable && usage.is_database_dir);
-        let command = &self.container["command"];
-        let is_server = self.runs_any_of(&DATABASE_IMAGES)
-            && (command.is_null() || command.to_string().contains("-server"));
-        !self.deploy.is_one_shot && (has_data_dir || is_server)
-    }
-
-    /// Returns whether an old pod must be gone before its replacement starts.
+    /// Returns whether a pod must be gone before its replacement starts, whatever happens to its node.
     pub(super) fn is_stateful(&self) -> bool {
-        let has_data =
-            self.mounts.writes_to_host || self.mounts.claims.iter().any(|usage| usage.is_writable);
-        let may_overlap =
-            self.deploy.order == Some(UpdateOrder::StartFirst) || self.deploy.replicas > 1;
-        has_data && (self.is_database() || !may_overlap)
+        (self.mounts.has_data() && self.deploy.replicas <= 1)
+            || !self.mounts.claim_templates.is_empty()
     }
 
-    /// Returns whether two pods cannot run on one node.
-    fn binds_node_ports(&self) -> bool {
-        self.uses_host_network()
-            || self.ports.published.iter().any(|(.., how)| matches!(how, Publication::OwnNode(_)))
+    /// Returns whether a new pod starts before an old one stops.
+    fn overlaps(&self) -> bool {
+        let is_exclusive = self.is_stateful()
+            || self.deploy.is_one_per_node
+            || self.uses_host_network()
+            || self.shares_network
+            || self.network_owner.is_some()
+            || !self.mounts.device_targets.is_empty()
+            || self.ports.published.iter().any(|publication| publication.is_on_own_node);
+        !is_exclusive
+            && self
+                .deploy
+                .order
+                .map_or(self.takes_traffic(), |order| order == UpdateOrder::StartFirst)
+    }
+
+    /// Returns `None` if it is always restarted. Unlike with Docker, that is the default for a server.
+    fn restart_limit(&self) -> Option<RestartLimit> {
+        match self.deploy.restart {
+            Restart::Limited(limit) => Some(limit),
+            Restart::Unspecified if !self.takes_traffic() => Some(RestartLimit::Never),
+            Restart::Unspecified | Restart::Always => None,
+        }
     }
 }
 
-/// Rejects anything that would run two database processes on the same files.
-pub(super) fn check_shared_volumes(models: &[ServiceModel<'_>]) {
-    let mut writers = BTreeMap::new();
-    for model in models.iter().filter(|model| model.is_database()) {
-        let mut claims = model.mounts.claims.iter().filter(|usage| usage.is_writable).peekable();
-        if claims.peek().is_none()
-            && !model.mounts.writes_to_host
-            && !model.runs_any_of(&CACHE_IMAGES)
-        {
-            model.item.warn(
-                "the database has no volume, so it loses its data at each restart. Add a named \
-                 volume",
-            );
-        }
+/// Says what Docker would do otherwise, although the file asks for nothing that cannot be honoured.
+pub(super) fn differences(models: &[ServiceModel<'_>]) -> Vec<String> {
+    let note = |applies: fn(&ServiceModel<'_>) -> bool, text: &str| {
+        let names = Vec::from_iter(
+            models.iter().filter(|model| applies(model)).map(|model| model.compose_name),
+        );
+        (!names.is_empty()).then(|| format!("{}: {text}", names.join(", ")))
+    };
 
-        // Two databases may well share a directory for sockets or dumps.
-        let has_data_dir = model.mounts.claims.iter().any(|usage| usage.is_database_dir);
-        for usage in claims.filter(|usage| usage.is_database_dir || !has_data_dir) {
-            // Each node has its own directory.
-            let deploy = &model.deploy;
-            let is_pinned = !deploy.node_requirements.is_empty() && deploy.replicas == 1;
-            if usage.is_on_host() && (deploy.is_one_per_node || deploy.is_global || is_pinned) {
-                continue;
-            }
-
-            let other = writers
-                .insert(&usage.claim, model.compose_name)
-                .filter(|other| *other != model.compose_name);
-            if let Some(other) = other {
-                usage.item.error(format_args!(
-                    "the database {other} writes to this volume too. Give each its own"
-                ));
-            } else if model.deploy.replicas > 1 {
-                usage.item.error(
-                    "the replicas of a database cannot share a volume. Run one, or use an operator",
-                );
-            } else if model.deploy.order == Some(UpdateOrder::StartFirst) {
-                usage.item.warn(
-                    "start-first has no effect, because two databases would share this volume",
-                );
-            }
-        }
-    }
+    [
+        note(
+            |model| model.takes_traffic() && model.deploy.restart == Restart::Unspecified,
+            "a server is restarted anyway",
+        ),
+        note(
+            |model| model.overlaps() && model.deploy.order.is_none(),
+            "in an update, the new container starts before the old one stops",
+        ),
+        note(
+            |model| model.deploy.replicas > 1 && !model.deploy.is_headless,
+            "the name has one address for all replicas",
+        ),
+        note(
+            |model| model.mounts.has_anonymous_volumes,
+            "anonymous volumes are used again after 'down'",
+        ),
+        Some(
+            "a restart gives a fresh container file system, and the default host name is the pod's"
+                .to_owned(),
+        ),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
@@ -142,25 +118,27 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
     let mut template = pod_template(model, scope);
     let mut annotations = Value::from_iter(deploy.annotations.iter().copied());
 
-    if deploy.is_global && model.mounts.claims.iter().any(|usage| !usage.is_on_host()) {
+    if deploy.is_global && model.mounts.has_claims {
         model.item.error(
             "a volume is on one node, so a global service cannot mount it. Use a path on the nodes",
         );
     }
-    if deploy.rolls_back && (deploy.is_one_shot || deploy.is_global || model.is_stateful()) {
-        model.item.warn(
-            "only a replicated service without a volume rolls back by itself. Use 'ironclad \
-             rollout undo'",
-        );
+    if model.is_stateful() && deploy.order == Some(UpdateOrder::StartFirst) {
+        model.item.warn("start-first has no effect, because two containers would write to one volume. If they may, run two replicas");
     }
 
     let (api_version, kind, mut spec) = if deploy.is_one_shot {
         template["spec"]["restartPolicy"] = "Never".into();
+        let retries = match model.restart_limit() {
+            Some(RestartLimit::Never) => 0,
+            Some(RestartLimit::OnFailure(Some(retries))) => retries,
+            _ => DEFAULT_RETRIES,
+        };
         let count = Some(deploy.replicas).filter(|replicas| *replicas != 1);
         (
             "batch/v1",
             "Job",
-            json!({"backoffLimit": deploy.retries.unwrap_or(0), "completions": count, "parallelism": count}),
+            json!({"backoffLimit": retries, "completions": count, "parallelism": count}),
         )
     } else if deploy.is_global {
         let strategy = rolling_update(model);
@@ -174,7 +152,7 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
         // `Parallel`, it also replaces a pod that has never become ready.
         let spec = json!({
             "selector": selector, "replicas": deploy.replicas, "serviceName": model.name,
-            "podManagementPolicy": "Parallel",
+            "podManagementPolicy": "Parallel", "volumeClaimTemplates": model.mounts.claim_templates,
         });
         ("apps/v1", "StatefulSet", spec)
     } else {
@@ -187,16 +165,33 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
                 deploy.delay_seconds.map(|delay| DEFAULT_DEADLINE_SECONDS.saturating_add(delay))
             }
         };
+        // A rolling update starts a pod while an old one is still stopping.
+        let is_gradual =
+            deploy.replicas > 1 && (model.takes_traffic() || deploy.parallelism.is_some());
+        let strategy = if model.overlaps() || is_gradual {
+            rolling_update(model)
+        } else {
+            json!({"type": "Recreate"})
+        };
         let spec = json!({
-            "selector": selector, "replicas": deploy.replicas, "strategy": rolling_update(model),
+            "selector": selector, "replicas": deploy.replicas, "strategy": strategy,
             "minReadySeconds": deploy.delay_seconds, "progressDeadlineSeconds": deadline,
         });
         ("apps/v1", "Deployment", spec)
     };
 
-    if kind == "StatefulSet" && template["spec"]["hostname"].take().is_string() {
+    // RabbitMQ, for one, finds its data by the host name.
+    let is_legacy = |volume: &Value| {
+        volume["persistentVolumeClaim"]["claimName"]
+            .as_str()
+            .is_some_and(|claim| scope.options.observed.legacy_claims.contains(claim))
+    };
+    if kind == "StatefulSet"
+        && model.mounts.volumes.values().any(is_legacy)
+        && template["spec"]["hostnameOverride"].take().is_string()
+    {
         model.item.warn(format_args!(
-            "hostname is only a name in DNS. With a volume, the host name is {}-0",
+            "hostname is only a name in DNS. The host name stays {}-0, as in the earlier release",
             model.name
         ));
     }
@@ -209,7 +204,6 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
     )
 }
 
-/// By default a new pod is ready before an old one stops, unlike in Swarm.
 fn rolling_update(model: &ServiceModel<'_>) -> Value {
     let deploy = &model.deploy;
     let batch = match deploy.parallelism {
@@ -217,17 +211,14 @@ fn rolling_update(model: &ServiceModel<'_>) -> Value {
         count => json!(count.unwrap_or(1)),
     };
 
-    let stops_first = deploy.order == Some(UpdateOrder::StopFirst)
-        || deploy.is_one_per_node
-        || model.binds_node_ports()
-        || model.is_stateful();
-    let (surge, unavailable) = if stops_first { (json!(0), batch) } else { (batch, json!(0)) };
+    let (surge, unavailable) = if model.overlaps() { (batch, json!(0)) } else { (json!(0), batch) };
     json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}})
 }
 
 fn pod_template(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
     let selector = model.owner(scope).selector();
     let mut labels = selector.clone();
+    labels[labels::COMPONENT] = model.name.as_str().into();
     model.networks.iter().for_each(|network| labels[network.label()] = "true".into());
 
     let mut spec = model.pod.clone();
@@ -235,6 +226,14 @@ fn pod_template(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
     if let Some(seconds) = spec["terminationGracePeriodSeconds"].as_u64() {
         let drain = container["lifecycle"]["preStop"]["sleep"]["seconds"].as_u64().unwrap_or(0);
         spec["terminationGracePeriodSeconds"] = (seconds + drain).into();
+    }
+
+    let mut annotations = json!(model.annotations);
+    if container["startupProbe"].is_object() {
+        annotations[PATIENT_STARTUP.name] = "true".into();
+    }
+    if !model.deploy.is_one_shot {
+        annotations[RESTART.name] = json!(model.restart_limit().map(|limit| limit.to_string()));
     }
     spec["containers"] = json!([container]);
 
@@ -245,50 +244,103 @@ fn pod_template(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
     };
     spec["volumes"] = model.mounts.volumes.iter().map(named).collect();
     add_placement(&mut spec, model, &selector);
-    json!({"metadata": {"labels": labels, "annotations": model.annotations}, "spec": spec})
+    add_data_affinity(&mut spec, model, scope);
+    json!({"metadata": {"labels": labels, "annotations": annotations}, "spec": spec})
 }
 
 fn container(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
     let mut container = model.container.clone();
-    let built = model.build.as_ref().map(|build| {
-        format!(
-            "{}/{}/{}:latest",
-            oci::registry::HOST,
-            scope.options.namespace,
-            build.command.repository
-        )
-    });
+    let pinned = scope.image_of(model.compose_name).map(|image| &image.reference);
+    let is_pulled_by_pods = pinned.is_none() && model.image.pull_policy == PullPolicy::Always;
     container["name"] = model.name.as_str().into();
-    container["image"] = json!(model.image.or(built.as_deref()));
+    container["image"] = json!(pinned.unwrap_or(&model.image.name));
+    container["imagePullPolicy"] = json!(if is_pulled_by_pods { "Always" } else { "IfNotPresent" });
     container["resources"] = model.deploy.resources.clone();
     container["volumeMounts"] = json!(model.mounts.volume_mounts);
 
-    let host_port = |(_, port, publication): &(_, super::ports::Port, _)| {
-        let Publication::OwnNode(number) = publication else { return None };
-        Some(
-            json!({"containerPort": port.number, "hostPort": number, "protocol": protocol_field(*port)}),
-        )
-    };
-    container["ports"] = model.ports.published.iter().filter_map(host_port).collect();
-
-    // Without a probe, a pod would get requests before it listens.
-    let main_port = model.ports.main().filter(|_| !model.deploy.is_one_shot);
-    match (&container["readinessProbe"], main_port) {
-        (Value::Bool(_), _) => container["readinessProbe"] = Value::Null,
-        (Value::Null, Some(port)) if !model.runs_any_of(&UNPROBED_IMAGES) => {
-            container["readinessProbe"] = json!({"tcpSocket": {"port": port}, "periodSeconds": 2});
+    let mut awaited = match &model.health_check {
+        Some(check) => {
+            check.add_probes(&mut container);
+            BTreeSet::new()
         }
-        _ => {}
-    }
+        None => add_listen_probe(&mut container, model),
+    };
 
-    if main_port.is_some() && !model.is_stateful() && container["lifecycle"]["preStop"].is_null() {
+    let mut ports = Vec::new();
+    for publication in
+        published_ports(model).into_iter().filter(|publication| publication.is_on_own_node)
+    {
+        let target = publication.target;
+        awaited.remove(&target);
+        ports.push(json!({"containerPort": target.number, "hostPort": publication.number, "protocol": protocol_field(target)}));
+    }
+    ports.extend(awaited.iter().map(|port| json!({"containerPort": port.number})));
+    container["ports"] = ports.into();
+
+    let has_successor = model.overlaps() || model.deploy.replicas > 1;
+    if model.takes_traffic() && has_successor && container["lifecycle"]["preStop"].is_null() {
         container["lifecycle"]["preStop"] = json!({"sleep": {"seconds": DRAIN_SECONDS}});
     }
     container
 }
 
+/// Delays a rollout until the container listens on one of its ports, and returns those.
+fn add_listen_probe(container: &mut Value, model: &ServiceModel<'_>) -> BTreeSet<Port> {
+    if !model.takes_traffic()
+        || model.uses_host_network()
+        || model.shares_network
+        || model.network_owner.is_some()
+    {
+        return BTreeSet::new();
+    }
+
+    let (mut ports, seconds) = if !model.ports.hosts.is_empty() {
+        (model.ports.routed(), ROUTED_LISTEN_SECONDS)
+    } else if !model.ports.published.is_empty() {
+        (
+            model.ports.published.iter().map(|publication| publication.target).collect(),
+            PUBLISHED_LISTEN_SECONDS,
+        )
+    } else {
+        (model.ports.known(), EXPOSED_LISTEN_SECONDS)
+    };
+    ports.retain(|port| port.protocol == "TCP");
+
+    if let Some(port) = ports.first() {
+        container["startupProbe"] = json!({"tcpSocket": {"port": port.number}, "periodSeconds": 1, "failureThreshold": seconds});
+    }
+    ports
+}
+
+/// Keeps a service on the node that has its paths, and the project's volumes together.
+fn add_data_affinity(spec: &mut Value, model: &ServiceModel<'_>, scope: &Scope<'_>) {
+    let ServiceModel { deploy, mounts, .. } = model;
+    if deploy.is_global || deploy.is_one_per_node || deploy.has_constraints {
+        return;
+    }
+
+    let observed = &scope.options.observed;
+    let home = BTreeSet::from_iter(observed.home_node.clone());
+    let nodes = observed.service_nodes.get(&model.name).unwrap_or(&home);
+    if nodes.is_empty() {
+        return;
+    }
+
+    let on_nodes = json!({"key": HOSTNAME_LABEL, "operator": "In", "values": nodes});
+    let affinity = &mut spec["affinity"]["nodeAffinity"];
+    if mounts.writes_to_node {
+        let requirements = [&deploy.node_requirements[..], &[on_nodes]].concat();
+        affinity[REQUIRED] = json!({"nodeSelectorTerms": [{"matchExpressions": requirements}]});
+    } else if mounts.reads_from_node
+        || mounts.has_claims
+        || (deploy.replicas == 1 && !model.ports.published.is_empty())
+    {
+        affinity[PREFERRED] =
+            json!([{"weight": 100, "preference": {"matchExpressions": [on_nodes]}}]);
+    }
+}
+
 fn add_placement(spec: &mut Value, model: &ServiceModel<'_>, selector: &Value) {
-    const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     let deploy = &model.deploy;
     let own_pods = json!({"matchLabels": selector});
 
@@ -299,6 +351,13 @@ fn add_placement(spec: &mut Value, model: &ServiceModel<'_>, selector: &Value) {
     if deploy.is_one_per_node {
         spec["affinity"]["podAntiAffinity"][REQUIRED] =
             json!([{"labelSelector": own_pods, "topologyKey": HOSTNAME_LABEL}]);
+    }
+
+    if let Some(owner) = model.network_owner {
+        let mut owner_pods = own_pods.clone();
+        owner_pods["matchLabels"][labels::SERVICE] = Project::workload_name(owner).into();
+        spec["affinity"]["podAffinity"][REQUIRED] =
+            json!([{"labelSelector": owner_pods, "topologyKey": HOSTNAME_LABEL}]);
     }
 
     let spread = |label| {
