@@ -383,7 +383,7 @@ async fn pull_on_nodes(
 }
 
 /// Returns a byte counter on standard error. It is hidden without a terminal, and cleared on drop.
-fn transfer_bar(label: &str) -> ProgressBar {
+pub(super) fn transfer_bar(label: &str) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg}: {decimal_bytes} of {decimal_total_bytes}")
         .expect("the template is valid");
     ProgressBar::no_length().with_style(style).with_message(label.to_owned())

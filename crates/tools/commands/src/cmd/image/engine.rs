@@ -15,8 +15,16 @@ pub(crate) enum Engine {
     Buildah,
 }
 
+/// An image in an engine's store.
+pub(crate) struct LocalImage {
+    /// `sha256:HEX`
+    pub(crate) id: String,
+    /// The engine has pulled it from a registry, or pushed it to one.
+    pub(crate) is_from_registry: bool,
+}
+
 /// The flag that selects the engine.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct EngineFlag {
     /// Container engine to use [default: the first of these that works]
     #[arg(long, value_name = "NAME")]
@@ -100,6 +108,25 @@ impl Engine {
 
         self.run(command.args(&build.arguments).stdout(std::io::stderr()))?;
         Ok(std::fs::read_to_string(id_file).ok().and_then(|id| id.trim().parse().ok()))
+    }
+
+    /// Returns the image with this name, if Docker or Podman has it.
+    pub(crate) fn inspect(self, name: &str) -> Option<LocalImage> {
+        let format = "{{.Id}} {{len .RepoDigests}}";
+        let output = self
+            .command()
+            .args(["image", "inspect", "--format", format, "--", name])
+            .output()
+            .ok()?;
+        let (id, digests) = str::from_utf8(&output.stdout).ok()?.trim().split_once(' ')?;
+
+        let id = format!("sha256:{}", id.trim_start_matches("sha256:"));
+        output.status.success().then(|| LocalImage { id, is_from_registry: digests != "0" })
+    }
+
+    /// Gives an image a further name.
+    pub(crate) fn tag(self, id: &str, name: &str) -> anyhow::Result<()> {
+        self.run(self.command().args(["tag", "--", id, name]))
     }
 
     /// Exports an image to an unnamed temporary file.

@@ -156,11 +156,6 @@ impl RepositoryClient {
         self.send(request.body(Body::empty())?).await
     }
 
-    /// Returns the image that a tag names now, or `None` if there is none.
-    pub(crate) async fn resolve(&self, version: &Version) -> anyhow::Result<Option<PushedImage>> {
-        Ok(self.get_manifest(version).await?.map(|json| self.name_of(&json)))
-    }
-
     fn name_of(&self, manifest: &[u8]) -> PushedImage {
         PushedImage {
             repository: self.repository.clone(),
