@@ -1,23 +1,26 @@
-//! `ironclad compose up`. Each step compares the project with the cluster, so it can be repeated.
+//! `ironclad compose up`: plans, checks, records a release, and applies it. If that fails before any data
+//! is at risk, it returns to the release before. Each step compares the project with the cluster, so it
+//! can be repeated.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
-use client::client::Scope;
-use compose::{Application, Host, Options, Project, Service};
+use anyhow::{Context as _, anyhow, ensure};
+use compose::{Application, Host, Options, Placement, Project, PullPolicy};
 use daemon::outln;
-use k8s_openapi::api::core::v1::{Namespace, Node};
-use oci::registry::{PushedImage, Repository, Version};
-use serde_json::Value;
-use well_known::annotations::COMPOSE_HOSTS;
+use kinds::compose_release::ReleasePhase;
 
-use super::deployed::{Deployed, LiveObject, id, writable_mounts};
-use super::{Args, ProjectFlags, addresses, convert, start};
+use super::adopt::{Adoption, DockerProject};
+use super::changes::Changes;
+use super::deployed::{Deployed, LiveObject, id, is_configuration};
+use super::images::{BuildPolicy, ImageOptions};
+use super::lock::ProjectLock;
+use super::plan::{Plan, PlanRequest};
+use super::releases::{self, Releases, may_have_succeeded};
+use super::start::Startup;
+use super::upload::Upload;
+use super::{Args, ProjectFlags, addresses, checks, folder, legacy, rollback, snapshot};
 use crate::cmd::image::engine::EngineFlag;
-use crate::cmd::image::push::push_image;
-use crate::cmd::image::registry::RepositoryClient;
-use crate::context::{Session, kind_of};
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("file", |arg| arg.short('f')))]
@@ -28,18 +31,61 @@ pub(super) struct UpArgs {
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     /// Serve a service over HTTPS under this name; repeatable. It is remembered until 'SERVICE='
-    #[arg(long, value_name = "SERVICE=HOST[:PORT]")]
+    #[arg(long, value_name = "SERVICE=HOST[:PORT][/PATH]")]
     host: Vec<Host>,
-    /// Delete the services that the file no longer has. Their volumes are kept
+    /// Run this many containers of a service; repeatable
+    #[arg(long, value_name = "SERVICE=NUMBER", value_parser = parse_scale)]
+    scale: Vec<(String, u32)>,
+    /// Leave out the services that the named ones depend on
     #[arg(long)]
-    remove_orphans: bool,
-    /// Maximum time to wait for each service
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::parse_duration)]
-    timeout: Duration,
+    no_deps: bool,
+    /// Use the images that were built last
+    #[arg(long, conflicts_with = "build")]
+    no_build: bool,
+    /// Replace each pull_policy with always, missing or never
+    #[arg(long, value_name = "POLICY")]
+    pull: Option<PullPolicy>,
+    /// Print what would change, as a diff
+    #[arg(long)]
+    dry_run: bool,
+    /// Take over from Docker on this node: copy its volumes, and stop its containers
+    #[arg(long, conflicts_with_all = ["services", "upload"])]
+    adopt: bool,
+    /// Upload the bind mounts of a new project, even on a node
+    #[arg(long)]
+    upload: bool,
+    /// Use this folder and node for bind mounts, because the project has moved here
+    #[arg(long, conflicts_with = "upload")]
+    take_over: bool,
+    /// Deploy although variables of the running release are not set
+    #[arg(long)]
+    allow_missing_variables: bool,
+    /// Maximum time to wait for each service and image
+    #[arg(long, alias = "timeout", value_name = "DURATION", default_value = "10m", value_parser = crate::parse_duration)]
+    wait_timeout: Duration,
+    #[command(flatten)]
+    release: ReleaseFlags,
     #[command(flatten)]
     engine: EngineFlag,
     #[command(flatten)]
     _docker_flags: DockerFlags,
+}
+
+/// How a plan is applied.
+#[derive(Debug, Default, clap::Args)]
+pub(super) struct ReleaseFlags {
+    /// Replace the containers even if nothing has changed
+    #[arg(long)]
+    force_recreate: bool,
+    /// Leave the services alone that are running
+    #[arg(long, conflicts_with = "force_recreate")]
+    no_recreate: bool,
+    /// Delete the services that the file no longer has. Their volumes are kept
+    #[arg(long)]
+    remove_orphans: bool,
+    /// Take no snapshot of the volumes for 'rollback --with-data'
+    #[arg(long)]
+    no_snapshot: bool,
 }
 
 /// Flags of Docker Compose for what this command always does.
@@ -51,299 +97,459 @@ struct DockerFlags {
     build: bool,
     #[arg(long, hide = true)]
     wait: bool,
+    #[arg(long, hide = true)]
+    quiet_pull: bool,
+    #[arg(long, hide = true)]
+    no_color: bool,
+}
+
+fn parse_scale(text: &str) -> anyhow::Result<(String, u32)> {
+    let (service, count) = text.split_once('=').context("expected SERVICE=NUMBER")?;
+    Ok((service.to_owned(), count.parse()?))
 }
 
 pub(super) async fn run(args: &Args, flags: &UpArgs) -> anyhow::Result<()> {
     let project = args.load(&flags.project.file)?;
-    let deployed = flags.project.connect(project.name.clone()).await?;
-    let mut existing = deployed.list().await?;
-    let mut application = plan(&project, args, flags, &deployed.session.namespace, &existing)?;
+    let mut deployed = args.connect_for_changes(&flags.project, &project).await?;
+    deployed.timeout = flags.wait_timeout;
 
-    // Whatever can be rejected is, before anything changes.
-    ensure_namespace(&deployed.session).await?;
-    for manifest in application.objects() {
-        deployed.check(manifest).await?;
+    let mut request = flags.request(args);
+    let own_node = folder::own_node(&deployed).await?;
+    let docker = find_docker(&deployed, &project, own_node.is_some(), flags.adopt).await?;
+    request.images.adopted = docker.as_ref().map(DockerProject::images).unwrap_or_default();
+    request.own_node = if flags.upload { None } else { own_node };
+
+    if flags.dry_run {
+        request.skips_images = deployed.lacks_namespace().await;
+        return Box::pin(preview(&deployed, &project, &request, flags, docker)).await;
     }
-    check_external_objects(&deployed, &application).await?;
-    pin_pushed_images(&deployed.session, &mut application).await?;
-    build_images(&deployed.session, &mut application, &flags.engine).await?;
+    deployed.ensure_namespace().await?;
 
-    let known = project.service_names();
-    let is_orphan = |object: &LiveObject| {
-        object.service().is_some_and(|service| !known.iter().any(|name| name == service))
-    };
-    if flags.remove_orphans {
-        deployed
-            .delete_all(
-                existing.extract_if(.., |object| is_orphan(object) && !object.is_claim()).collect(),
-            )
-            .await?;
+    let lock = ProjectLock::acquire(&deployed).await?;
+    let mut adoption = None;
+    let mut result = lock
+        .run(Box::pin(async {
+            let mut releases = Releases::load(&deployed).await?;
+            let mut plan = Plan::make(&deployed, &project, &releases, &request).await?;
+            if let Some(docker) = docker {
+                ensure!(
+                    !plan.existing.iter().any(LiveObject::is_workload),
+                    "the cluster already runs {}. Leave out --adopt",
+                    project.name
+                );
+                adoption = Some(Adoption::plan(docker, &project, &mut plan)?);
+            }
+
+            let deployment = Deployment {
+                deployed: &deployed,
+                project: &project,
+                flags: &flags.release,
+                adoption: adoption.as_ref(),
+                named: &flags.services,
+                one_off: None,
+            };
+            deployment.run(&mut plan, &mut releases).await
+        }))
+        .await;
+
+    if let Some(adoption) = adoption.as_ref()
+        && result.is_err()
+    {
+        result = match Box::pin(adoption.give_back(&deployed)).await {
+            Ok(()) => result.context("the adoption has failed, and the app is back with Docker"),
+            Err(error) => result.context(format!(
+                "the adoption has failed, and so has the return to Docker ({error:#}). Run 'ironclad \
+                 compose down', and then 'docker compose up -d --force-recreate'"
+            )),
+        };
     }
-    for workload in existing.iter().filter(|object| object.is_workload()) {
-        check_volumes(workload, is_orphan(workload), &application)?;
-        if is_orphan(workload) {
-            eprintln!(
-                "warning: {} is no longer in the file. Pass --remove-orphans to delete it",
-                workload.name()
-            );
-        }
+    lock.release().await;
+    result?;
+
+    if adoption.is_some() {
+        outln!("Docker's containers are stopped, and its volumes are as they were then.");
     }
-
-    start::start_all(&deployed, &application, &existing, flags.timeout).await?;
-    let mut unused = unused_objects(existing, &application);
-    deployed.keep_for_rollbacks(&mut unused).await?;
-    deployed.delete_all(unused).await?;
-
-    addresses::wait(&deployed, flags.timeout).await?;
-    outln!("{} is up in namespace {}.", project.name, deployed.session.namespace);
+    super::lock::until_signal(addresses::wait(&deployed)).await?;
+    outln!("{} is up in namespace {}.", project.name, deployed.namespace());
     addresses::print(&deployed.list().await?);
     Ok(())
 }
 
-/// Converts the selected services, with the host names of this run and of earlier ones.
-fn plan(
-    project: &Project,
-    args: &Args,
-    flags: &UpArgs,
-    namespace: &str,
-    existing: &[LiveObject],
-) -> anyhow::Result<Application> {
-    let mut options = Options {
-        namespace: namespace.to_owned(),
-        profiles: args.profile.clone(),
-        services: flags.services.clone(),
-        hosts: Vec::new(),
-        claims: existing
-            .iter()
-            .filter(|object| object.is_claim())
-            .map(|claim| claim.name().to_owned())
-            .collect(),
-    };
-    let enabled = compose::enabled_services(project, &options);
-
-    let remembered = existing
-        .iter()
-        .filter_map(|object| object.json["metadata"]["annotations"][COMPOSE_HOSTS].as_str());
-    let remembered =
-        remembered.flat_map(str::split_whitespace).filter_map(|text| text.parse::<Host>().ok());
-    let is_current = |host: &Host| {
-        enabled.contains(host.service.as_str())
-            && flags.host.iter().all(|flag| flag.service != host.service)
-    };
-    options.hosts = remembered.filter(is_current).chain(flags.host.clone()).collect();
-
-    let mut application = convert(project, &options)?;
-    for service in &mut application.services {
-        let hosts = options
-            .hosts
-            .iter()
-            .filter(|host| Project::workload_name(&host.service) == service.name);
-        let hosts = Vec::from_iter(hosts.map(Host::to_string)).join(" ");
-
-        if let Some(ingress) = service
-            .objects
-            .iter_mut()
-            .find(|manifest| manifest["kind"] == "Ingress" && !hosts.is_empty())
-        {
-            ingress["metadata"]["annotations"][COMPOSE_HOSTS] = hosts.into();
-        }
-    }
-
-    // Each service follows its dependencies, so one pass from the end finds them all.
-    let mut selected =
-        BTreeSet::from_iter(flags.services.iter().map(|name| Project::workload_name(name)));
-    for service in application.services.iter().rev() {
-        if selected.contains(&service.name) {
-            selected
-                .extend(service.dependencies.iter().map(|dependency| dependency.service.clone()));
-        }
-    }
-    application.services.retain(|service| selected.is_empty() || selected.contains(&service.name));
-    Ok(application)
-}
-
-async fn ensure_namespace(session: &Session) -> anyhow::Result<()> {
-    // A user who may not read a namespace may still deploy to it.
-    let name = &session.namespace;
-    if !session.client.get::<Namespace>("", name).await.is_err_and(|error| error.is_not_found()) {
-        return Ok(());
-    }
-
-    let mut namespace = Namespace::default();
-    namespace.metadata.name = Some(name.clone());
-    match session.client.create(&namespace).await {
-        Err(error) if !error.is_already_exists() => return Err(error.into()),
-        _ => outln!("namespace/{name} created"),
-    }
-    Ok(())
-}
-
-/// Returns the platform to build for, if no node has this host's architecture.
-async fn foreign_platform(session: &Session) -> Option<String> {
-    let (nodes, _) = session.client.list::<Node>(&Scope::default()).await.ok()?;
-    let architectures = BTreeSet::from_iter(
-        nodes.into_iter().filter_map(|node| Some(node.status?.node_info?.architecture)),
-    );
-
-    let first = architectures
-        .first()
-        .filter(|_| !architectures.contains(oci::manifest::host_architecture()));
-    first.map(|architecture| format!("linux/{architecture}"))
-}
-
-fn image_of(service: &mut Service) -> &mut Value {
-    &mut service.workload["spec"]["template"]["spec"]["containers"][0]["image"]
-}
-
-/// Names each image that was pushed earlier by its digest, so that a tag that has moved is deployed.
-async fn pin_pushed_images(session: &Session, application: &mut Application) -> anyhow::Result<()> {
-    for service in application.services.iter_mut().filter(|service| service.build.is_none()) {
-        let Some(image) = image_of(service).as_str().and_then(PushedImage::parse) else { continue };
-
-        match RepositoryClient::new(session.channel(), image.repository.clone())
-            .resolve(&image.version)
-            .await
-        {
-            Ok(Some(pinned)) => *image_of(service) = pinned.to_string().into(),
-            Ok(None) => bail!("{image} does not exist. Push it with 'ironclad image push'"),
-            // The pods may have the permission that the user lacks.
-            Err(error) => eprintln!("warning: cannot tell whether {image} has changed: {error:#}"),
-        }
-    }
-    Ok(())
-}
-
-/// Builds and pushes each image once, and names it by its digest in the workloads.
-async fn build_images(
-    session: &Session,
-    application: &mut Application,
-    engine: &EngineFlag,
-) -> anyhow::Result<()> {
-    if application.services.iter().all(|service| service.build.is_none()) {
-        return Ok(());
-    }
-    let engine = engine.select()?;
-    let platform = foreign_platform(session).await;
-    let mut built = BTreeMap::new();
-
-    for service in &mut application.services {
-        let Some(build) = service.build.clone() else { continue };
-        let repository =
-            Repository { namespace: session.namespace.clone(), name: build.repository.clone() };
-        let client = RepositoryClient::new(session.channel(), repository.clone());
-        let image = PushedImage { repository, version: Version::Tag("latest".to_owned()) };
-
-        let inputs = (build.arguments.clone(), build.dockerfile.clone());
-        if let Some(pushed) = built.get(&inputs) {
-            *image_of(service) = client.copy(pushed, &image.version).await?.to_string().into();
-            continue;
-        }
-
-        outln!("Building {}", build.repository);
-        let name = image.to_string();
-        let id = engine.build(&build, &name, platform.as_deref());
-        let found = match id.with_context(|| format!("cannot build {}", service.name))? {
-            Some(id) => client.find(&image.version, &id).await?,
-            None => None,
+impl UpArgs {
+    fn request(&self, args: &Args) -> PlanRequest {
+        let build = if self.dry_run {
+            BuildPolicy::DryRun
+        } else if self.no_build {
+            BuildPolicy::Never
+        } else {
+            BuildPolicy::Always
         };
-        let pushed = match found {
-            Some(pushed) => pushed,
-            None => push_image(session, engine, &name, &image).await?,
-        };
-
-        outln!("Pushed {}: {pushed}", build.repository);
-        *image_of(service) = pushed.image.to_string().into();
-        built.insert(inputs, pushed);
+        PlanRequest {
+            options: Options {
+                profiles: args.profile.clone(),
+                services: self.services.clone(),
+                hosts: self.host.clone(),
+                scale: self.scale.iter().cloned().collect(),
+                ..Options::default()
+            },
+            images: ImageOptions {
+                build,
+                pull: self.pull,
+                engine: self.engine.clone(),
+                ..ImageOptions::default()
+            },
+            skips_dependencies: self.no_deps,
+            takes_over: self.take_over,
+            allows_missing_variables: self.allow_missing_variables,
+            ..PlanRequest::default()
+        }
     }
-    Ok(())
 }
 
-/// Fails if a volume, secret or config that the file calls `external` does not exist.
-async fn check_external_objects(
+/// Returns Docker's project if it is to be adopted. Otherwise it fails if Docker runs the project.
+pub(super) async fn find_docker(
     deployed: &Deployed,
-    application: &Application,
-) -> anyhow::Result<()> {
-    const REFERENCES: [(&str, &str); 3] = [
-        ("PersistentVolumeClaim", "/persistentVolumeClaim/claimName"),
-        ("Secret", "/secret/secretName"),
-        ("ConfigMap", "/configMap/name"),
-    ];
-    let session = &deployed.session;
-    let volumes = application
-        .services
-        .iter()
-        .filter_map(|service| service.workload["spec"]["template"]["spec"]["volumes"].as_array());
-
-    for volume in volumes.flatten() {
-        let Some((kind, name)) = REFERENCES
-            .iter()
-            .find_map(|(kind, path)| Some((kind, volume.pointer(path)?.as_str()?)))
-        else {
-            continue;
-        };
-        if application
-            .objects()
-            .any(|manifest| manifest["kind"] == *kind && manifest["metadata"]["name"] == name)
-        {
-            continue;
-        }
-
-        let resource = kind_of(&session.resolve_resource(kind).await?);
-        let found = session.client.get_raw(&resource, &session.namespace, name).await;
-        if found.is_err_and(|error| error.is_not_found()) {
-            bail!(
-                "the external {kind} {name} does not exist in namespace {}. Create it first",
-                session.namespace
-            );
-        }
+    project: &Project,
+    is_on_node: bool,
+    adopts: bool,
+) -> anyhow::Result<Option<DockerProject>> {
+    if adopts {
+        ensure!(
+            is_on_node,
+            "--adopt needs an administrator on the node where Docker runs the project"
+        );
+        return DockerProject::find(project).map(Some);
     }
-    Ok(())
+    if is_on_node && let Ok(docker) = DockerProject::find(project) {
+        docker.check_not_running(project, deployed.list().await?.is_empty())?;
+    }
+    Ok(None)
 }
 
-/// Fails if a workload that this run leaves alone writes to a volume as a database of this run would,
-/// or if it is an orphan that writes to any of this run's volumes.
-fn check_volumes(
-    workload: &LiveObject,
-    is_orphan: bool,
-    application: &Application,
+async fn preview(
+    deployed: &Deployed,
+    project: &Project,
+    request: &PlanRequest,
+    flags: &UpArgs,
+    docker: Option<DockerProject>,
 ) -> anyhow::Result<()> {
-    let name = workload.name();
-    if workload.json["kind"] == "Job"
-        || application.services.iter().any(|service| service.name == name)
-    {
+    let releases = Releases::load(deployed).await?;
+    let mut plan = Plan::make(deployed, project, &releases, request).await?;
+    let adoption = docker.map(|docker| Adoption::plan(docker, project, &mut plan)).transpose()?;
+    adoption.iter().for_each(Adoption::preview);
+
+    if request.skips_images {
+        Changes::all_new(&plan.application).print();
+        outln!(
+            "The namespace would be created. Without it, the images and ports were not checked."
+        );
         return Ok(());
     }
 
-    let held = writable_mounts(&workload.json["spec"]["template"]["spec"]);
-    for service in &application.services {
-        for (volume, path) in writable_mounts(&service.workload["spec"]["template"]["spec"]) {
-            match held.get(volume) {
-                Some(_) if is_orphan => bail!(
-                    "{name} is no longer in the file, but still uses the volume {volume}. \
-                     Pass --remove-orphans to delete that service first"
-                ),
-                Some(other) if service.is_database && *other == path => bail!(
-                    "{} needs the volume {volume}, which {name} still uses. Run 'ironclad \
-                     compose down' first",
-                    service.name
-                ),
-                _ => {}
+    let deployment = Deployment {
+        deployed,
+        project,
+        flags: &flags.release,
+        adoption: adoption.as_ref(),
+        named: &flags.services,
+        one_off: None,
+    };
+    let application = deployment.services_to_start(&plan);
+    deployment.check(&plan, &application).await?.print();
+
+    let mut deleted = rollback::unused_objects(plan.existing.clone(), &application);
+    if flags.release.remove_orphans {
+        deleted.extend(deployment.orphans(&plan));
+    }
+    for object in deleted.iter().filter(|object| !is_configuration(&object.json)) {
+        outln!("{} would be deleted", id(&object.json));
+    }
+
+    let has_claims = application
+        .claims()
+        .all(|claim| claim["metadata"]["name"].as_str().is_some_and(|name| plan.has_claim(name)));
+    if plan.placement == Placement::Uploaded
+        && has_claims
+        && let Some(upload) = Upload::plan(deployed, &application).await?
+    {
+        upload.preview().await?;
+    }
+    outln!("This was a dry run. Nothing was changed.");
+    Ok(())
+}
+
+/// Applies a plan.
+pub(super) struct Deployment<'a> {
+    pub(super) deployed: &'a Deployed,
+    pub(super) project: &'a Project,
+    pub(super) flags: &'a ReleaseFlags,
+    pub(super) adoption: Option<&'a Adoption>,
+    /// The services on the command line.
+    pub(super) named: &'a [String],
+    /// The service of a `run`. It gets its volumes, but is not started, and running services stay as they are.
+    pub(super) one_off: Option<&'a str>,
+}
+
+/// A release that has begun.
+struct Attempt {
+    number: u32,
+    /// The services that are started.
+    application: Application,
+    changes: Changes,
+    /// The release that ran before, if it had succeeded.
+    previous: Option<(u32, Application)>,
+}
+
+impl Deployment<'_> {
+    fn services_to_start(&self, plan: &Plan) -> Application {
+        let mut application = plan.application.clone();
+        if self.flags.no_recreate || self.one_off.is_some() {
+            let is_running = |name: &str| {
+                plan.existing.iter().any(|object| {
+                    object.is_workload()
+                        && object.name() == name
+                        && object.json["spec"]["replicas"] != 0
+                        && object.json["kind"] != "Job"
+                })
+            };
+            application.services.retain(|service| {
+                !is_running(&service.name) && self.one_off != Some(&service.name)
+            });
+        }
+        application
+    }
+
+    /// Returns the objects of the services that the file no longer has.
+    fn orphans(&self, plan: &Plan) -> Vec<LiveObject> {
+        let known = self.project.service_names();
+        let is_orphan = |object: &&LiveObject| {
+            object.service().is_some_and(|service| !known.contains(service))
+                && !object.is_claim()
+                && !is_configuration(&object.json)
+        };
+        plan.existing.iter().filter(is_orphan).cloned().collect()
+    }
+
+    async fn check(&self, plan: &Plan, application: &Application) -> anyhow::Result<Changes> {
+        let deployed = self.deployed;
+        let is_half_adopted =
+            plan.state.incomplete_claims.iter().any(|claim| plan.has_claim(claim))
+                && !plan.existing.iter().any(LiveObject::is_workload);
+        ensure!(
+            self.adoption.is_some() || !is_half_adopted,
+            "an adoption was interrupted, so the volumes are incomplete. Pass --adopt to finish it, or \
+             run 'ironclad compose down --volumes'"
+        );
+
+        let mut changes = Changes::find(deployed, application, &plan.existing).await?;
+        checks::check_external_objects(deployed, &plan.application).await?;
+        checks::check_ports(
+            deployed,
+            application,
+            &self.adoption.map(Adoption::ports).unwrap_or_default(),
+        )
+        .await?;
+        for service in &application.services {
+            checks::check_pod_security(deployed, service).await?;
+        }
+        if !self.flags.remove_orphans {
+            for orphan in self.orphans(plan).iter().filter(|object| object.is_workload()) {
+                checks::check_orphan(orphan, application)?;
             }
         }
+
+        if self.flags.force_recreate {
+            let all = application.services.iter().map(|service| service.name.clone());
+            let named =
+                BTreeSet::from_iter(self.named.iter().map(|name| Project::workload_name(name)));
+            changes.replaced.extend(all.filter(|name| named.is_empty() || named.contains(name)));
+        }
+        Ok(changes)
     }
-    Ok(())
-}
 
-/// Returns what the applied services no longer have. Claims are never among it.
-fn unused_objects(mut existing: Vec<LiveObject>, application: &Application) -> Vec<LiveObject> {
-    let is_applied = |name: &str| application.services.iter().any(|service| service.name == name);
-    let is_whole_project = existing.iter().filter_map(LiveObject::service).all(is_applied);
-    let wanted = BTreeSet::from_iter(application.objects().map(id));
+    pub(super) async fn run(
+        &self,
+        plan: &mut Plan,
+        releases: &mut Releases<'_>,
+    ) -> anyhow::Result<()> {
+        let deployed = self.deployed;
+        let application = self.services_to_start(plan);
+        let mut changes = self.check(plan, &application).await?;
+        releases.record_legacy().await?;
 
-    // A workload of another kind was deleted before its replacement started.
-    existing.retain(|object| {
-        !object.is_claim() && !object.is_workload() && !wanted.contains(&id(&object.json))
-    });
-    existing.retain(|object| object.service().map_or(is_whole_project, is_applied));
-    existing
+        // Until a claim has its copy, the state says that it is incomplete.
+        plan.discard_incomplete_claims(deployed).await?;
+        let stranded = legacy::find_stranded(deployed, plan).await?;
+        ensure!(
+            stranded.is_empty() || application.services.len() == plan.application.services.len(),
+            "the data in the VOLUMEs of an earlier release must move first. Run 'ironclad compose up' without flags"
+        );
+        plan.state.incomplete_claims = stranded.iter().map(|volume| volume.claim.clone()).collect();
+        plan.state.incomplete_claims.extend(self.adoption.into_iter().flat_map(Adoption::claims));
+        plan.state.save(deployed).await?;
+        plan.create_claims(deployed).await?;
+
+        let upload = match plan.placement {
+            Placement::Uploaded => Upload::plan(deployed, &plan.application).await?,
+            _ => None,
+        };
+        let with_new_files = application
+            .services
+            .iter()
+            .filter(|service| upload.iter().any(|upload| upload.replaces_files_of(service)));
+        changes.replaced.extend(with_new_files.map(|service| service.name.clone()));
+        changes.replaced = application.with_restarted_dependants(changes.replaced);
+
+        let attempt = self.begin(plan, releases, &application, changes).await?;
+        if let Some(upload) = upload {
+            upload.send().await?;
+        }
+        plan.link_folder(deployed).await?;
+        if let Some(adoption) = self.adoption {
+            adoption.move_data(deployed, plan).await?;
+        }
+        if !stranded.is_empty() {
+            legacy::rescue(deployed, plan, &stranded)
+                .await
+                .context("cannot keep the data of the earlier release. Run the command again")?;
+        }
+
+        match attempt {
+            Some(mut attempt) => {
+                // The earlier release does not mount the claims that now have its data.
+                if !stranded.is_empty() {
+                    attempt.previous = None;
+                }
+                self.roll_out(plan, releases, &attempt).await
+            }
+            None => Startup::new(deployed, &application, &BTreeSet::new()).run().await,
+        }
+    }
+
+    /// Records a release and takes its snapshot, unless the current one is the same.
+    async fn begin(
+        &self,
+        plan: &Plan,
+        releases: &mut Releases<'_>,
+        application: &Application,
+        changes: Changes,
+    ) -> anyhow::Result<Option<Attempt>> {
+        let workloads = plan.existing.iter().filter(|object| object.is_workload());
+        let deployed_names =
+            BTreeSet::from_iter(workloads.map(|workload| workload.name().to_owned()));
+        let mut earlier = releases.current_application()?;
+        earlier.retain(&deployed_names);
+
+        let kept =
+            if self.flags.remove_orphans { self.project.service_names() } else { deployed_names };
+        let spec = releases::with_application(
+            plan.spec.clone(),
+            &releases::merge(earlier.clone(), &kept, application),
+        );
+        let working = releases
+            .current()
+            .filter(|release| may_have_succeeded(release))
+            .map(|release| &release.spec);
+        let is_same = working.is_some_and(|last| {
+            last.application == spec.application
+                && last.inputs == spec.inputs
+                && last.origin == spec.origin
+        });
+        if (is_same && changes.is_empty()) || application.services.is_empty() {
+            return Ok(None);
+        }
+
+        let previous = if earlier.services.is_empty() {
+            None
+        } else {
+            working.map(|last| (last.number, earlier))
+        };
+        let number = releases.begin(spec).await?;
+        let bound = plan
+            .existing
+            .iter()
+            .filter(|object| object.is_claim() && object.json["spec"]["volumeName"].is_string());
+        let claims = BTreeSet::from_iter(bound.map(|claim| claim.name().to_owned()));
+
+        if changes.needs_snapshot(application) {
+            let is_wanted =
+                !claims.is_empty() && !self.flags.no_snapshot && self.adoption.is_none();
+            let point =
+                if is_wanted { snapshot::take(self.deployed, number, &claims).await } else { None };
+
+            // It stays so if this command is killed.
+            releases
+                .update(|status| {
+                    status.recovery_point = point;
+                    status.may_have_changed_data = true;
+                })
+                .await?;
+        }
+        Ok(Some(Attempt { number, application: application.clone(), changes, previous }))
+    }
+
+    async fn roll_out(
+        &self,
+        plan: &mut Plan,
+        releases: &mut Releases<'_>,
+        attempt: &Attempt,
+    ) -> anyhow::Result<()> {
+        let deployed = self.deployed;
+        let Attempt { number, application, changes, .. } = attempt;
+        let orphans = if self.flags.remove_orphans { self.orphans(plan) } else { Vec::new() };
+        let mut touched =
+            BTreeSet::from_iter(orphans.iter().filter_map(LiveObject::service).map(str::to_owned));
+        deployed.delete_all(orphans).await?;
+
+        let startup = Startup::new(deployed, application, &changes.replaced);
+        let result = startup.run().await;
+        touched.extend(startup.applied().into_iter().filter(|name| changes.affects(name)));
+
+        let has_risked_data = |service: &&compose::Service| {
+            touched.contains(&service.name)
+                && (changes.risks_data(service) || startup.has_completed(&service.name))
+        };
+        let risky = Vec::from_iter(
+            application
+                .services
+                .iter()
+                .filter(has_risked_data)
+                .map(|service| service.name.as_str()),
+        );
+        releases.update(|status| status.may_have_changed_data = !risky.is_empty()).await?;
+
+        let Err(error) = result else {
+            releases.finish(ReleasePhase::Succeeded, "").await?;
+            plan.state.stopped_containers.clear();
+            plan.state.save(deployed).await?;
+            deployed.say(format_args!("Release {number} has succeeded"));
+            return rollback::prune(deployed, application, releases).await;
+        };
+        let cause = crate::describe_error(&error);
+
+        let returned = match &attempt.previous {
+            Some((previous_number, previous)) if risky.is_empty() => {
+                eprintln!("{cause}\nReturning to release {previous_number}");
+                Some(
+                    rollback::return_to(deployed, previous, &touched, &plan.existing, releases)
+                        .await
+                        .map(|()| previous_number),
+                )
+            }
+            _ => None,
+        };
+        if let Some(Ok(previous_number)) = returned {
+            releases.finish(ReleasePhase::RolledBack, &cause).await?;
+            return Err(anyhow!("{cause}. Release {previous_number} runs again"));
+        }
+
+        releases.finish(ReleasePhase::Failed, &cause).await?;
+        if let Some(Err(error)) = returned {
+            eprintln!("That has failed too: {}", crate::describe_error(&error));
+        }
+        if self.adoption.is_none() {
+            rollback::print_choices(releases, &risky);
+        }
+        Err(error)
+    }
 }

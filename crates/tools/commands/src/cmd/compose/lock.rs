@@ -1,0 +1,123 @@
+//! Lets one command at a time change a project. The lock is a Lease, so it expires if its holder dies.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use client::leader_election::{LeaderElectionConfig, run_as_leader};
+use k8s_openapi::api::coordination::v1::Lease;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::deployed::Deployed;
+use super::releases::Releases;
+use super::{helper_pod, identity};
+
+/// Long enough for an API server to restart.
+const LEASE_SECONDS: u32 = 45;
+/// When a command says that it waits.
+const QUIET_WAIT: Duration = Duration::from_secs(2);
+
+pub(super) struct ProjectLock<'a> {
+    deployed: &'a Deployed,
+    /// Cancelled when the Lease could not be renewed.
+    lost: CancellationToken,
+    /// Cancelling it releases the Lease.
+    shutdown: CancellationToken,
+    holder: JoinHandle<()>,
+}
+
+/// Runs `work` until the user or the system asks the process to stop.
+pub(super) async fn until_signal<T>(
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hang_up = signal(SignalKind::hangup())?;
+
+    tokio::select! {
+        biased;
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+        _ = hang_up.recv() => {}
+        result = Box::pin(work) => return result,
+    }
+    bail!("the command was interrupted. It is safe to run it again")
+}
+
+/// Runs `work` with the project's lock.
+pub(super) async fn locked<T>(
+    deployed: &Deployed,
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let lock = ProjectLock::acquire(deployed).await?;
+    let result = lock.run(Box::pin(work)).await;
+    lock.release().await;
+    result
+}
+
+/// Removes the traces of a command that has ended.
+async fn clean_up(deployed: &Deployed) -> anyhow::Result<()> {
+    helper_pod::delete_all(deployed).await?;
+    Releases::load(deployed).await?.mark_interrupted().await
+}
+
+impl<'a> ProjectLock<'a> {
+    pub(super) async fn acquire(deployed: &'a Deployed) -> anyhow::Result<Self> {
+        let name = format!("{}.compose", deployed.project);
+        let client = deployed.client().clone();
+
+        // The election would retry forever.
+        let mut lease = Lease::default();
+        lease.metadata.name = Some(name.clone());
+        lease.metadata.namespace = Some(deployed.namespace().to_owned());
+        match client.dry_run().create(&lease).await {
+            Err(error) if !error.is_already_exists() => return Err(error.into()),
+            _ => {}
+        }
+
+        let identity = format!("{}_{:08x}", identity::host_name(), rand::random::<u32>());
+        let election = LeaderElectionConfig::new(deployed.namespace(), &name, &identity)
+            .with_lease_seconds(LEASE_SECONDS);
+        let shutdown = CancellationToken::new();
+        let ctx = daemon::Context::new(shutdown.clone());
+        let (sender, mut terms) = tokio::sync::mpsc::channel(1);
+        let holder = ctx.tasks.clone().spawn(async move {
+            let lead = |term: CancellationToken| {
+                let _only_the_first_counts = sender.try_send(term.clone());
+                term.cancelled_owned()
+            };
+            run_as_leader(&client, &election, &ctx, lead).await;
+        });
+
+        let term = match tokio::time::timeout(QUIET_WAIT, terms.recv()).await {
+            Ok(term) => term,
+            Err(_) => {
+                eprintln!("Waiting for another command that changes {}", deployed.project);
+                terms.recv().await
+            }
+        };
+        Ok(Self { deployed, lost: term.context("cannot lock the project")?, shutdown, holder })
+    }
+
+    /// Runs `work` while the lock is held.
+    pub(super) async fn run<T>(
+        &self,
+        work: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
+        clean_up(self.deployed).await?;
+        tokio::select! {
+            biased;
+            () = self.lost.cancelled() => bail!("the connection to the cluster was lost. Run the command again"),
+            result = until_signal(work) => result,
+        }
+    }
+
+    pub(super) async fn release(self) {
+        if !self.lost.is_cancelled() {
+            let _repeated_by_the_next_command = clean_up(self.deployed).await;
+        }
+        self.shutdown.cancel();
+        let _expires_otherwise = tokio::time::timeout(QUIET_WAIT, self.holder).await;
+    }
+}

@@ -1,0 +1,366 @@
+//! `ironclad compose rollback`, and the return from a release that has failed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, bail, ensure};
+use compose::{Application, VolumeOrigin};
+use daemon::outln;
+use kinds::compose_release::{ComposeReleaseSpec, ReleasePhase};
+use kinds::restore::RestoreOptions;
+use kinds::{ComposeRelease, RecoveryPoint};
+use shell::command;
+
+use super::deployed::{Deployed, LiveObject, id, is_configuration};
+use super::images::{self, PullRequest};
+use super::lock::locked;
+use super::releases::{Releases, application_of, recovery_point_after, rollback_target};
+use super::start::Startup;
+use super::state::ProjectState;
+use super::{ProjectFlags, addresses, checks, lifecycle};
+use crate::cmd::history::ask_to_continue;
+use crate::cmd::restore::{RequestedRestore, age};
+
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("file", |arg| arg.short('f')))]
+pub(super) struct RollbackArgs {
+    #[command(flatten)]
+    pub(super) project: ProjectFlags,
+    /// The number from 'ironclad compose releases' [default: the last other one that succeeded]
+    #[arg(value_name = "RELEASE")]
+    release: Option<u32>,
+    /// Also return the volumes to the snapshot from the end of that release
+    #[arg(long)]
+    with_data: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// Says what the user can do after the newest release has failed.
+pub(super) fn print_choices(releases: &Releases<'_>, risky_services: &[&str]) {
+    let Ok(target) = rollback_target(&releases.all, None) else {
+        eprintln!("Fix the cause in the project, and run 'ironclad compose up' again.");
+        return;
+    };
+
+    let number = target.spec.number;
+    if !risky_services.is_empty() {
+        eprintln!(
+            "The release was not undone, because {} may have changed data.",
+            risky_services.join(", ")
+        );
+    }
+    eprintln!("Your choices:\n  Fix the cause, and deploy again:      ironclad compose up");
+    eprintln!(
+        "  Run the old version on today's data:  {}",
+        command!("ironclad compose rollback {}", number.to_string())
+    );
+    if recovery_point_after(&releases.all, number).is_ok() {
+        eprintln!(
+            "  Run the old version on its own data:  {}",
+            command!("ironclad compose rollback {} --with-data", number.to_string())
+        );
+    }
+}
+
+/// Returns what the applied services no longer have. Claims are never among it.
+pub(super) fn unused_objects(
+    mut existing: Vec<LiveObject>,
+    application: &Application,
+) -> Vec<LiveObject> {
+    let is_applied = |name: &str| application.service(name).is_some();
+    let running = BTreeSet::from_iter(
+        existing
+            .iter()
+            .filter(|object| object.is_workload())
+            .map(|workload| workload.name().to_owned()),
+    );
+    let is_whole_project = running.iter().all(|name| is_applied(name));
+    let wanted = BTreeSet::from_iter(application.objects().map(id));
+
+    // A workload of another kind was deleted before its replacement started.
+    existing.retain(|object| {
+        !object.is_claim() && !object.is_workload() && !wanted.contains(&id(&object.json))
+    });
+    existing.retain(|object| {
+        object.service().map_or(is_whole_project, |name| {
+            is_applied(name) || (!running.contains(name) && object.json["kind"] != "NetworkPolicy")
+        })
+    });
+    existing
+}
+
+/// Deletes the unused objects that no rollback needs.
+pub(super) async fn prune(
+    deployed: &Deployed,
+    application: &Application,
+    releases: &Releases<'_>,
+) -> anyhow::Result<()> {
+    let mut unused = unused_objects(deployed.list().await?, application);
+    let is_in_release =
+        |name: &str| releases.all.iter().any(|release| release.spec.application.contains(name));
+    unused.retain(|object| !is_configuration(&object.json) || !is_in_release(object.name()));
+    deployed.keep_for_rollbacks(&mut unused).await?;
+    deployed.delete_all(unused).await
+}
+
+/// Makes the `touched` services as they were in `target`. One-shot services do not run again, and those
+/// that `before` shows as stopped stay so.
+pub(super) async fn return_to(
+    deployed: &Deployed,
+    target: &Application,
+    touched: &BTreeSet<String>,
+    before: &[LiveObject],
+    releases: &Releases<'_>,
+) -> anyhow::Result<()> {
+    let mut surplus = deployed.list().await?;
+    surplus.retain(|object| {
+        let Some(name) = object.service().filter(|name| touched.contains(*name)) else {
+            return false;
+        };
+        let is_one_shot = target.service(name).is_some_and(compose::Service::is_job);
+        let is_gone =
+            target.service(name).is_none() && !object.is_claim() && !is_configuration(&object.json);
+        is_gone || (is_one_shot && object.is_workload() && !object.has_condition("Complete"))
+    });
+    deployed.delete_all(surplus).await?;
+
+    let mut application = target.clone();
+    application.services.retain(|service| touched.contains(&service.name) && !service.is_job());
+    application.shared.retain(|object| object["kind"] != "PersistentVolumeClaim");
+    for service in &mut application.services {
+        let was_stopped = before.iter().any(|object| {
+            object.is_workload()
+                && object.name() == service.name
+                && object.json["spec"]["replicas"] == 0
+        });
+        if was_stopped && service.workload["spec"]["replicas"].is_number() {
+            service.workload["spec"]["replicas"] = 0.into();
+        }
+    }
+
+    Box::pin(Startup::new(deployed, &application, &BTreeSet::new()).run()).await?;
+    prune(deployed, target, releases).await
+}
+
+/// Fails unless everything is there that a release needs.
+async fn check_available(
+    deployed: &Deployed,
+    release: &ComposeRelease,
+    application: &Application,
+) -> anyhow::Result<()> {
+    let number = release.spec.number;
+    let existing = deployed.list().await?;
+    let claims =
+        BTreeSet::from_iter(application.services.iter().flat_map(compose::Service::claims));
+
+    for manifest in application.objects() {
+        let is_used_claim = manifest["kind"] == "PersistentVolumeClaim"
+            && manifest["metadata"]["name"].as_str().is_some_and(|name| claims.contains(name));
+        if is_configuration(manifest) || is_used_claim {
+            ensure!(
+                deployed.get(manifest).await?.is_some(),
+                "release {number} needs {}, which was deleted. See 'ironclad undelete'",
+                id(manifest)
+            );
+        } else {
+            deployed.preview(manifest).await?;
+        }
+    }
+
+    // 0.2.0 kept these files in its containers.
+    for claim in &existing {
+        if let Some(VolumeOrigin::Anonymous { service, target }) = VolumeOrigin::of(&claim.json)
+            && release.spec.images.get(&service).is_some_and(|image| image.id.is_empty())
+        {
+            bail!(
+                "release {number} would start {service} without its data in {target}. Deploy the old files with 'ironclad compose up'"
+            );
+        }
+    }
+    checks::check_ports(deployed, application, &BTreeSet::new()).await?;
+
+    let requests = BTreeMap::from_iter(
+        release
+            .spec
+            .images
+            .values()
+            .map(|image| (image.image.clone(), PullRequest::if_missing(&image.image))),
+    );
+    let state = ProjectState::load(deployed).await?;
+    ensure!(
+        state.incomplete_claims.is_disjoint(&claims),
+        "the volumes of release {number} were never filled. Run 'ironclad compose up'"
+    );
+    let mut node = state.home_node;
+    for (name, found) in images::inspect(deployed, &requests, &mut node).await? {
+        let found = found.with_context(|| format!("cannot pull {name}, so nothing was changed"))?;
+        let is_same = |image: &kinds::compose_release::ReleaseImage| {
+            image.image != name || image.id.is_empty() || image.id == found.id
+        };
+        ensure!(
+            name.contains('@') || release.spec.images.values().all(is_same),
+            "{name} has been loaded again since release {number}. Load the old image first"
+        );
+    }
+    Ok(())
+}
+
+/// Says which writes are set aside, and returns the restores that do it.
+async fn plan_restores(
+    deployed: &Deployed,
+    releases: &Releases<'_>,
+    target: &ComposeRelease,
+) -> anyhow::Result<Vec<RestoreOptions>> {
+    let name = recovery_point_after(&releases.all, target.spec.number)?;
+    let point = match deployed.client().get::<RecoveryPoint>(deployed.namespace(), name).await {
+        Err(error) if error.is_not_found() => {
+            bail!("the snapshot {name} has expired. Choose a backup with 'ironclad volume restore'")
+        }
+        point => point?,
+    };
+
+    let application = application_of(target)?;
+    let writers = application.services.iter().filter(|service| service.has_data);
+    let used = BTreeSet::from_iter(writers.flat_map(compose::Service::claims));
+    let saved =
+        BTreeSet::from_iter(point.status.volumes.iter().map(|volume| volume.claim_name.clone()));
+    let claims = Vec::from_iter(used.intersection(&saved).cloned());
+    ensure!(
+        !claims.is_empty(),
+        "the snapshot {name} has no volume of release {}",
+        target.spec.number
+    );
+
+    let time = point.status.time.context("the snapshot has no time")?.0;
+    outln!(
+        "All writes since {time}, {} ago, are set aside in these volumes: {}.",
+        age(time),
+        claims.join(", ")
+    );
+    outln!(
+        "Today's data goes to the trash ('ironclad volume trash'). In the project's folder, it is renamed to NAME.replaced-TIME."
+    );
+    let node_paths = application
+        .services
+        .iter()
+        .flat_map(|service| super::deployed::writable_mounts(service.pod_spec()).into_keys())
+        .filter(|source| source.starts_with('/'));
+    for unsaved in BTreeSet::from_iter(used.difference(&saved).cloned().chain(node_paths)) {
+        outln!("{unsaved} is not in the snapshot, and keeps today's data.");
+    }
+
+    let all = RestoreOptions {
+        from: vec![name.to_owned()],
+        replace: true,
+        decline_all: true,
+        skip_objects: true,
+        skip_companions: true,
+        ..RestoreOptions::default()
+    };
+    if claims.len() == saved.len() {
+        return Ok(vec![all]);
+    }
+    Ok(claims
+        .into_iter()
+        .map(|claim| RestoreOptions { claim_name: Some(claim), ..all.clone() })
+        .collect())
+}
+
+async fn restore(deployed: &Deployed, options: RestoreOptions) -> anyhow::Result<()> {
+    let is_dry_run = options.dry_run;
+    let restore =
+        RequestedRestore::as_tenant(deployed.client(), deployed.namespace(), options).await?;
+    if is_dry_run && restore.failure().is_none() {
+        return Ok(());
+    }
+    restore.follow().await
+}
+
+pub(super) async fn run(deployed: &Deployed, args: &RollbackArgs) -> anyhow::Result<()> {
+    let seen = Releases::load(deployed).await?;
+    let target = rollback_target(&seen.all, args.release)?;
+    let number = target.spec.number;
+    outln!("Returning to release {number}");
+
+    let mut restores = Vec::new();
+    if args.with_data {
+        restores = plan_restores(deployed, &seen, target).await?;
+        if !args.yes {
+            ask_to_continue()?;
+        }
+    }
+
+    locked(deployed, async {
+        let mut releases = Releases::load(deployed).await?;
+        let newest =
+            |releases: &Releases<'_>| releases.all.last().map(|release| release.spec.number);
+        ensure!(
+            newest(&releases) == newest(&seen),
+            "another release was deployed meanwhile. Run the command again"
+        );
+        roll_back(deployed, &mut releases, target, restores).await
+    })
+    .await?;
+
+    super::lock::until_signal(addresses::wait(deployed)).await?;
+    outln!(
+        "{} runs release {number} again. The next 'up' deploys the folder as it is.",
+        deployed.project
+    );
+    Ok(())
+}
+
+async fn roll_back(
+    deployed: &Deployed,
+    releases: &mut Releases<'_>,
+    target: &ComposeRelease,
+    restores: Vec<RestoreOptions>,
+) -> anyhow::Result<()> {
+    let application = application_of(target)?;
+    check_available(deployed, target, &application).await?;
+    for options in &restores {
+        restore(deployed, RestoreOptions { dry_run: true, ..options.clone() }).await?;
+    }
+
+    let current = releases.current_application()?;
+    let mut existing = deployed.list().await?;
+    let mut touched =
+        BTreeSet::from_iter(existing.iter().filter_map(LiveObject::service).map(str::to_owned));
+    touched.extend(application.services.iter().map(|service| service.name.clone()));
+
+    // The project's folder has not moved back.
+    let mut origin =
+        releases.current().map(|release| release.spec.origin.clone()).unwrap_or_default();
+    origin.commit.clone_from(&target.spec.origin.commit);
+    releases
+        .begin(ComposeReleaseSpec {
+            rollback_to: Some(target.spec.number),
+            origin,
+            ..target.spec.clone()
+        })
+        .await?;
+
+    let result = async {
+        if !restores.is_empty() {
+            lifecycle::stop_all(deployed, &current, &touched).await?;
+
+            releases.update(|status| status.may_have_changed_data = true).await?;
+        }
+        for options in restores {
+            restore(deployed, options)
+                .await
+                .context("the services are stopped until a rollback or 'up' succeeds")?;
+        }
+
+        existing.retain(LiveObject::has_finished);
+        return_to(deployed, &application, &touched, &existing, releases).await
+    }
+    .await;
+
+    match &result {
+        Ok(()) => releases.finish(ReleasePhase::Succeeded, "").await?,
+        Err(error) => releases.finish(ReleasePhase::Failed, &crate::describe_error(error)).await?,
+    }
+    result
+}
