@@ -5,11 +5,12 @@ use std::time::Duration;
 use anyhow::ensure;
 use client::Key;
 use daemon::outln;
-use k8s_openapi::api::core::v1::{Secret, Service};
+use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::networking::v1::Ingress;
 use tokio::time::Instant;
-use wire::apiserver::{Finding, Health};
+use wire::apiserver::{Finding, Health, HostPort};
 
+use super::checks::published_ports;
 use super::deployed::{Deployed, LiveObject, id};
 use crate::findings;
 use crate::printers::Table;
@@ -21,36 +22,39 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The causes that waiting does not help with: something else has the port or the host name.
-const FINAL_REASONS: [&str; 4] =
-    ["HostPortConflict", "LoadBalancerPending", "PathConflict", "PortTaken"];
+const FINAL_REASONS: [&str; 5] =
+    ["HostPortConflict", "HostPortUnavailable", "LoadBalancerPending", "PathConflict", "PortTaken"];
 
 /// Returns the URLs of an Ingress, or the public addresses of a Service.
 fn addresses(object: &LiveObject) -> Vec<String> {
     if let Ok(ingress) = client::json::from_value::<Ingress>(object.json.clone()) {
         let rules = ingress.spec.into_iter().flat_map(|spec| spec.rules).flatten();
-        return rules.filter_map(|rule| Some(format!("https://{}", rule.host?))).collect();
+        let urls = rules.flat_map(|rule| {
+            let host = rule.host.unwrap_or_default();
+            let paths =
+                rule.http.into_iter().flat_map(|http| http.paths).filter_map(|path| path.path);
+            paths.map(move |path| format!("https://{host}{}", path.trim_end_matches('/')))
+        });
+        return urls.collect();
     }
 
-    let Ok(Service { spec: Some(spec), status, .. }) =
-        client::json::from_value(object.json.clone())
-    else {
-        return Vec::new();
+    let node_address =
+        object.json["status"]["loadBalancer"]["ingress"][0]["ip"].as_str().unwrap_or("<pending>");
+    let address = |port: HostPort| {
+        let protocol = if port.protocol == "UDP" { "/udp" } else { "" };
+        format!("{}{protocol}", socket_address(&port, node_address))
     };
-    let first =
-        status.and_then(|load_balancer| load_balancer.load_balancer?.ingress?.into_iter().next());
-    let host = match first.and_then(|entry| entry.ip.or(entry.hostname)) {
-        Some(ip) if ip.contains(':') => format!("[{ip}]"),
-        None if spec.type_.as_deref() == Some("LoadBalancer") => "<pending>".to_owned(),
-        host => host.unwrap_or("<any node>".to_owned()),
-    };
+    published_ports(&object.json).into_iter().map(address).collect()
+}
 
-    let address = |port: &k8s_openapi::api::core::v1::ServicePort| {
-        let number =
-            if spec.type_.as_deref() == Some("LoadBalancer") { port.port } else { port.node_port? };
-        let protocol = if port.protocol.as_deref() == Some("UDP") { "/udp" } else { "" };
-        Some(format!("{host}:{number}{protocol}"))
-    };
-    spec.ports.iter().flatten().filter_map(address).collect()
+/// Formats a port, with `any_address` if it is not limited to one.
+pub(super) fn socket_address(port: &HostPort, any_address: &str) -> String {
+    let address = if port.address.is_empty() { any_address } else { &port.address };
+    if address.contains(':') {
+        format!("[{address}]:{}", port.port)
+    } else {
+        format!("{address}:{}", port.port)
+    }
 }
 
 /// Prints a line for each address.
@@ -78,11 +82,21 @@ async fn is_reachable(deployed: &Deployed, object: &LiveObject) -> anyhow::Resul
 }
 
 /// Waits for certificates and published ports. Fails with the cause if one does not work.
-pub(super) async fn wait(deployed: &Deployed, timeout: Duration) -> anyhow::Result<()> {
+pub(super) async fn wait(deployed: &Deployed) -> anyhow::Result<()> {
     let started_at = Instant::now();
     let mut failures = String::new();
 
-    for object in deployed.list().await? {
+    let objects = deployed.list().await?;
+    let is_running = |service: Option<&str>| {
+        objects.iter().any(|object| {
+            object.is_workload()
+                && object.service() == service
+                && object.json["kind"] != "Job"
+                && object.json["spec"]["replicas"] != 0
+        })
+    };
+
+    for object in objects.iter().filter(|object| is_running(object.service())) {
         if object.json["kind"] != "Ingress" && object.json["spec"]["type"] != "LoadBalancer" {
             continue;
         }
@@ -93,7 +107,7 @@ pub(super) async fn wait(deployed: &Deployed, timeout: Duration) -> anyhow::Resu
             let diagnosis = findings::diagnose(&deployed.session, key.clone()).await;
             let mut diagnosis = diagnosis.map_err(findings::call_error)?;
             let has_failed = matches!(diagnosis.health(), Health::Degraded | Health::Failing);
-            if !has_failed && is_reachable(deployed, &object).await? {
+            if !has_failed && is_reachable(deployed, object).await? {
                 break;
             }
 
@@ -110,10 +124,10 @@ pub(super) async fn wait(deployed: &Deployed, timeout: Duration) -> anyhow::Resu
                 eprintln!(
                     "warning: browsers will not trust {}. For a certificate, run 'ironclad \
                      install --acme-email ADDRESS' on the server",
-                    addresses(&object).join(", ")
+                    addresses(object).join(", ")
                 );
                 break;
-            } else if started_at.elapsed() < timeout.min(MAX_WAIT) {
+            } else if started_at.elapsed() < deployed.timeout.min(MAX_WAIT) {
                 if attempt == 2 {
                     outln!("Waiting for {}", id(&object.json));
                 }
