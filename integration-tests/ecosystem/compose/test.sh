@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `ironclad compose` parses files as Docker Compose does, and runs a project through its life.
+# `ironclad compose` parses files as Docker Compose does, and runs a project through its releases.
 # hosts/compose.sh builds and updates a real application.
 source "$(dirname "$0")/../lib.sh"
 
@@ -9,7 +9,7 @@ ironclad compose -f "$SCRATCH/resolved.yaml" convert >"$SCRATCH/expected.yaml"
 (cd parsing && ironclad compose --env-file variables.env convert) | diff "$SCRATCH/expected.yaml" -
 kubectl apply --dry-run=server --validate=strict -f "$SCRATCH/expected.yaml"
 
-add_shell && load_image sh sh sh:latest
+add_shell && IMAGE_USER=0 load_image sh sh sh:latest
 mkdir -p "$SCRATCH/app/site" && cd "$SCRATCH/app"
 echo first >site/index.html
 echo hunter2 >password
@@ -21,7 +21,7 @@ services:
     command: [-c, 'httpd -p 8081 -h /site; exec httpd -f -p 8080 -h /site']
     ports: ['8000:8080']
     volumes: ['./site:/site:ro']
-    tmpfs: /site/cache
+    tmpfs: /cache
     networks: {front: {aliases: [www.local]}, back: }
     depends_on: {migrate: {condition: service_completed_successfully}}
   migrate:
@@ -33,7 +33,7 @@ services:
     <<: *shell
     command: [-c, 'sleep 2; date >>/data/starts; cp /run/secrets/password /data; exec httpd -f -p 9000 -h /data']
     healthcheck: {test: [CMD, wget, -qO-, '127.0.0.1:9000/password'], interval: 1s}
-    volumes: ['data:/data']
+    volumes: ['data:/data', './inbox:/inbox']
     secrets: [password]
     networks: [back]
   visitor:
@@ -45,10 +45,10 @@ networks: {front: , back: }
 secrets: {password: {file: ./password}}
 YAML
 from() { kubectl exec -n app "$1" -- timeout 2 wget -qO- "$2"; }
-pods() { field '.items[*].metadata.uid' pods -n app; }
+pods() { field '.items[*].metadata.uid' pods -n app -l '!job-name'; }
 
 step "up starts the services in order"
-ironclad compose up | tee "$SCRATCH/output"
+ironclad compose up --upload | tee "$SCRATCH/output"
 prints "*my-store is ready*migrate has completed*web is ready*web*$(node_ip):8000" cat "$SCRATCH/output"
 prints first curl -sS "$(node_ip):8000"
 prints '*my-store*Running*web*Running*:8000' ironclad compose ps
@@ -63,14 +63,14 @@ rejected 'exit code 143' from deployment/visitor my-store:9000/password
 step "a second up changes only what has changed"
 before=$(pods)
 restart_control_plane
-ironclad compose up | (! grep -E 'created|configured|deleted')
+ironclad compose up | grep -v job/migrate | (! grep -E 'created|configured|deleted')
 prints "$before" pods
 echo second >site/index.html
 prints '*deployment/web configured*' ironclad compose up
 eventually prints second curl -sS "$(node_ip):8000"
 
 step "a rollback restores the files too, and the next up undoes it"
-ironclad rollout undo -n app deployment/web
+ironclad compose rollback
 eventually prints first curl -sS "$(node_ip):8000"
 ironclad compose up
 eventually prints second curl -sS "$(node_ip):8000"
@@ -79,29 +79,99 @@ step "what the cluster would reject changes nothing"
 with() { echo "$1" >extra.yaml && ironclad compose -f compose.yaml -f extra.yaml "${@:2}"; }
 rejected 'so nothing was changed' with 'services: {web: {mem_limit: 1m, mem_reservation: 1g}}' up
 rejected 'external PersistentVolumeClaim absent' with 'volumes: {data: {external: true, name: absent}}' up
-rejected 'namespace "app" has port 8000' ironclad compose -p second up
-ironclad compose -p second down --volumes
+rejected 'port 8000 cannot be published' ironclad compose -p second up --upload
+rejected 'which something else uses' with 'name: kube-system' up
+prints '*deployment/visitor would be configured*+*workingDir: /tmp*' with 'services: {visitor: {working_dir: /tmp}}' up --dry-run
 
-step "a failure is explained, and the next up repairs it"
-MIGRATION=3 rejected 'code 3' ironclad compose up
+step "a release that fails returns to the one before, and two at once do not interleave"
 VISITOR='echo no configuration; exit 1' rejected 'no configuration' ironclad compose up visitor
-VISITOR='true' rejected 'x-ironclad.job' ironclad compose up visitor
-ironclad compose up
+prints '*RolledBack*visitor has failed*' ironclad compose releases
+prints second from deployment/visitor web:8081
+VISITOR='sleep 8888' ironclad compose up visitor &
+VISITOR='sleep 7777' ironclad compose up visitor
+wait $!
+prints '*visitor-*| no configuration*' ironclad compose logs visitor
+
+step "a failed migration stops the release, and a rollback can take the data back too"
+MIGRATION=3 rejected '--with-data' ironclad compose up
+ironclad compose exec my_store touch /data/later
+rejected 'are set aside' ironclad compose rollback --with-data </dev/null
+ironclad compose rollback --with-data --yes
+prints $'password\nstarts' ironclad compose exec my_store ls /data
+
+step "a missing .env changes nothing"
+echo 'VISITOR="sleep 6666"' >.env
+ironclad compose up visitor
+rm .env
+rejected 'Is .env missing' ironclad compose up
+
+step "the roles edit and view are enough to deploy and to look, and view reads no variable"
+for role in edit view; do
+  kubectl create serviceaccount -n app $role
+  kubectl create rolebinding -n app $role --clusterrole $role --serviceaccount app:$role
+  kubectl config view --raw --flatten >"$SCRATCH/$role"
+  kubectl --kubeconfig "$SCRATCH/$role" config set-credentials $role --token "$(kubectl create token -n app $role)"
+  kubectl --kubeconfig "$SCRATCH/$role" config set-context --current --user $role
+done
+mkdir inbox && echo letter >inbox/first
+KUBECONFIG=$SCRATCH/edit ironclad compose up --allow-missing-variables
+prints letter ironclad compose exec my_store cat /inbox/first
+KUBECONFIG=$SCRATCH/view prints '*Succeeded*serviceaccount:app:edit*before-app*' ironclad compose releases
+KUBECONFIG=$SCRATCH/view prints '*web*Running*' ironclad compose ps
+KUBECONFIG=$SCRATCH/view kubectl get all,configmaps,composereleases -n app -o yaml | (! grep 'sleep 6666')
 
 step "a renamed service does not share its volume with its former self"
 sed -i 's/my_store/store/g' compose.yaml
-rejected 'still uses the volume data' ironclad compose up
+rejected 'still uses the volume' ironclad compose up
 prints '*statefulset/my-store deleted*statefulset/store created*' ironclad compose up --remove-orphans
 
 step "down keeps the volumes, and what is not the project's"
 with 'volumes: {data: {external: true}}' down --volumes
-prints persistentvolumeclaim/data kubectl get all,pvc,networkpolicies,secrets -n app -o name
+prints $'persistentvolumeclaim/app.files\npersistentvolumeclaim/data\nsecret/app.compose' kubectl get all,pvc,networkpolicies,secrets -n app -o name
 kubectl create service clusterip -n app web --tcp 80
 rejected 'service/web in namespace app belongs to something else' ironclad compose up
 ironclad compose down
 kubectl delete service -n app web
 
 ironclad compose up store
-prints '3 /data/starts' kubectl exec -n app store-0 -- wc -l /data/starts
+prints '4 /data/starts' kubectl exec -n app store-0 -- wc -l /data/starts
 ironclad compose down --volumes
-prints '' kubectl get all,pvc -n app -o name
+prints persistentvolumeclaim/app.files kubectl get all,pvc -n app -o name
+
+step "a project as 0.2.0 has deployed it keeps its claim for a folder, and what was only in its container"
+mkdir "$SCRATCH/old" && cd "$SCRATCH/old"
+kubectl create namespace old
+kubectl apply -n old --server-side --field-manager ironclad-compose -f - <<'YAML'
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: library
+  labels: {app.kubernetes.io/part-of: old, app.kubernetes.io/managed-by: ironclad-compose}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: db
+  labels: {app.kubernetes.io/part-of: old, app.kubernetes.io/name: db, app.kubernetes.io/managed-by: ironclad-compose}
+spec:
+  serviceName: db
+  podManagementPolicy: Parallel
+  selector: {matchLabels: &pods {app.kubernetes.io/part-of: old, app.kubernetes.io/name: db}}
+  template:
+    metadata: {labels: *pods}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{name: db, image: sh, args: [-c, sleep 9999], volumeMounts: [{name: library, mountPath: /library}]}]
+      volumes: [{name: library, persistentVolumeClaim: {claimName: library}}]
+YAML
+rolled_out -n old statefulset/db
+kubectl exec -n old db-0 -- sh -c 'mkdir /tables && echo rows >/tables/one && echo photo >/library/one'
+
+echo "services: {db: {image: sh, command: [-c, sleep 9999], stop_grace_period: 1s, volumes: [./library:/library, /tables]}}" >compose.yaml
+rejected 'would lose the data' ironclad compose restart
+ironclad compose up
+prints $'rows\nphoto' ironclad compose exec db cat /tables/one /library/one
+rejected 'without its data' ironclad compose rollback
+ironclad compose down --volumes
+prints persistentvolumeclaim/library kubectl get pvc -n old -o name

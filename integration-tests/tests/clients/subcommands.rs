@@ -117,7 +117,7 @@ fn compose_commands(tour: &mut Tour) -> anyhow::Result<()> {
     let project = "
 name: shop
 services:
-  web: {image: 'ironclad/demo:0.1.0', volumes: [data:/data], expose: [8080], stop_grace_period: 0s}
+  web: {image: 'ironclad/demo:0.1.0', volumes: [data:/data], ports: ['8099:8080'], stop_grace_period: 0s}
 volumes: {data: }";
     std::fs::write(tour.scratch.path().join("compose.yaml"), project)?;
 
@@ -125,6 +125,22 @@ volumes: {data: }";
     tour.succeeds("compose up @", "shop is up")?;
     tour.succeeds("compose ps @", "Running")?;
     tour.succeeds("compose logs @", "web-0 | listening")?;
+    tour.succeeds("compose ls @", "running(1)")?;
+    tour.succeeds("compose port @ web 8080", "0.0.0.0:8099")?;
+    tour.succeeds("compose releases @", "Succeeded")?;
+    tour.fails("compose rollback @", "no earlier release")?;
+    tour.succeeds("compose pull @", "web: ironclad/demo")?;
+    tour.succeeds("compose build @", "")?;
+
+    tour.succeeds("compose cp @ compose.yaml web:/data", "")?;
+    tour.succeeds("compose restart @", "web is ready")?;
+    tour.succeeds("compose stop @", "web stopped")?;
+    tour.fails("compose exec @ web true", "is not running")?;
+    tour.fails("compose run @ absent", "there is no service")?;
+    tour.succeeds("compose start @", "web is ready")?;
+    tour.succeeds("compose cp @ web:/data/compose.yaml copy.yaml", "")?;
+    anyhow::ensure!(std::fs::read_to_string(tour.scratch.path().join("copy.yaml"))? == project);
+
     tour.succeeds("volume list @ -n shop", "data")?;
     tour.fails("volume move @ -n shop data --to absent", "absent")?;
     tour.fails("volume restore @ -n shop data", "backup")?;

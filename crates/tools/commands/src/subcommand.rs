@@ -67,7 +67,7 @@ impl Command {
         match self {
             Self::Node(command) => exit_success(cmd::node::main(&command)),
             Self::Volume(command) => exit_success(cmd::volume::main(&command)),
-            Self::Compose(args) => exit_success(cmd::compose::main(&args)),
+            Self::Compose(args) => cmd::compose::main(&args),
             Self::Apply(args) => exit_success(cmd::apply::apply(&args)),
             Self::Get(args) => exit_success(cmd::get::main(&args)),
             Self::Delete(args) => exit_success(cmd::apply::delete(&args)),

@@ -1,23 +1,68 @@
 //! Converts small projects. `ecosystem/compose` compares the parsing with Docker Compose itself.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 
-use crate::{Application, LoadOptions, Options, Project, Rejected, convert};
+use crate::{
+    Application, BindLocation, Image, LoadOptions, Observed, Options, Placement, Project, Rejected,
+    convert,
+};
+
+/// Creates a project's folder. A text that starts with `-> ` is the target of a link.
+fn load(files: &[(&str, &str)]) -> (tempfile::TempDir, Result<Project, Rejected>) {
+    let dir = tempfile::tempdir().unwrap();
+    let working_dir = dir.path().join("shop");
+    for (name, text) in files {
+        let path = working_dir.join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        match text.strip_prefix("-> ") {
+            Some(target) => std::os::unix::fs::symlink(target, path).unwrap(),
+            None => std::fs::write(path, text).unwrap(),
+        }
+    }
+    (dir, Project::load(&LoadOptions { working_dir, ..LoadOptions::default() }))
+}
+
+fn convert_observed(files: &[(&str, &str)], observed: Observed) -> Result<Application, Rejected> {
+    let (_dir, project) = load(files);
+    convert(&project?, &Options { namespace: "shop".into(), observed, ..Options::default() })
+}
 
 fn convert_files(files: &[(&str, &str)]) -> Result<Application, Rejected> {
-    let dir = tempfile::tempdir().unwrap();
-    for (name, text) in files {
-        let path = dir.path().join(name);
-        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-        std::fs::write(path, text).unwrap();
-    }
+    convert_observed(files, Observed::default())
+}
 
-    let options = LoadOptions {
-        working_dir: dir.path().to_owned(),
-        name: Some("shop".into()),
-        ..Default::default()
+/// Converts the service `web`, which has further `fields` and an image with this `config`.
+fn convert_web(fields: &str, config: Value) -> Application {
+    let image = Image {
+        reference: "web@pinned".into(),
+        config: serde_json::from_value(config).unwrap(),
+        passwd: "app:x:1000:1001::/:/bin/sh".into(),
+        group: "staff:x:50:".into(),
+        ..Image::default()
     };
-    convert(&Project::load(&options)?, &Options { namespace: "shop".into(), ..Options::default() })
+    let file = format!("{{services: {{web: {{image: web, {fields}}}}}, volumes: {{data: }}}}");
+    let observed = Observed { images: [("web".to_owned(), image)].into(), ..Observed::default() };
+    convert_observed(&[("compose.yaml", &file)], observed).unwrap()
+}
+
+fn pod_annotation(application: &Application, name: &str) -> Value {
+    application.services[0].workload["spec"]["template"]["metadata"]["annotations"]
+        [format!("ironclad.io/{name}")]
+    .clone()
+}
+
+fn variables(application: &Application) -> Value {
+    let secret = find(application, "Secret", "web-env");
+    let decode = |value: &Value| {
+        String::from_utf8(BASE64_STANDARD.decode(value.as_str().unwrap()).unwrap()).unwrap()
+    };
+    secret["data"]
+        .as_object()
+        .unwrap()
+        .iter()
+        .map(|(name, value)| (name.clone(), decode(value)))
+        .collect()
 }
 
 fn find(application: &Application, kind: &str, name: &str) -> Value {
@@ -53,16 +98,12 @@ fn problems_name_their_line_and_an_alternative() {
             "error: services.web.volumes: the cluster runs no Docker",
         ),
         ("volumes: [data:/data]", "is not in the top-level volumes"),
-        ("volumes: [./missing.conf:/a.conf]", "cannot read ./missing.conf"),
-        ("ports: ['127.0.0.1:80:80']", "is not published"),
-        ("user: app:staff", "expected a number"),
+        ("volumes: ['./missing.conf:/a.conf:ro']", "./missing.conf does not exist"),
+        ("user: app:staff", "only 'up' finds the number of staff"),
+        ("devices: [/etc/shadow]", "expected a path below /dev"),
         ("depends_on: [web]", "cycle"),
         ("ports: ['81:1', '81:2']", "publishes port 81 too"),
-        ("restart: 'no'", "runs once, as a Job"),
-        ("restart: on-failure:3", "restarted whenever it exits"),
         ("hostname: '{{.Node.Hostname}}'", "templates are not expanded"),
-        ("volumes: [./a_b:/a, ./a-b:/b]", "would both be named"),
-        ("volumes: [/pg:/var/lib/postgresql]\n    scale: 2", "cannot share a volume"),
         ("command: ${A:?set it}", "compose.yaml:4: error: the variable A is required: set it"),
         ("command: [", "invalid YAML"),
     ] {
@@ -77,7 +118,7 @@ fn problems_name_their_line_and_an_alternative() {
 }
 
 #[test]
-fn variables_are_interpolated_and_credentials_go_into_a_secret() {
+fn variables_are_interpolated_and_go_into_a_secret() {
     let file = "services: {web: {image: web, env_file: web.env, environment: [
         'A=${SET}', 'B=${EMPTY:-${UNSET-x}}', 'C=${EMPTY-x}', 'D=$$(date) $$$$', DB_PASSWORD=$SET, SET, UNSET]}}";
     let application = convert_files(&[
@@ -87,13 +128,11 @@ fn variables_are_interpolated_and_credentials_go_into_a_secret() {
     ])
     .unwrap();
 
-    let variables = [("A", "one"), ("B", "x"), ("C", ""), ("D", "$$(date) $$$"), ("SET", "one")];
-    let expected = variables.map(|(name, value)| json!({"name": name, "value": value}));
-    assert_eq!(container(&application, "Deployment", "web")["env"], json!(expected));
-    assert_eq!(
-        find(&application, "Secret", "web-env")["data"],
-        json!({"DB_PASSWORD": "b25l", "LITERAL": "JFNFVA==", "QUOTED": "YQpvbmU="})
-    );
+    let expected = json!({
+        "A": "one", "B": "x", "C": "", "D": "$(date) $$", "SET": "one", "DB_PASSWORD": "one",
+        "LITERAL": "$SET", "QUOTED": "a\none",
+    });
+    assert_eq!(variables(&application), expected);
 }
 
 #[test]
@@ -107,7 +146,7 @@ fn override_merges_replaces_and_resets() {
 
     let web = container(&application, "Deployment", "web");
     assert_eq!(web["args"], json!(["two"]));
-    assert_eq!(web["env"], json!([{"name": "A", "value": "1"}, {"name": "B", "value": "2"}]));
+    assert_eq!(variables(&application), json!({"A": "1", "B": "2"}));
     assert_eq!(web["volumeMounts"], Value::Null);
     assert_eq!(
         find(&application, "Service", "web-published")["spec"]["ports"],
@@ -116,39 +155,172 @@ fn override_merges_replaces_and_resets() {
 }
 
 #[test]
-fn database_never_shares_its_volume() {
-    let db = "image: postgres, volumes: [data:/var/lib/postgresql/data]";
-    let convert = |services: String| {
-        convert_files(&[(
-            "compose.yaml",
-            &format!("{{services: {{{services}}}, volumes: {{data: }}}}"),
-        )])
-    };
+fn password_is_only_in_secrets_whose_names_depend_on_the_salt() {
+    let file = "
+services:
+  web:
+    image: web
+    entrypoint: run --password $PASSWORD
+    command: ['${PASSWORD}']
+    environment: ['Db:Url=db?password=${PASSWORD}']
+    healthcheck: {test: [CMD, ping, $PASSWORD]}
+    post_start: [{command: login $PASSWORD}]
+    labels: [auth=$PASSWORD]
+    deploy: {labels: {auth: $PASSWORD}}
+    configs: [settings]
+    volumes: ['./.env:/settings.txt:ro']
+configs: {settings: {content: $PASSWORD}}";
 
-    let start_first =
-        convert(format!("db: {{{db}, deploy: {{update_config: {{order: start-first}}}}}}"))
-            .unwrap();
-    assert_eq!(start_first.services[0].workload["kind"], "StatefulSet");
-    convert(format!("db: {{{db}, scale: 2}}")).unwrap_err();
-    convert(format!("a: {{{db}}}, b: {{{db}}}")).unwrap_err();
+    let [first, second] = ["pepper", "sugar"].map(|salt| {
+        let observed = Observed { salt: Some(salt.into()), ..Observed::default() };
+        convert_observed(&[("compose.yaml", file), (".env", "PASSWORD=hunter2")], observed).unwrap()
+    });
+    for (object, other) in first.objects().zip(second.objects()) {
+        assert!(!object.to_string().contains("hunter2"), "{object}");
+        assert_eq!(
+            object["kind"] == "Secret",
+            object["metadata"]["name"] != other["metadata"]["name"]
+        );
+    }
+    assert_eq!(first.services[0].command, ["run", "--password", "hunter2", "hunter2"]);
 }
 
 #[test]
-fn service_that_a_proxy_names_gets_a_stable_address_and_a_probe() {
-    let file = "services: {my_app: {image: a}, cache: {image: a}, proxy: {image: a, volumes: \
-         [./a.conf:/a.conf:ro]}}";
-    let application =
-        convert_files(&[("compose.yaml", file), ("a.conf", "proxy_pass http://my_app:8000;")])
-            .unwrap();
-
-    let service = find(&application, "Service", "my-app");
-    assert_eq!(service["spec"]["ports"][0]["port"], 8000);
-    assert_eq!(service["metadata"]["annotations"]["ironclad.io/dns-aliases"], "my_app");
-    assert_eq!(
-        container(&application, "Deployment", "my-app")["readinessProbe"]["tcpSocket"]["port"],
-        8000
+fn variable_is_missing_unless_its_default_applies_on_purpose() {
+    let file = (
+        "compose.yaml",
+        "services: {web: {image: a, environment: [A=$BARE, 'B=${FALLBACK:-x}', PASSED]}}",
     );
-    assert_eq!(find(&application, "Service", "cache")["spec"]["clusterIP"], "None");
+    let missing = |files: &[_]| Vec::from_iter(load(files).1.unwrap().inputs().missing);
+
+    assert_eq!(missing(&[file]), ["BARE", "FALLBACK", "PASSED"]);
+    assert_eq!(missing(&[file, (".env", "OTHER=1")]), ["BARE"]);
+    assert!(missing(&[file, (".env", "BARE=")]).is_empty());
+}
+
+#[test]
+fn no_link_uploads_a_file_from_outside_the_project() {
+    for (fields, link) in [
+        ("volumes: ['./link:/a:ro']", "link"),
+        ("volumes: ['./link:/a']", "link"),
+        ("env_file: link", "link"),
+        ("secrets: [key]", "link"),
+        ("environment: [TOKEN]", ".env"),
+    ] {
+        let file = format!(
+            "{{services: {{web: {{image: a, {fields}}}}}, secrets: {{key: {{file: link}}}}}}"
+        );
+        let files =
+            [("compose.yaml", file.as_str()), ("../private", "TOKEN=1"), (link, "-> ../private")];
+        let problems = convert_files(&files).unwrap_err().0;
+        assert!(problems[0].to_string().contains("a link leads out"), "{fields}: {problems:?}");
+    }
+
+    let file = "services: {web: {image: a, volumes: ['./conf:/a:ro']}}";
+    let application = convert_files(&[
+        ("compose.yaml", file),
+        ("../private", "1"),
+        ("conf/a", "-> ../../private"),
+    ])
+    .unwrap();
+    assert!(application.objects().all(|object| object["kind"] != "Secret"));
+}
+
+#[test]
+fn container_cannot_redirect_a_bind_mount_with_a_link() {
+    let file = "services: {web: {image: a, volumes: ['./data:/a', './data/inner:/b']}}";
+    let observed = Observed { placement: Placement::ThisFolder, ..Observed::default() };
+    convert_observed(&[("compose.yaml", file), ("data/inner", "-> ..")], observed).unwrap_err();
+}
+
+#[test]
+fn image_volume_is_a_filled_claim_that_scaling_keeps() {
+    let config = json!({"Volumes": {"/pg/data": {}}});
+    let single = convert_web(
+        "volumes: ['data:/pg'], deploy: {update_config: {order: start-first}}",
+        config.clone(),
+    );
+    assert_eq!(container(&single, "StatefulSet", "web")["image"], "web@pinned");
+    assert_eq!(pod_annotation(&single, "fill-from-image"), "/pg,/pg/data");
+    assert_eq!(single.claims().count(), 2);
+
+    let scaled = convert_web("scale: 2", config);
+    assert_eq!(scaled.services[0].claims().len(), 2);
+    assert_eq!(
+        scaled.services[0].claim_at("/pg/data", 0),
+        single.services[0].claim_at("/pg/data", 0)
+    );
+}
+
+#[test]
+fn health_check_and_users_come_from_the_image() {
+    let config = json!({"User": "app:staff", "Healthcheck": {"Test": ["CMD", "ping"], "Interval": 7_000_000_000_u64}});
+    let web = |fields| container(&convert_web(fields, config.clone()), "Deployment", "web");
+
+    let probe = json!({"exec": {"command": ["ping"]}, "periodSeconds": 7, "timeoutSeconds": 30, "failureThreshold": 9});
+    assert_eq!(web("healthcheck: {retries: 9}")["readinessProbe"], probe);
+    assert_eq!(web("healthcheck: {disable: true}")["readinessProbe"], Value::Null);
+
+    for (fields, expected) in
+        [("", [1000, 50]), ("user: app", [1000, 1001]), ("user: '7:staff'", [7, 50])]
+    {
+        let context = &web(fields)["securityContext"];
+        assert_eq!(
+            json!([context["runAsUser"], context["runAsGroup"]]),
+            json!(expected),
+            "{fields}"
+        );
+    }
+}
+
+#[test]
+fn only_servers_overlap_and_restart_by_default() {
+    for (fields, strategy, restart) in [
+        ("", "RollingUpdate", None),
+        ("restart: 'no'", "RollingUpdate", Some("no")),
+        ("command: work", "Recreate", Some("no")),
+        ("command: work, restart: always", "Recreate", None),
+        ("command: work, restart: 'on-failure:3'", "Recreate", Some("on-failure:3")),
+        ("command: serve, ports: ['80:80']", "RollingUpdate", None),
+    ] {
+        let application = convert_web(fields, json!({"ExposedPorts": {"80/tcp": {}}}));
+        assert_eq!(
+            application.services[0].workload["spec"]["strategy"]["type"], strategy,
+            "{fields}"
+        );
+        assert_eq!(pod_annotation(&application, "restart"), json!(restart), "{fields}");
+        assert_eq!(container(&application, "Deployment", "web")["readinessProbe"], Value::Null);
+    }
+}
+
+#[test]
+fn published_port_keeps_its_address_and_has_no_node_port() {
+    let service = find(
+        &convert_web("ports: ['127.0.0.1:81:80', '82:80']", json!({})),
+        "Service",
+        "web-published",
+    );
+    assert_eq!(service["metadata"]["annotations"]["ironclad.io/host-ports"], "*,tcp-81=127.0.0.1");
+    assert_eq!(service["spec"]["allocateLoadBalancerNodePorts"], false);
+}
+
+#[test]
+fn proxy_labels_become_host_flags() {
+    let file = "
+services:
+  proxy: {image: a, volumes: ['/var/run/docker.sock:/s']}
+  api:
+    image: a
+    labels:
+      - traefik.http.routers.api.rule=Host(`shop.example`) && PathPrefix(`/api`)
+      - traefik.http.services.api.loadbalancer.server.port=8000
+  blog: {image: a, labels: {caddy: blog.example, caddy.reverse_proxy: '{{upstreams 2368}}'}}";
+
+    let message = convert_files(&[("compose.yaml", file)]).unwrap_err().0[0].to_string();
+    assert!(
+        message.contains("api=shop.example:8000/api") && message.contains("blog=blog.example:2368"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -173,24 +345,43 @@ fn swarm_placement_becomes_node_affinity() {
 }
 
 #[test]
-fn copied_folder_has_its_mount_points_and_keeps_keys_in_a_secret() {
-    let file = "{services: {web: {image: a, volumes: [./site:/site:ro, up:/site/uploads]}}, volumes: \
-         {up: {name: v2}}}";
-    let application = convert_files(&[("compose.yaml", file), ("site/.env", "A=1")]).unwrap();
+fn mounts_of_one_tree_share_a_claim() {
+    let file = "services: {a: {image: a, volumes: ['./data:/d']}, b: {image: a, volumes: ['./data/img:/i:ro', './conf:/c:ro']}}";
+    let files = [("compose.yaml", file), ("data/img/logo", "1"), ("conf/site", "1")];
 
-    assert_eq!(
-        find(&application, "Secret", "web-site")["data"],
-        json!({".env": "QT0x", "uploads_.keep": ""})
-    );
-    find(&application, "PersistentVolumeClaim", "v2");
+    for (placement, expected) in
+        [(Placement::Uploaded, &["data/img"][..]), (Placement::ThisFolder, &["conf", "data/img"])]
+    {
+        let application =
+            convert_observed(&files, Observed { placement, ..Observed::default() }).unwrap();
+        let locations = application.services[1].binds.iter().map(|bind| bind.location.clone());
+        assert!(
+            locations.eq(expected.iter().map(|path| BindLocation::Claim(path.into()))),
+            "{placement:?}"
+        );
+        assert_eq!(application.claims().count(), 1);
+    }
+}
+
+#[test]
+fn claims_of_0_2_0_keep_their_data() {
+    let file =
+        "services: {web: {image: a, volumes: ['./db/data:/a', './db/data/logs:/b', /cache]}}";
+    let legacy_claims = ["db-data", "web-cache"].map(str::to_owned).into();
+    let observed =
+        Observed { legacy_claims, placement: Placement::ThisFolder, ..Observed::default() };
+
+    let application =
+        convert_observed(&[("compose.yaml", file), ("db/data/stray", "1")], observed.clone())
+            .unwrap();
+    assert_eq!(application.services[0].claims(), observed.legacy_claims);
 }
 
 #[test]
 fn service_with_the_image_of_another_is_built_too() {
-    let file = "services: {a: {image: app, volumes: ['.:/app']}, b: {image: app, build: .}}";
+    let file = "services: {a: {image: app}, b: {image: app, build: .}}";
     let application =
         convert_files(&[("compose.yaml", file), ("Dockerfile", "FROM scratch")]).unwrap();
 
-    assert_eq!(application.services[0].build, application.services[1].build);
-    assert_eq!(container(&application, "Deployment", "a")["volumeMounts"], Value::Null);
+    assert_eq!(application.services[0].image, application.services[1].image);
 }

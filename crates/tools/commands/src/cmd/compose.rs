@@ -1,20 +1,42 @@
 //! `ironclad compose`: runs a Compose project or a Swarm stack. The `compose` crate converts it.
 
 mod addresses;
+mod adopt;
+mod changes;
+mod checks;
+mod copy;
 mod deployed;
+mod exec;
+mod files;
+mod folder;
+mod helper_pod;
+mod identity;
+mod images;
 mod inspect;
+mod legacy;
+mod lifecycle;
+mod lock;
+mod plan;
+mod releases;
+mod rollback;
+mod snapshot;
 mod start;
+mod state;
 mod up;
+mod upload;
 
 use std::path::PathBuf;
+use std::process::ExitCode;
 
 use anyhow::Context as _;
-use compose::{Application, Host, LoadOptions, Options, Project, Rejected};
-use daemon::{block_on, outln};
+use compose::{Host, LoadOptions, Options, Project, Rejected};
+use futures::FutureExt as _;
 
 use crate::context::{ClusterFlags, Session};
 use crate::printers::escape_terminal;
 use deployed::Deployed;
+use lifecycle::Transition;
+use releases::Releases;
 
 /// Arguments of `compose`.
 #[derive(Debug, clap::Args)]
@@ -22,11 +44,9 @@ use deployed::Deployed;
   ironclad compose up --host web=shop.example.com
   ironclad compose -f stack.yaml -p shop up
   ironclad compose logs -f web
-  ironclad compose convert > shop.yaml
-
-For the rest, use the project's namespace:
-  ironclad exec -n shop -it deploy/web -- sh
-  ironclad rollout restart -n shop deploy/web")]
+  ironclad compose exec db psql
+  ironclad compose rollback --with-data
+  ironclad compose convert > shop.yaml")]
 pub struct Args {
     /// Compose file; repeatable [default: compose.yaml and compose.override.yaml]
     #[arg(long, short, value_name = "FILE")]
@@ -49,12 +69,37 @@ enum ComposeCommand {
     /// Build the images, create or update the services, and wait until they are ready
     Up(up::UpArgs),
     /// Delete the services, and keep their volumes
-    Down(DownArgs),
+    Down(lifecycle::DownArgs),
+    /// Return to an earlier release
+    Rollback(rollback::RollbackArgs),
+    /// List the releases, with their users and outcomes
+    #[command(alias = "history")]
+    Releases(ProjectFlags),
+    /// Stop the containers, and free their ports
+    Stop(ServiceArgs),
+    /// Start the services that are stopped
+    Start(ServiceArgs),
+    /// Stop the containers, and start them again
+    Restart(ServiceArgs),
+    /// Run a command in a running container
+    Exec(exec::ExecArgs),
+    /// Run a command in a new container of a service
+    Run(exec::RunArgs),
+    /// Copy files to or from a running container
+    Cp(copy::CopyArgs),
+    /// Pull newer images for the next 'up'
+    Pull(ServiceArgs),
+    /// Build the images, and push them to the cluster
+    Build(lifecycle::BuildArgs),
+    /// List the projects
+    Ls(inspect::ListArgs),
     /// List the pods and addresses of the services
     Ps(inspect::PsArgs),
+    /// Print the address at which a container's port is published
+    Port(inspect::PortArgs),
     /// Print the logs of the services
     Logs(inspect::LogsArgs),
-    /// Print the Kubernetes manifests that 'up' applies
+    /// Print the Kubernetes manifests, without what 'up' reads from the images
     #[command(alias = "config")]
     Convert(ConvertArgs),
 }
@@ -71,15 +116,13 @@ struct ProjectFlags {
 }
 
 #[derive(Debug, clap::Args)]
-struct DownArgs {
+#[command(mut_arg("file", |arg| arg.short('f')))]
+struct ServiceArgs {
     #[command(flatten)]
     project: ProjectFlags,
-    /// Also delete the project's volumes with their data, except for external ones
-    #[arg(long, short)]
-    volumes: bool,
-    /// Accepted as in Docker Compose. All services are deleted anyway
-    #[arg(long, hide = true)]
-    remove_orphans: bool,
+    /// Only these services
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -88,7 +131,7 @@ struct ConvertArgs {
     #[arg(long, short)]
     namespace: Option<String>,
     /// Serve a service over HTTPS under this name; repeatable
-    #[arg(long, value_name = "SERVICE=HOST[:PORT]")]
+    #[arg(long, value_name = "SERVICE=HOST[:PORT][/PATH]")]
     host: Vec<Host>,
     /// The same as before the command
     #[arg(long, short, value_name = "FILE", hide = true)]
@@ -96,18 +139,57 @@ struct ConvertArgs {
 }
 
 /// Runs the command.
-pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
+pub(crate) fn main(args: &Args) -> anyhow::Result<ExitCode> {
+    // The worker renews the project's lock while this thread waits for a builder or for rsync.
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let result = runtime.block_on(Box::pin(run(args)));
+
+    // A read of standard input may never return.
+    runtime.shutdown_background();
+    result
+}
+
+async fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    let transition = async |flags: &ServiceArgs, transition| {
+        lifecycle::transition(&args.open_own(&flags.project).await?, &flags.services, transition)
+            .boxed_local()
+            .await
+    };
+
     match &args.command {
-        ComposeCommand::Convert(flags) => print_manifests(args, flags),
-        ComposeCommand::Up(flags) => block_on(up::run(args, flags)),
-        ComposeCommand::Down(flags) => block_on(down(args, flags)),
-        ComposeCommand::Ps(flags) => {
-            block_on(async { inspect::ps(&args.open(&flags.project).await?, flags).await })
+        ComposeCommand::Convert(flags) => print_manifests(args, flags)?,
+        ComposeCommand::Up(flags) => up::run(args, flags).boxed_local().await?,
+        ComposeCommand::Down(flags) => lifecycle::down(args, flags).boxed_local().await?,
+        ComposeCommand::Rollback(flags) => {
+            rollback::run(&args.open_own(&flags.project).await?, flags).boxed_local().await?
+        }
+        ComposeCommand::Releases(flags) => Releases::load(&args.open(flags).await?).await?.print(),
+
+        ComposeCommand::Stop(flags) => transition(flags, Transition::Stop).await?,
+        ComposeCommand::Start(flags) => transition(flags, Transition::Start).await?,
+        ComposeCommand::Restart(flags) => transition(flags, Transition::Restart).await?,
+        ComposeCommand::Pull(flags) => lifecycle::pull(args, flags).boxed_local().await?,
+        ComposeCommand::Build(flags) => lifecycle::build(args, flags).boxed_local().await?,
+
+        ComposeCommand::Exec(flags) => {
+            return exec::exec(&args.open_own(&flags.project).await?, flags).await;
+        }
+        ComposeCommand::Run(flags) => return exec::run(args, flags).boxed_local().await,
+        ComposeCommand::Cp(flags) => {
+            copy::run(&args.open_own(&flags.project).await?, flags).await?
+        }
+
+        ComposeCommand::Ls(flags) => inspect::list_projects(flags).await?,
+        ComposeCommand::Ps(flags) => inspect::ps(&args.open(&flags.project).await?, flags).await?,
+        ComposeCommand::Port(flags) => {
+            inspect::port(&args.open(&flags.project).await?, flags).await?
         }
         ComposeCommand::Logs(flags) => {
-            block_on(async { inspect::logs(&args.open(&flags.project).await?, flags).await })
+            inspect::logs(&args.open(&flags.project).await?, flags).await?
         }
     }
+    Ok(ExitCode::SUCCESS)
 }
 
 fn print_problems(problems: &[compose::Problem]) {
@@ -138,10 +220,43 @@ impl Args {
     /// Connects to a running project. With `--project-name`, that needs no files.
     async fn open(&self, flags: &ProjectFlags) -> anyhow::Result<Deployed> {
         let name = match &self.project_name {
-            Some(name) => Project::workload_name(name),
+            Some(name) => Project::normalized_name(name),
             None => self.load(&flags.file)?.name,
         };
         flags.connect(name).await
+    }
+
+    /// Like `open`, and fails if the running project is another folder's.
+    async fn open_own(&self, flags: &ProjectFlags) -> anyhow::Result<Deployed> {
+        match self.project_name {
+            Some(_) => self.open(flags).await,
+            None => self.connect_to_own(flags, &self.load(&flags.file)?).await,
+        }
+    }
+
+    async fn connect_to_own(
+        &self,
+        flags: &ProjectFlags,
+        project: &Project,
+    ) -> anyhow::Result<Deployed> {
+        let deployed = flags.connect(project.name.clone()).await?;
+        if self.project_name.is_none() {
+            identity::check_origin(project, &Releases::load(&deployed).await?)?;
+        }
+        Ok(deployed)
+    }
+
+    /// Connects for a command that creates objects. Only the user may choose a namespace that is in use.
+    async fn connect_for_changes(
+        &self,
+        flags: &ProjectFlags,
+        project: &Project,
+    ) -> anyhow::Result<Deployed> {
+        let deployed = self.connect_to_own(flags, project).await?;
+        if self.project_name.is_none() && flags.target.namespace.is_none() {
+            identity::check_namespace(&deployed).await?;
+        }
+        Ok(deployed)
     }
 }
 
@@ -150,15 +265,8 @@ impl ProjectFlags {
         let mut session = Session::open(&self.target).await?;
         session.namespace = self.target.namespace.clone().unwrap_or(project.clone());
         session.client = session.client.with_field_manager(compose::labels::MANAGER);
-        Ok(Deployed { session, project })
+        Ok(Deployed::new(session, project))
     }
-}
-
-/// Converts a project, and prints its problems.
-fn convert(project: &Project, options: &Options) -> anyhow::Result<Application> {
-    let application = compose::convert(project, options).map_err(report)?;
-    print_problems(&application.warnings);
-    Ok(application)
 }
 
 fn print_manifests(args: &Args, flags: &ConvertArgs) -> anyhow::Result<()> {
@@ -170,41 +278,18 @@ fn print_manifests(args: &Args, flags: &ConvertArgs) -> anyhow::Result<()> {
         ..Options::default()
     };
 
-    let encode =
-        |object: &serde_json::Value| apimachinery::codec::yaml::encode(&object.clone().into());
-    let documents = Vec::from_iter(convert(&project, &options)?.objects().map(encode));
-    daemon::print_stdout(&String::from_utf8_lossy(&documents.join(b"---\n".as_slice())));
-    Ok(())
-}
-
-async fn down(args: &Args, flags: &DownArgs) -> anyhow::Result<()> {
-    // A volume may have become `external` after `up` created it, which only the file says.
-    let external = match flags.volumes {
-        true => args.load(&flags.project.file)?.external_claims(),
-        false => Vec::new(),
-    };
-    let deployed = args.open(&flags.project).await?;
-    let mut objects = deployed.list().await?;
-    objects
-        .retain(|object| !object.is_claim() || external.iter().all(|name| name != object.name()));
-
-    if objects.is_empty() {
+    let application = compose::convert(&project, &options).map_err(report)?;
+    print_problems(&application.warnings);
+    if application.services.iter().any(|service| !service.binds.is_empty()) {
         eprintln!(
-            "Namespace {} has nothing of the project {}.",
-            deployed.session.namespace, deployed.project
+            "warning: only 'up' fills the claim {} with the bind mounts",
+            Project::files_claim(&project.name)
         );
     }
 
-    let (claims, others): (Vec<_>, Vec<_>) =
-        objects.into_iter().partition(deployed::LiveObject::is_claim);
-    deployed.delete_all(others).await?;
-
-    if flags.volumes {
-        return deployed.delete_all(claims).await;
-    }
-    if !claims.is_empty() {
-        let names = Vec::from_iter(claims.iter().map(deployed::LiveObject::name)).join(", ");
-        outln!("Kept the volumes {names}. To delete their data, pass --volumes.");
-    }
+    let encode =
+        |object: &serde_json::Value| apimachinery::codec::yaml::encode(&object.clone().into());
+    let documents = Vec::from_iter(application.objects().map(encode));
+    daemon::print_stdout(&String::from_utf8_lossy(&documents.join(b"---\n".as_slice())));
     Ok(())
 }

@@ -130,19 +130,32 @@ async fn run(args: &StreamArgs, command: Option<&Vec<String>>) -> anyhow::Result
         stdout: true,
         stderr: !tty,
         tty: tty || (args.tty && !args.stdin),
+        ..Start::default()
     };
+
+    let code = stream(&session, start).await?;
+    if code != 0 {
+        eprintln!("command terminated with exit code {code}");
+    }
+    Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
+}
+
+/// Connects this process's streams to a command, or attaches if there is none. Returns its exit code.
+pub(super) async fn stream(session: &Session, start: Start) -> anyhow::Result<i32> {
+    let is_attach = start.command.is_empty();
+    let has_stdin = start.stdin;
+    let tty = start.tty && has_stdin;
+
     let (sender, inputs) = mpsc::channel(INPUT_QUEUE_SIZE);
     sender.send(message(Input::Start(start))).await.context("cannot start the session")?;
     let _raw_mode = if tty { Some(RawModeGuard::enable()?) } else { None };
     let mut node_client = session.node_client();
     let stream = ReceiverStream::new(inputs);
-    let outputs = match command {
-        Some(_) => node_client.exec(stream).await,
-        None => node_client.attach(stream).await,
-    };
+    let outputs =
+        if is_attach { node_client.attach(stream).await } else { node_client.exec(stream).await };
     let outputs = outputs.map_err(client::Error::from)?.into_inner();
     let ctx = daemon::Context::new(tokio_util::sync::CancellationToken::new());
-    if args.stdin {
+    if has_stdin {
         ctx.tasks.spawn(forward_stdin(sender.clone()));
     }
     if tty {
@@ -153,14 +166,8 @@ async fn run(args: &StreamArgs, command: Option<&Vec<String>>) -> anyhow::Result
     let code = copy_output(outputs).await?;
     drop(sender);
 
-    match (code, command) {
-        (None, Some(_)) => bail!("the session ended without an exit code; output may be missing"),
-        (None | Some(0), _) => Ok(ExitCode::SUCCESS),
-        (Some(code), _) => {
-            eprintln!("command terminated with exit code {code}");
-            Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
-        }
-    }
+    code.or(is_attach.then_some(0))
+        .context("the session ended without an exit code; output may be missing")
 }
 
 fn message(input: Input) -> ExecInput {

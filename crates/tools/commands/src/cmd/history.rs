@@ -307,7 +307,7 @@ fn format_with_diff(change: &Change) -> String {
     }
 }
 
-fn format_diff(diff: &Diff) -> String {
+pub(super) fn format_diff(diff: &Diff) -> String {
     let format_line = |line: &DiffLine| match line {
         DiffLine::Removed(text) => format!("- {text}\n"),
         DiffLine::Added(text) => format!("+ {text}\n"),
@@ -503,7 +503,7 @@ fn format_plan(plan: &UndoPlan) -> String {
     text
 }
 
-fn ask_to_continue() -> anyhow::Result<()> {
+pub(super) fn ask_to_continue() -> anyhow::Result<()> {
     if !std::io::stdin().is_terminal() {
         bail!("nothing was changed, because there is no terminal to ask on. Add --yes");
     }

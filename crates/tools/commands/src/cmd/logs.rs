@@ -1,6 +1,6 @@
 //! `ironclad logs`: prints container logs.
 
-mod deleted;
+pub(super) mod deleted;
 
 use std::io::Write as _;
 use std::time::Duration;

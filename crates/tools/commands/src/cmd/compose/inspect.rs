@@ -1,24 +1,60 @@
-//! `ironclad compose ps` and `ironclad compose logs`.
+//! `ironclad compose ls`, `ps`, `port` and `logs`, which only read.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use client::Kind;
 use client::client::Scope;
-use compose::Project;
+use compose::{Project, labels};
+use daemon::outln;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::Pod;
-use wire::apiserver::LogsRequest;
+use kinds::ComposeRelease;
+use wire::apiserver::{ListChangesRequest, LogsRequest};
 
+use super::checks::published_ports;
 use super::deployed::{Deployed, service_of};
+use super::releases::phase_name;
+use super::start::{containers, is_running};
 use super::{ProjectFlags, addresses};
+use crate::cmd::logs::deleted::deletions;
 use crate::cmd::logs::print_with_prefix;
-use crate::printers::Table;
+use crate::context::{ClusterFlags, Session};
+use crate::printers::{Table, escape_terminal};
 
 /// How often `logs --follow` looks for new containers.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How many of the namespace's deleted pods `logs` looks at.
+const MAX_DELETED_PODS: u32 = 200;
+
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("namespace", |arg| arg.help("Only this namespace [default: all that you may read]")))]
+pub(super) struct ListArgs {
+    #[command(flatten)]
+    target: ClusterFlags,
+    /// Also list the projects without a running container
+    #[arg(long, short)]
+    all: bool,
+    /// Print only the names
+    #[arg(long, short)]
+    quiet: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct PortArgs {
+    #[command(flatten)]
+    pub(super) project: ProjectFlags,
+    /// The service
+    service: String,
+    /// The port of its containers
+    port: u16,
+    /// The protocol, tcp or udp
+    #[arg(long, default_value = "tcp")]
+    protocol: String,
+}
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("file", |arg| arg.short('f')))]
@@ -28,6 +64,9 @@ pub(super) struct PsArgs {
     /// Only these services
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
+    /// Accepted as in Docker Compose. Stopped services are always listed
+    #[arg(long, short, hide = true)]
+    all: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -49,13 +88,26 @@ pub(super) struct LogsArgs {
     /// Prefix each line with its timestamp
     #[arg(long, short)]
     timestamps: bool,
+    /// Leave out the name of the container
+    #[arg(long)]
+    no_log_prefix: bool,
+    /// Accepted as in Docker Compose
+    #[arg(long, hide = true)]
+    no_color: bool,
 }
 
 /// Returns the workloads of the named services, or all. Fails for one that is not deployed.
-async fn select(deployed: &Deployed, services: &[String]) -> anyhow::Result<BTreeSet<String>> {
-    let objects = deployed.list().await?;
+pub(super) async fn select(
+    deployed: &Deployed,
+    services: &[String],
+) -> anyhow::Result<BTreeSet<String>> {
+    let objects = deployed.list_public().await?;
     let all = BTreeSet::from_iter(
-        objects.iter().filter(|object| object.is_workload()).map(|object| object.name().to_owned()),
+        objects
+            .iter()
+            .filter(|object| object.is_workload() || object.json["kind"] == "Service")
+            .filter_map(|object| object.service())
+            .map(str::to_owned),
     );
     ensure!(
         !all.is_empty(),
@@ -80,6 +132,7 @@ pub(super) async fn ps(deployed: &Deployed, args: &PsArgs) -> anyhow::Result<()>
     let (objects, _) = deployed.session.client.list_raw(&Kind::of::<Pod>(), &scope).await?;
     let pods = objects.iter().map(client::client::parse::<Pod>).collect::<Result<Vec<_>, _>>()?;
 
+    let mut live = deployed.list_public().await?;
     let headings = ["SERVICE", "POD", "READY", "STATUS", "RESTARTS", "AGE", "NODE"];
     let mut rows = vec![headings.map(str::to_owned).to_vec()];
     for service in &services {
@@ -98,14 +151,186 @@ pub(super) async fn ps(deployed: &Deployed, args: &PsArgs) -> anyhow::Result<()>
             rows.push(row);
         }
         if rows.len() == count {
-            rows.push(vec![service.clone(), "<none>".to_owned()]);
+            let workload =
+                live.iter().find(|object| object.is_workload() && object.name() == service);
+            let status = match workload {
+                Some(workload) if workload.has_finished() => "Completed",
+                Some(workload) if workload.json["spec"]["replicas"] != 0 => "Pending",
+                _ => "Stopped",
+            };
+            rows.push([service, "<none>", "0/0", status].map(str::to_owned).to_vec());
         }
     }
     daemon::print_stdout(&Table::default().format_rows(&rows));
 
-    let mut objects = deployed.list().await?;
-    objects.retain(|object| object.service().is_some_and(|name| services.contains(name)));
-    addresses::print(&objects);
+    live.retain(|object| object.service().is_some_and(|name| services.contains(name)));
+    addresses::print(&live);
+    Ok(())
+}
+
+pub(super) async fn port(deployed: &Deployed, args: &PortArgs) -> anyhow::Result<()> {
+    let name = Project::workload_name(&args.service);
+    let objects = deployed.list_public().await?;
+
+    let mut own = objects.iter().filter(|object| object.service() == Some(&name));
+    let published = own.find_map(|service| {
+        let entries = service.json["spec"]["ports"].as_array()?;
+        published_ports(&service.json).into_iter().find(|port| {
+            port.protocol.eq_ignore_ascii_case(&args.protocol)
+                && entries
+                    .iter()
+                    .any(|entry| entry["port"] == port.port && entry["targetPort"] == args.port)
+        })
+    });
+    let published =
+        published.with_context(|| format!("{name} does not publish port {}", args.port))?;
+    outln!("{}", addresses::socket_address(&published, "0.0.0.0"));
+    Ok(())
+}
+
+/// One row of `ls`.
+#[derive(Default)]
+struct ProjectSummary {
+    running: usize,
+    release: Option<ComposeRelease>,
+}
+
+pub(super) async fn list_projects(args: &ListArgs) -> anyhow::Result<()> {
+    let session = Session::open(&args.target).await?;
+    let client = &session.client;
+    let mut scope = Scope {
+        namespace: args.target.namespace.clone().unwrap_or_default(),
+        labels: labels::PROJECT.to_owned(),
+        ..Scope::default()
+    };
+    let mut listed = client.list::<ComposeRelease>(&scope).await;
+    if scope.namespace.is_empty() && listed.as_ref().is_err_and(client::Error::is_forbidden) {
+        scope.namespace.clone_from(&session.namespace);
+        listed = client.list(&scope).await;
+    }
+
+    let key_of = |metadata: &k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta| {
+        let project = metadata.labels.as_ref().and_then(|own| own.get(labels::PROJECT));
+        client::Key::new(
+            metadata.namespace.clone().unwrap_or_default(),
+            project.cloned().unwrap_or_default(),
+        )
+    };
+    let mut releases = listed?.0;
+    releases.sort_by_key(|release| release.spec.number);
+    let mut projects = BTreeMap::from_iter(releases.into_iter().map(|release| {
+        (key_of(&release.metadata), ProjectSummary { running: 0, release: Some(release) })
+    }));
+
+    // A project of 0.2.0 has no release.
+    let managed =
+        Scope { labels: format!("{}={}", labels::MANAGED_BY, labels::MANAGER), ..scope.clone() };
+    for service in client.list::<k8s_openapi::api::core::v1::Service>(&managed).await?.0 {
+        projects.entry(key_of(&service.metadata)).or_default();
+    }
+    for pod in
+        client.list::<Pod>(&scope).await?.0.iter().filter(|pod| {
+            pod.metadata.deletion_timestamp.is_none() && containers(pod).any(is_running)
+        })
+    {
+        projects.entry(key_of(&pod.metadata)).and_modify(|project| project.running += 1);
+    }
+    projects.retain(|_, project| args.all || project.running > 0);
+
+    if args.quiet {
+        projects.keys().for_each(|key| outln!("{}", key.name));
+        return Ok(());
+    }
+    let mut rows =
+        vec![["NAME", "STATUS", "NAMESPACE", "RELEASE", "FOLDER"].map(str::to_owned).to_vec()];
+    for (key, ProjectSummary { running, release }) in projects {
+        let mut row = vec![key.name, format!("running({running})"), key.namespace];
+        if let Some(ComposeRelease { spec, status, .. }) = release {
+            row.push(format!("{} ({})", spec.number, phase_name(status.phase)));
+            row.push(escape_terminal(&format!("{}:{}", spec.origin.host, spec.origin.directory)));
+        }
+        rows.push(row);
+    }
+    daemon::print_stdout(&Table::default().format_rows(&rows));
+    Ok(())
+}
+
+impl LogsArgs {
+    fn request(&self, pod: &Pod) -> LogsRequest {
+        let key = client::Key::from_meta(&pod.metadata);
+        LogsRequest {
+            namespace: key.namespace,
+            pod: key.name,
+            container: service_of(pod).to_owned(),
+            timestamps: self.timestamps,
+            since_seconds: self
+                .since
+                .map(|since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX)),
+            tail_lines: self.tail.map(i64::from),
+            ..LogsRequest::default()
+        }
+    }
+
+    fn prefix(&self, request: &LogsRequest, width: usize) -> String {
+        if self.no_log_prefix { String::new() } else { format!("{:width$} | ", request.pod) }
+    }
+}
+
+/// Prints what the nodes have kept of the containers that were replaced or restarted, oldest first.
+/// With `--tail`, that is only the last container of a service that has none now.
+async fn print_earlier_logs(
+    deployed: &Deployed,
+    services: &BTreeSet<String>,
+    args: &LogsArgs,
+) -> anyhow::Result<()> {
+    let request = ListChangesRequest {
+        limit: MAX_DELETED_PODS,
+        versions: true,
+        ..ListChangesRequest::default()
+    };
+    let changes = deletions(&deployed.session, "", request).await.unwrap_or_else(|error| {
+        eprintln!(
+            "warning: cannot find the containers of earlier releases: {}",
+            crate::describe_error(&error)
+        );
+        Vec::new()
+    });
+
+    let live = deployed.pods().await?;
+    let mut covered = BTreeSet::from_iter(live.iter().map(|pod| service_of(pod).to_owned()));
+    let mut requests = Vec::new();
+    for pod in changes.iter().filter_map(|change| {
+        client::json::from_value::<Pod>(serde_json::from_slice(&change.before).ok()?).ok()
+    }) {
+        let project = pod.metadata.labels.as_ref().and_then(|own| own.get(labels::PROJECT));
+        if project != Some(&deployed.project) {
+            continue;
+        }
+        let is_last = covered.insert(service_of(&pod).to_owned());
+        if is_last || args.tail.is_none() {
+            requests.push(LogsRequest {
+                deleted: true,
+                uid: pod.metadata.uid.clone().unwrap_or_default(),
+                ..args.request(&pod)
+            });
+        }
+    }
+    requests.reverse();
+
+    // While a container waits, its own log is that of its last run.
+    if args.tail.is_none() {
+        let restarted = live.iter().filter(|pod| {
+            containers(pod).any(|container| {
+                container.restart_count > 0 && super::start::waiting_reason(container).is_none()
+            })
+        });
+        requests.extend(restarted.map(|pod| LogsRequest { previous: true, ..args.request(pod) }));
+    }
+
+    for request in requests.into_iter().filter(|request| services.contains(&request.container)) {
+        let _no_longer_kept =
+            print_with_prefix(&deployed.session, args.prefix(&request, 0), request).await;
+    }
     Ok(())
 }
 
@@ -114,6 +339,7 @@ pub(super) async fn logs(deployed: &Deployed, args: &LogsArgs) -> anyhow::Result
     let mut seen = BTreeSet::new();
     let mut streams = FuturesUnordered::new();
     let mut tail_lines = args.tail.map(i64::from);
+    print_earlier_logs(deployed, &services, args).await?;
 
     loop {
         let pods = deployed.pods().await?;
@@ -134,20 +360,9 @@ pub(super) async fn logs(deployed: &Deployed, args: &LogsArgs) -> anyhow::Result
                 continue;
             }
 
-            let request = LogsRequest {
-                namespace: deployed.session.namespace.clone(),
-                pod: pod.metadata.name.clone().unwrap_or_default(),
-                container: service_of(pod).to_owned(),
-                follow: args.follow,
-                timestamps: args.timestamps,
-                since_seconds: args
-                    .since
-                    .map(|since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX)),
-                tail_lines,
-                ..LogsRequest::default()
-            };
+            let request = LogsRequest { follow: args.follow, tail_lines, ..args.request(pod) };
             let stream =
-                print_with_prefix(&deployed.session, format!("{:width$} | ", request.pod), request);
+                print_with_prefix(&deployed.session, args.prefix(&request, width), request);
             if args.follow { streams.push(stream) } else { stream.await? }
         }
         if !args.follow {

@@ -40,7 +40,7 @@ impl DeletedPod {
 }
 
 /// Lists the deletions of the pods called `name`, or of all if it is empty, newest first.
-async fn deletions(
+pub(crate) async fn deletions(
     session: &Session,
     name: &str,
     request: ListChangesRequest,

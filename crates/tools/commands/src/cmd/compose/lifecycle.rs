@@ -1,0 +1,392 @@
+//! `ironclad compose down`, `stop`, `start`, `restart`, `pull` and `build`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, ensure};
+use client::Kind;
+use compose::{Application, NamedVolume, Options, Project, PullPolicy, VolumeOrigin, labels};
+use daemon::outln;
+use futures::future::try_join_all;
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::{Value, json};
+use shell::command;
+
+use super::deployed::{Deployed, LiveObject, is_configuration, service_of};
+use super::images::{self, BuildPolicy, ImageOptions};
+use super::lock::locked;
+use super::releases::Releases;
+use super::start::{POLL_INTERVAL, Startup};
+use super::state::ProjectState;
+use super::{Args, ProjectFlags, ServiceArgs, checks, report};
+use crate::cmd::image::engine::EngineFlag;
+
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("file", |arg| arg.short('f')))]
+pub(super) struct DownArgs {
+    #[command(flatten)]
+    project: ProjectFlags,
+    /// Only these services
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    /// Also delete the volumes that the file names, and anonymous ones. Bind mounts are always kept
+    #[arg(long, short)]
+    volumes: bool,
+    /// Also delete the services that the file does not name
+    #[arg(long)]
+    remove_orphans: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct BuildArgs {
+    #[command(flatten)]
+    selection: ServiceArgs,
+    /// Set a build argument; repeatable
+    #[arg(long, value_name = "NAME=VALUE")]
+    build_arg: Vec<String>,
+    /// Use no cached layers
+    #[arg(long)]
+    no_cache: bool,
+    /// Pull newer base images
+    #[arg(long)]
+    pull: bool,
+    #[command(flatten)]
+    engine: EngineFlag,
+}
+
+/// Stops the containers of a service, frees its ports, and waits for that.
+pub(super) async fn stop_service(
+    deployed: &Deployed,
+    existing: &[LiveObject],
+    name: &str,
+) -> anyhow::Result<()> {
+    let own = || existing.iter().filter(|object| object.service() == Some(name));
+    for workload in own().filter(|object| object.is_workload()) {
+        match workload.json["kind"].as_str() {
+            Some("Job")
+                if workload.has_condition("Complete") || workload.has_condition("Failed") =>
+            {
+                continue;
+            }
+            Some("Job" | "DaemonSet") => deployed.delete(workload).await?,
+            _ => deployed.merge(workload, json!({"spec": {"replicas": 0}})).await?,
+        }
+
+        let is_active = |pod: &Pod| {
+            service_of(pod) == name
+                && pod.status.as_ref().is_none_or(|status| {
+                    !matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
+                })
+        };
+        let deadline = tokio::time::Instant::now() + deployed.timeout;
+        while deployed.pods().await?.iter().any(is_active) {
+            ensure!(
+                tokio::time::Instant::now() < deadline,
+                "{name} does not stop. Its node may be down"
+            );
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        deployed.say(format_args!("{name} stopped"));
+    }
+
+    deployed
+        .delete_all(
+            own().filter(|object| object.json["spec"]["type"] == "LoadBalancer").cloned().collect(),
+        )
+        .await
+}
+
+/// Returns the named services in groups, each of which stops before what it depends on.
+fn waves(application: &Application, names: &BTreeSet<String>) -> Vec<BTreeSet<String>> {
+    let unknown =
+        names.iter().filter(|name| application.service(name).is_none()).cloned().collect();
+    [unknown].into_iter().chain(application.stop_order().iter().map(|wave| wave & names)).collect()
+}
+
+pub(super) async fn stop_all(
+    deployed: &Deployed,
+    application: &Application,
+    names: &BTreeSet<String>,
+) -> anyhow::Result<()> {
+    let existing = deployed.list().await?;
+    for wave in waves(application, names) {
+        try_join_all(wave.iter().map(|name| stop_service(deployed, &existing, name))).await?;
+    }
+    Ok(())
+}
+
+/// What becomes of the services of the current release.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Transition {
+    Stop,
+    Start,
+    Restart,
+}
+
+pub(super) async fn transition(
+    deployed: &Deployed,
+    services: &[String],
+    transition: Transition,
+) -> anyhow::Result<()> {
+    let mut names = super::inspect::select(deployed, services).await?;
+    locked(deployed, async {
+        let is_at_risk = |pod: &Pod| names.contains(service_of(pod)) && super::legacy::is_legacy(pod);
+ensure!(
+!deployed.pods().await?.iter().any(is_at_risk),
+"Ironclad 0.2.0 has started these containers, which would lose the data in their VOLUMEs. Run 'ironclad compose up' first"
+);
+
+let releases = Releases::load(deployed).await?;
+        let mut application = releases.current_application()?;
+        names = match transition {
+            Transition::Stop => return stop_all(deployed, &application, &names).await,
+            Transition::Start => application.with_dependencies(names),
+            Transition::Restart => application.with_restarted_dependants(names),
+        };
+
+        // Starting the services of a failed release would deploy the rest of it.
+        ensure!(
+            releases.current().is_some_and(super::releases::may_have_succeeded),
+            "the last release has not succeeded. Run 'ironclad compose up' or 'ironclad compose rollback'"
+        );
+        if transition == Transition::Restart {
+            stop_all(deployed, &application, &names).await?;
+        }
+
+        // A missing claim must not be created empty.
+        application.retain(&names);
+        application.shared.retain(|object| object["kind"] != "PersistentVolumeClaim");
+        checks::check_ports(deployed, &application, &BTreeSet::new()).await?;
+        Startup::new(deployed, &application, &BTreeSet::new()).run().await?;
+        super::addresses::wait(deployed).await
+    }).await
+}
+
+/// Returns whether `down --volumes` deletes a claim. `services` are those that it removes.
+fn is_deleted_volume(
+    claim: &Value,
+    named: &BTreeMap<String, NamedVolume>,
+    services: &BTreeSet<String>,
+) -> bool {
+    match VolumeOrigin::of(claim) {
+        Some(VolumeOrigin::Files) => false,
+        Some(VolumeOrigin::Anonymous { service, .. }) => services.contains(&service),
+        Some(VolumeOrigin::Named) | None => {
+            let volume = claim["metadata"]["name"].as_str().and_then(|name| named.get(name));
+            volume.is_some_and(|volume| !volume.is_external)
+        }
+    }
+}
+
+pub(super) async fn down(args: &Args, flags: &DownArgs) -> anyhow::Result<()> {
+    // With only a name, the project is whatever has that name.
+    let project = match args.project_name.is_some() && !flags.volumes && args.file.is_empty() {
+        true => None,
+        false => Some(args.load(&flags.project.file)?),
+    };
+    let deployed = match &project {
+        Some(project) => args.connect_to_own(&flags.project, project).await?,
+        None => args.open(&flags.project).await?,
+    };
+
+    if deployed.list().await?.is_empty() {
+        eprintln!(
+            "Namespace {} has nothing of the project {}.",
+            deployed.namespace(),
+            deployed.project
+        );
+        return Ok(());
+    }
+    locked(&deployed, remove(&deployed, project.as_ref(), flags)).await
+}
+
+async fn remove(
+    deployed: &Deployed,
+    project: Option<&Project>,
+    flags: &DownArgs,
+) -> anyhow::Result<()> {
+    let mut objects = deployed.list().await?;
+    let mut releases = Releases::load(deployed).await?;
+    let mut names = project.map(Project::service_names).unwrap_or_default();
+    if !flags.services.is_empty() {
+        names = super::inspect::select(deployed, &flags.services).await?;
+    } else if project.is_none() || flags.remove_orphans {
+        names.extend(objects.iter().filter_map(LiveObject::service).map(str::to_owned));
+    }
+
+    let is_named = |object: &LiveObject, names: &BTreeSet<String>| {
+        object.service().is_some_and(|name| names.contains(name)) && !object.is_claim()
+    };
+    let application = releases.current_application().unwrap_or_default();
+    for wave in waves(&application, &names) {
+        deployed
+            .delete_all(
+                objects
+                    .extract_if(.., |object| object.is_workload() && is_named(object, &wave))
+                    .collect(),
+            )
+            .await?;
+    }
+
+    let remaining = Vec::from_iter(objects.iter().filter(|object| object.is_workload()).cloned());
+    if remaining.is_empty() {
+        let mut one_offs = deployed.pod_scope();
+        one_offs.labels += &format!(",{}", labels::ONE_OFF);
+        deployed.client().delete_collection_raw(&Kind::of::<Pod>(), &one_offs).await?;
+    } else if flags.services.is_empty() {
+        let names = Vec::from_iter(remaining.iter().map(LiveObject::name)).join(", ");
+        eprintln!(
+            "warning: the file does not name {names}. Pass --remove-orphans to delete that too"
+        );
+    }
+
+    // The releases and their Secrets stay as long as the data that they could run on.
+    let is_final = flags.volumes && remaining.is_empty();
+    let is_removed = |object: &mut LiveObject| match is_configuration(&object.json) {
+        true => is_final,
+        false => !object.is_claim() && (remaining.is_empty() || is_named(object, &names)),
+    };
+    deployed.delete_all(objects.extract_if(.., is_removed).collect()).await?;
+
+    objects.retain(LiveObject::is_claim);
+    if flags.volumes {
+        let mut named = project.map(Project::volume_claims).unwrap_or_default();
+        if !flags.services.is_empty() {
+            let own = BTreeSet::from_iter(
+                names
+                    .iter()
+                    .filter_map(|name| application.service(name))
+                    .flat_map(compose::Service::claims),
+            );
+            named.retain(|claim, _| own.contains(claim));
+        }
+
+        let is_in_use = |claim: &LiveObject| {
+            let mut volumes = remaining
+                .iter()
+                .filter_map(|workload| {
+                    workload.json["spec"]["template"]["spec"]["volumes"].as_array()
+                })
+                .flatten();
+            volumes.any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim.name())
+        };
+        let deleted = objects.extract_if(.., |claim| {
+            is_deleted_volume(&claim.json, &named, &names) && !is_in_use(claim)
+        });
+        deployed.delete_all(deleted.collect()).await?;
+    }
+    if is_final {
+        releases.delete(|_| true).await?;
+    }
+
+    let kept = Vec::from_iter(objects.iter().map(LiveObject::name)).join(", ");
+    match (kept.is_empty(), flags.volumes) {
+        (true, _) if is_final => ProjectState::delete(deployed).await?,
+        (true, _) => {}
+        (false, false) => outln!("Kept the volumes {kept}."),
+        (false, true) => outln!(
+            "Kept the volumes {kept}, which are bind mounts, external, in use or not in the file. To delete one: {}",
+            command!("kubectl delete pvc -n {} NAME", deployed.namespace())
+        ),
+    }
+    Ok(())
+}
+
+/// Updates what the names of some images stand for. The next `up` deploys that.
+async fn update_images(
+    args: &Args,
+    selection: &ServiceArgs,
+    images: &ImageOptions,
+) -> anyhow::Result<()> {
+    let project = args.load(&selection.project.file)?;
+    let deployed = args.connect_for_changes(&selection.project, &project).await?;
+    let options = Options {
+        namespace: deployed.namespace().to_owned(),
+        profiles: args.profile.clone(),
+        services: selection.services.clone(),
+        observed: compose::Observed {
+            placement: compose::Placement::ThisFolder,
+            ..Default::default()
+        },
+        ..Options::default()
+    };
+
+    let named =
+        BTreeSet::from_iter(selection.services.iter().map(|name| Project::workload_name(name)));
+    let mut application = compose::convert(&project, &options).map_err(report)?;
+    application.services.retain(|service| {
+        let source = &service.image;
+        let is_affected = match images.build {
+            BuildPolicy::Always => source.build.is_some(),
+            _ => source.build.is_none() && source.pull_policy != PullPolicy::Never,
+        };
+        is_affected && (named.is_empty() || named.contains(&service.name))
+    });
+
+    deployed.ensure_namespace().await?;
+    locked(&deployed, async {
+        let mut state = ProjectState::load(&deployed).await?;
+        for (service, image) in images::resolve(&deployed, &mut state, &application, images).await?
+        {
+            outln!("{service}: {}", image.reference);
+        }
+        state.save(&deployed).await.context("cannot record the images")
+    })
+    .await
+}
+
+pub(super) async fn pull(args: &Args, selection: &ServiceArgs) -> anyhow::Result<()> {
+    let images = ImageOptions {
+        build: BuildPolicy::Never,
+        pull: Some(PullPolicy::Always),
+        ..ImageOptions::default()
+    };
+    update_images(args, selection, &images).await
+}
+
+pub(super) async fn build(args: &Args, flags: &BuildArgs) -> anyhow::Result<()> {
+    let mut build_flags =
+        Vec::from_iter(flags.build_arg.iter().map(|argument| format!("--build-arg={argument}")));
+    build_flags.extend(flags.no_cache.then(|| "--no-cache".to_owned()));
+    build_flags.extend(flags.pull.then(|| "--pull".to_owned()));
+
+    let images =
+        ImageOptions { build_flags, engine: flags.engine.clone(), ..ImageOptions::default() };
+    update_images(args, &flags.selection, &images).await
+}
+
+#[cfg(test)]
+mod tests {
+    use well_known::annotations::COMPOSE_VOLUME;
+
+    use super::*;
+
+    #[test]
+    fn down_deletes_only_the_volumes_that_the_file_names() {
+        let volume = |is_external| NamedVolume { docker_name: String::new(), is_external };
+        let named =
+            [("data".to_owned(), volume(false)), ("shared".to_owned(), volume(true))].into();
+        let anonymous = |service: &str| {
+            Some(VolumeOrigin::Anonymous { service: service.into(), target: "/data".into() })
+        };
+
+        for (name, origin, expected) in [
+            ("data", Some(VolumeOrigin::Named), true),
+            ("data", None, true),
+            ("shared", Some(VolumeOrigin::Named), false),
+            ("of-another-file", Some(VolumeOrigin::Named), false),
+            ("folder-of-0-2-0", None, false),
+            ("shop.files", Some(VolumeOrigin::Files), false),
+            ("own", anonymous("web"), true),
+            ("of-an-orphan", anonymous("blog"), false),
+        ] {
+            let annotations =
+                json!({COMPOSE_VOLUME: origin.map(|origin| json!(origin).to_string())});
+            let claim = json!({"metadata": {"name": name, "annotations": annotations}});
+            assert_eq!(
+                is_deleted_volume(&claim, &named, &["web".to_owned()].into()),
+                expected,
+                "{name}"
+            );
+        }
+    }
+}
