@@ -989,7 +989,16 @@ fn resolve_sub_path(
     };
 
     let linked = store.map(|store| store.folder_mount(volume, sub_path.as_ref())).transpose()?;
-    let (root, sub_path) = match linked.flatten() {
+    let linked = linked.flatten();
+    let is_protected = linked.as_ref().is_some_and(|mount| !mount.is_writable);
+    if is_protected && volume_mount.read_only != Some(true) {
+        return Err(local_storage::Error::Invalid(
+            "the Compose project mounts this path only for reading",
+        )
+        .into());
+    }
+
+    let (root, sub_path) = match linked {
         Some(mount) => (mount.root, mount.sub_path.display().to_string()),
         None => (volume.to_owned(), sub_path),
     };
@@ -997,7 +1006,7 @@ fn resolve_sub_path(
         return Ok(root);
     }
 
-    let opened = subpath::open_sub_path(&root, &sub_path, read_only)?;
+    let opened = subpath::open_sub_path(&root, &sub_path, read_only || is_protected)?;
     subpath::bind_mount_sub_path(opened, &mount_point())?;
     Ok(mount_point())
 }

@@ -170,8 +170,31 @@ kubectl exec -n old db-0 -- sh -c 'mkdir /tables && echo rows >/tables/one && ec
 
 echo "services: {db: {image: sh, command: [-c, sleep 9999], stop_grace_period: 1s, volumes: [./library:/library, /tables]}}" >compose.yaml
 rejected 'would lose the data' ironclad compose restart
+rejected 'would lose the data' ironclad compose down
 ironclad compose up
 prints $'rows\nphoto' ironclad compose exec db cat /tables/one /library/one
 rejected 'without its data' ironclad compose rollback
 ironclad compose down --volumes
 prints persistentvolumeclaim/library kubectl get pvc -n old -o name
+
+step "a new one-shot counts as a migration, and no rollback runs one again"
+mkdir "$SCRATCH/local" && cd "$SCRATCH/local"
+cat >compose.yaml <<'YAML'
+services:
+  db: {image: sh, command: [-c, sleep 9999], stop_grace_period: 1s, volumes: [./data:/data]}
+  seed: {image: sh, command: [-c, 'echo run >>/data/runs'], volumes: [./data:/data]}
+YAML
+ironclad compose up
+sed -i '/seed/d' compose.yaml
+rejected 'was not undone' with 'services: {migrate: {image: sh, command: [-c, exit 1]}}' up --remove-orphans
+ironclad compose rollback
+prints run cat data/runs
+
+step "running services are not switched to another folder"
+cp -a . ../copy
+(cd ../copy && rejected 'still write to the old place' ironclad compose -p local up --take-over)
+ironclad backup create -n local
+kubectl delete namespace local
+ironclad backup restore -n local --decline-newer
+rolled_out -n local statefulset/db
+prints '*a restored copy*' sh -c 'ironclad compose up --remove-orphans 2>&1'

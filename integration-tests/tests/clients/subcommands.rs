@@ -175,6 +175,9 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
 
     tour.succeeds("doctor @", "containerd")?;
     tour.succeeds("config show @ cluster.node_name", "n1")?;
+    tour.succeeds("config get @", "")?;
+    tour.fails("config set @ backup.kept=3", "kept")?;
+    tour.fails("config unset @ backup.kept", "kept")?;
     tour.succeeds("kubeconfig @", "client-key-data")?;
     tour.succeeds("sandbox -- printenv KUBECONFIG", "ironclad-sandbox-")?;
     tour.succeeds("version @", "Server Version")?;

@@ -102,6 +102,8 @@ pub struct ComposeReleaseStatus {
     pub recovery_point: Option<String>,
     /// Whether it has started a migration or a changed service with a volume.
     pub may_have_changed_data: bool,
+    /// The services that had run to their end when it began. A rollback does not run them again.
+    pub finished_before: Vec<String>,
     /// When it succeeded or failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub completion_time: Option<Time>,

@@ -43,7 +43,7 @@ pub enum Error {
     FolderUnknown(PathBuf),
 
     /// A restore and a user's folder both have data.
-    #[error("{} exists, and differs from its backup in {}. Move away the one that is not wanted", .existing.display(), .restored.display())]
+    #[error("{} exists, and differs from the volume's files in {}. Either may be newer. Move away the one that is not wanted", .existing.display(), .restored.display())]
     FolderConflict {
         /// The files of the backup.
         restored: PathBuf,

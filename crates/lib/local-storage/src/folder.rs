@@ -18,6 +18,10 @@ use crate::store::VolumeStore;
 const MARKER_FILE: &str = ".ironclad-folder";
 /// In the volume's directory: files that the folder has got, while they are deleted.
 const DELIVERED_NAME: &str = ".ironclad-delivered";
+/// In the volume's directory: a restore has set aside the names that only the folder had.
+const SWEPT_FILE: &str = ".ironclad-swept";
+/// What a restore of a whole folder leaves as it is, because it is the user's and not the app's.
+const USER_FILES: [&str; 2] = [".env", ".git"];
 /// Follows the name of a file that is being copied into the folder.
 const PARTIAL_SUFFIX: &str = ".ironclad-partial";
 /// Follows the name of a file that a restore has replaced, and precedes the time.
@@ -30,6 +34,8 @@ pub struct FolderMount {
     pub root: PathBuf,
     /// The path below it, which must not be allowed to lead out of it. It may be empty.
     pub sub_path: PathBuf,
+    /// Whether the project lets any service write there.
+    pub is_writable: bool,
 }
 
 impl VolumeStore {
@@ -55,6 +61,7 @@ impl VolumeStore {
 
         let suffix = format!("{REPLACED_INFIX}{}", self.clock.now().strftime("%Y%m%d-%H%M%S%.3f"));
         deliver(&record, &folder, &suffix)?;
+        if_exists(fs::remove_file(record.path.join(SWEPT_FILE)))?;
 
         let marker = record.path.join(MARKER_FILE);
         if !exists(&marker)? {
@@ -80,8 +87,18 @@ impl VolumeStore {
             .iter()
             .find_map(|entry| Some((entry, sub_path.strip_prefix(entry).ok()?)))
             .ok_or(Error::Invalid("the volume has only the bind mounts of its Compose project"))?;
-        let root = checked_entry(&folder, entry)?;
-        Ok(Some(FolderMount { root, sub_path: rest.to_owned() }))
+
+        let writable =
+            folder.writable.iter().find_map(|path| Some((path, sub_path.strip_prefix(path).ok()?)));
+
+        // A link below a writable path must not lead to the rest of the entry.
+        let (base, rest) =
+            writable.filter(|(path, _)| path.starts_with(entry)).unwrap_or((entry, rest));
+        Ok(Some(FolderMount {
+            root: checked_entry(&folder, base)?,
+            sub_path: rest.to_owned(),
+            is_writable: writable.is_some(),
+        }))
     }
 }
 
@@ -139,6 +156,10 @@ fn is_whole(folder: &LinkedFolder) -> bool {
     folder.entries.iter().any(|entry| entry.as_os_str().is_empty())
 }
 
+fn is_one_of(name: &Path, names: &[&str]) -> bool {
+    names.iter().any(|other| name == Path::new(other))
+}
+
 fn names_in(dir: &Path) -> io::Result<BTreeSet<PathBuf>> {
     let entries = if_exists(fs::read_dir(dir))?.into_iter().flatten();
     entries.map(|entry| Ok(entry?.file_name().into())).collect()
@@ -152,7 +173,7 @@ fn undelivered(record: &Record, folder: &LinkedFolder) -> Result<BTreeSet<PathBu
     }
     if is_whole(folder) {
         let mut names = names_in(&record.path)?;
-        names.retain(|name| name != Path::new(MARKER_FILE) && name != Path::new(DELIVERED_NAME));
+        names.retain(|name| !is_one_of(name, &[MARKER_FILE, DELIVERED_NAME, SWEPT_FILE]));
         return Ok(names);
     }
 
@@ -201,13 +222,43 @@ fn occupant(restored: &Path, target: &Path) -> Result<Occupant> {
     Ok(if is_same { Occupant::SameFiles } else { Occupant::OtherFiles })
 }
 
+/// Sets aside what a whole folder has gained since its backup, such as the newer log of a database.
+fn sweep(
+    record: &Record,
+    folder: &LinkedFolder,
+    restored: &BTreeSet<PathBuf>,
+    suffix: &str,
+) -> Result<()> {
+    // After the first delivery, `restored` is incomplete.
+    let done = record.path.join(SWEPT_FILE);
+    if restored.is_empty() || exists(&done)? {
+        return Ok(());
+    }
+
+    for name in names_in(&folder.path)?.difference(restored) {
+        if !is_one_of(name, &USER_FILES) && !name.to_string_lossy().contains(REPLACED_INFIX) {
+            let path = folder.path.join(name);
+            fs::rename(&path, with_suffix(&path, suffix))?;
+        }
+    }
+    host::sync_file_system(&folder.path)?;
+    fs::File::create_new(&done)?;
+    Ok(host::sync_parent(&done)?)
+}
+
 /// Moves restored files to the folder. What they replace stays there, with `suffix` after its name.
 fn deliver(record: &Record, folder: &LinkedFolder, suffix: &str) -> Result<()> {
+    let names = undelivered(record, folder)?;
+    if is_whole(folder) && record.replaces_folder {
+        sweep(record, folder, &names, suffix)?;
+    }
+
     let mut deliveries = Vec::new();
-    for name in undelivered(record, folder)? {
+    for name in names {
         let restored = record.path.join(&name);
         let target = folder.path.join(&name);
-        let occupant = occupant(&restored, &target)?;
+        let is_kept = is_whole(folder) && is_one_of(&name, &USER_FILES) && exists(&target)?;
+        let occupant = if is_kept { Occupant::SameFiles } else { occupant(&restored, &target)? };
 
         // The restore has not seen this folder, which may be newer than the backup.
         if occupant == Occupant::OtherFiles && !record.replaces_folder {

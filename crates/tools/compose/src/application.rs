@@ -164,6 +164,9 @@ pub struct Service {
     /// The entrypoint and command that its container runs, which may have passwords.
     #[serde(skip)]
     pub command: Vec<String>,
+    /// The paths of its image's `VOLUME`s.
+    #[serde(skip)]
+    pub image_volumes: Vec<String>,
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -272,6 +275,8 @@ pub struct Bind {
     pub source: PathBuf,
     /// Where the containers find it.
     pub location: BindLocation,
+    /// Whether the service may write to it.
+    pub is_writable: bool,
 }
 
 /// What a claim was created for. Only that decides whether `down --volumes` deletes it.

@@ -235,6 +235,12 @@ fn write_service(model: &ServiceModel<'_>, all: &[ServiceModel<'_>], scope: &Sco
         objects,
         image: model.image.clone(),
         command: model.command.clone(),
+        image_volumes: scope
+            .image_of(model.compose_name)
+            .into_iter()
+            .flat_map(Image::volumes)
+            .map(|path| path.trim_end_matches('/').to_owned())
+            .collect(),
         binds: model.mounts.binds.clone(),
         dependencies: model.links.iter().map(dependency).collect(),
     }

@@ -97,6 +97,16 @@ pub(super) fn plan(object: &VolumeMove, survey: &Survey, now: Timestamp) -> Resu
             first.claim
         )));
     }
+    if let Some(linked) = survey
+        .volumes
+        .iter()
+        .find(|volume| volume.annotation(well_known::annotations::FOLDER.name).is_some())
+    {
+        return Err(not_movable(format!(
+            "{} is a folder of its node, which a Compose project mounts",
+            linked.claim
+        )));
+    }
     if survey.volumes.len() > MAX_VOLUMES {
         return Err(not_movable(format!("its pods use more than {MAX_VOLUMES} local volumes")));
     }
@@ -426,6 +436,10 @@ pub(super) mod tests {
         fn cordon(survey: &mut Survey, index: usize) {
             survey.nodes[index].spec.get_or_insert_default().unschedulable = Some(true);
         }
+        fn link_folder(survey: &mut Survey) {
+            let annotations = survey.volumes[0].object.metadata.annotations.get_or_insert_default();
+            annotations.insert(well_known::annotations::FOLDER.name.to_owned(), "{}".to_owned());
+        }
         fn orphan(survey: &mut Survey) {
             survey.pods[0].pod.metadata.owner_references = None;
         }
@@ -433,7 +447,7 @@ pub(super) mod tests {
             survey.volumes[1].object = lock::lock(&survey.volumes[1], uid);
         }
 
-        let cases: [(Change, Result<&str, MoveReason>); 16] = [
+        let cases: [(Change, Result<&str, MoveReason>); 17] = [
             (
                 |survey, _| {
                     survey.pods[0].pod.metadata.name = Some("first".into());
@@ -443,6 +457,7 @@ pub(super) mod tests {
                 Err(PodNotMovable),
             ),
             (|survey, _| survey.is_ephemeral = true, Err(ClaimNotMovable)),
+            (|survey, _| link_folder(survey), Err(ClaimNotMovable)),
             (|_, _| {}, Ok("n3")),
             (|survey, _| cordon(survey, 2), Ok("n2")),
             (|_, object| object.spec.target_node = Some("n2".into()), Ok("n2")),

@@ -328,7 +328,11 @@ mod linked_folder {
         for file in ["data/db/table", "data/notes", "site.conf", ".env"] {
             fs::write(path.join(file), "first").unwrap();
         }
-        LinkedFolder { path, entries: vec!["data/db".into(), "site.conf".into()] }
+        LinkedFolder {
+            path,
+            entries: vec!["data/db".into(), "site.conf".into()],
+            writable: vec!["data/db".into()],
+        }
     }
 
     fn link(node: &Node, folder: &LinkedFolder) -> PathBuf {
@@ -346,6 +350,16 @@ mod linked_folder {
         node.store.finish("pvc-2", "restore").unwrap();
     }
 
+    fn replace(node: &Node, folder: &LinkedFolder) {
+        let request = ReplaceVolumeRequest {
+            volume: Some(volume("pvc-1")),
+            source_identity: node.store.inspect(&volume("pvc-2")).unwrap().identity,
+            ..ReplaceVolumeRequest::default()
+        };
+        node.store.replace(&request).unwrap();
+        link(node, folder);
+    }
+
     fn table(folder: &LinkedFolder) -> String {
         fs::read_to_string(folder.path.join("data/db/table")).unwrap()
     }
@@ -358,6 +372,10 @@ mod linked_folder {
 
         let mount = |path: &str| node.store.folder_mount(&directory, path.as_ref());
         assert_eq!(mount("data/db/table").unwrap().unwrap().root, folder.path.join("data/db"));
+        assert!(
+            mount("data/db").unwrap().unwrap().is_writable
+                && !mount("site.conf").unwrap().unwrap().is_writable
+        );
         assert!(mount("").is_err() && mount(".env").is_err() && mount("data").is_err());
 
         node.store.create_snapshot("pvc-1", "one").unwrap();
@@ -399,19 +417,29 @@ mod linked_folder {
         back_up(&node);
         fs::write(folder.path.join("data/db/table"), "second").unwrap();
 
-        let request = ReplaceVolumeRequest {
-            volume: Some(volume("pvc-1")),
-            source_identity: node.store.inspect(&volume("pvc-2")).unwrap().identity,
-            ..ReplaceVolumeRequest::default()
-        };
-        node.store.replace(&request).unwrap();
-        link(&node, &folder);
+        replace(&node, &folder);
 
         assert_eq!(table(&folder), "first");
         let mut siblings = fs::read_dir(folder.path.join("data")).unwrap().flatten();
         assert!(siblings.any(|sibling| {
             fs::read(sibling.path().join("table")).is_ok_and(|rows| rows == b"second")
         }));
+    }
+
+    #[test]
+    fn replacement_of_a_whole_folder_leaves_no_newer_log_and_keeps_the_users_files() {
+        let node = Node::new();
+        let folder = LinkedFolder { entries: vec![PathBuf::new()], ..project(&node) };
+        link(&node, &folder);
+        back_up(&node);
+        for file in ["data/db/table", "log", ".env"] {
+            fs::write(folder.path.join(file), "second").unwrap();
+        }
+
+        replace(&node, &folder);
+        assert_eq!(table(&folder), "first");
+        assert!(!folder.path.join("log").exists());
+        assert_eq!(fs::read_to_string(folder.path.join(".env")).unwrap(), "second");
     }
 
     #[test]

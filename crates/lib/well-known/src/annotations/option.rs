@@ -131,6 +131,8 @@ pub struct LinkedFolder {
     pub path: PathBuf,
     /// Files and directories, relative to `path`. None is inside another. An empty one is the whole folder.
     pub entries: Vec<PathBuf>,
+    /// The paths at or below which a pod may write.
+    pub writable: Vec<PathBuf>,
 }
 
 impl Format for LinkedFolder {

@@ -6,7 +6,7 @@ use compose::{Application, Service, labels};
 use daemon::outln;
 use operations::history::Diff;
 use serde_json::Value;
-use well_known::annotations::RESTART;
+use well_known::annotations::{RESTART, SECRET_ARGUMENT_PREFIX};
 
 use super::deployed::{Deployed, LiveObject, differ, id};
 use super::start::{containers, has_exited_for_good};
@@ -27,11 +27,22 @@ pub(super) struct Changes {
     one_shots: BTreeSet<String>,
     /// The new services that are not restarted. Only running them shows whether they are one-shots.
     possible_one_shots: BTreeSet<String>,
+    /// The services whose files an upload replaces.
+    pub(super) with_new_files: BTreeSet<String>,
 }
 
 /// Returns the name of a Secret without its hash.
 fn stem(secret: &Value) -> Option<&str> {
     Some(secret["metadata"]["name"].as_str()?.rsplit_once('-')?.0)
+}
+
+/// Returns the keys of a Secret that lose their value.
+fn blanked_variables<'a>(before: &'a Value, after: &Value) -> Vec<&'a String> {
+    let entries = before["data"].as_object().into_iter().flatten();
+    let blanked = entries.filter(|(name, value)| {
+        *value != "" && after["data"][name].as_str().is_none_or(str::is_empty)
+    });
+    blanked.map(|(name, _)| name).filter(|name| !name.starts_with(SECRET_ARGUMENT_PREFIX)).collect()
 }
 
 impl Changes {
@@ -67,11 +78,20 @@ impl Changes {
             if before["spec"]["template"] != after["spec"]["template"] {
                 changes.replaced.extend(manifest["metadata"]["name"].as_str().map(str::to_owned));
             }
+            for name in blanked_variables(&before, &after) {
+                eprintln!(
+                    "warning: {} of {} has had a value, and has none now",
+                    crate::printers::escape_terminal(name),
+                    stem(&after).unwrap_or_default()
+                );
+            }
             if differ(&before, &after) {
                 changes.objects.push(Change { before, after });
             }
         }
 
+        let has_data = existing.iter().any(LiveObject::is_claim)
+            || application.services.iter().any(|service| service.has_data);
         let pods = deployed.pods().await?;
         for service in &application.services {
             let live = workloads.iter().find(|workload| workload.name() == service.name);
@@ -86,7 +106,7 @@ impl Changes {
 
             if service.is_job() || live.is_some_and(|workload| workload.has_finished()) {
                 changes.one_shots.insert(service.name.clone());
-            } else if may_exit && (live.is_none() || has_exited) {
+            } else if has_data && may_exit && (live.is_none() || has_exited) {
                 changes.possible_one_shots.insert(service.name.clone());
             }
         }
@@ -122,12 +142,13 @@ impl Changes {
     /// Returns whether starting this service may change data in a way that its earlier version cannot read.
     pub(super) fn risks_data(&self, service: &Service) -> bool {
         self.one_shots.contains(&service.name)
+            || self.possible_one_shots.contains(&service.name)
+            || self.with_new_files.contains(&service.name)
             || (service.has_data && self.replaced.contains(&service.name))
     }
 
     pub(super) fn needs_snapshot(&self, application: &Application) -> bool {
-        !self.possible_one_shots.is_empty()
-            || application.services.iter().any(|service| self.risks_data(service))
+        application.services.iter().any(|service| self.risks_data(service))
     }
 
     /// Prints a diff of each object. It hides the values of Secrets.
@@ -146,5 +167,20 @@ impl Changes {
         for name in &self.one_shots {
             outln!("{name} would run");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn variable_that_becomes_empty_or_disappears_is_reported() {
+        let before =
+            json!({"data": {"EMPTIED": "MQ==", "KEPT": "MQ==", "REMOVED": "MQ==", "UNSET": ""}});
+        let after = json!({"data": {"EMPTIED": "", "KEPT": "Mg=="}});
+        assert_eq!(blanked_variables(&before, &after), ["EMPTIED", "REMOVED"]);
     }
 }

@@ -66,6 +66,15 @@ pub(super) async fn volume_nodes(
     Ok(nodes)
 }
 
+/// Returns the folder to which a claim is linked.
+pub(super) async fn linked_folder(
+    deployed: &Deployed,
+    claim: &LiveObject,
+) -> anyhow::Result<Option<LinkedFolder>> {
+    let Some(name) = claim.json["spec"]["volumeName"].as_str() else { return Ok(None) };
+    Ok(FOLDER.get(&deployed.client().get::<PersistentVolume>("", name).await?.metadata))
+}
+
 /// Where a command runs.
 pub(super) struct Whereabouts<'a> {
     /// The project's folder, without links.
@@ -150,6 +159,23 @@ pub(super) async fn link(
     let linked = volume.as_ref().and_then(|volume| FOLDER.get(&volume.metadata));
     let earlier = linked.clone().map(|linked| linked.entries).unwrap_or_default();
 
+    // Pods may write wherever any release could, and so choose where a link there leads.
+    for bind in application.services.iter().flat_map(|service| &service.binds) {
+        let mut trees = linked.iter().flat_map(|linked| &linked.writable);
+        let is_redirected = !bind.name.starts_with("..")
+            && !bind.name.starts_with("~")
+            && trees.any(|tree| {
+                bind.name != *tree
+                    && bind.name.starts_with(tree)
+                    && !bind.source.starts_with(dir.join(tree))
+            });
+        ensure!(
+            !is_redirected,
+            "{} is a link in a folder that a service could write to. Name the path itself",
+            bind.name.display()
+        );
+    }
+
     for bind in application
         .services
         .iter()
@@ -173,7 +199,20 @@ pub(super) async fn link(
             dir.join(entry).canonicalize().is_ok_and(|real| real == dir.join(entry))
         }),
     );
-    let folder = LinkedFolder { path: dir.to_owned(), entries: outermost(&wanted) };
+    let binds = application
+        .services
+        .iter()
+        .flat_map(|service| &service.binds)
+        .filter(|bind| bind.is_writable);
+    let mut writable = BTreeSet::from_iter(
+        binds.filter_map(|bind| bind.source.strip_prefix(dir).ok()).map(Path::to_owned),
+    );
+    writable.extend(linked.iter().flat_map(|linked| linked.writable.clone()));
+    let folder = LinkedFolder {
+        path: dir.to_owned(),
+        entries: outermost(&wanted),
+        writable: outermost(&writable),
+    };
 
     if linked.as_ref() != Some(&folder) {
         let patch =

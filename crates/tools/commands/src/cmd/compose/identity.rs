@@ -60,10 +60,9 @@ fn is_other_project(recorded: &Origin, own: &Origin, exists: impl Fn(&str) -> bo
     if recorded.host == own.host && recorded.directory == own.directory {
         return false;
     }
-    match (&recorded.repository, &own.repository) {
-        (Some(recorded), Some(own)) => recorded != own,
-        _ => recorded.host == own.host && exists(&recorded.directory),
-    }
+    // Two checkouts of one repository may be production and staging.
+    let is_beside = recorded.host == own.host && exists(&recorded.directory);
+    is_beside || (recorded.repository.is_some() && recorded.repository != own.repository)
 }
 
 /// Fails if the project of this name was deployed from another project's folder.
@@ -137,7 +136,9 @@ mod tests {
             (origin("a", "/blog", None), origin("a", "/shop", None), true),
             (origin("a", "/moved", None), origin("a", "/shop", None), false),
             (origin("a", "/blog", None), origin("b", "/shop", None), false),
-            (origin("a", "/one", Some("shop")), origin("a", "/two", Some("shop")), false),
+            (origin("a", "/one", Some("shop")), origin("a", "/two", Some("shop")), true),
+            (origin("a", "/one", Some("shop")), origin("b", "/two", Some("shop")), false),
+            (origin("a", "/one", Some("shop")), origin("b", "/two", None), true),
             (origin("a", "/work", Some("blog")), origin("b", "/work", Some("shop")), true),
             (origin("a", "/shop", Some("old")), origin("a", "/shop", Some("renamed")), false),
         ] {

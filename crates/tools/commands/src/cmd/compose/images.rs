@@ -7,6 +7,7 @@ use client::client::Scope;
 use compose::{Application, Build, Image, ImageSource, PullPolicy};
 use daemon::{Clock, outln};
 use k8s_openapi::api::core::v1::{ContainerStatus, Node};
+use oci::reference::{normalize_reference, repository_of};
 use oci::registry::{PushedImage, Repository, Version};
 use serde_json::json;
 use wire::apiserver::InspectImageRequest;
@@ -162,6 +163,8 @@ struct Resolver<'a> {
     options: &'a ImageOptions,
     engine: Option<Engine>,
     built: Vec<(Build, Pushed)>,
+    /// The image that Docker runs for each name.
+    adopted_ids: BTreeMap<String, String>,
     now_seconds: i64,
 }
 
@@ -179,6 +182,7 @@ pub(super) async fn resolve(
         options,
         engine: options.engine.select().ok(),
         built: Vec::new(),
+        adopted_ids: BTreeMap::new(),
         now_seconds,
     };
 
@@ -212,6 +216,15 @@ impl Resolver<'_> {
         let name = &source.name;
         let pin = self.state.pins.get(name).cloned();
         if let Some(id) = self.options.adopted.get(service) {
+            // A pushed copy would count against the quota, and go into every backup.
+            let repository = |image: &str| repository_of(&normalize_reference(image)).to_owned();
+            let mut digests =
+                Engine::Docker.inspect(id).into_iter().flat_map(|local| local.digests);
+            self.adopted_ids.insert(name.clone(), id.clone());
+            if let Some(digest) = digests.find(|digest| repository(digest) == repository(name)) {
+                eprintln!("Pulling {name}");
+                return Ok(Some(self.pin(name, &normalize_reference(&digest), None)));
+            }
             return self.push_local(name, Engine::Docker, id).await;
         }
 
@@ -233,7 +246,7 @@ impl Resolver<'_> {
         if request.policy != "Always"
             && source.build.is_none()
             && let Some((engine, local)) = self.local_image(name)
-            && (!local.is_from_registry
+            && (local.digests.is_empty()
                 || pin.as_ref().is_some_and(|pin| pin.pushed_by == Some(host_name())))
         {
             return self.push_local(name, engine, &local.id).await;
@@ -258,10 +271,19 @@ impl Resolver<'_> {
         // The engine may have credentials that the cluster lacks, or may have built the image.
         let mut pushed = BTreeMap::new();
         for (name, request) in requests.iter().filter(|(name, _)| results[*name].is_err()) {
+            if let Some(id) = self.adopted_ids.get(name).cloned() {
+                pushed.extend(
+                    self.push_local(name, Engine::Docker, &id)
+                        .await?
+                        .map(|request| (name.clone(), request)),
+                );
+                continue;
+            }
+
             let is_settled = self.state.pins.get(name).is_some_and(|pin| pin.pushed_by.is_none());
             if let Some((engine, local)) = self.local_image(name)
                 && !is_settled
-                && (request.policy != "Always" || !local.is_from_registry)
+                && (request.policy != "Always" || local.digests.is_empty())
                 && let Some(request) = self.push_local(name, engine, &local.id).await?
             {
                 pushed.insert(name.clone(), request);

@@ -19,8 +19,24 @@ use super::releases::with_application;
 use super::start::{containers, is_running};
 use super::state::{Pin, ProjectState};
 
-pub(super) fn is_legacy(pod: &Pod) -> bool {
+fn is_legacy(pod: &Pod) -> bool {
     !pod.metadata.annotations.iter().any(|annotations| annotations.contains_key(IMAGE_ID))
+}
+
+/// Fails if stopping these services could lose data.
+pub(super) async fn check_stoppable(
+    deployed: &Deployed,
+    services: &BTreeSet<String>,
+) -> anyhow::Result<()> {
+    let is_at_risk = |pod: &Pod| {
+        services.contains(service_of(pod)) && is_legacy(pod) && containers(pod).any(is_running)
+    };
+    anyhow::ensure!(
+        !deployed.pods().await?.iter().any(is_at_risk),
+        "Ironclad 0.2.0 has started these containers, which would lose the data in their VOLUMEs. Run \
+         'ironclad compose up' first, or 'down --force'"
+    );
+    Ok(())
 }
 
 /// Returns an object without what the cluster has added.
@@ -110,24 +126,62 @@ pub(super) async fn find_stranded<'a>(
     pods.retain(|pod| is_legacy(pod) && containers(pod).any(is_running));
 
     let mut stranded = Vec::new();
-    for manifest in plan.application.claims() {
-        let claim = manifest["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-        let Some(VolumeOrigin::Anonymous { service, target }) = VolumeOrigin::of(manifest) else {
-            continue;
-        };
-        let ordinal =
-            claim.rsplit('-').next().and_then(|ordinal| ordinal.parse().ok()).unwrap_or(0);
-        let Some(pod) = pods.iter().filter(|pod| service_of(pod) == service).nth(ordinal) else {
-            continue;
-        };
+    for service in &plan.application.services {
+        let anonymous =
+            BTreeSet::from_iter(plan.application.claims().filter_map(
+                |claim| match VolumeOrigin::of(claim)? {
+                    VolumeOrigin::Anonymous { service: owner, target } if owner == service.name => {
+                        Some(target)
+                    }
+                    _ => None,
+                },
+            ));
 
-        let source = RemotePath {
-            deployed,
-            container: container_of(pod, &service),
-            path: format!("{target}/."),
-        };
-        if !plan.has_claim(&claim) && source.list().await?.len() > 1 {
-            stranded.push(StrandedVolume { service, source, claim });
+        for (ordinal, pod) in (0..).zip(pods.iter().filter(|pod| service_of(pod) == service.name)) {
+            let mounts = Vec::from_iter(
+                pod.spec
+                    .iter()
+                    .flat_map(|spec| &spec.containers)
+                    .flat_map(|container| container.volume_mounts.iter().flatten()),
+            );
+            let mut targets = BTreeSet::from_iter(anonymous.iter().chain(&service.image_volumes));
+            targets.retain(|target| mounts.iter().all(|mount| mount.mount_path != **target));
+
+            for target in targets {
+                let source = RemotePath {
+                    deployed,
+                    container: container_of(pod, &service.name),
+                    path: format!("{target}/."),
+                };
+                let claim = service
+                    .claim_at(target, ordinal)
+                    .filter(|claim| service.claims().contains(claim));
+                let is_covered = stranded
+                    .iter()
+                    .any(|other: &StrandedVolume<'_>| claim.as_ref() == Some(&other.claim));
+                if is_covered
+                    || service.workload["kind"] == "DaemonSet"
+                    || source.list().await?.len() <= 1
+                {
+                    continue;
+                }
+
+                match claim.filter(|claim| {
+                    !plan.has_claim(claim)
+                        && *claim != compose::Project::files_claim(&deployed.project)
+                }) {
+                    Some(claim) => stranded.push(StrandedVolume {
+                        service: service.name.clone(),
+                        source,
+                        claim,
+                    }),
+                    None => anyhow::ensure!(
+                        anonymous.contains(target),
+                        "only the container of {} has the files in {target}. Run 'up' once without the new mount there",
+                        service.name
+                    ),
+                }
+            }
         }
     }
     Ok(stranded)

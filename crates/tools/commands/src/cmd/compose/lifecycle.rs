@@ -34,6 +34,9 @@ pub(super) struct DownArgs {
     /// Also delete the services that the file does not name
     #[arg(long)]
     remove_orphans: bool,
+    /// Also delete containers from Ironclad 0.2.0, with the data in their images' VOLUMEs
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -129,12 +132,7 @@ pub(super) async fn transition(
 ) -> anyhow::Result<()> {
     let mut names = super::inspect::select(deployed, services).await?;
     locked(deployed, async {
-        let is_at_risk = |pod: &Pod| names.contains(service_of(pod)) && super::legacy::is_legacy(pod);
-ensure!(
-!deployed.pods().await?.iter().any(is_at_risk),
-"Ironclad 0.2.0 has started these containers, which would lose the data in their VOLUMEs. Run 'ironclad compose up' first"
-);
-
+        super::legacy::check_stoppable(deployed, &names).await?;
 let releases = Releases::load(deployed).await?;
         let mut application = releases.current_application()?;
         names = match transition {
@@ -211,6 +209,10 @@ async fn remove(
         names = super::inspect::select(deployed, &flags.services).await?;
     } else if project.is_none() || flags.remove_orphans {
         names.extend(objects.iter().filter_map(LiveObject::service).map(str::to_owned));
+    }
+
+    if !flags.force && !flags.volumes {
+        super::legacy::check_stoppable(deployed, &names).await?;
     }
 
     let is_named = |object: &LiveObject, names: &BTreeSet<String>| {

@@ -7,11 +7,13 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use compose::{Application, Host, Inputs, Observed, Options, Placement, Project, VolumeOrigin};
 use kinds::compose_release::ComposeReleaseSpec;
+use well_known::annotations::{RESTORED_FROM, UNDELETED_FROM};
 
 use super::deployed::{Deployed, LiveObject, service_of, writable_mounts};
 use super::folder::{self, Whereabouts};
 use super::images::{self, ImageOptions};
 use super::releases::Releases;
+use super::start::{containers, is_running};
 use super::state::ProjectState;
 use super::{identity, legacy, print_problems, report};
 use crate::printers::escape_terminal;
@@ -175,8 +177,40 @@ impl Plan {
         }
         state.service_nodes.extend(writers);
 
+        let files = Project::files_claim(&deployed.project);
+        let are_files_in_use = pods.iter().any(|pod| {
+            containers(pod).any(is_running)
+                && client::local_volumes::claim_names(pod).contains(&files)
+        });
+        let mut is_restored_copy = false;
+        if request.own_node.is_some()
+            && state.folder.is_some()
+            && let Some(claim) =
+                self.existing.iter().find(|object| object.is_claim() && object.name() == files)
+            && folder::linked_folder(deployed, claim).await?.is_none()
+        {
+            // The node remembers the folder of a claim that was undeleted.
+            let annotations = &claim.json["metadata"]["annotations"];
+            is_restored_copy = annotations[RESTORED_FROM].is_string()
+                || (are_files_in_use && annotations[UNDELETED_FROM].is_null());
+        }
+        if is_restored_copy && !request.takes_over {
+            eprintln!(
+                "warning: the bind mounts are a restored copy in the cluster, so this folder's files are not \
+                 used. To bring them here, run 'stop', move the old ones away, and pass --take-over"
+            );
+            self.placement = Placement::OtherFolder;
+            return Ok(());
+        }
+
         if request.takes_over {
             ensure!(request.own_node.is_some(), "--take-over needs an administrator on a node");
+            let changes_folder =
+                is_restored_copy || state.folder.as_ref().is_some_and(|folder| *folder != self.dir);
+            ensure!(
+                !changes_folder || !are_files_in_use,
+                "the services still write to the old place. Run 'ironclad compose stop' before you move the files"
+            );
             state.folder = state.folder.is_some().then(|| self.dir.clone());
             state.home_node.clone_from(&request.own_node);
             state.service_nodes.clear();
@@ -184,7 +218,6 @@ impl Plan {
 
         let mut data_nodes = BTreeSet::new();
         if request.own_node.is_some() {
-            let files = Project::files_claim(&deployed.project);
             let claims = self.existing.iter().filter(|object| {
                 object.is_claim() && (state.folder.is_none() || object.name() == files)
             });

@@ -109,6 +109,10 @@ pub(super) fn rollback_target(
 
     let current =
         current(all).context("the project has no releases. Start it with 'ironclad compose up'")?;
+    if current.spec.rollback_to.is_some() && !may_have_succeeded(current) {
+        return rollback_target(all, current.spec.rollback_to);
+    }
+
     let earlier = Vec::from_iter(all.iter().filter(|release| {
         release.spec.number < current.spec.number && may_have_succeeded(release)
     }));
@@ -208,7 +212,13 @@ impl<'a> Releases<'a> {
         self.all.push(
             self.deployed.client().create(&release).await.context("cannot record the release")?,
         );
-        self.update(|status| status.phase = ReleasePhase::Deploying).await?;
+        let finished =
+            self.deployed.list().await?.into_iter().filter(|object| object.has_finished());
+        self.update(|status| {
+            status.phase = ReleasePhase::Deploying;
+            status.finished_before = finished.map(|workload| workload.name().to_owned()).collect();
+        })
+        .await?;
         Ok(number)
     }
 
@@ -335,6 +345,14 @@ mod tests {
                 "{releases:?}"
             );
         }
+    }
+
+    #[test]
+    fn interrupted_rollback_is_repeated_and_not_reversed() {
+        let mut all =
+            history(&[(Succeeded, "a"), (Succeeded, "b"), (ReleasePhase::Interrupted, "a")]);
+        all[2].spec.rollback_to = Some(1);
+        assert_eq!(rollback_target(&all, None).unwrap().spec.number, 1);
     }
 
     #[test]

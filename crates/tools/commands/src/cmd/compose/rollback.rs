@@ -9,6 +9,7 @@ use kinds::compose_release::{ComposeReleaseSpec, ReleasePhase};
 use kinds::restore::RestoreOptions;
 use kinds::{ComposeRelease, RecoveryPoint};
 use shell::command;
+use well_known::annotations::FINISHED_AT;
 
 use super::deployed::{Deployed, LiveObject, id, is_configuration};
 use super::images::{self, PullRequest};
@@ -206,6 +207,47 @@ async fn check_available(
     Ok(())
 }
 
+/// Fails if a release mounts a path that the project's folder no longer has.
+async fn check_folder(
+    deployed: &Deployed,
+    application: &Application,
+    restores_data: bool,
+) -> anyhow::Result<()> {
+    let name = compose::Project::files_claim(&deployed.project);
+    let Some(claim) = deployed
+        .list()
+        .await?
+        .into_iter()
+        .find(|object| object.is_claim() && object.name() == name)
+    else {
+        return Ok(());
+    };
+    if !restores_data {
+        outln!("The bind mounts keep today's files.");
+    }
+
+    // Only an administrator may read the volume.
+    let Ok(Some(linked)) = super::folder::linked_folder(deployed, &claim).await else {
+        return Ok(());
+    };
+    for service in &application.services {
+        for mount in
+            service.pod_spec()["containers"][0]["volumeMounts"].as_array().into_iter().flatten()
+        {
+            let is_bind =
+                service.claim_at(mount["mountPath"].as_str().unwrap_or_default(), 0).as_ref()
+                    == Some(&name);
+            let path = std::path::Path::new(mount["subPath"].as_str().unwrap_or_default());
+            ensure!(
+                !is_bind || linked.entries.iter().any(|entry| path.starts_with(entry)),
+                "that release mounts ./{}, which is gone. Deploy the old version with 'ironclad compose up'",
+                path.display()
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Says which writes are set aside, and returns the restores that do it.
 async fn plan_restores(
     deployed: &Deployed,
@@ -221,7 +263,9 @@ async fn plan_restores(
     };
 
     let application = application_of(target)?;
-    let writers = application.services.iter().filter(|service| service.has_data);
+    // An upload changes files that the services only read.
+    let is_uploaded = ProjectState::load(deployed).await?.folder.is_none();
+    let writers = application.services.iter().filter(|service| service.has_data || is_uploaded);
     let used = BTreeSet::from_iter(writers.flat_map(compose::Service::claims));
     let saved =
         BTreeSet::from_iter(point.status.volumes.iter().map(|volume| volume.claim_name.clone()));
@@ -234,7 +278,7 @@ async fn plan_restores(
 
     let time = point.status.time.context("the snapshot has no time")?.0;
     outln!(
-        "All writes since {time}, {} ago, are set aside in these volumes: {}.",
+        "All writes after the snapshot, which began at {time:.0}, {} ago, are set aside in these volumes: {}.",
         age(time),
         claims.join(", ")
     );
@@ -317,8 +361,21 @@ async fn roll_back(
     target: &ComposeRelease,
     restores: Vec<RestoreOptions>,
 ) -> anyhow::Result<()> {
-    let application = application_of(target)?;
+    let mut application = application_of(target)?;
     check_available(deployed, target, &application).await?;
+    check_folder(deployed, &application, !restores.is_empty()).await?;
+
+    let successor = releases.all.iter().find(|release| release.spec.number > target.spec.number);
+    let finished =
+        successor.map(|release| release.status.finished_before.clone()).unwrap_or_default();
+    for service in application.services.iter_mut().filter(|service| {
+        finished.contains(&service.name) && service.workload["spec"]["replicas"].is_number()
+    }) {
+        service.workload["spec"]["replicas"] = 0.into();
+        service.workload["metadata"]["annotations"][FINISHED_AT] =
+            daemon::Clock::system().now().to_string().into();
+    }
+
     for options in &restores {
         restore(deployed, RestoreOptions { dry_run: true, ..options.clone() }).await?;
     }

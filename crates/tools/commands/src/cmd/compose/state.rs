@@ -31,6 +31,8 @@ pub(super) struct ProjectState {
     pub(super) pins: BTreeMap<String, Pin>,
     /// The claims that are getting a copy of data from elsewhere. No service may start on them.
     pub(super) incomplete_claims: BTreeSet<String>,
+    /// The services whose files an upload has replaced, until they have restarted.
+    pub(super) stale_services: BTreeSet<String>,
     /// The containers of Docker that an unfinished adoption has stopped, with their restart policies.
     pub(super) stopped_containers: BTreeMap<String, String>,
 }

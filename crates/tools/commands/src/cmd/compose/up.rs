@@ -397,9 +397,22 @@ impl Deployment<'_> {
             .services
             .iter()
             .filter(|service| upload.iter().any(|upload| upload.replaces_files_of(service)));
-        changes.replaced.extend(with_new_files.map(|service| service.name.clone()));
+        changes.with_new_files = with_new_files.map(|service| service.name.clone()).collect();
+        plan.state.stale_services.extend(changes.with_new_files.clone());
+        plan.state.save(deployed).await?;
+        changes.replaced.extend(
+            plan.state
+                .stale_services
+                .iter()
+                .filter(|name| application.service(name).is_some())
+                .cloned(),
+        );
         changes.replaced = application.with_restarted_dependants(changes.replaced);
 
+        // The snapshot must have all that this release can write to.
+        if plan.has_claim(&Project::files_claim(&deployed.project)) {
+            plan.link_folder(deployed).await?;
+        }
         let attempt = self.begin(plan, releases, &application, changes).await?;
         if let Some(upload) = upload {
             upload.send().await?;
@@ -504,6 +517,7 @@ impl Deployment<'_> {
         let startup = Startup::new(deployed, application, &changes.replaced);
         let result = startup.run().await;
         touched.extend(startup.applied().into_iter().filter(|name| changes.affects(name)));
+        touched.extend(changes.with_new_files.clone());
 
         let has_risked_data = |service: &&compose::Service| {
             touched.contains(&service.name)
@@ -521,6 +535,7 @@ impl Deployment<'_> {
         let Err(error) = result else {
             releases.finish(ReleasePhase::Succeeded, "").await?;
             plan.state.stopped_containers.clear();
+            plan.state.stale_services.retain(|name| application.service(name).is_none());
             plan.state.save(deployed).await?;
             deployed.say(format_args!("Release {number} has succeeded"));
             return rollback::prune(deployed, application, releases).await;

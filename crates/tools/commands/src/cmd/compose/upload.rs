@@ -62,6 +62,15 @@ fn join(root: &Path, entry: &FileEntry) -> PathBuf {
     root.iter().chain(path_of(entry)).collect()
 }
 
+/// Applies the test by which Git declines to merge a file.
+fn is_binary(path: &Path) -> bool {
+    const EXAMINED_BYTES: u64 = 8000;
+    let mut start = Vec::new();
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(EXAMINED_BYTES).read_to_end(&mut start));
+    read.is_err() || start.contains(&0)
+}
+
 fn hash_file(path: &Path) -> io::Result<String> {
     let mut file = std::fs::File::open(path)?;
     let mut digester = oci::Digest::of(b"").digester();
@@ -191,6 +200,21 @@ fn compare(
         return Ok(Vec::new());
     }
 
+    // The files of a database belong together, so two versions of it cannot be merged file by file.
+    let mut conflicts = changes
+        .iter()
+        .filter(|change| change.action == Action::Conflict && change.entry.kind() == Kind::File)
+        .map(|change| join(source, &change.entry));
+    if changes.iter().any(Change::is_sent)
+        && let Some(path) = conflicts.find(|path| is_binary(path))
+    {
+        return Err(io::Error::other(format!(
+            "both you and the app have changed {}, and your other files may belong to your version. \
+             Move your own data away. The cluster keeps its copy",
+            path.display()
+        )));
+    }
+
     let is_untouched = |entry: &&FileEntry| {
         entry.kind() != Kind::Directory
             && ledger.get(&key_of(entry)).is_some_and(|earlier| earlier.has_stamp_of(entry))
@@ -262,7 +286,7 @@ impl<'a> Upload<'a> {
                 let remote = root.join(&prefix.display().to_string()).list().await?;
                 changes.extend(
                     compare(source, prefix, &remote, &ledger)
-                        .with_context(|| format!("cannot read {}", source.display()))?,
+                        .with_context(|| format!("cannot upload {}", source.display()))?,
                 );
             }
         }
@@ -394,11 +418,17 @@ mod tests {
     #[test]
     fn another_database_does_not_mix_with_the_one_that_the_app_has_created() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join("control"), "mine").unwrap();
+        std::fs::write(dir.path().join("control"), "mine\0").unwrap();
         std::fs::write(dir.path().join("wal-7"), "mine").unwrap();
 
         let changes =
             compare(dir.path(), "db".as_ref(), &[remote_file("control", 9)], &Ledger::new());
         assert!(changes.unwrap().is_empty());
+
+        let ledger = [("db/control".to_owned(), version("first", 1))].into();
+        assert!(
+            compare(dir.path(), "db".as_ref(), &[remote_file("control", 9)], &ledger).is_err(),
+            "both began as one copy"
+        );
     }
 }

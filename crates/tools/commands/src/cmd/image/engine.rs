@@ -19,8 +19,8 @@ pub(crate) enum Engine {
 pub(crate) struct LocalImage {
     /// `sha256:HEX`
     pub(crate) id: String,
-    /// The engine has pulled it from a registry, or pushed it to one.
-    pub(crate) is_from_registry: bool,
+    /// Its names in registries, as `REPOSITORY@DIGEST`.
+    pub(crate) digests: Vec<String>,
 }
 
 /// The flag that selects the engine.
@@ -112,16 +112,19 @@ impl Engine {
 
     /// Returns the image with this name, if Docker or Podman has it.
     pub(crate) fn inspect(self, name: &str) -> Option<LocalImage> {
-        let format = "{{.Id}} {{len .RepoDigests}}";
+        let format = "{{.Id}} {{range .RepoDigests}}{{.}} {{end}}";
         let output = self
             .command()
             .args(["image", "inspect", "--format", format, "--", name])
             .output()
             .ok()?;
-        let (id, digests) = str::from_utf8(&output.stdout).ok()?.trim().split_once(' ')?;
+        let (id, digests) = str::from_utf8(&output.stdout).ok()?.split_once(' ')?;
 
         let id = format!("sha256:{}", id.trim_start_matches("sha256:"));
-        output.status.success().then(|| LocalImage { id, is_from_registry: digests != "0" })
+        output.status.success().then(|| LocalImage {
+            id,
+            digests: digests.split_whitespace().map(str::to_owned).collect(),
+        })
     }
 
     /// Gives an image a further name.

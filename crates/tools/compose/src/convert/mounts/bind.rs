@@ -159,7 +159,15 @@ impl<'a> Converter<'a, '_> {
         let location = match observed.placement {
             Placement::ThisFolder => match in_project {
                 Some(relative) => BindLocation::Claim(relative.to_owned()),
-                None => BindLocation::Node(real.clone()),
+                None => {
+                    if path.starts_with(&project.dir) {
+                        item.warn(format_args!(
+                            "{source} is a link, so the service gets {}",
+                            real.display()
+                        ));
+                    }
+                    BindLocation::Node(real.clone())
+                }
             },
             Placement::OtherFolder => {
                 let expected = format!(
@@ -193,7 +201,12 @@ impl<'a> Converter<'a, '_> {
                 self.add_claim(mount, &claim, sub_path.to_str());
             }
         }
-        self.mounts.binds.push(Bind { name, source: real, location });
+        self.mounts.binds.push(Bind {
+            name,
+            source: real,
+            location,
+            is_writable: !mount.is_read_only,
+        });
         Some(())
     }
 
