@@ -29,6 +29,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("kinds", &["oci", "typed-objects"]),
     ("compose", &["apimachinery", "oci"]),
     ("secure-serving", &["auth", "client", "daemon"]),
+    ("file-transfer", &["wire"]),
     ("local-storage", &["auth", "client", "daemon", "wire"]),
     (
         "volume-controller",
@@ -90,6 +91,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "node-agent",
         &[
+            "file-transfer",
             "local-storage",
             "oci",
             "tunnel",
@@ -110,6 +112,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "commands",
         &[
+            "file-transfer",
             "apimachinery",
             "client",
             "component-helpers",
@@ -280,7 +283,6 @@ const KNOWN_CYCLES: &[&str] = &[
     "crates/scheduler: config::{kube_scheduler plugin_args}",
     "crates/scheduler: framework::{pod_claims pod_info}",
     "crates/store: server::{join salvage startup}",
-    "crates/tools/compose: convert::{ports service}",
 ];
 
 /// Module names that are too generic.

@@ -12,8 +12,9 @@ use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Deserializer, Serialize};
 use well_known::wireguard::PodEncryption;
 
+use crate::model::port::Port;
 use crate::model::{Address, Cidr, DNS_PORT, Protocol, VXLAN_PORT};
-use crate::protected_ports::{DEFAULT_PORTS, Port};
+use crate::protected_ports::DEFAULT_PORTS;
 
 const DEFAULT_POD_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16);
 const DEFAULT_SERVICE_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 16);

@@ -5,6 +5,7 @@
 
 pub mod change_tracker;
 pub mod host_ports;
+pub(crate) mod port;
 pub(crate) mod published_ports;
 pub mod ruleset;
 pub(crate) mod service_limits;

@@ -13,8 +13,9 @@ use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
 use crate::config::Config;
 use crate::linux::routes::{RESYNC_INTERVAL, local_addresses};
+use crate::model::port::Port;
 use crate::model::{Address, ServiceModel};
-use crate::protected_ports::{Conflicts, Port, ProtectedPorts};
+use crate::protected_ports::{Conflicts, ProtectedPorts};
 
 const HTTPS_PORT: u16 = 443;
 

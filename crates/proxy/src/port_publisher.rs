@@ -15,9 +15,10 @@ use daemon::{Clock, Context};
 use k8s_openapi::api::core::v1::Service;
 use well_known::annotations::HOST_PORTS;
 
+use crate::model::port::Port;
 use crate::model::published_ports::{GrantedPorts, PortAddresses, RelayTarget};
 use crate::model::{Protocol, ServiceModel};
-use crate::protected_ports::{Port, ProtectedPorts};
+use crate::protected_ports::ProtectedPorts;
 use crate::proxier::userspace::relay::{Relay, RelayFactory, RelaySpec};
 
 /// A port on all addresses takes two sockets.

@@ -6,10 +6,9 @@
 //! frontends before any proxy mode sees them. kube-proxy has no equivalent.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::str::FromStr;
 
+use crate::model::port::Port;
 use crate::model::{Address, DNS_PORT, Frontend, Protocol, ServiceModel};
 
 /// Default of the `protected_ports` setting: SSH, the store's client and peer ports, the API
@@ -32,52 +31,6 @@ pub(crate) const DEFAULT_PORTS: [&str; 9] = [
 /// The TCP ports of the daemons' health checks and metrics on 127.0.0.1. DNAT does not affect them,
 /// but a published port could be bound while their daemon restarts.
 const LOOPBACK_PORTS: [u16; 6] = [2381, 2382, 9153, 10248, 10249, 10254];
-
-/// A port number with its protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Port {
-    pub(crate) number: u16,
-    pub(crate) protocol: Protocol,
-}
-
-impl Port {
-    pub(crate) fn tcp(number: u16) -> Self {
-        Self { number, protocol: Protocol::Tcp }
-    }
-}
-
-/// A text that does not name a port.
-#[derive(Debug, thiserror::Error)]
-#[error("{0:?} is not a port like \"22/tcp\" or \"8472/udp\"")]
-pub(crate) struct InvalidPort(String);
-
-impl FromStr for Port {
-    type Err = InvalidPort;
-
-    /// Parses `22/tcp`. The protocol defaults to TCP.
-    fn from_str(text: &str) -> Result<Self, InvalidPort> {
-        let invalid = || InvalidPort(text.to_owned());
-        let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-
-        Ok(Self {
-            number: number.parse().ok().filter(|number| *number > 0).ok_or_else(invalid)?,
-            protocol: Protocol::parse(Some(&protocol.to_uppercase())).ok_or_else(invalid)?,
-        })
-    }
-}
-
-impl fmt::Display for Port {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let protocol = match self.protocol {
-            Protocol::Tcp => "TCP",
-            Protocol::Udp => "UDP",
-            Protocol::Sctp => "SCTP",
-            Protocol::Icmp => "ICMP",
-            Protocol::IcmpV6 => "ICMPv6",
-        };
-        write!(formatter, "{}/{protocol}", self.number)
-    }
-}
 
 /// The ports and addresses that are protected, as one node sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -214,6 +167,9 @@ impl ProtectedPorts {
 
 #[cfg(test)]
 mod tests {
+    use std::fmt;
+    use std::str::FromStr;
+
     use std::net::{Ipv4Addr, Ipv6Addr};
     use std::sync::Arc;
 

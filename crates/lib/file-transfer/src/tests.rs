@@ -1,3 +1,5 @@
+//! Copies trees between temporary directories, also from hostile senders.
+
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, symlink};
 

@@ -11,102 +11,26 @@ use well_known::annotations::LinkedFolder;
 
 use crate::error::{Error, Result};
 use crate::host::{self, if_exists};
-use crate::record::{Format, Record, State};
-use crate::store::VolumeStore;
+use crate::record::{Record, State};
 
 /// In the volume's directory. It outlives the record, so that the directory never passes for the data.
-const MARKER_FILE: &str = ".ironclad-folder";
+pub(crate) const MARKER_FILE: &str = ".ironclad-folder";
 /// In the volume's directory: files that the folder has got, while they are deleted.
 const DELIVERED_NAME: &str = ".ironclad-delivered";
 /// In the volume's directory: a restore has set aside the names that only the folder had.
-const SWEPT_FILE: &str = ".ironclad-swept";
+pub(crate) const SWEPT_FILE: &str = ".ironclad-swept";
 /// What a restore of a whole folder leaves as it is, because it is the user's and not the app's.
 const USER_FILES: [&str; 2] = [".env", ".git"];
 /// Follows the name of a file that is being copied into the folder.
 const PARTIAL_SUFFIX: &str = ".ironclad-partial";
 /// Follows the name of a file that a restore has replaced, and precedes the time.
-const REPLACED_INFIX: &str = ".replaced-";
+pub(crate) const REPLACED_INFIX: &str = ".replaced-";
 
-/// Where a container's mount of a linked volume is.
-#[derive(Debug, PartialEq, Eq)]
-pub struct FolderMount {
-    /// A directory that no pod can replace.
-    pub root: PathBuf,
-    /// The path below it, which must not be allowed to lead out of it. It may be empty.
-    pub sub_path: PathBuf,
-    /// Whether the project lets any service write there.
-    pub is_writable: bool,
-}
-
-impl VolumeStore {
-    /// Records the folder that a PersistentVolume names, and moves restored files there. Without a
-    /// `folder`, an earlier link stays, as for a claim that was undeleted.
-    ///
-    /// # Errors
-    /// If the volume is no plain directory, or restored files conflict with those of the folder.
-    pub fn link_folder(&self, id: &str, folder: Option<LinkedFolder>) -> Result<()> {
-        let record = self.volumes.get(id)?;
-        if folder.is_none() && record.folder.is_none() {
-            return check_not_linked(&record);
-        }
-
-        let _guard = self.lock(id);
-        let mut record = self.complete_volume(id)?;
-        if record.format != Format::Directory {
-            return Err(Error::Invalid("only a plain directory can be linked to a folder"));
-        }
-        let Some(folder) = folder.or(record.folder.take()) else { return Ok(()) };
-        record.folder = Some(folder.clone());
-        self.volumes.write(&record)?;
-
-        let suffix = format!("{REPLACED_INFIX}{}", self.clock.now().strftime("%Y%m%d-%H%M%S%.3f"));
-        deliver(&record, &folder, &suffix)?;
-        if_exists(fs::remove_file(record.path.join(SWEPT_FILE)))?;
-
-        let marker = record.path.join(MARKER_FILE);
-        if !exists(&marker)? {
-            fs::write(&marker, format!("The data is in {}.\n", folder.path.display()))?;
-            host::sync_parent(&marker)?;
-        }
-        self.volumes.write(&Record { replaces_folder: false, ..record })
-    }
-
-    /// Returns where `sub_path` of the volume in `directory` is, if that is linked to a folder.
-    ///
-    /// # Errors
-    /// If the path is not part of the volume, or is missing.
-    pub fn folder_mount(&self, directory: &Path, sub_path: &Path) -> Result<Option<FolderMount>> {
-        if !directory.join(MARKER_FILE).exists() {
-            return Ok(None);
-        }
-        let record = self.volumes.list().into_iter().find(|record| record.path == directory);
-        let Some(folder) = record.and_then(|record| record.folder) else { return Ok(None) };
-
-        let (entry, rest) = folder
-            .entries
-            .iter()
-            .find_map(|entry| Some((entry, sub_path.strip_prefix(entry).ok()?)))
-            .ok_or(Error::Invalid("the volume has only the bind mounts of its Compose project"))?;
-
-        let writable =
-            folder.writable.iter().find_map(|path| Some((path, sub_path.strip_prefix(path).ok()?)));
-
-        // A link below a writable path must not lead to the rest of the entry.
-        let (base, rest) =
-            writable.filter(|(path, _)| path.starts_with(entry)).unwrap_or((entry, rest));
-        Ok(Some(FolderMount {
-            root: checked_entry(&folder, base)?,
-            sub_path: rest.to_owned(),
-            is_writable: writable.is_some(),
-        }))
-    }
-}
-
-fn exists(path: &Path) -> io::Result<bool> {
+pub(crate) fn exists(path: &Path) -> io::Result<bool> {
     Ok(if_exists(path.symlink_metadata())?.is_some())
 }
 
-fn check_not_linked(record: &Record) -> Result<()> {
+pub(crate) fn check_not_linked(record: &Record) -> Result<()> {
     if record.path.join(MARKER_FILE).exists() {
         return Err(Error::FolderUnknown(record.path.join(MARKER_FILE)));
     }
@@ -114,7 +38,7 @@ fn check_not_linked(record: &Record) -> Result<()> {
 }
 
 /// Returns the path of an entry. One that has become a link would be in no snapshot.
-fn checked_entry(folder: &LinkedFolder, entry: &Path) -> Result<PathBuf> {
+pub(crate) fn checked_entry(folder: &LinkedFolder, entry: &Path) -> Result<PathBuf> {
     let path = folder.path.join(entry);
     match if_exists(path.canonicalize())? {
         Some(real) if real == folder.path.canonicalize()?.join(entry) => Ok(real),
@@ -247,7 +171,7 @@ fn sweep(
 }
 
 /// Moves restored files to the folder. What they replace stays there, with `suffix` after its name.
-fn deliver(record: &Record, folder: &LinkedFolder, suffix: &str) -> Result<()> {
+pub(crate) fn deliver(record: &Record, folder: &LinkedFolder, suffix: &str) -> Result<()> {
     let names = undelivered(record, folder)?;
     if is_whole(folder) && record.replaces_folder {
         sweep(record, folder, &names, suffix)?;

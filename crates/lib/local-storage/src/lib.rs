@@ -17,6 +17,7 @@ mod error;
 mod folder;
 mod host;
 mod image;
+mod linked_volumes;
 mod pause;
 mod record;
 mod snapshot;
@@ -25,9 +26,9 @@ pub mod tools;
 mod trash;
 
 pub use error::Error;
-pub use folder::FolderMount;
 pub use host::{check_free_space, check_spare_space};
 pub use image::detach_all as detach_block_devices;
+pub use linked_volumes::FolderMount;
 pub use pause::Pause;
 pub use snapshot::{SnapshotInfo, TemporarySnapshot};
 pub use store::{Contents, Creation, PodCgroups, Source, StoreConfig, VolumeStore};

@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use k8s_openapi::api::core::v1::ServicePort;
 
+use crate::model::port::Port;
 use crate::model::{Address, Backend, Frontend, Protocol, ServiceModel};
-use crate::protected_ports::Port;
 
 /// What `*` stands for.
 const ALL_ADDRESSES: [IpAddr; 2] =

@@ -3,9 +3,10 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use crate::load::Project;
 use crate::load::document::{Content, Node};
 use crate::problem::{Problems, Severity};
 
@@ -139,6 +140,15 @@ impl<'a> Item<'a> {
     /// Opens a mapping whose keys the specification defines.
     pub(crate) fn fields(&self) -> Fields<'a> {
         Fields { item: self.clone(), known: RefCell::default() }
+    }
+}
+
+impl Project {
+    /// Reports an error at `item` if a link takes `path` out of the project.
+    pub(crate) fn check_links(&self, path: &Path, item: &Item<'_>) -> Option<()> {
+        let Some(message) = self.link_problem(path) else { return Some(()) };
+        item.error(message);
+        None
     }
 }
 

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use crate::item::Item;
 use crate::problem::{Location, Problems, Reference, Rejected, SourceFile};
 use document::{Content, Node};
 use merge::{merge, normalize_service};
@@ -306,15 +305,12 @@ impl Project {
         dns_label(name)
     }
 
-    /// Reports an error at `item` if a link takes `path` out of the project.
-    pub(crate) fn check_links(&self, path: &Path, item: &Item<'_>) -> Option<()> {
-        match escaping_link(&self.dir, path) {
-            Some(message) if !self.trusted_files.contains(&real_path(path)) => {
-                item.error(message);
-                None
-            }
-            _ => Some(()),
+    /// Returns why `path` may not be read, if a link takes it out of the project.
+    pub(crate) fn link_problem(&self, path: &Path) -> Option<String> {
+        if self.trusted_files.contains(&real_path(path)) {
+            return None;
         }
+        escaping_link(&self.dir, path)
     }
 
     /// Returns which variables and optional env files are there.

@@ -18,6 +18,7 @@ mod lifecycle;
 mod lock;
 mod plan;
 mod releases;
+mod rescue;
 mod rollback;
 mod snapshot;
 mod start;

@@ -505,7 +505,7 @@ async fn start_container(id: &str) -> anyhow::Result<()> {
     loop {
         match docker(&["start", id]) {
             Err(_) if tokio::time::Instant::now() < deadline => {
-                tokio::time::sleep(super::start::POLL_INTERVAL).await
+                tokio::time::sleep(super::deployed::POLL_INTERVAL).await
             }
             result => return result.map(drop),
         }

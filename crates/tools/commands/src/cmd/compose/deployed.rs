@@ -35,6 +35,7 @@ const OTHER_RESOURCES: [&str; 6] = [
 
 const CLAIM_KIND: &str = "PersistentVolumeClaim";
 
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A project in a namespace.
@@ -228,7 +229,7 @@ impl Deployed {
                 tokio::time::Instant::now() < deadline,
                 "namespace {name} gets no ServiceAccount. See 'ironclad status'"
             );
-            tokio::time::sleep(super::start::POLL_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

@@ -2,24 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::Context as _;
-use compose::{Application, Service, VolumeOrigin};
+use compose::{Application, Service};
 use k8s_openapi::api::core::v1::Pod;
-use kinds::compose_release::ComposeReleaseSpec;
+use kinds::compose_release::{ComposeReleaseSpec, ReleasePhase};
 use oci::reference::{normalize_reference, repository_of};
 use serde_json::{Value, json};
 use well_known::annotations::{COMPOSE_HOSTS, IMAGE_ID};
 
 use super::deployed::{Deployed, LiveObject, service_of, writable_mounts};
-use super::files::{ReadMode, RemotePath, container_of};
-use super::helper_pod::{FILES_CONTAINER, HelperPod, claim_path};
-use super::lifecycle::stop_service;
-use super::plan::Plan;
-use super::releases::with_application;
+use super::releases::{Releases, with_application};
 use super::start::{containers, is_running};
 use super::state::{Pin, ProjectState};
 
-fn is_legacy(pod: &Pod) -> bool {
+pub(super) fn is_legacy(pod: &Pod) -> bool {
     !pod.metadata.annotations.iter().any(|annotations| annotations.contains_key(IMAGE_ID))
 }
 
@@ -111,120 +106,13 @@ pub(super) fn pin_running_images(state: &mut ProjectState, pods: &[Pod]) {
     }
 }
 
-/// Files in a `VOLUME` of a running container, which 0.2.0 would lose with that container.
-pub(super) struct StrandedVolume<'a> {
-    service: String,
-    source: RemotePath<'a>,
-    pub(super) claim: String,
-}
-
-pub(super) async fn find_stranded<'a>(
-    deployed: &'a Deployed,
-    plan: &Plan,
-) -> anyhow::Result<Vec<StrandedVolume<'a>>> {
-    let mut pods = deployed.pods().await?;
-    pods.retain(|pod| is_legacy(pod) && containers(pod).any(is_running));
-
-    let mut stranded = Vec::new();
-    for service in &plan.application.services {
-        let anonymous =
-            BTreeSet::from_iter(plan.application.claims().filter_map(
-                |claim| match VolumeOrigin::of(claim)? {
-                    VolumeOrigin::Anonymous { service: owner, target } if owner == service.name => {
-                        Some(target)
-                    }
-                    _ => None,
-                },
-            ));
-
-        for (ordinal, pod) in (0..).zip(pods.iter().filter(|pod| service_of(pod) == service.name)) {
-            let mounts = Vec::from_iter(
-                pod.spec
-                    .iter()
-                    .flat_map(|spec| &spec.containers)
-                    .flat_map(|container| container.volume_mounts.iter().flatten()),
-            );
-            let mut targets = BTreeSet::from_iter(anonymous.iter().chain(&service.image_volumes));
-            targets.retain(|target| mounts.iter().all(|mount| mount.mount_path != **target));
-
-            for target in targets {
-                let source = RemotePath {
-                    deployed,
-                    container: container_of(pod, &service.name),
-                    path: format!("{target}/."),
-                };
-                let claim = service
-                    .claim_at(target, ordinal)
-                    .filter(|claim| service.claims().contains(claim));
-                let is_covered = stranded
-                    .iter()
-                    .any(|other: &StrandedVolume<'_>| claim.as_ref() == Some(&other.claim));
-                if is_covered
-                    || service.workload["kind"] == "DaemonSet"
-                    || source.list().await?.len() <= 1
-                {
-                    continue;
-                }
-
-                match claim.filter(|claim| {
-                    !plan.has_claim(claim)
-                        && *claim != compose::Project::files_claim(&deployed.project)
-                }) {
-                    Some(claim) => stranded.push(StrandedVolume {
-                        service: service.name.clone(),
-                        source,
-                        claim,
-                    }),
-                    None => anyhow::ensure!(
-                        anonymous.contains(target),
-                        "only the container of {} has the files in {target}. Run 'up' once without the new mount there",
-                        service.name
-                    ),
-                }
-            }
-        }
-    }
-    Ok(stranded)
-}
-
-/// Copies stranded files to their new claims. The other services are stopped first, so that none of
-/// their writes falls between a copy and the end of its container.
-pub(super) async fn rescue(
-    deployed: &Deployed,
-    plan: &mut Plan,
-    stranded: &[StrandedVolume<'_>],
-) -> anyhow::Result<()> {
-    let mut services = Vec::from_iter(plan.application.services.iter().rev());
-    services.sort_by_key(|service| stranded.iter().any(|volume| volume.service == service.name));
-
-    for service in services {
-        let own = Vec::from_iter(stranded.iter().filter(|volume| volume.service == service.name));
-        let claims = BTreeSet::from_iter(own.iter().map(|volume| volume.claim.clone()));
-
-        if !own.is_empty() {
-            let helper = HelperPod::with_claims(deployed, &claims, &[service]).await?;
-            for StrandedVolume { source, claim, .. } in own {
-                deployed.say(format_args!(
-                    "Copying {} of {} to the volume {claim}",
-                    source.path.trim_end_matches("/."),
-                    service.name
-                ));
-                let target = RemotePath {
-                    deployed,
-                    container: helper.container(FILES_CONTAINER),
-                    path: claim_path(claim),
-                };
-                target
-                    .copy_from(
-                        source.read(ReadMode::Paused).await?.context("its container is gone")?,
-                    )
-                    .await?;
-            }
-
-            plan.state.incomplete_claims.retain(|claim| !claims.contains(claim));
-            plan.state.save(deployed).await?;
-        }
-        stop_service(deployed, &plan.existing, &service.name).await?;
+/// Records what 0.2.0 has deployed, so that a later release can return to it.
+pub(super) async fn record(deployed: &Deployed, releases: &mut Releases<'_>) -> anyhow::Result<()> {
+    if releases.all.is_empty()
+        && let Some(spec) = release_of(&deployed.list().await?)
+    {
+        releases.begin(spec).await?;
+        releases.finish(ReleasePhase::Succeeded, "It ran before releases were recorded.").await?;
     }
     Ok(())
 }

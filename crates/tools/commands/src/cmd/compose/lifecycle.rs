@@ -11,11 +11,11 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use shell::command;
 
-use super::deployed::{Deployed, LiveObject, is_configuration, service_of};
+use super::deployed::{Deployed, LiveObject, POLL_INTERVAL, is_configuration, service_of};
 use super::images::{self, BuildPolicy, ImageOptions};
 use super::lock::locked;
 use super::releases::Releases;
-use super::start::{POLL_INTERVAL, Startup};
+use super::start::Startup;
 use super::state::ProjectState;
 use super::{Args, ProjectFlags, ServiceArgs, checks, report};
 use crate::cmd::image::engine::EngineFlag;

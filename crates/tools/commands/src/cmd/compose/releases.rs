@@ -16,7 +16,6 @@ use serde_json::{Value, json};
 use well_known::annotations::IMAGE_ID;
 
 use super::deployed::{Deployed, id, is_configuration};
-use super::legacy;
 use crate::cmd::restore::age;
 use crate::printers::{Table, escape_terminal};
 
@@ -176,17 +175,6 @@ impl<'a> Releases<'a> {
         };
         all.sort_by_key(|release| release.spec.number);
         Ok(Self { deployed, all })
-    }
-
-    /// Records what 0.2.0 has deployed, so that a later release can return to it.
-    pub(super) async fn record_legacy(&mut self) -> anyhow::Result<()> {
-        if self.all.is_empty()
-            && let Some(spec) = legacy::release_of(&self.deployed.list().await?)
-        {
-            self.begin(spec).await?;
-            self.finish(ReleasePhase::Succeeded, "It ran before releases were recorded.").await?;
-        }
-        Ok(())
     }
 
     /// Returns the release whose manifests were applied last.

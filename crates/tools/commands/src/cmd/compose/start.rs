@@ -18,10 +18,11 @@ use wire::apiserver::SocketsRequest;
 
 use tokio::time::{Instant, sleep};
 
-use super::deployed::{Applied, Deployed, LiveObject, id, service_of, writable_mounts};
+use super::deployed::{
+    Applied, Deployed, LiveObject, POLL_INTERVAL, id, service_of, writable_mounts,
+};
 use crate::findings;
 
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a new pod without a readiness probe must run, because it is ready even if it crashes.

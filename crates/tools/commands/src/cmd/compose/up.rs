@@ -19,7 +19,7 @@ use super::plan::{Plan, PlanRequest};
 use super::releases::{self, Releases, may_have_succeeded};
 use super::start::Startup;
 use super::upload::Upload;
-use super::{Args, ProjectFlags, addresses, checks, folder, legacy, rollback, snapshot};
+use super::{Args, ProjectFlags, addresses, checks, folder, legacy, rescue, rollback, snapshot};
 use crate::cmd::image::engine::EngineFlag;
 
 #[derive(Debug, clap::Args)]
@@ -375,11 +375,11 @@ impl Deployment<'_> {
         let deployed = self.deployed;
         let application = self.services_to_start(plan);
         let mut changes = self.check(plan, &application).await?;
-        releases.record_legacy().await?;
+        legacy::record(deployed, releases).await?;
 
         // Until a claim has its copy, the state says that it is incomplete.
         plan.discard_incomplete_claims(deployed).await?;
-        let stranded = legacy::find_stranded(deployed, plan).await?;
+        let stranded = rescue::find_stranded(deployed, plan).await?;
         ensure!(
             stranded.is_empty() || application.services.len() == plan.application.services.len(),
             "the data in the VOLUMEs of an earlier release must move first. Run 'ironclad compose up' without flags"
@@ -422,7 +422,7 @@ impl Deployment<'_> {
             adoption.move_data(deployed, plan).await?;
         }
         if !stranded.is_empty() {
-            legacy::rescue(deployed, plan, &stranded)
+            rescue::move_to_claims(deployed, plan, &stranded)
                 .await
                 .context("cannot keep the data of the earlier release. Run the command again")?;
         }
