@@ -53,7 +53,7 @@ pub(crate) fn current(record: &Record) -> Result<Option<&LinkedFolder>> {
     }
     let Some(folder) = &record.folder else { return check_not_linked(record).map(|()| None) };
 
-    if !undelivered(record, folder)?.is_empty() {
+    if !undelivered(record, &restorable(record, folder))?.is_empty() {
         return Err(Error::Incomplete);
     }
     for entry in &folder.entries {
@@ -87,6 +87,21 @@ fn is_one_of(name: &Path, names: &[&str]) -> bool {
 fn names_in(dir: &Path) -> io::Result<BTreeSet<PathBuf>> {
     let entries = if_exists(fs::read_dir(dir))?.into_iter().flatten();
     entries.map(|entry| Ok(entry?.file_name().into())).collect()
+}
+
+/// Returns the parts of a folder that a restore may write. A tenant can restore any of its volumes into
+/// this one, so what pods only read is never replaced.
+fn restorable(record: &Record, folder: &LinkedFolder) -> LinkedFolder {
+    let mut entries = Vec::new();
+    for entry in &folder.entries {
+        let is_writable = folder.writable.iter().any(|path| entry.starts_with(path));
+        if !record.replaces_folder || is_writable || !folder.path.join(entry).exists() {
+            entries.push(entry.clone());
+        } else {
+            entries.extend(folder.writable.iter().filter(|path| path.starts_with(entry)).cloned());
+        }
+    }
+    LinkedFolder { entries, ..folder.clone() }
 }
 
 /// Returns the relative paths that a restore has put into the volume's own directory.
@@ -172,6 +187,7 @@ fn sweep(
 
 /// Moves restored files to the folder. What they replace stays there, with `suffix` after its name.
 pub(crate) fn deliver(record: &Record, folder: &LinkedFolder, suffix: &str) -> Result<()> {
+    let folder = &restorable(record, folder);
     let names = undelivered(record, folder)?;
     if is_whole(folder) && record.replaces_folder {
         sweep(record, folder, &names, suffix)?;

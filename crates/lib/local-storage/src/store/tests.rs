@@ -417,9 +417,14 @@ mod linked_folder {
         back_up(&node);
         fs::write(folder.path.join("data/db/table"), "second").unwrap();
 
+        fs::write(folder.path.join("site.conf"), "second").unwrap();
         replace(&node, &folder);
-
         assert_eq!(table(&folder), "first");
+        assert_eq!(
+            fs::read_to_string(folder.path.join("site.conf")).unwrap(),
+            "second",
+            "pods only read it"
+        );
         let mut siblings = fs::read_dir(folder.path.join("data")).unwrap().flatten();
         assert!(siblings.any(|sibling| {
             fs::read(sibling.path().join("table")).is_ok_and(|rows| rows == b"second")
@@ -429,7 +434,11 @@ mod linked_folder {
     #[test]
     fn replacement_of_a_whole_folder_leaves_no_newer_log_and_keeps_the_users_files() {
         let node = Node::new();
-        let folder = LinkedFolder { entries: vec![PathBuf::new()], ..project(&node) };
+        let folder = LinkedFolder {
+            entries: vec![PathBuf::new()],
+            writable: vec![PathBuf::new()],
+            ..project(&node)
+        };
         link(&node, &folder);
         back_up(&node);
         for file in ["data/db/table", "log", ".env"] {

@@ -159,6 +159,13 @@ pub(super) async fn link(
     let linked = volume.as_ref().and_then(|volume| FOLDER.get(&volume.metadata));
     let earlier = linked.clone().map(|linked| linked.entries).unwrap_or_default();
 
+    if let Some(old) = linked.as_ref().filter(|old| old.path != dir)
+        && let Some(entry) =
+            earlier.iter().find(|entry| old.path.join(entry).exists() && !dir.join(entry).exists())
+    {
+        anyhow::bail!("{} is still in {}. Move it here first", entry.display(), old.path.display());
+    }
+
     // Pods may write wherever any release could, and so choose where a link there leads.
     for bind in application.services.iter().flat_map(|service| &service.binds) {
         let mut trees = linked.iter().flat_map(|linked| &linked.writable);

@@ -61,15 +61,13 @@ pub(super) async fn find_stranded<'a>(
                 let is_covered = stranded
                     .iter()
                     .any(|other: &StrandedVolume<'_>| claim.as_ref() == Some(&other.claim));
-                if is_covered
-                    || service.workload["kind"] == "DaemonSet"
-                    || source.list().await?.len() <= 1
-                {
+                if service.workload["kind"] == "DaemonSet" || source.list().await?.len() <= 1 {
                     continue;
                 }
 
                 match claim.filter(|claim| {
-                    !plan.has_claim(claim)
+                    !is_covered
+                        && !plan.has_claim(claim)
                         && *claim != compose::Project::files_claim(&deployed.project)
                 }) {
                     Some(claim) => stranded.push(StrandedVolume {

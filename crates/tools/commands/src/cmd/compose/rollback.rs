@@ -1,6 +1,7 @@
 //! `ironclad compose rollback`, and the return from a release that has failed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
 use compose::{Application, VolumeOrigin};
@@ -8,6 +9,7 @@ use daemon::outln;
 use kinds::compose_release::{ComposeReleaseSpec, ReleasePhase};
 use kinds::restore::RestoreOptions;
 use kinds::{ComposeRelease, RecoveryPoint};
+use serde_json::Value;
 use shell::command;
 use well_known::annotations::FINISHED_AT;
 
@@ -230,20 +232,55 @@ async fn check_folder(
     let Ok(Some(linked)) = super::folder::linked_folder(deployed, &claim).await else {
         return Ok(());
     };
-    for service in &application.services {
-        for mount in
-            service.pod_spec()["containers"][0]["volumeMounts"].as_array().into_iter().flatten()
-        {
-            let is_bind =
-                service.claim_at(mount["mountPath"].as_str().unwrap_or_default(), 0).as_ref()
-                    == Some(&name);
-            let path = std::path::Path::new(mount["subPath"].as_str().unwrap_or_default());
+    for path in bind_paths(application, &name) {
+        ensure!(
+            linked.entries.iter().any(|entry| path.starts_with(entry)),
+            "that release mounts ./{}, which is gone. Deploy the old version with 'ironclad compose up'",
+            path.display()
+        );
+    }
+    Ok(())
+}
+
+/// Returns each claim that a replica of a service mounts, with that mount.
+fn claim_mounts(service: &compose::Service) -> impl Iterator<Item = (String, &Value)> {
+    let replicas = service.workload["spec"]["replicas"].as_u64().unwrap_or(1).max(1);
+    let mounts =
+        service.pod_spec()["containers"][0]["volumeMounts"].as_array().into_iter().flatten();
+    mounts.flat_map(move |mount| {
+        (0..replicas).filter_map(move |ordinal| {
+            Some((service.claim_at(mount["mountPath"].as_str()?, ordinal)?, mount))
+        })
+    })
+}
+
+/// Returns the paths that an application mounts of the claim `files`.
+fn bind_paths(application: &Application, files: &str) -> BTreeSet<PathBuf> {
+    let mounts =
+        application.services.iter().flat_map(claim_mounts).filter(|(claim, _)| claim == files);
+    mounts.map(|(_, mount)| mount["subPath"].as_str().unwrap_or_default().into()).collect()
+}
+
+/// Fails if the snapshot `point` has only part of a later bind mount. The rest would be set aside.
+fn check_not_widened(releases: &[ComposeRelease], point: &str, files: &str) -> anyhow::Result<()> {
+    let mut saved = BTreeSet::new();
+    let mut is_later = false;
+    for release in releases {
+        for path in bind_paths(&application_of(release)?, files) {
+            if !is_later {
+                saved.insert(path);
+                continue;
+            }
             ensure!(
-                !is_bind || linked.entries.iter().any(|entry| path.starts_with(entry)),
-                "that release mounts ./{}, which is gone. Deploy the old version with 'ironclad compose up'",
+                saved.iter().any(|part| path.starts_with(part))
+                    || !saved.iter().any(|part| part.starts_with(&path)),
+                "release {} mounts all of ./{}, and the snapshot has only a part. Restore it to another \
+                 claim with 'ironclad volume restore --to'",
+                release.spec.number,
                 path.display()
             );
         }
+        is_later |= release.status.recovery_point.as_deref() == Some(point);
     }
     Ok(())
 }
@@ -263,10 +300,19 @@ async fn plan_restores(
     };
 
     let application = application_of(target)?;
-    // An upload changes files that the services only read.
+    let files = compose::Project::files_claim(&deployed.project);
     let is_uploaded = ProjectState::load(deployed).await?.folder.is_none();
-    let writers = application.services.iter().filter(|service| service.has_data || is_uploaded);
-    let used = BTreeSet::from_iter(writers.flat_map(compose::Service::claims));
+    if !is_uploaded {
+        check_not_widened(&releases.all, name, &files)?;
+    }
+
+    // An upload changes files that the services only read. Another app may write to their other volumes.
+    let mut used = BTreeSet::new();
+    for service in &application.services {
+        let written = claim_mounts(service)
+            .filter(|(claim, mount)| mount["readOnly"] != true || (is_uploaded && *claim == files));
+        used.extend(written.map(|(claim, _)| claim));
+    }
     let saved =
         BTreeSet::from_iter(point.status.volumes.iter().map(|volume| volume.claim_name.clone()));
     let claims = Vec::from_iter(used.intersection(&saved).cloned());
@@ -400,6 +446,7 @@ async fn roll_back(
 
     let result = async {
         if !restores.is_empty() {
+            outln!("A restore that has begun continues if this command is interrupted.");
             lifecycle::stop_all(deployed, &current, &touched).await?;
 
             releases.update(|status| status.may_have_changed_data = true).await?;
@@ -420,4 +467,39 @@ async fn roll_back(
         Err(error) => releases.finish(ReleasePhase::Failed, &crate::describe_error(error)).await?,
     }
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn snapshot_of_a_part_does_not_replace_the_whole() {
+        let release = |path: &str| {
+            let spec = json!({
+                "containers": [{"volumeMounts": [{"name": "v", "mountPath": "/a", "subPath": path}]}],
+                "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "files"}}],
+            });
+            let service = json!({"workload": {"spec": {"template": {"spec": spec}}}});
+            let mut release = ComposeRelease::default();
+            release.spec.application = json!({"shared": [], "services": [service]}).to_string();
+            release
+        };
+
+        for (paths, is_allowed) in [
+            (["data", "data", "other"], true),
+            (["data", "", ""], true),
+            (["data", "data", ""], false),
+        ] {
+            let mut releases = paths.map(release);
+            releases[1].status.recovery_point = Some("point".into());
+            assert_eq!(
+                check_not_widened(&releases, "point", "files").is_ok(),
+                is_allowed,
+                "{paths:?}"
+            );
+        }
+    }
 }

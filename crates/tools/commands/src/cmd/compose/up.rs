@@ -375,6 +375,15 @@ impl Deployment<'_> {
         let deployed = self.deployed;
         let application = self.services_to_start(plan);
         let mut changes = self.check(plan, &application).await?;
+        if releases.current().is_some_and(|last| {
+            last.spec.rollback_to.is_some()
+                && last.status.may_have_changed_data
+                && !may_have_succeeded(last)
+        }) {
+            eprintln!(
+                "warning: the last rollback did not finish, but may have restored older data. See 'ironclad volume trash'"
+            );
+        }
         legacy::record(deployed, releases).await?;
 
         // Until a claim has its copy, the state says that it is incomplete.

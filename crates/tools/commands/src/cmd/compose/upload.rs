@@ -200,21 +200,6 @@ fn compare(
         return Ok(Vec::new());
     }
 
-    // The files of a database belong together, so two versions of it cannot be merged file by file.
-    let mut conflicts = changes
-        .iter()
-        .filter(|change| change.action == Action::Conflict && change.entry.kind() == Kind::File)
-        .map(|change| join(source, &change.entry));
-    if changes.iter().any(Change::is_sent)
-        && let Some(path) = conflicts.find(|path| is_binary(path))
-    {
-        return Err(io::Error::other(format!(
-            "both you and the app have changed {}, and your other files may belong to your version. \
-             Move your own data away. The cluster keeps its copy",
-            path.display()
-        )));
-    }
-
     let is_untouched = |entry: &&FileEntry| {
         entry.kind() != Kind::Directory
             && ledger.get(&key_of(entry)).is_some_and(|earlier| earlier.has_stamp_of(entry))
@@ -226,6 +211,25 @@ fn compare(
         "Use 'ironclad compose exec'",
     );
     Ok(changes)
+}
+
+/// The files of a database belong together, even across bind mounts, so two versions of it cannot be
+/// merged file by file.
+fn check_mergeable(changes: &[Change]) -> anyhow::Result<()> {
+    let mut conflicts = changes
+        .iter()
+        .filter(|change| change.action == Action::Conflict && change.entry.kind() == Kind::File)
+        .map(|change| join(&change.source, &change.entry));
+    if changes.iter().any(Change::is_sent)
+        && let Some(path) = conflicts.find(|path| is_binary(path))
+    {
+        anyhow::bail!(
+            "both you and the app have changed {}, and your other files may belong to your version. \
+             Move your own data away. The cluster keeps its copy",
+            path.display()
+        );
+    }
+    Ok(())
 }
 
 fn warn_about(paths: &BTreeSet<String>, text: &str, advice: &str) {
@@ -290,6 +294,7 @@ impl<'a> Upload<'a> {
                 );
             }
         }
+        check_mergeable(&changes)?;
         Ok(Some(Self { helper, root, ledger, changes }))
     }
 
@@ -426,9 +431,7 @@ mod tests {
         assert!(changes.unwrap().is_empty());
 
         let ledger = [("db/control".to_owned(), version("first", 1))].into();
-        assert!(
-            compare(dir.path(), "db".as_ref(), &[remote_file("control", 9)], &ledger).is_err(),
-            "both began as one copy"
-        );
+        let changes = compare(dir.path(), "db".as_ref(), &[remote_file("control", 9)], &ledger);
+        check_mergeable(&changes.unwrap()).expect_err("both began as one copy");
     }
 }
