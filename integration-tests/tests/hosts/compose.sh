@@ -25,6 +25,7 @@ start_registry() {
     mkdir "$ROOTFS"
 
     add_directories "$POSTGRESQL" /usr/share/{postgresql,zoneinfo}
+    install -d -o 1000 -g 1000 "$ROOTFS/var/lib/postgresql/data"
     publish postgres:17 "export PGDATA=/var/lib/postgresql/data/pg PATH=$POSTGRESQL/bin:\$PATH
         echo \$POSTGRES_PASSWORD >/tmp/password
         [ -e \$PGDATA ] || initdb --username postgres --pwfile /tmp/password --no-sync

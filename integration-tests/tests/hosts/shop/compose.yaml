@@ -6,6 +6,7 @@ services:
   worker:
     build: .
     command: [python3, app.py, work]
+    restart: always
     env_file: database.env
     depends_on: [db, redis]
   db:
