@@ -130,7 +130,7 @@ run_on_n2 redis redis:7 Always
 prints "^$downloads$" layer_downloads
 
 kill "$registry"
-run run_on_n2 postgres postgres:17 IfNotPresent
+run run_on_n2 postgres "$(kubectl get pod -n shop db-0 -o 'jsonpath={.spec.containers[0].image}')" IfNotPresent
 
 echo "# pushed images survive the loss of the first node's copy"
 on n1 sh -c 'rm -r /var/lib/ironclad/node/registry/shop_*'
