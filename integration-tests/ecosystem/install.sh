@@ -18,6 +18,11 @@ from_debian13() (
     cd "${@: -1}" && rm -rf var/{cache,lib}/apt etc/{apt,hostname,resolv.conf} {dev,tmp}/* usr/share/{doc,info,locale,man}
 )
 
+# from_debian PACKAGE DIR: unpacks one package of this host's release. Installing a server would start it.
+from_debian() (
+  mkdir "$2" && cd "$2" && apt-get download -qq -o APT::Sandbox::User=root "$1" && dpkg -x ./*.deb . && rm ./*.deb
+)
+
 # build_go DIR MODULE...: builds the packages and tools of the Go module in DIR, and links the sources of the MODULEs,
 # which have manifests.
 build_go() {
@@ -33,6 +38,8 @@ build_go() {
 
 [ "$(id -u)" -ne 0 ] || install_missing buildah docker-registry git knot postgresql redis-server skopeo
 fetch ecosystem-conda from_conda argocd-cli=3.4.3 opentofu=1.11.5 terraform-provider-kubernetes=3.1.0 traefik=3.7.1
+fetch nginx from_debian nginx
+fetch_tool nodejs
 fetch compose from_conda docker-compose=5.5.1
 fetch compose-apps from_debian13 base-files coreutils dash grep hostname sed util-linux gunicorn mariadb-server miniflux \
   php-cli postgresql python3-django wordpress
