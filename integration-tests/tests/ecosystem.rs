@@ -33,6 +33,14 @@ const SOFTWARE: &[(&str, &[&str])] = &[
         ],
     ),
     ("csi-sanity", &["ironclad-ecosystem-go/bin/csi-sanity"]),
+    (
+        "edge-differential",
+        &[
+            "ironclad-ecosystem-conda/bin/traefik",
+            "ironclad-nginx/usr/sbin/nginx",
+            "ironclad-nodejs/bin/node",
+        ],
+    ),
     ("external-metrics", &["ironclad-ecosystem-go/bin/test-adapter"]),
     ("gateway-api", &["ironclad-ecosystem-go/bin/gateway-conformance"]),
     ("helm-chart", &[]),
@@ -41,6 +49,10 @@ const SOFTWARE: &[(&str, &[&str])] = &[
     ("kube-state-metrics", &["ironclad-ecosystem-go/bin/kube-state-metrics"]),
     ("kueue", &["ironclad-ecosystem-go/bin/kueue"]),
     ("metrics-server", &["ironclad-ecosystem-go/bin/metrics-server"]),
+    (
+        "nginx-annotations",
+        &["ironclad-ecosystem-conda/bin/traefik", "/usr/lib/python3/dist-packages/yaml"],
+    ),
     ("opentofu", &["ironclad-ecosystem-conda/bin/tofu"]),
     ("operator", &[OPERATOR]),
     ("patroni", &["ironclad-patroni/patroni", "/usr/share/postgresql"]),
