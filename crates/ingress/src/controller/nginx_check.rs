@@ -8,19 +8,23 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use std::collections::BTreeSet;
 
+mod differences;
+
 use super::compiler::{ClusterView, Compiler};
 use crate::acme::AcmeStatus;
 use crate::config::Config;
 use crate::data_plane::authentication::is_global;
 use crate::gateway::resources::CustomResourceDefinition;
 use crate::ingresses::annotations::Annotations;
-use crate::ingresses::class::RequestedController;
+use crate::ingresses::class::{RequestedController, is_for_nginx};
 use crate::inputs::SERVICE_INDEX;
 use crate::routing::builder::Problem;
 use crate::routing::{RoutingTable, SocketId};
 
 /// The problems that ingress-nginx has too, or that depend on settings which the check cannot see.
-const NO_DIFFERENCE: [&str; 6] = [
+/// [`differences`] names those of the ignored annotations that ingress-nginx follows.
+const NO_DIFFERENCE: [&str; 7] = [
+    "AnnotationsIgnored",
     "CertificateNotIssued",
     "InvalidCertificate",
     "NoReadyEndpoints",
@@ -29,7 +33,7 @@ const NO_DIFFERENCE: [&str; 6] = [
     "ServicePortNotFound",
 ];
 
-/// Returns each Ingress of the class `nginx` with the ways in which this controller would not serve
+/// Returns each Ingress for ingress-nginx with the ways in which this controller would not serve
 /// it as written. An empty `namespace` stands for all.
 ///
 /// # Errors
@@ -66,17 +70,22 @@ pub async fn check_nginx(
 
     let classes = view.base.list::<IngressClass>();
     let mut ingresses = view.base.list::<Ingress>();
-    ingresses
-        .retain(|ingress| RequestedController::of(ingress, &classes) == RequestedController::Nginx);
+    ingresses.retain(|ingress| is_for_nginx(ingress, &classes));
+    let differences = differences::Finder::new(&ingresses);
 
     let mut checked = Vec::new();
-    for ingress in ingresses {
+    for ingress in &ingresses {
         let key = Key::from_meta(&ingress.metadata);
         let found = output.builder.problems.of("Ingress", &key);
         let mut found = Vec::from_iter(
             found.filter(|problem| !NO_DIFFERENCE.contains(&problem.reason)).cloned(),
         );
-        found.extend(private_auth_server(&ingress, &output.table).await);
+        if RequestedController::of(ingress, &classes) == RequestedController::Other {
+            let message = "Of the classes of ingress-nginx, only the one named nginx is served.";
+            found.push(Problem { reason: "ClassNotServed", message: message.to_owned() });
+        }
+        found.extend(differences.of(ingress));
+        found.extend(private_auth_server(ingress, &output.table).await);
         checked.push((key, found));
     }
     Ok(checked)

@@ -4,27 +4,16 @@
 
 use std::collections::BTreeMap;
 
+pub mod nginx;
+
+use nginx::Support;
+
 /// The domain of ingress-nginx's annotations.
 pub const NGINX_DOMAIN: &str = "nginx.ingress.kubernetes.io";
 
-/// The annotations in [`NGINX_DOMAIN`] that the built-in controller implements, separated by spaces.
-pub const IMPLEMENTED: &str = "affinity affinity-mode allowlist-source-range app-root auth-method \
-    auth-realm auth-response-headers auth-secret auth-secret-type auth-signin \
-    auth-tls-pass-certificate-to-upstream auth-tls-secret auth-tls-verify-client \
-    auth-tls-verify-depth auth-type auth-url backend-protocol canary canary-by-cookie \
-    canary-by-header canary-by-header-pattern canary-by-header-value canary-weight \
-    canary-weight-total cors-allow-credentials cors-allow-headers cors-allow-methods \
-    cors-allow-origin cors-expose-headers cors-max-age denylist-source-range enable-cors \
-    force-ssl-redirect from-to-www-redirect limit-allowlist limit-burst-multiplier limit-rpm \
-    limit-rps limit-whitelist permanent-redirect permanent-redirect-code proxy-body-size \
-    proxy-connect-timeout proxy-read-timeout proxy-send-timeout proxy-ssl-name proxy-ssl-secret \
-    proxy-ssl-server-name proxy-ssl-verify rewrite-target session-cookie-expires \
-    session-cookie-max-age session-cookie-name session-cookie-path session-cookie-samesite \
-    session-cookie-secure ssl-passthrough ssl-redirect temporal-redirect temporal-redirect-code \
-    upstream-vhost use-regex whitelist-source-range x-forwarded-prefix";
-
 /// The domains of the annotations of nginx, Traefik, HAProxy, Kong and APISIX. Subdomains count too,
-/// as in `nginx.ingress.kubernetes.io` and `traefik.ingress.kubernetes.io`.
+/// as in `traefik.ingress.kubernetes.io`. Unlike ingress-nginx, these controllers still gain
+/// annotations, so no list of names could fail closed.
 const CONTROLLER_DOMAINS: &[&str] = &[
     "ingress.kubernetes.io",
     "nginx.org",
@@ -93,6 +82,10 @@ impl<'a> UnsupportedAnnotations<'a> {
     /// Classifies the annotations of an Ingress.
     #[must_use]
     pub fn find(annotations: Option<&'a BTreeMap<String, String>>) -> Self {
+        let is_master = annotations
+            .and_then(|all| all.get(MERGEABLE_TYPE))
+            .is_some_and(|value| value == "master");
+
         let mut found = Self::default();
         for (key, value) in annotations.into_iter().flatten() {
             let Some((domain, name)) = key.split_once('/') else { continue };
@@ -101,27 +94,33 @@ impl<'a> UnsupportedAnnotations<'a> {
                     .strip_suffix(*parent)
                     .is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
             };
-            let is_implemented = domain == NGINX_DOMAIN
-                && IMPLEMENTED.split(' ').any(|implemented| implemented == name);
-            if is_implemented || !CONTROLLER_DOMAINS.iter().any(is_within) {
-                continue;
-            }
 
-            match classify(&name.to_lowercase(), &value.trim().to_lowercase()) {
-                Effect::RestrictsAccess => found.access_control.push(key),
-                Effect::Other => found.ignored.push(key),
-                Effect::None => {}
+            if domain == NGINX_DOMAIN {
+                found.add_nginx(key, nginx::support(name, value));
+            } else if CONTROLLER_DOMAINS.iter().any(is_within) {
+                match classify(&name.to_lowercase(), &value.trim().to_lowercase()) {
+                    Effect::RestrictsAccess => {
+                        found.access_control.push(key);
+                        found.is_host_wide |=
+                            is_master || HOST_WIDE_CONTROLS.iter().any(|word| name.contains(word));
+                    }
+                    Effect::Other => found.ignored.push(key),
+                    Effect::None => {}
+                }
             }
         }
-
-        let is_master = annotations
-            .and_then(|all| all.get(MERGEABLE_TYPE))
-            .is_some_and(|value| value == "master");
-        found.is_host_wide = found
-            .access_control
-            .iter()
-            .any(|key| is_master || HOST_WIDE_CONTROLS.iter().any(|word| key.contains(word)));
         found
+    }
+
+    fn add_nginx(&mut self, key: &'a str, support: Option<Support>) {
+        match support {
+            Some(Support::Implemented | Support::NoEffect) => {}
+            Some(Support::Differs(_)) | None => self.ignored.push(key),
+            Some(Support::RestrictsAccess | Support::RestrictsHost) => {
+                self.access_control.push(key)
+            }
+        }
+        self.is_host_wide |= support == Some(Support::RestrictsHost);
     }
 }
 
@@ -169,7 +168,11 @@ mod tests {
             ("ingress.kubernetes.io/auth-url", "http://sso", ACCESS),
             ("nginx.ingress.kubernetes.io/auth-tls-match-cn", "CN=ann", ACCESS),
             ("haproxy.org/deny-list", "0.0.0.0/0", ACCESS),
-            ("nginx.ingress.kubernetes.io/server-snippet", "deny all;", ACCESS),
+            ("nginx.ingress.kubernetes.io/server-snippets", "deny all;", IGNORED),
+            ("nginx.ingress.kubernetes.io/auth-cache-key", "$http_authorization", HARMLESS),
+            ("nginx.ingress.kubernetes.io/load-balance", "ewma", IGNORED),
+            ("nginx.ingress.kubernetes.io/load-balance", "round_robin", HARMLESS),
+            ("nginx.org/server-snippets", "deny all;", ACCESS),
             ("nginx.org/basic-auth-secret", "users", ACCESS),
             ("ingress.kubernetes.io/auth-type", "basic", ACCESS),
             ("traefik.ingress.kubernetes.io/router.middlewares", "a@kubernetescrd", ACCESS),

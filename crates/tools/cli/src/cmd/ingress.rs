@@ -4,6 +4,12 @@ use anyhow::{Context as _, ensure};
 use commands::context::{ClusterFlags, Session};
 use daemon::{block_on, outln};
 
+/// They depend on ingress-nginx's ConfigMap, so they do not change the exit code.
+const GENERAL_DIFFERENCES: &str = "For all Ingresses:
+  The ConfigMap and the flags of ingress-nginx are not read, including its default certificate.
+  Responses get no Strict-Transport-Security header (HSTS), unless a snippet sets it.
+  Request bodies have no size limit, unless proxy-body-size sets one.";
+
 /// The `ingress` commands.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum IngressCommand {
@@ -31,12 +37,16 @@ pub(crate) fn main(IngressCommand::CheckNginx(flags): &IngressCommand) -> anyhow
         }
     }
 
+    if !checked.is_empty() {
+        outln!("{GENERAL_DIFFERENCES}");
+    }
+
     ensure!(
         different == 0,
         "{different} of {} Ingresses would be served differently. See \
          docs/operations/ingress-nginx.md",
         checked.len()
     );
-    outln!("No differences found. Ingresses of the class nginx: {}.", checked.len());
+    outln!("No differences found in the Ingresses for ingress-nginx: {}.", checked.len());
     Ok(())
 }
