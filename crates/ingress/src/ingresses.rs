@@ -4,37 +4,51 @@
 //! ingress-nginx, some annotations affect the other Ingresses of a host. Here that never crosses a
 //! namespace.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use client::Key;
 use component_helpers::ingress_annotations::{NGINX_DOMAIN, UnsupportedAnnotations};
-use http::StatusCode;
+use http::{HeaderName, StatusCode};
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 mod access;
 pub(crate) mod annotations;
+mod canary;
 pub(crate) mod class;
+mod redirects;
+mod snippet;
 #[cfg(test)]
 mod tests;
+mod tls_section;
 
-use crate::acme::HOSTS_PER_CERTIFICATE_MAX;
 use crate::inputs::secrets::DataRef;
 use crate::inputs::{BackendError, DataError, Inputs, PortRef, ServiceBackend};
 use crate::routing::builder::{Problems, TableBuilder};
-use crate::routing::filter::{Filter, Redirect};
-use crate::routing::route::{Backend, Route, WeightedBackend};
-use crate::routing::tls::{BackendTlsSettings, Certificate, ClientAuth, ClientAuthMode};
+use crate::routing::filter::Filter;
+use crate::routing::header_rules::{HeaderTemplate, ResponseRules};
+use crate::routing::route::{Backend, HttpsRedirect, RedirectStyle, Route};
+use crate::routing::template::Variable;
+use crate::routing::tls::{BackendTlsSettings, ClientAuth, ClientAuthMode};
+use crate::routing::transport::Transport;
 use crate::routing::{
-    Condition, Origin, PathMatch, PortProtocol, Rule, RuleScope, SocketId, TlsHost, TlsMode,
-    ValueMatch, hostname, path,
+    ACME_CHALLENGE_PATH, Condition, Origin, PathMatch, PortProtocol, Rule, RuleScope, SocketId,
+    path,
 };
 use access::AccessError;
-use annotations::{Annotations, BackendProtocol, Canary};
+use annotations::{Annotations, BackendProtocol, Canary, Consequence};
 
 /// Maximum number of annotations that an event names.
 const LISTED_ANNOTATIONS_MAX: usize = 10;
+
+/// The headers that backends get from ingress-nginx, beyond those of any proxy.
+const NGINX_HEADERS: [(&str, Variable); 3] = [
+    ("x-request-id", Variable::RequestId),
+    ("x-forwarded-scheme", Variable::Scheme),
+    ("x-scheme", Variable::Scheme),
+];
 
 const DENIED_TEXT: &str =
     "the Ingress's access control is invalid or not implemented; see its events";
@@ -47,9 +61,16 @@ struct ParsedIngress<'a> {
     annotations: Annotations,
     /// Whether it was written for ingress-nginx.
     is_nginx: bool,
+    has_nginx_class: bool,
     requests_acme: bool,
     /// Its routes are this one with their backends. `None` if it denies all requests.
     route: Option<Route>,
+    /// The route's filters for the paths that `rewrite-target` applies to.
+    rewriting_filters: Arc<[Filter]>,
+    /// Those for the path of an HTTP-01 solver, which ingress-nginx exempts from authentication.
+    solver_filters: Arc<[Filter]>,
+    /// The filters that answer `/`, if there is an `app-root`.
+    app_root_filters: Option<Arc<[Filter]>>,
     backend_tls: BackendTlsSettings,
     host_policy: HostPolicy,
 }
@@ -60,6 +81,7 @@ struct HostPolicy {
     uses_regex: bool,
     client_auth: Option<Arc<ClientAuth>>,
     is_denied: bool,
+    response_rules: Option<Arc<ResponseRules>>,
 }
 
 /// What two paths must share to match the same requests.
@@ -71,6 +93,10 @@ struct PathKey<'a> {
 }
 
 impl<'a> PathKey<'a> {
+    fn default_backend(host: &'a str) -> Self {
+        Self { host, path: "a default backend", is_exact: false }
+    }
+
     fn new(host: &'a str, entry: &'a HTTPIngressPath) -> Self {
         let is_exact = entry.path_type == "Exact";
         let path = written_path(entry);
@@ -85,12 +111,27 @@ struct CanaryPath<'a> {
     backend: &'a IngressBackend,
 }
 
-/// The routes of one Ingress, by Service and port. Thousands of paths can name the same.
-type Routes<'a> = BTreeMap<Option<(&'a str, PortRef<'a>)>, Arc<Route>>;
+/// What sets the routes of one Ingress apart, besides their backends.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RouteVariant<'a> {
+    is_rewritten: bool,
+    is_acme_solver: bool,
+    /// The host whose `server-snippet` applies.
+    snippet_host: Option<&'a str>,
+}
+
+/// The routes of one Ingress, by Service and port. Thousands of paths can share one.
+type Routes<'a> = BTreeMap<(Option<(&'a str, PortRef<'a>)>, RouteVariant<'a>), Arc<Route>>;
 
 struct Compiler<'a> {
     inputs: &'a Inputs<'a>,
     table: &'a mut TableBuilder,
+    /// The namespace and name of each host and alias.
+    hosts: HashSet<(&'a str, &'a str)>,
+    /// The further names of a host, by namespace and host.
+    aliases: HashMap<(&'a str, &'a str), Vec<&'a str>>,
+    /// The namespace, host and text of each path.
+    written_paths: HashSet<(&'a str, &'a str, &'a str)>,
     /// By namespace and host.
     host_policies: HashMap<(&'a str, &'a str), HostPolicy>,
     /// By namespace and path. An entry is removed when its main Ingress is found.
@@ -113,10 +154,14 @@ pub(crate) fn compile(ingresses: &[Arc<Ingress>], inputs: &Inputs<'_>, table: &m
     let mut compiler = Compiler {
         inputs,
         table,
+        hosts: HashSet::new(),
+        aliases: HashMap::new(),
+        written_paths: HashSet::new(),
         host_policies: HashMap::new(),
         canaries: BTreeMap::new(),
         path_owners: BTreeMap::new(),
     };
+    compiler.collect_hosts(&parsed);
     parsed.iter().for_each(|ingress| compiler.collect_host_wide(ingress));
     for ingress in parsed.iter().filter(|ingress| ingress.annotations.canary.is_none()) {
         compiler.add_rules(ingress);
@@ -136,13 +181,17 @@ impl<'a> ParsedIngress<'a> {
         let origin = Origin::of(ingress);
         let no_annotations = BTreeMap::new();
         let all = ingress.metadata.annotations.as_ref().unwrap_or(&no_annotations);
+        let has_nginx_class = class::class_name(ingress).is_some_and(|class| class == "nginx");
         let mut parsed = Self {
             spec: ingress.spec.as_ref()?,
             annotations: Annotations::parse(all, &origin.namespace),
-            is_nginx: all.keys().any(|key| key.starts_with(NGINX_DOMAIN))
-                || class::class_name(ingress).is_some_and(|class| class == "nginx"),
+            is_nginx: all.keys().any(|key| key.starts_with(NGINX_DOMAIN)) || has_nginx_class,
+            has_nginx_class,
             requests_acme: annotations::requests_acme(Some(all)),
             route: None,
+            rewriting_filters: Arc::default(),
+            solver_filters: Arc::default(),
+            app_root_filters: None,
             backend_tls: BackendTlsSettings::default(),
             host_policy: HostPolicy::default(),
             origin: origin.clone(),
@@ -155,14 +204,14 @@ impl<'a> ParsedIngress<'a> {
             unsupported.is_host_wide || parsed.annotations.client_certificate.is_some();
 
         for error in &parsed.annotations.errors {
-            if error.is_access_control() {
+            if error.consequence != Consequence::Ignored {
                 problems.add(
                     &origin,
                     "AccessControlInvalid",
                     format!("{error}. {DENIED_CONSEQUENCE}"),
                 );
                 is_denied = true;
-                has_host_wide_access |= error.key.contains("auth-tls");
+                has_host_wide_access |= error.consequence == Consequence::DeniesHost;
             } else {
                 problems.add(&origin, "InvalidAnnotation", format!("{error}. It is ignored."));
             }
@@ -176,7 +225,7 @@ impl<'a> ParsedIngress<'a> {
                 format!("{error} {DENIED_CONSEQUENCE}"),
             ),
         }
-        parsed.host_policy.uses_regex = parsed.annotations.uses_regex;
+        parsed.host_policy.response_rules = parsed.annotations.host_response_rules.clone();
         parsed.host_policy.is_denied = parsed.route.is_none() && has_host_wide_access;
         Some(parsed)
     }
@@ -186,15 +235,28 @@ impl<'a> ParsedIngress<'a> {
         let annotations = &self.annotations;
         let namespace = &*self.origin.namespace;
 
-        let mut filters = annotations.filters_before_auth.clone();
-        if let Some(auth) = &annotations.basic_auth {
-            let users = inputs.htpasswd(&Key::new(namespace, &auth.secret))?;
-            filters.push(Filter::BasicAuth { users, challenge: auth.challenge.clone() });
+        let mut filters = access::admission_filters(annotations, namespace, inputs)?;
+        if self.is_nginx {
+            let standard = NGINX_HEADERS.into_iter().map(|(name, variable)| HeaderTemplate {
+                name: HeaderName::from_static(name),
+                value: variable.into(),
+            });
+            let headers = standard.chain(annotations.request_headers.iter().cloned());
+            filters.push(Filter::RequestHeaderTemplates(headers.collect()));
         }
-        if let Some(auth) = &annotations.external_auth {
-            filters.push(Filter::ExternalAuth(access::external_auth(auth, namespace, inputs)?));
+
+        let is_login =
+            |filter: &Filter| matches!(filter, Filter::BasicAuth { .. } | Filter::ExternalAuth(_));
+        self.solver_filters = filters.iter().filter(|filter| !is_login(filter)).cloned().collect();
+        if let Some(redirect) = &annotations.app_root {
+            let sources = filters.iter().filter(|filter| {
+                matches!(filter, Filter::AllowSources(_) | Filter::DenySources(_))
+            });
+            self.app_root_filters = Some(sources.chain([redirect]).cloned().collect());
         }
-        filters.extend(annotations.filters_after_auth.iter().cloned());
+        if let Some(rewrite) = &annotations.rewrite {
+            self.rewriting_filters = filters.iter().chain(&rewrite.filters).cloned().collect();
+        }
 
         if let Some(certificate) = &annotations.client_certificate {
             self.host_policy.client_auth =
@@ -222,10 +284,28 @@ impl<'a> ParsedIngress<'a> {
             };
         }
 
+        // A redirect to another URL needs no detour through HTTPS.
+        let skips_https =
+            annotations.redirect.is_some() && annotations.client_certificate.is_none();
         Ok(Route {
-            https_redirect: annotations.https_redirect,
+            https_redirect: if skips_https {
+                HttpsRedirect::Never
+            } else {
+                annotations.https_redirect
+            },
+            redirect_style: if self.is_nginx {
+                annotations.redirect_style
+            } else {
+                RedirectStyle::default()
+            },
+            response_rules: annotations.response_rules.clone(),
             filters: filters.into(),
             timeouts: annotations.timeouts,
+            transport: if self.is_nginx {
+                annotations.transport.clone()
+            } else {
+                Transport::default()
+            },
             affinity: annotations.affinity.clone(),
             keeps_raw_path: annotations.keeps_raw_path,
             ..Route::new(self.origin.clone())
@@ -238,6 +318,15 @@ impl<'a> ParsedIngress<'a> {
             let paths = rule.http.as_ref().map_or(&[][..], |http| &http.paths[..]);
             (rule.host.as_deref().unwrap_or_default(), paths)
         })
+    }
+
+    fn rewrites(&self, path: &str) -> bool {
+        self.annotations.rewrite.as_ref().is_some_and(|rewrite| rewrite.target != path)
+    }
+
+    /// Returns whether a path makes all paths of its host regular expressions.
+    fn is_regex(&self, entry: &HTTPIngressPath) -> bool {
+        self.annotations.uses_regex || self.rewrites(written_path(entry))
     }
 
     fn hosts(&self) -> BTreeSet<&'a str> {
@@ -286,10 +375,56 @@ fn report_unsupported(
 }
 
 impl<'a> Compiler<'a> {
+    /// Records the hosts, and gives each alias that is no host to the first host that asks for it.
+    fn collect_hosts(&mut self, all: &'a [ParsedIngress<'a>]) {
+        let mains = || all.iter().filter(|ingress| ingress.annotations.canary.is_none());
+        for ingress in mains() {
+            self.hosts.extend(ingress.rules().map(|(host, _)| (&*ingress.origin.namespace, host)));
+        }
+
+        for ingress in mains().filter(|ingress| !ingress.annotations.aliases.is_empty()) {
+            let namespace = &*ingress.origin.namespace;
+            let Some(host) = ingress.hosts().pop_first() else { continue };
+            let aliases = self.aliases.entry((namespace, host)).or_default();
+            let has_older_aliases = !aliases.is_empty();
+
+            for alias in &ingress.annotations.aliases {
+                if !has_older_aliases && self.hosts.insert((namespace, alias)) {
+                    aliases.push(alias);
+                } else if alias != host && !aliases.contains(&alias.as_str()) {
+                    let message = format!(
+                        "The server-alias {alias} is ignored: it is taken, or an older Ingress names the aliases of {host}."
+                    );
+                    self.table.problems.add(&ingress.origin, "InvalidAnnotation", message);
+                }
+            }
+        }
+    }
+
+    /// Returns the rules of an Ingress, each also for the aliases of its host.
+    fn aliased_rules(
+        &self,
+        ingress: &'a ParsedIngress<'a>,
+    ) -> Vec<(&'a str, &'a [HTTPIngressPath])> {
+        let mut rules = Vec::from_iter(ingress.rules());
+        for (host, paths) in ingress.rules() {
+            let aliases = self.aliases.get(&(&*ingress.origin.namespace, host));
+            rules.extend(aliases.into_iter().flatten().map(|alias| (*alias, paths)));
+        }
+        rules
+    }
+
     /// Records what an Ingress asks of the others of its hosts.
     fn collect_host_wide(&mut self, ingress: &'a ParsedIngress<'a>) {
         let namespace = &*ingress.origin.namespace;
-        for (host, paths) in ingress.rules() {
+        if let Some(canary) = &ingress.annotations.canary
+            && let Some(backend) = &ingress.spec.default_backend
+        {
+            let path = CanaryPath { ingress, canary, backend };
+            self.canaries.entry((namespace, PathKey::default_backend(""))).or_insert(path);
+        }
+
+        for (host, paths) in self.aliased_rules(ingress) {
             if let Some(canary) = &ingress.annotations.canary {
                 for entry in paths {
                     let path = CanaryPath { ingress, canary, backend: &entry.backend };
@@ -298,10 +433,20 @@ impl<'a> Compiler<'a> {
                 continue;
             }
 
+            self.written_paths
+                .extend(paths.iter().map(|entry| (namespace, host, written_path(entry))));
+
             let own = &ingress.host_policy;
-            if own.uses_regex || own.is_denied || own.client_auth.is_some() {
+            let uses_regex = paths.iter().any(|entry| ingress.is_regex(entry));
+            if uses_regex
+                || own.is_denied
+                || own.client_auth.is_some()
+                || own.response_rules.is_some()
+            {
                 let policy = self.host_policies.entry((namespace, host)).or_default();
-                policy.uses_regex |= own.uses_regex;
+                policy.uses_regex |= uses_regex;
+                policy.response_rules =
+                    policy.response_rules.take().or_else(|| own.response_rules.clone());
                 policy.is_denied |= own.is_denied;
                 policy.client_auth = policy.client_auth.take().or_else(|| own.client_auth.clone());
             }
@@ -344,7 +489,9 @@ impl<'a> Compiler<'a> {
 
         // The default backend also catches the requests for other hosts.
         let default = ingress.spec.default_backend.as_ref();
-        for (host, paths) in ingress.rules().chain(default.map(|_| ("", &[][..]))) {
+        for (host, paths) in
+            self.aliased_rules(ingress).into_iter().chain(default.map(|_| ("", &[][..])))
+        {
             let policy = self.host_policy(ingress, host);
             let client_auth = self.client_auth(ingress, host, &policy);
             let scope = Arc::new(RuleScope {
@@ -354,14 +501,35 @@ impl<'a> Compiler<'a> {
             });
             let is_served = ingress.route.is_some() && !policy.is_denied;
             self.table.claim(host, origin);
+            if is_served {
+                self.add_redirects(ingress, host, paths, &scope);
+            } else if ingress.route.is_some() {
+                let message = format!(
+                    "All requests for {host} are denied, because the access control of another of its Ingresses cannot be applied."
+                );
+                self.table.problems.add(origin, "AccessControlInvalid", message);
+            }
 
+            // Of two paths with the same length, ingress-nginx tries the later in the alphabet first.
+            let mut paths = Vec::from_iter(paths);
+            if ingress.is_nginx {
+                paths.sort_by_key(|entry| Reverse(written_path(entry)));
+            }
+
+            let variant = |path: &str| RouteVariant {
+                is_rewritten: ingress.rewrites(path),
+                is_acme_solver: is_acme_challenge(path),
+                snippet_host: policy.response_rules.is_some().then_some(host),
+            };
             for entry in paths {
                 let key = PathKey::new(host, entry);
                 self.claim_path(key, origin, entry);
 
-                let route = self.route(ingress, &entry.backend, &mut routes).filter(|_| is_served);
+                let route = self
+                    .route(ingress, &entry.backend, variant(written_path(entry)), &mut routes)
+                    .filter(|_| is_served);
                 match route.zip(self.path_match(ingress, entry, policy.uses_regex)) {
-                    Some((route, path)) => self.add_path(origin, key, path, &scope, route),
+                    Some((route, path)) => self.add_path(ingress, key, path, &scope, route),
                     // A less specific rule must not get the requests that this one would check.
                     None if ingress
                         .route
@@ -378,17 +546,22 @@ impl<'a> Compiler<'a> {
             let fallback = match default {
                 _ if policy.is_denied => Some(denied()),
                 Some(backend) => {
-                    Some(self.route(ingress, backend, &mut routes).unwrap_or_else(denied))
+                    let variant = RouteVariant { is_rewritten: false, ..variant("/") };
+                    Some(self.route(ingress, backend, variant, &mut routes).unwrap_or_else(denied))
                 }
                 None => None,
             };
             if let Some(route) = fallback {
-                self.add_rule(host, PathMatch::Fallback, Vec::new(), &scope, route);
-            }
-            if ingress.annotations.redirects_www && !host.is_empty() && !host.starts_with('*') {
-                self.add_www_redirect(host, origin);
+                self.add_path(
+                    ingress,
+                    PathKey::default_backend(host),
+                    PathMatch::Fallback,
+                    &scope,
+                    route,
+                );
             }
         }
+        self.add_www_redirects(ingress);
     }
 
     fn add_rule(
@@ -402,82 +575,6 @@ impl<'a> Compiler<'a> {
         let rule = Arc::new(Rule { path, conditions, scope: scope.clone(), route });
         self.table.add_rule(SocketId::Http, host, rule.clone());
         self.table.add_rule(SocketId::Https, host, rule);
-    }
-
-    /// Adds the rule of a path, after the rules that send some of its requests to a canary.
-    fn add_path(
-        &mut self,
-        owner: &'a Origin,
-        key: PathKey<'a>,
-        path: PathMatch,
-        scope: &Arc<RuleScope>,
-        main: Arc<Route>,
-    ) {
-        let canary = self.canaries.remove(&(&*owner.namespace, key));
-        let Some(CanaryPath { ingress, canary, backend }) =
-            canary.filter(|canary| canary.ingress.route.is_some())
-        else {
-            return self.add_rule(key.host, path, Vec::new(), scope, main);
-        };
-
-        // Only the backend is the canary's own.
-        let backend = self.backend(ingress, backend);
-        let always =
-            Arc::new(Route { backends: vec![backend.clone().into()], ..Route::clone(&main) });
-        let exact = |text: &str| ValueMatch::Exact(text.to_owned());
-        let mut overrides = Vec::new();
-
-        if let Some(name) = &canary.header {
-            let header = |value| Condition::Header(name.clone(), value);
-            match (&canary.header_value, &canary.header_pattern) {
-                (Some(value), _) => overrides.push((header(exact(value)), &always)),
-                (None, Some(pattern)) => {
-                    match self.inputs.regex(&ingress.origin.namespace, pattern.clone(), pattern) {
-                        Ok(regex) => overrides.push((header(ValueMatch::Regex(regex)), &always)),
-                        Err(error) => {
-                            let message = format!("canary-by-header-pattern is ignored: {error}.");
-                            self.table.problems.add(&ingress.origin, "InvalidAnnotation", message);
-                        }
-                    }
-                }
-                (None, None) => overrides
-                    .extend([(header(exact("always")), &always), (header(exact("never")), &main)]),
-            }
-        }
-        if let Some(name) = &canary.cookie {
-            let cookie = |value| Condition::Cookie(name.clone(), exact(value));
-            overrides.extend([(cookie("always"), &always), (cookie("never"), &main)]);
-        }
-        for (condition, route) in overrides {
-            self.add_rule(key.host, path.clone(), vec![condition], scope, route.clone());
-        }
-
-        let mut weighted = Route::clone(&main);
-        weighted
-            .backends
-            .iter_mut()
-            .for_each(|main| main.weight = canary.total_weight - canary.weight);
-        weighted.backends.push(WeightedBackend { weight: canary.weight, ..backend.into() });
-        self.add_rule(key.host, path, Vec::new(), scope, Arc::new(weighted));
-    }
-
-    /// Redirects `www.HOST` to `HOST`, or the other way round.
-    fn add_www_redirect(&mut self, host: &str, origin: &Arc<Origin>) {
-        let other = host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), str::to_owned);
-        let status = StatusCode::PERMANENT_REDIRECT;
-        let redirect = Redirect {
-            status,
-            is_https: None,
-            host: Some(host.to_owned()),
-            port: None,
-            path: None,
-        };
-
-        let route =
-            Route { filters: [Filter::Redirect(redirect)].into(), ..Route::new(origin.clone()) };
-        let scope =
-            RuleScope { origin: origin.clone(), shadowed_by: Vec::new(), client_auth: None };
-        self.add_rule(&other, PathMatch::Fallback, Vec::new(), &Arc::new(scope), Arc::new(route));
     }
 
     /// Reports a path that an older Ingress of the same namespace has.
@@ -499,7 +596,7 @@ impl<'a> Compiler<'a> {
         let written = written_path(entry);
         match entry.path_type.as_str() {
             // ingress-nginx ignores the type of a regular expression.
-            "Exact" if !ingress.annotations.uses_regex => Some(PathMatch::exact(written)),
+            "Exact" if !ingress.is_regex(entry) => Some(PathMatch::exact(written)),
             _ if uses_regex => {
                 let regex = self.inputs.regex(
                     &ingress.origin.namespace,
@@ -526,24 +623,61 @@ impl<'a> Compiler<'a> {
     /// Returns the route to a backend, or `None` if the Ingress denies all requests.
     fn route(
         &mut self,
-        ingress: &ParsedIngress<'_>,
+        ingress: &'a ParsedIngress<'a>,
         backend: &'a IngressBackend,
+        variant: RouteVariant<'a>,
         known: &mut Routes<'a>,
     ) -> Option<Arc<Route>> {
         let template = ingress.route.as_ref()?;
-        let route = known.entry(service_port(backend)).or_insert_with(|| {
-            Arc::new(Route {
-                backends: vec![self.backend(ingress, backend).into()],
-                ..template.clone()
-            })
+        let route = known.entry((service_port(backend), variant)).or_insert_with(|| {
+            let mut backend = self.backend(ingress, backend);
+            if backend.is_empty()
+                && let Some(standby) = self.standby_backend(ingress)
+            {
+                backend = standby;
+            }
+
+            let mut route = Route { backends: vec![backend.into()], ..template.clone() };
+            if variant.is_rewritten {
+                route.filters = ingress.rewriting_filters.clone();
+            }
+            if variant.is_acme_solver {
+                route.filters = ingress.solver_filters.clone();
+                route.https_redirect = HttpsRedirect::Never;
+            }
+            if let Some(host) = variant.snippet_host
+                && let Some(inherited) = self.host_policy(ingress, host).response_rules
+            {
+                route.response_rules =
+                    route.response_rules.unwrap_or_default().inheriting(&inherited).into_shared();
+            }
+            Arc::new(route)
         });
         Some(route.clone())
     }
 
+    /// Resolves the annotation `default-backend` to the first port of its Service.
+    fn standby_backend(&self, ingress: &ParsedIngress<'_>) -> Option<Backend> {
+        let key =
+            Key::new(&*ingress.origin.namespace, ingress.annotations.standby_service.as_ref()?);
+        let port = self.inputs.service(&key)?.spec.as_ref()?.ports.as_ref()?.first()?.port;
+        Some(self.inputs.backend(&key, PortRef::Tcp(port)).ok()?.backend)
+    }
+
     /// Resolves a backend. One that cannot be used has no endpoints.
     fn backend(&mut self, ingress: &ParsedIngress<'_>, reference: &IngressBackend) -> Backend {
+        self.backend_for(&ingress.origin, ingress, reference)
+    }
+
+    /// Resolves a backend of `owner`, with the protocol and the TLS settings of `ingress`.
+    fn backend_for(
+        &mut self,
+        owner: &Arc<Origin>,
+        ingress: &ParsedIngress<'_>,
+        reference: &IngressBackend,
+    ) -> Backend {
         let mut report = |reason, message: String| {
-            self.table.problems.add(&ingress.origin, reason, message);
+            self.table.problems.add(owner, reason, message);
             Backend::default()
         };
         let Some((name, port)) = service_port(reference) else {
@@ -562,7 +696,7 @@ impl<'a> Compiler<'a> {
                 return report(reason, error.to_string());
             }
         };
-        if service.backend.endpoints.is_empty() && service.backend.external.is_none() {
+        if service.backend.is_empty() {
             let message =
                 format!("Service {name:?} has no ready endpoints. Check its selector and pods.");
             return report("NoReadyEndpoints", message);
@@ -585,117 +719,19 @@ impl<'a> Compiler<'a> {
         }
         backend
     }
-
-    fn add_tls(&mut self, ingress: &'a ParsedIngress<'a>) {
-        let origin = &ingress.origin;
-        let rule_hosts = ingress.hosts();
-        let mut explicit = BTreeMap::new();
-        let mut implicit = None;
-        if ingress.requests_acme
-            && ingress.spec.tls.iter().flatten().all(|tls| tls.secret_name.is_none())
-        {
-            let message =
-                "The Ingress asks for a certificate, but names no Secret for it in spec.tls.";
-            self.table.problems.add(origin, "CertificateNotIssued", message);
-        }
-
-        for entry in ingress.spec.tls.iter().flatten() {
-            let hosts = entry.hosts.as_deref().unwrap_or_default();
-            let certificate = entry.secret_name.as_ref().and_then(|name| match hosts {
-                [] => self.certificate(ingress, name, rule_hosts.iter().copied()),
-                _ => self.certificate(ingress, name, hosts.iter().map(String::as_str)),
-            });
-            for host in hosts {
-                let known: &mut Option<_> = explicit.entry(host.as_str()).or_default();
-                *known = known.take().or_else(|| certificate.clone());
-            }
-            implicit = implicit.or(certificate.filter(|_| hosts.is_empty()));
-        }
-
-        // An entry without hosts covers the Ingress's other hosts, and clients that name no known host.
-        let mut hosts = explicit.clone();
-        for host in rule_hosts {
-            let is_covered = explicit.contains_key(host)
-                || hostname::parent_wildcard(host)
-                    .is_some_and(|wildcard| explicit.contains_key(&*wildcard));
-            let certificate = implicit.clone().filter(|_| !is_covered);
-            let needs_entry = ingress.annotations.is_passthrough
-                || self.host_policy(ingress, host).client_auth.is_some();
-            if certificate.is_some() || needs_entry {
-                hosts.entry(host).or_insert(certificate);
-            }
-        }
-        if !hosts.is_empty() || ingress.spec.tls.iter().any(|entries| !entries.is_empty()) {
-            self.table.open_port(SocketId::Https, PortProtocol::Tls, 443, origin);
-        }
-        if let Some(certificate) = implicit {
-            self.table.add_default_certificate(origin, certificate);
-        }
-
-        // `ssl-passthrough` uses the backend of the host's first path.
-        let mut first_paths = HashMap::new();
-        for (host, paths) in ingress.rules().filter(|_| ingress.annotations.is_passthrough) {
-            paths.iter().for_each(|path| _ = first_paths.entry(host).or_insert(&path.backend));
-        }
-
-        for (host, certificate) in hosts {
-            let policy = self.host_policy(ingress, host);
-            let is_checked = policy.is_denied || policy.client_auth.is_some();
-            let passthrough = first_paths
-                .get(host)
-                .filter(|_| !is_checked)
-                .and_then(|paths| self.passthrough_route(ingress, paths));
-            let tls = TlsHost {
-                hostname: host.to_owned(),
-                origin: origin.clone(),
-                certificates: certificate.into_iter().collect(),
-                client_auth: policy.client_auth,
-                mode: passthrough.map_or(TlsMode::Https, TlsMode::Passthrough),
-            };
-            self.table.add_tls_host(SocketId::Https, tls);
-        }
-    }
-
-    /// Loads the Secret of a `tls` entry for `hosts`, and records its use.
-    fn certificate<'h>(
-        &mut self,
-        ingress: &ParsedIngress<'_>,
-        name: &str,
-        hosts: impl Iterator<Item = &'h str>,
-    ) -> Option<Arc<Certificate>> {
-        let key = Key::new(&*ingress.origin.namespace, name);
-        let loaded = self.inputs.certificate(&key);
-        let usage = self.table.use_certificate(key, &ingress.origin, loaded.as_ref().ok().cloned());
-
-        if ingress.requests_acme {
-            // One name too many makes the issuer report that.
-            usage.acme_hosts.extend(hosts.take(HOSTS_PER_CERTIFICATE_MAX + 1).map(str::to_owned));
-        }
-
-        let report = |error: DataError| {
-            let reason = match error {
-                DataError::NotFound(_) => "SecretNotFound",
-                DataError::Invalid(..) => "InvalidCertificate",
-            };
-            let message = format!("TLS {error}. Its hosts get the default certificate.");
-            self.table.problems.add(&ingress.origin, reason, message);
-        };
-        loaded.map_err(report).ok()
-    }
-
-    fn passthrough_route(
-        &mut self,
-        ingress: &ParsedIngress<'a>,
-        backend: &IngressBackend,
-    ) -> Option<Arc<Route>> {
-        let template = ingress.route.as_ref()?;
-        let backend = Backend { tls: None, ..self.backend(ingress, backend) };
-        Some(Arc::new(Route { backends: vec![backend.into()], ..template.clone() }))
-    }
 }
 
 fn written_path(entry: &HTTPIngressPath) -> &str {
     entry.path.as_deref().unwrap_or("/")
+}
+
+/// Returns whether a path is that of one HTTP-01 challenge, or of all, and is no wider pattern.
+fn is_acme_challenge(path: &str) -> bool {
+    let is_token_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    path == ACME_CHALLENGE_PATH.trim_end_matches('/')
+        || path
+            .strip_prefix(ACME_CHALLENGE_PATH)
+            .is_some_and(|token| token.bytes().all(is_token_byte))
 }
 
 fn service_port(backend: &IngressBackend) -> Option<(&str, PortRef<'_>)> {

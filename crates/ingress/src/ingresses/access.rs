@@ -4,13 +4,16 @@
 use std::sync::Arc;
 
 use client::Key;
+use http::header::AUTHORIZATION;
 use http::uri::Authority;
 use well_known::annotations::AUTH_FOR_NAMESPACES;
 
-use super::annotations::{AuthUrl, ClientCertificateAnnotations, ExternalAuthAnnotations};
+use super::annotations::{
+    Annotations, AuthUrl, ClientCertificateAnnotations, ExternalAuthAnnotations,
+};
 use crate::inputs::secrets::DataRef;
 use crate::inputs::{BackendError, DataError, Inputs, PortRef};
-use crate::routing::filter::{AuthServer, ExternalAuth};
+use crate::routing::filter::{AuthServer, ExternalAuth, Filter, HeaderEdit};
 use crate::routing::route::Backend;
 use crate::routing::tls::{BackendTlsSettings, ClientAuth, ClientAuthSettings};
 
@@ -47,7 +50,43 @@ pub(super) fn client_auth(
     inputs.client_auth(settings).ok_or(AccessError::Tls)
 }
 
-pub(super) fn external_auth(
+/// Returns the filters that can reject or answer a request, in their order.
+pub(super) fn admission_filters(
+    annotations: &Annotations,
+    namespace: &str,
+    inputs: &Inputs<'_>,
+) -> Result<Vec<Filter>, AccessError> {
+    let mut checks = Vec::new();
+    if let Some(auth) = &annotations.basic_auth {
+        let users = inputs.htpasswd(&Key::new(namespace, &auth.secret))?;
+        checks.push(Filter::BasicAuth { users, challenge: auth.challenge.clone() });
+    }
+    if let Some(auth) = &annotations.external_auth {
+        checks.push(Filter::ExternalAuth(external_auth(auth, namespace, inputs)?));
+    }
+
+    let mut filters = Vec::from_iter(annotations.denied_sources.clone().map(Filter::DenySources));
+    let allowed = annotations.allowed_sources.clone().map(Filter::AllowSources);
+    if annotations.satisfies_any && !checks.is_empty() {
+        checks = vec![Filter::AnyOf(allowed.into_iter().chain(checks).collect())];
+    } else {
+        filters.extend(allowed);
+    }
+    filters.extend(annotations.filters_before_auth.iter().chain(&annotations.redirect).cloned());
+    filters.extend(checks);
+
+    // The password is not the backend's business.
+    let is_replaced = annotations
+        .external_auth
+        .as_ref()
+        .is_some_and(|auth| auth.response_headers.contains(&AUTHORIZATION));
+    if annotations.basic_auth.is_some() && !is_replaced {
+        filters.push(Filter::RequestHeaders(vec![HeaderEdit::Remove(AUTHORIZATION)]));
+    }
+    Ok(filters)
+}
+
+fn external_auth(
     annotations: &ExternalAuthAnnotations,
     namespace: &str,
     inputs: &Inputs<'_>,
@@ -64,6 +103,8 @@ pub(super) fn external_auth(
         method: annotations.method.clone(),
         sign_in: annotations.sign_in.clone(),
         response_headers: annotations.response_headers.clone(),
+        request_headers: annotations.request_headers.clone(),
+        always_sets_cookies: annotations.always_sets_cookies,
     })
 }
 

@@ -5,18 +5,30 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use component_helpers::ingress_annotations::{IMPLEMENTED, NGINX_DOMAIN};
+use component_helpers::ingress_annotations::{NGINX_DOMAIN, nginx};
 use http::uri::Authority;
-use http::{HeaderName, HeaderValue, Method, StatusCode, header};
+use http::{HeaderName, HeaderValue, Method};
 use ipnet::IpNet;
 use well_known::annotations::{
-    Format, NORMALIZE_PATH, REQUESTS_PER_SECOND, SSL_REDIRECT, TIMEOUT_SECONDS, UserOption,
+    Format, NORMALIZE_PATH, REQUESTS_PER_SECOND, SSL_REDIRECT, UserOption,
 };
 
-use crate::routing::filter::{Cors, Filter, HeaderEdit, PathRewrite, RateLimit, editable_header};
-use crate::routing::route::{AffinityCookie, HttpsRedirect, TIMEOUT_MAX, Timeouts};
+mod transport;
+
+use crate::routing::transport::Transport;
+mod headers;
+mod redirects;
+
+use super::snippet::{Recipient, Snippet};
+use crate::routing::filter::{Filter, RateLimit, editable_header};
+use crate::routing::header_rules::{HeaderTemplate, ResponseRules};
+use crate::routing::hostname;
+use crate::routing::route::{
+    Affinity, AffinityCookie, HttpsRedirect, RedirectStyle, TIMEOUT_MAX, Timeouts,
+};
 use crate::routing::template::Template;
 use crate::routing::tls::ClientAuthMode;
 
@@ -27,33 +39,52 @@ const VALUE_BYTES_MAX: usize = 32 << 10;
 const TEMPLATE_VARIABLES_MAX: usize = 16;
 
 const DEFAULT_BURST_MULTIPLIER: u32 = 5;
-const DEFAULT_CORS_METHODS: &str = "GET, PUT, POST, DELETE, PATCH, OPTIONS";
-const DEFAULT_CORS_HEADERS: &str = "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,\
-    Cache-Control,Content-Type,Range,Authorization";
-const DEFAULT_CORS_MAX_AGE_SECONDS: u32 = 1_728_000;
+const CANARY_TOTAL_WEIGHT_MIN: u32 = 100;
+
+/// Each alias repeats all rules of its host.
+const ALIASES_MAX: usize = 32;
 
 const SECRET: &str = "the name of a Secret in the Ingress's own namespace";
 const NUMBER: &str = "a whole number";
 const SECONDS: &str = "a number of seconds";
 const CIDRS: &str = "IP addresses or CIDRs, separated by commas";
-const URL: &str = "a URL whose variables are among $scheme, $host, $http_host, $request_method, \
-    $request_uri and $escaped_request_uri";
+const URL: &str = "a URL with only the variables in docs/operations/ingress-nginx.md";
+const TEXT: &str = "text with only the variables in docs/operations/ingress-nginx.md";
 
 /// What an Ingress's annotations ask for. References to other objects are not resolved yet.
 pub(crate) struct Annotations {
     pub(crate) https_redirect: HttpsRedirect,
     pub(crate) timeouts: Timeouts,
-    pub(crate) affinity: Option<AffinityCookie>,
+    /// For an Ingress that was written for ingress-nginx.
+    pub(crate) transport: Transport,
+    pub(crate) affinity: Option<Arc<Affinity>>,
+    pub(crate) redirect_style: RedirectStyle,
+    /// Answers all requests.
+    pub(crate) redirect: Option<Filter>,
+    /// Answers the requests for `/`.
+    pub(crate) app_root: Option<Filter>,
+    pub(crate) has_relative_redirects: bool,
+    pub(crate) rewrite: Option<Rewrite>,
+    pub(crate) aliases: Vec<String>,
+    /// The Service that stands in for a backend without endpoints.
+    pub(crate) standby_service: Option<String>,
     pub(crate) keeps_raw_path: bool,
     pub(crate) uses_regex: bool,
     pub(crate) is_passthrough: bool,
     pub(crate) redirects_www: bool,
     pub(crate) protocol: Option<BackendProtocol>,
     pub(crate) backend_tls: BackendTlsAnnotations,
+    pub(crate) denied_sources: Option<Vec<IpNet>>,
+    pub(crate) allowed_sources: Option<Vec<IpNet>>,
+    /// Whether an allowed source or one kind of authentication is enough.
+    pub(crate) satisfies_any: bool,
     pub(crate) filters_before_auth: Vec<Filter>,
     pub(crate) basic_auth: Option<BasicAuthAnnotations>,
     pub(crate) external_auth: Option<ExternalAuthAnnotations>,
-    pub(crate) filters_after_auth: Vec<Filter>,
+    pub(crate) request_headers: Vec<HeaderTemplate>,
+    pub(crate) response_rules: Option<Arc<ResponseRules>>,
+    /// From `server-snippet`, for all paths of the Ingress's hosts.
+    pub(crate) host_response_rules: Option<Arc<ResponseRules>>,
     pub(crate) client_certificate: Option<ClientCertificateAnnotations>,
     pub(crate) canary: Option<Canary>,
     pub(crate) errors: Vec<AnnotationError>,
@@ -63,6 +94,13 @@ pub(crate) struct Annotations {
 pub(crate) struct BackendProtocol {
     pub(crate) is_http2: bool,
     pub(crate) is_tls: bool,
+}
+
+/// `rewrite-target`.
+pub(crate) struct Rewrite {
+    /// As written. It does not apply to a path that equals it.
+    pub(crate) target: String,
+    pub(crate) filters: Vec<Filter>,
 }
 
 pub(crate) struct BackendTlsAnnotations {
@@ -82,6 +120,8 @@ pub(crate) struct ExternalAuthAnnotations {
     pub(crate) method: Method,
     pub(crate) sign_in: Option<Template>,
     pub(crate) response_headers: Vec<HeaderName>,
+    pub(crate) request_headers: Vec<HeaderTemplate>,
+    pub(crate) always_sets_cookies: bool,
 }
 
 pub(crate) struct AuthUrl {
@@ -105,21 +145,26 @@ pub(crate) struct Canary {
     pub(crate) cookie: Option<String>,
     pub(crate) weight: u32,
     pub(crate) total_weight: u32,
+    /// Whether the main Ingress's sticky sessions keep a client on the canary.
+    pub(crate) is_sticky: bool,
 }
 
 /// An annotation with an invalid value. It is treated as absent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{key} must be {expected}")]
+#[error("{key} {complaint}")]
 pub(crate) struct AnnotationError {
-    pub(crate) key: String,
-    expected: &'static str,
+    key: String,
+    complaint: String,
+    pub(crate) consequence: Consequence,
 }
 
-impl AnnotationError {
-    /// Returns whether the Ingress must not be served without the annotation.
-    pub(crate) fn is_access_control(&self) -> bool {
-        ["/auth-", "-source-range", "/proxy-ssl-"].iter().any(|part| self.key.contains(part))
-    }
+/// What an invalid annotation leads to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Consequence {
+    Ignored,
+    DeniesIngress,
+    /// The namespace's other Ingresses of the same hosts deny all requests too.
+    DeniesHost,
 }
 
 /// Returns whether an Ingress, Gateway or ListenerSet asks for automatic certificates.
@@ -135,23 +180,46 @@ impl Annotations {
     /// Parses the annotations of an Ingress in `namespace`.
     pub(crate) fn parse(all: &BTreeMap<String, String>, namespace: &str) -> Self {
         let mut reader = Reader { all, namespace, errors: Vec::new() };
-        let rewrite = reader.get("rewrite-target", "a path with $1 to $9", parse_rewrite);
+        let location = reader
+            .guard_ingress(|reader| reader.snippet("configuration-snippet", Recipient::Backend));
+
+        // nginx ignores a server's `proxy_set_header`, because each location has its own.
+        let server =
+            reader.guard_host(|reader| reader.snippet("server-snippet", Recipient::Backend));
 
         Self {
             https_redirect: reader.https_redirect(),
             timeouts: reader.timeouts(),
-            affinity: reader.affinity(),
+            transport: reader.transport(),
+            affinity: reader.affinity().map(Arc::new),
+            redirect_style: reader.redirect_style(),
+            redirect: reader.redirect(),
+            app_root: reader.app_root(),
+            has_relative_redirects: reader.is_on("relative-redirects"),
+            rewrite: reader.rewrite(),
+            aliases: reader
+                .get("server-alias", "up to 32 host names, separated by commas", parse_aliases)
+                .unwrap_or_default(),
+            standby_service: reader.get("default-backend", "the name of a Service", parse_token),
             keeps_raw_path: reader.option(&NORMALIZE_PATH) == Some(false),
-            uses_regex: reader.is_on("use-regex") || rewrite.is_some(),
+            uses_regex: reader.is_on("use-regex"),
             is_passthrough: reader.is_on("ssl-passthrough"),
             redirects_www: reader.is_on("from-to-www-redirect"),
             protocol: reader.get("backend-protocol", "HTTP, HTTPS, GRPC or GRPCS", parse_protocol),
-            backend_tls: reader.backend_tls(),
+            backend_tls: reader.guard_ingress(Reader::backend_tls),
+            denied_sources: reader
+                .guard_ingress(|reader| reader.get("denylist-source-range", CIDRS, parse_cidrs)),
+            allowed_sources: reader.guard_ingress(|reader| {
+                reader.cidrs("allowlist-source-range", "whitelist-source-range")
+            }),
+            satisfies_any: reader.choice("satisfy", "all or any", &["all", "any"]) == Some("any"),
             filters_before_auth: reader.filters_before_auth(),
-            basic_auth: reader.basic_auth(),
-            external_auth: reader.external_auth(),
-            filters_after_auth: reader.filters_after_auth(rewrite),
-            client_certificate: reader.client_certificate(),
+            basic_auth: reader.guard_ingress(Reader::basic_auth),
+            external_auth: reader.guard_ingress(Reader::external_auth),
+            request_headers: reader.request_headers(&location),
+            response_rules: reader.response_rules(&location).into_shared(),
+            host_response_rules: server.response_rules().into_shared(),
+            client_certificate: reader.guard_host(Reader::client_certificate),
             canary: reader.canary(),
             errors: reader.errors,
         }
@@ -165,11 +233,34 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    fn report(&mut self, key: String, complaint: String) {
+        self.errors.push(AnnotationError { key, complaint, consequence: Consequence::Ignored });
+    }
+
+    /// Reads annotations without which the Ingress must not be served.
+    fn guard_ingress<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
+        self.guard(Consequence::DeniesIngress, read)
+    }
+
+    /// Reads annotations without which the Ingress's hosts must not be served.
+    fn guard_host<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
+        self.guard(Consequence::DeniesHost, read)
+    }
+
+    fn guard<T>(&mut self, consequence: Consequence, read: impl FnOnce(&mut Self) -> T) -> T {
+        let earlier = self.errors.len();
+        let value = read(self);
+        for error in &mut self.errors[earlier..] {
+            error.consequence = consequence;
+        }
+        value
+    }
+
     /// Parses one of Ironclad's own annotations, or records that it is invalid.
     fn option<T: Format>(&mut self, option: &UserOption<T>) -> Option<T> {
         let value = option.get(self.all);
         if value.is_none() && option.is_set(self.all) {
-            self.errors.push(AnnotationError { key: option.to_string(), expected: T::EXPECTED });
+            self.report(option.to_string(), format!("must be {}", T::EXPECTED));
         }
         value
     }
@@ -181,7 +272,7 @@ impl Reader<'_> {
         expected: &'static str,
         parse: impl FnOnce(&str) -> Option<T>,
     ) -> Option<T> {
-        debug_assert!(IMPLEMENTED.split(' ').any(|implemented| implemented == name), "{name}");
+        debug_assert!(nginx::support(name, "").is_some(), "{name}");
 
         let is_named = |key: &str| key.split_once('/') == Some((NGINX_DOMAIN, name));
         let (key, value) = self.all.iter().find(|(key, _)| is_named(key))?;
@@ -189,7 +280,7 @@ impl Reader<'_> {
 
         let parsed = if value.len() <= VALUE_BYTES_MAX { parse(value) } else { None };
         if parsed.is_none() {
-            self.errors.push(AnnotationError { key: key.clone(), expected });
+            self.report(key.clone(), format!("must be {expected}"));
         }
         parsed
     }
@@ -198,17 +289,36 @@ impl Reader<'_> {
     fn require<T>(&mut self, value: Option<T>, name: &str, expected: &'static str) -> Option<T> {
         let key = format!("{NGINX_DOMAIN}/{name}");
         if value.is_none() && self.errors.iter().all(|error| error.key != key) {
-            self.errors.push(AnnotationError { key, expected });
+            self.report(key, format!("must be {expected}"));
         }
         value
     }
 
     fn flag(&mut self, name: &str) -> Option<bool> {
         self.get(name, "true or false", |text| match text.to_lowercase().as_str() {
-            "true" | "on" => Some(true),
-            "false" | "off" => Some(false),
+            "true" | "t" | "1" | "on" => Some(true),
+            "false" | "f" | "0" | "off" => Some(false),
             _ => None,
         })
+    }
+
+    fn choice(
+        &mut self,
+        name: &str,
+        expected: &'static str,
+        choices: &[&'static str],
+    ) -> Option<&'static str> {
+        self.get(name, expected, |text| {
+            choices.iter().copied().find(|choice| choice.eq_ignore_ascii_case(text))
+        })
+    }
+
+    fn snippet(&mut self, name: &str, recipient: Recipient) -> Snippet {
+        let parsed = self.get(name, "shorter", |text| Some(Snippet::parse(text, recipient)));
+        if let Some(Err(error)) = &parsed {
+            self.report(format!("{NGINX_DOMAIN}/{name}"), error.to_string());
+        }
+        parsed.and_then(Result::ok).unwrap_or_default()
     }
 
     fn is_on(&mut self, name: &str) -> bool {
@@ -255,44 +365,37 @@ impl Reader<'_> {
         }
     }
 
-    fn timeouts(&mut self) -> Timeouts {
-        let default = Timeouts::default();
-        let own = self.option(&TIMEOUT_SECONDS).map(|timeout| timeout.min(TIMEOUT_MAX));
-        let read = own.or(self.seconds("proxy-read-timeout"));
-        let send = self.seconds("proxy-send-timeout").unwrap_or_default();
-        Timeouts {
-            connect: self.seconds("proxy-connect-timeout").unwrap_or(default.connect),
-            response: read.unwrap_or(default.response).max(send),
-            total: None,
-        }
+    fn affinity(&mut self) -> Option<Affinity> {
+        let key = self.get("upstream-hash-by", TEXT, parse_template);
+        self.affinity_cookie().map(Affinity::Cookie).or(key.map(Affinity::Hash))
     }
 
-    fn affinity(&mut self) -> Option<AffinityCookie> {
-        self.get("affinity", "cookie", |text| (text == "cookie").then_some(()))?;
+    fn affinity_cookie(&mut self) -> Option<AffinityCookie> {
+        self.choice("affinity", "cookie", &["cookie"])?;
 
-        // A session never moves while its endpoint works, which both modes allow.
-        self.get("affinity-mode", "balanced or persistent", |mode| {
-            matches!(mode, "balanced" | "persistent").then_some(())
-        });
+        // A session moves when its endpoint fails and at no other time, whatever these say.
+        self.choice("affinity-mode", "balanced or persistent", &["balanced", "persistent"]);
+        self.flag("session-cookie-change-on-failure");
 
-        let path = self.header_text("session-cookie-path").unwrap_or_else(|| "/".to_owned());
-        let mut attributes = format!("; Path={path}; HttpOnly");
-        if let Some(age) =
-            self.seconds("session-cookie-max-age").or(self.seconds("session-cookie-expires"))
-        {
+        let mut attributes = "; HttpOnly".to_owned();
+        if let Some(age) = self.seconds("session-cookie-max-age") {
             attributes += &format!("; Max-Age={}", age.as_secs());
+        }
+        if let Some(domain) = self.header_text("session-cookie-domain") {
+            attributes += &format!("; Domain={domain}");
         }
         if let Some(same_site) = self.header_text("session-cookie-samesite") {
             attributes += &format!("; SameSite={same_site}");
-        }
-        if self.is_on("session-cookie-secure") {
-            attributes += "; Secure";
         }
 
         let name = self.get("session-cookie-name", "a cookie name", parse_token);
         Some(AffinityCookie {
             name: name.unwrap_or_else(|| "INGRESSCOOKIE".to_owned()),
             attributes,
+            path: self.header_text("session-cookie-path"),
+            expires_after: self.seconds("session-cookie-expires"),
+            is_always_secure: self.is_on("session-cookie-secure"),
+            pins_canary: true,
         })
     }
 
@@ -314,30 +417,8 @@ impl Reader<'_> {
     }
 
     fn filters_before_auth(&mut self) -> Vec<Filter> {
-        let mut filters = Vec::new();
-        filters
-            .extend(self.get("denylist-source-range", CIDRS, parse_cidrs).map(Filter::DenySources));
-        filters.extend(
-            self.cidrs("allowlist-source-range", "whitelist-source-range")
-                .map(Filter::AllowSources),
-        );
+        let mut filters = Vec::from_iter(self.cors().map(Filter::NginxCors));
         filters.extend(self.rate_limits().into_iter().map(Filter::RateLimit));
-        filters.extend(self.cors().map(Filter::Cors));
-
-        for (name, default) in [
-            ("temporal-redirect", StatusCode::FOUND),
-            ("permanent-redirect", StatusCode::MOVED_PERMANENTLY),
-        ] {
-            let Some(url) = self.get(name, URL, parse_template) else { continue };
-            let status = self.get(&format!("{name}-code"), "a status from 300 to 399", |text| {
-                text.parse().ok().filter(StatusCode::is_redirection)
-            });
-            filters.push(Filter::RedirectTo(status.unwrap_or(default), url));
-        }
-
-        let root = self
-            .get("app-root", "a path", |path| path.parse().ok().filter(|_| path.starts_with('/')));
-        filters.extend(root.map(Filter::AppRoot));
 
         let limit = self.get("proxy-body-size", "a size such as 8m", parse_size);
         filters.extend(limit.filter(|bytes| *bytes > 0).map(Filter::BodyLimit));
@@ -348,45 +429,19 @@ impl Reader<'_> {
         let multiplier = self.number("limit-burst-multiplier").unwrap_or(DEFAULT_BURST_MULTIPLIER);
         let exempt = self.cidrs("limit-allowlist", "limit-whitelist").unwrap_or_default();
 
-        let limits = [
-            (self.option(&REQUESTS_PER_SECOND), 1, 1),
-            (self.number("limit-rps"), 1, multiplier),
-            (self.number("limit-rpm"), 60, multiplier),
-        ];
-        let limits = limits.into_iter().filter_map(|(rate, period_seconds, multiplier)| {
-            let rate = rate.filter(|rate| *rate > 0)?;
-            let interval = Duration::from_secs(period_seconds) / rate;
-            Some(RateLimit {
-                interval,
-                burst: rate.saturating_mul(multiplier).max(1),
-                exempt: exempt.clone(),
-            })
-        });
-        limits.collect()
-    }
-
-    fn cors(&mut self) -> Option<Cors> {
-        if !self.is_on("enable-cors") {
-            return None;
-        }
-
-        let mut list = |name: &str, default: &str| {
-            let errors = self.errors.len();
-            let text = self.header_text(name);
-
-            // An invalid list must not turn into a more generous default.
-            let default = if self.errors.len() == errors { default } else { "" };
-            split(text.as_deref().unwrap_or(default)).map(str::to_owned).collect()
+        let limit = |rate: u32, period_seconds, burst| {
+            let interval = Duration::from_secs(period_seconds).checked_div(rate)?;
+            Some(RateLimit { interval, burst, exempt: exempt.clone() })
         };
-        Some(Cors {
-            origins: list("cors-allow-origin", "*"),
-            methods: list("cors-allow-methods", DEFAULT_CORS_METHODS),
-            headers: list("cors-allow-headers", DEFAULT_CORS_HEADERS),
-            exposed_headers: list("cors-expose-headers", ""),
-            max_age_seconds: self.number("cors-max-age").unwrap_or(DEFAULT_CORS_MAX_AGE_SECONDS),
-            allows_credentials: self.flag("cors-allow-credentials") != Some(false),
-            echoes_wildcards: false,
-        })
+
+        // nginx's burst comes on top of the first request.
+        let burst = |rate: u32| rate.saturating_mul(multiplier).saturating_add(1);
+        let limits = [
+            self.option(&REQUESTS_PER_SECOND).and_then(|rate| limit(rate, 1, rate)),
+            self.number("limit-rps").and_then(|rate| limit(rate, 1, burst(rate))),
+            self.number("limit-rpm").and_then(|rate| limit(rate, 60, burst(rate))),
+        ];
+        limits.into_iter().flatten().collect()
     }
 
     fn basic_auth(&mut self) -> Option<BasicAuthAnnotations> {
@@ -398,7 +453,10 @@ impl Reader<'_> {
 
         self.require(kind, "auth-type", "basic");
         self.get("auth-secret-type", "auth-file", |text| (text == "auth-file").then_some(()));
-        let realm = self.header_text("auth-realm").unwrap_or_default();
+        let realm = self.get("auth-realm", "shorter", |text| {
+            Some(text.replace(char::is_control, " ").replace(['"', '\\'], ""))
+        });
+        let realm = realm.unwrap_or_default();
         Some(BasicAuthAnnotations {
             secret: self.require(secret, "auth-secret", SECRET)?,
             challenge: format!("Basic realm=\"{realm}\"").parse().ok()?,
@@ -415,30 +473,26 @@ impl Reader<'_> {
             text.parse().ok().filter(|method| method != Method::CONNECT)
         });
 
+        let mut request_headers =
+            self.snippet("auth-snippet", Recipient::AuthServer).request_headers;
+        request_headers.extend(self.header("auth-request-redirect", "x-auth-request-redirect"));
+
         Some(ExternalAuthAnnotations {
             url,
             method: method.unwrap_or(Method::GET),
-            sign_in: self.get("auth-signin", URL, parse_template),
+            sign_in: self.sign_in(),
+            request_headers,
+            always_sets_cookies: self.is_on("auth-always-set-cookie"),
             response_headers: response_headers.unwrap_or_default(),
         })
     }
 
-    fn filters_after_auth(&mut self, rewrite: Option<Template>) -> Vec<Filter> {
-        let prefix = HeaderName::from_static("x-forwarded-prefix");
-        let edits = [("upstream-vhost", header::HOST), ("x-forwarded-prefix", prefix)];
-        let edits = edits.into_iter().filter_map(|(annotation, name)| {
-            Some(HeaderEdit::Set(name, self.header_text(annotation)?.parse().ok()?))
-        });
-
-        let edits = Some(Vec::from_iter(edits)).filter(|edits| !edits.is_empty());
-        let rewrite = rewrite.map(|target| Filter::RewritePath(PathRewrite::Captures(target)));
-        rewrite.into_iter().chain(edits.map(Filter::RequestHeaders)).collect()
-    }
-
     fn client_certificate(&mut self) -> Option<ClientCertificateAnnotations> {
-        let mode = self.get("auth-tls-verify-client", "on, off or optional", |text| {
-            ["on", "off", "optional"].into_iter().find(|mode| *mode == text)
-        });
+        let mode = self.choice(
+            "auth-tls-verify-client",
+            "on, off or optional",
+            &["on", "off", "optional"],
+        );
         let secret = self.secret("auth-tls-secret");
         if mode == Some("off") || (mode.is_none() && secret.is_none()) {
             return None;
@@ -464,7 +518,10 @@ impl Reader<'_> {
             return None;
         }
 
-        let total_weight = self.number("canary-weight-total").unwrap_or(100).max(1);
+        let total_weight =
+            self.number("canary-weight-total").unwrap_or(0).max(CANARY_TOTAL_WEIGHT_MIN);
+        let behavior =
+            self.choice("affinity-canary-behavior", "sticky or legacy", &["sticky", "legacy"]);
         Some(Canary {
             header: self.get("canary-by-header", "a header name", |text| text.parse().ok()),
             header_value: self.get("canary-by-header-value", "text", |text| Some(text.to_owned())),
@@ -473,6 +530,7 @@ impl Reader<'_> {
             cookie: self.get("canary-by-cookie", "a cookie name", parse_token),
             weight: self.number("canary-weight").unwrap_or(0).min(total_weight),
             total_weight,
+            is_sticky: behavior != Some("legacy"),
         })
     }
 }
@@ -517,15 +575,27 @@ fn parse_template(text: &str) -> Option<Template> {
         .filter(|template: &Template| template.variable_count() <= TEMPLATE_VARIABLES_MAX)
 }
 
-fn parse_rewrite(text: &str) -> Option<Template> {
-    parse_template(text).filter(|_| text.starts_with(['/', '$']))
+fn parse_url(text: &str) -> Option<Template> {
+    if text.contains(char::is_whitespace) { None } else { parse_template(text) }
+}
+
+fn parse_aliases(list: &str) -> Option<Vec<String>> {
+    let aliases =
+        Vec::from_iter(split(list).flat_map(str::split_whitespace).map(str::to_lowercase));
+    let is_host_name = |alias: &String| {
+        let mut labels = alias.strip_prefix("*.").unwrap_or(alias).split('.');
+        alias.len() <= hostname::LENGTH_MAX
+            && alias.parse::<IpAddr>().is_err()
+            && labels.all(|label| !label.is_empty() && parse_token(label).is_some())
+    };
+    (aliases.len() <= ALIASES_MAX && aliases.iter().all(is_host_name)).then_some(aliases)
 }
 
 /// A client chooses the values of variables, so only the path and the query may have them.
 fn parse_auth_url(text: &str) -> Option<AuthUrl> {
     let (scheme, rest) = text.split_once("://")?;
     let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-    let target = parse_template(&format!("/{}", target.strip_prefix('/').unwrap_or(target)))?;
+    let target = parse_url(&format!("/{}", target.strip_prefix('/').unwrap_or(target)))?;
 
     let authority = match (scheme, authority) {
         (_, "$host" | "$http_host" | "$best_http_host") => None,
@@ -556,13 +626,19 @@ mod tests {
             ("backend-protocol", "FCGI", false),
             ("proxy-body-size", "8 MB", false),
             ("proxy-body-size", "99999999999999g", false),
-            ("rewrite-target", "http://other/$1", false),
+            ("rewrite-target", "/a b", false),
+            ("server-alias", ".example", false),
+            ("server-alias", "~^www", false),
             ("upstream-vhost", "a\r\nx: y", false),
         ] {
             let all = [(format!("{NGINX_DOMAIN}/{name}"), value.to_owned())].into();
             let errors = Annotations::parse(&all, "ns").errors;
             assert!(!errors.is_empty(), "{name}: {value}");
-            assert_eq!(errors[0].is_access_control(), is_access_control, "{name}: {value}");
+            assert_eq!(
+                errors[0].consequence != Consequence::Ignored,
+                is_access_control,
+                "{name}: {value}"
+            );
         }
     }
 
@@ -573,6 +649,7 @@ mod tests {
             ("auth-tls-secret", "ca"),
             ("auth-type", "basic"),
             ("auth-secret", "users"),
+            ("auth-signin", "/login"),
             ("auth-url", "http://sso.ns.svc/"),
             ("canary", "true"),
             ("enable-cors", "true"),
@@ -580,7 +657,8 @@ mod tests {
             ("temporal-redirect", "/"),
         ];
 
-        for name in IMPLEMENTED.split(' ') {
+        let is_implemented = |(_, support): &&(_, _)| *support == nginx::Support::Implemented;
+        for &(name, _) in nginx::ANNOTATIONS.iter().filter(is_implemented) {
             let too_long = "x".repeat(VALUE_BYTES_MAX + 1);
             let all = enabling.into_iter().chain([(name, too_long.as_str())]);
             let all = all.map(|(name, value)| (format!("{NGINX_DOMAIN}/{name}"), value.to_owned()));

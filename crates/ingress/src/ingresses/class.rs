@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use component_helpers::ingress_annotations::NGINX_DOMAIN;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 /// The `spec.controller` of the IngressClasses that this controller serves.
@@ -42,6 +43,24 @@ impl RequestedController {
     /// `nginx_class` is the setting of that name.
     pub(crate) fn is_served(self, nginx_class: bool) -> bool {
         self == Self::BuiltIn || (self == Self::Nginx && nginx_class)
+    }
+}
+
+/// Returns whether ingress-nginx is what an Ingress was written for, by its class or its annotations.
+pub(crate) fn is_for_nginx(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
+    match RequestedController::of(ingress, classes) {
+        RequestedController::Nginx => true,
+        RequestedController::BuiltIn => ingress
+            .metadata
+            .annotations
+            .iter()
+            .flatten()
+            .any(|(key, _)| key.starts_with(NGINX_DOMAIN)),
+        RequestedController::Other => classes.iter().any(|class| {
+            let controller = class.spec.as_ref().and_then(|spec| spec.controller.as_deref());
+            class.metadata.name.as_ref() == class_name(ingress)
+                && controller == Some(NGINX_CONTROLLER)
+        }),
     }
 }
 
