@@ -17,13 +17,16 @@ use well_known::annotations::SHARE_HOSTS;
 
 pub(crate) mod builder;
 pub(crate) mod filter;
+pub(crate) mod header_rules;
 pub(crate) mod hostname;
 pub(crate) mod htpasswd;
+mod legacy_certificates;
 pub(crate) mod ownership;
 pub mod path;
 pub(crate) mod route;
 pub(crate) mod template;
 pub(crate) mod tls;
+pub(crate) mod transport;
 
 use crate::config::RoutingSettings;
 use hostname::HostMap;
@@ -226,6 +229,8 @@ pub(crate) struct TlsHost {
     pub(crate) origin: Arc<Origin>,
     /// Empty for passthrough, and while a Secret is missing.
     pub(crate) certificates: Vec<Arc<Certificate>>,
+    /// Whether clients are sent to HTTPS even if they get the default certificate there.
+    pub(crate) accepts_default_certificate: bool,
     pub(crate) client_auth: Option<Arc<ClientAuth>>,
     pub(crate) mode: TlsMode,
 }
@@ -378,11 +383,16 @@ impl Port {
     /// Returns whether clients of `host` should be sent to this port. Another namespace cannot
     /// decide that for a reserved host.
     pub(crate) fn expects_tls(&self, host: &str) -> bool {
-        let reserved = self.owned_host(host).filter(|entry| entry.is_reserved);
-        self.tls_hosts(host).any(|tls| {
-            !tls.hostname.is_empty()
-                && (!tls.certificates.is_empty() || tls.client_auth.is_some())
-                && reserved.is_none_or(|entry| entry.is_owned_by(&tls.origin))
+        let owned = self.owned_host(host);
+        let is_reserved = owned.is_some_and(|entry| entry.is_reserved);
+
+        self.tls_hosts(host).filter(|tls| !tls.hostname.is_empty()).any(|tls| {
+            let has_certificate = !tls.certificates.is_empty();
+            if owned.is_none_or(|entry| entry.is_owned_by(&tls.origin)) {
+                has_certificate || tls.accepts_default_certificate || tls.client_auth.is_some()
+            } else {
+                has_certificate && !is_reserved
+            }
         })
     }
 }

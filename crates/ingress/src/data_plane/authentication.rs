@@ -12,13 +12,14 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, Response, StatusCode};
 
 use super::filters::admits_source;
-use super::headers::{self, escape};
+use super::headers;
 use super::pool::{BackendRequest, PooledBody};
 use super::proxy::{Exchange, Reply};
 use super::request_body::RequestBody;
 use crate::routing::filter::{AuthServer, ExternalAuth, Filter, HeaderEdit};
 use crate::routing::htpasswd::Htpasswd;
 use crate::routing::route::Backend;
+use crate::routing::transport::Transport;
 use crate::routing::{RouteQuery, RoutingTable, Rule, SocketId, path};
 
 /// Limits the CPU time of password hashes, and shares it fairly between namespaces.
@@ -114,7 +115,12 @@ impl Exchange<'_> {
             let values = response.headers().get_all(name).iter();
             Vec::from_iter(values.map(|value| HeaderEdit::Append(name.clone(), value.clone())))
         };
-        self.response_edits.extend(copies(&header::SET_COOKIE));
+        let edits = if auth.always_sets_cookies {
+            &mut self.response_edits
+        } else {
+            &mut self.success_edits
+        };
+        edits.extend(copies(&header::SET_COOKIE));
 
         match (response.status(), &auth.sign_in) {
             (StatusCode::FORBIDDEN, _) => {
@@ -125,12 +131,7 @@ impl Exchange<'_> {
                 Err(UNAUTHORIZED)
             }
             (StatusCode::UNAUTHORIZED, Some(sign_in)) => {
-                let mut location = self.render(sign_in, rule);
-                if !location.contains("?rd=") && !location.contains("&rd=") {
-                    let separator = if location.contains('?') { '&' } else { '?' };
-                    location += &format!("{separator}rd={}", escape(&self.original_url()));
-                }
-                Err(self.redirect(StatusCode::FOUND, location))
+                Err(self.redirect(StatusCode::FOUND, self.render(sign_in, rule)))
             }
             _ => {
                 for name in &auth.response_headers {
@@ -190,12 +191,17 @@ impl Exchange<'_> {
             headers.insert(name, value.parse().map_err(|_| AuthError::InvalidTarget)?);
         }
 
+        for template in &auth.request_headers {
+            headers::apply_edits(&[self.render_header(template, rule)], &mut headers);
+        }
+
         let request = BackendRequest {
             method: &auth.method,
             target,
             headers: &|| headers.clone(),
             body: RequestBody::EMPTY,
             is_upgrade: false,
+            transport: &Transport::default(),
             timeouts: rule.route.timeouts,
             affinity: None,
         };
@@ -259,8 +265,11 @@ impl Exchange<'_> {
         let rule = table.ports.get(&SocketId::Https)?.find(query).ok()??;
         let chosen = rule.route.choose_backend()?;
         let is_passed_on = |filter: &Filter| match filter {
-            Filter::BasicAuth { .. } | Filter::ExternalAuth(_) | Filter::RewritePath(_) => false,
-            Filter::Redirect(_) | Filter::RedirectTo(..) => false,
+            Filter::BasicAuth { .. } | Filter::ExternalAuth(_) | Filter::AnyOf(_) => false,
+            Filter::Redirect(_)
+            | Filter::RedirectTo(..)
+            | Filter::RedirectWithQuery(..)
+            | Filter::RewritePath(_) => false,
             _ => admits_source(filter, self.origin.client),
         };
 

@@ -7,14 +7,14 @@ use http::header::{self, HeaderName};
 use http::{HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt as _;
 
-use super::headers::{self, escape};
+use super::headers;
 use super::pool::BackendRequest;
-use super::proxy::{Exchange, Reply, TOO_LARGE, with_path};
+use super::proxy::{Exchange, Reply, TOO_LARGE, with_path, with_query};
 use super::request_body::RequestBody;
-use crate::routing::filter::{Cors, Filter, HeaderEdit, PathRewrite, Redirect};
+use crate::routing::filter::{Cors, Filter, HeaderEdit, NginxCors, PathRewrite, Redirect};
 use crate::routing::path::{self, PathError};
 use crate::routing::route::{Backend, Timeouts};
-use crate::routing::template::{Template, Variable};
+use crate::routing::transport::Transport;
 use crate::routing::{PathMatch, Rule};
 
 /// A request is mirrored only if its body is known to be no larger.
@@ -69,6 +69,8 @@ impl Exchange<'_> {
                 }
 
                 Filter::Cors(cors) => self.apply_cors(cors)?,
+                Filter::NginxCors(cors) => self.apply_nginx_cors(cors)?,
+                Filter::AnyOf(checks) => Box::pin(self.pass_any(checks, rule)).await?,
                 Filter::BasicAuth { users, challenge } => {
                     self.check_password(users, challenge, &rule.route.origin.namespace).await?
                 }
@@ -81,14 +83,19 @@ impl Exchange<'_> {
                 Filter::RedirectTo(status, url) => {
                     return Err(self.redirect(*status, self.render(url, rule)));
                 }
-                Filter::AppRoot(root) if self.target.path() == "/" => {
-                    self.response_edits.push(HeaderEdit::Set(header::LOCATION, root.clone()));
-                    return Err(Reply::new(StatusCode::FOUND, ""));
+                Filter::RedirectWithQuery(status, url) => {
+                    let location = with_query(&self.render(url, rule), self.target.query());
+                    return Err(self.redirect(*status, location));
                 }
-                Filter::AppRoot(_) => {}
 
                 Filter::RewritePath(rewrite) => {
-                    self.target = with_path(&self.target, &self.rewrite(rewrite, rule)?)?
+                    let rewritten = with_path(&self.target, &self.rewrite(rewrite, rule)?)?;
+                    self.unrewritten_target = Some(std::mem::replace(&mut self.target, rewritten));
+                }
+                Filter::RequestHeaderTemplates(templates) => {
+                    for template in templates {
+                        self.request_edits.push(self.render_header(template, rule));
+                    }
                 }
                 Filter::RequestHeaders(edits) => self.request_edits.extend_from_slice(edits),
                 Filter::ResponseHeaders(edits) => self.response_edits.extend_from_slice(edits),
@@ -101,27 +108,31 @@ impl Exchange<'_> {
         Ok(())
     }
 
-    /// Replaces the variables of a template with those of the request.
-    pub(super) fn render(&self, template: &Template, rule: &Rule) -> String {
-        template.render(|variable, text| match variable {
-            Variable::Scheme => text.push_str(headers::scheme(self.origin.is_https)),
-            Variable::Host => text.push_str(self.host),
-            Variable::Authority => {
-                text.push_str(self.origin.authority.to_str().unwrap_or_default())
-            }
-            Variable::Method => text.push_str(self.head.method.as_str()),
-            Variable::Target => text.push_str(self.target.as_str()),
-            Variable::EscapedTarget => text.push_str(&escape(self.target.as_str())),
-            Variable::Capture(group) => {
-                let key = path::match_key(self.target.path());
-                if let PathMatch::Regex { regex, .. } = &rule.path
-                    && let Some(captured) =
-                        regex.captures(&key).and_then(|groups| groups.get(group))
-                {
-                    path::append_escaped(text, captured.as_str());
+    /// Passes the request on if one of `checks` does, and otherwise responds as the last one does.
+    async fn pass_any(&mut self, checks: &[Filter], rule: &Rule) -> Result<(), Reply> {
+        // A client that gets in by another check must not supply the authentication server's headers.
+        let auth_headers = checks.iter().flat_map(|check| match check {
+            Filter::ExternalAuth(auth) => &auth.response_headers[..],
+            _ => &[],
+        });
+        let auth_headers = Vec::from_iter(auth_headers);
+
+        let earlier_edits = self.response_edits.len();
+        let mut rejection = Reply::new(StatusCode::FORBIDDEN, "access is denied");
+        for check in checks {
+            let challenges = earlier_edits..self.response_edits.len();
+            match self.apply_filters(std::slice::from_ref(check), rule).await {
+                Err(reply) => rejection = reply,
+                Ok(()) => {
+                    self.response_edits.drain(challenges);
+                    for name in auth_headers {
+                        headers::remove_all_spellings(&mut self.head.headers, name);
+                    }
+                    return Ok(());
                 }
             }
-        })
+        }
+        Err(rejection)
     }
 
     fn rewrite(&self, rewrite: &PathRewrite, rule: &Rule) -> Result<String, PathError> {
@@ -158,7 +169,7 @@ impl Exchange<'_> {
             redirect.is_https.unwrap_or(self.origin.is_https),
             host,
             port,
-            target.as_str(),
+            rule.route.redirect_style.target(&target),
         ))
     }
 
@@ -173,14 +184,12 @@ impl Exchange<'_> {
         let any = HeaderValue::from_static("*");
         let is_any = |list: &[String]| list.iter().any(|item| item == "*");
         let list = |allowed: &[String], requested: Option<&HeaderValue>| match is_any(allowed) {
-            true if cors.echoes_wildcards => requested.cloned(),
-            _ => allowed.join(", ").parse().ok().filter(|_| !allowed.is_empty()),
+            true => requested.cloned(),
+            false => allowed.join(", ").parse().ok().filter(|_| !allowed.is_empty()),
         };
 
         let mut granted: Vec<(HeaderName, Option<HeaderValue>)> = Vec::new();
         if cors.allows_origin(origin.to_str().unwrap_or_default()) {
-            let origin =
-                if is_any(&cors.origins) && !cors.echoes_wildcards { &any } else { origin };
             let credentials = cors.allows_credentials.then(|| HeaderValue::from_static("true"));
             granted.extend([
                 (header::ACCESS_CONTROL_ALLOW_ORIGIN, Some(origin.clone())),
@@ -204,6 +213,29 @@ impl Exchange<'_> {
         self.response_edits
             .push(HeaderEdit::Append(header::VARY, HeaderValue::from_static("Origin")));
         method.map_or(Ok(()), |_| Err(Reply::new(StatusCode::NO_CONTENT, "")))
+    }
+
+    fn apply_nginx_cors(&mut self, cors: &NginxCors) -> Result<(), Reply> {
+        let granted = if cors.origins.is_none() {
+            // Browsers send no credentials after a literal `*`, and the defaults rely on that.
+            HeaderValue::from_static("*")
+        } else {
+            self.response_edits
+                .push(HeaderEdit::Append(header::VARY, HeaderValue::from_static("Origin")));
+            match self.head.headers.get(header::ORIGIN) {
+                Some(origin) if cors.lists_origin(origin.to_str().unwrap_or_default()) => {
+                    origin.clone()
+                }
+                _ => return Ok(()),
+            }
+        };
+
+        self.response_edits.push(HeaderEdit::Set(header::ACCESS_CONTROL_ALLOW_ORIGIN, granted));
+        self.response_edits.extend_from_slice(&cors.headers);
+        if self.head.method == Method::OPTIONS {
+            return Err(Reply::new(StatusCode::NO_CONTENT, ""));
+        }
+        Ok(())
     }
 
     /// Sends a copy of the request to `backend` in the background.
@@ -237,6 +269,7 @@ impl Exchange<'_> {
                     headers: &|| headers.clone(),
                     body,
                     is_upgrade: false,
+                    transport: &Transport::default(),
                     timeouts: Timeouts::default(),
                     affinity: None,
                 };

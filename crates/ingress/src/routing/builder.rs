@@ -377,7 +377,8 @@ impl TableBuilder {
         admitted.sort_by_cached_key(|(_, host, claim)| {
             let lacks_certificate =
                 matches!(host.mode, TlsMode::Https) && host.certificates.is_empty();
-            (lacks_certificate, !self.holders.holds(claim, host.claimant()))
+            let stays_plain = lacks_certificate && !host.accepts_default_certificate;
+            (lacks_certificate, !self.holders.holds(claim, host.claimant()), stays_plain)
         });
         for (socket, host, _) in admitted {
             if let Some(port) = self.ports.get_mut(&socket) {

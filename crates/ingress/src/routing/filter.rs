@@ -7,6 +7,7 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use ipnet::IpNet;
 
+use super::header_rules::HeaderTemplate;
 use super::htpasswd::Htpasswd;
 use super::route::Backend;
 use super::template::Template;
@@ -23,6 +24,9 @@ pub(crate) enum Filter {
     /// Responds with 413 to a body of more than so many bytes.
     BodyLimit(u64),
     Cors(Cors),
+    NginxCors(NginxCors),
+    /// Passes a request on as soon as one of these filters does, like nginx's `satisfy any`.
+    AnyOf(Vec<Self>),
     BasicAuth {
         users: Arc<Htpasswd>,
         /// The value of `WWW-Authenticate`.
@@ -33,10 +37,11 @@ pub(crate) enum Filter {
     Redirect(Redirect),
     /// Redirects to another URL.
     RedirectTo(StatusCode, Template),
-    /// Redirects `/` to this path.
-    AppRoot(HeaderValue),
+    /// Redirects to another URL, to which it adds the request's query.
+    RedirectWithQuery(StatusCode, Template),
     RewritePath(PathRewrite),
     RequestHeaders(Vec<HeaderEdit>),
+    RequestHeaderTemplates(Vec<HeaderTemplate>),
     ResponseHeaders(Vec<HeaderEdit>),
     /// Sends a copy of this fraction of the requests to a backend, and ignores its responses.
     Mirror(Backend, f64),
@@ -53,7 +58,7 @@ pub(crate) struct RateLimit {
     pub(crate) exempt: Vec<IpNet>,
 }
 
-/// Cross-origin resource sharing. A `*` in a list allows anything.
+/// Cross-origin resource sharing, as the Gateway API specifies it. A `*` in a list allows anything.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Cors {
     /// Origins, in which `*` may also stand for the first labels of the host.
@@ -63,9 +68,16 @@ pub(crate) struct Cors {
     pub(crate) exposed_headers: Vec<String>,
     pub(crate) max_age_seconds: u32,
     pub(crate) allows_credentials: bool,
-    /// Whether a `*` is answered with what the client asked for. Browsers send no credentials after
-    /// a literal `*`, and ingress-nginx's defaults rely on that.
-    pub(crate) echoes_wildcards: bool,
+}
+
+/// Cross-origin resource sharing as ingress-nginx does it: every response has the same headers, and
+/// every `OPTIONS` request is a preflight.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct NginxCors {
+    /// In lower case. A `*` stands for one label of the host. `None` allows all origins.
+    pub(crate) origins: Option<Vec<String>>,
+    /// All but `Access-Control-Allow-Origin`.
+    pub(crate) headers: Vec<HeaderEdit>,
 }
 
 /// Asks another server whether to allow a request, like nginx's `auth_request`.
@@ -79,6 +91,10 @@ pub(crate) struct ExternalAuth {
     pub(crate) sign_in: Option<Template>,
     /// The headers of the server's response that are added to the request.
     pub(crate) response_headers: Vec<HeaderName>,
+    /// Further headers for the server.
+    pub(crate) request_headers: Vec<HeaderTemplate>,
+    /// Whether the client gets the server's cookies with an error response too.
+    pub(crate) always_sets_cookies: bool,
 }
 
 #[derive(Clone)]
@@ -136,6 +152,7 @@ impl Filter {
                 | Self::DenySources(_)
                 | Self::BasicAuth { .. }
                 | Self::ExternalAuth(_)
+                | Self::AnyOf(_)
         )
     }
 }
@@ -152,6 +169,19 @@ impl Cors {
             allowed == "*"
                 || labels
                     .is_some_and(|labels| !labels.is_empty() && labels.bytes().all(is_label_byte))
+        })
+    }
+}
+
+impl NginxCors {
+    pub(crate) fn lists_origin(&self, origin: &str) -> bool {
+        let origin = origin.to_ascii_lowercase();
+        self.origins.iter().flatten().any(|allowed| {
+            let Some((scheme, suffix)) = allowed.split_once('*') else { return *allowed == origin };
+
+            let label = origin.strip_prefix(scheme).and_then(|rest| rest.strip_suffix(suffix));
+            let is_label_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+            label.is_some_and(|label| !label.is_empty() && label.bytes().all(is_label_byte))
         })
     }
 }

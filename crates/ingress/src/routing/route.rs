@@ -5,10 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
+use http::uri::PathAndQuery;
 
 use super::Origin;
 use super::filter::Filter;
+use super::header_rules::ResponseRules;
+use super::template::Template;
 use super::tls::BackendTls;
+use super::transport::Transport;
 
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const DEFAULT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,20 +25,32 @@ pub(crate) struct Route {
     /// The Ingress or the Gateway API route.
     pub(crate) origin: Arc<Origin>,
     pub(crate) https_redirect: HttpsRedirect,
+    pub(crate) redirect_style: RedirectStyle,
     /// Applied in order, before a backend is chosen.
     pub(crate) filters: Arc<[Filter]>,
     pub(crate) backends: Vec<WeightedBackend>,
     pub(crate) timeouts: Timeouts,
-    pub(crate) affinity: Option<AffinityCookie>,
+    pub(crate) transport: Transport,
+    pub(crate) affinity: Option<Arc<Affinity>>,
+    pub(crate) response_rules: Option<Arc<ResponseRules>>,
     /// Whether backends get the path as the client sent it.
     pub(crate) keeps_raw_path: bool,
+}
+
+/// The form of the URL in a redirect to another scheme or host.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct RedirectStyle {
+    /// ingress-nginx does this unless an Ingress has `preserve-trailing-slash`.
+    pub(crate) drops_trailing_slash: bool,
+    /// Whether it has the host's HTTPS port even if the client has used port 80.
+    pub(crate) names_port: bool,
 }
 
 /// When plain HTTP is redirected to HTTPS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HttpsRedirect {
     Never,
-    /// If the host has a certificate.
+    /// If the host has a certificate, or is declared to use the default one.
     WithCertificate,
     Always,
 }
@@ -70,6 +86,8 @@ pub(crate) struct Endpoint {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Timeouts {
     pub(crate) connect: Duration,
+    /// The longest pause while the request's body is sent. `None` means `response`.
+    pub(crate) send: Option<Duration>,
     /// From the last byte of the request to the headers of the response.
     pub(crate) response: Duration,
     /// From the start of the request to the end of the response.
@@ -78,8 +96,21 @@ pub(crate) struct Timeouts {
 
 impl Default for Timeouts {
     fn default() -> Self {
-        Self { connect: DEFAULT_CONNECT_TIMEOUT, response: DEFAULT_RESPONSE_TIMEOUT, total: None }
+        Self {
+            connect: DEFAULT_CONNECT_TIMEOUT,
+            send: None,
+            response: DEFAULT_RESPONSE_TIMEOUT,
+            total: None,
+        }
     }
+}
+
+/// What sends related requests to the same endpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Affinity {
+    Cookie(AffinityCookie),
+    /// A consistent hash of this text.
+    Hash(Template),
 }
 
 /// The cookie that keeps a client on one endpoint.
@@ -88,6 +119,23 @@ pub(crate) struct AffinityCookie {
     pub(crate) name: String,
     /// Each starts with `; `.
     pub(crate) attributes: String,
+    /// `None` for the path of the rule.
+    pub(crate) path: Option<String>,
+    pub(crate) expires_after: Option<Duration>,
+    /// Whether it is `Secure` over plain HTTP too.
+    pub(crate) is_always_secure: bool,
+    /// Whether a client that has reached a canary stays there.
+    pub(crate) pins_canary: bool,
+}
+
+impl RedirectStyle {
+    /// Returns the path and query for the URL.
+    pub(crate) fn target(self, requested: &PathAndQuery) -> &str {
+        match requested.as_str().strip_suffix('/') {
+            Some(shorter) if self.drops_trailing_slash && requested.query().is_none() => shorter,
+            _ => requested.as_str(),
+        }
+    }
 }
 
 impl Route {
@@ -96,10 +144,13 @@ impl Route {
         Self {
             origin,
             https_redirect: HttpsRedirect::Never,
+            redirect_style: RedirectStyle::default(),
             filters: Arc::default(),
             backends: Vec::new(),
             timeouts: Timeouts::default(),
+            transport: Transport::default(),
             affinity: None,
+            response_rules: None,
             keeps_raw_path: false,
         }
     }
@@ -122,6 +173,13 @@ impl Route {
             rest = rest.saturating_sub(backend.weight.into());
             is_chosen
         })
+    }
+}
+
+impl Backend {
+    /// Returns whether it has nothing to connect to.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.endpoints.is_empty() && self.external.is_none()
     }
 }
 

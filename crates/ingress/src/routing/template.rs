@@ -1,6 +1,11 @@
-//! URLs with nginx variables, such as `https://$host/login?rd=$escaped_request_uri`.
+//! Text with nginx variables, such as `https://$host/login?rd=$escaped_request_uri`.
 
 use std::str::FromStr;
+
+use http::HeaderName;
+
+/// The scheme, host and port of the request.
+pub(crate) const OWN_ORIGIN: &str = "$scheme://$http_host";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Template(Vec<Part>);
@@ -11,7 +16,7 @@ enum Part {
     Variable(Variable),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Variable {
     Scheme,
     /// The host name, without a port.
@@ -25,13 +30,26 @@ pub(crate) enum Variable {
     EscapedTarget,
     /// A group of the rule's regular expression.
     Capture(usize),
+    /// The path, after any rewrite.
+    Path,
+    Query,
+    /// `?` if there is a query.
+    QuerySeparator,
+    /// The port that the client has connected to.
+    Port,
+    ClientAddress,
+    /// The client's `X-Request-ID`, or a random one.
+    RequestId,
+    Header(HeaderName),
+    Cookie(String),
+    QueryParameter(String),
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TemplateError {
     #[error("the variable ${0} is not implemented")]
     UnknownVariable(String),
-    #[error("a URL must not contain spaces or control characters")]
+    #[error("control characters are not allowed")]
     InvalidCharacter,
 }
 
@@ -39,7 +57,7 @@ impl FromStr for Template {
     type Err = TemplateError;
 
     fn from_str(text: &str) -> Result<Self, TemplateError> {
-        if text.chars().any(|character| character.is_whitespace() || character.is_control()) {
+        if text.chars().any(char::is_control) {
             return Err(TemplateError::InvalidCharacter);
         }
 
@@ -47,21 +65,43 @@ impl FromStr for Template {
         let mut parts = vec![Part::Text(pieces.next().unwrap_or_default().to_owned())];
         for piece in pieces {
             let (name, rest) = split_name(piece);
-            let variable = match name {
-                "scheme" | "pass_access_scheme" => Variable::Scheme,
-                "host" => Variable::Host,
-                "http_host" | "best_http_host" => Variable::Authority,
-                "request_method" => Variable::Method,
-                "request_uri" => Variable::Target,
-                "escaped_request_uri" => Variable::EscapedTarget,
-                _ => Variable::Capture(
-                    name.parse().map_err(|_| TemplateError::UnknownVariable(name.to_owned()))?,
-                ),
-            };
+            let variable = Variable::named(name)
+                .ok_or_else(|| TemplateError::UnknownVariable(name.to_owned()))?;
             parts.extend([Part::Variable(variable), Part::Text(rest.to_owned())]);
         }
 
         Ok(Self(parts))
+    }
+}
+
+impl Variable {
+    fn named(name: &str) -> Option<Self> {
+        Some(match name {
+            "scheme" | "pass_access_scheme" => Self::Scheme,
+            "host" | "server_name" => Self::Host,
+            "http_host" | "best_http_host" => Self::Authority,
+            "request_method" => Self::Method,
+            "request_uri" => Self::Target,
+            "escaped_request_uri" => Self::EscapedTarget,
+            "uri" => Self::Path,
+            "args" | "query_string" => Self::Query,
+            "is_args" => Self::QuerySeparator,
+            "server_port" | "pass_port" => Self::Port,
+            "remote_addr" | "binary_remote_addr" => Self::ClientAddress,
+            "req_id" | "request_id" => Self::RequestId,
+            _ => match name.split_once('_') {
+                Some(("http", header)) => Self::Header(header.replace('_', "-").parse().ok()?),
+                Some(("cookie", cookie)) => Self::Cookie(cookie.to_owned()),
+                Some(("arg", parameter)) => Self::QueryParameter(parameter.to_owned()),
+                _ => Self::Capture(name.parse().ok()?),
+            },
+        })
+    }
+}
+
+impl From<Variable> for Template {
+    fn from(variable: Variable) -> Self {
+        Self(vec![Part::Variable(variable)])
     }
 }
 
@@ -80,19 +120,19 @@ fn split_name(text: &str) -> (&str, &str) {
 
 impl Template {
     /// Returns the text, with each variable replaced by what `append` adds for it.
-    pub(crate) fn render(&self, append: impl Fn(Variable, &mut String)) -> String {
+    pub(crate) fn render(&self, append: impl Fn(&Variable, &mut String)) -> String {
         let mut rendered = String::new();
         for part in &self.0 {
             match part {
                 Part::Text(text) => rendered.push_str(text),
-                Part::Variable(variable) => append(*variable, &mut rendered),
+                Part::Variable(variable) => append(variable, &mut rendered),
             }
         }
         rendered
     }
 
     pub(crate) fn variable_count(&self) -> usize {
-        self.0.len() / 2
+        self.0.iter().filter(|part| matches!(part, Part::Variable(_))).count()
     }
 }
 

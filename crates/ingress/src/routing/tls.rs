@@ -19,6 +19,8 @@ use rustls::{
 };
 use x509_parser::extensions::GeneralName;
 
+use super::legacy_certificates;
+
 /// A certificate expires soon in the last fifth of its lifetime, but no earlier than this.
 const EXPIRY_WARNING_SECONDS: i64 = 14 * 24 * 3600;
 
@@ -123,6 +125,7 @@ pub(crate) enum ClientAuthMode {
 pub(crate) struct ClientAuth {
     pub(crate) settings: ClientAuthSettings,
     chain: Arc<dyn ClientCertVerifier>,
+    roots: Vec<CertificateDer<'static>>,
 }
 
 impl ClientAuth {
@@ -130,6 +133,7 @@ impl ClientAuth {
         install_provider();
         Ok(Self {
             chain: WebPkiClientVerifier::builder(parse_roots(&settings.ca)?).build()?,
+            roots: CertificateDer::pem_slice_iter(settings.ca.as_bytes()).flatten().collect(),
             settings,
         })
     }
@@ -139,7 +143,21 @@ impl ClientAuth {
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
     ) -> bool {
-        self.chain.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
+        self.verify(leaf, intermediates, UnixTime::now()).is_ok()
+    }
+
+    fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        match self.chain.verify_client_cert(leaf, intermediates, now) {
+            Err(_) if legacy_certificates::is_trusted_client(leaf, &self.roots, now) => {
+                Ok(ClientCertVerified::assertion())
+            }
+            result => result,
+        }
     }
 }
 
@@ -160,7 +178,7 @@ impl ClientCertVerifier for ClientAuth {
     ) -> Result<ClientCertVerified, rustls::Error> {
         match self.settings.mode {
             ClientAuthMode::InsecureFallback => Ok(ClientCertVerified::assertion()),
-            _ => self.chain.verify_client_cert(leaf, intermediates, now),
+            _ => self.verify(leaf, intermediates, now),
         }
     }
 
@@ -170,7 +188,7 @@ impl ClientCertVerifier for ClientAuth {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.chain.verify_tls12_signature(message, certificate, signature)
+        legacy_certificates::verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -179,7 +197,7 @@ impl ClientCertVerifier for ClientAuth {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.chain.verify_tls13_signature(message, certificate, signature)
+        legacy_certificates::verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
