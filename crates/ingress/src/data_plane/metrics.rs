@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -10,9 +9,13 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 
+use super::traffic::{Counters, Outcome, Traffic};
 use crate::routing::{Origin, RoutingTable};
 
 const DURATION_BUCKETS_SECONDS: [f64; 8] = [0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
+
+/// On a connection that lasts, the URL of one in this many successes is remembered.
+const URL_SAMPLING: u64 = 64;
 
 /// Both are empty for a request that no rule matches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -29,6 +32,7 @@ struct StatusLabels {
 }
 
 pub(super) struct Metrics {
+    pub(super) traffic: Traffic,
     requests: Family<StatusLabels, Counter>,
     durations: Family<RouteLabels, Histogram, fn() -> Histogram>,
     /// A `Family` cannot list its labels.
@@ -41,11 +45,14 @@ pub(super) struct CachedSeries {
     status: u16,
     requests: Counter,
     durations: Histogram,
+    /// Set while the responses are successes.
+    successes: Option<Arc<Counters>>,
 }
 
 impl Metrics {
     pub(super) fn new(registry: &daemon::Metrics) -> Self {
         let metrics = Self {
+            traffic: registry.get_or_register(),
             requests: Family::default(),
             durations: Family::new_with_constructor(|| Histogram::new(DURATION_BUCKETS_SECONDS)),
             labels: Mutex::default(),
@@ -58,13 +65,8 @@ impl Metrics {
         metrics
     }
 
-    pub(super) fn record_request(
-        &self,
-        origin: Option<&Arc<Origin>>,
-        status: u16,
-        duration: Duration,
-        cached: &mut Option<CachedSeries>,
-    ) {
+    pub(super) fn record_request(&self, outcome: &Outcome<'_>, cached: &mut Option<CachedSeries>) {
+        let Outcome { origin, status, latency, .. } = *outcome;
         cached.take_if(|entry| {
             entry.status != status
                 || entry.origin.as_ref().map(Arc::as_ptr) != origin.map(Arc::as_ptr)
@@ -76,11 +78,15 @@ impl Metrics {
             let requests = self.requests.get_or_create_owned(&labels);
             let durations = self.durations.get_or_create_owned(&labels.route);
             self.labels.lock().insert(labels);
-            CachedSeries { origin: origin.cloned(), status, requests, durations }
+            CachedSeries { origin: origin.cloned(), status, requests, durations, successes: None }
         });
 
-        series.requests.inc();
-        series.durations.observe(duration.as_secs_f64());
+        let count = series.requests.inc();
+        series.durations.observe(latency.as_secs_f64());
+        match &series.successes {
+            Some(counters) if !count.is_multiple_of(URL_SAMPLING) => counters.add(latency),
+            _ => series.successes = self.traffic.record(outcome),
+        }
     }
 
     /// Drops the series of the routes that `table` does not have.

@@ -1,0 +1,301 @@
+//! Observes what the visitors of each route get. The host agent puts that into its Host's status, from
+//! which the diagnosis makes Problems.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
+
+use daemon::metrics::MetricSet;
+use jiff::Timestamp;
+use kinds::problem::ObjectName;
+use kinds::route_traffic::{FailureKind, MAX_ROUTES, RouteTraffic};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+mod urls;
+mod window;
+
+use crate::routing::Origin;
+pub(super) use urls::Url;
+use urls::UrlMemory;
+use window::{Failures, Sample, Window};
+
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A client that leaves sooner has changed its mind, and not lost its patience.
+const ABANDONED_AFTER: Duration = Duration::from_millis(900);
+
+/// nginx's status for a request whose client has left.
+const CLIENT_CLOSED_REQUEST: u16 = 499;
+
+/// The traffic of the Ingress controller of one process. Get it from the process's metrics registry.
+#[derive(Clone, Default)]
+pub struct Traffic(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    routes: BTreeMap<RouteId, RouteState>,
+    urls: UrlMemory<RouteId>,
+    report: Vec<RouteTraffic>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct RouteId {
+    kind: &'static str,
+    /// `namespace/name`.
+    key: Arc<str>,
+}
+
+#[derive(Default)]
+struct RouteState {
+    counters: Arc<Counters>,
+    failures: Failures,
+    window: Window,
+}
+
+/// The requests since the last sample. A connection keeps these, so that a success takes no lock.
+#[derive(Default)]
+pub(super) struct Counters {
+    requests: AtomicU32,
+    latency_micros: AtomicU64,
+}
+
+/// A request that has got its response.
+pub(super) struct Outcome<'a> {
+    pub(super) origin: Option<&'a Arc<Origin>>,
+    /// Only for a GET.
+    pub(super) url: Option<Url<'a>>,
+    pub(super) status: u16,
+    pub(super) headers: &'a http::HeaderMap,
+    pub(super) latency: Duration,
+}
+
+/// Counts a request as timed out if it is dropped before [`Self::finish`].
+pub(super) struct Waiting<'a> {
+    traffic: &'a Traffic,
+    origin: Option<&'a Origin>,
+    started: Instant,
+}
+
+impl RouteId {
+    fn of(origin: &Origin) -> Self {
+        Self { kind: origin.kind, key: origin.key.clone() }
+    }
+
+    fn name(&self) -> ObjectName {
+        let (namespace, name) = self.key.split_once('/').unwrap_or_default();
+        let group =
+            if self.kind == "Ingress" { "networking.k8s.io" } else { "gateway.networking.k8s.io" };
+        ObjectName {
+            group: group.into(),
+            kind: self.kind.into(),
+            namespace: namespace.into(),
+            name: name.into(),
+        }
+    }
+}
+
+impl Counters {
+    pub(super) fn add(&self, latency: Duration) {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+        self.latency_micros
+            .fetch_add(latency.as_micros().try_into().unwrap_or(0), Ordering::Relaxed);
+    }
+}
+
+impl MetricSet for Traffic {
+    fn register(_: &daemon::Metrics) -> Self {
+        Self::default()
+    }
+}
+
+impl State {
+    fn count(
+        &mut self,
+        route: RouteId,
+        failure: Option<FailureKind>,
+        status: u16,
+        latency: Duration,
+    ) -> Arc<Counters> {
+        let route = self.routes.entry(route).or_default();
+        route.counters.add(latency);
+        if let Some(kind) = failure {
+            *route.failures.entry((kind, status)).or_default() += 1;
+        }
+        route.counters.clone()
+    }
+}
+
+impl Traffic {
+    /// Returns the routes that had requests recently, failing ones first.
+    #[must_use]
+    pub fn report(&self) -> Vec<RouteTraffic> {
+        self.0.lock().report.clone()
+    }
+
+    /// Counts a request. If it has succeeded, further ones like it can be added to the result.
+    pub(super) fn record(&self, outcome: &Outcome<'_>) -> Option<Arc<Counters>> {
+        let mut state = self.0.lock();
+        let mut route = outcome.origin.map(|origin| RouteId::of(origin));
+
+        let failure = match (outcome.status, outcome.url) {
+            (..300 | 304, url) => {
+                let route = route?;
+                if let Some(url) = url {
+                    state.urls.remember_success(url, route.clone());
+                }
+                return Some(state.count(route, None, outcome.status, outcome.latency));
+            }
+            (300..400, Some(url)) => {
+                let is_loop = state.urls.follow_redirect(url, outcome.headers);
+                is_loop.then_some(FailureKind::RedirectLoop)
+            }
+            (400..500, Some(url)) => {
+                let former = state.urls.former_route(url);
+                let failure = former.is_some().then_some(FailureKind::Rejected);
+                route = former.or(route);
+                failure
+            }
+            // Any client can get 501 and 505 with an odd request.
+            (300..500 | 501 | 505, _) => None,
+            (504, _) => Some(FailureKind::Timeout),
+            (500.., _) => Some(FailureKind::ServerError),
+        };
+
+        state.count(route?, failure, outcome.status, outcome.latency);
+        None
+    }
+
+    /// Starts to wait for the response of `origin`. `None` stands for a request that its client delays.
+    pub(super) fn wait<'a>(&'a self, origin: Option<&'a Origin>, started: Instant) -> Waiting<'a> {
+        Waiting { traffic: self, origin, started }
+    }
+
+    /// Updates the report. Call this at each [`SAMPLE_INTERVAL`].
+    pub(super) fn sample(&self, now: Timestamp) {
+        let mut state = self.0.lock();
+        state.urls.set_time(now);
+
+        let mut report = Vec::new();
+        state.routes.retain(|id, route| {
+            route.window.push(Sample {
+                time: now,
+                requests: route.counters.requests.swap(0, Ordering::Relaxed),
+                latency_micros: route.counters.latency_micros.swap(0, Ordering::Relaxed),
+                failures: std::mem::take(&mut route.failures),
+            });
+            report.extend(
+                route
+                    .window
+                    .summary(now)
+                    .map(|summary| RouteTraffic { route: id.name(), ..summary }),
+            );
+            !route.window.is_empty() || Arc::strong_count(&route.counters) > 1
+        });
+        state.report = fair_share(report);
+    }
+}
+
+/// Keeps the first route of each namespace, then the second, and so on.
+fn fair_share(mut routes: Vec<RouteTraffic>) -> Vec<RouteTraffic> {
+    routes.sort_by_key(|route| (route.failure.is_none(), std::cmp::Reverse(route.requests)));
+
+    let mut counts = BTreeMap::<String, usize>::new();
+    let mut ranked = Vec::new();
+    for route in routes {
+        let count = counts.entry(route.route.namespace.clone()).or_default();
+        *count += 1;
+        ranked.push((*count, route));
+    }
+
+    ranked.sort_by_key(|(rank, route)| (route.failure.is_none(), *rank));
+    ranked.into_iter().take(MAX_ROUTES).map(|(_, route)| route).collect()
+}
+
+impl Waiting<'_> {
+    pub(super) fn finish(mut self) {
+        self.origin = None;
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let Some(origin) = self.origin else { return };
+
+        let waited = self.started.elapsed();
+        if waited >= ABANDONED_AFTER {
+            self.traffic.0.lock().count(
+                RouteId::of(origin),
+                Some(FailureKind::Timeout),
+                CLIENT_CLOSED_REQUEST,
+                waited,
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::{HeaderMap, header};
+    use k8s_openapi::api::networking::v1::Ingress;
+
+    use super::*;
+
+    /// Sends `before` once, and then `repeated` for a minute. A request is `PATH STATUS [LOCATION]`, and
+    /// the status 404 comes from no route.
+    fn failure(before: &[&str], repeated: &[&str]) -> Option<FailureKind> {
+        let traffic = Traffic::default();
+        let origin = Origin::of(&Ingress::default());
+
+        for round in 0..12 {
+            for request in if round == 0 { before } else { repeated } {
+                let words = Vec::from_iter(request.split(' '));
+                let location =
+                    words.get(2).map(|location| (header::LOCATION, location.parse().unwrap()));
+                traffic.record(&Outcome {
+                    origin: (words[1] != "404").then_some(&origin),
+                    url: Some(Url { is_https: true, host: "a.example", target: words[0] }),
+                    status: words[1].parse().unwrap(),
+                    headers: &HeaderMap::from_iter(location),
+                    latency: Duration::ZERO,
+                });
+            }
+            traffic.sample(Timestamp::UNIX_EPOCH + SAMPLE_INTERVAL * round);
+        }
+        traffic.report().first()?.failure.map(|failure| failure.kind)
+    }
+
+    #[test]
+    fn responses_are_failures_only_if_visitors_are_stuck() {
+        for (repeated, expected) in [
+            (&["/ 200"][..], None),
+            (&["/ 500"], Some(FailureKind::ServerError)),
+            (&["/ 504"], Some(FailureKind::Timeout)),
+            (&["/ 404"], Some(FailureKind::Rejected)),
+            (&["/ 403"], Some(FailureKind::Rejected)),
+            (&["/ 401", "/ 200"], None),
+            (&["/wp-admin 404", "/.env 403", "/ 501"], None),
+            (&["/ 308 https://A.example"], Some(FailureKind::RedirectLoop)),
+            (&["/a 302 /b", "/b 302 https://a.example:443/a"], Some(FailureKind::RedirectLoop)),
+            (&["/ 301 https://b.example/"], None),
+            (&["/ 302 /login", "/login 302 /", "/ 200"], None),
+        ] {
+            assert_eq!(failure(&["/ 200"], repeated), expected, "{repeated:?}");
+        }
+    }
+
+    #[test]
+    fn one_namespace_cannot_fill_the_report() {
+        let route = |namespace: &str, requests| RouteTraffic {
+            route: ObjectName { namespace: namespace.to_owned(), ..ObjectName::default() },
+            requests,
+            ..RouteTraffic::default()
+        };
+        let mut routes = vec![route("hostile", 9); 500];
+        routes.push(route("shop", 1));
+
+        let report = fair_share(routes);
+        assert!(report.len() == MAX_ROUTES && report.contains(&route("shop", 1)));
+    }
+}
