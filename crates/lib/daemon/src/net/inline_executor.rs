@@ -65,7 +65,7 @@ pub(crate) fn inline_executor() -> (InlineExecutor, StreamDriver) {
 
 /// Passes futures to a `StreamDriver`, or spawns them if there is none.
 #[derive(Clone)]
-pub(crate) struct InlineExecutor(Option<mpsc::UnboundedSender<Job>>);
+pub struct InlineExecutor(Option<mpsc::UnboundedSender<Job>>);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for InlineExecutor {
     fn execute(&self, job: F) {

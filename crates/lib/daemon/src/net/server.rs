@@ -314,12 +314,34 @@ impl HttpServer {
         S: ConnectionService<B>,
         B: ResponseBody,
     {
+        self.serve_with(io, service, configure_for_apis, std::future::pending()).await
+    }
+
+    /// Like [`Self::serve`], with the caller's protocol settings. Once `retire` completes, the
+    /// connection takes no new requests, and closes when the open ones have finished.
+    ///
+    /// # Errors
+    /// If the connection breaks or the client violates the protocol.
+    pub async fn serve_with<S, B>(
+        self,
+        io: Box<dyn Duplex>,
+        service: S,
+        configure: fn(&mut Builder<InlineExecutor>),
+        retire: impl Future<Output = ()>,
+    ) -> anyhow::Result<()>
+    where
+        S: ConnectionService<B>,
+        B: ResponseBody,
+    {
         let Self { executor, shutdown, sockets, tracked } = self;
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             tracked.mark_request();
             service.call(request)
         });
-        serve_http(io, service, executor, shutdown, sockets).await
+
+        let mut builder = Builder::new(executor);
+        configure(&mut builder);
+        serve_http(io, service, builder, retire, shutdown, sockets).await
     }
 }
 
@@ -366,19 +388,8 @@ async fn tls_handshake(
     Ok(Some((stream, identity)))
 }
 
-/// `io` is type-erased, so that the HTTP code is compiled only once for TLS and plain text.
-async fn serve_http<S, B>(
-    io: Box<dyn Duplex>,
-    service: S,
-    executor: InlineExecutor,
-    shutdown: CancellationToken,
-    sockets: ListenSockets,
-) -> anyhow::Result<()>
-where
-    S: ConnectionService<B>,
-    B: ResponseBody,
-{
-    let mut builder = Builder::new(executor);
+/// Applies the protocol settings of the daemons' own APIs.
+fn configure_for_apis(builder: &mut Builder<InlineExecutor>) {
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -394,14 +405,38 @@ where
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_send_buf_size(MAX_STREAM_SEND_BUFFER_BYTES)
         .keep_alive_interval(Some(Duration::from_secs(30)));
+}
 
+/// `io` is type-erased, so that the HTTP code is compiled only once for TLS and plain text.
+async fn serve_http<S, B>(
+    io: Box<dyn Duplex>,
+    service: S,
+    builder: Builder<InlineExecutor>,
+    retire: impl Future<Output = ()>,
+    shutdown: CancellationToken,
+    sockets: ListenSockets,
+) -> anyhow::Result<()>
+where
+    S: ConnectionService<B>,
+    B: ResponseBody,
+{
     let connection =
         builder.serve_connection_with_upgrades(TokioIo::new(CoalescingWriter::new(io)), service);
     let mut connection = std::pin::pin!(connection);
 
+    let serving = async {
+        tokio::select! {
+            biased;
+            result = connection.as_mut() => return result,
+            () = retire => {}
+        }
+
+        connection.as_mut().graceful_shutdown();
+        connection.as_mut().await
+    };
     tokio::select! {
         biased;
-        result = connection.as_mut() => return result.map_err(|error| anyhow::anyhow!(error)),
+        result = serving => return result.map_err(|error| anyhow::anyhow!(error)),
         () = shutdown.cancelled() => {}
     }
 
