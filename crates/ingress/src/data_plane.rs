@@ -3,7 +3,7 @@
 //! `sockets` accepts a connection on one of the `workers`, and `connection` reads its PROXY header
 //! and its ClientHello. A stream then goes through a `tunnel`. For HTTP, `proxy` routes each request,
 //! applies its `filters`, and forwards it over a connection from `pool`. A new table affects no
-//! request in flight.
+//! request in flight. The limits and timeouts are in `profile`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,27 +12,41 @@ use arc_swap::ArcSwap;
 use daemon::Context;
 use tokio::sync::Semaphore;
 
+mod affinity;
 pub(crate) mod authentication;
+mod backend_stream;
+mod buffering;
+mod client_stream;
 mod connection;
 mod endpoint_health;
 mod filters;
 mod headers;
+mod http2_connections;
 mod metrics;
 mod pool;
+mod profile;
 mod proxy;
 pub(crate) mod proxy_protocol;
 mod rate_limit;
 mod request_body;
+mod request_scanner;
 mod response_body;
+mod response_headers;
 pub(crate) mod sockets;
+mod spool;
+mod stall_timer;
 mod tls;
+pub(crate) mod traffic;
 mod tunnel;
+mod upgrade;
+mod variables;
 mod workers;
 
 use crate::config::Config;
 use crate::routing::RoutingTable;
 use endpoint_health::EndpointHealth;
 use metrics::Metrics;
+pub(crate) use pool::dial;
 use rate_limit::RateLimiter;
 
 /// Maximum number of mirrored requests in flight.
@@ -49,6 +63,7 @@ pub(crate) struct DataPlane {
     table: ArcSwap<RoutingTable>,
     tls: tls::ServerConfigs,
     limits: RateLimiter,
+    buffers: buffering::Buffers,
     health: Arc<EndpointHealth>,
     metrics: Metrics,
     password_checks: daemon::KeyedLimiter,
@@ -69,6 +84,7 @@ impl DataPlane {
             table: ArcSwap::default(),
             tls: tls::ServerConfigs::new()?,
             limits: RateLimiter::default(),
+            buffers: buffering::Buffers::new(profile::BUFFER_MEMORY, profile::BUFFER_DISK),
             health: Arc::default(),
             metrics: Metrics::new(&ctx.metrics),
             password_checks: daemon::KeyedLimiter::new(authentication::PASSWORD_CHECK_LIMITS)
@@ -78,6 +94,15 @@ impl DataPlane {
             access_log: config.access_log,
             https_port: config.https.port(),
             ctx: ctx.clone(),
+        });
+
+        let traffic = plane.metrics.traffic.clone();
+        let clock = ctx.clock.clone();
+        ctx.tasks.spawn_loop("route traffic", async move {
+            loop {
+                traffic.sample(clock.now());
+                tokio::time::sleep(traffic::SAMPLE_INTERVAL).await;
+            }
         });
 
         let swept = plane.clone();

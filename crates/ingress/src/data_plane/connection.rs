@@ -11,9 +11,10 @@ use hyper::body::Incoming;
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
 
+use super::client_stream::ClientStream;
 use super::proxy::ClientConnection;
 use super::tls::{self, TlsSession};
-use super::{Worker, proxy_protocol, tunnel};
+use super::{Worker, profile, proxy_protocol, tunnel};
 use crate::routing::route::Route;
 use crate::routing::{PortProtocol, SocketId, TlsMode};
 
@@ -76,7 +77,10 @@ impl Connection {
             // Box the future, which is large and would otherwise be copied repeatedly.
             Box::pin(async move { Ok(connection.handle_request(&mut head, body).await) })
         });
-        http.serve(io, service).await
+
+        let stream = ClientStream::new(io);
+        let idle = stream.idle();
+        http.serve_with(Box::new(stream), service, profile::configure_server, idle).await
     }
 
     /// Returns the decrypted stream if it carries HTTP. Serves any other to its end.

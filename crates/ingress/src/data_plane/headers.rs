@@ -10,12 +10,13 @@ use crate::config::RoutingSettings;
 use crate::routing::filter::HeaderEdit;
 use crate::routing::hostname;
 
-/// Headers that the proxy sets to identify the client, scheme and host.
-const FORWARDED_HEADERS: [HeaderName; 4] = [
+/// Headers that the proxy sets to identify the client, scheme, host and port.
+const FORWARDED_HEADERS: [HeaderName; 5] = [
     HeaderName::from_static("x-forwarded-for"),
     HeaderName::from_static("x-real-ip"),
     HeaderName::from_static("x-forwarded-proto"),
     HeaderName::from_static("x-forwarded-host"),
+    HeaderName::from_static("x-forwarded-port"),
 ];
 
 /// Headers that backends trust to come from a proxy, in addition to `X-Forwarded-*`. CGI turns
@@ -50,7 +51,7 @@ impl RequestOrigin {
             return;
         }
 
-        let [forwarded_for, _, forwarded_proto, _] = FORWARDED_HEADERS;
+        let [forwarded_for, _, forwarded_proto, ..] = FORWARDED_HEADERS;
         let last_first = |name: HeaderName| {
             let lines = headers.get_all(name).into_iter().rev();
             let items = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
@@ -150,7 +151,11 @@ pub(super) fn backend_request_headers(
     let connection_headers = connection_options(original);
     let mut cookies = 0;
     for (name, value) in original {
-        let is_replaced = name == header::HOST || is_proxy_only(name);
+        // The proxy itself answers `Expect`, and decodes no transfer coding but `chunked`.
+        let is_replaced = name == header::HOST
+            || name == header::EXPECT
+            || (name == header::TE && value != "trailers")
+            || is_proxy_only(name);
         if !is_replaced && !is_hop_by_hop(name, &connection_headers) {
             cookies += usize::from(name == header::COOKIE);
             headers.append(name, value.clone());
@@ -166,11 +171,19 @@ pub(super) fn backend_request_headers(
         false => const { HeaderValue::from_static("http") },
     };
 
+    let default_port = if origin.is_https { 443 } else { 80 };
+    let port = match origin.port().or(origin.listener_port).unwrap_or(default_port) {
+        80 => const { HeaderValue::from_static("80") },
+        443 => const { HeaderValue::from_static("443") },
+        port => port.into(),
+    };
+
     let forwarded = [
         origin.client_header.clone(),
         origin.client_header.clone(),
         scheme,
         origin.authority.clone(),
+        port,
     ];
     for (name, value) in FORWARDED_HEADERS.into_iter().zip(forwarded) {
         headers.insert(name, value);
@@ -207,6 +220,11 @@ pub(super) fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
     }
 }
 
+pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
+    let media_type = headers.get(header::CONTENT_TYPE);
+    media_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
 /// Returns the requested upgrade protocol, unless it is `h2c`. An h2c tunnel would let the client
 /// request any path.
 pub(super) fn allowed_upgrade(original: &HeaderMap) -> Option<&HeaderValue> {
@@ -220,6 +238,10 @@ pub(super) fn strip_hop_by_hop(headers: &mut HeaderMap) {
     while let Some(name) =
         headers.keys().find(|name| is_hop_by_hop(name, &connection_headers)).cloned()
     {
+        // A length beside it is not that of the body (RFC 9112, section 6.3).
+        if name == header::TRANSFER_ENCODING {
+            headers.remove(header::CONTENT_LENGTH);
+        }
         headers.remove(name);
     }
 }
@@ -274,7 +296,7 @@ mod tests {
         let origin = RequestOrigin { is_https: true, ..origin("192.0.2.1") };
 
         let forwarded = "host: shop\ncookie: a=1; b=2\naccept: a\naccept: b\nx-forwarded-for: 192.0.2.1\n\
-            x-real-ip: 192.0.2.1\nx-forwarded-proto: https\nx-forwarded-host: shop";
+            x-real-ip: 192.0.2.1\nx-forwarded-proto: https\nx-forwarded-host: shop\nx-forwarded-port: 443";
         let sent = backend_request_headers(&original, &origin, allowed_upgrade(&original));
         assert_eq!(sent, headers(forwarded));
     }

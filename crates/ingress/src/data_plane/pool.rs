@@ -18,41 +18,27 @@ use daemon::Context;
 use daemon::net::channel::BoxError;
 use daemon::net::http_client::Duplex;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri, Version, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::Mutex;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsConnector;
 
+use super::backend_stream::BackendStream;
 use super::endpoint_health::EndpointHealth;
+use super::http2_connections::{Http2Connection, Http2Connections, Http2Stream, StreamLease};
+use super::profile::{
+    self, BACKEND_IDLE_MAX, BACKEND_IDLE_TIMEOUT, HTTP2_ACKNOWLEDGE_TIMEOUT, SMALL_BODY_BYTES,
+};
 use super::request_body::RequestBody;
+use super::upgrade;
 use crate::routing::route::{Backend, Endpoint, Timeouts};
-
-/// Maximum number of endpoints that one request or connection tries.
-const ATTEMPTS_MAX: usize = 3;
-
-/// Maximum idle connections per endpoint.
-const IDLE_MAX: usize = 256;
-
-/// Sweep interval. An idle connection lives for one to two intervals.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// HTTP/2 flow control windows. The connection window is far larger, so that a slow client does not
-/// block others.
-const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
-
-/// A request with a body up to this size fits into any receive window. So if the endpoint does not
-/// acknowledge it within the connect timeout, the endpoint is gone, and not merely busy.
-const SMALL_BODY_BYTES: u64 = 16 << 10;
-
-/// The same for HTTP/2, whose own flow control keeps the window open.
-const HTTP2_ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::routing::transport::{DEFAULT_ATTEMPTS, Transport};
 
 /// What requests must share to use the same connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,8 +54,7 @@ struct PoolKey {
 #[allow(clippy::vec_box)] // A connection is moved many times per request, so boxing is cheaper.
 type IdleConnections = Arc<Mutex<BTreeMap<PoolKey, Vec<Box<PooledConnection>>>>>;
 
-/// The HTTP/2 connections, and whether each was used since the last sweep.
-type Http2Connections = Arc<Mutex<BTreeMap<PoolKey, (http2::SendRequest<RequestBody>, bool)>>>;
+type Http2Pool = Arc<Mutex<BTreeMap<PoolKey, Http2Connections>>>;
 
 /// The addresses of external names, cached until the next sweep.
 type DnsCache = Arc<Mutex<BTreeMap<(String, u16), Arc<[Endpoint]>>>>;
@@ -84,6 +69,8 @@ pub(super) enum BackendError {
     /// The request was not sent, so another endpoint can be tried.
     #[error("cannot connect to any backend endpoint")]
     Connect(#[source] BoxError),
+    #[error("connecting to the backend timed out")]
+    ConnectTimeout,
     /// The backend may have received the request.
     #[error("the backend request failed")]
     Exchange(#[source] BoxError),
@@ -100,6 +87,7 @@ pub(super) struct BackendRequest<'a> {
     pub(super) body: RequestBody,
     pub(super) is_upgrade: bool,
     pub(super) timeouts: Timeouts,
+    pub(super) transport: &'a Transport,
     /// The ID of the endpoint to try first.
     pub(super) affinity: Option<u64>,
 }
@@ -113,26 +101,71 @@ impl BackendRequest<'_> {
         request
     }
 
-    /// Returns whether a backend may get the request twice (RFC 9112, section 9.3.1).
-    fn is_repeatable(&self) -> bool {
-        self.method.is_idempotent() && matches!(self.body, RequestBody::Buffered(_))
+    /// States the framing, because hyper drops the body of a GET whose length is unknown, and
+    /// gives an empty POST no length.
+    fn http1_request(&self) -> Request<RequestBody> {
+        let mut request = self.request();
+        let Some(length) = self.body.size_hint().exact() else {
+            let chunked = const { HeaderValue::from_static("chunked") };
+            request.headers_mut().insert(header::TRANSFER_ENCODING, chunked);
+            return request;
+        };
+
+        if length == 0 && matches!(*self.method, Method::POST | Method::PUT | Method::PATCH) {
+            let zero = const { HeaderValue::from_static("0") };
+            request.headers_mut().insert(header::CONTENT_LENGTH, zero);
+        }
+        if !self.is_upgrade {
+            *request.version_mut() = self.transport.http1_version;
+        }
+        request
     }
 
-    /// Polls `response` until `timer` fires. Upload progress extends the deadline.
+    /// Returns whether a backend may get the request twice (RFC 9112, section 9.3.1).
+    fn is_repeatable(&self) -> bool {
+        (self.method.is_idempotent() || self.transport.retries.repeats_non_idempotent)
+            && matches!(self.body, RequestBody::Buffered(_))
+    }
+
+    /// Returns whether another endpoint should get the request after an attempt's `result`.
+    fn should_retry(&self, result: Result<StatusCode, &BackendError>) -> bool {
+        let policy = &self.transport.retries;
+        match result {
+            Ok(status) => policy.on_statuses.contains(&status) && self.is_repeatable(),
+            Err(BackendError::Connect(_)) => policy.on_error,
+            Err(BackendError::ConnectTimeout) => policy.on_error || policy.on_timeout,
+            Err(BackendError::Exchange(_)) => policy.on_error && self.is_repeatable(),
+            Err(BackendError::Timeout) => policy.on_timeout && self.is_repeatable(),
+            Err(BackendError::NoEndpoints | BackendError::Unresolved) => false,
+        }
+    }
+
+    /// Returns the earliest time at which a timeout that starts at `now` can expire.
+    fn next_check(&self, now: Instant) -> Instant {
+        now + self.timeouts.response.min(self.timeouts.send.unwrap_or(Duration::MAX))
+    }
+
+    /// Polls `response` until the attempt times out. Upload progress extends the deadline.
     fn poll<F: Future>(
         &self,
         response: Pin<&mut F>,
         mut timer: Pin<&mut Sleep>,
+        started: Instant,
         cx: &mut TaskContext<'_>,
     ) -> Poll<Result<F::Output, BackendError>> {
         let response = response.poll(cx);
         while response.is_pending() && timer.as_mut().poll(cx).is_ready() {
-            match self.body.last_progress().map(|progress| progress + self.timeouts.response) {
-                Some(new_deadline) if new_deadline > timer.deadline() => {
-                    timer.as_mut().reset(new_deadline)
-                }
-                _ => return Poll::Ready(Err(BackendError::Timeout)),
+            let limit = match self.timeouts.send {
+                Some(send) if self.body.is_unfinished() => send,
+                _ => self.timeouts.response,
+            };
+            let progress = self.body.last_progress().map_or(started, |last| last.max(started));
+            let now = Instant::now();
+            if progress + limit <= now {
+                return Poll::Ready(Err(BackendError::Timeout));
             }
+
+            timer.as_mut().reset(self.next_check(now).min(progress + limit));
         }
 
         response.map(Ok)
@@ -151,7 +184,7 @@ struct PooledConnection {
 /// The backend connections of one worker.
 pub(super) struct ConnectionPool {
     idle: IdleConnections,
-    http2_connections: Http2Connections,
+    http2_connections: Http2Pool,
     dns_cache: DnsCache,
     health: Arc<EndpointHealth>,
     ctx: Context,
@@ -160,7 +193,7 @@ pub(super) struct ConnectionPool {
 impl ConnectionPool {
     pub(super) fn new(health: Arc<EndpointHealth>, ctx: &Context) -> Self {
         let idle = IdleConnections::default();
-        let http2_connections = Http2Connections::default();
+        let http2_connections = Http2Pool::default();
         let dns_cache = DnsCache::default();
         ctx.tasks.spawn_loop(
             "idle connections",
@@ -209,34 +242,34 @@ impl ConnectionPool {
         request: &BackendRequest<'_>,
     ) -> Result<(Response<PooledBody>, u64), BackendError> {
         let endpoints = self.endpoints(backend).await?;
-        let mut last_error = BackendError::NoEndpoints;
+        let retries = &request.transport.retries;
+        let deadline = retries.period.map(|period| Instant::now() + period);
+        let mut last_result = Err(BackendError::NoEndpoints);
 
-        for &endpoint in self.health.order(&endpoints, request.affinity).take(ATTEMPTS_MAX) {
+        for &endpoint in self.health.order(&endpoints, request.affinity).take(retries.attempts) {
             let response = match backend.is_http2 && !request.is_upgrade {
                 true => Box::pin(self.send_http2(backend, endpoint, request)).await,
                 false => self.send_http1(backend, endpoint, request).await,
             };
 
-            last_error = match response {
-                Ok(response) => return Ok((response, endpoint.id)),
-                Err(error) => error,
-            };
-            match &last_error {
-                BackendError::Connect(_) => {}
-                BackendError::Exchange(error) => {
-                    tracing::info!(endpoint = %endpoint.address, %error, "request to endpoint failed");
-                    if is_unreachable(&**error) {
-                        self.health.report_failure(endpoint, error, &self.ctx);
-                    }
-                    if !request.is_repeatable() {
-                        break;
-                    }
+            if let Err(BackendError::Exchange(error)) = &response
+                && request.body.error().is_none()
+            {
+                tracing::info!(endpoint = %endpoint.address, %error, "request to endpoint failed");
+                if is_unreachable(&**error) {
+                    self.health.report_failure(endpoint, error, &self.ctx);
                 }
-                _ => break,
+            }
+
+            let is_final = !request.should_retry(response.as_ref().map(Response::status))
+                || deadline.is_some_and(|deadline| Instant::now() >= deadline);
+            last_result = response.map(|response| (response, endpoint.id));
+            if is_final {
+                break;
             }
         }
 
-        Err(last_error)
+        last_result
     }
 
     /// Opens a connection to any endpoint, outside the pool.
@@ -247,7 +280,7 @@ impl ConnectionPool {
     ) -> Result<Box<dyn Duplex>, BackendError> {
         let endpoints = self.endpoints(backend).await?;
         let mut result = Err(BackendError::NoEndpoints);
-        for &endpoint in self.health.order(&endpoints, None).take(ATTEMPTS_MAX) {
+        for &endpoint in self.health.order(&endpoints, None).take(DEFAULT_ATTEMPTS) {
             result = self.connect(backend, endpoint, timeout, Duration::ZERO).await;
             if result.is_ok() {
                 break;
@@ -276,19 +309,28 @@ impl ConnectionPool {
                 ),
             };
 
-            let mut response = pin!(pooled.sender.try_send_request(request.request()));
-            pooled.timer.as_mut().reset(Instant::now() + request.timeouts.response);
+            let mut message = request.http1_request();
+            if request.is_upgrade {
+                *message.extensions_mut() = Box::pin(upgrade::websocket_spelling()).await;
+            }
 
-            let error =
-                match poll_fn(|cx| request.poll(response.as_mut(), pooled.timer.as_mut(), cx))
-                    .await?
-                {
-                    Ok(response) => {
-                        let return_to = Some((self.idle.clone(), key, pooled));
-                        return Ok(response.map(|body| PooledBody { body, return_to }));
-                    }
-                    Err(error) => error,
-                };
+            let mut response = pin!(pooled.sender.try_send_request(message));
+            let started = Instant::now();
+            pooled.timer.as_mut().reset(request.next_check(started));
+
+            let error = match poll_fn(|cx| {
+                request.poll(response.as_mut(), pooled.timer.as_mut(), started, cx)
+            })
+            .await?
+            {
+                Ok(response) => {
+                    // hyper would continue in HTTP/1.0, and drop the next chunked body.
+                    let is_reusable = !is_bulk || response.version() == Version::HTTP_11;
+                    let return_to = is_reusable.then(|| (self.idle.clone(), key, pooled));
+                    return Ok(response.map(|body| PooledBody { body, return_to, _lease: None }));
+                }
+                Err(error) => error,
+            };
 
             // The backend may close an idle connection just as it is reused.
             let is_safe = request.is_repeatable() || error.message().is_some();
@@ -315,55 +357,52 @@ impl ConnectionPool {
         *message.version_mut() = Version::HTTP_2;
 
         let key = PoolKey::new(backend, endpoint, false);
-        let mut timer = pin!(tokio::time::sleep(request.timeouts.response));
+        let started = Instant::now();
+        let mut timer = pin!(tokio::time::sleep_until(request.next_check(started)));
 
-        // A GOAWAY is noticed only on the next request, so allow one reconnect.
-        for _ in 0..2 {
-            let mut sender = self.http2_sender(key, backend, endpoint, request.timeouts).await?;
+        // A GOAWAY is noticed only on the next request, which then needs another connection.
+        for _ in 0..DEFAULT_ATTEMPTS {
+            let Http2Stream { mut sender, lease } =
+                self.http2_stream(key, backend, endpoint, request.timeouts).await?;
             let mut response = pin!(sender.try_send_request(message));
             message =
-                match poll_fn(|cx| request.poll(response.as_mut(), timer.as_mut(), cx)).await? {
+                match poll_fn(|cx| request.poll(response.as_mut(), timer.as_mut(), started, cx))
+                    .await?
+                {
                     Ok(response) => {
-                        return Ok(response.map(|body| PooledBody { body, return_to: None }));
+                        return Ok(response.map(|body| PooledBody {
+                            body,
+                            return_to: None,
+                            _lease: Some(lease),
+                        }));
                     }
                     Err(mut error) => error
                         .take_message()
                         .ok_or_else(|| BackendError::Exchange(error.into_error().into()))?,
                 };
-
-            self.http2_connections.lock().remove(&key);
         }
 
         Err(BackendError::Connect("the backend keeps closing the connection".into()))
     }
 
-    /// Returns the shared HTTP/2 connection to an endpoint, opening it if needed.
-    async fn http2_sender(
+    /// Returns a free stream to an endpoint, on a new connection if needed.
+    async fn http2_stream(
         &self,
         key: PoolKey,
         backend: &Backend,
         endpoint: Endpoint,
         timeouts: Timeouts,
-    ) -> Result<http2::SendRequest<RequestBody>, BackendError> {
-        if let Some((sender, used)) = self.http2_connections.lock().get_mut(&key)
-            && !sender.is_closed()
-        {
-            *used = true;
-            return Ok(sender.clone());
+    ) -> Result<Http2Stream, BackendError> {
+        let free = self.http2_connections.lock().get_mut(&key).and_then(Http2Connections::lease);
+        if let Some(stream) = free {
+            return Ok(stream);
         }
-
-        let mut http2 = http2::Builder::new(TokioExecutor::new());
-        http2.initial_stream_window_size(STREAM_WINDOW_BYTES);
-        http2.initial_connection_window_size(CONNECTION_WINDOW_BYTES);
 
         let io =
             self.connect(backend, endpoint, timeouts.connect, HTTP2_ACKNOWLEDGE_TIMEOUT).await?;
-        let handshake = http2.handshake(TokioIo::new(io)).await;
-        let (sender, connection) =
-            handshake.map_err(|error| BackendError::Connect(error.into()))?;
-        self.ctx.tasks.spawn(connection);
-        self.http2_connections.lock().insert(key, (sender.clone(), true));
-        Ok(sender)
+        let connection = Http2Connection::start(io, &self.ctx).await;
+        let connection = connection.map_err(|error| BackendError::Connect(error.into()))?;
+        Ok(self.http2_connections.lock().entry(key).or_default().add(connection))
     }
 
     fn take_idle(&self, key: &PoolKey) -> Option<Box<PooledConnection>> {
@@ -383,8 +422,7 @@ impl ConnectionPool {
         let acknowledge_timeout = if is_bulk { Duration::ZERO } else { timeouts.connect };
         let io = self.connect(backend, endpoint, timeouts.connect, acknowledge_timeout).await?;
 
-        // Most requests have no body, for which `send` is cheaper than `writev`.
-        let handshake = http1::Builder::new().writev(false).handshake(TokioIo::new(io)).await;
+        let handshake = profile::http1_client().handshake(TokioIo::new(io)).await;
         let (sender, connection) =
             handshake.map_err(|error| BackendError::Connect(error.into()))?;
 
@@ -392,7 +430,7 @@ impl ConnectionPool {
         self.ctx.tasks.spawn(connection.with_upgrades());
         Ok(Box::new(PooledConnection {
             sender,
-            timer: Box::pin(tokio::time::sleep(IDLE_TIMEOUT)),
+            timer: Box::pin(tokio::time::sleep(BACKEND_IDLE_TIMEOUT)),
             used: true,
         }))
     }
@@ -415,19 +453,25 @@ impl ConnectionPool {
                 }
             })?;
             stream.set_nodelay(true)?;
+            profile::enable_keep_alive(&stream)?;
             let milliseconds =
                 acknowledge_timeout.as_millis().try_into().unwrap_or(0_i32).unsigned_abs();
             setsockopt(&stream, sockopt::TcpUserTimeout, &milliseconds)?;
 
-            let Some(tls) = &backend.tls else { return Ok(Box::new(stream) as Box<dyn Duplex>) };
+            let Some(tls) = &backend.tls else { return Ok(BackendStream::boxed(stream)) };
             let name = tls.server_name.clone().unwrap_or_else(|| endpoint.address.ip().into());
             let handshake = TlsConnector::from(tls.config.clone()).connect(name, stream);
-            let stream = tokio::time::timeout(IDLE_TIMEOUT, handshake).await?.inspect_err(|error| {
+            let stream = tokio::time::timeout(BACKEND_IDLE_TIMEOUT, handshake).await?.inspect_err(|error| {
                 tracing::info!(endpoint = %endpoint.address, %error, "TLS handshake with endpoint failed");
             })?;
-            Ok(Box::new(stream))
+            Ok(BackendStream::boxed(stream))
         };
-        connecting.await.map_err(BackendError::Connect)
+        connecting.await.map_err(|error: BoxError| {
+            match error.downcast_ref().map(io::Error::kind) {
+                Some(io::ErrorKind::TimedOut) => BackendError::ConnectTimeout,
+                _ => BackendError::Connect(error),
+            }
+        })
     }
 }
 
@@ -441,7 +485,7 @@ impl PoolKey {
     }
 }
 
-pub(super) async fn dial(endpoint: Endpoint, timeout: Duration) -> io::Result<TcpStream> {
+pub(crate) async fn dial(endpoint: Endpoint, timeout: Duration) -> io::Result<TcpStream> {
     let socket =
         if endpoint.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     if let Some(source) = endpoint.source {
@@ -480,11 +524,14 @@ fn is_unreachable(error: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 /// Periodically closes unused connections, including those to removed endpoints.
-async fn sweep(idle: IdleConnections, http2_connections: Http2Connections, dns_cache: DnsCache) {
+async fn sweep(idle: IdleConnections, http2_connections: Http2Pool, dns_cache: DnsCache) {
     loop {
-        tokio::time::sleep(IDLE_TIMEOUT).await;
+        tokio::time::sleep(BACKEND_IDLE_TIMEOUT).await;
         dns_cache.lock().clear();
-        http2_connections.lock().retain(|_, (_, used)| std::mem::take(used));
+        http2_connections.lock().retain(|_, connections| {
+            connections.sweep();
+            !connections.is_empty()
+        });
 
         idle.lock().retain(|_, connections| {
             connections.retain_mut(|connection| std::mem::take(&mut connection.used));
@@ -497,6 +544,7 @@ async fn sweep(idle: IdleConnections, http2_connections: Http2Connections, dns_c
 pub(super) struct PooledBody {
     body: Incoming,
     return_to: Option<(IdleConnections, PoolKey, Box<PooledConnection>)>,
+    _lease: Option<StreamLease>,
 }
 
 impl Drop for PooledBody {
@@ -505,7 +553,7 @@ impl Drop for PooledBody {
         let mut idle = idle.lock();
         let connections = idle.entry(key).or_default();
 
-        if connections.len() < IDLE_MAX {
+        if connections.len() < BACKEND_IDLE_MAX {
             pooled.used = true;
             connections.push(pooled);
         }

@@ -2,32 +2,32 @@
 
 use std::borrow::Cow;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts as Head;
 use http::uri::PathAndQuery;
-use http::{Response, StatusCode, Version};
+use http::{Method, Response, StatusCode, Version};
+use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::Worker;
 use super::headers::{self, RequestOrigin};
 use super::metrics::CachedSeries;
 use super::pool::{BackendError, BackendRequest, PooledBody};
-use super::request_body::RequestBody;
+use super::profile::{DISCARDED_BYTES_MAX, LINGER_TIMEOUT, TARGET_BYTES_MAX};
+use super::request_body::{RequestBody, UploadError};
 use super::response_body::{self, ResponseBody};
+use super::spool::Reservation;
 use super::tls::{self, TlsSession};
+use super::{Worker, traffic, upgrade};
 use crate::routing::filter::HeaderEdit;
 use crate::routing::path::{self, PathError};
-use crate::routing::route::{HttpsRedirect, Route, WeightedBackend};
+use crate::routing::route::{HttpsRedirect, Route};
 use crate::routing::tls::ClientAuthMode;
-use crate::routing::{ACME_CHALLENGE_PATH, Port, RouteQuery, RoutingTable, Rule, SocketId, cookie};
-
-/// Twice the default of nginx.
-const TARGET_BYTES_MAX: usize = 16 << 10;
+use crate::routing::transport::RequestBuffering;
+use crate::routing::{ACME_CHALLENGE_PATH, Port, RouteQuery, RoutingTable, Rule, SocketId};
 
 const NOT_FOUND: Reply = Reply::new(StatusCode::NOT_FOUND, "no Ingress rule matches this request");
 const MISDIRECTED: Reply =
@@ -46,13 +46,26 @@ impl Reply {
         Self { status, text: Cow::Borrowed(text) }
     }
 
-    fn into_response(self) -> Response<ResponseBody> {
+    fn into_response(self, method: &Method) -> Response<ResponseBody> {
         let text = if self.status.as_u16() < 400 {
             self.text.into_owned()
         } else {
             format!("{}\n", self.text)
         };
-        let mut response = Response::new(response_body::text(text));
+
+        let mut headers = HeaderMap::new();
+        if !text.is_empty() {
+            headers.insert(
+                header::CONTENT_TYPE,
+                HeaderValue::from_static("text/plain; charset=utf-8"),
+            );
+            headers.insert(header::CONTENT_LENGTH, text.len().into());
+        }
+
+        // hyper omits the body of a response to HEAD only in HTTP/1.
+        let body = if method == Method::HEAD { String::new() } else { text };
+        let mut response = Response::new(response_body::text(body));
+        *response.headers_mut() = headers;
         *response.status_mut() = self.status;
         response
     }
@@ -64,11 +77,22 @@ impl From<PathError> for Reply {
     }
 }
 
+impl From<UploadError> for Reply {
+    fn from(error: UploadError) -> Self {
+        match error {
+            UploadError::TooLarge => TOO_LARGE,
+            UploadError::Malformed => {
+                Self { status: StatusCode::BAD_REQUEST, text: error.to_string().into() }
+            }
+        }
+    }
+}
+
 impl From<BackendError> for Reply {
     fn from(error: BackendError) -> Self {
         let status = match error {
             BackendError::NoEndpoints => StatusCode::SERVICE_UNAVAILABLE,
-            BackendError::Timeout => StatusCode::GATEWAY_TIMEOUT,
+            BackendError::Timeout | BackendError::ConnectTimeout => StatusCode::GATEWAY_TIMEOUT,
             _ => StatusCode::BAD_GATEWAY,
         };
         Self { status, text: error.to_string().into() }
@@ -99,6 +123,12 @@ pub(super) struct Exchange<'a> {
     pub(super) request_edits: Vec<HeaderEdit>,
     /// These apply to the proxy's own responses too.
     pub(super) response_edits: Vec<HeaderEdit>,
+    /// These apply only to successful responses and redirects.
+    pub(super) success_edits: Vec<HeaderEdit>,
+    /// What `target` was before a rewrite.
+    pub(super) unrewritten_target: Option<PathAndQuery>,
+    /// Generated when a variable needs it.
+    pub(super) request_id: OnceLock<[u8; 16]>,
 }
 
 impl ClientConnection {
@@ -147,6 +177,9 @@ impl ClientConnection {
             host: host.as_deref().unwrap_or_default(),
             request_edits: Vec::new(),
             response_edits: Vec::new(),
+            success_edits: Vec::new(),
+            unrewritten_target: None,
+            request_id: OnceLock::new(),
         };
         let mut rule = None;
         let admitted = match host {
@@ -156,12 +189,18 @@ impl ClientConnection {
         let compresses = table.settings.compression;
         drop(table);
 
+        let route = rule.as_ref().map(|rule| &rule.route.origin);
+        let is_get = exchange.head.method == http::Method::GET;
+        let waiting =
+            plane.metrics.traffic.wait(if is_get { route.map(Arc::as_ref) } else { None }, started);
         let result = match (admitted, &rule) {
             (Ok(()), Some(rule)) => exchange.serve(rule).await,
             (admitted, _) => Err(admitted.err().unwrap_or(NOT_FOUND)),
         };
-        let mut response = result.unwrap_or_else(Reply::into_response);
-        headers::apply_edits(&exchange.response_edits, response.headers_mut());
+        waiting.finish();
+
+        let mut response = result.unwrap_or_else(|reply| exchange.own_response(reply));
+        exchange.edit_response(rule.as_deref(), &mut response);
         if compresses {
             response = response_body::compress(&exchange.head.headers, response);
         }
@@ -175,9 +214,17 @@ impl ClientConnection {
         }
 
         let status = response.status().as_u16();
-        let route = rule.as_ref().map(|rule| &rule.route.origin);
         let elapsed = started.elapsed();
-        plane.metrics.record_request(route, status, elapsed, &mut self.last_series.lock());
+        let target = exchange.head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
+        let url = traffic::Url { is_https: exchange.origin.is_https, host: exchange.host, target };
+        let outcome = traffic::Outcome {
+            origin: route,
+            url: is_get.then_some(url),
+            status,
+            headers: response.headers(),
+            latency: elapsed,
+        };
+        plane.metrics.record_request(&outcome, &mut self.last_series.lock());
         if plane.access_log {
             let (kind, route) = route.map(|origin| (origin.kind, &*origin.key)).unwrap_or_default();
             let Exchange { head, origin, host, .. } = exchange;
@@ -193,6 +240,7 @@ impl ClientConnection {
 impl Exchange<'_> {
     /// Finds the request's rule, and checks what depends on the table and the connection.
     fn route(&mut self, table: &RoutingTable, found: &mut Option<Arc<Rule>>) -> Result<(), Reply> {
+        check_head(self.head)?;
         if let Some(response) = self.answer_acme_challenge(table) {
             return Err(response);
         }
@@ -285,12 +333,10 @@ impl Exchange<'_> {
         }
 
         // A client that has used port 80 came through NAT, which is likely to map 443 too.
-        let port = self
-            .origin
-            .port()
-            .filter(|port| *port != 80)
-            .map(|_| self.connection.worker.plane.https_port);
-        let location = headers::url(true, self.host, port, self.target.as_str());
+        let style = route.redirect_style;
+        let names_port = style.names_port || self.origin.port().is_some_and(|port| port != 80);
+        let port = names_port.then_some(self.connection.worker.plane.https_port);
+        let location = headers::url(true, self.host, port, style.target(&self.target));
         Err(self.redirect(StatusCode::PERMANENT_REDIRECT, location))
     }
 
@@ -322,18 +368,10 @@ impl Exchange<'_> {
             Box::pin(self.apply_filters(&route.filters, rule)).await?;
         }
 
-        let affinity =
-            route.affinity.as_ref().and_then(|affinity| cookie(&self.head.headers, &affinity.name));
-        let affinity = affinity.and_then(|value| u64::from_str_radix(value, 16).ok());
-        let has_endpoint = |weighted: &&WeightedBackend| {
-            weighted.backend.endpoints.iter().any(|endpoint| Some(endpoint.id) == affinity)
-        };
-        let sticky = affinity.and_then(|_| {
-            route.backends.iter().filter(|weighted| weighted.weight > 0).find(has_endpoint)
-        });
-
         let no_backend = Reply::new(StatusCode::INTERNAL_SERVER_ERROR, "the route has no backend");
-        let chosen = sticky.or_else(|| route.choose_backend()).ok_or(no_backend)?;
+        let destination = self.choose_destination(rule).ok_or(no_backend)?;
+        let chosen = destination.chosen;
+        let affinity = destination.affinity;
         if !chosen.filters.is_empty() {
             Box::pin(self.apply_filters(&chosen.filters, rule)).await?;
         }
@@ -342,12 +380,19 @@ impl Exchange<'_> {
         let protocol =
             client_upgrade.as_ref().and_then(|_| headers::allowed_upgrade(&self.head.headers));
         let client_upgrade = protocol.and(client_upgrade);
+        let is_upgrade = protocol.is_some();
+        let protocol = protocol.cloned();
+
+        let is_plain_upload = self.body.is_unfinished() && !is_upgrade && !chosen.backend.is_http2;
+        let _memory = if is_plain_upload { self.buffer_body(route).await? } else { None };
+
         let request = BackendRequest {
             method: &self.head.method,
             target: self.target.clone(),
-            headers: &|| self.backend_headers(protocol),
+            headers: &|| self.backend_headers(protocol.as_ref()),
             body: self.body.clone(),
-            is_upgrade: protocol.is_some(),
+            is_upgrade,
+            transport: &route.transport,
             timeouts: route.timeouts,
             affinity,
         };
@@ -359,15 +404,31 @@ impl Exchange<'_> {
                 .await
                 .unwrap_or(Err(BackendError::Timeout)),
         };
-        let (response, endpoint) = result
-            .map_err(|error| if self.body.exceeds_limit() { TOO_LARGE } else { error.into() })?;
+        let (response, endpoint) =
+            result.map_err(|error| self.body.error().map_or_else(|| error.into(), Reply::from))?;
 
-        if let Some(cookie) = route.affinity.as_ref().filter(|_| affinity != Some(endpoint)) {
-            let value = format!("{}={endpoint:x}{}", cookie.name, cookie.attributes).parse();
-            self.response_edits
-                .extend(value.map(|value| HeaderEdit::Append(header::SET_COOKIE, value)));
+        if affinity != Some(endpoint) {
+            self.set_affinity_cookie(rule, endpoint);
         }
-        let response = self.finish_response(response, client_upgrade).map(ResponseBody::Backend);
+
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return Box::pin(self.switch_protocols(response, client_upgrade, route)).await;
+        }
+
+        let mut response =
+            response.map(|body| response_body::from_backend(body, route.transport.idle_timeout));
+        headers::strip_hop_by_hop(response.headers_mut());
+        if response.status() == StatusCode::NO_CONTENT {
+            // HTTP/2 clients reject a length without its body.
+            response.headers_mut().remove(header::CONTENT_LENGTH);
+        }
+
+        // A backend's HTTP/1.0 would cost the client its connection, and hide a truncated body.
+        *response.version_mut() = Version::HTTP_11;
+        if route.transport.buffers_responses && !chosen.backend.is_http2 {
+            response = Box::pin(self.buffer_response(response, route)).await;
+        }
+
         Ok(match deadline {
             None => response,
             Some(at) => response.map(|body| response_body::with_deadline(body, at)),
@@ -382,33 +443,118 @@ impl Exchange<'_> {
         headers
     }
 
-    /// Prepares a backend's response for the client. After a protocol upgrade such as WebSocket,
-    /// copies data in both directions.
-    fn finish_response(
+    /// Waits for the whole request body, if the route asks for that.
+    async fn buffer_body(&mut self, route: &Route) -> Result<Option<Reservation>, Reply> {
+        let RequestBuffering::On { memory_bytes } = route.transport.request_buffering else {
+            return Ok(None);
+        };
+        if headers::is_grpc(&self.head.headers) {
+            return Ok(None);
+        }
+
+        let buffers = &self.connection.worker.plane.buffers;
+        let buffering =
+            buffers.buffer_request(&mut self.body, &route.origin.namespace, memory_bytes);
+        let result = Box::pin(buffering).await;
+
+        let timed_out = Reply::new(StatusCode::REQUEST_TIMEOUT, "the request body timed out");
+        result.map_err(|_| self.body.error().map_or(timed_out, Reply::from))
+    }
+
+    /// As in nginx, a backend can opt out with `X-Accel-Buffering`.
+    async fn buffer_response(
+        &self,
+        response: Response<ResponseBody>,
+        route: &Route,
+    ) -> Response<ResponseBody> {
+        if response.headers().get("x-accel-buffering").is_some_and(|value| value == "no") {
+            return response;
+        }
+
+        let plane = &self.connection.worker.plane;
+        let (head, body) = response.into_parts();
+        let body = plane.buffers.buffer_response(body, &route.origin.namespace, &plane.ctx).await;
+        Response::from_parts(head, body)
+    }
+
+    /// Connects the client to a backend that has accepted its upgrade.
+    async fn switch_protocols(
         &self,
         mut response: Response<PooledBody>,
         client: Option<OnUpgrade>,
-    ) -> Response<PooledBody> {
-        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            headers::strip_hop_by_hop(response.headers_mut());
-        } else if let Some(client) = client {
-            let pod = hyper::upgrade::on(&mut response);
-            self.connection.worker.plane.ctx.tasks.spawn(async move {
-                let (Ok(client), Ok(pod)) = tokio::join!(client, pod) else { return };
-                let mut client = TokioIo::new(client);
-                let mut pod = TokioIo::new(pod);
-                // Either side may disconnect at any time.
-                let _result = tokio::io::copy_bidirectional(&mut client, &mut pod).await;
-            });
+        route: &Route,
+    ) -> Result<Response<ResponseBody>, Reply> {
+        let unasked = Reply::new(StatusCode::BAD_GATEWAY, "the backend switched protocols");
+        let client = client.ok_or(unasked)?;
+        let backend = hyper::upgrade::on(&mut response);
+        let relay = upgrade::relay(client, backend, route.transport.idle_timeout);
+        self.connection.worker.plane.ctx.tasks.spawn(relay);
+
+        response.extensions_mut().extend(upgrade::websocket_spelling().await);
+        Ok(response.map(ResponseBody::Backend))
+    }
+
+    /// Builds the proxy's own response. In HTTP/1, an unread body precedes the next request, so
+    /// either it is discarded, or the client learns that the connection closes.
+    fn own_response(&self, reply: Reply) -> Response<ResponseBody> {
+        let mut response = reply.into_response(&self.head.method);
+        if self.head.version == Version::HTTP_2 || !self.body.is_unfinished() {
+            return response;
+        }
+
+        let is_discarded = self.body.fits(DISCARDED_BYTES_MAX)
+            && self.body.error().is_none()
+            && response.status() != StatusCode::REQUEST_TIMEOUT
+            && !self.head.headers.contains_key(header::EXPECT);
+        if is_discarded {
+            let mut body = self.body.clone();
+            let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
+            self.connection
+                .worker
+                .plane
+                .ctx
+                .tasks
+                .spawn(tokio::time::timeout(LINGER_TIMEOUT, discard));
+        } else {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         response
     }
 }
 
+/// Rejects what hyper accepts, but another proxy or a backend could read differently (RFC 9112,
+/// sections 3.2 and 6.1).
+fn check_head(head: &Head) -> Result<(), Reply> {
+    if head.method == Method::CONNECT {
+        return Err(Reply::new(StatusCode::METHOD_NOT_ALLOWED, "CONNECT is not supported"));
+    }
+
+    let hosts = head.headers.get_all(header::HOST).iter().count();
+    if hosts > 1 || (hosts == 0 && head.version == Version::HTTP_11) {
+        return Err(Reply::new(StatusCode::BAD_REQUEST, "a request needs one Host header"));
+    }
+
+    let mut codings = head.headers.get_all(header::TRANSFER_ENCODING).iter();
+    let is_chunked = |coding: &HeaderValue| coding.as_bytes().eq_ignore_ascii_case(b"chunked");
+    if !codings.next().is_none_or(is_chunked) || codings.next().is_some() {
+        return Err(Reply::new(
+            StatusCode::NOT_IMPLEMENTED,
+            "the transfer coding is not supported",
+        ));
+    }
+    Ok(())
+}
+
 /// Returns `target` with another path, which may bring a query of its own.
 pub(super) fn with_path(target: &PathAndQuery, path: &str) -> Result<PathAndQuery, PathError> {
-    let separator = if path.contains('?') { "&" } else { "?" };
-    let joined =
-        target.query().map_or_else(|| path.to_owned(), |query| [path, separator, query].concat());
-    joined.try_into().map_err(|_| PathError::InvalidEscape)
+    with_query(path, target.query()).try_into().map_err(|_| PathError::InvalidEscape)
+}
+
+/// Adds a query to a URL. As in nginx's `rewrite`, a `?` at the URL's end drops the query instead.
+pub(super) fn with_query(url: &str, query: Option<&str>) -> String {
+    match (url.strip_suffix('?'), query) {
+        (Some(complete), _) => complete.to_owned(),
+        (None, None) => url.to_owned(),
+        (None, Some(query)) => [url, if url.contains('?') { "&" } else { "?" }, query].concat(),
+    }
 }

@@ -1,8 +1,9 @@
-//! Response bodies, and what can be done to them on the way: a deadline and compression.
+//! Response bodies, and what can be done to them on the way: timeouts and compression.
 
 use std::io::{self, Write as _};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use flate2::Compression;
@@ -16,6 +17,7 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use tokio::time::Instant;
 
 use super::pool::PooledBody;
+use super::stall_timer::StallTimer;
 
 /// A shorter body would not get shorter.
 const COMPRESSED_BYTES_MIN: u64 = 256;
@@ -23,6 +25,8 @@ const COMPRESSED_BYTES_MIN: u64 = 256;
 pub(super) enum ResponseBody {
     /// A backend's body as it is.
     Backend(PooledBody),
+    /// A backend's body that fails if the backend is silent for too long.
+    Timed(PooledBody, StallTimer),
     Other(UnsyncBoxBody<Bytes, io::Error>),
 }
 
@@ -36,22 +40,33 @@ impl Body for ResponseBody {
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         match self.get_mut() {
             Self::Backend(body) => Pin::new(body).poll_frame(cx).map_err(io::Error::other),
+            Self::Timed(body, timer) => {
+                let frame = ready!(timer.check(Pin::new(body).poll_frame(cx), cx))?;
+                Poll::Ready(frame).map_err(io::Error::other)
+            }
             Self::Other(body) => Pin::new(body).poll_frame(cx),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Backend(body) => body.is_end_stream(),
+            Self::Backend(body) | Self::Timed(body, _) => body.is_end_stream(),
             Self::Other(body) => body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Backend(body) => body.size_hint(),
+            Self::Backend(body) | Self::Timed(body, _) => body.size_hint(),
             Self::Other(body) => body.size_hint(),
         }
+    }
+}
+
+pub(super) fn from_backend(body: PooledBody, idle_timeout: Option<Duration>) -> ResponseBody {
+    match idle_timeout {
+        None => ResponseBody::Backend(body),
+        Some(timeout) => ResponseBody::Timed(body, StallTimer::new(timeout)),
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::DropGuard;
 
 use super::pool::ConnectionPool;
-use super::{DataPlane, Worker, connection, tunnel, workers};
+use super::{DataPlane, Worker, connection, profile, tunnel, workers};
 use crate::config::Config;
 use crate::routing::SocketId;
 
@@ -75,6 +75,11 @@ impl Sockets {
             failed: BTreeSet::new(),
             ctx: ctx.clone(),
         })
+    }
+
+    /// Returns the runtime of each worker.
+    pub(crate) fn runtimes(&self) -> Vec<Handle> {
+        self.workers.iter().map(|(runtime, _)| runtime.clone()).collect()
     }
 
     /// Binds the `wanted` sockets, and returns those that failed. Closes the others, except for the
@@ -143,6 +148,7 @@ impl Sockets {
             // All workers share one socket, so that an idle one accepts. `SO_REUSEPORT` could
             // silently share the port with another process.
             let listener = ctx.sockets.tcp(address, BindMode::Local)?;
+            profile::enable_keep_alive(&listener)?;
             for (position, (runtime, _)) in self.workers.iter().enumerate() {
                 let _runtime_guard = runtime.enter();
                 let listener = TcpListener::from_std(listener.try_clone()?)?;

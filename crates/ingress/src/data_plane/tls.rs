@@ -170,10 +170,9 @@ pub(super) fn client_headers(
             headers.push(("ssl-client-issuer-dn", distinguished_name(fields.issuer())));
         }
         if auth.settings.forwards_certificate {
-            headers.push((
-                "ssl-client-cert",
-                escape(&pem::encode(&pem::Pem::new("CERTIFICATE", der.to_vec()))),
-            ));
+            let format = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+            let text = pem::encode_config(&pem::Pem::new("CERTIFICATE", der.to_vec()), format);
+            headers.push(("ssl-client-cert", escape(&text)));
         }
     }
 
@@ -188,8 +187,12 @@ fn distinguished_name(name: &x509_parser::x509::X509Name<'_>) -> String {
     let registry = x509_parser::objects::oid_registry();
     let parts = name.iter_attributes().map(|attribute| {
         let oid = attribute.attr_type();
-        let mut part = x509_parser::objects::oid2abbrev(oid, registry)
-            .map_or_else(|_| oid.to_id_string(), str::to_owned);
+        let mut part = match x509_parser::objects::oid2abbrev(oid, registry) {
+            // Applications expect OpenSSL's name.
+            Ok("Email") => "emailAddress".to_owned(),
+            Ok(name) => name.to_owned(),
+            Err(_) => oid.to_id_string(),
+        };
         part.push('=');
         for &byte in attribute.as_slice() {
             match byte {

@@ -99,7 +99,7 @@ fn auth_url_decides_and_supplies_headers() {
         assert_response(&allowed, 200, &["x-user: http://plain.example/a?b\r"]);
         assert!(!allowed.contains("forged"), "{allowed}");
 
-        let sign_in = "location: https://plain.example/login?rd=http%3A%2F%2Fplain.example%2Fa\r";
+        let sign_in = "location: https://plain.example/login?rd=http://plain.example%2Fa\r";
         assert_response(&get(http, "/a", "cookie: 401\n"), 302, &[sign_in]);
         assert_response(&get(http, "/", "cookie: 403\n"), 403, &[]);
         assert_response(&get(http, "/", "cookie: 302\n"), 500, &[]);
@@ -193,6 +193,28 @@ fn affinity_cookie_keeps_a_client_on_its_pod() {
             );
         }
     });
+}
+
+#[test]
+fn hash_key_leads_to_the_same_pod_on_every_controller() {
+    let api = cluster(
+        &[start_backend(), start_backend(), start_backend()],
+        &[("upstream-hash-by", "$arg_room")],
+    );
+    let (sender, results) = std::sync::mpsc::channel();
+    for path in ["/a", "/b"] {
+        let sender = sender.clone();
+        with_controller(&api, move |http, _| {
+            let pod = |room| {
+                header(&get(http, &format!("{path}?room={room}"), ""), "x-pod").unwrap().to_owned()
+            };
+            sender.send(Vec::from_iter((0..30).map(pod))).unwrap();
+        });
+    }
+
+    let pods = results.recv().unwrap();
+    assert_eq!(pods, results.recv().unwrap());
+    assert!(pods.iter().any(|pod| *pod != pods[0]));
 }
 
 #[test]

@@ -16,7 +16,10 @@ use tokio_util::sync::CancellationToken;
 
 mod annotations;
 mod gateway;
+mod nginx_cases;
+mod restart;
 mod settings;
+mod transport;
 
 /// A certificate for `shop.example`, generated with openssl and valid for 100 years.
 const CERT: &str = include_str!("../shop.crt");
@@ -47,6 +50,7 @@ fn serve_backend_connection(mut stream: &TcpStream) {
             }
         }
 
+        let head = with_lower_case_names(&head);
         for line in head.lines() {
             if let Some(text) = line.strip_prefix("content-length: ") {
                 length = text.parse().unwrap();
@@ -132,6 +136,14 @@ fn with_config(
     config: ingress::Config,
     test: impl FnOnce(SocketAddr, SocketAddr) + Send + 'static,
 ) -> String {
+    with_channel(api.channel(), config, test)
+}
+
+fn with_channel(
+    channel: daemon::Channel,
+    config: ingress::Config,
+    test: impl FnOnce(SocketAddr, SocketAddr) + Send + 'static,
+) -> String {
     let http = free_address();
     let https = free_address();
     let config = ingress::Config {
@@ -145,7 +157,6 @@ fn with_config(
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let ctx = daemon::Context::new(CancellationToken::new());
     runtime.block_on(async {
-        let channel = api.channel();
         let task_ctx = ctx.clone();
         ctx.tasks.spawn_critical("ingress", async move {
             ingress::start(&config, channel, task_ctx).await
@@ -163,9 +174,27 @@ fn with_config(
     ctx.metrics.render()
 }
 
+/// Turns the names of headers to lower case.
+fn with_lower_case_names(message: &str) -> String {
+    let lines = message.split_inclusive('\n').map(|line| match line.split_once(": ") {
+        Some((name, value)) if !name.contains(' ') => format!("{}: {value}", name.to_lowercase()),
+        _ => line.to_owned(),
+    });
+    lines.collect()
+}
+
+/// Like [`exchange_verbatim`], with the names of headers in lower case.
+fn exchange(
+    stream: impl std::io::Read + std::io::Write,
+    request: &str,
+    terminator: &str,
+) -> String {
+    with_lower_case_names(&exchange_verbatim(stream, request, terminator))
+}
+
 /// Sends a request and reads until the connection closes or `terminator` arrives. Each `\n` is sent
 /// as CRLF.
-fn exchange(
+fn exchange_verbatim(
     mut stream: impl std::io::Read + std::io::Write,
     request: &str,
     terminator: &str,

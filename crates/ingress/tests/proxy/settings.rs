@@ -53,7 +53,7 @@ fn text_is_compressed_for_clients_that_accept_it() {
         let head = Vec::from_iter(
             client.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()),
         );
-        assert!(head.contains(&"content-encoding: gzip".to_owned()), "{head:?}");
+        assert!(head.contains(&"Content-Encoding: gzip".to_owned()), "{head:?}");
         assert!(
             std::io::read_to_string(flate2::read::GzDecoder::new(client)).unwrap().contains(&path)
         );

@@ -111,11 +111,11 @@ pub(super) async fn worker_serves_while_it_is_selected() -> anyhow::Result<()> {
     }
 
     let report = cluster.run_cli(&["ingress", "check-nginx"])?;
-    ensure!(report.contains("class nginx: 0"), "{report}");
+    ensure!(report.contains("No differences found"), "{report}");
     let metadata = json!({"namespace": "default", "name": "old", "annotations": {"nginx.ingress.kubernetes.io/server-snippet": "deny all;"}});
     watcher.create::<Ingress>(json!({"metadata": metadata, "spec": {"ingressClassName": "nginx", "rules": [{"host": "old"}]}})).await?;
     let error =
         cluster.run_cli(&["ingress", "check-nginx"]).err().context("no difference is reported")?;
-    ensure!(format!("{error:#}").contains("1 of 1 Ingresses"), "{error:#}");
+    ensure!(format!("{error:#}").contains("1 of 2 Ingresses"), "{error:#}");
     Ok(())
 }
