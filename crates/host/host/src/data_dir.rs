@@ -356,6 +356,11 @@ impl DataDir {
     pub fn dns_zone_file(&self) -> PathBuf {
         self.node_dir().join("dns-zone.json")
     }
+
+    /// Returns the file in which the Ingress controller saves its routes and certificates.
+    pub fn ingress_state_file(&self) -> PathBuf {
+        self.node_dir().join("routes")
+    }
 }
 
 /// Replaces a private file atomically, and returns whether it changed. An unchanged file is not

@@ -26,7 +26,7 @@ const MANAGED_ENTRIES: [(&str, &str); 11] = [
     (
         "node",
         "containerd deleted-pod-logs device-plugins dns-zone exec logs network pins plugins \
-         plugins_registry pods pulls registry resource_claims",
+         plugins_registry pods pulls registry resource_claims routes",
     ),
     (
         "plan",

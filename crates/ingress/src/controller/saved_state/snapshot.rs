@@ -1,0 +1,196 @@
+//! Converts the objects that a compilation has read to JSON, and back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use client::client::Object;
+use client::informer::service_key_index;
+use client::{Cache, InformerSpec, Key, ingress_ports};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::controller::compiler::ClusterView;
+use crate::gateway::resources::{
+    BackendTLSPolicy, CustomResourceDefinition, GRPCRoute, Gateway, GatewayClass, HTTPRoute,
+    ListenerSet, ReferenceGrant, TCPRoute, TLSRoute, UDPRoute,
+};
+use crate::inputs::dependencies::Dependencies;
+use crate::inputs::{SERVICE_INDEX, secrets};
+
+/// Maximum size of the tenants' objects, which may be kept in `/run`. The largest namespaces are left
+/// out until the rest fits.
+const TENANT_BYTES_MAX: usize = 32 << 20;
+
+/// The objects of each watched kind, by namespace.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Snapshot(BTreeMap<String, BTreeMap<String, Vec<Box<RawValue>>>>);
+
+/// Selects the objects that routes depend on.
+type Filter<T> = fn(&T, &Dependencies) -> bool;
+
+trait KindVisitor {
+    fn visit<T: Object>(
+        &mut self,
+        spec: InformerSpec<T>,
+        is_used: Filter<T>,
+    ) -> serde_json::Result<()>;
+
+    fn visit_all<T: Object>(&mut self) -> serde_json::Result<()> {
+        self.visit(InformerSpec::<T>::all(), |_, _| true)
+    }
+}
+
+/// Visits each kind that a compilation reads.
+fn visit_kinds(visitor: &mut impl KindVisitor) -> serde_json::Result<()> {
+    visitor.visit_all::<Ingress>()?;
+    visitor.visit_all::<IngressClass>()?;
+    visitor.visit_all::<CustomResourceDefinition>()?;
+    visitor.visit_all::<Service>()?;
+    visitor.visit_all::<Node>()?;
+    visitor.visit_all::<Namespace>()?;
+
+    visitor.visit_all::<GatewayClass>()?;
+    visitor.visit_all::<Gateway>()?;
+    visitor.visit_all::<ListenerSet>()?;
+    visitor.visit_all::<HTTPRoute>()?;
+    visitor.visit_all::<GRPCRoute>()?;
+    visitor.visit_all::<TLSRoute>()?;
+    visitor.visit_all::<TCPRoute>()?;
+    visitor.visit_all::<UDPRoute>()?;
+    visitor.visit_all::<ReferenceGrant>()?;
+    visitor.visit_all::<BackendTLSPolicy>()?;
+
+    visitor.visit(InformerSpec::all().index(SERVICE_INDEX, service_key_index), is_used_slice)?;
+    visitor.visit(InformerSpec::<ConfigMap>::all(), was_read)?;
+    visitor.visit(InformerSpec::<Secret>::all(), |secret, dependencies| {
+        was_read(secret, dependencies) || secrets::is_for_workers(secret)
+    })
+}
+
+fn was_read<T: Object>(object: &T, dependencies: &Dependencies) -> bool {
+    dependencies.contains(T::KIND, &Key::from_meta(object.metadata()))
+}
+
+fn is_used_slice(slice: &EndpointSlice, dependencies: &Dependencies) -> bool {
+    let key = Key::from_meta(&slice.metadata);
+    key.namespace == ingress_ports::NAMESPACE
+        || key == Key::new("default", "kubernetes")
+        || dependencies.contains_service_of(slice)
+}
+
+struct Saver<'a> {
+    view: &'a ClusterView,
+    snapshot: Snapshot,
+}
+
+impl KindVisitor for Saver<'_> {
+    fn visit<T: Object>(
+        &mut self,
+        _: InformerSpec<T>,
+        is_used: Filter<T>,
+    ) -> serde_json::Result<()> {
+        let mut caches = self.view.core.iter().chain([&self.view.base, &self.view.gateway_api]);
+        let Some(cache) = caches.find(|cache| cache.has_kind(T::KIND)) else { return Ok(()) };
+
+        let namespaces = self.snapshot.0.entry(T::KIND.to_owned()).or_default();
+        for object in cache.list::<T>() {
+            if is_used(&object, &self.view.dependencies) {
+                let namespace = object.metadata().namespace.clone().unwrap_or_default();
+                namespaces
+                    .entry(namespace)
+                    .or_default()
+                    .push(serde_json::value::to_raw_value(&*object)?);
+            }
+        }
+        Ok(())
+    }
+}
+
+struct Restorer {
+    snapshot: Snapshot,
+    cache: Cache,
+}
+
+impl KindVisitor for Restorer {
+    fn visit<T: Object>(&mut self, spec: InformerSpec<T>, _: Filter<T>) -> serde_json::Result<()> {
+        let Some(namespaces) = self.snapshot.0.remove(T::KIND) else { return Ok(()) };
+
+        let objects = namespaces.values().flatten().map(|json| T::read(json.get().as_bytes()));
+        self.cache = self.cache.clone().with_objects(spec, objects.collect::<Result<_, _>>()?);
+        Ok(())
+    }
+}
+
+impl Snapshot {
+    /// Copies what the last compilation of `view` has read. Other Secrets stay out.
+    pub(crate) fn take(view: &ClusterView) -> serde_json::Result<Self> {
+        let mut saver = Saver { view, snapshot: Self::default() };
+        visit_kinds(&mut saver)?;
+
+        saver.snapshot.shrink_to(TENANT_BYTES_MAX);
+        Ok(saver.snapshot)
+    }
+
+    /// Returns a view that compiles to the same table.
+    pub(crate) fn restore(self) -> serde_json::Result<ClusterView> {
+        let mut restorer = Restorer { snapshot: self, cache: Cache::fake() };
+        visit_kinds(&mut restorer)?;
+
+        Ok(ClusterView {
+            base: restorer.cache.clone(),
+            core: Some(restorer.cache.clone()),
+            gateway_api: restorer.cache,
+            dependencies: Arc::default(),
+            failing_hosts: BTreeSet::new(),
+        })
+    }
+
+    fn shrink_to(&mut self, bytes_max: usize) {
+        let mut sizes = BTreeMap::<String, usize>::new();
+        for (namespace, objects) in self.0.values().flatten() {
+            let bytes: usize = objects.iter().map(|json| json.get().len()).sum();
+            *sizes.entry(namespace.clone()).or_default() += bytes;
+        }
+        sizes.remove("");
+
+        let mut sizes = Vec::from_iter(sizes);
+        sizes.sort_by_key(|(_, bytes)| *bytes);
+
+        let mut total = 0;
+        for (namespace, bytes) in sizes {
+            total += bytes;
+            if total > bytes_max {
+                tracing::warn!(namespace, bytes, "the namespace's routes are too large to save");
+                for namespaces in self.0.values_mut() {
+                    namespaces.remove(&namespace);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn oversized_snapshot_loses_only_the_largest_namespace() {
+        let large = "x".repeat(60);
+        let objects = json!({
+            "Node": {"": [large, large, large]},
+            "Ingress": {"hostile": [large], "shop": [large]},
+            "Secret": {"hostile": [large]},
+        });
+        let mut snapshot: Snapshot = serde_json::from_str(&objects.to_string()).unwrap();
+
+        snapshot.shrink_to(150);
+
+        let namespaces = Vec::from_iter(snapshot.0.values().flat_map(BTreeMap::keys));
+        assert_eq!(namespaces, ["shop", ""]);
+    }
+}
