@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster_config::HostConfigStatus;
 use crate::condition::{self, Condition, ConditionStatus, MAX_MESSAGE_CHARS, Time};
 use crate::definition::{Column, Definition, Scope};
+use crate::route_traffic::{MAX_ROUTES, RouteTraffic};
 
 /// A worker may read its own Host, and write the status of that.
 pub const DEFINITION: Definition = Definition::of::<Host>(
@@ -30,6 +31,23 @@ pub const DEFINITION: Definition = Definition::of::<Host>(
 
 /// The condition that says whether all daemons of a host work.
 pub const READY: &str = "Ready";
+
+/// The condition that says whether the cluster's state is backed up on schedule.
+pub const BACKUPS_HEALTHY: &str = "BackupsHealthy";
+/// The condition that says whether the manifests directory is applied.
+pub const MANIFESTS_APPLIED: &str = "ManifestsApplied";
+/// The condition that is false if a disk is nearly full, or will soon be.
+pub const DISK_SPACE_AVAILABLE: &str = "DiskSpaceAvailable";
+/// The condition that says whether the cluster's certificates on the host are far from expiry.
+pub const CERTIFICATES_VALID: &str = "CertificatesValid";
+/// The condition that says whether a request from the host reaches a Service.
+pub const SERVICES_REACHABLE: &str = "ServicesReachable";
+/// The condition that says whether the host's API server can decode all objects.
+pub const OBJECTS_READABLE: &str = "ObjectsReadable";
+/// The condition that says whether the host's API server records changes.
+pub const HISTORY_RECORDED: &str = "HistoryRecorded";
+/// The condition that says whether a Ready node has each pushed image.
+pub const IMAGES_AVAILABLE: &str = "ImagesAvailable";
 
 /// The longest time between two reports of a host agent.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
@@ -92,9 +110,9 @@ pub enum HostRole {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub struct HostStatus {
-    /// Ready, and on a control-plane host BackupsHealthy and ManifestsApplied. Anything but True
-    /// needs attention. A host that has never reported has none.
-    #[schemars(length(max = 8))]
+    /// Ready, and the results of the host's other checks, such as DiskSpaceAvailable. False needs
+    /// attention. A host that has never reported has none.
+    #[schemars(length(max = 16))]
     pub conditions: Vec<Condition>,
     /// When the agent last reported, by the host's clock.
     pub heartbeat_time: Option<Time>,
@@ -113,6 +131,20 @@ pub struct HostStatus {
     /// The revision of the ClusterConfig that the host runs with.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config: Option<HostConfigStatus>,
+    /// When the operating system began to shut down or reboot, until the host reports again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shutdown_time: Option<Time>,
+    /// The Ready nodes that this control-plane host cannot reach over the pod network.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 128), inner(length(max = 253)))]
+    pub unreachable_nodes: Vec<String>,
+    /// What the host's Ingress controller has served, failing routes first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = MAX_ROUTES))]
+    pub routes: Vec<RouteTraffic>,
+    /// When this control-plane host last brought the Problems up to date.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problems_check_time: Option<Time>,
 }
 
 /// The result of probing one daemon.

@@ -11,8 +11,11 @@ pub mod condition;
 mod definition;
 pub mod host;
 pub mod image;
+pub mod notification_report;
+pub mod problem;
 pub mod recovery_point;
 pub mod restore;
+pub mod route_traffic;
 mod schema;
 pub mod volume_move;
 
@@ -24,6 +27,8 @@ pub use condition::{Condition, ConditionStatus, Time};
 pub use definition::{Column, Definition, Scope};
 pub use host::Host;
 pub use image::Image;
+pub use notification_report::NotificationReport;
+pub use problem::{ClusterProblem, Problem};
 pub use recovery_point::{ClusterRecoveryPoint, RecoveryPoint};
 pub use restore::{NamespaceRestore, VolumeRestore};
 pub use volume_move::VolumeMove;
@@ -41,6 +46,9 @@ pub const DEFINITIONS: &[Definition] = &[
     compose_release::DEFINITION,
     host::DEFINITION,
     image::DEFINITION,
+    notification_report::DEFINITION,
+    problem::DEFINITION,
+    problem::CLUSTER_DEFINITION,
     recovery_point::DEFINITION,
     recovery_point::CLUSTER_DEFINITION,
     restore::NAMESPACE_DEFINITION,
