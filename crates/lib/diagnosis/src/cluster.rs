@@ -12,6 +12,7 @@ use apimachinery::time::human_duration;
 use jiff::Timestamp;
 use k8s_openapi::Resource;
 use k8s_openapi::api::core::v1 as core;
+use kinds::route_traffic::RouteFailure;
 
 use crate::finding::{Assessment, Finding, MAX_FINDINGS};
 use crate::object::{GroupKind, Object, ObjectRef};
@@ -124,11 +125,26 @@ pub(crate) struct LogKey {
     pub(crate) exit_code: Option<i32>,
 }
 
+/// What happens to the findings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// They are shown to the user who asked.
+    Show,
+    /// They are stored and sent elsewhere, so they must not quote logs.
+    Record,
+}
+
+/// The latest failure of each route, on any host.
+type RouteFailures = Rc<BTreeMap<ObjectRef, RouteFailure>>;
+
 /// A lazily read view of a cluster, for the duration of one diagnosis.
 pub(crate) struct Cluster<'a> {
     reader: &'a dyn ClusterReader,
     rule: Rule,
     pub(crate) now: Timestamp,
+    pub(crate) purpose: Purpose,
+    route_failures: RefCell<HashMap<String, RouteFailures>>,
+    has_skipped_objects: Cell<bool>,
     lists: RefCell<HashMap<(GroupKind, String), ListResult>>,
     lookups: RefCell<HashMap<ObjectRef, Lookup>>,
     deleted_pods: RefCell<HashMap<ObjectRef, Rc<Object>>>,
@@ -149,6 +165,9 @@ impl<'a> Cluster<'a> {
             reader,
             rule,
             now,
+            purpose: Purpose::Show,
+            route_failures: RefCell::default(),
+            has_skipped_objects: Cell::default(),
             lists: RefCell::default(),
             lookups: RefCell::default(),
             deleted_pods: RefCell::default(),
@@ -161,6 +180,29 @@ impl<'a> Cluster<'a> {
             memory_bytes: Cell::default(),
             unchecked: RefCell::default(),
         }
+    }
+
+    pub(crate) fn with_purpose(self, purpose: Purpose) -> Self {
+        Self { purpose, ..self }
+    }
+
+    /// Returns whether the limits on time or memory may have hidden a finding.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.has_skipped_objects.get() || self.is_exhausted()
+    }
+
+    /// Returns the routes whose requests fail. An empty `namespace` selects all.
+    pub(crate) fn route_failures(&self, namespace: &str) -> RouteFailures {
+        let read = || {
+            let reports = self.reader.traffic(namespace).unwrap_or_default().into_iter();
+            let mut failures =
+                Vec::from_iter(reports.filter_map(|traffic| {
+                    Some((ObjectRef::from(traffic.route), traffic.failure?))
+                }));
+            failures.sort_by_key(|(_, failure)| failure.last_time);
+            Rc::new(BTreeMap::from_iter(failures))
+        };
+        self.route_failures.borrow_mut().entry(namespace.to_owned()).or_insert_with(read).clone()
     }
 
     pub(crate) fn kinds(&self) -> Vec<ServedKind> {
@@ -507,6 +549,10 @@ impl<'a> Cluster<'a> {
     }
 
     fn record_failed_read(&self, kind: &GroupKind, namespace: &str, error: &ReadError) {
+        if matches!(error, ReadError::TimedOut | ReadError::TooLarge) {
+            self.has_skipped_objects.set(true);
+        }
+
         let kinds = text::plural(&kind.kind);
         self.record(match namespace {
             "" => format!("{kinds}: {error}"),

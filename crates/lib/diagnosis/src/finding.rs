@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use indexmap::IndexMap;
+use kinds::problem::SuspectedChange;
 use shell::Command;
 
 use crate::object::ObjectRef;
@@ -99,6 +100,8 @@ pub struct Finding {
     pub evidence: Vec<Evidence>,
     /// Alternatives, most likely first.
     pub fixes: Vec<Fix>,
+    /// The change that the evidence describes, without its values.
+    pub(crate) change: Option<SuspectedChange>,
     /// A log to add to the evidence. It is read after merging, once for all replicas.
     pub(crate) log: Option<ContainerLog>,
     /// Whether it rests on what a tenant can forge, so that no command may be added.
@@ -170,6 +173,7 @@ impl Finding {
             affected: BTreeSet::new(),
             evidence: Vec::new(),
             fixes: Vec::new(),
+            change: None,
             log: None,
             is_advice_only: false,
         }
@@ -198,6 +202,26 @@ impl Finding {
         self.path.insert(0, object.clone());
         self.affected.insert(object.clone());
         self
+    }
+
+    /// Returns the affected objects. Users know their workloads by name, and not the ReplicaSets and
+    /// pods that those generate.
+    pub fn affected_owners_first(&self) -> Vec<&ObjectRef> {
+        let mut affected = Vec::from_iter(&self.affected);
+        affected.sort_by_key(|object| {
+            ["ReplicaSet", "Pod"].iter().position(|kind| *kind == object.kind.kind)
+        });
+        affected
+    }
+
+    /// Returns whether `cause` explains the object at which this finding was made.
+    pub(crate) fn shares_origin_with(&self, cause: &Self) -> bool {
+        self.path.last().is_some_and(|origin| {
+            // A route has several causes that are unrelated, such as its certificate and its pods.
+            cause.affected.contains(origin)
+                && (origin.kind.kind != "Ingress"
+                    || self.severity >= Health::Failing && cause.severity >= Health::Failing)
+        })
     }
 
     pub(crate) fn needs_attention(&self) -> bool {

@@ -9,6 +9,7 @@
 //! | `reader` | The inputs: objects, changes, logs, sockets and the scheduler's explanations |
 //! | `finding` | The outputs: causes, evidence and fixes |
 //! | `cluster` | Reads on demand, caches, and follows references between objects |
+//! | `problems` | Which findings the cluster records, and for whom |
 //! | `rules` | What can be wrong with each kind, and with a connection from a pod to a Service |
 //!
 //! A rule assesses one object. If the object fails because of another one, the rule returns that
@@ -18,6 +19,7 @@ mod cluster;
 mod command;
 mod finding;
 mod object;
+mod problems;
 mod reader;
 mod rules;
 mod text;
@@ -26,6 +28,7 @@ use jiff::Timestamp;
 
 pub use finding::{Assessment, Evidence, EvidenceSource, Finding, Fix, Health};
 pub use object::{GroupKind, ObjectRef};
+pub use problems::{Scan, scan};
 pub use reader::{
     Change, ChangeKind, ClusterReader, ContainerLog, ReadError, SchedulingExplanation,
     SchedulingHint, ServedKind,

@@ -9,6 +9,8 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use k8s_openapi::Resource;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, OwnerReference};
+use kinds::condition::printable;
+use kinds::problem::ObjectName;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -66,6 +68,24 @@ impl ObjectRef {
     /// Returns a reference to another object in the same namespace.
     pub(crate) fn sibling<K: Resource>(&self, name: &str) -> Self {
         Self::new::<K>(&self.namespace, name)
+    }
+}
+
+impl From<&ObjectRef> for ObjectName {
+    /// A tenant can refer to a missing object by any text.
+    fn from(object: &ObjectRef) -> Self {
+        Self {
+            group: printable(&object.kind.group),
+            kind: printable(&object.kind.kind),
+            namespace: printable(&object.namespace),
+            name: printable(&object.name),
+        }
+    }
+}
+
+impl From<ObjectName> for ObjectRef {
+    fn from(ObjectName { group, kind, namespace, name }: ObjectName) -> Self {
+        Self { kind: GroupKind { group, kind }, namespace, name }
     }
 }
 

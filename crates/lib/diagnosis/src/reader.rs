@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use kinds::route_traffic::RouteTraffic;
 
 use crate::object::{GroupKind, ObjectRef};
 
@@ -28,6 +29,9 @@ pub trait ClusterReader {
 
     /// Returns the TCP sockets on which a pod listens.
     fn listening_sockets(&self, pod: &ObjectRef) -> Result<Vec<SocketAddr>, ReadError>;
+
+    /// Returns each host's report on each route of a namespace, or of all if that is empty.
+    fn traffic(&self, namespace: &str) -> Result<Vec<RouteTraffic>, ReadError>;
 
     /// Asks the scheduler why a pod is unschedulable.
     fn explain_scheduling(&self, pod: &ObjectRef) -> Result<SchedulingExplanation, ReadError>;

@@ -12,6 +12,7 @@ pub(crate) mod connection;
 mod deletion;
 mod disruption;
 mod gateway;
+mod host;
 mod ingress;
 mod job;
 pub(crate) mod missing;
@@ -25,6 +26,7 @@ pub(crate) mod service;
 pub(crate) mod sockets;
 mod storage;
 pub(crate) mod template;
+mod traffic;
 mod upgrade;
 mod workload;
 
@@ -32,7 +34,7 @@ use well_known::annotations::WHY_IGNORE;
 
 use crate::cluster::{Cluster, Rule};
 use crate::finding::{Assessment, Finding, Health};
-use crate::object::Object;
+use crate::object::{Object, ObjectRef};
 
 /// Assesses an object with the rule for its kind.
 pub(crate) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
@@ -61,6 +63,9 @@ pub(crate) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
         ("networking.k8s.io", "Ingress") => ingress::assess,
         ("networking.k8s.io", "NetworkPolicy") => network_policy::assess,
         ("rbac.authorization.k8s.io", "RoleBinding" | "ClusterRoleBinding") => rbac::assess_binding,
+        (kinds::GROUP, "Host") => host::assess,
+        (kinds::GROUP, "BackupReport") => host::assess_backups,
+        (kinds::GROUP, "NotificationReport") => host::assess_notifications,
         ("policy", "PodDisruptionBudget") => disruption::assess,
         ("apiregistration.k8s.io", "APIService") => conditions::assess_api_service,
         (
@@ -70,7 +75,25 @@ pub(crate) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
         _ => conditions::assess,
     };
 
-    mute(cluster, object, rule(cluster, object))
+    let mut assessment = rule(cluster, object);
+    if let Some(backends) = route_backends(object) {
+        assessment = traffic::assess(cluster, object, &backends, assessment);
+    }
+    mute(cluster, object, assessment)
+}
+
+/// Returns the distinct Services of an Ingress or a route, and `None` for other kinds.
+fn route_backends(object: &Object) -> Option<Vec<ObjectRef>> {
+    let kind = &object.reference.kind;
+    let mut backends = match (kind.group.as_str(), kind.kind.as_str()) {
+        ("networking.k8s.io", "Ingress") => ingress::backends(object),
+        (gateway::GROUP, "HTTPRoute" | "GRPCRoute") => gateway::backends(object),
+        _ => return None,
+    };
+
+    backends.sort();
+    backends.dedup();
+    Some(backends)
 }
 
 /// Adds the checks that read Secrets or logs even if nothing has failed. They are done only for the
@@ -85,11 +108,24 @@ pub(crate) fn look_closer(cluster: &Cluster, object: &Object, known: Assessment)
     }
 
     if let Some(pod) = template::newest_pod(cluster, object) {
-        findings.extend(pod::inspect(cluster, &pod));
+        let visible = traffic::caused_by(cluster, &object.reference);
+        let inspected = pod::inspect(cluster, &pod).into_iter();
+        findings.extend(
+            inspected
+                .filter(|finding| visible.is_empty() || finding.reason != pod::REPEATING_ERROR),
+        );
+        findings.extend(visible);
+
         if known.health == Health::Healthy {
             findings.extend(service::refused_by(cluster, &pod));
             findings.extend(autoscaler::of_workload(cluster, &object.reference));
         }
+    }
+
+    if known.health < Health::Failing
+        && let Some(backends) = route_backends(object)
+    {
+        findings.extend(traffic::logged_note(cluster, &backends));
     }
 
     // Replicas and dependents have the same root, so this finds what is already explained.

@@ -2,6 +2,8 @@
 //! `why` scenarios in `integration-tests` cover the messages of the real components.
 #![allow(clippy::unwrap_used)] // Test code.
 
+#[path = "rules/problems.rs"]
+mod problems;
 #[path = "rules/situations.rs"]
 mod situations;
 
@@ -14,6 +16,7 @@ use diagnosis::{
     SchedulingExplanation, ServedKind,
 };
 use jiff::{SignedDuration, Timestamp};
+use kinds::route_traffic::RouteTraffic;
 use serde_json::{Value, json};
 
 const NOW: Timestamp = Timestamp::constant(1_800_000_000, 0);
@@ -31,6 +34,7 @@ struct FakeCluster {
     log: Option<&'static str>,
     log_reads: Cell<usize>,
     sockets: Option<Vec<SocketAddr>>,
+    traffic: Vec<RouteTraffic>,
     is_cancelled: bool,
 }
 
@@ -64,11 +68,19 @@ impl FakeCluster {
 
 impl ClusterReader for FakeCluster {
     fn kinds(&self) -> Vec<ServedKind> {
-        let kinds = [("", "Pod"), ("batch", "Job"), ("batch", "CronJob")];
+        let kinds = [
+            ("", "Pod"),
+            ("batch", "Job"),
+            ("batch", "CronJob"),
+            ("", "Service"),
+            ("networking.k8s.io", "Ingress"),
+            ("", "Node"),
+            (kinds::GROUP, "Host"),
+        ];
         let served = |(group, kind)| ServedKind {
             kind: GroupKind::new(group, kind),
-            is_namespaced: true,
-            is_custom: false,
+            is_namespaced: !["Node", "Host"].contains(&kind),
+            is_custom: kind == "Host",
         };
         kinds.map(served).into()
     }
@@ -106,6 +118,10 @@ impl ClusterReader for FakeCluster {
 
     fn listening_sockets(&self, _pod: &ObjectRef) -> Result<Vec<SocketAddr>, ReadError> {
         self.sockets.clone().ok_or(ReadError::Failed("no node".to_owned()))
+    }
+
+    fn traffic(&self, _namespace: &str) -> Result<Vec<RouteTraffic>, ReadError> {
+        Ok(self.traffic.clone())
     }
 
     fn explain_scheduling(&self, _pod: &ObjectRef) -> Result<SchedulingExplanation, ReadError> {

@@ -1,6 +1,8 @@
 //! Names the change that a failure followed, and how to undo it.
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use kinds::condition::printable;
+use kinds::problem::SuspectedChange;
 use shell::command;
 
 use super::{pod, template};
@@ -48,7 +50,16 @@ pub(crate) fn attribute(cluster: &Cluster, findings: &mut [Finding]) {
         } else if cluster.seconds_since(change.time) <= RECENT_SECONDS {
             finding.add_change(format!("At {when}, {what}"));
             finding.fixes.push(undo(", if it is the cause"));
+        } else {
+            continue;
         }
+
+        let without_values = Change { summary: text::list(&change.fields), ..change };
+        finding.change = Some(SuspectedChange {
+            id: without_values.id,
+            time: without_values.time.into(),
+            description: printable(&describe(&object, &without_values)),
+        });
     }
 }
 
@@ -107,6 +118,9 @@ fn is_relevant(cluster: &Cluster, finding: &Finding, object: &ObjectRef, change:
                     || object.kind.group == "admissionregistration.k8s.io";
             restricts && *object == finding.root && !is_missing()
         }
+        ChangeKind::Updated if finding.reason == "ScaledToZero" => {
+            change.fields.iter().any(|field| field == "spec.replicas")
+        }
         // Neither scaling nor a restart changes what a workload runs.
         ChangeKind::Updated if template::is_workload(object) => change.fields.iter().any(|field| {
             field.starts_with("spec.")
@@ -114,7 +128,11 @@ fn is_relevant(cluster: &Cluster, finding: &Finding, object: &ObjectRef, change:
                 && !field.ends_with("/restartedAt")
         }),
         // No change of a Node stops its agent.
-        ChangeKind::Updated if finding.reason == "NodeNotReady" => false,
+        ChangeKind::Updated if matches!(&*finding.reason, "NodeNotReady" | "PodNetworkBroken") => {
+            false
+        }
+        // Only their agents change these.
+        ChangeKind::Updated if object.kind.group == kinds::GROUP => false,
         ChangeKind::Updated => !is_missing(),
     }
 }

@@ -125,11 +125,7 @@ pub(super) fn assess_route(cluster: &Cluster, route: &Object) -> Assessment {
         findings.extend(cluster.follow(&parent));
     }
 
-    let rules: Vec<RouteRule> = route.field(&["spec", "rules"]);
-    let backends = rules.iter().flat_map(|rule| &rule.backend_refs);
-    for service in backends.filter(|backend| backend.kind == "Service") {
-        findings.extend(cluster.follow(&service.resolve("", route)));
-    }
+    findings.extend(backends(route).iter().flat_map(|service| cluster.follow(service)));
 
     if statuses.is_empty() && findings.is_empty() {
         return without_status(cluster, route);
@@ -137,6 +133,16 @@ pub(super) fn assess_route(cluster: &Cluster, route: &Object) -> Assessment {
     let accepted = statuses.iter().filter(|status| failure(&status.conditions).is_none()).count();
     let summary = format!("served by {}", text::count(accepted, "Gateway"));
     Assessment::new(summary, crate::finding::merge(findings))
+}
+
+/// Returns the Services of each rule.
+pub(super) fn backends(route: &Object) -> Vec<ObjectRef> {
+    let rules: Vec<RouteRule> = route.field(&["spec", "rules"]);
+    let backends = rules.iter().flat_map(|rule| &rule.backend_refs);
+    backends
+        .filter(|backend| backend.kind == "Service")
+        .map(|service| service.resolve("", route))
+        .collect()
 }
 
 /// Assesses a BackendTLSPolicy. It has a status only while a route uses its Service.

@@ -12,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use shell::command;
+use well_known::annotations::ALL_PORTS;
 use x509_parser::extensions::GeneralName;
 
 use super::sockets::{self, PortState};
@@ -312,6 +313,15 @@ fn taken_port(cluster: &Cluster, ingress: &Object) -> Option<Finding> {
     Some(finding)
 }
 
+/// Returns the Service of each path.
+pub(super) fn backends(ingress: &Object) -> Vec<ObjectRef> {
+    let spec = ingress.spec();
+    routes(&spec)
+        .iter()
+        .map(|route| ingress.reference.sibling::<Service>(&route.backend.name))
+        .collect()
+}
+
 fn routes(spec: &IngressSpec) -> Vec<Route<'_>> {
     let default = spec.default_backend.as_ref().and_then(|backend| backend.service.as_ref());
     let mut routes = Vec::from_iter(default.map(|backend| Route {
@@ -360,7 +370,12 @@ fn assess_route(cluster: &Cluster, ingress: &Object, route: &Route) -> Assessmen
     // A port that the pods do not serve is no longer just a note if a route uses it.
     let pods = service::selected_pods(cluster, &backend).unwrap_or_default();
     let state = index.map(|index| sockets::check_port(cluster, &backend, ports, index, &pods));
-    if let Some(PortState::Unused(finding)) = state {
+    let refusal = match state {
+        Some(PortState::Unused(finding)) => Some(finding),
+        Some(PortState::Broken(finding)) if ALL_PORTS.is_enabled(&*backend) => Some(finding),
+        _ => None,
+    };
+    if let Some(finding) = refusal {
         return Assessment::new("its pods refuse connections", [finding.spec(usage)]);
     }
 

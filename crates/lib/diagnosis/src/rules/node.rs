@@ -5,7 +5,7 @@ use shell::command;
 use well_known::annotations::WIREGUARD;
 use well_known::wireguard::{NodeState, Phase};
 
-use super::{disruption, upgrade};
+use super::{disruption, host, upgrade};
 use crate::cluster::Cluster;
 use crate::finding::{Assessment, Finding};
 use crate::object::{Object, ObjectRef};
@@ -39,7 +39,9 @@ pub(super) fn outage(cluster: &Cluster, name: &str) -> Vec<Finding> {
 /// Returns what the node's conditions report.
 pub(super) fn problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
     if !node.is_ready() {
-        return vec![not_ready(cluster, node)];
+        let finding = host::failed_node_agent(cluster, node.name())
+            .unwrap_or_else(|| not_ready(cluster, node));
+        return vec![finding.progressing_if(host::is_rebooting(cluster, node.name()))];
     }
 
     let conditions = node.conditions().into_iter().filter(|condition| condition.is_true());
@@ -118,7 +120,7 @@ fn not_ready(cluster: &Cluster, node: &Object) -> Finding {
     let since =
         conditions.into_iter().find(|c| c.type_ == "Ready").and_then(|c| c.last_transition_time);
 
-    Finding::new("NodeNotReady", this, cause)
+    Finding::new("NodeNotReady", this, cause + &host::quorum_margin(cluster, node.name()))
         .status(ready.map_or("No Ready condition".to_owned(), |ready| ready.to_string()))
         .status(
             since

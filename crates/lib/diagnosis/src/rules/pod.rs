@@ -25,6 +25,7 @@ use crate::finding::{Assessment, Finding, Health};
 use crate::object::{Labels, Object, ObjectRef};
 use crate::text;
 use context::{PodContext, Role, Run};
+pub(super) use crash::REPEATING_ERROR;
 pub(crate) use references::{check_next_start, configuration};
 
 /// A pod that has not started after this long needs attention, even without an error.
@@ -101,6 +102,13 @@ pub(super) fn inspect(cluster: &Cluster, object: &Object) -> Vec<Finding> {
     findings
 }
 
+/// Returns what the log of a ready pod shows it to be failing at.
+pub(super) fn ongoing_error(cluster: &Cluster, object: &Object) -> Option<Finding> {
+    let pod = PodContext::new(cluster, object, object.status());
+    let running = pod.containers().filter(|container| container.running_since().is_some());
+    running.take(MAX_INSPECTED_CONTAINERS).find_map(|container| crash::ongoing_error(&container))
+}
+
 /// Explains the failure of a Job's pod that has been deleted, from the logs that its node has kept.
 pub(super) fn explain_deleted(cluster: &Cluster, job: &Object, name: &str) -> Option<Finding> {
     if !cluster.get(&job.reference.sibling::<Pod>(name)).is_missing() {
@@ -138,7 +146,7 @@ pub(super) fn explain_deleted(cluster: &Cluster, job: &Object, name: &str) -> Op
         }
 
         crash::interpret(&container, Run::Exited).or_else(|| {
-            let cause = format!("{container} failed{}.", log::quoted_headline(&log));
+            let cause = format!("{container} failed{}.", log::quoted_headline(cluster, &log));
             let finding = (pod.finding("ContainerFailed", cause).log_tail(&log, None))
                 .fixes(crash::leads(&container, &log))
                 .fix("Read the whole log", context::logs_command(&container.exit_log()));

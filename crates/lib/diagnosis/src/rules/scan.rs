@@ -1,9 +1,10 @@
 //! Finds everything that needs attention in a namespace or in the cluster.
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Namespace, Pod};
 
 use super::template::is_workload;
-use crate::cluster::Cluster;
+use super::traffic;
+use crate::cluster::{Cluster, Purpose};
 use crate::finding::{Assessment, Finding, Health, merge};
 use crate::object::{GroupKind, Object};
 use crate::text;
@@ -34,11 +35,25 @@ const ASSESSED_KINDS: &[&str] = &[
 /// readers of an audit log, and the others are numerous.
 const SKIPPED_KINDS: &[&str] = &["Secret", "Event", "Lease"];
 
-/// Returns the findings that need attention. An empty `namespace` selects the whole cluster.
+/// The kinds of `ironclad.io` that describe the present. The others keep the results of past operations.
+const OWN_KINDS: &[&str] = &["Host", "BackupReport", "NotificationReport"];
+
+/// Returns the findings that need attention. An empty `namespace` selects the whole cluster or, for
+/// [`Purpose::Record`], only what is in no namespace.
 pub(crate) fn problems(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
     let rank = |kind: &GroupKind| ASSESSED_KINDS.iter().position(|name| *name == kind.kind);
     let mut kinds = cluster.kinds();
     kinds.retain(|served| served.is_namespaced || namespace.is_empty());
+    kinds.retain(|served| {
+        served.kind.group != kinds::GROUP || OWN_KINDS.contains(&&*served.kind.kind)
+    });
+    if cluster.purpose == Purpose::Record {
+        kinds.retain(|served| served.is_namespaced != namespace.is_empty());
+        // This runs all the time, so it does not search the other kinds for stuck deletions.
+        kinds.retain(|served| {
+            served.is_custom || rank(&served.kind).is_some() || served.kind.is::<Namespace>()
+        });
+    }
     kinds.sort_by_key(|served| rank(&served.kind).unwrap_or(usize::MAX));
 
     // List everything first, so that the rules need no further requests for these kinds.
@@ -56,7 +71,12 @@ pub(crate) fn problems(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
 
     let current = objects.iter().filter(|object| !is_covered_by_controller(cluster, object));
     let findings = current.flat_map(|object| cluster.follow(&object.reference));
-    merge(findings.filter(Finding::needs_attention))
+    let mut findings = merge(findings.filter(Finding::needs_attention));
+
+    if cluster.purpose == Purpose::Show || !namespace.is_empty() {
+        findings = merge(findings.into_iter().chain(traffic::deleted_routes(cluster, namespace)));
+    }
+    findings
 }
 
 /// Returns whether an object is left to its controller's rule, which knows whether it has been

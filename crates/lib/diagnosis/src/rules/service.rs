@@ -10,7 +10,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 use shell::command;
-use well_known::annotations::HOST_PORTS;
+use well_known::annotations::{ALL_PORTS, HOST_PORTS};
 
 use super::connection::dns;
 use super::selector::{self, MISMATCH_DISTANCE, correct};
@@ -23,6 +23,10 @@ use crate::object::{GroupKind, Labels, Object, ObjectRef, has_labels};
 use crate::text;
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+const EXCLUDE_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+/// The namespace and name of the Service that reserves a pool address for the built-in controller.
+const INGRESS_RESERVATION: (&str, &str) = ("kube-system", "ironclad-ingress");
 
 /// How long a LoadBalancer Service may lack an address before it needs attention.
 const ADDRESS_GRACE_SECONDS: i64 = 30;
@@ -36,6 +40,12 @@ pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
     let spec: ServiceSpec = service.spec();
     if spec.type_.as_deref() == Some("ExternalName") {
         return assess_alias(cluster, service, &spec.external_name.unwrap_or_default());
+    }
+
+    if (service.namespace(), service.name()) == INGRESS_RESERVATION && spec.selector.is_none() {
+        // Without it, the hosts' own addresses still serve.
+        let note = missing_address(cluster, service, &spec).map(Finding::intended);
+        return Assessment::new("reserves the floating address of the Ingresses", note);
     }
 
     let pods = selected_pods(cluster, service);
@@ -63,12 +73,21 @@ pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
     let checked = 0..ports.len().min(MAX_COMPARED);
     let pods = pods.unwrap_or_default();
     let is_headless = spec.cluster_ip.as_deref() == Some("None");
+    let is_port_unsure =
+        ALL_PORTS.is_enabled(service) && spec.type_.as_deref() != Some("LoadBalancer");
     let mut serves_a_port = false;
     for index in checked {
         let state = match sockets::check_port(cluster, service, ports, index, &pods) {
             // A headless Service may exist only for the names of its pods.
             PortState::Broken(it) if is_headless && it.reason == "NotListening" => {
                 PortState::Unused(it)
+            }
+            // Other pods use any port of such a Service, and the listed ones may come from an image.
+            PortState::Broken(finding)
+                if is_port_unsure
+                    && matches!(&*finding.reason, "NotListening" | "TargetPortMismatch") =>
+            {
+                PortState::Unused(finding)
             }
             state => state,
         };
@@ -92,6 +111,7 @@ pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
         findings.push(conflict);
     } else if spec.type_.as_deref() == Some("LoadBalancer") {
         findings.extend(missing_address(cluster, service, &spec));
+        findings.extend(missing_announcer(cluster, service, &spec));
     }
 
     match ready {
@@ -575,6 +595,36 @@ fn unavailable_host_port(cluster: &Cluster, service: &Object) -> Option<Finding>
         .degraded()
         .events([event])
         .advice("Use another port, or stop the process that 'ss -tulpn' shows on the node");
+    Some(finding)
+}
+
+/// Reports an address that no ready node may announce, so that it stays on a lost node or on none.
+fn missing_announcer(cluster: &Cluster, service: &Object, spec: &ServiceSpec) -> Option<Finding> {
+    if spec.load_balancer_class.as_ref().is_some_and(|class| class != "ironclad.io/pool") {
+        return None;
+    }
+    let address =
+        service.status::<ServiceStatus>().load_balancer?.ingress?.into_iter().next()?.ip?;
+
+    let mut obstacles = Vec::new();
+    for node in cluster.list_if_allowed(&GroupKind::of::<Node>(), "") {
+        if node.field::<Labels>(&["metadata", "labels"]).contains_key(EXCLUDE_NODE_LABEL) {
+            obstacles.push(format!("{} has the label {EXCLUDE_NODE_LABEL}", node.reference));
+        } else if node.is_ready() {
+            return None;
+        } else {
+            obstacles.push(format!("{} is not ready", node.reference));
+        }
+    }
+    if obstacles.is_empty() {
+        return None;
+    }
+
+    let this = &service.reference;
+    let cause = format!("No ready node may announce {address}, the address of {this}.");
+    let finding = Finding::new("LoadBalancerNotAnnounced", this, cause)
+        .evidence(EvidenceSource::Status, obstacles)
+        .advice("Bring a node back, or remove the label from a ready one");
     Some(finding)
 }
 

@@ -340,6 +340,14 @@ situations:
 - {alarm: declare as UDP, ask: Service/a/db, listens: [], objects: {Pod/a/db-0: {spec: {containers: [{ports: [{containerPort: 5432, protocol: UDP}]}]}}}}
 - {alarm: ListensOnLoopback, ask: Pod/a/db-0, listens: ["127.0.0.1:5432"]}
 - {note: NotListening, ask: Service/a/db, listens: [], objects: {Service/a/db: {spec: {clusterIP: None}}}}
+- alarm: "LoadBalancerNotAnnounced … 192.0.2.9"
+  ask: Service/a/db
+  objects:
+    Service/a/db: &balanced {spec: {type: LoadBalancer}, status: {loadBalancer: {ingress: [{ip: 192.0.2.9}]}}}
+    Node//n1: {metadata: {labels: {node.kubernetes.io/exclude-from-external-load-balancers: ""}}}
+    Node//n2: &lost {status: {conditions: [{type: Ready, status: Unknown}]}}
+- {quiet: An address that has left a lost node, ask: Service/a/db, objects: {Service/a/db: *balanced, Node//n2: *lost}}
+- {quiet: The reserved address of the Ingresses, ask: Service/kube-system/ironclad-ingress, objects: {Service/kube-system/ironclad-ingress: *balanced}}
 - {note: HeadlessServicePort, ask: Service/a/db, objects: {Service/a/db: {spec: {clusterIP: None, ports: [{port: 80, targetPort: 5432}]}}}}
 - {note: "internalTrafficPolicy: Local", ask: Service/a/db, objects: {Service/a/db: {spec: {internalTrafficPolicy: Local}}}}
 - {alarm: matched by name, ask: Service/a/db, objects: {Service/a/db: {spec: {selector: null, ports: [{name: sql, port: 5432}]}}}}

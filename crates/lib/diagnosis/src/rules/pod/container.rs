@@ -251,7 +251,7 @@ fn unknown_crash(
     };
 
     let termination_message = exit.message.as_deref().filter(|message| !message.trim().is_empty());
-    let headline = log::quoted_headline(termination_message.unwrap_or(log));
+    let headline = log::quoted_headline(pod.cluster, termination_message.unwrap_or(log));
     let finding = if pod.spec.restart_policy.as_deref() == Some("Never") {
         let cause = format!("{container} failed with exit code {exit_code}{meaning}{headline}.");
         pod.finding("ContainerFailed", cause)
@@ -427,7 +427,7 @@ fn unfinished_init(container: &ContainerContext, uptime: i64) -> Finding {
         true => format!("{container} is a server that never exits, so the others cannot start."),
         false => format!(
             "{container} has not finished, so the other containers cannot start{}.",
-            log::quoted_headline(&log)
+            log::quoted_headline(pod.cluster, &log)
         ),
     };
     let read_log = Fix::new("Find what it is waiting for", logs_command(&container.current_log()));

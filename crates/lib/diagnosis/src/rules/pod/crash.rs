@@ -11,12 +11,15 @@ mod permissions;
 mod program;
 mod variables;
 
-use super::context::{ContainerContext, Run};
+use super::context::{ContainerContext, Run, logs_command};
 use super::log::{self, Line};
 use super::mistakes;
 use crate::finding::{Finding, Fix, Health};
 
 pub(super) use program::{missing_command, missing_program_name};
+
+/// The reason of a finding that quotes an error which no rule knows.
+pub(in crate::rules) const REPEATING_ERROR: &str = "RepeatingError";
 
 /// Recognizes one kind of failure in a line.
 type Recognizer = fn(&ContainerContext, &Line) -> Option<Finding>;
@@ -98,13 +101,11 @@ pub(super) fn interpret_probe_output(
 /// Returns what a ready container is failing at, according to the end of its log.
 pub(super) fn ongoing_error(container: &ContainerContext) -> Option<Finding> {
     let log = container.read_log(Run::Current);
-    let without_numbers = |line: &Line| line.text.replace(|c: char| c.is_ascii_digit(), "");
     let is_tolerable = |finding: &Finding| TOLERABLE_REASONS.contains(&finding.reason.as_str());
 
     let logged = log::lines(&log).take(CURRENT_LINES).filter(Line::is_error).find_map(|line| {
         let finding = recognize(container, &line)?.log_tail(&log, None);
-        let repeats =
-            log::lines(&log).filter(|other| without_numbers(other) == without_numbers(&line));
+        let repeats = log::lines(&log).filter(|other| other.pattern() == line.pattern());
 
         // One line may be history, unless another object shows that its cause is still there.
         let is_current = repeats.count() > 1 || finding.root != container.pod.owner.reference;
@@ -112,10 +113,23 @@ pub(super) fn ongoing_error(container: &ContainerContext) -> Option<Finding> {
         Some(if is_alarm { finding.degraded() } else { finding.intended() })
     });
 
-    logged.or_else(|| {
-        let finding = dependency::any_unavailable(container)?;
-        (!is_tolerable(&finding)).then(|| finding.intended())
-    })
+    let repeating = log::repeating_error(&log);
+    let recognized = || {
+        let line = repeating.as_ref()?;
+        Some(recognize(container, line)?.log_tail(&log, Some(line.text)))
+    };
+    let unavailable =
+        || dependency::any_unavailable(container).filter(|finding| !is_tolerable(finding));
+    let unknown = || {
+        let line = repeating.as_ref()?;
+        let cause = format!(
+            "{container} keeps logging the same error{}.",
+            line.quoted(container.pod.cluster)
+        );
+        let finding = container.pod.finding(REPEATING_ERROR, cause).log_tail(&log, Some(line.text));
+        Some(finding.fix("Read the whole log", logs_command(&container.current_log())))
+    };
+    logged.or_else(|| recognized().or_else(unavailable).or_else(unknown).map(Finding::intended))
 }
 
 /// Returns the settings that an error without a known cause refers to.

@@ -2,6 +2,8 @@
 
 use serde_json::Value;
 
+use crate::cluster::{Cluster, Purpose};
+
 /// Only this much of a line is read. Each of its words can be compared with many objects.
 const MAX_LINE_BYTES: usize = 1000;
 
@@ -10,6 +12,15 @@ const MAX_HEADLINE_CHARS: usize = 200;
 
 /// How many of the last lines with an error are interpreted. Earlier ones were probably survived.
 const INTERPRETED_LINES: usize = 6;
+
+/// How far back an error can be while each request logs it, with a stack trace and an access log.
+const RECENT_LINES: usize = 20;
+
+/// How often an error must occur to be quoted although no rule knows it.
+const MIN_REPEATS: usize = 3;
+
+/// Words of a line that only repeats the status of a response.
+const STATUS_WORDS: &str = "internal server error|http/1.|http/2";
 
 /// Words that mark the line with an error, most telling first.
 const ERROR_WORDS: [&str; 2] = [
@@ -91,8 +102,22 @@ impl<'a> Line<'a> {
             .any(|prefix| self.text.starts_with(prefix))
     }
 
+    /// Returns `: ` and the message, for the end of a cause. A cause that is recorded gets nothing.
+    pub(super) fn quoted(&self, cluster: &Cluster) -> String {
+        match cluster.purpose {
+            Purpose::Show => format!(": {}", self.headline()),
+            Purpose::Record => String::new(),
+        }
+    }
+
+    /// Returns the line without its timestamps, counters and IDs.
+    pub(super) fn pattern(&self) -> String {
+        let words = self.text.split(|c: char| !c.is_alphanumeric() && c != '-');
+        words.filter(|word| !word.contains(|c: char| c.is_ascii_digit())).collect()
+    }
+
     /// Returns the message, short enough for a cause.
-    pub(super) fn headline(&self) -> String {
+    fn headline(&self) -> String {
         let record: Value = serde_json::from_str(self.text).unwrap_or_default();
         let fields = ["msg", "message", "err", "error"].map(|field| record[field].as_str());
         let fields = Vec::from_iter(fields.into_iter().flatten());
@@ -141,9 +166,24 @@ pub(super) fn error_lines(log: &str) -> Vec<Line<'_>> {
     errors
 }
 
+/// Returns the most telling of the recent errors that the log repeats.
+pub(super) fn repeating_error(log: &str) -> Option<Line<'_>> {
+    let patterns = Vec::from_iter(lines(log).map(|line| line.pattern()));
+    let repeats = |line: &Line| {
+        let pattern = line.pattern();
+        patterns.iter().filter(|other| **other == pattern).count() >= MIN_REPEATS
+    };
+
+    let recent = lines(log)
+        .take(RECENT_LINES)
+        .take_while(|line| line.is_error() || !line.has(PROGRESS_WORDS));
+    let errors = recent.filter(|line| line.is_error() && !line.is_mild());
+    errors.filter(repeats).min_by_key(|line| (line.has(STATUS_WORDS), line.rank()))
+}
+
 /// Returns `: ` and the line that most likely says what went wrong, or nothing for an empty log.
-pub(super) fn quoted_headline(log: &str) -> String {
-    error_lines(log).first().map(|line| format!(": {}", line.headline())).unwrap_or_default()
+pub(super) fn quoted_headline(cluster: &Cluster, log: &str) -> String {
+    error_lines(log).first().map(|line| line.quoted(cluster)).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -165,8 +205,8 @@ mod tests {
             ("{\"ts\":1,\"msg\":\"load\",\"error\":\"bad key\"}", "load: bad key"),
             ("\u{1b}[31mERROR\u{1b}[0m boom", "ERROR boom"),
         ] {
-            assert_eq!(quoted_headline(log), format!(": {expected}"));
+            assert_eq!(error_lines(log)[0].headline(), expected);
         }
-        assert!(quoted_headline(&"€".repeat(9000)).ends_with("€.."));
+        assert!(error_lines(&"€".repeat(9000))[0].headline().ends_with("€.."));
     }
 }

@@ -168,7 +168,10 @@ impl<'a> Failure<'a> {
         let log = container.read_log(self.run);
         let errors = log::error_lines(&log);
         if let Some(line) = errors.first().filter(|line| line.is_error() && !is_conclusive) {
-            description = format!("{description}, and it logs: {}", line.headline());
+            description = match line.quoted(container.pod.cluster).as_str() {
+                "" => format!("{description}, and it logs an error"),
+                quote => format!("{description}, and it logs{quote}"),
+            };
         }
 
         let cause = format!("{container} fails its {} probe: {description}.", name.to_lowercase());
@@ -246,7 +249,7 @@ impl<'a> Failure<'a> {
             );
         }
 
-        let detail = log::quoted_headline(self.output());
+        let detail = log::quoted_headline(self.container.pod.cluster, self.output());
         match other_scheme {
             Some(fix) if is_https == Some(true) && !output.is_empty() => Problem::conclusive(
                 format!("its scheme is HTTPS, but the server does not speak TLS{detail}"),

@@ -313,8 +313,8 @@ fn outside_failure(
     let destination =
         destination.filter(|destination| !is_service && destination.host.contains('.'))?;
     let cause = format!(
-        "{container} cannot connect to {destination}, which is not the address of any Service: {}.",
-        line.headline()
+        "{container} cannot connect to {destination}, which is not the address of any Service{}.",
+        line.quoted(container.pod.cluster)
     );
     let fix = pod.owner.edit("If the server is in the cluster, use the name of its Service");
     let finding = pod.finding("ConnectionFailed", cause).fixes([fix]);

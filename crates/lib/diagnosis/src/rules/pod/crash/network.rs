@@ -18,8 +18,8 @@ pub(super) fn bind_failure(container: &ContainerContext, line: &Line) -> Option<
     let pod = container.pod;
     if line.has("assign requested address|eaddrnotavail|address not available") {
         let cause = format!(
-            "{container} tries to listen on an address that its pod does not have: {}.",
-            line.headline()
+            "{container} tries to listen on an address that its pod does not have{}.",
+            line.quoted(container.pod.cluster)
         );
         let fix = pod.owner.edit("Configure the application to listen on 0.0.0.0");
         return Some(pod.finding("BindAddressNotAvailable", cause).fixes([fix]));

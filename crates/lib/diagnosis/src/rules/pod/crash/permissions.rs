@@ -99,7 +99,10 @@ pub(super) fn missing_privilege(container: &ContainerContext, line: &Line) -> Op
         format!("its securityContext drops {}", text::list(dropped))
     };
 
-    let cause = format!("{container} lacks {needed}, because {reason}: {}.", line.headline());
+    let cause = format!(
+        "{container} lacks {needed}, because {reason}{}.",
+        line.quoted(container.pod.cluster)
+    );
     let fix = "If you trust it, change runAsUser or capabilities.add, which weakens its isolation";
     let finding = (container.pod.finding("MissingPrivilege", cause))
         .advice("Remove the step that needs it. For the owner of a volume, set fsGroup instead");

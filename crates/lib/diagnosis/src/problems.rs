@@ -1,0 +1,141 @@
+//! Decides which findings become Problems, and which ClusterProblems. See ADR 53.
+//!
+//! A scan with all permissions finds the causes. The text of a Problem comes only from a second scan,
+//! with the permissions of the namespace's viewers, so no rule can leak anything into it.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use kinds::Host;
+use kinds::condition::printable;
+use kinds::problem::{self, MAX_AFFECTED, ObjectName, ProblemSpec, Severity};
+
+use crate::cluster::{Cluster, Purpose};
+use crate::finding::{Finding, Health};
+use crate::object::ObjectRef;
+use crate::reader::ClusterReader;
+use crate::rules;
+
+/// The most Problems of one namespace, and the most ClusterProblems that it can cause.
+const MAX_PROBLEMS: usize = 50;
+const MAX_CLUSTER_PROBLEMS: usize = 5;
+
+const MAX_FIXES: usize = 3;
+
+/// A longer command is left out, because a part of it must not be run.
+const MAX_COMMAND_BYTES: usize = 1024;
+
+/// The result of [`scan`], most severe first.
+#[derive(Debug, Default)]
+pub struct Scan {
+    /// For the scanned namespace.
+    pub problems: Vec<ProblemSpec>,
+    /// For administrators.
+    pub cluster_problems: Vec<ProblemSpec>,
+    /// Whether the scan ran out of time or memory.
+    pub is_incomplete: bool,
+}
+
+/// Finds the problems of a namespace or, if that is empty, of the cluster-scoped objects.
+pub fn scan(
+    administrator: &dyn ClusterReader,
+    viewer: &dyn ClusterReader,
+    namespace: &str,
+    now: Timestamp,
+) -> Scan {
+    let cluster = Cluster::new(administrator, rules::assess, now).with_purpose(Purpose::Record);
+    let causes = findings(&cluster, namespace);
+    let mut scan = Scan { is_incomplete: cluster.is_incomplete(), ..Scan::default() };
+    if namespace.is_empty() || causes.is_empty() {
+        scan.cluster_problems = causes.iter().map(to_spec).collect();
+        return scan;
+    }
+
+    let restricted = Cluster::new(viewer, rules::assess, now).with_purpose(Purpose::Record);
+    let visible = findings(&restricted, namespace);
+    scan.is_incomplete |= restricted.is_incomplete();
+
+    let mut stranded = BTreeSet::new();
+    for cause in &causes {
+        let same = visible
+            .iter()
+            .find(|finding| finding.root == cause.root && finding.reason == cause.reason);
+        let symptom =
+            same.or_else(|| visible.iter().find(|finding| finding.shares_origin_with(cause)));
+
+        // A tenant can name any node, so only one that exists is the cluster's problem.
+        let is_host = cause.root.is::<Node>() || cause.root.is::<Host>();
+        if is_host && !cluster.get(&cause.root).is_missing() {
+            scan.cluster_problems.push(to_spec(cause));
+            let is_down = |object: &&ObjectRef| {
+                !object.is::<Pod>()
+                    && cluster.assess(object).health == Health::Failing
+                    && restricted.exists_if_allowed(object)
+            };
+            stranded.extend(cause.affected.iter().filter(is_down).cloned());
+        } else if let Some(symptom) = symptom {
+            let is_effect = same.is_none() && cause.root.namespace.is_empty();
+            scan.problems.push(ProblemSpec { is_effect, ..to_spec(symptom) });
+            scan.cluster_problems.extend(is_effect.then(|| to_spec(cause)));
+        } else if !scan.is_incomplete {
+            scan.cluster_problems.push(to_spec(cause));
+        }
+    }
+
+    if !stranded.is_empty() {
+        scan.problems.insert(0, host_outage(namespace, stranded));
+    }
+    scan.problems.truncate(MAX_PROBLEMS);
+    scan.cluster_problems.truncate(MAX_CLUSTER_PROBLEMS);
+    scan
+}
+
+fn findings(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
+    let mut findings = rules::scan::problems(cluster, namespace);
+    rules::change::attribute(cluster, &mut findings);
+    findings
+}
+
+/// Tells a namespace that some of its objects are down, and that the cause is not its own.
+fn host_outage(namespace: &str, affected: BTreeSet<ObjectRef>) -> ProblemSpec {
+    let cause =
+        "A problem of the cluster's hosts keeps applications in this namespace from working.";
+    let finding = Finding::new("HostProblem", &ObjectRef::new::<Namespace>("", namespace), cause)
+        .advice("Ask an administrator to run 'ironclad why'");
+    ProblemSpec { is_effect: true, ..to_spec(&Finding { affected, ..finding }) }
+}
+
+/// Leaves out the evidence, which has log lines, the output of probes and changed values.
+fn to_spec(finding: &Finding) -> ProblemSpec {
+    let fixes = finding.fixes.iter().take(MAX_FIXES).map(|fix| problem::Fix {
+        description: printable(&fix.description),
+        command: fix
+            .command
+            .as_ref()
+            .map(ToString::to_string)
+            .filter(|command| command.len() <= MAX_COMMAND_BYTES),
+    });
+
+    ProblemSpec {
+        reason: printable(&finding.reason),
+        severity: if finding.severity == Health::Failing {
+            Severity::Failing
+        } else {
+            Severity::Degraded
+        },
+        cause: printable(&finding.cause),
+        since: None,
+        root: (&finding.root).into(),
+        affected: finding
+            .affected_owners_first()
+            .into_iter()
+            .take(MAX_AFFECTED)
+            .map(ObjectName::from)
+            .collect(),
+        affected_count: u32::try_from(finding.affected.len()).unwrap_or(u32::MAX),
+        change: finding.change.clone(),
+        fixes: fixes.collect(),
+        is_effect: false,
+    }
+}

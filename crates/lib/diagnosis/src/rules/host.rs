@@ -1,0 +1,342 @@
+//! Assesses what the hosts and the cluster's own controllers report: daemons, the quorum, the pod
+//! network, disks, certificates, backups and notifications.
+
+use k8s_openapi::api::core::v1::Node;
+use kinds::ConditionStatus;
+use kinds::backup_report::{self, BackupReport, BackupReportStatus, CheckState};
+use kinds::host::{self, DaemonState, Host, StoreRole};
+use kinds::notification_report::NotificationReportStatus;
+use shell::command;
+
+use crate::cluster::Cluster;
+use crate::finding::{Assessment, Finding, Health};
+use crate::object::{GroupKind, Object, ObjectRef};
+use crate::text;
+
+/// How long a host may be away after it has announced a shutdown.
+const REBOOT_SECONDS: i64 = 300;
+
+/// A report is stale at this age. Marking it `Unknown` is a write, which a full store or a webhook
+/// may prevent. This leaves room for clocks that differ.
+const MAX_REPORT_AGE_SECONDS: i64 = 90;
+
+/// A host whose report is older than this has missed a heartbeat, and may be down.
+const MISSED_HEARTBEAT_SECONDS: i64 = 25;
+
+/// How a condition of a Host is reported when it is false.
+struct ConditionRule {
+    condition: &'static str,
+    reason: &'static str,
+    severity: Health,
+    /// What follows the host's name in the cause.
+    predicate: &'static str,
+    advice: &'static str,
+}
+
+const CONDITION_RULES: [ConditionRule; 7] = [
+    ConditionRule {
+        condition: host::DISK_SPACE_AVAILABLE,
+        reason: "DiskFillingUp",
+        severity: Health::Degraded,
+        predicate: "is running out of disk space",
+        advice: "Enlarge the disk, or free space, for example with 'ironclad image prune'",
+    },
+    ConditionRule {
+        condition: host::CERTIFICATES_VALID,
+        reason: "CertificateExpiring",
+        severity: Health::Degraded,
+        predicate: "has a certificate that was not renewed",
+        advice: "See docs/operations/certificates.md",
+    },
+    ConditionRule {
+        condition: host::SERVICES_REACHABLE,
+        reason: "ServicesUnreachable",
+        severity: Health::Failing,
+        predicate: "cannot connect to Services",
+        advice: "Check the host's firewall, and run 'ironclad doctor' there",
+    },
+    ConditionRule {
+        condition: host::MANIFESTS_APPLIED,
+        reason: "ManifestsFailed",
+        severity: Health::Degraded,
+        predicate: "cannot apply its manifests directory",
+        advice: "Correct the file",
+    },
+    ConditionRule {
+        condition: host::OBJECTS_READABLE,
+        reason: "ObjectsUnreadable",
+        severity: Health::Failing,
+        predicate: "cannot read all stored objects",
+        advice: "Restore the key, or see 'Delete an unreadable object' in docs/troubleshooting.md",
+    },
+    ConditionRule {
+        condition: host::HISTORY_RECORDED,
+        reason: "HistoryNotRecorded",
+        severity: Health::Degraded,
+        predicate: "does not record changes",
+        advice: "See docs/operations/history.md",
+    },
+    ConditionRule {
+        condition: host::IMAGES_AVAILABLE,
+        reason: "PushedImageLost",
+        severity: Health::Degraded,
+        predicate: "misses a pushed image",
+        advice: "See docs/operations/registry.md",
+    },
+];
+
+fn typed(object: &Object) -> Host {
+    Host { status: object.status(), ..Host::new(object.name(), object.spec()) }
+}
+
+/// Returns the cluster's hosts, if the user may read them.
+fn all(cluster: &Cluster) -> Vec<Host> {
+    let objects = cluster.list_if_allowed(&GroupKind::of::<Host>(), "");
+    objects.iter().map(|object| typed(object)).filter(|host| !host.has_left()).collect()
+}
+
+fn find(cluster: &Cluster, name: &str) -> Option<Host> {
+    let objects = cluster.list_if_allowed(&GroupKind::of::<Host>(), "");
+    objects.iter().find(|object| object.name() == name).map(|object| typed(object))
+}
+
+fn report_age_seconds(cluster: &Cluster, host: &Host) -> Option<i64> {
+    host.status.heartbeat_time.map(|time| cluster.seconds_since(time.0))
+}
+
+fn is_silent(cluster: &Cluster, host: &Host) -> bool {
+    report_age_seconds(cluster, host)
+        .is_some_and(|age| age > MAX_REPORT_AGE_SECONDS || host.ready() == ConditionStatus::Unknown)
+}
+
+/// Returns whether a host has recently announced a shutdown, and has not reported since.
+pub(super) fn is_rebooting(cluster: &Cluster, name: &str) -> bool {
+    let announced = find(cluster, name).and_then(|host| host.status.shutdown_time);
+    announced.is_some_and(|time| cluster.seconds_since(time.0).abs() < REBOOT_SECONDS)
+}
+
+fn has_working_member(cluster: &Cluster, host: &Host) -> bool {
+    !is_silent(cluster, host)
+        && host.daemon("store").is_none_or(|store| store.state != DaemonState::Failed)
+}
+
+/// Returns a space and a sentence about the quorum if the store member of `name` may be down.
+pub(super) fn quorum_margin(cluster: &Cluster, name: &str) -> String {
+    let is_voter = |host: &Host| {
+        host.is_control_plane()
+            && host.daemon("store").is_some()
+            && host.status.store_role != Some(StoreRole::Learner)
+    };
+    if !find(cluster, name)
+        .is_some_and(|host| is_voter(&host) && !has_working_member(cluster, &host))
+    {
+        return String::new();
+    }
+
+    let voters = Vec::from_iter(all(cluster).into_iter().filter(is_voter));
+    let working = voters.iter().filter(|host| has_working_member(cluster, host)).count();
+    let members = format!(" {working} of {} store members are known to work", voters.len());
+    match working.checked_sub(voters.len() / 2 + 1) {
+        None => String::new(),
+        Some(0) => format!("{members}, so the next failure loses the quorum."),
+        Some(margin) => {
+            format!("{members}, and the quorum survives {}.", text::count(margin, "more failure"))
+        }
+    }
+}
+
+pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
+    let this = &object.reference;
+    let host = typed(object);
+    if host.has_left() {
+        return Assessment::healthy("removed");
+    }
+    if host.status.heartbeat_time.is_none() {
+        return Assessment::unknown("its host agent has not reported");
+    }
+    if is_rebooting(cluster, host.name()) {
+        return Assessment::progressing("rebooting");
+    }
+
+    // A dead host is one problem, which its Node reports.
+    let node = ObjectRef::new::<Node>("", host.name());
+    let is_node_down =
+        host.spec.has_node && cluster.get(&node).found().is_some_and(|node| !node.is_ready());
+    if is_silent(cluster, &host) {
+        let findings =
+            if is_node_down { cluster.follow(&node) } else { vec![silent(cluster, this)] };
+        return Assessment::new("not reporting", findings);
+    }
+
+    let mut findings = Vec::from_iter(failing_daemons(cluster, &host));
+    findings.extend(rejected_settings(this, &host));
+    findings.extend(failing_conditions(this, &host));
+    findings.extend(unreachable_from(cluster, &host));
+    Assessment::new(format!("daemons: {}", host.status.daemon_summary), findings)
+}
+
+fn on_host(finding: Finding) -> Finding {
+    finding.fix("Check its components, on the host", command!("sudo ironclad status"))
+}
+
+fn silent(cluster: &Cluster, this: &ObjectRef) -> Finding {
+    let cause = format!(
+        "{this} is not reporting: its host agent is down, or cannot write to the API.{}",
+        quorum_margin(cluster, &this.name)
+    );
+    on_host(Finding::new("HostNotReporting", this, cause))
+}
+
+/// Returns the failure of a host's node agent, which explains why its Node is not ready.
+pub(super) fn failed_node_agent(cluster: &Cluster, name: &str) -> Option<Finding> {
+    let host = find(cluster, name).filter(|host| !is_silent(cluster, host))?;
+    host.daemon("node-agent").filter(|daemon| daemon.state != DaemonState::Healthy)?;
+    failing_daemons(cluster, &host)
+}
+
+fn failing_daemons(cluster: &Cluster, host: &Host) -> Option<Finding> {
+    let this = ObjectRef::new::<Host>("", host.name());
+    let daemons = host.status.daemons.iter();
+    let failing = Vec::from_iter(daemons.filter(|daemon| daemon.state != DaemonState::Healthy));
+    if failing.is_empty() {
+        return None;
+    }
+
+    let descriptions = failing.iter().map(|daemon| {
+        let state = match daemon.state {
+            DaemonState::Starting => "has not started",
+            DaemonState::Degraded => "is degraded",
+            _ => "has failed",
+        };
+        match text::clause(&daemon.message) {
+            "" => format!("{} {state}", daemon.name),
+            message => format!("{} {state} ({message})", daemon.name),
+        }
+    });
+    let cause =
+        format!("On {this}, {}.{}", text::list(descriptions), quorum_margin(cluster, host.name()));
+
+    let has_failed = failing.iter().any(|daemon| daemon.state == DaemonState::Failed);
+    let finding = on_host(Finding::new("DaemonUnhealthy", &this, cause));
+    Some(if has_failed { finding } else { finding.degraded() })
+}
+
+fn rejected_settings(this: &ObjectRef, host: &Host) -> Option<Finding> {
+    let config =
+        host.status.config.as_ref().filter(|config| !config.rejected_revision.is_empty())?;
+    let cause =
+        format!("{this} cannot use the cluster's settings: {}.", text::clause(&config.message));
+    Some(
+        Finding::new("SettingsRejected", this, cause)
+            .degraded()
+            .advice("Repair the host, or change the setting with 'ironclad config set'"),
+    )
+}
+
+fn failing_conditions(this: &ObjectRef, host: &Host) -> Vec<Finding> {
+    let failing = host
+        .status
+        .conditions
+        .iter()
+        .filter(|condition| condition.status == ConditionStatus::False);
+
+    let findings = failing.filter_map(|condition| {
+        let detail = text::clause(&condition.message);
+        if condition.type_ == host::BACKUPS_HEALTHY && host.is_control_plane() {
+            return Some(backups_failing(format!(
+                "{this} does not back up the cluster: {detail}."
+            )));
+        }
+
+        let rule = CONDITION_RULES.iter().find(|rule| rule.condition == condition.type_)?;
+        let cause = format!("{this} {}: {detail}.", rule.predicate);
+        Some(Finding::new(rule.reason, this, cause).severity(rule.severity).advice(rule.advice))
+    });
+    findings.collect()
+}
+
+/// Reports the nodes that `host` cannot reach, although they are up.
+fn unreachable_from(cluster: &Cluster, host: &Host) -> Option<Finding> {
+    let is_up = |host: &Host| {
+        host.status.shutdown_time.is_none()
+            && report_age_seconds(cluster, host).is_some_and(|age| age <= MISSED_HEARTBEAT_SECONDS)
+    };
+    if host.status.unreachable_nodes.is_empty() || !host.is_control_plane() || !is_up(host) {
+        return None;
+    }
+
+    let hosts = Vec::from_iter(all(cluster).into_iter().filter(is_up));
+    let misses = |from: &Host, to: &Host| {
+        from.is_control_plane()
+            && from.status.unreachable_nodes.iter().any(|name| name == to.name())
+    };
+    let cut_off_from = |one: &Host| {
+        Vec::from_iter(hosts.iter().filter(|other| misses(one, other) || misses(other, one)))
+    };
+
+    // The end with the most broken links is at fault. Each observer names the same one.
+    let peers = Some(cut_off_from(host)).filter(|peers| !peers.is_empty())?;
+    let ends = peers.into_iter().chain([host]);
+    let culprit = ends.max_by_key(|end| (cut_off_from(end).len(), end.name()))?;
+
+    let node = ObjectRef::new::<Node>("", culprit.name());
+    let others = text::list(cut_off_from(culprit).into_iter().map(Host::name));
+    let cause = format!("The pod network between {node} and {others} is broken.");
+    let finding = Finding::new("PodNetworkBroken", &node, cause);
+    Some(
+        on_host(finding)
+            .advice("Check the firewalls between them; see docs/operations/firewalls.md"),
+    )
+}
+
+/// Returns the broken links of the pod network.
+pub(super) fn pod_network(cluster: &Cluster) -> Vec<Finding> {
+    all(cluster).iter().filter_map(|host| unreachable_from(cluster, host)).collect()
+}
+
+/// All hosts and volumes share a target, so their failures have one root.
+fn backups_failing(cause: String) -> Finding {
+    Finding::new("BackupsFailing", &ObjectRef::new::<BackupReport>("", backup_report::NAME), cause)
+        .fix("Check the target and each kind of backup", command!("ironclad status"))
+        .fix("After the repair, take a backup", command!("ironclad backup create"))
+}
+
+pub(super) fn assess_backups(cluster: &Cluster, report: &Object) -> Assessment {
+    let status: BackupReportStatus = report.status();
+    let Some(checked) = status.check_time else {
+        return Assessment::progressing("not checked yet");
+    };
+
+    let hosts = cluster.list_if_allowed(&GroupKind::of::<Host>(), "");
+    let mut findings =
+        cluster.follow_all(hosts.iter().filter(|host| typed(host).is_control_plane()));
+    findings.retain(|finding| finding.root == report.reference);
+
+    if backup_report::is_recent(status.check_time, cluster.now) {
+        let failing = status.checks.iter().filter(|check| check.state == CheckState::Degraded);
+        findings.extend(failing.map(|check| {
+            backups_failing(format!(
+                "The check of {} fails: {}.",
+                check.name,
+                text::clause(&check.message)
+            ))
+        }));
+    } else {
+        let cause = format!("The volumes' backups have not been checked since {}.", checked.0);
+        findings.push(backups_failing(cause).degraded());
+    }
+    Assessment::new(format!("checked {}", cluster.ago(checked.0)), findings)
+}
+
+pub(super) fn assess_notifications(_: &Cluster, report: &Object) -> Assessment {
+    let Some(error) = report.status::<NotificationReportStatus>().error else {
+        return Assessment::healthy("no delivery has failed");
+    };
+
+    let cause = format!("Notifications are not delivered: {}.", text::clause(&error));
+    let finding = Finding::new("NotificationsFailing", &report.reference, cause).degraded().fix(
+        "Correct the settings with 'ironclad notify set', and test them",
+        command!("ironclad notify test"),
+    );
+    Assessment::new("not delivered", [finding])
+}

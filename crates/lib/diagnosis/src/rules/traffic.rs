@@ -1,0 +1,194 @@
+//! Explains what visitors get from an Ingress or a route. A ready pod can still fail every request.
+
+use std::rc::Rc;
+
+use k8s_openapi::api::core::v1::Service;
+use kinds::route_traffic::{FailureKind, RouteFailure};
+use shell::command;
+
+use super::template::TemplateOwner;
+use super::{host, missing, pod, service};
+use crate::cluster::Cluster;
+use crate::command;
+use crate::finding::{Assessment, Finding, Health};
+use crate::object::{Object, ObjectRef};
+
+/// Requests count as still failing for this long after the last one did.
+const ONGOING_SECONDS: i64 = 20;
+
+/// Maximum number of a route's Services whose logs are read, and of pods for each.
+const MAX_BACKENDS: usize = 4;
+const MAX_PODS: usize = 2;
+
+/// The statuses with which the proxy itself responds while pods are replaced.
+const GATEWAY_ERRORS: [u16; 2] = [502, 503];
+
+fn is_ongoing(cluster: &Cluster, failure: &RouteFailure) -> bool {
+    cluster.seconds_since(failure.last_time.0) <= ONGOING_SECONDS
+}
+
+/// Returns a sentence without its period. It has no counts, which would change with each report.
+fn symptom(route: &ObjectRef, failure: &RouteFailure) -> String {
+    let visitors = if failure.percent >= 90 { "Visitors" } else { "Some visitors" };
+    let result = match failure.kind {
+        FailureKind::ServerError => format!("get the status {}", failure.status),
+        FailureKind::Timeout => "get no response, and their requests time out".to_owned(),
+        FailureKind::RedirectLoop => "are caught in a redirect loop".to_owned(),
+        FailureKind::Rejected => {
+            format!("get the status {} for URLs that used to work", failure.status)
+        }
+    };
+    format!("{visitors} of {route} {result}")
+}
+
+/// Adds what the visitors of `route` get to what is `known` from objects.
+pub(super) fn assess(
+    cluster: &Cluster,
+    route: &Object,
+    backends: &[ObjectRef],
+    known: Assessment,
+) -> Assessment {
+    let this = &route.reference;
+    let failures = cluster.route_failures(route.namespace());
+    let Some(failure) = failures.get(this) else { return known };
+    let is_ongoing = is_ongoing(cluster, failure);
+
+    // What was only a note, or was given more time, is a cause once visitors notice it.
+    let is_backend_failure =
+        matches!(failure.kind, FailureKind::ServerError | FailureKind::Timeout);
+    let explains = |finding: &Finding| match finding.severity {
+        Health::Failing => true,
+        Health::Healthy => finding.reason == "ScaledToZero" && failure.status == 503,
+        _ => {
+            is_backend_failure
+                && is_ongoing
+                && finding.root != *this
+                && finding.root.kind.kind != "Secret"
+        }
+    };
+    let (mut causes, others): (Vec<_>, Vec<_>) = known.findings.iter().cloned().partition(explains);
+    if causes.is_empty() {
+        causes = find_causes(cluster, this, backends, failure);
+    }
+    if causes.is_empty() {
+        return known;
+    }
+
+    let summary = format!("{}% of the latest requests failed", failure.percent);
+    let evidence = format!("{}, last {}", symptom(this, failure), cluster.ago(failure.last_time.0));
+    let causes =
+        causes.into_iter().map(|finding| finding.severity(Health::Failing).status(&evidence));
+    Assessment::new(summary, causes.chain(others))
+}
+
+/// Looks behind a route whose objects seem to be in order.
+fn find_causes(
+    cluster: &Cluster,
+    route: &ObjectRef,
+    backends: &[ObjectRef],
+    failure: &RouteFailure,
+) -> Vec<Finding> {
+    let pods = ready_pods(cluster, backends);
+    let is_gateway_error = GATEWAY_ERRORS.contains(&failure.status);
+
+    // Without new requests, an application's error stands until its pods are replaced.
+    let is_replaced = pods.iter().any(|pod| pod.metadata.creation_timestamp > failure.last_time.0);
+    if !is_ongoing(cluster, failure)
+        && (is_gateway_error || is_replaced || failure.kind == FailureKind::Rejected)
+    {
+        return Vec::new();
+    }
+
+    let symptom = symptom(route, failure);
+    let reason = match failure.kind {
+        FailureKind::ServerError => "ServerErrors",
+        FailureKind::Timeout => "RequestsTimeOut",
+        FailureKind::RedirectLoop => {
+            let finding = Finding::new("RedirectLoop", route, format!("{symptom}."))
+                .advice("If the application redirects to HTTPS, make it trust X-Forwarded-Proto")
+                .fix("Check the redirects of the route", command::edit(route));
+            return vec![finding];
+        }
+        FailureKind::Rejected => {
+            let finding = Finding::new("RequestsRejected", route, format!("{symptom}."))
+                .fix("Check the hosts, paths and access rules of the route", command::edit(route))
+                .advice("Check the last change of the application");
+            return vec![finding];
+        }
+    };
+
+    if is_gateway_error || failure.kind == FailureKind::Timeout {
+        let broken_links = host::pod_network(cluster);
+        if !broken_links.is_empty() {
+            return broken_links;
+        }
+    }
+
+    let logged = logged_error(cluster, &pods);
+    let finding = match (logged, pods.first()) {
+        (Some(finding), _) if finding.reason != pod::REPEATING_ERROR => finding,
+        (Some(finding), _) => Finding {
+            reason: reason.to_owned(),
+            cause: format!("{symptom}. {}", finding.cause),
+            ..finding
+        },
+        (None, Some(pod)) if backends.len() == 1 => {
+            let owner = TemplateOwner::of(cluster, pod);
+            let cause = format!("{symptom}, although the pods of {} are ready.", owner.reference);
+            Finding::new(reason, &owner.reference, cause)
+                .fix(
+                    "Read the application's log",
+                    command!("ironclad logs {}", command::target(&owner.reference)),
+                )
+                .fixes(owner.restart())
+                .affecting(&pod.reference)
+        }
+        (None, _) => Finding::new(reason, route, format!("{symptom}."))
+            .fix("Check the servers behind the route", command::describe(route)),
+    };
+    vec![finding]
+}
+
+/// Returns the newest ready pods of each backend.
+fn ready_pods(cluster: &Cluster, backends: &[ObjectRef]) -> Vec<Rc<Object>> {
+    let services = backends.iter().filter(|backend| backend.is::<Service>()).take(MAX_BACKENDS);
+    let newest = services.filter_map(|backend| {
+        let mut pods = service::selected_pods(cluster, &*cluster.get(backend).found()?)?;
+        pods.retain(|pod| pod.is_ready());
+        pods.sort_by_key(|pod| pod.metadata.creation_timestamp);
+        Some(pods.into_iter().rev().take(MAX_PODS))
+    });
+    newest.flatten().collect()
+}
+
+fn logged_error(cluster: &Cluster, pods: &[Rc<Object>]) -> Option<Finding> {
+    pods.iter().find_map(|pod| Some(pod::ongoing_error(cluster, pod)?.affecting(&pod.reference)))
+}
+
+/// Returns a note about what a route's pods are failing at. The counters lag behind a first request.
+pub(super) fn logged_note(cluster: &Cluster, backends: &[ObjectRef]) -> Option<Finding> {
+    logged_error(cluster, &ready_pods(cluster, backends)).map(Finding::intended)
+}
+
+/// Returns the failures of visitors that a workload with ready pods causes.
+pub(super) fn caused_by(cluster: &Cluster, workload: &ObjectRef) -> Vec<Finding> {
+    let failures = cluster.route_failures(&workload.namespace);
+    let findings = failures.keys().flat_map(|route| cluster.follow(route));
+    findings.filter(|finding| finding.root == *workload && finding.needs_attention()).collect()
+}
+
+/// Reports the deleted routes that visitors keep asking for.
+pub(super) fn deleted_routes(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
+    let failures = cluster.route_failures(namespace);
+    let deleted = failures
+        .iter()
+        .filter(|(route, failure)| is_ongoing(cluster, failure) && cluster.get(route).is_missing());
+
+    let findings = deleted.map(|(route, failure)| {
+        let cause = format!("{}, because it was deleted.", symptom(route, failure));
+        Finding { cause, ..missing::not_found(cluster, route) }
+            .advice("If that was intended, this closes by itself within half an hour")
+            .affecting(route)
+    });
+    findings.collect()
+}
