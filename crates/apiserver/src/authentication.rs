@@ -8,6 +8,7 @@ pub(crate) mod impersonation;
 pub(crate) mod jwt;
 pub(crate) mod legacy_token;
 mod request_header;
+pub(crate) mod revocation;
 mod token_webhook;
 
 use std::collections::BTreeMap;

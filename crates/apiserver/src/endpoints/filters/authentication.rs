@@ -12,6 +12,7 @@ use http::Extensions;
 
 use super::{Filter, HttpRequest, HttpResponse, Next, reject};
 use crate::authentication::Authenticator;
+use crate::authentication::revocation::Revocation;
 use crate::endpoints::distribution::use_password_as_token;
 use crate::endpoints::request_info::RequestInfo;
 use crate::endpoints::streaming::upgrade::extract_websocket_token;
@@ -30,6 +31,10 @@ impl Filter for Authentication {
         }
 
         let result = self.authenticator.authenticate(&mut parts).await;
+        let revocation = result
+            .as_ref()
+            .ok()
+            .and_then(|user| Revocation::watch(&self.authenticator, user, &parts));
         let mut request = HttpRequest::from_parts(parts, body);
         let user = match result {
             Ok(user) => user,
@@ -44,7 +49,11 @@ impl Filter for Authentication {
 
         tracing::Span::current().record("user", user.name.as_str());
         request.extensions_mut().insert(user);
-        next.run(request).await
+        let Some(revocation) = revocation else { return next.run(request).await };
+
+        request.extensions_mut().insert(revocation.clone());
+        let response = next.run(request.map(|body| revocation.guard(body))).await;
+        response.map(|body| revocation.guard(body))
     }
 }
 

@@ -66,7 +66,7 @@ pub(crate) async fn serve_port_forward(
     let on_upgrade = upgrade::take_upgrade(parts)?;
     let response = negotiated.response();
 
-    upgrade::spawn_session(ctx, async move {
+    upgrade::spawn_session(ctx, &parts.extensions, async move {
         let Some(io) = upgrade::wait_for_upgrade(on_upgrade).await else { return };
         let result = match negotiated {
             UpgradeProtocol::Spdy { .. } => {

@@ -371,7 +371,11 @@ pub(crate) async fn proxy_request(
         parts.extensions.get::<OnUpgrade>().filter(|_| upgraded_protocol.is_some())
     {
         let server = hyper::upgrade::on(&mut response);
-        upgrade::spawn_session(ctx, relay(client.clone(), server, ctx.shutdown.clone()));
+        upgrade::spawn_session(
+            ctx,
+            &parts.extensions,
+            relay(client.clone(), server, ctx.shutdown.clone()),
+        );
     }
 
     let (mut head, body) = response.into_parts();

@@ -107,7 +107,7 @@ pub(crate) async fn serve_remote_command(
     let on_upgrade = upgrade::take_upgrade(parts)?;
     let response = negotiated.response();
 
-    upgrade::spawn_session(ctx, async move {
+    upgrade::spawn_session(ctx, &parts.extensions, async move {
         let Some(io) = upgrade::wait_for_upgrade(on_upgrade).await else { return };
         match negotiated {
             UpgradeProtocol::WebSocket { protocol, .. } => {

@@ -20,6 +20,7 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
+use crate::authentication::revocation::Revocation;
 use crate::endpoints::message::{HttpResponse, full_response};
 
 /// Maximum size of a WebSocket message. Clients normally send about 32 KiB at a time.
@@ -125,7 +126,7 @@ pub(crate) fn stream_over_websocket<S: Stream<Item = Message> + Send + 'static>(
     let on_upgrade = take_upgrade(parts)?;
     let messages = messages(protocol);
 
-    spawn_session(ctx, async move {
+    spawn_session(ctx, &parts.extensions, async move {
         let Some(io) = wait_for_upgrade(on_upgrade).await else { return };
         let (mut sink, mut source) = accept_websocket(io).await.split();
         tokio::select! {
@@ -143,8 +144,10 @@ pub(crate) fn stream_over_websocket<S: Stream<Item = Message> + Send + 'static>(
 /// Runs an upgraded connection in a task that ends shortly after shutdown begins, at the latest.
 pub(crate) fn spawn_session(
     ctx: &daemon::Context,
+    request: &http::Extensions,
     session: impl Future<Output = ()> + Send + 'static,
 ) {
+    let revoked = Revocation::of_request(request);
     let shutdown = ctx.shutdown.clone();
     let grace_period_over = async move {
         shutdown.cancelled().await;
@@ -157,6 +160,7 @@ pub(crate) fn spawn_session(
     ctx.tasks.spawn(async move {
         tokio::select! {
             () = session => {}
+            () = revoked => {}
             () = grace_period_over => {}
         }
         drop(audit_context);
