@@ -45,6 +45,7 @@ mod flow_control;
 #[doc(hidden)]
 pub mod fuzzing;
 mod history;
+mod host_reports;
 mod image_registry;
 mod ironclad_group;
 mod metrics;

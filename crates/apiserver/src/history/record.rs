@@ -161,6 +161,7 @@ fn is_automatic(request: &Request) -> bool {
 fn is_churn(resource: &Resource, operation: Operation, object: &Value, automatic: bool) -> bool {
     match (&*resource.group, &*resource.plural) {
         ("" | "events.k8s.io", "events") | ("coordination.k8s.io", _) => true,
+        (kinds::GROUP, "problems" | "clusterproblems" | "notificationreports") => true,
         _ if !automatic => false,
         ("", "endpoints") | ("discovery.k8s.io", "endpointslices") => {
             operation != Operation::Delete

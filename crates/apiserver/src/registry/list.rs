@@ -17,6 +17,7 @@ use storage_format::keys::cache_key;
 
 use super::Registry;
 use crate::authorization::node::ReferencedObject;
+use crate::host_reports::{self, Freshness};
 use crate::registry::Outcome;
 use crate::request::{List, ListOptions, Request};
 use crate::storage::cacher::entry::Entry;
@@ -330,6 +331,15 @@ impl Registry {
         validate_list_options(options)?;
         let resource = &request.resource;
         let filter = SelectionPredicate::new(request, options)?;
+
+        // An empty list must not pass for good news while nothing is checked.
+        if matches!(
+            (&*resource.group, &*resource.plural),
+            (kinds::GROUP, "problems" | "clusterproblems")
+        ) {
+            let hosts = host_reports::list(&self.storage);
+            request.warnings.add(Freshness::of(&hosts, self.clock.now()).warning());
+        }
 
         let token = match options.continue_token.as_str() {
             "" => None,

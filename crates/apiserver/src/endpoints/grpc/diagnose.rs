@@ -4,6 +4,7 @@
 //! through `reader`, which authorizes and audits each read as a request of the caller.
 
 mod convert;
+mod problem_list;
 mod reader;
 
 use std::sync::Arc;
@@ -22,12 +23,16 @@ use super::authorization::ObjectCall;
 use super::explain::ExplainService;
 use super::{GrpcService, authenticated_user, to_grpc_status};
 use crate::audit;
+use crate::host_reports::{self, Freshness};
 use crate::request::{Action, ListOptions};
 use reader::CallerReader;
 
 /// Maximum number of diagnoses that run at once. Each user runs one at a time.
 const MAX_CONCURRENT_DIAGNOSES: usize = 3;
 const MAX_WAITING_PER_USER: usize = 256;
+
+/// The user with whose permissions the text of a Problem is found. It has the role `view`.
+const SCAN_VIEWER: &str = "system:ironclad:problem-scan";
 
 /// Maximum length of a DNS name (RFC 1035).
 const MAX_HOST_BYTES: usize = 254;
@@ -69,6 +74,29 @@ impl DiagnosisService {
             Ok(kind.named(namespace, &request.name))
         };
         get.await.map_err(|error: ApiError| to_grpc_status(&error))
+    }
+
+    async fn authorize_list(
+        &self,
+        user: &Arc<User>,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+    ) -> Result<(), Status> {
+        let resource =
+            pb::Resource { group: group.into(), version: "v1".into(), resource: resource.into() };
+        let key =
+            pb::Key { resource: Some(resource), namespace: namespace.into(), name: String::new() };
+        let action = Action::List(ListOptions::default());
+
+        let list =
+            ObjectCall { user: user.clone(), key: Some(key), subresource: String::new(), action };
+        self.api
+            .authorizer
+            .authorize_objects(list)
+            .await
+            .map(drop)
+            .map_err(|error| to_grpc_status(&error))
     }
 
     /// Runs `work` on a blocking thread. If the call is dropped, the reader tells it to stop.
@@ -131,22 +159,76 @@ impl Diagnosis for DiagnosisService {
         call: Call<pb::ListProblemsRequest>,
     ) -> Result<Reply<pb::ListProblemsReply>, Status> {
         let user = authenticated_user(&call)?;
-        let namespace = call.into_inner().namespace;
+        let pb::ListProblemsRequest { namespace, recorded_only } = call.into_inner();
 
         // Without access to pods, an empty result would be misleading.
-        let key = pod_key(namespace.clone(), String::new());
-        let action = Action::List(ListOptions::default());
-        let list = ObjectCall { user: user.clone(), key, subresource: String::new(), action };
-        self.api
-            .authorizer
-            .authorize_objects(list)
-            .await
-            .map_err(|error| to_grpc_status(&error))?;
+        self.authorize_list(&user, "", "pods", &namespace).await?;
+        let hosts = host_reports::list(&self.api.registry.storage);
 
         self.run(user, move |reader, now| {
-            convert::problems(diagnosis::list_problems(reader, &namespace, now))
+            let freshness = Freshness::of(&hosts, now);
+            let recorded = problem_list::recorded(reader, &namespace);
+
+            let mut reply =
+                match recorded_only && freshness == Freshness::Current && recorded.is_ok() {
+                    true => pb::ListProblemsReply::default(),
+                    false => convert::problems(diagnosis::list_problems(reader, &namespace, now)),
+                };
+            reply.findings = problem_list::combine(recorded.unwrap_or_default(), reply.findings);
+            reply.stale = freshness.warning().unwrap_or_default();
+            reply
         })
         .await
+    }
+
+    async fn get_traffic(
+        &self,
+        call: Call<pb::GetTrafficRequest>,
+    ) -> Result<Reply<pb::GetTrafficReply>, Status> {
+        let user = authenticated_user(&call)?;
+        let namespace = call.into_inner().namespace;
+        self.authorize_list(&user, "networking.k8s.io", "ingresses", &namespace).await?;
+
+        let reports =
+            host_reports::traffic(&self.api.registry.storage, &namespace, self.api.ctx.clock.now());
+        Ok(Reply::new(convert::traffic(reports)))
+    }
+
+    /// It bypasses the limiter, which tenants can fill. Only the call is audited, and not its reads.
+    async fn scan(&self, call: Call<pb::ScanRequest>) -> Result<Reply<pb::ScanReply>, Status> {
+        let user = authenticated_user(&call)?;
+        let namespace = call.into_inner().namespace;
+        self.authorize_list(&user, kinds::GROUP, "clusterproblems", "").await?;
+        if !user.in_group(auth::identity::MASTERS) {
+            return Err(Status::permission_denied("only the cluster's host agents may scan"));
+        }
+
+        let storage = &self.api.registry.storage;
+        storage.wait_until_fresh().await.map_err(|error| to_grpc_status(&error))?;
+
+        let cancelled = self.api.ctx.shutdown.child_token();
+        let _cancel_on_drop = cancelled.clone().drop_guard();
+        let reader = |user| {
+            CallerReader::new(
+                self.api.clone(),
+                self.scheduler.clone(),
+                user,
+                None,
+                cancelled.clone(),
+            )
+        };
+        let administrator = reader(user).for_scan(None);
+        let viewer =
+            reader(User::authenticated(SCAN_VIEWER, &[]).into()).for_scan(Some(namespace.clone()));
+
+        let now = self.api.ctx.clock.now();
+        let scan = tokio::task::spawn_blocking(move || {
+            diagnosis::scan(&administrator, &viewer, &namespace, now)
+        });
+        let scan = scan
+            .await
+            .map_err(|_| Status::internal("the scan failed; see the API server's log"))?;
+        Ok(Reply::new(convert::scan(&scan)))
     }
 
     async fn trace_connection(

@@ -1,14 +1,16 @@
 //! Converts between the `diagnosis` crate's types and gRPC messages.
 
+use std::collections::BTreeMap;
+
 use diagnosis::{
-    Assessment, Finding, Health, ObjectRef, Report, SchedulingExplanation, SchedulingHint, Trace,
+    Assessment, Finding, Health, ObjectRef, Report, Scan, SchedulingExplanation, SchedulingHint,
+    Trace,
 };
+use kinds::problem::{MAX_AFFECTED, ObjectName, ProblemSpec};
+use kinds::route_traffic::{PERIOD_SECONDS, RouteTraffic};
 use wire::apiserver as pb;
 
 use crate::endpoints::grpc::history::VisibleChange;
-
-/// Maximum number of affected objects that a finding names.
-const MAX_AFFECTED: usize = 20;
 
 /// Maximum number of nodes that one scheduling reason names.
 const MAX_NODES_NAMED: usize = 3;
@@ -25,7 +27,7 @@ pub(super) fn diagnosis(object: &ObjectRef, report: Report<Assessment>) -> pb::D
 
 pub(super) fn problems(report: Report<Vec<Finding>>) -> pb::ListProblemsReply {
     let findings = report.result.into_iter().map(finding).collect();
-    pb::ListProblemsReply { findings, unchecked: report.unchecked }
+    pb::ListProblemsReply { findings, unchecked: report.unchecked, stale: String::new() }
 }
 
 pub(super) fn trace(report: Report<Trace>) -> pb::TraceConnectionReply {
@@ -58,10 +60,8 @@ pub(super) fn scheduling_explanation(mut reply: pb::WhyReply) -> SchedulingExpla
 }
 
 fn finding(finding: Finding) -> pb::Finding {
-    // Users know their workloads by name, and not the ReplicaSets and pods that those generate.
-    let mut affected: Vec<&ObjectRef> = finding.affected.iter().collect();
-    affected
-        .sort_by_key(|object| ["ReplicaSet", "Pod"].iter().position(|k| *k == object.kind.kind));
+    let affected =
+        finding.affected_owners_first().into_iter().take(MAX_AFFECTED).map(reference).collect();
 
     let evidence = finding.evidence.into_iter().map(|evidence| pb::finding::Evidence {
         source: evidence.source.as_str().to_owned(),
@@ -78,16 +78,54 @@ fn finding(finding: Finding) -> pb::Finding {
         cause: finding.cause,
         root: Some(reference(&finding.root)),
         path: finding.path.iter().map(reference).collect(),
-        affected_count: u32::try_from(affected.len()).unwrap_or(u32::MAX),
-        affected: affected.into_iter().take(MAX_AFFECTED).map(reference).collect(),
+        affected_count: u32::try_from(finding.affected.len()).unwrap_or(u32::MAX),
+        affected,
         evidence: evidence.collect(),
         fixes: fixes.collect(),
+        ..pb::Finding::default()
     }
 }
 
 fn reference(object: &ObjectRef) -> pb::ObjectReference {
     let ObjectRef { kind, namespace, name } = object.clone();
     pb::ObjectReference { group: kind.group, kind: kind.kind, namespace, name }
+}
+
+pub(super) fn object_reference(
+    ObjectName { group, kind, namespace, name }: ObjectName,
+) -> pb::ObjectReference {
+    pb::ObjectReference { group, kind, namespace, name }
+}
+
+pub(super) fn scan(scan: &Scan) -> pb::ScanReply {
+    let encode = |spec: &ProblemSpec| serde_json::json!(spec).to_string().into();
+    pb::ScanReply {
+        problems: scan.problems.iter().map(encode).collect(),
+        cluster_problems: scan.cluster_problems.iter().map(encode).collect(),
+        incomplete: scan.is_incomplete,
+    }
+}
+
+/// Sums up the hosts' reports.
+pub(super) fn traffic(reports: Vec<RouteTraffic>) -> pb::GetTrafficReply {
+    let mut by_route = BTreeMap::<ObjectName, Vec<RouteTraffic>>::new();
+    for report in reports.into_iter().filter(|report| report.requests > 0) {
+        by_route.entry(report.route.clone()).or_default().push(report);
+    }
+
+    let routes = by_route.into_iter().map(|(route, reports)| {
+        let requests: u64 = reports.iter().map(|report| u64::from(report.requests)).sum();
+        let latency_share = |report: &RouteTraffic| {
+            u64::from(report.mean_latency_micros) * u64::from(report.requests) / requests
+        };
+        pb::get_traffic_reply::Route {
+            route: Some(object_reference(route)),
+            requests,
+            errors: reports.iter().map(|report| u64::from(report.errors)).sum(),
+            mean_latency_micros: reports.iter().map(latency_share).sum(),
+        }
+    });
+    pb::GetTrafficReply { routes: routes.collect(), period_seconds: PERIOD_SECONDS }
 }
 
 fn health(health: Health) -> i32 {

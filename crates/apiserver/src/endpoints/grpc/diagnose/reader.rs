@@ -14,6 +14,7 @@ use diagnosis::{
     ServedKind,
 };
 use futures::TryStreamExt as _;
+use kinds::route_traffic::RouteTraffic;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request as Call, Status};
@@ -26,15 +27,19 @@ use crate::audit::AuditContext;
 use crate::endpoints::audit_details;
 use crate::endpoints::grpc::GrpcService;
 use crate::endpoints::grpc::explain::ExplainService;
-use crate::history;
 use crate::registry::Outcome;
 use crate::request::{Action, ListOptions};
+use crate::{history, host_reports};
 
 /// After this long, a diagnosis reports what it has found so far.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The limit for one read, which may involve a node, the scheduler or a conversion webhook.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The same limits for the scans that run all the time. A dead node must not hold them up.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(15);
+const SCAN_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How much of a log is searched for the cause of an exit.
 const LOG_TAIL_LINES: i64 = 50;
@@ -59,6 +64,9 @@ pub(super) struct CallerReader {
     cancelled: CancellationToken,
     /// In the monotonic time of the API server's clock.
     deadline: Duration,
+    read_timeout: Duration,
+    /// If set, everything outside this namespace is forbidden, whatever the user may read.
+    only_namespace: Option<String>,
     runtime: Handle,
     /// The preferred version of each kind.
     resources: BTreeMap<GroupKind, Arc<Resource>>,
@@ -89,9 +97,24 @@ impl CallerReader {
             audit,
             cancelled,
             deadline,
+            read_timeout: READ_TIMEOUT,
+            only_namespace: None,
             runtime,
             resources,
             remaining_bytes,
+        }
+    }
+
+    /// Applies the limits of a scan.
+    pub(super) fn for_scan(self, only_namespace: Option<String>) -> Self {
+        let deadline = self.api.ctx.clock.monotonic() + SCAN_TIMEOUT;
+        Self { deadline, read_timeout: SCAN_READ_TIMEOUT, only_namespace, ..self }
+    }
+
+    fn check_namespace(&self, namespace: &str) -> Result<(), ReadError> {
+        match &self.only_namespace {
+            Some(only) if only != namespace => Err(ReadError::Forbidden),
+            _ => Ok(()),
         }
     }
 
@@ -110,7 +133,8 @@ impl CallerReader {
 
         self.runtime.block_on(async {
             let read = Box::pin(audit_details::record_nested_call(self.audit.as_deref(), read));
-            let read = self.cancelled.run_until_cancelled(tokio::time::timeout(READ_TIMEOUT, read));
+            let read =
+                self.cancelled.run_until_cancelled(tokio::time::timeout(self.read_timeout, read));
             read.await.and_then(Result::ok).unwrap_or_else(timed_out)
         })
     }
@@ -119,6 +143,8 @@ impl CallerReader {
         let resource = self.resources.get(&object.kind);
         let resource =
             resource.ok_or_else(|| Status::unimplemented("no such kind in this API group"))?;
+        let namespace = if resource.namespaced { &*object.namespace } else { "" };
+        self.check_namespace(namespace).map_err(|_| Status::permission_denied(""))?;
 
         let resource = Some(pb::Resource {
             group: resource.group.to_string(),
@@ -182,6 +208,8 @@ impl ClusterReader for CallerReader {
 
     fn changes(&self, object: &ObjectRef) -> Result<Vec<Change>, ReadError> {
         let Some(resource) = self.resources.get(&object.kind) else { return Ok(Vec::new()) };
+        self.check_namespace(if resource.namespaced { &object.namespace } else { "" })?;
+
         let request = pb::ListChangesRequest {
             object: Some(history::object_key(resource, &object.namespace, &object.name)),
             limit: MAX_CHANGES,
@@ -194,6 +222,7 @@ impl ClusterReader for CallerReader {
     }
 
     fn log_tail(&self, log: &ContainerLog) -> Result<String, ReadError> {
+        self.check_namespace(&log.pod.namespace)?;
         let call = self.call(pb::LogsRequest {
             namespace: log.pod.namespace.clone(),
             pod: log.pod.name.clone(),
@@ -219,6 +248,7 @@ impl ClusterReader for CallerReader {
     }
 
     fn listening_sockets(&self, pod: &ObjectRef) -> Result<Vec<SocketAddr>, ReadError> {
+        self.check_namespace(&pod.namespace)?;
         let call = self.call(pb::SocketsRequest {
             namespace: pod.namespace.clone(),
             pod: pod.name.clone(),
@@ -228,7 +258,14 @@ impl ClusterReader for CallerReader {
         Ok(reply.get_ref().addresses.iter().filter_map(|address| address.parse().ok()).collect())
     }
 
+    fn traffic(&self, namespace: &str) -> Result<Vec<RouteTraffic>, ReadError> {
+        // A user who may list the Ingresses may see their traffic.
+        self.list(&GroupKind::new("networking.k8s.io", "Ingress"), namespace)?;
+        Ok(host_reports::traffic(&self.api.registry.storage, namespace, self.api.ctx.clock.now()))
+    }
+
     fn explain_scheduling(&self, pod: &ObjectRef) -> Result<SchedulingExplanation, ReadError> {
+        self.check_namespace(&pod.namespace)?;
         let call =
             self.call(pb::WhyRequest { namespace: pod.namespace.clone(), name: pod.name.clone() });
         let reply = self.block_on(self.scheduler.why(call)).map_err(read_error)?;
