@@ -15,6 +15,7 @@ pub(crate) mod multi_node;
 pub(crate) mod multi_process;
 pub(crate) mod node_credentials;
 pub(crate) mod packaging;
+pub(crate) mod problems;
 pub(crate) mod purge;
 pub(crate) mod recovery_drills;
 pub(crate) mod rolling_upgrade;
@@ -41,6 +42,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         multi_process::trials(),
         node_credentials::trials(),
         packaging::trials(),
+        problems::trials(),
         purge::trials(),
         recovery_drills::trials(),
         rolling_upgrade::trials(),
