@@ -22,6 +22,7 @@ use client::informer::service_key_index;
 use client::plan::object_reference;
 use client::{Cache, Client, EventType, InformerSpec, Key, Recorder};
 use daemon::{Backoff, Channel, Context, DaemonFuture, ListenAddress};
+use ingress_verdict::reservation::is_address_reservation;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -51,6 +52,7 @@ use config::DualStackCidrs;
 pub use config::{Config, IpvsScheduler};
 use host_settings::HostSettings;
 use linux::routes;
+use load_balancer::candidacy::{Candidacy, node_addresses};
 use load_balancer::l2;
 use metrics::{IpFamily, SyncMetrics};
 use model::change_tracker::{FrontendMap, ModelChange};
@@ -79,9 +81,6 @@ const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// Backoff bounds for retrying a failed sync.
 const RETRY_INITIAL: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(30);
-
-/// The label that excludes a node from load balancing.
-const EXCLUDE_FROM_LB_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// The Node fields that the proxy caches.
 const NODE_FIELDS: [&str; 9] = [
@@ -179,6 +178,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     let mut nodes = NodeAddresses::new(&cache, config, &protector, &last_blocked)?;
     let mut reachability = failure_detector::start(&cache, config, &ctx);
     let mut last_unreachable = Vec::<String>::new();
+    let mut candidacy = Candidacy::new(&ctx);
     let dns_server = config.dns_server();
     let mut repair_timer = tokio::time::interval(routes::RESYNC_INTERVAL);
     repair_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -236,7 +236,8 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
         }
 
         if config.load_balancer {
-            data_plane.publish_load_balancer_ips(&cache, &config.node_name);
+            data_plane.ipv4.publish_load_balancer_ips(&mut candidacy, &cache, local_node);
+            data_plane.ipv6.publish_load_balancer_ips(&mut candidacy, &cache, local_node);
         }
 
         let mut resync_delay = None;
@@ -268,6 +269,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
             () = tokio::time::sleep(protector.refresh_interval().unwrap_or(Duration::MAX)), if synced => {}
             () = tokio::time::sleep(publisher.retry_delay().unwrap_or(Duration::MAX)), if synced => {}
             Ok(()) = reachability.changed() => {}
+            Ok(()) = candidacy.reports.changed() => {}
             Ok(()) = blocked_cidrs.changed() => {}
             () = table.damaged() => {}
             _ = repair_timer.tick() => data_plane.repair(&repairs).await,
@@ -380,12 +382,24 @@ struct FamilyDataPlane<A> {
     frontends: FrontendMap<A>,
     proxier: proxier::Proxier<A>,
     /// Passes LoadBalancer IPs to the layer 2 announcer.
-    announcer: watch::Sender<BTreeSet<A>>,
+    announcer: watch::Sender<l2::Candidates<A>>,
 }
 
 impl<A: Address + l2::NeighborProtocol> FamilyDataPlane<A> {
     fn start(proxier: proxier::Proxier<A>, ctx: &Context) -> Self {
         Self { frontends: FrontendMap::default(), proxier, announcer: l2::start(ctx).candidates }
+    }
+
+    fn publish_load_balancer_ips(
+        &self,
+        candidacy: &mut Candidacy,
+        cache: &Cache,
+        node: LocalNode<'_>,
+    ) {
+        let candidates = candidacy.rate(self.frontends.load_balancer_ips(), cache, node);
+        if *self.announcer.borrow() != candidates {
+            self.announcer.send_replace(candidates);
+        }
     }
 }
 
@@ -430,11 +444,6 @@ impl DualStackDataPlane {
             .into_iter()
             .chain(self.ipv4.frontends.health_checks())
             .collect()
-    }
-
-    fn publish_load_balancer_ips(&self, cache: &Cache, node: &str) {
-        publish_load_balancer_ips(cache, node, &self.ipv4.frontends, &self.ipv4.announcer);
-        publish_load_balancer_ips(cache, node, &self.ipv6.frontends, &self.ipv6.announcer);
     }
 
     fn has_pending_work(&self) -> bool {
@@ -572,7 +581,8 @@ fn requested_frontends(
         };
     }
 
-    let service = cache.get_by_key::<Service>(key).filter(|_| config.services);
+    let service = cache.get_by_key::<Service>(key);
+    let service = service.filter(|service| config.services && !is_address_reservation(service));
     let slices =
         cache.by_index::<EndpointSlice>(SERVICE_INDEX, &format!("{}/{}", key.namespace, key.name));
 
@@ -584,35 +594,9 @@ fn requested_frontends(
     }
 }
 
-/// Publishes the LoadBalancer IPs that this node may announce. Skips node addresses, and everything
-/// if the node is excluded.
-fn publish_load_balancer_ips<A: Address>(
-    cache: &Cache,
-    node: &str,
-    frontends: &FrontendMap<A>,
-    sender: &watch::Sender<BTreeSet<A>>,
-) {
-    let mut announced = frontends.load_balancer_ips();
-    if !announced.is_empty() {
-        let node_ips = node_addresses::<A>(cache);
-        let is_eligible = node_label(cache, node, EXCLUDE_FROM_LB_LABEL).is_none();
-        announced.retain(|address| is_eligible && !node_ips.contains(address));
-    }
-
-    sender.send_if_modified(|last| std::mem::replace(last, announced.clone()) != announced);
-}
-
 /// Returns the value of a node's label.
 fn node_label(cache: &Cache, node: &str, label: &str) -> Option<String> {
     cache.get::<Node>("", node)?.metadata.labels.as_ref()?.get(label).cloned()
-}
-
-/// The addresses of all nodes.
-fn node_addresses<A: Address>(cache: &Cache) -> BTreeSet<A> {
-    let nodes = cache.list::<Node>();
-    let addresses =
-        nodes.iter().flat_map(|node| &node.status).flat_map(|s| s.addresses.iter().flatten());
-    addresses.filter_map(|address| address.address.parse().ok()).collect()
 }
 
 /// Where the pod network's controllers publish the paths that they have chosen.

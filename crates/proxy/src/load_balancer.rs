@@ -1,3 +1,4 @@
 //! The node's part in Services of type LoadBalancer.
 
+pub(crate) mod candidacy;
 pub(crate) mod l2;

@@ -240,6 +240,43 @@ pub enum Masquerade {
     Always,
 }
 
+/// What decides how well a node can serve a LoadBalancer IP.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LoadBalancerIp {
+    /// Whether a usable endpoint is on this node, or on one that it reaches.
+    pub has_reachable_endpoint: bool,
+    /// Whether the endpoint is this node's Ingress controller.
+    pub is_gateway: bool,
+}
+
+impl LoadBalancerIp {
+    fn of(slices: &[SlicePort<'_>], examined_max: usize, local_node: LocalNode<'_>) -> Self {
+        let endpoints = slices.iter().flat_map(|port| port.slice.endpoints.iter().flatten());
+        let has_reachable_endpoint = endpoints.take(examined_max).any(|endpoint| {
+            let conditions = endpoint.conditions.clone().unwrap_or_default();
+            (conditions.ready != Some(false) || conditions.serving == Some(true))
+                && endpoint
+                    .node_name
+                    .as_ref()
+                    .is_none_or(|node| !local_node.unreachable.contains(node))
+        });
+
+        let labels = slices.first().and_then(|port| port.slice.metadata.labels.as_ref());
+        let manager =
+            labels.and_then(|labels| labels.get("endpointslice.kubernetes.io/managed-by"));
+        Self {
+            has_reachable_endpoint,
+            is_gateway: manager.is_some_and(|name| name == "ironclad-ingress"),
+        }
+    }
+
+    /// Adds another port or Service with the same IP.
+    fn merge(&mut self, other: Self) {
+        self.has_reachable_endpoint |= other.has_reachable_endpoint;
+        self.is_gateway |= other.is_gateway;
+    }
+}
+
 /// A set of frontends on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceModel<A = Ipv4Addr> {
@@ -248,7 +285,7 @@ pub struct ServiceModel<A = Ipv4Addr> {
     /// The health checks, by `healthCheckNodePort`.
     pub health_checks: BTreeMap<u16, HealthCheck>,
     /// The LoadBalancer IPs that this node can announce because it has usable endpoints.
-    pub load_balancer_ips: BTreeSet<A>,
+    pub load_balancer_ips: BTreeMap<A, LoadBalancerIp>,
     /// Whether frontends or endpoints were left out because a Service is too large.
     pub is_truncated: bool,
 }
@@ -258,7 +295,7 @@ impl<A> Default for ServiceModel<A> {
         Self {
             frontends: BTreeMap::new(),
             health_checks: BTreeMap::new(),
-            load_balancer_ips: BTreeSet::new(),
+            load_balancer_ips: BTreeMap::new(),
             is_truncated: false,
         }
     }
@@ -710,6 +747,8 @@ impl<A: Address> ServiceModel<A> {
             let is_granted =
                 granted.as_ref().is_none_or(|ports| ports.contains(&(protocol, port.port)));
             let granted_ips = if is_granted { &load_balancer_ips[..] } else { &[] };
+            let rating =
+                std::cell::LazyCell::new(|| LoadBalancerIp::of(slices, examined_max, local_node));
             for address in granted_ips {
                 let frontend = Frontend::Address(*address, protocol, number);
                 let backend = Backend {
@@ -719,7 +758,7 @@ impl<A: Address> ServiceModel<A> {
                 };
 
                 if is_builtin_class && !backend.internal_only && !backend.endpoints.is_empty() {
-                    self.load_balancer_ips.insert(*address);
+                    self.load_balancer_ips.entry(*address).or_default().merge(*rating);
                 }
 
                 self.frontends.insert(frontend, backend);

@@ -36,6 +36,8 @@ pub(crate) struct PortProtector {
     api_servers: Option<EndpointSlice>,
     /// The Ingress controller's ports that `current` was computed from.
     ingress_ports: BTreeSet<u16>,
+    /// Likewise, its floating addresses.
+    pool_addresses: BTreeSet<IpAddr>,
     /// The addresses of this host's interfaces, and when they were read.
     interfaces: BTreeSet<IpAddr>,
     interfaces_read_at: Option<Duration>,
@@ -98,6 +100,7 @@ impl PortProtector {
             port_numbers: BTreeSet::new(),
             api_servers: None,
             ingress_ports: BTreeSet::new(),
+            pool_addresses: BTreeSet::new(),
             interfaces: BTreeSet::new(),
             interfaces_read_at: None,
             watched: BTreeMap::new(),
@@ -130,6 +133,10 @@ impl PortProtector {
         is_stale |= claimed != self.ingress_ports;
         self.ingress_ports = claimed;
 
+        let pool_addresses = ingress_verdict::reservation::pool_addresses(cache);
+        is_stale |= pool_addresses != self.pool_addresses;
+        self.pool_addresses = pool_addresses;
+
         let api_servers = cache.get::<EndpointSlice>("default", "kubernetes");
         if !is_stale && api_servers.as_deref() == self.api_servers.as_ref() {
             return Ok(Change::None);
@@ -138,6 +145,14 @@ impl PortProtector {
 
         let mut protected = self.compute(&cache.list::<Node>());
         protected.ingress = ingress_ports::claimed_sockets(cache);
+
+        // The configured hosts include the API's virtual IP, which serves Ingresses too.
+        protected.hosts.extend(&self.pool_addresses);
+        for &address in self.pool_addresses.iter().chain(&self.configured.hosts) {
+            let sockets = self.ingress_ports.iter().map(|port| SocketAddr::new(address, *port));
+            protected.ingress.extend(sockets);
+        }
+
         let port_numbers = protected.port_numbers();
         let change = if port_numbers != self.port_numbers {
             Change::Ports

@@ -4,8 +4,8 @@
 //! loopback interface with a short lifetime and keeps renewing it, so the kernel removes it if the
 //! process is killed or hangs.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use daemon::Context;
@@ -13,11 +13,33 @@ use rtnetlink::Handle;
 use tokio::sync::watch;
 
 use crate::linux::routes;
+pub use crate::load_balancer::l2::Penalty;
 use crate::load_balancer::l2::{self, NeighborProtocol};
 
-/// How long the kernel keeps the address without a renewal, in seconds.
-const ADDRESS_LIFETIME_SECONDS: u32 = 3;
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The addresses that this host is a candidate for. The host with the lowest penalty gets each.
+pub type Candidacy = BTreeMap<IpAddr, Penalty>;
+
+/// What an address is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// The API server, which may stop together with this process.
+    Api,
+    /// The Ingress controller, which keeps serving while this process restarts. The address is from a
+    /// pool. If that is routed to the hosts instead of being on their link, all of them have it.
+    Ingress,
+}
+
+impl Purpose {
+    /// Returns how long the kernel keeps the address without a renewal.
+    fn lifetime_seconds(self) -> u32 {
+        match self {
+            Self::Api => 3,
+            Self::Ingress => 10,
+        }
+    }
+}
 
 /// Returns whether `address` is on the subnet of one of this host's interfaces. Otherwise this host
 /// cannot hold it.
@@ -29,52 +51,63 @@ pub fn is_on_link(address: IpAddr) -> bool {
     }
 }
 
-/// Takes part in the election for `address` whenever `eligible` is true, until shutdown.
+/// Takes part in the elections for the addresses of `candidacy`, until shutdown.
 ///
 /// # Errors
-/// Fails if the address cannot be added or announced, for example without root privileges.
+/// Fails if an address cannot be added or announced, for example without root privileges.
 pub async fn run(
-    address: IpAddr,
-    eligible: watch::Receiver<bool>,
-    ctx: &Context,
+    purpose: Purpose,
+    candidacy: watch::Receiver<Candidacy>,
+    ctx: Context,
 ) -> anyhow::Result<()> {
-    let handle = routes::connect_rtnetlink(ctx)?;
-    match address {
-        IpAddr::V4(address) => elect(address, eligible, &handle, ctx).await,
-        IpAddr::V6(address) => elect(address, eligible, &handle, ctx).await,
-    }
+    let handle = routes::connect_rtnetlink(&ctx)?;
+    let ipv4 = elect::<Ipv4Addr>(purpose, candidacy.clone(), &handle, &ctx);
+    let ipv6 = elect::<Ipv6Addr>(purpose, candidacy, &handle, &ctx);
+    tokio::try_join!(ipv4, ipv6).map(drop)
 }
 
 async fn elect<A: NeighborProtocol>(
-    address: A,
-    mut eligible: watch::Receiver<bool>,
+    purpose: Purpose,
+    mut candidacy: watch::Receiver<Candidacy>,
     handle: &Handle,
     ctx: &Context,
 ) -> anyhow::Result<()> {
     let l2::Announcer { candidates, mut owned } = l2::start::<A>(ctx);
-    let mut is_holder = false;
-    eligible.mark_changed();
+    let mut held = BTreeSet::<A>::new();
+    candidacy.mark_changed();
 
-    while !ctx.shutdown.is_cancelled() {
+    loop {
         tokio::select! {
-            () = ctx.shutdown.cancelled() => {}
-            Ok(()) = eligible.changed() => {
-                let is_eligible = *eligible.borrow_and_update();
-                candidates.send_replace(BTreeSet::from_iter(is_eligible.then_some(address)));
+            biased;
+            () = ctx.shutdown.cancelled() => break,
+            Ok(()) = candidacy.changed() => {
+                let all = candidacy.borrow_and_update().clone().into_iter();
+                let of_family = all.filter_map(|(ip, penalty)| Some((A::from_ip(ip)?, penalty)));
+                candidates.send_replace(of_family.collect());
             }
             Ok(()) = owned.changed() => {}
-            () = tokio::time::sleep(RENEW_INTERVAL), if is_holder => {}
+            () = tokio::time::sleep(RENEW_INTERVAL), if !held.is_empty() => {}
         }
 
-        let was_holder = is_holder;
-        is_holder = owned.borrow_and_update().contains(&address) && !ctx.shutdown.is_cancelled();
-        if is_holder {
-            routes::lease_loopback_address(handle, address.into(), ADDRESS_LIFETIME_SECONDS)
+        let mut wanted = owned.borrow_and_update().clone();
+        if purpose == Purpose::Ingress {
+            wanted.extend(candidates.borrow().keys().filter(|address| !l2::is_on_link(**address)));
+        }
+
+        for &address in held.difference(&wanted) {
+            routes::delete_loopback_address(handle, address.into()).await?;
+        }
+        for &address in &wanted {
+            routes::lease_loopback_address(handle, address.into(), purpose.lifetime_seconds())
                 .await?;
-        } else if was_holder {
+        }
+        held = wanted;
+    }
+
+    if purpose == Purpose::Api {
+        for address in held {
             routes::delete_loopback_address(handle, address.into()).await?;
         }
     }
-
     Ok(())
 }

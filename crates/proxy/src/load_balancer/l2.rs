@@ -3,6 +3,9 @@
 //! One eligible node owns each IP. It announces the IP several times a second, and another node
 //! takes over when the announcements stop. The election needs no API server, which may have run on
 //! the failed host. `Claims` holds the election logic.
+//!
+//! Each announcement has the owner's [`Penalty`]. As with VRRP's priorities, a node that can serve
+//! better ignores it, and so takes over. An equally good one does not.
 
 mod arp;
 mod ndp;
@@ -40,6 +43,26 @@ const BACKOFF_SLOT: Duration = Duration::from_millis(40);
 /// Interval between rescans of the network interfaces.
 const INTERFACE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
+/// How long a lower penalty must last before it counts, so that a flapping node takes nothing over.
+const RECOVERY_DELAY: Duration = Duration::from_secs(3);
+
+/// The same for the owner, which thus keeps its IP when all nodes improve at about the same time. One
+/// that returns from a partition still hears its successor first.
+const OWNER_RECOVERY_DELAY: Duration = Duration::from_millis(600);
+
+/// How badly a node would serve an IP. A healthy node has 0, which is also what 0.2.0 announces.
+pub type Penalty = u8;
+
+/// The IPs that a node is a candidate for.
+pub(crate) type Candidates<A> = BTreeMap<A, Penalty>;
+
+/// A node, as its messages describe it. The lesser one wins a conflict.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Speaker {
+    penalty: Penalty,
+    mac: Mac,
+}
+
 /// The hardware address of an interface.
 type Mac = [u8; 6];
 
@@ -60,7 +83,7 @@ pub(crate) enum NeighborMessage<Requester> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReceivedMessage<A: NeighborProtocol> {
     address: A,
-    from: Mac,
+    from: Speaker,
     message: NeighborMessage<A::Requester>,
     /// The interface index, or 0 if unknown.
     interface: usize,
@@ -81,13 +104,13 @@ pub(crate) trait NeighborProtocol: Address + Hash {
     /// has one.
     fn set_membership(self, _socket: &UdpSocket, _link: &LinkAddr, _join: bool) {}
 
-    /// Sends a message about this IP from `local_mac`.
+    /// Sends a message about this IP from `local`.
     fn send(
         self,
         socket: &UdpSocket,
         link: &LinkAddr,
-        own: Mac,
-        word: NeighborMessage<Self::Requester>,
+        local: Speaker,
+        message: NeighborMessage<Self::Requester>,
     ) -> nix::Result<usize>;
 
     /// Reads the next packet. Returns `None` if it is irrelevant.
@@ -97,13 +120,33 @@ pub(crate) trait NeighborProtocol: Address + Hash {
 /// This node's election state for one IP.
 #[derive(Debug)]
 struct Claim {
-    local_mac: Mac,
+    local: Speaker,
+    /// A lower penalty, and when it starts to count.
+    recovery: Option<(Penalty, Duration)>,
     /// Whether this node owns the IP.
     is_owner: bool,
     /// When to announce next, unless another node does first.
     next_announcement: Duration,
     /// The MAC address of the last other announcer.
     last_owner: Option<Mac>,
+}
+
+impl Claim {
+    fn set_penalty(&mut self, penalty: Penalty, now: Duration) {
+        if penalty >= self.local.penalty {
+            self.local.penalty = penalty;
+            self.recovery = None;
+        } else if self.recovery.is_none_or(|(pending, _)| pending != penalty) {
+            let delay = if self.is_owner { OWNER_RECOVERY_DELAY } else { RECOVERY_DELAY };
+            self.recovery = Some((penalty, now + delay));
+        }
+    }
+
+    fn finish_recovery(&mut self, now: Duration) {
+        if let Some((penalty, _)) = self.recovery.take_if(|(_, due)| *due <= now) {
+            self.local.penalty = penalty;
+        }
+    }
 }
 
 /// The election state of all IPs that this node is a candidate for.
@@ -118,41 +161,46 @@ fn claim_backoff(address: impl Hash, local_mac: Mac) -> Duration {
 }
 
 impl<A: NeighborProtocol> Claims<A> {
-    /// Sets the candidate IPs and their local MAC addresses. Returns the owned IPs that are
-    /// released.
-    fn set_candidates(&mut self, candidates: &BTreeMap<A, Mac>, now: Duration) -> Vec<(A, Mac)> {
+    /// Sets the candidate IPs. Returns the owned IPs that are released.
+    fn set_candidates(
+        &mut self,
+        candidates: &BTreeMap<A, Speaker>,
+        now: Duration,
+    ) -> Vec<(A, Speaker)> {
         let mut released = Vec::new();
         self.0.retain(|address, claim| {
-            let keep = candidates.get(address) == Some(&claim.local_mac);
+            let keep = candidates.get(address).is_some_and(|local| local.mac == claim.local.mac);
             if !keep && claim.is_owner {
-                released.push((*address, claim.local_mac));
+                released.push((*address, claim.local));
             }
             keep
         });
 
-        for (address, local_mac) in candidates {
-            let first_announcement = now + INITIAL_LISTEN + claim_backoff(*address, *local_mac);
+        for (address, local) in candidates {
             let new_claim = || Claim {
-                local_mac: *local_mac,
+                local: *local,
+                recovery: None,
                 is_owner: false,
-                next_announcement: first_announcement,
+                next_announcement: now + INITIAL_LISTEN + claim_backoff(*address, local.mac),
                 last_owner: None,
             };
-            self.0.entry(*address).or_insert_with(new_claim);
+            self.0.entry(*address).or_insert_with(new_claim).set_penalty(local.penalty, now);
         }
 
         released
     }
 
     /// Claims and returns the IPs that are due for an announcement.
-    fn due(&mut self, now: Duration) -> Vec<A> {
+    fn due(&mut self, now: Duration) -> Vec<(A, Speaker)> {
+        self.0.values_mut().for_each(|claim| claim.finish_recovery(now));
+
         let due = self.0.iter_mut().filter(|(_, claim)| claim.next_announcement <= now);
         due.map(|(address, claim)| {
             if !claim.is_owner {
-                tracing::info!(%address, "announcing IP from this node");
+                tracing::info!(%address, penalty = claim.local.penalty, "announcing IP from this node");
             }
             (claim.is_owner, claim.next_announcement) = (true, now + ANNOUNCE_INTERVAL);
-            *address
+(*address, claim.local)
         })
         .collect()
     }
@@ -162,15 +210,20 @@ impl<A: NeighborProtocol> Claims<A> {
         self.0.values().map(|claim| claim.next_announcement).min()
     }
 
-    /// Handles another node's announcement. In a conflict, the lower MAC address wins and announces
-    /// again.
-    fn on_announce(&mut self, address: A, from: Mac, now: Duration) {
-        let Some(claim) = self.0.get_mut(&address).filter(|claim| claim.local_mac != from) else {
+    /// Handles another node's announcement. The winner of a conflict announces again.
+    fn on_announce(&mut self, address: A, from: Speaker, now: Duration) {
+        let Some(claim) = self.0.get_mut(&address).filter(|claim| claim.local.mac != from.mac)
+        else {
             return;
         };
 
-        if claim.is_owner && claim.local_mac < from {
+        if claim.is_owner && claim.local < from {
             claim.next_announcement = now;
+            return;
+        }
+
+        // The timeout keeps running. A fault that affects all nodes shows here before it is over.
+        if claim.local.penalty < from.penalty {
             return;
         }
 
@@ -178,16 +231,16 @@ impl<A: NeighborProtocol> Claims<A> {
             tracing::info!(%address, "another node took over IP");
         }
 
-        let takeover_time = now + TAKEOVER_TIMEOUT + claim_backoff(address, claim.local_mac);
+        let takeover_time = now + TAKEOVER_TIMEOUT + claim_backoff(address, claim.local.mac);
         (claim.is_owner, claim.next_announcement, claim.last_owner) =
-            (false, takeover_time, Some(from));
+            (false, takeover_time, Some(from.mac));
     }
 
     /// Handles the owner's release of an IP, so that takeover need not wait for the timeout.
     fn on_release(&mut self, address: A, from: Mac, now: Duration) {
         if let Some(claim) = self.0.get_mut(&address).filter(|claim| claim.last_owner == Some(from))
         {
-            claim.next_announcement = now + claim_backoff(address, claim.local_mac);
+            claim.next_announcement = now + claim_backoff(address, claim.local.mac);
         }
     }
 
@@ -196,9 +249,9 @@ impl<A: NeighborProtocol> Claims<A> {
         self.0.iter().filter(|(_, claim)| claim.is_owner).map(|(address, _)| *address)
     }
 
-    /// Returns the local MAC address if this node owns the IP.
-    fn owned_mac(&self, address: A) -> Option<Mac> {
-        self.0.get(&address).filter(|claim| claim.is_owner).map(|claim| claim.local_mac)
+    /// Returns this node if it owns the IP.
+    fn as_owner(&self, address: A) -> Option<Speaker> {
+        self.0.get(&address).filter(|claim| claim.is_owner).map(|claim| claim.local)
     }
 }
 
@@ -239,14 +292,14 @@ pub(crate) fn is_on_link<A: NeighborProtocol>(address: A) -> bool {
 /// The handle of a running announcer.
 pub(crate) struct Announcer<A> {
     /// Sets the IPs that this node is a candidate for. Dropping it stops the announcer.
-    pub(crate) candidates: watch::Sender<BTreeSet<A>>,
+    pub(crate) candidates: watch::Sender<Candidates<A>>,
     /// The IPs that this node owns.
     pub(crate) owned: watch::Receiver<BTreeSet<A>>,
 }
 
 /// Starts the announcer. It opens no socket until there are candidate IPs.
 pub(crate) fn start<A: NeighborProtocol>(ctx: &Context) -> Announcer<A> {
-    let (candidates, candidate_ips) = watch::channel(BTreeSet::new());
+    let (candidates, candidate_ips) = watch::channel(Candidates::new());
     let (owned_ips, owned) = watch::channel(BTreeSet::new());
     ctx.tasks.spawn_critical("IP announcer", run::<A>(candidate_ips, owned_ips, ctx.clone()));
     Announcer { candidates, owned }
@@ -254,7 +307,7 @@ pub(crate) fn start<A: NeighborProtocol>(ctx: &Context) -> Announcer<A> {
 
 /// Runs the election and answers address resolution requests until shutdown.
 async fn run<A: NeighborProtocol>(
-    mut candidate_ips: watch::Receiver<BTreeSet<A>>,
+    mut candidate_ips: watch::Receiver<Candidates<A>>,
     owned_ips: watch::Sender<BTreeSet<A>>,
     ctx: Context,
 ) -> anyhow::Result<()> {
@@ -275,8 +328,8 @@ async fn run<A: NeighborProtocol>(
 
     loop {
         let now = ctx.clock.monotonic();
-        for address in claims.due(now) {
-            send_message(&socket, &links, address, NeighborMessage::Announce);
+        for (address, local) in claims.due(now) {
+            send_message(&socket, &links, address, local, NeighborMessage::Announce);
         }
         if !owned_ips.is_closed() && !claims.owned().eq(owned_ips.borrow().iter().copied()) {
             owned_ips.send_replace(claims.owned().collect());
@@ -286,7 +339,7 @@ async fn run<A: NeighborProtocol>(
             claims.next_deadline().map_or(Duration::MAX, |deadline| deadline.saturating_sub(now));
         let candidates = tokio::select! {
             biased; // Check shutdown first, so that owned IPs are released.
-            () = ctx.shutdown.cancelled() => BTreeSet::new(),
+            () = ctx.shutdown.cancelled() => Candidates::new(),
             changed = candidate_ips.changed() => {
                 if changed.is_err() {
                     return Ok(());
@@ -303,7 +356,8 @@ async fn run<A: NeighborProtocol>(
         };
 
         // Leave the multicast groups of removed IPs, and join those of new ones.
-        let old_links = std::mem::replace(&mut links, self::find_links(&candidates)?);
+        let new_links = find_links(&candidates.keys().copied().collect())?;
+        let old_links = std::mem::replace(&mut links, new_links);
         for (these, excluded, join) in [(&old_links, &links, false), (&links, &old_links, true)] {
             for (address, (link, _)) in
                 these.iter().filter(|(address, _)| !excluded.contains_key(address))
@@ -312,9 +366,11 @@ async fn run<A: NeighborProtocol>(
             }
         }
 
-        let macs = links.iter().map(|(address, (_, mac))| (*address, *mac)).collect();
-        for (address, _) in claims.set_candidates(&macs, ctx.clock.monotonic()) {
-            send_message(&socket, &old_links, address, NeighborMessage::Release);
+        let speakers = links.iter().map(|(address, (_, mac))| {
+            (*address, Speaker { penalty: candidates[address], mac: *mac })
+        });
+        for (address, local) in claims.set_candidates(&speakers.collect(), ctx.clock.monotonic()) {
+            send_message(&socket, &old_links, address, local, NeighborMessage::Release);
         }
         if ctx.shutdown.is_cancelled() {
             return Ok(());
@@ -336,14 +392,16 @@ fn handle_message<A: NeighborProtocol>(
         return;
     }
 
-    match (message, claims.owned_mac(address).is_some()) {
+    match (message, claims.as_owner(address)) {
         (NeighborMessage::Announce, _) => claims.on_announce(address, from, now),
-        (NeighborMessage::Release, false) => claims.on_release(address, from, now),
-        (NeighborMessage::Release, true) => {
-            send_message(socket, links, address, NeighborMessage::Announce)
+        (NeighborMessage::Release, None) => claims.on_release(address, from.mac, now),
+        (NeighborMessage::Release, Some(local)) => {
+            send_message(socket, links, address, local, NeighborMessage::Announce)
         }
-        (NeighborMessage::Request(_), true) => send_message(socket, links, address, message),
-        (NeighborMessage::Request(_), false) => {}
+        (NeighborMessage::Request(_), Some(local)) => {
+            send_message(socket, links, address, local, message)
+        }
+        (NeighborMessage::Request(_), None) => {}
     }
 }
 
@@ -352,10 +410,11 @@ fn send_message<A: NeighborProtocol>(
     socket: &UdpSocket,
     links: &Links<A>,
     address: A,
+    local: Speaker,
     message: NeighborMessage<A::Requester>,
 ) {
-    let Some((link, local_mac)) = links.get(&address) else { return };
-    if let Err(error) = address.send(socket, link, *local_mac, message) {
+    let Some((link, _)) = links.get(&address) else { return };
+    if let Err(error) = address.send(socket, link, local, message) {
         // The next announcement follows shortly.
         tracing::debug!(%error, %address, ?message, "failed to send announcement");
     }
@@ -386,6 +445,10 @@ mod tests {
         [2, 0, 0, 0, 0, last]
     }
 
+    fn speaker(name: u8, penalty: Penalty) -> Speaker {
+        Speaker { penalty, mac: mac(name) }
+    }
+
     /// Simulates nodes on one network. Returns each announcement as (time in ms, node).
     fn simulate(nodes: &mut [(u8, Claims<Ipv4Addr>)], from_ms: u64, to_ms: u64) -> Vec<(u64, u8)> {
         let mut announcements = Vec::new();
@@ -393,10 +456,10 @@ mod tests {
             let now = Duration::from_millis(ms);
             for at in 0..nodes.len() {
                 let speaker = nodes[at].0;
-                for address in nodes[at].1.due(now) {
+                for (address, from) in nodes[at].1.due(now) {
                     announcements.push((ms, speaker));
                     for (_, other) in nodes.iter_mut().filter(|(name, _)| *name != speaker) {
-                        other.on_announce(address, mac(speaker), now);
+                        other.on_announce(address, from, now);
                     }
                 }
             }
@@ -407,12 +470,12 @@ mod tests {
 
     fn node(name: u8, now_ms: u64) -> (u8, Claims<Ipv4Addr>) {
         let mut claims = Claims(BTreeMap::new());
-        claims.set_candidates(&[(ADDRESS, mac(name))].into(), Duration::from_millis(now_ms));
+        claims.set_candidates(&[(ADDRESS, speaker(name, 0))].into(), Duration::from_millis(now_ms));
         (name, claims)
     }
 
     fn owners(nodes: &[(u8, Claims<Ipv4Addr>)]) -> Vec<u8> {
-        let is_owner = nodes.iter().filter(|(_, claims)| claims.owned_mac(ADDRESS).is_some());
+        let is_owner = nodes.iter().filter(|(_, claims)| claims.as_owner(ADDRESS).is_some());
         is_owner.map(|(name, _)| *name).collect()
     }
 
@@ -433,6 +496,40 @@ mod tests {
         nodes.push(node(first, 8000));
         simulate(&mut nodes, 8000, 12_000);
         assert_eq!(owners(&nodes), [second]);
+    }
+
+    #[test]
+    fn ip_moves_only_to_a_node_that_is_better_for_long_enough() {
+        // Node 2 owns the IP. Each step has the penalties of nodes 1 and 2, and lasts for some ms.
+        let cases = [
+            ("the owner fails", vec![([0, 4], 1600)], vec![2, 1]),
+            ("it recovers", vec![([0, 4], 2000), ([0, 0], 9000)], vec![2, 1]),
+            ("the owner sees a common fault first", vec![([0, 2], 700), ([2, 2], 9000)], vec![2]),
+            ("and its end last", vec![([2, 2], 3000), ([0, 2], 2500), ([0, 0], 9000)], vec![2]),
+            ("no node is well", vec![([4, 7], 9000)], vec![2, 1]),
+            ("the other is worse", vec![([7, 4], 9000)], vec![2]),
+            ("the other flaps", [([7, 1], 500), ([0, 1], 1900)].repeat(5), vec![2]),
+        ];
+
+        for (case, steps, expected) in cases {
+            let mut nodes = [node(1, 1000), node(2, 0)];
+            let mut now_ms = 3000;
+            let mut announcements = simulate(&mut nodes, 0, now_ms);
+
+            for (penalties, length_ms) in steps {
+                for ((name, claims), penalty) in nodes.iter_mut().zip(penalties) {
+                    let candidates = [(ADDRESS, speaker(*name, penalty))].into();
+                    claims.set_candidates(&candidates, Duration::from_millis(now_ms));
+                }
+                announcements.extend(simulate(&mut nodes, now_ms, now_ms + length_ms));
+                now_ms += length_ms;
+            }
+
+            let mut history = Vec::from_iter(announcements.iter().map(|(_, name)| *name));
+            history.dedup();
+            assert_eq!(history, expected, "{case}");
+            assert_eq!(owners(&nodes).len(), 1, "{case}");
+        }
     }
 
     #[test]
@@ -459,7 +556,10 @@ mod tests {
         let now = Duration::from_millis(2000);
         for (name, claims) in &mut nodes {
             if *name == first {
-                assert_eq!(claims.set_candidates(&BTreeMap::new(), now), [(ADDRESS, mac(first))]);
+                assert_eq!(
+                    claims.set_candidates(&BTreeMap::new(), now),
+                    [(ADDRESS, speaker(first, 0))]
+                );
             } else {
                 claims.on_release(ADDRESS, mac(first), now);
             }

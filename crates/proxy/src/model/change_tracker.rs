@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 
 use client::Key;
 
-use crate::model::{Address, Backend, Frontend, HealthCheck, ServiceModel};
+use crate::model::{Address, Backend, Frontend, HealthCheck, LoadBalancerIp, ServiceModel};
 
 /// The frontends that an update changed. Unchanged frontends are in neither model.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub struct FrontendMap<A = Ipv4Addr> {
     /// The frontends that each Service claims.
     by_service: BTreeMap<Key, Vec<Frontend<A>>>,
     health_checks: BTreeMap<Key, BTreeMap<u16, HealthCheck>>,
-    load_balancer_ips: BTreeMap<Key, BTreeSet<A>>,
+    load_balancer_ips: BTreeMap<Key, BTreeMap<A, LoadBalancerIp>>,
 }
 
 impl<A> Default for FrontendMap<A> {
@@ -133,8 +133,12 @@ impl<A: Address> FrontendMap<A> {
 
     /// Returns the LoadBalancer IPs that this node can announce.
     #[must_use]
-    pub fn load_balancer_ips(&self) -> BTreeSet<A> {
-        self.load_balancer_ips.values().flatten().copied().collect()
+    pub fn load_balancer_ips(&self) -> BTreeMap<A, LoadBalancerIp> {
+        let mut all = BTreeMap::<A, LoadBalancerIp>::new();
+        for (address, ip) in self.load_balancer_ips.values().flatten() {
+            all.entry(*address).or_default().merge(*ip);
+        }
+        all
     }
 
     /// Returns the health checks by node port.

@@ -8,7 +8,7 @@ use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrStorage, recvfrom, sendto};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, eth, socket_with};
 use tokio::net::UdpSocket;
 
-use super::{Mac, NeighborMessage, NeighborProtocol, ReceivedMessage};
+use super::{Mac, NeighborMessage, NeighborProtocol, ReceivedMessage, Speaker};
 use crate::model::Cidr;
 
 const ARPOP_REQUEST: u8 = 1;
@@ -25,17 +25,20 @@ const FRAME_BYTES: usize = 42;
 type Host = (Mac, Ipv4Addr);
 
 /// Builds the Ethernet frame for a message about `address`.
-fn encode_frame(address: Ipv4Addr, local_mac: Mac, message: NeighborMessage<Host>) -> Vec<u8> {
+fn encode_frame(address: Ipv4Addr, local: Speaker, message: NeighborMessage<Host>) -> Vec<u8> {
+    // Other receivers ignore the target's MAC address in a request.
+    let penalty = [0, 0, 0, 0, 0, local.penalty];
+
     let (opcode, sender, target) = match message {
         // A gratuitous ARP announces the IP. A probe with an unspecified sender releases it.
-        NeighborMessage::Announce => (ARPOP_REQUEST, address, (ZERO_MAC, address)),
+        NeighborMessage::Announce => (ARPOP_REQUEST, address, (penalty, address)),
         NeighborMessage::Release => (ARPOP_REQUEST, Ipv4Addr::UNSPECIFIED, (ZERO_MAC, address)),
         NeighborMessage::Request(requester) => (ARPOP_REPLY, address, requester),
     };
 
     let destination_mac = if opcode == ARPOP_REPLY { target.0 } else { BROADCAST_MAC };
-    let mut frame = [&destination_mac[..], &local_mac, &ARP_HEADER, &[opcode]].concat();
-    for (mac, address) in [(local_mac, sender), target] {
+    let mut frame = [&destination_mac[..], &local.mac, &ARP_HEADER, &[opcode]].concat();
+    for (mac, address) in [(local.mac, sender), target] {
         frame.extend(mac);
         frame.extend(address.octets());
     }
@@ -61,7 +64,12 @@ fn parse_frame(frame: &[u8], interface: usize) -> Option<ReceivedMessage<Ipv4Add
         ARPOP_REQUEST => NeighborMessage::Request((from, sender)),
         _ => return None,
     };
-    Some(ReceivedMessage { address, from, message, interface })
+
+    let penalty = match target_mac {
+        [0, 0, 0, 0, 0, penalty] => penalty,
+        _ => 0,
+    };
+    Some(ReceivedMessage { address, from: Speaker { penalty, mac: from }, message, interface })
 }
 
 impl NeighborProtocol for Ipv4Addr {
@@ -83,12 +91,12 @@ impl NeighborProtocol for Ipv4Addr {
         self,
         socket: &UdpSocket,
         link: &LinkAddr,
-        local_mac: Mac,
+        local: Speaker,
         message: NeighborMessage<Host>,
     ) -> nix::Result<usize> {
         sendto(
             socket.as_raw_fd(),
-            &encode_frame(self, local_mac, message),
+            &encode_frame(self, local, message),
             link,
             MsgFlags::MSG_DONTWAIT,
         )
@@ -109,19 +117,24 @@ mod tests {
     #[test]
     fn arp_messages_round_trip() {
         let address = Ipv4Addr::new(192, 0, 2, 7);
-        let local_mac = [2, 0, 0, 0, 0, 1];
-        for message in [NeighborMessage::Announce, NeighborMessage::Release] {
-            let frame = encode_frame(address, local_mac, message);
+        let local = Speaker { penalty: 3, mac: [2, 0, 0, 0, 0, 1] };
+        for (message, penalty) in [(NeighborMessage::Announce, 3), (NeighborMessage::Release, 0)] {
+            let frame = encode_frame(address, local, message);
             assert_eq!(frame.len(), FRAME_BYTES);
             assert_eq!(
                 parse_frame(&frame, 3),
-                Some(ReceivedMessage { address, from: local_mac, message, interface: 3 })
+                Some(ReceivedMessage {
+                    address,
+                    from: Speaker { penalty, ..local },
+                    message,
+                    interface: 3
+                })
             );
         }
 
         let requester = ([2, 0, 0, 0, 0, 9], Ipv4Addr::new(192, 0, 2, 9));
         assert_eq!(
-            encode_frame(address, local_mac, NeighborMessage::Request(requester))[..6],
+            encode_frame(address, local, NeighborMessage::Request(requester))[..6],
             requester.0
         );
 

@@ -8,7 +8,7 @@ use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrIn6, SockaddrStorage, recvfro
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with, sockopt};
 use tokio::net::UdpSocket;
 
-use super::{Mac, NeighborMessage, NeighborProtocol, ReceivedMessage};
+use super::{NeighborMessage, NeighborProtocol, ReceivedMessage, Speaker};
 use crate::model::Cidr;
 
 const ND_NEIGHBOR_SOLICIT: u8 = 135;
@@ -33,13 +33,14 @@ fn solicited_node_group(address: Ipv6Addr) -> Ipv6Addr {
     Ipv6Addr::new(0xFF02, 0, 0, 0, 0, 1, 0xFF00 | last_but_one, last)
 }
 
-/// Builds a Neighbor Advertisement. The kernel adds the checksum.
-fn encode_advertisement(address: Ipv6Addr, local_mac: Mac, flags: u8) -> Vec<u8> {
+/// Builds a Neighbor Advertisement. The kernel adds the checksum. The penalty is in the last
+/// reserved byte, which other receivers ignore.
+fn encode_advertisement(address: Ipv6Addr, local: Speaker, flags: u8) -> Vec<u8> {
     [
-        &[ND_NEIGHBOR_ADVERT, 0, 0, 0, flags, 0, 0, 0],
+        &[ND_NEIGHBOR_ADVERT, 0, 0, 0, flags, 0, 0, local.penalty],
         &address.octets()[..],
         &TARGET_MAC_OPTION,
-        &local_mac,
+        &local.mac,
     ]
     .concat()
 }
@@ -55,16 +56,17 @@ fn parse_message(message: &[u8], from: &SockaddrIn6) -> Option<ReceivedMessage<I
     let (kind, from) = match message[0] {
         // An unspecified source means duplicate address detection.
         ND_NEIGHBOR_SOLICIT if sender.is_unspecified() => {
-            (NeighborMessage::Release, Mac::default())
+            (NeighborMessage::Release, Speaker::default())
         }
-        ND_NEIGHBOR_SOLICIT => (NeighborMessage::Request(sender), Mac::default()),
+        ND_NEIGHBOR_SOLICIT => (NeighborMessage::Request(sender), Speaker::default()),
         // Only a link-local source proves that the sender is on this link.
         ND_NEIGHBOR_ADVERT if sender.is_unicast_link_local() => {
             let option = message.get(24..ADVERTISEMENT_BYTES)?;
             let has_override = message[4] & ND_NA_FLAG_OVERRIDE != 0;
             let kind =
                 if has_override { NeighborMessage::Announce } else { NeighborMessage::Release };
-            (kind, option.strip_prefix(&TARGET_MAC_OPTION)?.try_into().ok()?)
+            let mac = option.strip_prefix(&TARGET_MAC_OPTION)?.try_into().ok()?;
+            (kind, Speaker { penalty: message[7], mac })
         }
         _ => return None,
     };
@@ -107,7 +109,7 @@ impl NeighborProtocol for Ipv6Addr {
         self,
         socket: &UdpSocket,
         link: &LinkAddr,
-        local_mac: Mac,
+        local: Speaker,
         message: NeighborMessage<Self>,
     ) -> nix::Result<usize> {
         let (flags, destination) = match message {
@@ -122,7 +124,7 @@ impl NeighborProtocol for Ipv6Addr {
         let destination = SockaddrIn6::from(SocketAddrV6::new(destination, 0, 0, interface));
         sendto(
             socket.as_raw_fd(),
-            &encode_advertisement(self, local_mac, flags),
+            &encode_advertisement(self, local, flags),
             &destination,
             MsgFlags::MSG_DONTWAIT,
         )
@@ -142,17 +144,16 @@ mod tests {
     #[test]
     fn ndp_messages_round_trip() {
         let address = "fd00:77::12:3456".parse().unwrap();
-        let local_mac = [2, 0, 0, 0, 0, 1];
+        let local = Speaker { penalty: 3, mac: [2, 0, 0, 0, 0, 1] };
         let from = |ip: &str| SockaddrIn6::from(SocketAddrV6::new(ip.parse().unwrap(), 0, 0, 3));
         let on_link = from("fe80::1");
 
         for (flags, kind) in
             [(ND_NA_FLAG_OVERRIDE, NeighborMessage::Announce), (0, NeighborMessage::Release)]
         {
-            let received =
-                ReceivedMessage { address, from: local_mac, message: kind, interface: 3 };
+            let received = ReceivedMessage { address, from: local, message: kind, interface: 3 };
             assert_eq!(
-                parse_message(&encode_advertisement(address, local_mac, flags), &on_link),
+                parse_message(&encode_advertisement(address, local, flags), &on_link),
                 Some(received)
             );
         }
@@ -160,7 +161,7 @@ mod tests {
         // An off-link sender cannot claim an IP.
         assert_eq!(
             parse_message(
-                &encode_advertisement(address, local_mac, ND_NA_FLAG_OVERRIDE),
+                &encode_advertisement(address, local, ND_NA_FLAG_OVERRIDE),
                 &from("2001:db8::1")
             ),
             None
