@@ -291,7 +291,11 @@ impl Issuer {
             anyhow::Ok(Some(certificate))
         };
 
-        let certificate = match result.await {
+        let result = tokio::select! {
+            result = result => result,
+            never = self.ledger.keep_alive(&attempt) => match never {},
+        };
+        let certificate = match result {
             Ok(certificate) => certificate,
             Err(error) => return Err(self.ledger.fail(&attempt, &error).await.into()),
         };

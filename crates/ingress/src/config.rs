@@ -37,6 +37,9 @@ pub struct Config {
     /// Address on which to serve metrics and health checks, without TLS or authentication. Empty
     /// disables it. The port opens with the first Ingress or Gateway.
     pub metrics_listen: ListenAddress,
+    /// Address on which `/healthz` tells a load balancer whether this host can serve. Empty disables
+    /// it. The port opens with the first Ingress or Gateway.
+    pub healthz_listen: ListenAddress,
     /// Address and port for HTTP. The controller binds it only once an Ingress or Gateway needs it.
     pub http: SocketAddr,
     /// Address and port of HTTPS.
@@ -48,6 +51,13 @@ pub struct Config {
     pub drain_period_s: u32,
     /// IP addresses to report in status. Defaults to those of the hosts that serve traffic.
     pub addresses: Vec<IpAddr>,
+    /// Reserve an address of the load balancer pools for Ingresses, which moves to a host that can
+    /// serve. It is on by default if there are pools.
+    pub pool_address: bool,
+    /// A floating address to report in status if there is none from a pool. Defaults to
+    /// `cluster.api_vip`. Ironclad does not move any other, such as a cloud's.
+    #[serde(with = "optional")]
+    pub virtual_ip: Option<IpAddr>,
     /// Allow ExternalName Services as backends. They can expose anything that this host can reach
     /// (CVE-2021-25740).
     pub external_names: bool,
@@ -70,6 +80,10 @@ pub struct Config {
     /// `hosts` serves Gateways beside Ingresses. `load-balancer` gives each its own address, and is
     /// the default if there are address pools.
     pub gateway_addresses: GatewayAddresses,
+    /// File in which routes and certificates are saved, encrypted with `tls.key`. After a restart, the
+    /// controller serves them until it reaches the API server. Empty for none.
+    #[serde(with = "optional")]
+    pub state_file: Option<PathBuf>,
     /// Automatic certificates.
     pub acme: AcmeConfig,
 }
@@ -165,6 +179,8 @@ pub enum TsigKeyAlgorithm {
 #[serde(default)]
 pub(crate) struct RoutingSettings {
     pub(crate) addresses: Vec<IpAddr>,
+    pub(crate) pool_address: bool,
+    pub(crate) virtual_ip: Option<IpAddr>,
     pub(crate) external_names: bool,
     pub(crate) trusted_proxies: CommaList<IpNet>,
     pub(crate) proxy_protocol: bool,
@@ -185,6 +201,8 @@ impl Config {
     pub(crate) fn routing_settings(&self) -> RoutingSettings {
         RoutingSettings {
             addresses: self.addresses.clone(),
+            pool_address: self.pool_address,
+            virtual_ip: self.virtual_ip,
             external_names: self.external_names,
             trusted_proxies: self.trusted_proxies.clone(),
             proxy_protocol: self.proxy_protocol,
@@ -264,11 +282,14 @@ impl Default for Config {
             node_name: String::new(),
             node_ip: IpAddresses::default(),
             metrics_listen: ListenAddress::loopback(10254),
+            healthz_listen: ListenAddress::NONE,
             http: (Ipv4Addr::UNSPECIFIED, 80).into(),
             https: (Ipv4Addr::UNSPECIFIED, 443).into(),
             access_log: false,
             drain_period_s: 30,
             addresses: Vec::new(),
+            pool_address: false,
+            virtual_ip: None,
             external_names: false,
             trusted_proxies: CommaList::default(),
             proxy_protocol: false,
@@ -278,6 +299,7 @@ impl Default for Config {
             cluster_domain: DEFAULT_CLUSTER_DOMAIN.to_owned(),
             nginx_class: false,
             gateway_addresses: GatewayAddresses::Hosts,
+            state_file: None,
             acme: AcmeConfig::default(),
         }
     }

@@ -14,17 +14,21 @@ use k8s_openapi::api::core::v1::Node;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+mod address_reservation;
 mod claim_records;
 pub(crate) mod compiler;
 mod default_class;
 mod events;
 mod informers;
 mod metrics;
+mod monitor;
 pub(crate) mod nginx_check;
 mod port_claim;
+mod saved_state;
 mod shared_state;
 #[cfg(test)]
 mod tests;
+mod verdict;
 mod writer;
 
 use crate::acme::{self, AcmeStatus};
@@ -37,7 +41,9 @@ use crate::routing::{RoutingTable, SocketId};
 use crate::writes::Write;
 use compiler::{Compilation, Compiler};
 use informers::Informers;
+use monitor::{Reachability, Subject};
 use port_claim::PortUse;
+use saved_state::SavedState;
 
 /// The pause after a compilation, during which further changes are batched.
 const BATCH_WINDOW: Duration = Duration::from_millis(10);
@@ -53,6 +59,10 @@ const STARTUP_GRACE: Duration = Duration::from_secs(1);
 
 /// How long a worker keeps its table while the copy of a newly named Secret is on its way.
 const COPY_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a starting host keeps its ports closed for want of a pod network. It then serves what
+/// needs no pod, such as redirects and ACME challenges.
+const POD_NETWORK_WAIT: Duration = Duration::from_secs(30);
 
 /// Runs until it fails or is dropped.
 pub(crate) async fn run(config: &Config, client: &Client, ctx: &Context) -> anyhow::Result<()> {
@@ -75,16 +85,23 @@ pub(crate) async fn run(config: &Config, client: &Client, ctx: &Context) -> anyh
     let nodes =
         Cache::builder(client.clone()).kind(own_node.project(&["metadata.labels"])).start(ctx);
     let mut changes = nodes.changes();
-    let is_selected = || nodes.list::<Node>().iter().any(|node| is_selected_worker(node));
+    let was_selected = saved_state::exists(config);
+    let is_selected = || match nodes.is_synced() {
+        true => nodes.list::<Node>().iter().any(|node| is_selected_worker(node)),
+        false => was_selected,
+    };
 
     // A worker must be able to start while the control plane is down.
     if !ctx.sockets.has_predecessor() {
         ctx.health.started();
     }
-    nodes.wait_for_sync().await;
+    if !was_selected {
+        nodes.wait_for_sync().await;
+    }
 
     loop {
         if !is_selected() {
+            saved_state::delete(config);
             ctx.health.started();
             changes.wait_for(|_| is_selected()).await?;
         }
@@ -96,6 +113,7 @@ pub(crate) async fn run(config: &Config, client: &Client, ctx: &Context) -> anyh
             changed = async { changes.wait_for(|_| !is_selected()).await.map(drop) } => changed?,
         }
         ctx.health.set_ready(GATEWAY_PORTS_CHECK);
+        ctx.health.set_ready(monitor::READINESS_CHECK);
         tracing::info!("this node is no longer selected to serve routes");
     }
 }
@@ -107,17 +125,24 @@ async fn serve(
     ctx: &Context,
 ) -> anyhow::Result<()> {
     let (wake, mut changes) = watch::channel(());
-    let mut informers = Informers::start(config, client, &wake, ctx).await;
+    let mut informers = Informers::start(config, client, &wake, ctx);
+    let mut saved = SavedState::start(config, ctx);
     let outputs = Outputs::start(config, client, informers.base(), &wake, ctx)?;
     let mut compiler = Compiler::new(config);
-    let mut serving = None;
+    let mut serving = None::<Serving>;
     let mut copies = CopyWait::default();
 
     loop {
         changes.mark_unchanged();
-        let view = informers.view(serving.is_none()).await;
+        let view = saved.view(&mut informers, serving.is_none()).await;
+        let compiled_view = view.clone();
         let acme = outputs.acme_status.borrow().clone();
         let now = ctx.clock.now();
+
+        compiler.failing_api_servers = informers.hosts_with_failing("apiserver");
+        if let Some(serving) = &serving {
+            compiler.unreachable.clone_from(&serving.reachability.borrow().unreachable);
+        }
 
         let started = Instant::now();
         let compiling = ctx.tasks.spawn_blocking(move || {
@@ -127,10 +152,16 @@ async fn serve(
         let mut compilation: Compilation;
         (compiler, compilation) = compiling.await?;
         let pause = BATCH_WINDOW.max(started.elapsed());
+        saved.save((!compilation.table.ports.is_empty()).then_some(compiled_view));
 
+        let subject = Subject {
+            topology: std::mem::take(&mut compilation.topology).into(),
+            pool_addresses: compilation.pool_addresses.clone(),
+            lacks_port: false,
+        };
         if serving.is_none() && !compilation.table.ports.is_empty() {
             serve_metrics();
-            serving = Some(Serving::start(config, ctx)?);
+            serving = Some(Serving::start(config, subject.clone(), &wake, ctx).await?);
         }
 
         let mut next_run =
@@ -142,12 +173,15 @@ async fn serve(
                 None => serving.set_table(std::mem::take(&mut compilation.table)),
             }
 
+            let lacks_port = serving.bind_errors.keys().any(|socket| socket.is_shared());
+            serving.subject.send_replace(Subject { lacks_port, ..subject });
+
             // The writes must not send traffic to a port that another process has.
             if !serving.bind_errors.keys().eq(&compiler.unbound) {
                 compiler.unbound = serving.bind_errors.keys().copied().collect();
                 continue;
             }
-            if !serving.bind_errors.is_empty() {
+            if !serving.bind_errors.is_empty() || !serving.may_listen {
                 next_run = next_run.min(BIND_RETRY_INTERVAL);
             }
             if config.role == Role::Worker {
@@ -162,7 +196,9 @@ async fn serve(
         }
         ctx.health.started();
 
-        outputs.publish(compilation, port_use);
+        if saved.is_current() {
+            outputs.publish(compilation, port_use);
+        }
         tokio::time::sleep(pause).await;
         let _changed = tokio::time::timeout(next_run, changes.changed()).await;
     }
@@ -174,13 +210,34 @@ struct Serving {
     sockets: Sockets,
     bind_errors: BTreeMap<SocketId, BindError>,
     started: Instant,
+    /// Until then, clients are refused and try another host, instead of getting a 502.
+    may_listen: bool,
+    subject: watch::Sender<Subject>,
+    reachability: watch::Receiver<Reachability>,
 }
 
 impl Serving {
-    fn start(config: &Config, ctx: &Context) -> anyhow::Result<Self> {
+    async fn start(
+        config: &Config,
+        subject: Subject,
+        wake: &watch::Sender<()>,
+        ctx: &Context,
+    ) -> anyhow::Result<Self> {
         let plane = DataPlane::start(config, ctx)?;
         let sockets = Sockets::new(config, &plane)?;
-        Ok(Self { sockets, plane, bind_errors: BTreeMap::new(), started: Instant::now() })
+        let subject = watch::Sender::new(subject);
+        let reachability =
+            monitor::start(config, subject.subscribe(), sockets.runtimes(), ctx).await;
+
+        Ok(Self {
+            sockets,
+            plane,
+            bind_errors: BTreeMap::new(),
+            started: Instant::now(),
+            may_listen: ctx.sockets.has_predecessor(),
+            subject,
+            reachability: forward_changes(reachability, wake, ctx),
+        })
     }
 
     /// Fails the readiness check while another process has the port of a Gateway.
@@ -198,7 +255,12 @@ impl Serving {
     fn set_table(&mut self, table: RoutingTable) {
         let wanted = table.ports.keys().copied().collect();
         self.plane.set_table(table);
-        self.bind_errors = self.sockets.sync(&wanted);
+
+        self.may_listen |= self.reachability.borrow().has_pod_network
+            || self.started.elapsed() >= POD_NETWORK_WAIT;
+        if self.may_listen {
+            self.bind_errors = self.sockets.sync(&wanted);
+        }
     }
 }
 

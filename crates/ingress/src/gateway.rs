@@ -10,8 +10,6 @@
 //!
 //! Specified by <https://gateway-api.sigs.k8s.io/reference/spec/>, version 1.6.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use client::{Cache, Key};
@@ -33,6 +31,7 @@ mod service;
 mod status;
 
 use crate::inputs::Inputs;
+use crate::inputs::addresses::HostAddresses;
 use crate::routing::builder::TableBuilder;
 use crate::writes::Write;
 use backend_tls::BackendPolicies;
@@ -51,7 +50,7 @@ pub(crate) struct Environment<'a> {
     /// All Services.
     pub(crate) services: &'a [Arc<Service>],
     /// The addresses at which clients reach the hosts' ports.
-    pub(crate) host_addresses: &'a BTreeSet<IpAddr>,
+    pub(crate) host_addresses: &'a HostAddresses,
     pub(crate) now: Timestamp,
 }
 

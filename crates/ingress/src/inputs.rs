@@ -15,10 +15,12 @@ use regex::{Regex, RegexBuilder};
 use sha2::{Digest as _, Sha256};
 use well_known::ingress_nodes;
 
+pub(crate) mod addresses;
 pub(crate) mod dependencies;
 pub(crate) mod memo;
 pub(crate) mod nodes;
 pub(crate) mod secrets;
+pub(crate) mod topology;
 
 use crate::config::{DEFAULT_CLUSTER_DOMAIN, Role, RoutingSettings};
 use crate::routing::SocketId;
@@ -31,6 +33,7 @@ use dependencies::Dependencies;
 use memo::Memos;
 use nodes::Nodes;
 use secrets::{CA_KEY, CERTIFICATE_KEY, DataRef, HTPASSWD_KEY, PRIVATE_KEY_KEY};
+use topology::Topology;
 
 /// The value of the `managed-by` labels of the objects that the controller creates.
 pub(crate) const MANAGER: &str = "ironclad-ingress";
@@ -61,6 +64,8 @@ type EndpointsByPort = HashMap<(Key, String), Arc<[Endpoint]>>;
 pub(crate) struct Inputs<'a> {
     pub(crate) settings: &'a RoutingSettings,
     pub(crate) nodes: Nodes,
+    /// Has the backends that were looked up.
+    pub(crate) topology: RefCell<Topology>,
     sources: Sources<'a>,
     endpoints: RefCell<EndpointsByPort>,
     usage: RefCell<HashMap<String, NamespaceUsage>>,
@@ -81,6 +86,8 @@ pub(crate) struct Sources<'a> {
     pub(crate) unbound: &'a BTreeSet<SocketId>,
     /// The hosts whose Ingress controller does not work.
     pub(crate) failing_hosts: &'a BTreeSet<String>,
+    /// The nodes that this host does not reach.
+    pub(crate) unreachable: &'a BTreeSet<String>,
     pub(crate) memos: &'a Memos,
     pub(crate) dependencies: &'a Dependencies,
 }
@@ -142,9 +149,11 @@ pub(crate) enum RegexError {
 
 impl<'a> Inputs<'a> {
     pub(crate) fn new(sources: Sources<'a>, settings: &'a RoutingSettings) -> Self {
+        let nodes = Nodes::read(sources.core, sources.node_name);
         Self {
             settings,
-            nodes: Nodes::read(sources.core, sources.node_name),
+            topology: Topology::new(&nodes).into(),
+            nodes,
             sources,
             endpoints: RefCell::default(),
             usage: RefCell::default(),
@@ -162,8 +171,13 @@ impl<'a> Inputs<'a> {
         self.sources.core.get_by_key(key)
     }
 
+    /// Returns whether a host's controller fails, and that of another host could serve instead.
     pub(crate) fn is_failing_host(&self, name: &str) -> bool {
-        self.sources.failing_hosts.contains(name)
+        let failing = self.sources.failing_hosts;
+        let mut nodes = self.nodes.by_name.iter();
+        failing.contains(name)
+            && nodes
+                .any(|(other, node)| node.is_ingress && node.is_ready && !failing.contains(other))
     }
 
     pub(crate) fn is_unbound(&self, socket: SocketId) -> bool {
@@ -239,7 +253,7 @@ impl<'a> Inputs<'a> {
     }
 
     /// Returns the ready endpoints or, as kube-proxy does if there are none, the terminating ones
-    /// that still serve.
+    /// that still serve. Those on unreachable nodes are the last resort.
     fn endpoints(&self, service: &Key, uid: &str, port: &ServicePort) -> Arc<[Endpoint]> {
         let port_name = port.name.clone().unwrap_or_default();
         let mut known = self.endpoints.borrow_mut();
@@ -254,6 +268,7 @@ impl<'a> Inputs<'a> {
 
             let mut ready = Vec::new();
             let mut serving = Vec::new();
+            let mut unreachable = Vec::new();
 
             // The endpoints of a Gateway's Service are this proxy, so a route to it would loop.
             for slice in self.slices(service).iter().filter(|slice| !is_own_slice(slice)) {
@@ -275,14 +290,24 @@ impl<'a> Inputs<'a> {
 
                     let conditions = endpoint.conditions.clone().unwrap_or_default();
                     if conditions.ready != Some(false) {
-                        ready.push(resolved);
+                        let node = endpoint.node_name.as_deref();
+                        if let Some(node) = node {
+                            self.topology.borrow_mut().add(service, node, resolved);
+                        }
+
+                        if node.is_some_and(|node| self.sources.unreachable.contains(node)) {
+                            unreachable.push(resolved);
+                        } else {
+                            ready.push(resolved);
+                        }
                     } else if conditions.serving == Some(true) {
                         serving.push(resolved);
                     }
                 }
             }
 
-            let mut endpoints = if ready.is_empty() { serving } else { ready };
+            let mut tiers = [ready, serving, unreachable].into_iter();
+            let mut endpoints = tiers.find(|tier| !tier.is_empty()).unwrap_or_default();
             endpoints.sort_unstable();
             endpoints.dedup();
             usage.endpoints += endpoints.len();

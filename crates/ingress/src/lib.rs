@@ -23,6 +23,7 @@ mod writes;
 
 pub use config::{AcmeConfig, Config, Dns01Config, GatewayAddresses, Role, TsigKeyAlgorithm};
 pub use controller::nginx_check::check_nginx;
+pub use data_plane::traffic::Traffic;
 pub use routing::builder::Problem;
 pub use routing::path;
 

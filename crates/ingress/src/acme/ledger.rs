@@ -5,6 +5,8 @@
 //! limits. The limits here are below those of Let's Encrypt.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::time::Duration;
 
 use client::Client;
 use daemon::Clock;
@@ -24,6 +26,11 @@ const WEEK: i64 = 7 * 24 * HOUR;
 /// The backoff doubles from the first to the second.
 const BACKOFF_SECONDS_MIN: i64 = 300;
 const BACKOFF_SECONDS_MAX: i64 = 24 * HOUR;
+
+/// A running attempt renews its lease at this interval. If the lease of a first attempt expires, its
+/// host has failed, and another need not wait for the backoff.
+const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(10);
+const LEASE_SECONDS: i64 = 30;
 
 /// Certificates for the same names in a week, not counting those that have expired.
 const DUPLICATES_MAX: usize = 4;
@@ -48,6 +55,8 @@ struct Entry {
     next_attempt: i64,
     /// Why the last attempt failed. `None` while it runs.
     error: Option<String>,
+    /// When the lease of the last attempt expires. 0.2.0 has none.
+    lease_until: Option<i64>,
     /// When each of the last certificates stops counting as a duplicate.
     duplicates: Vec<i64>,
     /// When the last certificate expires.
@@ -110,6 +119,14 @@ impl Ledger {
         self.modify(|entries, now| begin(entries, &key, namespace, self.namespace_limit, now))
             .await?;
         Ok(Attempt(key))
+    }
+
+    /// Renews the lease of a running attempt, until it is dropped.
+    pub(super) async fn keep_alive(&self, attempt: &Attempt) -> Infallible {
+        loop {
+            tokio::time::sleep(LEASE_RENEW_INTERVAL).await;
+            self.record(attempt, |entry, now| entry.lease_until = Some(now + LEASE_SECONDS)).await;
+        }
     }
 
     /// Records that the CA has issued a certificate, which counts even if it cannot be stored.
@@ -209,7 +226,7 @@ fn begin(
 
     let new = || Entry { namespace: namespace.to_owned(), first_attempt: now, ..Entry::default() };
     let entry = entries.entry(key.to_owned()).or_insert_with(new);
-    if now < entry.next_attempt {
+    if now < entry.next_attempt && !entry.is_abandoned(now) {
         return Err(entry.error.clone().map_or(LedgerError::InProgress, |error| {
             LedgerError::Backoff(error, entry.next_attempt)
         }));
@@ -226,10 +243,18 @@ fn begin(
         now + (BACKOFF_SECONDS_MIN << entry.attempts.min(16)).min(BACKOFF_SECONDS_MAX);
     entry.attempts += 1;
     entry.error = None;
+    entry.lease_until = Some(now + LEASE_SECONDS);
     Ok(())
 }
 
 impl Entry {
+    /// Only a first attempt counts, because the order itself may be what crashes the hosts.
+    fn is_abandoned(&self, now: i64) -> bool {
+        self.attempts == 1
+            && self.error.is_none()
+            && self.lease_until.is_some_and(|until| until <= now)
+    }
+
     fn count_certificate(&mut self, not_after: i64, now: i64) {
         self.not_after = not_after;
 
@@ -259,8 +284,13 @@ mod tests {
     }
 
     #[test]
-    fn attempts_that_crash_back_off() {
-        let times = attempts(|_, _| {});
+    fn attempts_that_crash_are_taken_over_once_and_then_back_off() {
+        assert_eq!(attempts(|_, _| {})[..4], [0, 60, 660, 1860]);
+    }
+
+    #[test]
+    fn attempts_that_fail_back_off() {
+        let times = attempts(|entry, _| entry.error = Some("rejected".to_owned()));
         assert_eq!(times[..5], [0, 300, 900, 2100, 4500]);
         assert_eq!(times.len(), 15);
     }

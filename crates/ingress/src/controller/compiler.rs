@@ -10,15 +10,17 @@ use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, IngressLoadBalancerIngress};
 use serde_json::json;
 
-use super::claim_records;
 use super::shared_state::{self, SharedState};
+use super::{address_reservation, claim_records};
 use crate::acme::{self, AcmeStatus};
 use crate::config::{Config, Role, RoutingSettings};
 use crate::gateway::resources::CustomResourceDefinition;
 use crate::ingresses::class::{CLASS, RequestedController, class_name};
+use crate::inputs::addresses::{HostAddresses, HostReports};
 use crate::inputs::dependencies::Dependencies;
 use crate::inputs::memo::Memos;
 use crate::inputs::secrets::DataRef;
+use crate::inputs::topology::Topology;
 use crate::inputs::{Inputs, Sources};
 use crate::routing::builder::{Problems, TableBuilder};
 use crate::routing::ownership::{Claim, Holders, Records};
@@ -32,6 +34,7 @@ const CERT_MANAGER_CRD: &str = "certificates.cert-manager.io";
 const CONTESTED_WRITE_INTERVAL_SECONDS: i64 = 50;
 
 /// The caches that a compilation reads. See `informers` for their kinds.
+#[derive(Clone)]
 pub(crate) struct ClusterView {
     pub(crate) base: Cache,
     pub(crate) core: Option<Cache>,
@@ -50,6 +53,9 @@ pub(crate) struct Compilation {
     pub(crate) acme_requests: acme::Requests,
     /// What a worker has found no copy of.
     pub(crate) missing_copies: BTreeSet<DataRef>,
+    pub(crate) topology: Topology,
+    /// The pool addresses that are reserved for the Ingresses.
+    pub(crate) pool_addresses: BTreeSet<IpAddr>,
 }
 
 /// What lasts from one compilation to the next.
@@ -64,6 +70,10 @@ pub(crate) struct Compiler {
     held: Records,
     /// The sockets that this host has failed to bind.
     pub(crate) unbound: BTreeSet<SocketId>,
+    /// The nodes that this host does not reach.
+    pub(crate) unreachable: BTreeSet<String>,
+    /// The hosts whose API server does not work, according to their agents.
+    pub(crate) failing_api_servers: BTreeSet<String>,
     /// The UIDs of the Ingresses whose status is ours. Another controller may report the same
     /// addresses.
     published: HashSet<String>,
@@ -107,6 +117,8 @@ impl Compiler {
             memos: Memos::default(),
             held: Records::new(),
             unbound: BTreeSet::new(),
+            unreachable: BTreeSet::new(),
+            failing_api_servers: BTreeSet::new(),
             published: HashSet::new(),
             written_state: None,
             next_contested_write: 0,
@@ -152,15 +164,19 @@ impl Compiler {
             node_name: &self.node_name,
             cluster_domain: &self.cluster_domain,
             unbound: &self.unbound,
+            unreachable: &self.unreachable,
             failing_hosts: &view.failing_hosts,
             memos: &self.memos,
             dependencies: &view.dependencies,
         };
         let inputs = Inputs::new(sources, &settings);
-        let addresses = match settings.addresses.is_empty() {
-            true => inputs.nodes.serving_addresses(),
-            false => settings.addresses.iter().copied().collect(),
+        let reports = HostReports {
+            failing_controller: &view.failing_hosts,
+            failing_api_server: &self.failing_api_servers,
         };
+        output.pool_addresses = ingress_verdict::reservation::pool_addresses(core);
+        let addresses =
+            HostAddresses::new(&settings, &output.pool_addresses, &inputs.nodes, reports);
 
         let owned = owned_ingresses(&view.base, settings.nginx_class);
         ingresses::compile(&owned, &inputs, &mut output.builder);
@@ -181,11 +197,12 @@ impl Compiler {
         output.table.service_addresses = services
             .iter()
             .flat_map(|service| outside_addresses(service))
-            .chain(addresses.iter().copied())
+            .chain(addresses.all.iter().copied())
             .collect();
         let api_service = core.get::<Service>("default", "kubernetes");
         output.table.cluster_id =
             api_service.and_then(|service| service.metadata.uid.clone()).unwrap_or_default();
+        output.topology = inputs.topology.take();
         let data = inputs.into_data();
         self.memos.finish_compilation();
         view.dependencies.finish_compilation();
@@ -213,7 +230,8 @@ impl Compiler {
         };
         output.writes.extend(shared_state::copy_writes(core, data.iter().filter(|_| has_workers)));
         output.writes.extend(claim_records::writes(core, &self.held));
-        output.writes.extend(self.status_writes(&view.base, &addresses));
+        output.writes.extend(self.status_writes(&view.base, &addresses.published()));
+        output.writes.extend(address_reservation::write(core, &self.settings, owned.len()));
         if recorded.as_ref().is_some_and(|state| state.settings != self.settings) {
             self.hold_back(&mut output.writes, now);
         }
@@ -287,7 +305,7 @@ impl Compiler {
     }
 
     /// Sets `status.loadBalancer` of our Ingresses, and clears it on those that have changed class.
-    fn status_writes(&mut self, base: &Cache, addresses: &BTreeSet<IpAddr>) -> Vec<Write> {
+    fn status_writes(&mut self, base: &Cache, addresses: &[IpAddr]) -> Vec<Write> {
         let classes = base.list::<IngressClass>();
         let previous = std::mem::take(&mut self.published);
         let mut writes = Vec::new();
@@ -295,8 +313,7 @@ impl Compiler {
         for ingress in base.list::<Ingress>() {
             let current =
                 status_addresses(&ingress).iter().map(|entry| entry.ip.as_ref()?.parse().ok());
-            let is_current =
-                current.collect::<Option<BTreeSet<IpAddr>>>().as_ref() == Some(addresses);
+            let is_current = current.collect::<Option<Vec<IpAddr>>>().as_deref() == Some(addresses);
             let uid = ingress.metadata.uid.clone().unwrap_or_default();
             let is_served =
                 RequestedController::of(&ingress, &classes).is_served(self.settings.nginx_class);

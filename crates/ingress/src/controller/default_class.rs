@@ -64,8 +64,9 @@ async fn write(client: &Client, write: ClassWrite) -> Result<IngressClass, clien
     client.create(&IngressClass { metadata, spec: Some(spec) }).await
 }
 
-/// Maintains the class. `cache` must have synced the IngressClasses.
+/// Maintains the class. `cache` has the IngressClasses.
 pub(crate) async fn run(cache: Cache, client: Client) {
+    cache.wait_for_sync().await;
     let mut changes = cache.changes();
     let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
 

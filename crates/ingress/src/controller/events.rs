@@ -89,10 +89,12 @@ pub(super) async fn report(
 
 /// Ends the warnings of an earlier process whose problems are gone. A restart often solves them.
 pub(super) async fn resolve_earlier(
-    problems: watch::Receiver<Problems>,
+    mut problems: watch::Receiver<Problems>,
     client: Client,
     events: Recorder,
 ) {
+    let _first_compilation = problems.changed().await;
+
     let scope = Scope { fields: format!("source={MANAGER}"), ..Scope::default() };
     let mut earlier = loop {
         tokio::time::sleep(STARTUP_PERIOD).await;

@@ -84,21 +84,16 @@ impl KindSelection<'_> {
     }
 }
 
-/// Returns whether a host's agent has seen its Ingress controller fail, or lack a port. A report
-/// that is missing or stale stops no traffic.
-fn is_failing(host: &Host) -> bool {
-    let state = host.daemon("ingress").map(|daemon| daemon.state);
+/// Returns whether a host's agent has seen one of its daemons fail. A report that is missing or
+/// stale stops no traffic.
+fn is_failing(host: &Host, daemon: &str) -> bool {
+    let state = host.daemon(daemon).map(|daemon| daemon.state);
     matches!(state, Some(DaemonState::Degraded | DaemonState::Failed))
 }
 
-fn failing_hosts(cache: &Cache) -> BTreeSet<String> {
-    let hosts = cache.list::<Host>();
-    hosts.iter().filter(|host| is_failing(host)).map(|host| host.name().to_owned()).collect()
-}
-
 impl Informers {
-    /// Starts the first stage, and waits for it. `wake` is notified of each change that matters.
-    pub(super) async fn start(
+    /// Starts the first stage. `wake` is notified of each change that matters.
+    pub(super) fn start(
         config: &Config,
         client: &Client,
         wake: &watch::Sender<()>,
@@ -126,7 +121,7 @@ impl Informers {
         for kind in ["Ingress", "IngressClass", "CustomResourceDefinition"] {
             informers.wake_on(&informers.base, kind, |_| true);
         }
-        informers.base.wait_for_sync().await;
+        informers.wake_on_sync(&informers.base, ctx);
         informers
     }
 
@@ -139,8 +134,10 @@ impl Informers {
     }
 
     /// Starts the informers that have become necessary, and returns those that have synced. While
-    /// `is_starting`, waits for all, so that the first table lacks no route.
+    /// `is_starting`, waits for all, so that the first table lacks no route. It is cancel safe.
     pub(super) async fn view(&mut self, is_starting: bool) -> ClusterView {
+        self.base.wait_for_sync().await;
+
         loop {
             let changes = self.wake.subscribe();
             self.update_gateway_informers();
@@ -166,15 +163,19 @@ impl Informers {
         };
         if self.core.is_none() && is_needed() {
             let core = self.start_core();
-            core.wait_for_sync().await;
+            self.wake_on_sync(&core, &self.ctx);
             self.core = Some(core);
             self.hosts = (self.role == Role::ControlPlane).then(|| self.start_hosts());
+        }
+
+        if let Some(core) = &self.core {
+            core.wait_for_sync().await;
         }
 
         ClusterView {
             base: self.base.clone(),
             core: self.core.clone(),
-            failing_hosts: self.hosts.as_ref().map(failing_hosts).unwrap_or_default(),
+            failing_hosts: self.hosts_with_failing("ingress"),
             gateway_api: self.gateway_api.cache.clone(),
             dependencies: self.dependencies.clone(),
         }
@@ -225,12 +226,7 @@ impl Informers {
             });
         }
 
-        let syncing = cache.clone();
-        let wake = self.wake.clone();
-        scope.tasks.spawn(scope.shutdown.clone().run_until_cancelled_owned(async move {
-            syncing.wait_for_sync().await;
-            wake.send_replace(());
-        }));
+        self.wake_on_sync(&cache, &scope);
         self.pending =
             Some(GatewayInformers { kinds, cache, _stop: Some(scope.shutdown.drop_guard()) });
     }
@@ -267,17 +263,17 @@ impl Informers {
             Key::new(ingress_ports::NAMESPACE, ingress_ports::NAME),
         ];
         self.wake_on(&core, "EndpointSlice", move |change| {
-            let mut services = [change.old_as(), change.new_as()]
-                .into_iter()
-                .flatten()
-                .flat_map(service_key_index);
-            let is_used = |service: String| {
-                let (namespace, name) = service.split_once('/').unwrap_or_default();
-                dependencies.contains("Service", &Key::new(namespace, name))
-            };
-            always.contains(change.key) || services.any(is_used)
+            let mut versions = [change.old_as(), change.new_as()].into_iter().flatten();
+            always.contains(change.key)
+                || versions.any(|slice| dependencies.contains_service_of(slice))
         });
         core
+    }
+
+    /// Returns the names of the hosts on which `daemon` does not work.
+    pub(super) fn hosts_with_failing(&self, daemon: &str) -> BTreeSet<String> {
+        let hosts = self.hosts.iter().flat_map(Cache::list::<Host>);
+        hosts.filter(|host| is_failing(host, daemon)).map(|host| host.name().to_owned()).collect()
     }
 
     fn start_hosts(&self) -> Cache {
@@ -285,9 +281,19 @@ impl Informers {
         let hosts = Cache::builder(self.client.clone()).kind(spec).start(&self.ctx);
 
         self.wake_on(&hosts, "Host", |change| {
-            change.old_as().is_some_and(is_failing) != change.new_as().is_some_and(is_failing)
+            let failures = |host| ["ingress", "apiserver"].map(|daemon| is_failing(host, daemon));
+            change.old_as().map(failures) != change.new_as().map(failures)
         });
         hosts
+    }
+
+    fn wake_on_sync(&self, cache: &Cache, ctx: &Context) {
+        let cache = cache.clone();
+        let wake = self.wake.clone();
+        ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(async move {
+            cache.wait_for_sync().await;
+            wake.send_replace(());
+        }));
     }
 
     fn wake_on(

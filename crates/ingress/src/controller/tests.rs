@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use well_known::ingress_nodes::{CONTROL_PLANE_LABEL, SECRET_COPY_TYPE};
 
 use super::compiler::{ClusterView, Compiler};
+use super::saved_state::snapshot::Snapshot;
 use crate::acme::AcmeStatus;
 use crate::config::Config;
 use crate::gateway::resources::{
@@ -29,6 +30,9 @@ mod gateway;
 
 const HOST: &str = "app.victim.test";
 
+/// No route names it, so it must not be saved.
+const UNUSED_SECRET: &str = "unused-secret";
+
 /// The socket behind the first port of a Gateway's Service.
 const SOCKET: SocketId = SocketId::Tcp(20_001);
 
@@ -40,6 +44,7 @@ impl Api {
     /// Creates two control-plane nodes, and the GatewayClass.
     fn new() -> Self {
         let mut api = Self::default();
+        api.put("Secret", "victim", UNUSED_SECRET, json!({}));
         api.put(
             "GatewayClass",
             "",
@@ -135,6 +140,8 @@ impl Api {
         };
 
         let output = compiler.compile(&view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);
+        assert_survives_saving(&view);
+
         for write in output.writes {
             let kind = match &*write.kind.resource {
                 "secrets" => "Secret",
@@ -166,6 +173,24 @@ impl Api {
     fn slice(&self, namespace: &str) -> &Value {
         &self.0[&("EndpointSlice".to_owned(), Key::new(namespace, "gateway-web-ipv4"))]
     }
+}
+
+/// Checks that a new process derives the same sockets and status from the saved objects.
+fn assert_survives_saving(view: &ClusterView) {
+    let outcome = |view: &ClusterView| {
+        let output =
+            compiler("n1").compile(view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);
+        let changes = output.writes.iter().map(|write| &write.change);
+        let statuses = changes.filter(|change| matches!(change, Change::Status { .. }));
+        format!("{:?} {:?}", output.table.ports.keys(), Vec::from_iter(statuses))
+    };
+    let expected = outcome(view);
+
+    let json = serde_json::to_string(&Snapshot::take(view).unwrap()).unwrap();
+    let restored = serde_json::from_str::<Snapshot>(&json).unwrap().restore().unwrap();
+    let ClusterView { base, core, gateway_api, .. } = restored;
+    assert_eq!(outcome(&ClusterView { base, core, gateway_api, ..view.clone() }), expected);
+    assert!(!json.contains(UNUSED_SECRET));
 }
 
 fn compiler(node: &str) -> Compiler {

@@ -1,5 +1,7 @@
 //! Makes the writes of the latest compilation.
 
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +10,7 @@ use client::{Client, EventType, Patch, Recorder};
 use futures::StreamExt as _;
 use serde_json::json;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::writes::{Change, Write};
 
@@ -18,14 +21,53 @@ const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
 const CONCURRENT_WRITES_MAX: usize = 16;
 
+/// To how many versions of an object the same status is written within `RETRY_DELAY`.
+const REPEATS_MAX: usize = 8;
+
+/// Notices a status that another host keeps undoing, as one with 0.2.0 does during an upgrade.
+#[derive(Default)]
+struct Repeats {
+    /// The resource versions, by a hash of the object's key and the status.
+    versions: HashMap<u64, BTreeSet<String>>,
+    hasher: RandomState,
+}
+
+impl Repeats {
+    /// Records the writes, and returns those that may be made now.
+    fn admit<'a>(&mut self, writes: &'a [Write]) -> Vec<&'a Write> {
+        let mut admitted = Vec::new();
+        for write in writes {
+            if let Change::Status { status, resource_version } = &write.change {
+                let hash = self.hasher.hash_one((&write.key, status.to_string()));
+                let versions = self.versions.entry(hash).or_default();
+                if versions.len() >= REPEATS_MAX {
+                    continue;
+                }
+                versions.insert(resource_version.clone());
+            }
+            admitted.push(write);
+        }
+        admitted
+    }
+}
+
 pub(super) async fn run(
     mut writes: watch::Receiver<Arc<Vec<Write>>>,
     client: Client,
     events: Recorder,
 ) {
+    let mut repeats = Repeats::default();
+    let mut counted_since = Instant::now();
+
     loop {
+        if counted_since.elapsed() >= RETRY_DELAY {
+            repeats = Repeats::default();
+            counted_since = Instant::now();
+        }
+
         let round = writes.borrow_and_update().clone();
-        let pending = Vec::from_iter(round.iter().map(|write| execute(write, &client, &events)));
+        let admitted = repeats.admit(&round);
+        let pending = Vec::from_iter(admitted.iter().map(|write| execute(write, &client, &events)));
         let results = futures::stream::iter(pending).buffer_unordered(CONCURRENT_WRITES_MAX);
         let has_failed = results.collect::<Vec<bool>>().await.contains(&false);
 
@@ -33,7 +75,7 @@ pub(super) async fn run(
             tokio::time::sleep(ROUND_PAUSE).await;
         }
         tokio::select! {
-            () = tokio::time::sleep(RETRY_DELAY), if has_failed => {}
+            () = tokio::time::sleep(RETRY_DELAY), if has_failed || admitted.len() < round.len() => {}
             Ok(()) = writes.changed() => {}
             else => return,
         }
@@ -87,4 +129,24 @@ async fn execute(
         events.record(object.clone(), EventType::Warning, "WriteFailed", message);
     }
     false
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::networking::v1::Ingress;
+
+    use super::*;
+
+    #[test]
+    fn status_that_is_undone_again_and_again_is_held_back() {
+        let mut repeats = Repeats::default();
+        let mut admit = |status: &str, version: usize| {
+            let mut ingress = Ingress::default();
+            ingress.metadata.resource_version = Some(version.to_string());
+            repeats.admit(&[Write::status(&ingress, json!(status))]).len()
+        };
+
+        assert_eq!((0..100).map(|version| admit("ours", version)).sum::<usize>(), REPEATS_MAX);
+        assert_eq!(admit("changed", 100), 1);
+    }
 }

@@ -218,7 +218,14 @@ fn open_listener(listener: &mut Listener<'_>, shadowed_by: Vec<String>, table: &
 
     if protocol == Protocol::Https {
         let hostname = listener.spec.hostname.clone();
-        let host = TlsHost { hostname, origin, certificates, client_auth, mode: TlsMode::Https };
+        let host = TlsHost {
+            hostname,
+            origin,
+            certificates,
+            client_auth,
+            mode: TlsMode::Https,
+            accepts_default_certificate: false,
+        };
         table.add_tls_host(socket, host);
     }
 }

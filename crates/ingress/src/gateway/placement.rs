@@ -16,6 +16,7 @@ use super::service::{GatewayPort, GatewayService, Ports};
 use super::status::{self, Check, Failure};
 use crate::config::GatewayAddresses;
 use crate::inputs::Inputs;
+use crate::inputs::addresses::HostAddresses;
 use crate::routing::ownership::{Claim, Holders};
 use crate::routing::{PortProtocol, SocketId};
 use crate::writes::Write;
@@ -88,7 +89,7 @@ struct SharedHostname {
 /// Places Gateways one after another, and remembers what each has taken.
 pub(super) struct Placer<'a> {
     inputs: &'a Inputs<'a>,
-    hosts: &'a BTreeSet<IpAddr>,
+    hosts: &'a HostAddresses,
     shared_hostnames: BTreeSet<SharedHostname>,
     /// The sockets behind Services.
     sockets: BTreeSet<SocketId>,
@@ -97,7 +98,7 @@ pub(super) struct Placer<'a> {
 
 impl<'a> Placer<'a> {
     /// `hosts` are the addresses at which clients reach the hosts' ports.
-    pub(super) fn new(inputs: &'a Inputs<'a>, hosts: &'a BTreeSet<IpAddr>) -> Self {
+    pub(super) fn new(inputs: &'a Inputs<'a>, hosts: &'a HostAddresses) -> Self {
         Self {
             inputs,
             hosts,
@@ -124,7 +125,7 @@ impl<'a> Placer<'a> {
         }
 
         let mode = self.inputs.settings.gateway_addresses;
-        let placement = Placement::of(gateway.object, mode, self.hosts);
+        let placement = Placement::of(gateway.object, mode, &self.hosts.all);
         let service = GatewayService::find(gateway.object, self.inputs);
 
         let mut wanted_ports = self.share_host_ports(&mut gateway.listeners, placement);
@@ -152,7 +153,9 @@ impl<'a> Placer<'a> {
         let requested = requested_addresses(gateway.object);
         let assigned = match placement {
             Placement::OwnAddress => service.addresses(),
-            Placement::Hosts | Placement::HostsWebPortsOnly => Ok(self.host_addresses(&requested)),
+            Placement::Hosts | Placement::HostsWebPortsOnly => {
+                Ok(self.host_addresses(&requested, &ports))
+            }
         };
         gateway.exposure = Exposure {
             addresses: assigned.clone(),
@@ -242,11 +245,16 @@ impl<'a> Placer<'a> {
     }
 
     /// Returns the `requested` addresses that are the hosts', or all of those if none is requested.
-    fn host_addresses(&self, requested: &[IpAddr]) -> Vec<String> {
+    fn host_addresses(&self, requested: &[IpAddr], service_ports: &Ports) -> Vec<String> {
         if requested.is_empty() {
-            return self.hosts.iter().map(IpAddr::to_string).collect();
+            // The ports of a Service are not on the floating address.
+            let mut published = self.hosts.published();
+            if !service_ports.is_empty() {
+                published.retain(|address| self.hosts.working.contains(address));
+            }
+            return published.iter().map(IpAddr::to_string).collect();
         }
-        let available = requested.iter().filter(|address| self.hosts.contains(address));
+        let available = requested.iter().filter(|address| self.hosts.all.contains(address));
         available.map(IpAddr::to_string).collect()
     }
 }

@@ -21,7 +21,6 @@ macro_rules! kind {
         #[serde(default)]
         pub(crate) struct $name {
             pub(crate) metadata: ObjectMeta,
-            #[serde(skip_serializing)]
             pub(crate) spec: $spec,
             pub(crate) status: Value,
         }
@@ -38,7 +37,7 @@ macro_rules! specs {
     ($($(#[$doc:meta])* struct $name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* })*) => {
         $(
             $(#[$doc])*
-            #[derive(Debug, Clone, Default, Deserialize)]
+            #[derive(Debug, Clone, Default, Serialize, Deserialize)]
             #[serde(default, rename_all = "camelCase")]
             pub(crate) struct $name {
                 $($(#[$attribute])* pub(crate) $field: $type,)*
@@ -298,7 +297,7 @@ specs! {
     }
 }
 
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum MethodMatch {
     Http(String),

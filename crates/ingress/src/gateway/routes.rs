@@ -176,6 +176,7 @@ fn program(
 
     let tls_host = |hostname: &str, mode| TlsHost {
         hostname: hostname.to_owned(),
+        accepts_default_certificate: false,
         origin: listener.origin.clone(),
         certificates: listener.certificates.clone().unwrap_or_default(),
         client_auth: listener.client_auth.clone(),

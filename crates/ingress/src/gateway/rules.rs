@@ -255,7 +255,6 @@ impl RuleCompiler<'_> {
                 exposed_headers: filter.cors.expose_headers.clone(),
                 max_age_seconds: filter.cors.max_age,
                 allows_credentials: filter.cors.allow_credentials,
-                echoes_wildcards: true,
             })),
             other => {
                 return Err(unsupported(format!(

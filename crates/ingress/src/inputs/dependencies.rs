@@ -4,6 +4,8 @@
 use std::collections::HashSet;
 
 use client::Key;
+use client::informer::service_key_index;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 
 /// Object keys with their kinds.
@@ -30,6 +32,13 @@ impl Dependencies {
         let entry = (kind, key.clone());
         let generations = self.0.lock();
         generations.finished.contains(&entry) || generations.current.contains(&entry)
+    }
+
+    pub(crate) fn contains_service_of(&self, slice: &EndpointSlice) -> bool {
+        service_key_index(slice).iter().any(|service| {
+            let (namespace, name) = service.split_once('/').unwrap_or_default();
+            self.contains("Service", &Key::new(namespace, name))
+        })
     }
 
     /// Forgets the objects that the compilation has not read.

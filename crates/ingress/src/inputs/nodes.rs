@@ -24,9 +24,9 @@ pub(crate) struct NodeInfo {
     pub(crate) is_ready: bool,
     /// Whether the node serves traffic.
     pub(crate) is_ingress: bool,
-    is_selected_worker: bool,
-    addresses: Vec<IpAddr>,
-    pod_cidrs: Vec<IpNet>,
+    pub(super) is_selected_worker: bool,
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) pod_cidrs: Vec<IpNet>,
 }
 
 impl NodeInfo {
@@ -60,7 +60,7 @@ impl NodeInfo {
 pub(crate) struct Nodes {
     pub(crate) by_name: BTreeMap<String, NodeInfo>,
     pub(crate) local_name: String,
-    api_servers: BTreeSet<IpAddr>,
+    pub(super) api_servers: BTreeSet<IpAddr>,
 }
 
 impl Nodes {
@@ -89,13 +89,6 @@ impl Nodes {
         hosts.copied().map(IpNet::from).chain(pods).collect()
     }
 
-    /// Returns the addresses at which clients reach the controller: those of the API servers, which
-    /// may be public ones behind NAT, and those of the selected workers.
-    pub(crate) fn serving_addresses(&self) -> BTreeSet<IpAddr> {
-        let workers = self.by_name.values().filter(|node| node.is_selected_worker && node.is_ready);
-        workers.flat_map(|node| &node.internal_ips).chain(&self.api_servers).copied().collect()
-    }
-
     pub(crate) fn has_selected_workers(&self) -> bool {
         self.by_name.values().any(|node| node.is_selected_worker)
     }
@@ -106,10 +99,15 @@ impl Nodes {
         let remote = self.by_name.get(node.filter(|name| *name != self.local_name)?)?;
         remote.pod_cidrs.iter().find(|cidr| cidr.contains(&endpoint))?;
 
-        let mut own = self.by_name.get(&self.local_name)?.pod_cidrs.iter().map(IpNet::network);
-        Some(match own.find(|base| base.is_ipv4() == endpoint.is_ipv4())? {
-            IpAddr::V4(base) => base.saturating_add(1_u32).into(),
-            IpAddr::V6(base) => base.saturating_add(1_u128).into(),
-        })
+        let mut own = self.by_name.get(&self.local_name)?.pod_cidrs.iter().map(gateway_address);
+        own.find(|address| address.is_ipv4() == endpoint.is_ipv4())
+    }
+}
+
+/// Returns the address that a node has in its pod CIDR.
+pub(super) fn gateway_address(cidr: &IpNet) -> IpAddr {
+    match cidr.network() {
+        IpAddr::V4(base) => base.saturating_add(1_u32).into(),
+        IpAddr::V6(base) => base.saturating_add(1_u128).into(),
     }
 }

@@ -77,3 +77,20 @@ pub(crate) fn value<'a>(secret: &'a Secret, key: &str) -> anyhow::Result<&'a [u8
 pub(crate) fn certificate(secret: &Secret) -> anyhow::Result<Certificate> {
     Certificate::parse(value(secret, CERTIFICATE_KEY)?, value(secret, PRIVATE_KEY_KEY)?)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_account_token_never_enters_the_cache() {
+        let secret = serde_json::json!({
+            "type": "kubernetes.io/service-account-token",
+            "data": {"token": "c2VjcmV0", "ca.crt": "Y2E="},
+        });
+        let mut secret: Secret = serde_json::from_value(secret).unwrap();
+
+        trim_secret(&mut secret);
+        assert_eq!(Vec::from_iter(secret.data.unwrap().into_keys()), [CA_KEY]);
+    }
+}
