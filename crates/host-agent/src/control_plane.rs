@@ -175,6 +175,10 @@ impl ControlPlaneAgent {
         })
     }
 
+    pub(crate) fn api_server(&self) -> Channel {
+        self.connections.api_server.clone()
+    }
+
     pub(crate) fn own_api_server(&self) -> Channel {
         self.connections.own_api_server.clone()
     }

@@ -4,20 +4,23 @@
 //! for renewed certificates, a step of a key rotation, a changed address, or a changed
 //! cluster-wide setting. It does not restart them itself,
 //! but returns a [`Reload`] to the launcher. It also configures [`firewalld`], and does the host's
-//! part of a cluster upgrade.
+//! part of a cluster upgrade. It may hold the [floating address of the Ingresses](ingress_vip).
 //!
 //! On a control-plane host, it also holds the [virtual IP](api_vip), takes the scheduled backups,
 //! applies the manifests directory, runs the volume and Helm controllers, and keeps the
 //! administrator's kubeconfigs valid.
 
 pub mod api_vip;
+mod checks;
 mod cluster_config;
 mod config;
 mod control_plane;
 pub mod firewalld;
+pub mod ingress_vip;
 mod node_role;
 mod registration;
 mod reload;
+mod shutdown;
 mod status;
 mod worker;
 
@@ -35,6 +38,7 @@ use membership::turns::{Participant, Turns};
 use pki::credentials::NodeCredentials;
 use tokio::sync::watch;
 
+pub use checks::{CheckResults, Checker};
 use cluster_config::follower;
 pub use cluster_config::follower::SettingsCheck;
 pub use config::Config;
@@ -135,7 +139,33 @@ impl HostAgent {
     }
 
     /// Starts to probe the daemons, and to report in the host's `Host`. Call this once.
-    pub fn start_reporting(&self, prober: impl Prober, ctx: &Context) {
+    pub fn start_reporting(&self, prober: impl Prober, checker: impl Checker, ctx: &Context) {
+        let (check_results, checks) = watch::channel(CheckResults::default());
+        let images = self
+            .own_api_server()
+            .map(|channel| volume_controller::Cluster::new(channel.clone(), channel));
+        ctx.tasks.spawn_loop("host checks", checks::run(checker, images, check_results));
+
+        // Shutdown waits for a critical task.
+        let announcing = shutdown::announce(self.config.clone(), ctx.clone());
+        ctx.tasks.spawn_critical("shutdown notice", async {
+            announcing.await;
+            Ok(())
+        });
+
+        let (check_time, problems_check_time) = watch::channel(None);
+        if let RoleAgent::ControlPlane(agent) = &self.role {
+            let probes = self.probe_results.subscribe();
+            let environment = monitor::Environment {
+                host_name: self.config.host.node_name.clone(),
+                api_server: agent.api_server(),
+                hosts: self.hosts.clone(),
+                daemons: Box::new(move || probes.borrow().daemons.clone()),
+                check_time,
+            };
+            ctx.tasks.spawn_loop("problem monitor", monitor::run(environment, ctx.clone()));
+        }
+
         let registration = match &self.role {
             RoleAgent::Worker(_) => None,
             RoleAgent::ControlPlane(agent) => {
@@ -155,6 +185,8 @@ impl HostAgent {
             hosts: self.hosts.clone(),
             registration,
             results: self.probe_results.clone(),
+            checks,
+            problems_check_time,
             clock: ctx.clock.clone(),
         };
         ctx.tasks.spawn_loop("host status", reporter.run(prober));

@@ -1,5 +1,6 @@
 //! Probes this host's daemons, and writes the result to the status of its Host.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use backup::history::{self, History, Observation};
@@ -8,15 +9,18 @@ use daemon::{Clock, jitter};
 use host::component_status::{ComponentStatus, State};
 use host::data_dir::DataDir;
 use jiff::Timestamp;
-use kinds::ConditionStatus;
 use kinds::condition::{self, Condition, printable};
 use kinds::host::{
-    DaemonState, DaemonStatus, HEARTBEAT_INTERVAL, Host, HostStatus, READY, StoreRole, are_running,
+    BACKUPS_HEALTHY, DaemonState, DaemonStatus, HEARTBEAT_INTERVAL, Host, HostStatus,
+    MANIFESTS_APPLIED, READY, StoreRole, are_running,
 };
+use kinds::route_traffic::RouteTraffic;
+use kinds::{ConditionStatus, Time};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::checks::CheckResults;
 use crate::config::Config;
 use crate::registration::Registration;
 
@@ -44,6 +48,8 @@ pub struct ProbeResult {
     pub daemons: Vec<DaemonStatus>,
     /// The role of the host's store member, if that has responded.
     pub store_role: Option<StoreRole>,
+    /// What the Ingress controller has served.
+    pub routes: Vec<RouteTraffic>,
 }
 
 impl ProbeResult {
@@ -63,6 +69,8 @@ pub(crate) struct Reporter {
     pub(crate) registration: Option<Registration>,
     /// Gets the result of every probe.
     pub(crate) results: watch::Sender<ProbeResult>,
+    pub(crate) checks: watch::Receiver<CheckResults>,
+    pub(crate) problems_check_time: watch::Receiver<Option<Time>>,
     pub(crate) clock: Clock,
 }
 
@@ -133,8 +141,27 @@ impl Reporter {
         };
 
         let now = self.clock.now();
-        let status =
-            updated_status(&stored.status, result, self.other_conditions(backups, now), now);
+        let checks = self.checks.borrow().clone();
+        let mut conditions = self.other_conditions(backups, now);
+        conditions.extend(checks.failures.iter().map(|(condition, failure)| {
+            let reason = if failure.is_none() { "Checked" } else { "Failed" };
+            Condition::new(
+                condition,
+                failure.is_none(),
+                reason.into(),
+                failure.as_deref().unwrap_or_default(),
+                now,
+            )
+        }));
+
+        let status = HostStatus {
+            unreachable_nodes: checks.unreachable_nodes,
+            problems_check_time: self
+                .problems_check_time
+                .borrow()
+                .or(stored.status.problems_check_time),
+            ..updated_status(&stored.status, result, conditions, now)
+        };
         let is_heartbeat_due =
             written_at.is_none_or(|time| time.elapsed() + PROBE_INTERVAL > HEARTBEAT_INTERVAL);
 
@@ -146,6 +173,10 @@ impl Reporter {
                 "daemons": status.daemons,
                 "daemonSummary": status.daemon_summary,
                 "storeRole": status.store_role,
+                "routes": status.routes,
+                "unreachableNodes": status.unreachable_nodes,
+                "problemsCheckTime": status.problems_check_time,
+                "shutdownTime": null,
             }});
             self.client.patch_status::<Host>("", name, Patch::Merge(patch)).await?;
             *written_at = Some(Instant::now());
@@ -162,13 +193,8 @@ impl Reporter {
         let data_dir = DataDir::new(Some(&self.config.data_dir));
         let errors = manifests::errors(&data_dir).join("; ");
         let reason = if errors.is_empty() { "Applied" } else { "Failed" };
-        let mut conditions = vec![Condition::new(
-            "ManifestsApplied",
-            errors.is_empty(),
-            reason.into(),
-            &errors,
-            now,
-        )];
+        let mut conditions =
+            vec![Condition::new(MANIFESTS_APPLIED, errors.is_empty(), reason.into(), &errors, now)];
 
         if let Some(observed) = backups {
             let age = history::host_age(&data_dir, now);
@@ -180,7 +206,7 @@ impl Reporter {
                 State::Warning => (ConditionStatus::Unknown, "NoBackupYet"),
                 _ => (ConditionStatus::False, "Failing"),
             };
-            conditions.push(Condition::new("BackupsHealthy", status, reason.into(), &detail, now));
+            conditions.push(Condition::new(BACKUPS_HEALTHY, status, reason.into(), &detail, now));
         }
         conditions
     }
@@ -217,6 +243,7 @@ fn updated_status(
     status.daemons = daemons.clone();
     status.daemon_summary = printable(&summary);
     status.store_role = result.store_role;
+    status.routes = result.routes.clone();
     status
 }
 
@@ -227,7 +254,18 @@ fn has_changed(old: &HostStatus, new: &HostStatus) -> bool {
         let daemons = status.daemons.iter().map(|daemon| (daemon.name.clone(), daemon.state));
         (Vec::from_iter(conditions), Vec::from_iter(daemons), status.store_role)
     };
+    let failing_routes = |status: &HostStatus| {
+        BTreeSet::from_iter(
+            status
+                .routes
+                .iter()
+                .filter_map(|traffic| Some((traffic.route.clone(), traffic.failure?.kind))),
+        )
+    };
+
     essentials(old) != essentials(new)
+        || failing_routes(old) != failing_routes(new)
+        || old.unreachable_nodes != new.unreachable_nodes
 }
 
 #[cfg(test)]
@@ -239,7 +277,7 @@ mod tests {
             |name: &str, state| DaemonStatus { name: name.into(), state, message: message.into() };
         let daemons = vec![daemon("dns", DaemonState::Healthy), daemon("ingress", state)];
         let now = Timestamp::from_second(second).unwrap();
-        updated_status(stored, &ProbeResult { daemons, store_role: None }, Vec::new(), now)
+        updated_status(stored, &ProbeResult { daemons, ..ProbeResult::default() }, Vec::new(), now)
     }
 
     #[test]

@@ -120,6 +120,8 @@ pub struct DaemonReport {
     pub instance: u64,
     /// The node, if this host has one.
     pub node: Option<NodeProbes>,
+    /// What an Ingress controller has served.
+    pub routes: Vec<kinds::route_traffic::RouteTraffic>,
 }
 
 fn socket_name(pid: Pid) -> String {

@@ -303,6 +303,18 @@ pub async fn verify(target: &Target, backup: &backup::archive::Backup) -> anyhow
     Ok(blobs.len())
 }
 
+/// Describes a part of a pushed image that no Ready node has, if there is one.
+///
+/// # Errors
+/// If the images cannot be listed.
+pub async fn lost_blob(cluster: &Cluster) -> anyhow::Result<Option<String>> {
+    Ok(Inventory::read(cluster)
+        .await?
+        .lost()
+        .next()
+        .map(|blob| format!("no Ready node has {blob}")))
+}
+
 /// Returns the row of `ironclad status`, or `None` if no image has been pushed.
 ///
 /// # Errors

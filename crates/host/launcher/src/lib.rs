@@ -13,6 +13,7 @@
 
 pub mod config;
 pub mod down;
+mod host_checks;
 mod installer;
 pub mod join;
 pub mod multicall;

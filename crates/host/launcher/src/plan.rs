@@ -36,6 +36,9 @@ const STORE_METRICS_PORT: u16 = 2381;
 /// The `RuntimeDirectory` of the DNS server's unit, which is the only place that it can write to.
 pub(crate) const DNS_RUNTIME_DIR: &str = "/run/ironclad-dns";
 
+/// The `RuntimeDirectory` of the Ingress controller's service.
+pub(crate) const INGRESS_RUNTIME_DIR: &str = "/run/ironclad-ingress";
+
 /// One of a host's daemons.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Daemon {
@@ -486,6 +489,10 @@ impl Planner<'_> {
 
     fn ingress(&self) -> ingress::Config {
         let given = &self.config.ingress;
+        let state_file = match self.layout {
+            Layout::UnitPerDaemon => Path::new(INGRESS_RUNTIME_DIR).join("routes"),
+            Layout::Process | Layout::OneUnit => self.settings.data_dir.ingress_state_file(),
+        };
 
         let (role, certificate) = match self.host.role {
             Role::Worker => (ingress::Role::Worker, PROXY.file),
@@ -495,6 +502,14 @@ impl Planner<'_> {
             (ingress::Role::ControlPlane, false) => ingress::GatewayAddresses::LoadBalancer,
             _ => ingress::GatewayAddresses::Hosts,
         };
+
+        // A controller that listens on one address does not answer on a floating one.
+        let cluster = &self.settings.cluster;
+        let can_float = given.http.ip().is_unspecified() && given.https.ip().is_unspecified();
+        let virtual_ip = if can_float { cluster.api_vip } else { None };
+        let pool_address = can_float
+            && cluster.is_enabled(Component::LoadBalancer)
+            && !cluster.load_balancer_pools.is_empty();
 
         ingress::Config {
             server: self.api_servers(),
@@ -506,6 +521,13 @@ impl Planner<'_> {
                 "ingress.gateway_addresses",
                 &given.gateway_addresses,
                 gateway_addresses,
+            ),
+            state_file: self.or_default("ingress.state_file", &given.state_file, Some(state_file)),
+            virtual_ip: self.or_default("ingress.virtual_ip", &given.virtual_ip, virtual_ip),
+            pool_address: self.or_default(
+                "ingress.pool_address",
+                &given.pool_address,
+                pool_address,
             ),
             metrics_listen: self.monitoring("ingress.metrics_listen", given.metrics_listen),
             ..given.clone()

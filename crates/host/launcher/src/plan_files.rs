@@ -22,7 +22,7 @@ pub(crate) const BIN_DIR: &str = "/usr/bin";
 pub(crate) const SINGLE_SERVICE_BINARY: &str = "ironclad-host";
 
 /// The names of the settings whose files a daemon writes.
-const OUTPUT_KEYS: [&str; 2] = ["log", "zone_file"];
+const OUTPUT_KEYS: [&str; 3] = ["log", "state_file", "zone_file"];
 
 /// Size limit of a file that a setting names. Larger ones are binaries, not configuration.
 const MAX_NAMED_FILE_BYTES: u64 = 1 << 20;

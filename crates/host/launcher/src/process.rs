@@ -17,9 +17,11 @@ use futures::FutureExt as _;
 use host::data_dir::{DataDir, write_if_changed};
 use host::layout::Layout;
 use host::settings::Overrides;
-use host_agent::{HostAgent, api_vip};
+use host_agent::{HostAgent, api_vip, ingress_vip};
+use tokio::sync::watch;
 
 use crate::config::HostConfig;
+use crate::host_checks::HostChecker;
 use crate::plan::{Daemon, HostPlan};
 use crate::progress::Progress;
 use crate::status::HostProber;
@@ -138,11 +140,22 @@ async fn run(config: HostConfig, options: RunOptions, ctx: Context) -> anyhow::R
         children::start(&plan, Daemon::Dns, &progress, &ctx).await?;
     }
 
+    // The same goes for saved routes.
+    let state_file = plan.ingress.as_ref().and_then(|ingress| ingress.state_file.as_ref());
+    let has_saved_routes = state_file.is_some_and(|file| file.exists());
+    if has_saved_routes {
+        children::start(&plan, Daemon::Ingress, &progress, &ctx).await?;
+    }
+
+    let own_api_server = start_virtual_ips(&plan, &progress, &ctx);
     let control_plane = ControlPlane::start(&plan, options, &progress, &ctx).await?;
     let agent = start_host_agent(&plan, control_plane.as_ref(), &progress, &ctx)?;
+    own_api_server.send_replace(agent.own_api_server());
     node::start(&plan, control_plane, agent.worker_credentials(), &progress, &ctx);
 
-    children::start(&plan, Daemon::Ingress, &progress, &ctx).await?;
+    if !has_saved_routes {
+        children::start(&plan, Daemon::Ingress, &progress, &ctx).await?;
+    }
     if !has_saved_zone {
         // A worker's DNS certificate works only after its Node is registered.
         if let Some(credentials) = agent.worker_credentials() {
@@ -204,14 +217,38 @@ fn start_host_agent(
     let supervised = progress.clone();
     let prober =
         HostProber::of_process(plan, move || supervised.report(true), agent.own_api_server());
-    agent.start_reporting(prober, ctx);
+    let checker = HostChecker::new(plan.data_dir(), Some(plan), agent.own_api_server());
+    agent.start_reporting(prober, checker, ctx);
 
-    if let Some((address, channel)) = plan.settings.cluster.api_vip.zip(agent.own_api_server()) {
+    Ok(agent)
+}
+
+/// Starts the elections, which must not wait for a quorum. Returns where to put the channel to the
+/// host's own API server.
+fn start_virtual_ips(
+    plan: &HostPlan,
+    progress: &Progress,
+    ctx: &Context,
+) -> watch::Sender<Option<daemon::Channel>> {
+    let (own_api_server, channel) = watch::channel(None);
+    let cluster = plan.settings.cluster.clone();
+
+    if plan.apiserver.is_some()
+        && let Some(address) = cluster.api_vip
+    {
         supervise("api-vip", progress, ctx, move |daemon_ctx| {
             api_vip::start(address, channel.clone(), &daemon_ctx);
             daemon_ctx.health.started();
             daemon_ctx.shutdown.cancelled_owned().map(Ok)
         });
     }
-    Ok(agent)
+
+    if ingress_vip::is_needed(&plan.host_agent) {
+        supervise("ingress-vip", progress, ctx, move |daemon_ctx| {
+            ingress_vip::start(cluster.clone(), &daemon_ctx);
+            daemon_ctx.health.started();
+            daemon_ctx.shutdown.cancelled_owned().map(Ok)
+        });
+    }
+    own_api_server
 }

@@ -25,13 +25,14 @@ const READY_REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 const CRASH_LOOP_RESTARTS: u32 = 7;
 
 /// The order in which components are listed, whichever starts first.
-const REPORT_ORDER: [&str; 10] = [
+const REPORT_ORDER: [&str; 11] = [
     names::STORE,
     names::API_SERVER,
     "api-vip",
     "scheduler",
     "controller-manager",
     "ingress",
+    "ingress-vip",
     names::PROXY,
     names::DNS,
     names::NODE_AGENT,
@@ -166,6 +167,7 @@ impl Progress {
             is_down && component.restarts >= CRASH_LOOP_RESTARTS
         };
         DaemonReport {
+            routes: Vec::new(),
             is_complete,
             crash_loop: self.components.borrow().iter().find(is_crashing).map(status),
             components,

@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use anyhow::bail;
+use client::Client;
 use daemon::Context;
 use host::component_status::{self, ComponentStatus, DaemonReport, State};
 use host::data_dir::DataDir;
+use k8s_openapi::api::core::v1::Secret;
+use kinds::notification_report::{SECRET_NAME, SECRET_NAMESPACE};
 use nix::unistd::Pid;
 use tokio::sync::watch;
 
@@ -157,6 +160,38 @@ pub(crate) fn report_next_steps(data_dir: &DataDir) {
 
     host::progress!("The cluster is ready. Try:\n  export KUBECONFIG={}", kubeconfig.display());
     host::progress!("  ironclad get nodes");
+}
+
+/// Says what a cluster still needs before it can be left alone. A worker cannot tell.
+pub(crate) fn report_missing_setup(data_dir: &DataDir) {
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    let find_missing = async {
+        let client = Client::new(host::connection::local_admin_channel(data_dir)?, "ironclad");
+        let mut missing = Vec::new();
+
+        if !backup::target::Target::open(&host::settings::Settings::load(data_dir)?.backup)?
+            .is_off_host()
+        {
+            missing
+                .push("Backups off this host:  ironclad config set backup.s3.url=s3://BUCKET ...");
+        }
+        let settings = client.get::<Secret>(SECRET_NAMESPACE, SECRET_NAME);
+        if tokio::time::timeout(TIMEOUT, settings).await?.is_err_and(|error| error.is_not_found()) {
+            missing.push("Notifications:          ironclad notify set URL");
+        }
+        Ok(missing)
+    };
+
+    if data_dir.kubeconfig().exists()
+        && let Ok(missing) = daemon::block_on(find_missing)
+        && !missing.is_empty()
+    {
+        host::progress!(
+            "Not set up yet (see docs/operations/first-week.md):\n  {}",
+            missing.join("\n  ")
+        );
+    }
 }
 
 /// Waits until the host is ready, and reports what it is waiting for.

@@ -29,7 +29,6 @@ use host::settings::Overrides;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeCondition};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kinds::{ClusterUpgrade, cluster_upgrade};
-pub use manifests::helm::failed_charts;
 use membership::members;
 use operations::summary::{NodeSummary, missing_tunnels};
 use pki::credentials::{NODE_CERT, NodeCredentials, PROXY};
@@ -48,7 +47,7 @@ use timeouts::{API_TIMEOUT, NETWORK_TIMEOUT, with_timeout};
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum number of nodes to which the pod network is tested.
-const POD_NETWORK_PEERS_MAX: usize = 128;
+pub(crate) const POD_NETWORK_PEERS_MAX: usize = 128;
 
 /// The Node conditions that are a problem when true.
 const PRESSURE_CONDITIONS: [&str; 3] = ["DiskPressure", "MemoryPressure", "PIDPressure"];
@@ -344,7 +343,7 @@ impl HostStatus {
 }
 
 /// Describes the stored values that this host's API server cannot read, if it reports any.
-async fn undecodable_values(data_dir: &DataDir) -> Option<String> {
+pub(crate) async fn undecodable_values(data_dir: &DataDir) -> Option<String> {
     let admin = kubeconfig::read_admin(&data_dir.kubeconfig()).ok()?;
     let url = format!("{}/readyz/stored-values", admin.server.trim_end_matches('/'));
     let tls = Some(&admin.tls);
@@ -379,7 +378,7 @@ async fn check_proxy(address: SocketAddr, endpoints: &[SocketAddr]) -> Component
 }
 
 /// Succeeds with any response. Nothing is sent that the server's identity would have to protect.
-async fn request_livez(address: SocketAddr) -> anyhow::Result<()> {
+pub(crate) async fn request_livez(address: SocketAddr) -> anyhow::Result<()> {
     let url = format!("https://{address}/livez");
     let tls = ClientTls::default();
     let endpoint =

@@ -17,14 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
-use client::client::Scope;
 use client::leader_election::{LeaderElectionConfig, run_as_leader};
 use client::operation::{self, Next, OnChange, Operation};
 use client::plan::object_reference;
 use client::{Cache, Client, EventType, InformerSpec, Key, Kind, Patch, Recorder};
 use daemon::keyed_limiter::Limits;
 use daemon::{Backoff, Channel, Clock, Context, KeyedLimiter};
-use host::component_status::{ComponentStatus, State};
 use k8s_openapi::api::core::v1::Namespace;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -447,21 +445,4 @@ impl Controller {
         self.client.patch_status::<HelmChart>(&key.namespace, &key.name, patch).await?;
         Ok(())
     }
-}
-
-/// Returns a status row for each `HelmChart` whose last attempt has failed.
-///
-/// # Errors
-/// If the charts cannot be listed, as in a cluster that has never had one.
-pub async fn failed_charts(client: &Client) -> anyhow::Result<Vec<ComponentStatus>> {
-    let (charts, _) = client.list::<HelmChart>(&Scope::default()).await?;
-
-    let rows = charts.iter().filter_map(|chart| {
-        let failure =
-            chart.status.conditions.iter().find(|condition| condition.reason == "Failed")?;
-        let error = failure.message.lines().next().unwrap_or_default();
-        let detail = format!("{}: {error}", Key::from_meta(&chart.metadata));
-        Some(ComponentStatus::new("Helm charts", State::Degraded, detail))
-    });
-    Ok(rows.collect())
 }

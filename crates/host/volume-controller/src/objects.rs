@@ -27,10 +27,11 @@ const KEY_PURPOSE: &str = "objects";
 const MAX_BYTES: usize = 128 << 20;
 
 /// The kinds that report or request something, and must not come back.
-const TRANSIENT_KINDS: [&str; 7] = [
+const TRANSIENT_KINDS: [&str; 8] = [
     "Event",
     "Lease",
     "PodMetrics",
+    "Problem",
     "RecoveryPoint",
     "VolumeMove",
     "VolumeRestore",

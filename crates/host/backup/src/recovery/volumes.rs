@@ -24,8 +24,11 @@ pub const RECOVERY_HOLD: &str = "recovery";
 
 const VOLUMES_PREFIX: &[u8] = b"/registry/persistentvolumes/";
 
-/// The operations that must not run a second time, and a report about another time.
-const DROPPED_PREFIXES: [&[u8]; 4] = [
+/// The operations that must not run a second time, and the reports about another time.
+const DROPPED_PREFIXES: [&[u8]; 7] = [
+    b"/registry/ironclad.io/problems/",
+    b"/registry/ironclad.io/clusterproblems/",
+    b"/registry/ironclad.io/notificationreports/",
     b"/registry/ironclad.io/backupreports/",
     b"/registry/ironclad.io/clusterrecoverypoints/",
     b"/registry/ironclad.io/namespacerestores/",

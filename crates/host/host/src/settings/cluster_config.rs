@@ -225,6 +225,12 @@ impl ClusterSection {
         Ok(())
     }
 
+    /// Returns whether `address` is in one of the load balancer pools.
+    #[must_use]
+    pub fn is_pool_address(&self, address: IpAddr) -> bool {
+        self.load_balancer_pools.iter().any(|pool| range_contains(pool, address))
+    }
+
     /// Checks that other hosts could reach `address`, and that the cluster has its IP family.
     fn check_host_address(&self, key: &str, address: IpAddr) -> anyhow::Result<()> {
         ensure!(

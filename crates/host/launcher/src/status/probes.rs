@@ -21,6 +21,7 @@ use host_agent::{ProbeResult, Prober};
 use k8s_openapi::api::core::v1::Namespace;
 use kinds::condition::printable;
 use kinds::host::{DaemonState, DaemonStatus, StoreRole};
+use kinds::route_traffic::RouteTraffic;
 use membership::members;
 use nix::unistd::Pid;
 use parking_lot::Mutex;
@@ -32,6 +33,7 @@ use crate::plan::{Daemon, HostPlan};
 /// Serves the readiness of a daemon that has a process of its own, until shutdown.
 pub(crate) fn serve_readiness(ctx: &Context) {
     let health = ctx.health.clone();
+    let traffic: ingress::Traffic = ctx.metrics.get_or_register();
     let report = move || {
         let failing = health.failing_checks().join(", ");
         let own = match failing.is_empty() {
@@ -41,7 +43,12 @@ pub(crate) fn serve_readiness(ctx: &Context) {
                 ComponentStatus::new("", State::Degraded, format!("failing checks: {failing}"))
             }
         };
-        DaemonReport { is_complete: true, components: vec![own], ..DaemonReport::default() }
+        DaemonReport {
+            is_complete: true,
+            components: vec![own],
+            routes: traffic.report(),
+            ..DaemonReport::default()
+        }
     };
 
     ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(async move {
@@ -59,6 +66,8 @@ pub(super) struct DaemonProbes {
     store_address: Option<String>,
     /// Looking one up starts a process, or uses up a place in a frozen daemon's listen queue.
     pids: Mutex<BTreeMap<Daemon, Pid>>,
+    /// What the Ingress controller has reported in the current round.
+    routes: Mutex<Vec<RouteTraffic>>,
 }
 
 impl DaemonProbes {
@@ -68,7 +77,13 @@ impl DaemonProbes {
             Layout::UnitPerDaemon => Some("127.0.0.1".to_owned()),
             Layout::Process | Layout::OneUnit => recorded_members::own_address(data_dir),
         };
-        Self { data_dir: data_dir.clone(), layout, store_address, pids: Mutex::default() }
+        Self {
+            data_dir: data_dir.clone(),
+            layout,
+            store_address,
+            pids: Mutex::default(),
+            routes: Mutex::default(),
+        }
     }
 
     /// Probes the daemons that `rows` says to work, and corrects their rows. Returns the role of the
@@ -113,6 +128,9 @@ impl DaemonProbes {
                 component_status::query(pid).await?
             }
         };
+        if daemon == Daemon::Ingress {
+            *self.routes.lock() = report.routes;
+        }
         report.components.pop().context("it reports nothing")
     }
 
@@ -283,6 +301,7 @@ impl Prober for HostProber {
             },
             message: printable(&row.detail),
         });
-        ProbeResult { daemons: daemons.collect(), store_role }
+        let routes = std::mem::take(&mut *self.probes.routes.lock());
+        ProbeResult { daemons: daemons.collect(), store_role, routes }
     }
 }

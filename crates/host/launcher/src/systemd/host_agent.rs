@@ -10,9 +10,11 @@ use std::time::Duration;
 use anyhow::ensure;
 use daemon::{Backoff, Context};
 use host::data_dir::DataDir;
-use host_agent::{Config, HostAgent, api_vip};
+use host_agent::{Config, HostAgent, api_vip, ingress_vip};
+use tokio::sync::watch;
 
 use super::prepare::RESTART_OUTDATED;
+use crate::host_checks::HostChecker;
 use crate::status::{self, HostProber};
 use crate::{preflight, settings_attempt, startup};
 
@@ -24,7 +26,10 @@ pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     daemon::net::tls::install_provider();
     let agent = HostAgent::start(&config, &ctx)?;
     if let Some((address, channel)) = config.cluster.api_vip.zip(agent.own_api_server()) {
-        api_vip::start(address, channel, &ctx);
+        api_vip::start(address, watch::Sender::new(Some(channel)).subscribe(), &ctx);
+    }
+    if ingress_vip::is_needed(&config) {
+        ingress_vip::start(config.cluster.clone(), &ctx);
     }
     if let Some(credentials) = agent.worker_credentials() {
         credentials.register_metrics(&ctx.metrics);
@@ -34,6 +39,7 @@ pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let plan = status::service_plan(&data_dir).ok();
     agent.start_reporting(
         HostProber::of_services(&data_dir, plan.as_ref(), agent.own_api_server()),
+        HostChecker::new(&data_dir, plan.as_ref(), agent.own_api_server()),
         &ctx,
     );
 

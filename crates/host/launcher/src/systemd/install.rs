@@ -52,6 +52,7 @@ pub fn install(options: &InstallOptions) -> anyhow::Result<()> {
 
     if options.target.is_live() {
         readiness::report_next_steps(&options.target.data_dir());
+        readiness::report_missing_setup(&options.target.data_dir());
     } else if let Some(root) = options.target.root.as_ref().filter(|_| !options.target.dry_run) {
         host::progress!("Installed into {}. The services start when it boots.", root.display());
     }

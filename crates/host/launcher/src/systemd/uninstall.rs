@@ -12,7 +12,7 @@ use upgrade::installation::PACKAGE_FILE_LIST;
 use super::binaries::PREVIOUS_BINARY;
 use super::target::{CONFIG_DIR, LOG_DIR, Target};
 use super::units::{self, TARGET_UNIT, USERS_FILE};
-use crate::plan::DNS_RUNTIME_DIR;
+use crate::plan::{DNS_RUNTIME_DIR, INGRESS_RUNTIME_DIR};
 use crate::plan_files::{BIN_DIR, SINGLE_SERVICE_BINARY};
 use crate::process;
 use crate::purge::{self, PurgeOptions};
@@ -134,6 +134,7 @@ fn purge_data(target: &Target, data_dir: &DataDir, options: PurgeOptions) -> any
 
     remove_tree(target, LOG_DIR)?;
     remove_tree(target, DNS_RUNTIME_DIR)?;
+    remove_tree(target, INGRESS_RUNTIME_DIR)?;
 
     // The upgrade to 0.2.0 kept copies of the settings files that it converted.
     let config_dir = target.resolve(CONFIG_DIR);
