@@ -29,6 +29,7 @@ use crate::inputs::{BackendError, DataError, Inputs, PortRef, ServiceBackend};
 use crate::routing::builder::{Problems, TableBuilder};
 use crate::routing::filter::Filter;
 use crate::routing::header_rules::{HeaderTemplate, ResponseRules};
+use crate::routing::ownership::Claim;
 use crate::routing::route::{Backend, HttpsRedirect, RedirectStyle, Route};
 use crate::routing::template::Variable;
 use crate::routing::tls::{BackendTlsSettings, ClientAuth, ClientAuthMode};
@@ -102,6 +103,15 @@ impl<'a> PathKey<'a> {
         let path = written_path(entry);
         Self { host, path: if is_exact { path } else { path.trim_end_matches('/') }, is_exact }
     }
+}
+
+/// How a path is read, given its `pathType` and the annotations of its host.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PathSyntax {
+    Exact,
+    Prefix,
+    ImplementationSpecific,
+    Regex,
 }
 
 /// One path of a canary Ingress.
@@ -245,9 +255,7 @@ impl<'a> ParsedIngress<'a> {
             filters.push(Filter::RequestHeaderTemplates(headers.collect()));
         }
 
-        let is_login =
-            |filter: &Filter| matches!(filter, Filter::BasicAuth { .. } | Filter::ExternalAuth(_));
-        self.solver_filters = filters.iter().filter(|filter| !is_login(filter)).cloned().collect();
+        self.solver_filters = filters.iter().flat_map(access::without_login).collect();
         if let Some(redirect) = &annotations.app_root {
             let sources = filters.iter().filter(|filter| {
                 matches!(filter, Filter::AllowSources(_) | Filter::DenySources(_))
@@ -329,6 +337,19 @@ impl<'a> ParsedIngress<'a> {
         self.annotations.uses_regex || self.rewrites(written_path(entry))
     }
 
+    fn path_syntax(&self, entry: &HTTPIngressPath, policy: &HostPolicy) -> PathSyntax {
+        // A solver's path needs no login, so it must match nothing but challenges.
+        let is_solver = is_acme_challenge(written_path(entry));
+        match entry.path_type.as_str() {
+            // ingress-nginx ignores the type of a regular expression.
+            "Exact" if is_solver || !self.is_regex(entry) => PathSyntax::Exact,
+            _ if is_solver => PathSyntax::Prefix,
+            _ if policy.uses_regex => PathSyntax::Regex,
+            "Prefix" => PathSyntax::Prefix,
+            _ => PathSyntax::ImplementationSpecific,
+        }
+    }
+
     fn hosts(&self) -> BTreeSet<&'a str> {
         self.rules().map(|(host, _)| host).filter(|host| !host.is_empty()).collect()
     }
@@ -382,6 +403,7 @@ impl<'a> Compiler<'a> {
             self.hosts.extend(ingress.rules().map(|(host, _)| (&*ingress.origin.namespace, host)));
         }
 
+        let rule_hosts: HashSet<&str> = self.hosts.iter().map(|(_, host)| *host).collect();
         for ingress in mains().filter(|ingress| !ingress.annotations.aliases.is_empty()) {
             let namespace = &*ingress.origin.namespace;
             let Some(host) = ingress.hosts().pop_first() else { continue };
@@ -389,7 +411,10 @@ impl<'a> Compiler<'a> {
             let has_older_aliases = !aliases.is_empty();
 
             for alias in &ingress.annotations.aliases {
-                if !has_older_aliases && self.hosts.insert((namespace, alias)) {
+                // A host of any namespace beats an alias, unless the alias had the name first.
+                let is_taken = rule_hosts.contains(alias.as_str())
+                    && !self.table.holders.has_held(&Claim::host(alias), namespace);
+                if !has_older_aliases && !is_taken && self.hosts.insert((namespace, alias)) {
                     aliases.push(alias);
                 } else if alias != host && !aliases.contains(&alias.as_str()) {
                     let message = format!(
@@ -528,7 +553,7 @@ impl<'a> Compiler<'a> {
                 let route = self
                     .route(ingress, &entry.backend, variant(written_path(entry)), &mut routes)
                     .filter(|_| is_served);
-                match route.zip(self.path_match(ingress, entry, policy.uses_regex)) {
+                match route.zip(self.path_match(ingress, entry, &policy)) {
                     Some((route, path)) => self.add_path(ingress, key, path, &scope, route),
                     // A less specific rule must not get the requests that this one would check.
                     None if ingress
@@ -537,7 +562,8 @@ impl<'a> Compiler<'a> {
                         .is_none_or(|route| route.filters.iter().any(Filter::restricts_access))
                         || !is_served =>
                     {
-                        self.add_rule(host, loose_match(entry), Vec::new(), &scope, denied());
+                        let path = loose_match(entry, ingress.path_syntax(entry, &policy));
+                        self.add_rule(host, path, Vec::new(), &scope, denied());
                     }
                     None => {}
                 }
@@ -591,13 +617,12 @@ impl<'a> Compiler<'a> {
         &mut self,
         ingress: &ParsedIngress<'_>,
         entry: &HTTPIngressPath,
-        uses_regex: bool,
+        policy: &HostPolicy,
     ) -> Option<PathMatch> {
         let written = written_path(entry);
-        match entry.path_type.as_str() {
-            // ingress-nginx ignores the type of a regular expression.
-            "Exact" if !ingress.is_regex(entry) => Some(PathMatch::exact(written)),
-            _ if uses_regex => {
+        match ingress.path_syntax(entry, policy) {
+            PathSyntax::Exact => Some(PathMatch::exact(written)),
+            PathSyntax::Regex => {
                 let regex = self.inputs.regex(
                     &ingress.origin.namespace,
                     format!("(?i)^(?:{written})"),
@@ -613,7 +638,7 @@ impl<'a> Compiler<'a> {
                 let length = written.trim_end_matches('/').len();
                 regex.map(|regex| PathMatch::regex(regex, length)).map_err(report).ok()
             }
-            "ImplementationSpecific" if ingress.is_nginx => {
+            PathSyntax::ImplementationSpecific if ingress.is_nginx => {
                 Some(PathMatch::TextPrefix(path::match_key(written).into_owned()))
             }
             _ => Some(PathMatch::prefix(written)),
@@ -745,11 +770,11 @@ fn service_port(backend: &IngressBackend) -> Option<(&str, PortRef<'_>)> {
 
 /// Matches every path that any controller could match with `entry`. nginx and Traefik match
 /// `ImplementationSpecific` paths as text, and accept regular expressions.
-fn loose_match(entry: &HTTPIngressPath) -> PathMatch {
+fn loose_match(entry: &HTTPIngressPath, syntax: PathSyntax) -> PathMatch {
     let path = written_path(entry);
     let literal = match path.find(['(', '[', '\\', '$', '|', '*', '+', '?', '{']) {
-        None if entry.path_type == "Exact" => return PathMatch::exact(path),
-        None if entry.path_type == "Prefix" => return PathMatch::prefix(path),
+        None if syntax == PathSyntax::Exact => return PathMatch::exact(path),
+        None if syntax == PathSyntax::Prefix => return PathMatch::prefix(path),
         None => path,
         Some(_) if path.split('(').next().is_some_and(|start| start.contains('|')) => "",
         // A quantifier applies to the character before it.

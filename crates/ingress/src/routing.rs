@@ -489,7 +489,18 @@ impl Rule {
         );
 
         let is_foreign = standing == Standing::Foreign;
-        (Reverse(path), is_foreign, Reverse(conditions), standing, self.route.origin.created)
+
+        // `/admin` also matches `/admins`, so `/admin/` is more specific.
+        let ends_inside_segment =
+            matches!(&self.path, PathMatch::TextPrefix(path) if !path.ends_with('/'));
+        (
+            Reverse(path),
+            is_foreign,
+            ends_inside_segment,
+            Reverse(conditions),
+            standing,
+            self.route.origin.created,
+        )
     }
 }
 

@@ -192,6 +192,7 @@ impl Exchange<'_> {
         }
 
         for template in &auth.request_headers {
+            headers::remove_other_spellings(&mut headers, &template.name);
             headers::apply_edits(&[self.render_header(template, rule)], &mut headers);
         }
 

@@ -13,6 +13,7 @@ use tokio::net::TcpStream;
 
 use super::client_stream::ClientStream;
 use super::proxy::ClientConnection;
+use super::request_body::RequestBody;
 use super::tls::{self, TlsSession};
 use super::{Worker, profile, proxy_protocol, tunnel};
 use crate::routing::route::Route;
@@ -73,7 +74,7 @@ impl Connection {
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             let (mut head, body) = request.into_parts();
             let connection = connection.clone();
-            let body = body.into();
+            let body = RequestBody::from_client(body, head.version);
             // Box the future, which is large and would otherwise be copied repeatedly.
             Box::pin(async move { Ok(connection.handle_request(&mut head, body).await) })
         });

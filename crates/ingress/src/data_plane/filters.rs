@@ -96,6 +96,9 @@ impl Exchange<'_> {
                     for template in templates {
                         self.request_edits.push(self.render_header(template, rule));
                     }
+                    for template in templates {
+                        headers::remove_other_spellings(&mut self.head.headers, &template.name);
+                    }
                 }
                 Filter::RequestHeaders(edits) => self.request_edits.extend_from_slice(edits),
                 Filter::ResponseHeaders(edits) => self.response_edits.extend_from_slice(edits),

@@ -214,7 +214,14 @@ fn is_proxy_only(name: &HeaderName) -> bool {
 
 /// Removes the headers that a backend could take for `name`.
 pub(super) fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
-    let spellings = headers.keys().filter(|other| canonical(other).eq(canonical(name)));
+    headers.remove(name);
+    remove_other_spellings(headers, name);
+}
+
+/// Like [`remove_all_spellings`], but keeps `name` itself.
+pub(super) fn remove_other_spellings(headers: &mut HeaderMap, name: &HeaderName) {
+    let spellings =
+        headers.keys().filter(|other| *other != name && canonical(other).eq(canonical(name)));
     for spelling in Vec::from_iter(spellings.cloned()) {
         headers.remove(spelling);
     }

@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use http::Version;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
@@ -24,6 +25,7 @@ pub(super) struct Upload {
     /// It precedes `body`.
     stored: Option<StoredPart>,
     body: Incoming,
+    version: Version,
     /// Whether `body` has ended, which a chunked one does not tell.
     is_received: bool,
     last_progress: Instant,
@@ -96,10 +98,9 @@ impl RequestBody {
             upload.lock().stored = Some(part);
         }
     }
-}
 
-impl From<Incoming> for RequestBody {
-    fn from(body: Incoming) -> Self {
+    /// Wraps the body of a client's request, which has this HTTP version.
+    pub(super) fn from_client(body: Incoming, version: Version) -> Self {
         if body.is_end_stream() {
             return Self::EMPTY;
         }
@@ -107,6 +108,7 @@ impl From<Incoming> for RequestBody {
         let upload = Upload {
             stored: None,
             body,
+            version,
             is_received: false,
             last_progress: Instant::now(),
             allowance: Ok(u64::MAX),
@@ -129,6 +131,15 @@ impl Upload {
         }
 
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose();
+
+        // hyper reports a stream that the client has reset with NO_ERROR as complete.
+        if matches!(frame, Ok(None))
+            && self.version == Version::HTTP_2
+            && !self.body.is_end_stream()
+        {
+            self.allowance = Err(UploadError::Malformed);
+        }
+
         self.allowance = self.allowance.and_then(|allowed| {
             let frame = frame.as_ref().map_err(|_| UploadError::Malformed)?;
             let length = frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len);

@@ -14,7 +14,9 @@ use super::annotations::{
 use crate::inputs::secrets::DataRef;
 use crate::inputs::{BackendError, DataError, Inputs, PortRef};
 use crate::routing::filter::{AuthServer, ExternalAuth, Filter, HeaderEdit};
+use crate::routing::header_rules::HeaderTemplate;
 use crate::routing::route::Backend;
+use crate::routing::template::Template;
 use crate::routing::tls::{BackendTlsSettings, ClientAuth, ClientAuthSettings};
 
 /// Why access control cannot be set up.
@@ -84,6 +86,21 @@ pub(super) fn admission_filters(
         filters.push(Filter::RequestHeaders(vec![HeaderEdit::Remove(AUTHORIZATION)]));
     }
     Ok(filters)
+}
+
+/// Returns what remains of a filter on a path that needs no login.
+pub(super) fn without_login(filter: &Filter) -> Vec<Filter> {
+    match filter {
+        Filter::BasicAuth { .. } => Vec::new(),
+        Filter::AnyOf(checks) => checks.iter().flat_map(without_login).collect(),
+        // The backend still trusts the authentication server's headers.
+        Filter::ExternalAuth(auth) => {
+            let names = auth.response_headers.iter().cloned();
+            let removals = names.map(|name| HeaderTemplate { name, value: Template::default() });
+            vec![Filter::RequestHeaderTemplates(removals.collect())]
+        }
+        other => vec![other.clone()],
+    }
 }
 
 fn external_auth(

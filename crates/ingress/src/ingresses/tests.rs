@@ -384,3 +384,22 @@ fn regular_expression_of_the_type_exact_is_matched() {
         Cluster::new(&[json!({"annotations": nginx(&[("use-regex", "true")]), "rules": rules})]);
     assert_eq!(cluster.lookup("h", "/admin/1"), Some(2));
 }
+
+#[test]
+fn alias_and_host_of_two_namespaces_leave_the_name_to_its_first_user() {
+    let paths = [("Prefix", "/", "dddd"), ("Prefix", "/login", "dddd")];
+    let annotations = nginx(&[("server-alias", "shop")]);
+    let specs = [
+        json!({"namespace": "other", "annotations": annotations, "rules": [rule("blog", &paths)]}),
+        json!({"rules": [rule("shop", &[("Prefix", "/", "a")])]}),
+    ];
+
+    for (first, port) in [(&specs[..], 1), (&specs[1..], 1), (&specs[..1], 4)] {
+        let mut cluster = Cluster::new(first);
+        cluster.update(&specs);
+        cluster.update(&specs);
+
+        assert_eq!(cluster.lookup("shop", "/"), Some(port));
+        assert_eq!(cluster.lookup("shop", "/login"), Some(port));
+    }
+}

@@ -7,7 +7,7 @@ use http::HeaderName;
 /// The scheme, host and port of the request.
 pub(crate) const OWN_ORIGIN: &str = "$scheme://$http_host";
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Template(Vec<Part>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]

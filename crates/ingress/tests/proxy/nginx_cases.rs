@@ -226,3 +226,8 @@ fn session_stays_on_the_canary_unless_its_behavior_is_legacy() {
         });
     }
 }
+
+#[test]
+fn combined_annotations_leave_no_way_around_access_control() {
+    run_cases(include_str!("access_cases.yaml"), |_| {});
+}

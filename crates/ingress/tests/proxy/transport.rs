@@ -338,3 +338,33 @@ fn http2_head_with_large_headers_gets_an_error_without_a_body() {
         tokio::runtime::Handle::current().block_on(call(peers.proxy))
     });
 }
+
+#[test]
+fn http2_upload_is_complete_only_with_the_end_of_its_stream() {
+    const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    const POST_HEADERS: &[u8] = b"\0\0\x12\x01\x04\0\0\0\x01\x83\x86\x84\x01\x0dplain.example";
+    const DATA: &[u8] = b"\0\0\x03\0\0\0\0\0\x01abc";
+    const END_STREAM: &[u8] = b"\0\0\0\0\x01\0\0\0\x01";
+    const RESET_WITH_NO_ERROR: &[u8] = b"\0\0\x04\x03\0\0\0\0\x01\0\0\0\0";
+
+    with_peers(json!({}), |peers| {
+        for (last_frame, rest) in [(RESET_WITH_NO_ERROR, ""), (END_STREAM, "0\r\n\r\n")] {
+            let mut client = connect(peers.proxy);
+            client.write_all(&[PREFACE_AND_SETTINGS, POST_HEADERS, DATA].concat()).unwrap();
+            let backend = peers.accept();
+            expect(&backend, "abc\n");
+
+            // After an early response, only the body tells the backend about a reset.
+            send(&backend, "HTTP/1.1 200 OK\ncontent-length: 5\n\nearly");
+            let mut received = Vec::new();
+            while !received.ends_with(b"early") {
+                let mut byte = [0];
+                client.read_exact(&mut byte).unwrap();
+                received.extend(byte);
+            }
+
+            client.write_all(last_frame).unwrap();
+            assert_eq!(exchange_verbatim(&backend, "", HEAD_END), rest);
+        }
+    });
+}

@@ -8,7 +8,10 @@ use daemon::{block_on, outln};
 const GENERAL_DIFFERENCES: &str = "For all Ingresses:
   The ConfigMap and the flags of ingress-nginx are not read, including its default certificate.
   Responses get no Strict-Transport-Security header (HSTS), unless a snippet sets it.
-  Request bodies have no size limit, unless proxy-body-size sets one.";
+  Request bodies have no size limit, unless proxy-body-size sets one.
+  A rewrite keeps %2F escaped.
+  Source addresses are checked before redirects and CORS preflights.
+  proxy_set_header in a snippet replaces a header that the proxy sets, where nginx sends both.";
 
 /// The `ingress` commands.
 #[derive(Debug, clap::Subcommand)]

@@ -1,0 +1,42 @@
+# Attempts to get around access control, in the format of integration-tests/ecosystem/nginx-annotations/cases.yaml.
+solver:
+  ingresses:
+    - set: {auth-url: "http://auth/", auth-response-headers: X-User, use-regex: "true"}
+      paths: &solver [Prefix / main, ImplementationSpecific /.well-known/acme-challenge main]
+  checks:
+    "GET http://HOST/xwell-known/acme-challenge/token | auth-status: 401": [status 401]
+    "GET http://HOST/.well-known/acme-challenge.php | auth-status: 401": [status 401]
+    "GET http://HOST/.well-known/acme-challenge/token | auth-status: 401 | x-user: forged | x_user: forged": [status 200, "!*forged"]
+solver-satisfy:
+  ingresses: [{set: {satisfy: any, auth-type: basic, auth-secret: users}, paths: *solver}]
+  checks:
+    GET http://HOST/.well-known/acme-challenge/token: [status 200]
+    GET http://HOST/.well-known/acme-challenge.php: [status 401]
+solver-allowlist:
+  ingresses: [{set: {satisfy: any, auth-type: basic, auth-secret: users, allowlist-source-range: 203.0.113.1}, paths: *solver}]
+  checks:
+    GET http://HOST/.well-known/acme-challenge/token: [status 403]
+header-spelling:
+  ingresses: [{set: {configuration-snippet: 'proxy_set_header X-Role guest; proxy_set_header X-User "";'}}]
+  checks:
+    "GET http://HOST/ | x_role: forged | x.user: forged | x_other: kept": ["> x-role: guest", "> x_other: kept", "!*forged"]
+auth-header-spelling:
+  ingresses: [{set: {auth-url: "http://auth/", auth-snippet: 'proxy_set_header Auth_Status "";'}}]
+  checks:
+    "GET http://HOST/ | auth-status: 401": [status 200]
+denied-regex:
+  ingresses:
+    - {}
+    - {set: {use-regex: "true", auth-type: basic, auth-secret: missing}, paths: [Prefix /admin main, Exact /metrics main]}
+  checks:
+    GET http://HOST/: [status 200]
+    GET http://HOST/ADMIN: [status 403]
+    GET http://HOST/admin.php: [status 403]
+    GET http://HOST/metrics/all: [status 403]
+trailing-slash-is-longer:
+  ingresses:
+    - {set: {ssl-redirect: "false"}, paths: [ImplementationSpecific /admin main]}
+    - {set: {allowlist-source-range: 192.0.2.0/24}, paths: [ImplementationSpecific /admin/ main]}
+  checks:
+    GET http://HOST/admins: [status 200]
+    GET http://HOST/admin/users: [status 403]
