@@ -79,8 +79,17 @@ impl Election {
     }
 }
 
+/// What a host knows without the API.
+pub struct LocalState {
+    /// The last probe of each daemon.
+    pub daemons: Vec<DaemonStatus>,
+    /// Which disk is nearly full, if one is.
+    pub disk_shortage: Option<String>,
+}
+
 /// Describes why a host is [`Role::CutOff`], from the probes of its own daemons.
-pub(crate) fn outage(host_name: &str, daemons: &[DaemonStatus]) -> ProblemSpec {
+pub(crate) fn outage(host_name: &str, state: &LocalState) -> ProblemSpec {
+    let LocalState { daemons, disk_shortage } = state;
     let failing = |name: &str| {
         daemons.iter().find(|daemon| daemon.name == name && daemon.state != DaemonState::Healthy)
     };
@@ -99,6 +108,11 @@ pub(crate) fn outage(host_name: &str, daemons: &[DaemonStatus]) -> ProblemSpec {
             "ControlPlaneUnavailable",
             "the store may be full, or a webhook may reject writes".to_owned(),
         ),
+    };
+
+    let detail = match disk_shortage {
+        Some(shortage) => format!("{shortage}, and {detail}"),
+        None => detail,
     };
 
     ProblemSpec {
@@ -149,6 +163,21 @@ mod tests {
         assert_eq!(
             roles,
             [(0, Role::Standby), (135, Role::Leader), (235, Role::Standby), (260, Role::CutOff)]
+        );
+    }
+
+    #[test]
+    fn outage_names_the_full_disk_behind_it() {
+        let store = DaemonStatus {
+            name: "store".into(),
+            state: DaemonState::Degraded,
+            message: "NOSPACE".into(),
+        };
+        let state =
+            LocalState { daemons: vec![store], disk_shortage: Some("the disk is full".into()) };
+
+        assert!(
+            outage("n1", &state).cause.contains("the disk is full, and its store reports: NOSPACE")
         );
     }
 

@@ -15,11 +15,11 @@ use std::time::Duration;
 use client::{Cache, Client, InformerSpec};
 use daemon::{Channel, Context};
 use k8s_openapi::api::core::v1::{Namespace, Secret};
-use kinds::host::DaemonStatus;
 use kinds::notification_report::{SECRET_NAME, SECRET_NAMESPACE};
 use kinds::{ClusterProblem, NotificationReport, Problem, Time};
 use tokio::sync::watch;
 
+pub use election::LocalState;
 use election::{Election, Role};
 use notifier::Notifier;
 use recorder::Recorder;
@@ -34,15 +34,15 @@ pub struct Environment {
     pub api_server: Channel,
     /// Has all Hosts.
     pub hosts: Cache,
-    /// Returns the last probe of this host's daemons.
-    pub daemons: Box<dyn Fn() -> Vec<DaemonStatus> + Send + Sync>,
+    /// Returns the results of this host's last probes.
+    pub observe: Box<dyn Fn() -> LocalState + Send + Sync>,
     /// Gets the time at which the Problems were last current, for the Host's next heartbeat.
     pub check_time: watch::Sender<Option<Time>>,
 }
 
 /// Runs until it is dropped.
 pub async fn run(environment: Environment, ctx: Context) {
-    let Environment { host_name, api_server, hosts, daemons, check_time } = environment;
+    let Environment { host_name, api_server, hosts, observe, check_time } = environment;
     let client = Client::new(api_server.clone(), "ironclad-monitor");
 
     let settings = InformerSpec::<Secret>::all().namespace(SECRET_NAMESPACE).skip_undecodable();
@@ -88,6 +88,6 @@ pub async fn run(environment: Environment, ctx: Context) {
     };
 
     let outage =
-        || (*role.borrow() == Role::CutOff).then(|| election::outage(&host_name, &daemons()));
+        || (*role.borrow() == Role::CutOff).then(|| election::outage(&host_name, &observe()));
     tokio::join!(elect, lead, notifier.report_outages(outage));
 }

@@ -219,11 +219,14 @@ impl Sighting {
             (None, Severity::Degraded) => lasted >= OPEN_DEGRADED_AFTER,
             (Some(open), _) => {
                 spec.severity > open.severity
+                    || (open.is_effect && !spec.is_effect)
                     || now.saturating_sub(self.updated_at) >= UPDATE_INTERVAL
             }
         };
 
-        let spec = Some(ProblemSpec { since: Some(self.since.into()), ..spec });
+        // A notified Problem must not seem resolved because its cause has become known.
+        let is_effect = spec.is_effect && self.open.as_ref().is_none_or(|open| open.is_effect);
+        let spec = Some(ProblemSpec { since: Some(self.since.into()), is_effect, ..spec });
         if is_due && self.open != spec {
             self.open = spec;
             self.updated_at = now;

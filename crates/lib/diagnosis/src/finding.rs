@@ -216,12 +216,21 @@ impl Finding {
 
     /// Returns whether `cause` explains the object at which this finding was made.
     pub(crate) fn shares_origin_with(&self, cause: &Self) -> bool {
-        self.path.last().is_some_and(|origin| {
-            // A route has several causes that are unrelated, such as its certificate and its pods.
-            cause.affected.contains(origin)
-                && (origin.kind.kind != "Ingress"
-                    || self.severity >= Health::Failing && cause.severity >= Health::Failing)
-        })
+        let Some(origin) = self.path.last() else { return false };
+        if origin.kind.kind != "Ingress" {
+            return cause.affected.contains(origin);
+        }
+
+        // An Ingress can have unrelated causes, such as its certificate and its pods.
+        let is_about_certificate = |finding: &Self| {
+            finding.reason.contains("Certificate")
+                || (finding.root.kind.kind == "Secret" && finding.path.last() == Some(origin))
+        };
+        cause.affected.contains(origin)
+            && match (is_about_certificate(self), is_about_certificate(cause)) {
+                (false, false) => self.severity.min(cause.severity) == Health::Failing,
+                (own, other) => own == other,
+            }
     }
 
     pub(crate) fn needs_attention(&self) -> bool {

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
-use kinds::Host;
 use kinds::condition::printable;
 use kinds::problem::{self, MAX_AFFECTED, ObjectName, ProblemSpec, Severity};
+use kinds::{BackupReport, Host, backup_report};
 
 use crate::cluster::{Cluster, Purpose};
 use crate::finding::{Finding, Health};
@@ -74,8 +74,14 @@ pub fn scan(
                     && restricted.exists_if_allowed(object)
             };
             stranded.extend(cause.affected.iter().filter(is_down).cloned());
+        } else if cause.reason == "VolumeNotBackedUp"
+            && !cluster.follow(&ObjectRef::new::<BackupReport>("", backup_report::NAME)).is_empty()
+        {
+            scan.problems
+                .extend(symptom.map(|symptom| ProblemSpec { is_effect: true, ..to_spec(symptom) }));
         } else if let Some(symptom) = symptom {
-            let is_effect = same.is_none() && cause.root.namespace.is_empty();
+            // Administrators are told the precise cause, unless another namespace reports it.
+            let is_effect = same.is_none() && ["", namespace].contains(&&*cause.root.namespace);
             scan.problems.push(ProblemSpec { is_effect, ..to_spec(symptom) });
             scan.cluster_problems.extend(is_effect.then(|| to_spec(cause)));
         } else if !scan.is_incomplete {

@@ -6,6 +6,7 @@
 
 mod admission;
 mod autoscaler;
+mod backups;
 pub(crate) mod change;
 mod conditions;
 pub(crate) mod connection;
@@ -64,7 +65,7 @@ pub(crate) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
         ("networking.k8s.io", "NetworkPolicy") => network_policy::assess,
         ("rbac.authorization.k8s.io", "RoleBinding" | "ClusterRoleBinding") => rbac::assess_binding,
         (kinds::GROUP, "Host") => host::assess,
-        (kinds::GROUP, "BackupReport") => host::assess_backups,
+        (kinds::GROUP, "BackupReport") => backups::assess,
         (kinds::GROUP, "NotificationReport") => host::assess_notifications,
         ("policy", "PodDisruptionBudget") => disruption::assess,
         ("apiregistration.k8s.io", "APIService") => conditions::assess_api_service,

@@ -75,12 +75,14 @@ impl ClusterReader for FakeCluster {
             ("", "Service"),
             ("networking.k8s.io", "Ingress"),
             ("", "Node"),
+            ("", "PersistentVolumeClaim"),
             (kinds::GROUP, "Host"),
+            (kinds::GROUP, "BackupReport"),
         ];
         let served = |(group, kind)| ServedKind {
             kind: GroupKind::new(group, kind),
-            is_namespaced: !["Node", "Host"].contains(&kind),
-            is_custom: kind == "Host",
+            is_namespaced: !["Node", "Host", "BackupReport"].contains(&kind),
+            is_custom: group == kinds::GROUP,
         };
         kinds.map(served).into()
     }

@@ -29,6 +29,8 @@ pub(super) enum NotifyError {
     UnknownKey(String),
     #[error("the setting {0:?} is invalid")]
     InvalidValue(&'static str),
+    #[error("there is no valid CA certificate in the settings or on the host")]
+    NoCa,
     #[error("cannot reach the {target}: {cause}")]
     Unreachable { target: &'static str, cause: String },
     #[error("the {target} responds with {status}")]
@@ -93,7 +95,7 @@ impl Settings {
         let Some(url) = &self.webhook else { return Ok(()) };
         let payload = self.format.render(&self.cluster_name, message, now);
 
-        let mut request = self.client()?.post(url.clone()).body(payload.body);
+        let mut request = self.client(url)?.post(url.clone()).body(payload.body);
         for (name, value) in payload.headers {
             request = request.header(name, value);
         }
@@ -103,14 +105,19 @@ impl Settings {
     /// Requests the heartbeat URL, if there is one.
     pub(super) async fn ping(&self) -> Result<(), NotifyError> {
         let Some(url) = &self.heartbeat else { return Ok(()) };
-        send("heartbeat URL", self.client()?.get(url.clone())).await
+        send("heartbeat URL", self.client(url)?.get(url.clone())).await
     }
 
     /// It follows no redirect, which would turn a POST into a GET that seems to succeed.
-    fn client(&self) -> Result<Client, NotifyError> {
+    fn client(&self, url: &Url) -> Result<Client, NotifyError> {
+        // Plain HTTP must also work on a host without CA certificates.
+        let verification = if url.scheme() == "http" {
+            ServerVerification::InsecureSkip
+        } else {
+            ServerVerification::Verify
+        };
         let tls = ClientTls { ca: self.ca.clone().unwrap_or_default(), ..ClientTls::default() };
-        let tls = client_tls_config(&tls, ServerVerification::Verify)
-            .map_err(|_| NotifyError::InvalidValue(CA_KEY))?;
+        let tls = client_tls_config(&tls, verification).map_err(|_| NotifyError::NoCa)?;
 
         Client::builder()
             .tls_backend_preconfigured(tls)

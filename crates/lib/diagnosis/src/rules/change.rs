@@ -131,6 +131,8 @@ fn is_relevant(cluster: &Cluster, finding: &Finding, object: &ObjectRef, change:
         ChangeKind::Updated if matches!(&*finding.reason, "NodeNotReady" | "PodNetworkBroken") => {
             false
         }
+        // Time has done that.
+        ChangeKind::Updated if finding.reason == "CertificateExpiring" => false,
         // Only their agents change these.
         ChangeKind::Updated if object.kind.group == kinds::GROUP => false,
         ChangeKind::Updated => !is_missing(),

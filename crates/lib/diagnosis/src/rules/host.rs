@@ -2,10 +2,10 @@
 //! network, disks, certificates, backups and notifications.
 
 use k8s_openapi::api::core::v1::Node;
-use kinds::ConditionStatus;
-use kinds::backup_report::{self, BackupReport, BackupReportStatus, CheckState};
+use kinds::backup_report::{self, BackupReport};
 use kinds::host::{self, DaemonState, Host, StoreRole};
 use kinds::notification_report::NotificationReportStatus;
+use kinds::{ClusterConfig, ConditionStatus, cluster_config};
 use shell::command;
 
 use crate::cluster::Cluster;
@@ -227,9 +227,13 @@ fn rejected_settings(this: &ObjectRef, host: &Host) -> Option<Finding> {
     let cause =
         format!("{this} cannot use the cluster's settings: {}.", text::clause(&config.message));
     Some(
-        Finding::new("SettingsRejected", this, cause)
-            .degraded()
-            .advice("Repair the host, or change the setting with 'ironclad config set'"),
+        Finding::new(
+            "SettingsRejected",
+            &ObjectRef::new::<ClusterConfig>("", cluster_config::NAME),
+            cause,
+        )
+        .degraded()
+        .advice("Repair the host, or change the setting with 'ironclad config set'"),
     )
 }
 
@@ -295,37 +299,10 @@ pub(super) fn pod_network(cluster: &Cluster) -> Vec<Finding> {
 }
 
 /// All hosts and volumes share a target, so their failures have one root.
-fn backups_failing(cause: String) -> Finding {
+pub(super) fn backups_failing(cause: String) -> Finding {
     Finding::new("BackupsFailing", &ObjectRef::new::<BackupReport>("", backup_report::NAME), cause)
         .fix("Check the target and each kind of backup", command!("ironclad status"))
         .fix("After the repair, take a backup", command!("ironclad backup create"))
-}
-
-pub(super) fn assess_backups(cluster: &Cluster, report: &Object) -> Assessment {
-    let status: BackupReportStatus = report.status();
-    let Some(checked) = status.check_time else {
-        return Assessment::progressing("not checked yet");
-    };
-
-    let hosts = cluster.list_if_allowed(&GroupKind::of::<Host>(), "");
-    let mut findings =
-        cluster.follow_all(hosts.iter().filter(|host| typed(host).is_control_plane()));
-    findings.retain(|finding| finding.root == report.reference);
-
-    if backup_report::is_recent(status.check_time, cluster.now) {
-        let failing = status.checks.iter().filter(|check| check.state == CheckState::Degraded);
-        findings.extend(failing.map(|check| {
-            backups_failing(format!(
-                "The check of {} fails: {}.",
-                check.name,
-                text::clause(&check.message)
-            ))
-        }));
-    } else {
-        let cause = format!("The volumes' backups have not been checked since {}.", checked.0);
-        findings.push(backups_failing(cause).degraded());
-    }
-    Assessment::new(format!("checked {}", cluster.ago(checked.0)), findings)
 }
 
 pub(super) fn assess_notifications(_: &Cluster, report: &Object) -> Assessment {

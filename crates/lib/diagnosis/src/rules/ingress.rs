@@ -76,11 +76,16 @@ pub(super) fn assess(cluster: &Cluster, ingress: &Object) -> Assessment {
         findings.extend(secrets.filter_map(|secret| check_secret(cluster, &secret)));
 
         let mut entries = spec.tls.iter().flatten().take(MAX_ROUTES);
-        findings.extend(entries.find_map(|tls| uncovered_host(cluster, ingress, tls)));
+        findings.extend(entries.find_map(|tls| invalid_certificate(cluster, ingress, tls)));
     }
 
     let is_denied = warnings.iter().any(|finding| finding.reason == "AccessControlInvalid");
-    findings.extend(warnings);
+    let has_expired = findings.iter().any(|finding| finding.reason == "CertificateExpired");
+    findings.extend(
+        warnings
+            .into_iter()
+            .filter(|warning| !has_expired || warning.reason != "CertificateExpiring"),
+    );
     if is_denied {
         return Assessment::new("is not served", findings);
     }
@@ -165,12 +170,22 @@ fn covers(name: &str, host: &str) -> bool {
         || name.strip_prefix("*.").is_some_and(|suffix| Some(suffix) == parent)
 }
 
-/// Finds a host for which the certificate in its Secret is not valid.
-fn uncovered_host(cluster: &Cluster, ingress: &Object, tls: &IngressTLS) -> Option<Finding> {
+/// Finds a certificate that has expired, or is not valid for one of its hosts.
+fn invalid_certificate(cluster: &Cluster, ingress: &Object, tls: &IngressTLS) -> Option<Finding> {
     let secret = ingress.reference.sibling::<Secret>(tls.secret_name.as_ref()?);
     let chain: ByteString = cluster.get(&secret).found()?.field(&["data", "tls.crt"]);
     let (_, pem) = x509_parser::pem::parse_x509_pem(&chain.0).ok()?;
     let leaf = pem.parse_x509().ok()?;
+    if leaf.validity().not_after.timestamp() < cluster.now.as_second() {
+        let cause = format!(
+            "The certificate in {secret} has expired, so browsers reject {}.",
+            ingress.reference
+        );
+        return Some(
+            Finding::new("CertificateExpired", &secret, cause)
+                .advice("Renew it, or turn on ACME; see docs/operations/https.md"),
+        );
+    }
 
     let extension = leaf.subject_alternative_name().ok()?;
     let names =
@@ -221,9 +236,10 @@ fn literal_path(
     spec: &IngressSpec,
     annotations: &BTreeMap<String, String>,
 ) -> Option<Finding> {
-    let has_regex = annotations
-        .keys()
-        .any(|key| key.ends_with("/use-regex") || key.ends_with("/rewrite-target"));
+    // A canary has the syntax of the Ingress that it belongs to.
+    let has_regex = annotations.keys().any(|key| {
+        ["/use-regex", "/rewrite-target", "/canary"].iter().any(|name| key.ends_with(name))
+    });
     let paths = Vec::from_iter(
         spec.rules.iter().flatten().flat_map(|rule| &rule.http).flat_map(|http| &http.paths),
     );

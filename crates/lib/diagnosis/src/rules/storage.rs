@@ -132,7 +132,7 @@ fn stalled_move(cluster: &Cluster, claim: &Object) -> Option<Finding> {
 }
 
 /// Reports a volume whose last backup has failed, is damaged or is overdue.
-fn failed_backup(cluster: &Cluster, claim: &Object, volume: &str) -> Option<Finding> {
+pub(super) fn failed_backup(cluster: &Cluster, claim: &Object, volume: &str) -> Option<Finding> {
     if claim.annotation("ironclad.io/backup").as_deref() == Some("false") {
         return None;
     }

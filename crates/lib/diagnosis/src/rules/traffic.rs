@@ -99,6 +99,12 @@ fn find_causes(
         return Vec::new();
     }
 
+    // The application's last change is a suspect too.
+    let with_pod = |finding: Finding| match pods.first() {
+        Some(pod) => finding.affecting(&pod.reference),
+        None => finding,
+    };
+
     let symptom = symptom(route, failure);
     let reason = match failure.kind {
         FailureKind::ServerError => "ServerErrors",
@@ -107,13 +113,13 @@ fn find_causes(
             let finding = Finding::new("RedirectLoop", route, format!("{symptom}."))
                 .advice("If the application redirects to HTTPS, make it trust X-Forwarded-Proto")
                 .fix("Check the redirects of the route", command::edit(route));
-            return vec![finding];
+            return vec![with_pod(finding)];
         }
         FailureKind::Rejected => {
             let finding = Finding::new("RequestsRejected", route, format!("{symptom}."))
                 .fix("Check the hosts, paths and access rules of the route", command::edit(route))
                 .advice("Check the last change of the application");
-            return vec![finding];
+            return vec![with_pod(finding)];
         }
     };
 

@@ -146,6 +146,7 @@ fn log_lines_are_shown_and_never_recorded() {
         assert!(shown[0].cause.contains("orders"), "{shown:?}");
 
         let recorded = scan(build, "shop");
+        assert!(recorded.problems[0].cause.contains("missed migration"), "{recorded:?}");
         assert!(
             recorded.problems.len() == 1 && !format!("{recorded:?}").contains("orders"),
             "{recorded:?}"
@@ -166,5 +167,61 @@ fn port_of_a_compose_worker_is_no_problem_unless_a_route_uses_it() {
             cluster
         };
         assert_eq!(scan(build, "shop").problems.len(), expected, "{name}");
+    }
+}
+
+#[test]
+fn cause_in_a_secret_is_recorded_only_for_administrators() {
+    let build = || {
+        let mut cluster = cluster(&json!({}));
+        let certificate = k8s_openapi::ByteString(include_bytes!("expired.crt").to_vec());
+        cluster.add("Secret/shop/tls", json!({"data": {"tls.crt": certificate, "tls.key": ""}}));
+
+        let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+        let ingress = json!({"spec": {"tls": [{"secretName": "tls"}]}, "status": status});
+        cluster.add("Ingress.networking.k8s.io/shop/site", ingress);
+
+        let event = json!({"involvedObject": {"uid": "site"}, "type": "Warning", "reason": "CertificateExpiring"});
+        cluster.add("Event/shop/warning", event);
+        cluster
+    };
+
+    let found = scan(build, "shop");
+    assert_eq!(found.cluster_problems[0].reason, "CertificateExpired");
+    assert!(found.problems.len() == 1 && found.problems[0].is_effect, "{found:?}");
+    assert_eq!(found.problems[0].reason, "CertificateExpiring");
+}
+
+#[test]
+fn failed_volume_backup_is_one_problem_also_with_its_dead_node() {
+    for (is_ready, expected) in [("True", "BackupsFailing"), ("Unknown", "NodeNotReady")] {
+        let build = || {
+            let mut cluster =
+                cluster(&json!({"Node//n2": {"conditions": [condition("Ready", is_ready)]}}));
+            let checks = json!([{"name": "volume backups", "state": "Degraded"}]);
+            cluster.add(
+                "BackupReport.ironclad.io//cluster",
+                json!({"status": {"checkTime": ago(9), "checks": checks}}),
+            );
+
+            let spec = json!({"claimRef": {"namespace": "shop", "name": "db"}});
+            cluster.add(
+                "PersistentVolume//pv",
+                json!({"metadata": {"labels": {"ironclad.io/node": "n2"}}, "spec": spec}),
+            );
+            cluster.add(
+                "PersistentVolumeClaim/shop/db",
+                json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}}),
+            );
+            cluster.add(
+                "RecoveryPoint.ironclad.io/shop/a",
+                json!({"status": {"volumes": [{"volumeName": "pv", "state": "Failed"}]}}),
+            );
+            cluster
+        };
+
+        let causes = scan(build, "").cluster_problems;
+        assert_eq!(Vec::from_iter(causes.iter().map(|cause| &*cause.reason)), [expected]);
+        assert!(scan(build, "shop").problems[0].is_effect);
     }
 }

@@ -377,6 +377,13 @@ situations:
 - quiet: A wildcard certificate
   ask: Ingress.networking.k8s.io/a/i
   objects: {Ingress.networking.k8s.io/a/i: {spec: {tls: [{hosts: ["*.test"]}], rules: [{host: b.test}]}, status: *served}}
+- quiet: The canary of an Ingress with a regular expression
+  ask: Ingress.networking.k8s.io/a/i
+  objects:
+    Ingress.networking.k8s.io/a/i:
+      metadata: {annotations: {nginx.ingress.kubernetes.io/canary: "true"}}
+      spec: {rules: [{http: {paths: [{path: /api/.*, pathType: Prefix, backend: {}}]}}]}
+      status: *served
 - alarm: is matched literally
   ask: Ingress.networking.k8s.io/a/i
   objects: {Ingress.networking.k8s.io/a/i: {spec: {rules: [{http: {paths: [{path: /api/*, pathType: Prefix, backend: {}}]}}]}, status: *served}}

@@ -41,9 +41,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const SCAN_TIMEOUT: Duration = Duration::from_secs(15);
 const SCAN_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How much of a log is searched for the cause of an exit.
-const LOG_TAIL_LINES: i64 = 50;
-const MAX_LOG_BYTES: u16 = 60_000;
+/// How much of a log is searched for the cause of an exit, or for a stack trace that repeats.
+const LOG_TAIL_LINES: i64 = 250;
+const MAX_LOG_BYTES: u32 = 300_000;
 
 /// How many changes of an object are searched for the cause of a failure.
 const MAX_CHANGES: u32 = 10;
@@ -237,7 +237,7 @@ impl ClusterReader for CallerReader {
         let read = async {
             let mut chunks = self.api.logs(call).await?.into_inner();
             let mut tail = Vec::new();
-            while tail.len() < MAX_LOG_BYTES.into()
+            while tail.len() < MAX_LOG_BYTES as usize
                 && let Some(chunk) = chunks.try_next().await?
             {
                 tail.extend_from_slice(&chunk.data);

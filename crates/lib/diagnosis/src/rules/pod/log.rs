@@ -30,6 +30,38 @@ const ERROR_WORDS: [&str; 2] = [
      timeout|no space|read-only|in use",
 ];
 
+/// What a recorded cause says in place of a line with these words. The first match applies.
+const ERROR_CLASSES: [(&str, &str); 13] = [
+    (
+        "authentication failed|access denied for|wrongpass|invalid password|invalid credentials",
+        "a failed authentication, as with a wrong password",
+    ),
+    (
+        "too many clients|too many connections|connection slots|pool exhausted",
+        "too many connections",
+    ),
+    ("connection refused|econnrefused", "a refused connection"),
+    (
+        "no such host|not known|name resolution|translate host name|enotfound",
+        "a host name that DNS cannot resolve",
+    ),
+    ("no space left|disk full|disk is full|quota exceeded", "a full disk"),
+    ("read-only|readonly", "a read-only file system or database"),
+    ("permission denied|not permitted", "a denied permission"),
+    ("too many open files", "too many open files"),
+    ("out of memory|outofmemory|memoryerror|cannot allocate", "a lack of memory"),
+    (
+        "relation \"|column \"|no such table|no such column|unknown column|undefinedtable",
+        "a database table or column, as after a missed migration",
+    ),
+    ("certificate|x509", "a certificate"),
+    ("deadlock|lock timeout|lock wait|is locked", "a lock"),
+    ("timed out|timeout", "a timeout"),
+];
+
+/// How many of the last lines can explain an exit.
+const EXIT_LINES: usize = 50;
+
 /// Words of a line that only announces the exit.
 const FINAL_WORDS: &str = "giving up|exiting|aborting|exit status|exit code|exited with|retries|\
                            attempts|complete log of this run";
@@ -102,11 +134,14 @@ impl<'a> Line<'a> {
             .any(|prefix| self.text.starts_with(prefix))
     }
 
-    /// Returns `: ` and the message, for the end of a cause. A cause that is recorded gets nothing.
+    /// Returns `: ` and the message, for the end of a cause. A recorded cause gets only its class.
     pub(super) fn quoted(&self, cluster: &Cluster) -> String {
         match cluster.purpose {
             Purpose::Show => format!(": {}", self.headline()),
-            Purpose::Record => String::new(),
+            Purpose::Record => {
+                let class = ERROR_CLASSES.iter().find(|(words, _)| self.has(words));
+                class.map(|(_, class)| format!(". Its output mentions {class}")).unwrap_or_default()
+            }
         }
     }
 
@@ -144,7 +179,7 @@ pub(super) fn lines(log: &str) -> impl Iterator<Item = Line<'_>> {
 
 /// Returns the lines that report an error, the decisive one first, and then the last line.
 pub(super) fn error_lines(log: &str) -> Vec<Line<'_>> {
-    let mut lines = Vec::from_iter(lines(log));
+    let mut lines = Vec::from_iter(lines(log).take(EXIT_LINES));
 
     // Most programs print the error first, and then their help, which has any words.
     if let Some(usage) = lines.iter().position(|line| line.lowercase.starts_with("usage"))

@@ -1,0 +1,68 @@
+//! Assesses the BackupReport, which is the root of all failures to back up.
+
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec};
+use kinds::backup_report::{self, BackupReportStatus, CheckState, VOLUMES_CHECK};
+use kinds::host::{Host, HostRole, HostSpec};
+use well_known::labels::VOLUME_NODE;
+
+use super::host::backups_failing;
+use super::{node, storage};
+use crate::cluster::Cluster;
+use crate::finding::{Assessment, Finding, Health};
+use crate::object::{GroupKind, Object, ObjectRef};
+use crate::text;
+
+pub(super) fn assess(cluster: &Cluster, report: &Object) -> Assessment {
+    let status: BackupReportStatus = report.status();
+    let Some(checked) = status.check_time else {
+        return Assessment::progressing("not checked yet");
+    };
+    let summary = format!("checked {}", cluster.ago(checked.0));
+
+    let mut hosts = cluster.list_if_allowed(&GroupKind::of::<Host>(), "");
+    hosts.retain(|host| host.spec::<HostSpec>().role == HostRole::ControlPlane);
+    let mut findings = cluster.follow_all(&hosts);
+    findings.retain(|finding| finding.root == report.reference);
+
+    if !backup_report::is_recent(status.check_time, cluster.now) {
+        let cause = format!("The volumes' backups have not been checked since {}.", checked.0);
+        findings.push(backups_failing(cause).degraded());
+        return Assessment::new(summary, findings);
+    }
+
+    for check in status.checks.iter().filter(|check| check.state == CheckState::Degraded) {
+        if check.name == VOLUMES_CHECK
+            && let Some(outages) = node_outages(cluster)
+        {
+            findings.extend(outages);
+        } else {
+            findings.push(backups_failing(format!(
+                "The check of {} fails: {}.",
+                check.name,
+                text::clause(&check.message)
+            )));
+        }
+    }
+    Assessment::new(summary, findings)
+}
+
+/// Returns why their nodes are down, if that is so for all volumes that lack a backup.
+fn node_outages(cluster: &Cluster) -> Option<Vec<Finding>> {
+    let lacks_backup = |volume: &Object| {
+        let claim = volume.spec::<PersistentVolumeSpec>().claim_ref?;
+        let claim = cluster
+            .get(&ObjectRef::new::<PersistentVolumeClaim>(&claim.namespace?, &claim.name?))
+            .found()?;
+        storage::failed_backup(cluster, &claim, volume.name())
+    };
+
+    let mut outages = Vec::new();
+    for volume in cluster.list_if_allowed(&GroupKind::of::<PersistentVolume>(), "") {
+        if lacks_backup(&volume).is_some() {
+            let mut findings =
+                node::outage(cluster, volume.metadata.labels.get(VOLUME_NODE)?).into_iter();
+            outages.push(findings.find(|finding| finding.severity != Health::Degraded)?);
+        }
+    }
+    (!outages.is_empty()).then_some(outages)
+}
