@@ -33,7 +33,7 @@ use host::data_dir::DataDir;
 use host::facts::Role;
 use host::node_address::AddressDetector;
 use host::settings::shared::SharedRecord;
-use kinds::host::{DaemonState, DaemonStatus, Host, are_running};
+use kinds::host::{DISK_SPACE_AVAILABLE, DaemonState, DaemonStatus, Host, are_running};
 use membership::turns::{Participant, Turns};
 use pki::credentials::NodeCredentials;
 use tokio::sync::watch;
@@ -156,11 +156,20 @@ impl HostAgent {
         let (check_time, problems_check_time) = watch::channel(None);
         if let RoleAgent::ControlPlane(agent) = &self.role {
             let probes = self.probe_results.subscribe();
+            let checks = checks.clone();
             let environment = monitor::Environment {
                 host_name: self.config.host.node_name.clone(),
                 api_server: agent.api_server(),
                 hosts: self.hosts.clone(),
-                daemons: Box::new(move || probes.borrow().daemons.clone()),
+                observe: Box::new(move || monitor::LocalState {
+                    daemons: probes.borrow().daemons.clone(),
+                    disk_shortage: checks
+                        .borrow()
+                        .failures
+                        .get(DISK_SPACE_AVAILABLE)
+                        .cloned()
+                        .flatten(),
+                }),
                 check_time,
             };
             ctx.tasks.spawn_loop("problem monitor", monitor::run(environment, ctx.clone()));

@@ -9,8 +9,8 @@ use serde_json::json;
 
 use crate::config::Config;
 
-/// How long the announcement may delay the shutdown.
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the announcement may delay the shutdown. The store may have to elect a leader first.
+const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Waits until the agent stops, and announces that if the whole system is shutting down.
@@ -21,9 +21,8 @@ pub(crate) async fn announce(config: Config, ctx: Context) {
         if !is_system_stopping().await {
             return;
         }
-        while let Err(error) = write(&config, ctx.clock.now().into()).await {
-            tracing::debug!(%error, "failed to announce the shutdown, will retry");
-            tokio::time::sleep(RETRY_DELAY).await;
+        if let Err(error) = write(&config, ctx.clock.now().into()).await {
+            tracing::warn!(%error, "failed to announce the shutdown");
         }
     };
     let _no_api_server = tokio::time::timeout(TIMEOUT, announcing).await;
@@ -39,7 +38,11 @@ async fn is_system_stopping() -> bool {
 async fn write(config: &Config, time: Time) -> anyhow::Result<()> {
     let client =
         Client::new(config.server.connect(config.tls.client()?.as_ref())?, "ironclad-host-agent");
-    let patch = Patch::Merge(json!({"status": {"shutdownTime": time}}));
-    client.patch_status::<Host>("", &config.host.node_name, patch).await?;
+    let patch = || Patch::Merge(json!({"status": {"shutdownTime": time}}));
+
+    // Each failure moves this channel on to the next server.
+    while client.patch_status::<Host>("", &config.host.node_name, patch()).await.is_err() {
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
     Ok(())
 }
