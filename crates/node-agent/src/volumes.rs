@@ -671,11 +671,11 @@ impl VolumeManager {
                 is_projection || is_image || volume.is_some_and(pvc::is_read_only);
             let is_claim = volume.is_some_and(|volume| volume.persistent_volume_claim.is_some());
             let store = if is_claim { self.local.as_deref() } else { None };
-            let path = resolve_sub_path(volume_path, store, volume_mount, env, is_image, || {
+            let source = resolve_sub_path(volume_path, store, volume_mount, env, is_image, || {
                 sub_paths_dir.join(index.to_string())
             });
 
-            let path = path.map_err(|error| {
+            let MountSource { path, is_protected } = source.map_err(|error| {
                 config_error(format!(
                     "failed to prepare subPath for volumeMount {:?} of container {:?}: {error}",
                     volume_mount.name, container.name
@@ -686,6 +686,7 @@ impl VolumeManager {
                 host_path: path.to_string_lossy().into_owned(),
                 container_path: Path::new("/").join(&volume_mount.mount_path).display().to_string(),
                 read_only: forced_read_only || volume_mount.read_only == Some(true),
+                is_protected,
                 relabel: !is_image
                     && volume.is_some_and(|v| v.host_path.is_none() && v.nfs.is_none()),
                 recursive: resolve_recursive_read_only(volume_mount, node)
@@ -972,6 +973,12 @@ fn check_host_path(path: &str, path_type: &str) -> io::Result<PathBuf> {
     Err(io::Error::other(format!("hostPath type check failed: {path} is not {expected_type}")))
 }
 
+/// The host's side of a [`Mount`].
+struct MountSource {
+    path: PathBuf,
+    is_protected: bool,
+}
+
 /// Returns the host path for a mount: the volume itself, or its subPath bind-mounted at
 /// `mount_point`.
 fn resolve_sub_path(
@@ -981,7 +988,7 @@ fn resolve_sub_path(
     variables: &[(String, String)],
     read_only: bool,
     mount_point: impl Fn() -> PathBuf,
-) -> Result<PathBuf, VolumeError> {
+) -> Result<MountSource, VolumeError> {
     let sub_path = match (&volume_mount.sub_path_expr, &volume_mount.sub_path) {
         (Some(text), _) if !text.is_empty() => env::expand_sub_path_expr(text, variables)?,
         (_, Some(path)) if !path.is_empty() => path.clone(),
@@ -1003,12 +1010,12 @@ fn resolve_sub_path(
         None => (volume.to_owned(), sub_path),
     };
     if sub_path.is_empty() {
-        return Ok(root);
+        return Ok(MountSource { path: root, is_protected });
     }
 
     let opened = subpath::open_sub_path(&root, &sub_path, read_only || is_protected)?;
     subpath::bind_mount_sub_path(opened, &mount_point())?;
-    Ok(mount_point())
+    Ok(MountSource { path: mount_point(), is_protected })
 }
 
 #[cfg(test)]

@@ -195,6 +195,8 @@ pub struct Mount {
     pub container_path: String,
     /// Whether the mount is read-only.
     pub read_only: bool,
+    /// Whether the source is a user's folder that the node must not write to for the pod either.
+    pub is_protected: bool,
     /// Whether submounts are read-only as well.
     pub recursive: bool,
     /// Whether to apply the pod's SELinux label to the files.

@@ -36,6 +36,8 @@ const INITIALIZED_XATTR: &str = "trusted.ironclad.initialized";
 pub(crate) enum FillError {
     #[error("another pod is filling it")]
     Busy,
+    #[error("the Compose project mounts this path only for reading")]
+    Protected,
     #[error("the container's start was cancelled")]
     Cancelled,
     #[error("there are too many files, or they are nested too deeply")]
@@ -56,6 +58,10 @@ impl VolumeManager {
         image: &str,
         mount: &Mount,
     ) -> Result<(), FillError> {
+        if mount.is_protected {
+            return Err(FillError::Protected);
+        }
+
         let dir = PathBuf::from(&mount.host_path);
         let check = self.tasks.spawn_blocking({
             let dir = dir.clone();
