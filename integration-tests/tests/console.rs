@@ -1,5 +1,6 @@
 //! Tests of `ironclad ui`: its HTTP security, and its pages in headless Chromium.
 
+mod apps;
 mod browser;
 mod kinds;
 mod pages;

@@ -110,6 +110,12 @@ impl Browser {
         Ok(self.client.execute(script, Vec::new()).await?)
     }
 
+    /// Saves a picture of the page for a review, if `CONSOLE_SCREENSHOTS` names a directory.
+    pub(super) async fn screenshot(&self, name: &str) -> anyhow::Result<()> {
+        let Ok(directory) = std::env::var("CONSOLE_SCREENSHOTS") else { return Ok(()) };
+        Ok(std::fs::write(format!("{directory}/{name}.png"), self.client.screenshot().await?)?)
+    }
+
     /// Repeats `step` until it succeeds. The timeout error includes the text of the page.
     async fn retry(
         &self,

@@ -21,6 +21,7 @@ pub(super) fn trials() -> Vec<Trial> {
     missing.extend((!host::command_succeeds("chromedriver", &["--version"])).then_some("Chromium"));
     let has_terminal = repo_path("crates/tools/console/assets/vendor/terminal.js").exists();
     missing.extend((!has_terminal).then_some("the files of deploy/console/build.sh"));
+    missing.extend((!host::command_succeeds("restic", &["version"])).then_some("restic"));
     missing
         .extend((!host::command_succeeds("/bin/busybox", &["true"])).then_some("busybox-static"));
 
@@ -28,6 +29,9 @@ pub(super) fn trials() -> Vec<Trial> {
         &missing,
         vec![
             ("root_node_console_shows_and_operates_workloads", workloads),
+            ("root_node_console_rolls_back_and_restores_an_app", || {
+                host::block_on(super::apps::run())
+            }),
             ("root_console_lists_edits_and_protects_objects", objects),
         ],
     )
@@ -123,7 +127,12 @@ async fn workload_is_restarted_and_rolled_back(session: &Session) -> anyhow::Res
     let browser = &session.browser;
     browser.click(".tabs [href$=yaml]").await?;
 
-    session.confirm("rollback", "rolling back to revision 1").await?;
+    // Nothing shows that the previous revision has worked, so the user must choose it.
+    session.cli("rollout status deploy/web --timeout 120s")?;
+    browser.click("[data-action=rollback]").await?;
+    browser.click("[name=revision][value='1']:not(:checked)").await?;
+    browser.click(CONFIRM).await?;
+    browser.sees(".toast", "rolling back to revision 1").await?;
     browser.sees(".yaml", "revision: \"3\"").await?;
     browser.counts(".yaml", "restartedAt", 0).await?;
 

@@ -67,6 +67,8 @@ pub struct Revision {
     pub revision: i64,
     /// The `kubernetes.io/change-cause` annotation.
     pub cause: Option<String>,
+    /// Whether the revision's ReplicaSet has ready pods.
+    pub has_ready_pods: bool,
     /// The strategic merge patch that restores the revision's `spec.template` and, for a Deployment,
     /// its annotations.
     pub patch: serde_json::Value,
@@ -198,6 +200,7 @@ fn read_revision(entry: &Value, workload: &Value) -> Option<Revision> {
     let cause = meta::annotation(entry, CHANGE_CAUSE_ANNOTATION).map(str::to_owned);
     if let Some(data) = entry.get("data") {
         return Some(Revision {
+            has_ready_pods: false,
             revision: entry.int_at(&["revision"])?,
             cause,
             patch: data.into(),
@@ -220,7 +223,8 @@ fn read_revision(entry: &Value, workload: &Value) -> Option<Revision> {
     annotations.retain(|key, _| !BOOKKEEPING_ANNOTATIONS.contains(&key.as_str()));
 
     let patch = json!({"metadata": {"annotations": annotations}, "spec": {"template": template}});
-    Some(Revision { revision, cause, patch })
+    let has_ready_pods = entry["status"]["readyReplicas"].as_int().is_some_and(|count| count > 0);
+    Some(Revision { revision, cause, has_ready_pods, patch })
 }
 
 #[cfg(test)]

@@ -3,12 +3,14 @@
 //! An action is a series of stateless requests. Each returns the next dialog, whose form fields
 //! make up the next request. Only the `Confirm` step writes.
 
+mod backup;
 mod button;
 mod connect;
 mod create;
 mod edit;
 mod history;
 mod node;
+mod release;
 mod workload;
 
 use std::sync::Arc;
@@ -32,6 +34,8 @@ use crate::widgets::copy_button;
 pub(crate) use button::ActionButton;
 pub(crate) use create::template;
 
+pub(crate) const RELEASES: &str = "composereleases.ironclad.io";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Action {
@@ -47,8 +51,10 @@ pub(crate) enum Action {
     Cordon,
     Uncordon,
     Drain,
-    /// Request a backup of a claim's namespace.
+    /// Request a backup of a namespace or of the cluster.
     BackUp,
+    /// Restore the volumes of a RecoveryPoint.
+    Restore,
     Create,
     Edit,
     /// Edit an object, starting with the result of a patch.
@@ -66,14 +72,15 @@ impl Action {
 
         let is_cordoned = object["spec"]["unschedulable"].as_bool() == Some(true);
         let toggle = if is_cordoned { Uncordon } else { Cordon };
-        let actions =
-            [Shell, Forward, RunNow, Scale, Restart, Rollback, toggle, Drain, Edit, Delete];
+        let actions = [
+            Shell, Forward, RunNow, Scale, Restart, Rollback, Restore, toggle, Drain, Edit, Delete,
+        ];
         actions.into_iter().filter(|action| action.applies_to(resource, object)).collect()
     }
 
     /// Returns whether the action is about an object that exists.
     fn needs_object(self) -> bool {
-        !matches!(self, Self::Stop | Self::Create | Self::Undo | Self::Undelete)
+        !matches!(self, Self::Stop | Self::BackUp | Self::Create | Self::Undo | Self::Undelete)
     }
 
     fn applies_to(self, resource: &Resource, object: &Value) -> bool {
@@ -85,11 +92,15 @@ impl Action {
             Self::Forward => is_running_pod || (id == "services" && object["spec"].has("selector")),
             Self::RunNow => id == "cronjobs.batch",
             Self::Scale => resource.has_subresource("scale"),
+            Self::Rollback if id == RELEASES => true,
             Self::Restart | Self::Rollback => {
                 matches!(id, "deployments.apps" | "statefulsets.apps" | "daemonsets.apps")
             }
             Self::Cordon | Self::Uncordon | Self::Drain => id == "nodes",
-            Self::BackUp => id == "persistentvolumeclaims",
+            Self::BackUp => {
+                matches!(id, "recoverypoints.ironclad.io" | "clusterrecoverypoints.ironclad.io")
+            }
+            Self::Restore => id == "recoverypoints.ironclad.io",
             Self::Edit | Self::Fix => resource.has_verb("update"),
             Self::Delete => resource.has_verb("delete"),
             Self::Reveal => secrets::is_secret(object),
@@ -115,6 +126,7 @@ impl Action {
             Self::Uncordon => "Uncordon",
             Self::Drain => "Drain",
             Self::BackUp => "Back up",
+            Self::Restore => "Restore",
             Self::Create => "Create",
             Self::Edit => "Edit",
             Self::Fix => "Fix",
@@ -216,8 +228,12 @@ enum ActionError {
     InvalidYaml(String),
     #[error("The {0} must be a whole number from 0 to 2147483647.")]
     InvalidNumber(&'static str),
-    #[error("Type the exact name to confirm the deletion.")]
+    #[error("Type the exact name to confirm.")]
     NameMismatch,
+    #[error("Cannot run the command: {0}")]
+    CannotRun(std::io::Error),
+    #[error("{0}")]
+    CommandFailed(String),
 }
 
 /// One step of an action, with the latest state of its object.
@@ -259,7 +275,8 @@ impl ActionContext<'_> {
 
     /// Returns a dialog whose button runs the action.
     fn confirmation(&self, body: &Markup) -> Reply {
-        let is_destructive = matches!(self.action, Action::Delete | Action::Drain);
+        let is_destructive =
+            matches!(self.action, Action::Delete | Action::Drain | Action::Restore);
         let button = html! {
             button.primary.danger[is_destructive] value="confirm" { (self.action.label()) }
         };
@@ -308,11 +325,13 @@ async fn run_step(cluster: &Arc<Cluster>, request: ActionRequest) -> Result<Repl
         Action::RunNow => create::run_cron_job(&context).await,
         Action::Scale => workload::scale(&context).await,
         Action::Restart => workload::restart(&context).await,
+        Action::Rollback if resource.id == RELEASES => release::roll_back(&context).await,
         Action::Rollback => workload::roll_back(&context).await,
         Action::Cordon => node::cordon(&context).await,
         Action::Uncordon => node::uncordon(&context).await,
         Action::Drain => node::drain(&context).await,
-        Action::BackUp => back_up(&context).await,
+        Action::BackUp => backup::back_up(&context).await,
+        Action::Restore => backup::restore(&context).await,
         Action::Create => create::run(&context).await,
         Action::Edit | Action::Fix => edit::run(&context).await,
         Action::Delete => delete(&context).await,
@@ -361,20 +380,6 @@ async fn delete(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
     };
     context.cluster.client.delete_raw(&resource.kind, key, options).await?;
     Ok(context.done("is being deleted"))
-}
-
-/// Asks the volume controller for a backup, as `ironclad backup create` does.
-async fn back_up(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
-    if context.step != Step::Confirm {
-        let text = "This backs up all volumes and objects of the namespace. Its pods keep running.";
-        return Ok(context.confirmation(&html! { p { (text) } }));
-    }
-
-    let mut point = kinds::RecoveryPoint::default();
-    point.metadata.namespace = Some(context.key.namespace.clone());
-    point.metadata.generate_name = Some("requested-".to_owned());
-    context.cluster.client.create(&point).await?;
-    Ok(context.done("is waiting for its backup"))
 }
 
 /// Shows one value of a Secret.

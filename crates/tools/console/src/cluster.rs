@@ -50,6 +50,9 @@ pub struct Connection {
     pub resources: Vec<pb::ResourceKind>,
     /// This host, if it belongs to the cluster's control plane.
     pub host: Option<Arc<dyn Host>>,
+    /// Returns the flags with which this binary connects to the same cluster, or `None` if the kubeconfig
+    /// now selects another.
+    pub cli_flags: Box<dyn Fn() -> Option<Vec<std::ffi::OsString>> + Send + Sync>,
 }
 
 pub(crate) struct Cluster {
@@ -61,6 +64,7 @@ pub(crate) struct Cluster {
     catalog: Feed<Catalog>,
     watches: Feeds<Query, Snapshot>,
     diagnoses: Feeds<Subject, Report>,
+    traffic: Feeds<String, Polled<Vec<pb::get_traffic_reply::Route>>>,
     permissions: Feeds<Permission, Polled<bool>>,
     journals: Feeds<pb::ListChangesRequest, JournalResult>,
     usage: Feeds<Query, Polled<CurrentUsage>>,
@@ -91,6 +95,7 @@ impl Cluster {
             catalog,
             watches: Feeds::new(tasks, WATCH_LINGER),
             diagnoses: Feeds::new(tasks, POLL_LINGER),
+            traffic: Feeds::new(tasks, POLL_LINGER),
             permissions: Feeds::new(tasks, WATCH_LINGER),
             journals: Feeds::new(tasks, POLL_LINGER),
             usage: Feeds::new(tasks, usage::CURRENT_INTERVAL),
@@ -121,6 +126,32 @@ impl Cluster {
         self.diagnoses.subscribe(subject, |subject, publisher| {
             diagnosis::run(self.clone(), subject, publisher)
         })
+    }
+
+    pub(crate) fn traffic(
+        self: &Arc<Self>,
+        namespace: &str,
+    ) -> Feed<Polled<Vec<pb::get_traffic_reply::Route>>> {
+        self.traffic.poll(
+            self,
+            namespace.to_owned(),
+            diagnosis::TRAFFIC_INTERVAL,
+            diagnosis::traffic,
+        )
+    }
+
+    /// Runs a command of this binary. It goes on if the browser leaves.
+    pub(crate) async fn run_cli(
+        &self,
+        arguments: &[String],
+    ) -> std::io::Result<std::process::Output> {
+        let changed =
+            || std::io::Error::other("the kubeconfig has changed. Restart 'ironclad ui'.");
+        let flags = (self.connection.cli_flags)().ok_or_else(changed)?;
+
+        let mut command = tokio::process::Command::new(std::env::current_exe()?);
+        command.args(arguments).args(flags).stdin(std::process::Stdio::null());
+        self.tasks.spawn(command.output()).await?
     }
 
     pub(crate) fn permission(self: &Arc<Self>, permission: Permission) -> Feed<Polled<bool>> {

@@ -52,6 +52,10 @@ impl Object {
         Self::new(parsed.value, Vec::new(), Timestamp::UNIX_EPOCH)
     }
 
+    pub(crate) fn typed<T: client::client::Object>(&self) -> Option<T> {
+        client::json::from_slice(&self.value.to_bytes()).ok()
+    }
+
     pub(crate) fn key(&self) -> Key {
         Key::new(&self.namespace, &self.name)
     }

@@ -1,5 +1,6 @@
 //! Renders the page of a route. Each page is a synchronous function of the data in a `Frame`.
 
+mod apps;
 mod certificates;
 mod chart;
 mod detail;
@@ -10,6 +11,7 @@ mod list;
 mod map;
 mod navigation;
 mod overview;
+mod recovery_points;
 mod resources;
 mod rollouts;
 mod storage;
@@ -45,6 +47,7 @@ fn main_content(frame: &mut Frame, route: &Route) -> Option<Markup> {
 
     Some(match &route.page {
         Page::Overview => overview::render(frame, route),
+        Page::Apps => apps::render(frame, route),
         Page::Map => map::render(frame, route),
         Page::Timeline => timeline::render(frame, route),
         Page::Volumes => storage::volumes(frame, route),

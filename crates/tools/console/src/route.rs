@@ -12,6 +12,7 @@ const ESCAPED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Page {
     Overview,
+    Apps,
     Map,
     Timeline,
     Volumes,
@@ -52,6 +53,7 @@ impl Route {
 
         let page = match segments[..] {
             [] => Page::Overview,
+            ["apps"] => Page::Apps,
             ["map"] => Page::Map,
             ["timeline"] => Page::Timeline,
             ["volumes"] => Page::Volumes,
@@ -96,6 +98,7 @@ impl fmt::Display for Route {
         let encode = |segment| utf8_percent_encode(segment, ESCAPED_IN_PATH);
         match &self.page {
             Page::Overview | Page::NotFound => f.write_str("/"),
+            Page::Apps => f.write_str("/apps"),
             Page::Map => f.write_str("/map"),
             Page::Timeline => f.write_str("/timeline"),
             Page::Volumes => f.write_str("/volumes"),

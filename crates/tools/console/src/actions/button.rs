@@ -65,7 +65,8 @@ impl ActionButton {
             Action::Restart | Action::Rollback | Action::Cordon | Action::Uncordon => {
                 on_object("patch")
             }
-            Action::BackUp => in_namespace("create", "recoverypoints.ironclad.io"),
+            Action::BackUp => in_namespace("create", &self.resource),
+            Action::Restore => in_namespace("create", "volumerestores.ironclad.io"),
             Action::Drain => on_pods("eviction"),
             Action::Edit | Action::Fix | Action::Undo => on_object("update"),
             Action::Delete => on_object("delete"),

@@ -58,7 +58,9 @@ pub(super) async fn roll_back(context: &ActionContext<'_>) -> Result<Reply, Acti
         return Ok(context.dialog(&html! { p { "There is no earlier revision." } }, &html! {}));
     }
 
-    let selected = context.form.revision.parse().unwrap_or(history[history.len() - 2].revision);
+    // The previous revision may be the one that crashed. Only one that still serves is known to work.
+    let serving = history.iter().rev().skip(1).find(|revision| revision.has_ready_pods);
+    let selected = context.form.revision.parse().ok().or(serving.map(|revision| revision.revision));
     Ok(context.confirmation(&html! {
         p { "The pods are replaced with those of the selected revision." }
         div.card {
@@ -73,9 +75,9 @@ fn workload(context: &ActionContext<'_>) -> Result<Workload, ActionError> {
     Ok(Workload::new(&context.resource.info.kind, context.key.clone())?)
 }
 
-fn revision_option(revision: &Revision, current: &Revision, selected: i64) -> Markup {
+fn revision_option(revision: &Revision, current: &Revision, selected: Option<i64>) -> Markup {
     let is_current = revision.revision == current.revision;
-    let is_selected = revision.revision == selected;
+    let is_selected = Some(revision.revision) == selected;
     let containers = revision.patch["spec"]["template"]["spec"]["containers"].as_array();
     let images =
         containers.into_iter().flatten().filter_map(|container| container["image"].as_str());
@@ -84,11 +86,12 @@ fn revision_option(revision: &Revision, current: &Revision, selected: i64) -> Ma
     html! {
         label.row {
             input type="radio" name="revision" value=(revision.revision) disabled[is_current]
-                checked[is_selected];
+                checked[is_selected] required;
             span.grow {
                 strong { "Revision " (revision.revision) } small.muted { (details.join(" · ")) }
             }
             @if is_current { span.chip { "current" } }
+            @else if revision.has_ready_pods { span.chip { "still serving" } }
         }
         @if !is_current {
             details open[is_selected] {

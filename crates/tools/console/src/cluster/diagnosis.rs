@@ -11,7 +11,9 @@ use super::feed::{Publisher, Subscriptions};
 use super::reflector::Query;
 
 /// The resources whose changes trigger a diagnosis. Most others have an effect on one of these.
-const TRIGGERS: [&str; 11] = [
+const TRIGGERS: [&str; 13] = [
+    "problems.ironclad.io",
+    "clusterproblems.ironclad.io",
     "pods",
     "events",
     "nodes",
@@ -36,6 +38,8 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
+pub(super) const TRAFFIC_INTERVAL: Duration = Duration::from_secs(5);
+
 /// What to diagnose.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Subject {
@@ -44,7 +48,7 @@ pub(crate) enum Subject {
     Object(Query),
 }
 
-/// The latest diagnosis. That of a namespace has only `findings` and `unchecked`.
+/// The latest diagnosis. That of a namespace has no `object`, and a `summary` only if it is stale.
 #[derive(Debug, Default)]
 pub(crate) enum Report {
     #[default]
@@ -101,15 +105,31 @@ async fn call(cluster: &Cluster, subject: &Subject) -> Result<pb::DiagnoseReply,
             Ok(client.diagnose(request).await?.into_inner())
         }
         Subject::Namespace(namespace) => {
-            let request = with_timeout(pb::ListProblemsRequest { namespace: namespace.clone() });
+            let request = with_timeout(pb::ListProblemsRequest {
+                namespace: namespace.clone(),
+                recorded_only: false,
+            });
             let reply = client.list_problems(request).await?.into_inner();
             Ok(pb::DiagnoseReply {
                 findings: reply.findings,
                 unchecked: reply.unchecked,
+                summary: reply.stale,
                 ..Default::default()
             })
         }
     }
+}
+
+pub(super) async fn traffic(
+    cluster: Arc<Cluster>,
+    namespace: String,
+) -> Result<Vec<pb::get_traffic_reply::Route>, client::Error> {
+    let mut client = DiagnosisClient::new(cluster.connection.channel.clone());
+    Ok(client
+        .get_traffic(with_timeout(pb::GetTrafficRequest { namespace }))
+        .await?
+        .into_inner()
+        .routes)
 }
 
 fn with_timeout<T>(message: T) -> tonic::Request<T> {

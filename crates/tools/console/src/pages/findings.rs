@@ -11,7 +11,7 @@ use crate::cluster::diagnosis::Report;
 use crate::cluster::history;
 use crate::fixes;
 use crate::frame::Frame;
-use crate::health::Health;
+use crate::health::{Health, Status};
 use crate::route::Route;
 use crate::widgets::{
     card, copy_button, count, empty_state, filter_field, health_icon, icon, loading, overflow_note,
@@ -46,6 +46,7 @@ pub(super) fn needs_attention(frame: &mut Frame, route: &Route, report: &Report)
 
     let body = with_reply(report, |reply| {
         html! {
+            @if !reply.summary.is_empty() { p.banner.degraded { (icon("degraded")) (reply.summary) } }
             @if all.is_empty() { (no_findings(reply)) } @else { (groups(frame, route, &all)) }
             (remarks(reply))
         }
@@ -62,6 +63,26 @@ pub(super) fn needs_attention(frame: &mut Frame, route: &Route, report: &Report)
             }
             (body)
         }
+    }
+}
+
+/// Sums up the findings of the cluster that affect one namespace.
+pub(super) fn status_of_namespace(report: &Report, namespace: &str) -> Status {
+    let Report::Ready(reply) = report else { return Health::Inactive.with("Unknown") };
+    let mut own = problems(reply);
+    own.retain(|finding| {
+        finding.affected.iter().chain(&finding.root).any(|object| object.namespace == namespace)
+    });
+
+    let has_more = |finding: &pb::Finding| {
+        finding.affected_count as usize > finding.affected.len()
+            && finding.root.as_ref().is_some_and(|root| root.namespace.is_empty())
+    };
+    let is_complete = reply.summary.is_empty() && !reply.findings.iter().any(has_more);
+    match own.iter().map(|finding| severity(finding)).max() {
+        Some(worst) => worst.with(count(own.len(), "problem")),
+        None if is_complete => Health::Healthy.with("No problems"),
+        None => Health::Inactive.with("Unknown"),
     }
 }
 
@@ -150,7 +171,7 @@ fn groups(frame: &mut Frame, route: &Route, all: &[&pb::Finding]) -> Markup {
 fn details(frame: &mut Frame, finding: &pb::Finding, index: usize) -> Markup {
     html! {
         details.finding id=(element_id(finding)) open[index == 0] {
-            (summary(finding))
+            (summary(frame, finding))
             (explanation(frame, finding))
         }
     }
@@ -179,20 +200,20 @@ fn element_id(finding: &pb::Finding) -> String {
 fn no_findings(reply: &pb::DiagnoseReply) -> Markup {
     let health = match reply.object {
         Some(_) => to_health(reply.health()),
-        None if reply.unchecked.is_empty() => Health::Healthy,
+        None if reply.unchecked.is_empty() && reply.summary.is_empty() => Health::Healthy,
         None => Health::Inactive,
     };
 
     html! {
         p.row.roomy {
             (health_icon(health)) strong { "No problems found" } span.muted.sentence {
-                (reply.summary)
+                @if reply.object.is_some() { (reply.summary) }
             }
         }
     }
 }
 
-fn summary(finding: &pb::Finding) -> Markup {
+fn summary(frame: &Frame, finding: &pb::Finding) -> Markup {
     html! {
         summary data-item {
             (health_icon(severity(finding)))
@@ -205,6 +226,10 @@ fn summary(finding: &pb::Finding) -> Markup {
                         (client::Key::new(&subject.namespace, &subject.name))
                     }
                     @if finding.affected_count > 1 { " and " (finding.affected_count - 1) " more" }
+                    @if !finding.problem.is_empty() {
+                        @let since = jiff::Timestamp::from_second(finding.since_seconds);
+                        " · for " (frame.age_of(since.unwrap_or(frame.now)))
+                    }
                 }
             }
             (icon("expand"))

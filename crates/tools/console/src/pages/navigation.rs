@@ -62,8 +62,9 @@ struct TopPage {
     icon: &'static str,
 }
 
-const TOP_PAGES: [TopPage; 4] = [
+const TOP_PAGES: [TopPage; 5] = [
     TopPage { page: Page::Overview, title: "Overview", icon: "overview" },
+    TopPage { page: Page::Apps, title: "Apps", icon: "namespace" },
     TopPage { page: Page::Map, title: "Map", icon: "map" },
     TopPage { page: Page::Timeline, title: "Timeline", icon: "timeline" },
     TopPage { page: Page::Resources, title: "All resources", icon: "resources" },

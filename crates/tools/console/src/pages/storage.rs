@@ -22,7 +22,7 @@ use crate::frame::Frame;
 use crate::health::{Health, Status};
 use crate::host::HostBackups;
 use crate::object::{Object, quantity};
-use crate::route::Route;
+use crate::route::{Page, Route};
 use crate::widgets::{
     badge, card, empty_state, filter_field, health_icon, overflow_note, page_header, placeholder,
     table, table_card,
@@ -31,6 +31,7 @@ use crate::widgets::{
 const CLAIMS: &str = "persistentvolumeclaims";
 const VOLUMES: &str = "persistentvolumes";
 const MOVES: &str = "volumemoves.ironclad.io";
+const CLUSTER_POINTS: &str = "clusterrecoverypoints.ironclad.io";
 const RECOVERY_POINTS: &str = "recoverypoints.ironclad.io";
 
 const MAX_ROWS: usize = 100;
@@ -187,10 +188,7 @@ fn activity(volume: &Object) -> Markup {
 
 fn volume_moves(frame: &mut Frame, namespace: &str) -> Vec<VolumeMove> {
     let moves = frame.list_complete(MOVES, namespace);
-    moves
-        .iter()
-        .filter_map(|object| client::json::from_slice(&object.value.to_bytes()).ok())
-        .collect()
+    moves.iter().filter_map(Object::typed).collect()
 }
 
 /// Says what the move of a claim is doing, if it has one.
@@ -275,7 +273,10 @@ pub(super) fn backups(frame: &mut Frame, route: &Route) -> Markup {
                 td { (local_node(volume).unwrap_or_default()) }
                 td { (format_bytes(capacity(claim))) }
                 td.wrap { (backup_state(frame, claim, volume)) }
-                td.actions { (backup_button(frame, claim)) }
+                td.actions {
+                    (backup_button(frame, claim)) " "
+                    a.button href=(Route::new(Page::Apps, &claim.namespace)) { "Restore…" }
+                }
             }
         }
     };
@@ -287,17 +288,27 @@ pub(super) fn backups(frame: &mut Frame, route: &Route) -> Markup {
             @else {
                 (table(&["Claim", "Node", "Size", "Last backup", ""], &rows))
                 (overflow_note(local.len(), MAX_ROWS))
-                p.note {
-                    "Restore one with " code { "ironclad volume restore -n NAMESPACE CLAIM" } "."
-                }
             }
         }
     });
 
     let subtitle = format!("The cluster, and the volumes of {}", describe_scope(&route.namespace));
+    let back_up = ActionButton::new(Action::BackUp, CLUSTER_POINTS, Key::default());
+    let requests = frame.list_complete(CLUSTER_POINTS, "");
+
     html! {
         (page_header("Backups", &subtitle, &filter_field(route, "q", "search", "Search volumes")))
-        (card("Cluster backups", &cluster_backups))
+        section.card #cluster-backups {
+            header { h2 { "Cluster backups" } span.grow {} (back_up.render(frame)) }
+            @if let Some(request) = requests.iter().max_by_key(|request| request.created()) {
+                @let status = &request.value["status"];
+                p.row {
+                    "Requested " (frame.ago(request.created())) ": " (plain_or(&status["phase"], "Pending"))
+                    span.muted { (status["message"].text()) }
+                }
+            }
+            (cluster_backups)
+        }
         (card("Volume backups", &volume_backups))
     }
 }
@@ -325,7 +336,6 @@ fn host_backups(frame: &Frame, backups: &HostBackups) -> Markup {
         @if !backups.files.is_empty() {
             (table(&["Taken", "Trigger", "Size", "Encrypted", "Location"], &rows))
         }
-        p.note { "Take one with " code { "sudo ironclad backup create" } "." }
     }
 }
 
@@ -341,10 +351,7 @@ fn backup_state(frame: &mut Frame, claim: &Object, volume: &Object) -> Markup {
     }
 
     let points = frame.list_complete(RECOVERY_POINTS, &claim.namespace);
-    let points: Vec<RecoveryPoint> = points
-        .iter()
-        .filter_map(|point| client::json::from_slice(&point.value.to_bytes()).ok())
-        .collect();
+    let points: Vec<RecoveryPoint> = points.iter().filter_map(Object::typed).collect();
     let LastBackup { time, problem } = LastBackup::of(&volume.name, &points, frame.now);
     let age = time.map_or("Never".to_owned(), |time| format!("{} ago", frame.age_of(time)));
 
@@ -360,7 +367,7 @@ fn backup_state(frame: &mut Frame, claim: &Object, volume: &Object) -> Markup {
 }
 
 fn backup_button(frame: &mut Frame, claim: &Object) -> Markup {
-    let button = ActionButton::for_object(Action::BackUp, CLAIMS, claim);
+    let button = ActionButton::new(Action::BackUp, RECOVERY_POINTS, Key::new(&claim.namespace, ""));
     html! { @if !is_excluded(claim) { (button.render(frame)) } }
 }
 

@@ -1,0 +1,266 @@
+//! The list of apps, and the page of one. An app is a namespace, as for `ironclad compose`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kinds::ComposeRelease;
+use kinds::compose_release::ReleasePhase;
+use maud::{Markup, html};
+use wire::apiserver::get_traffic_reply::Route as Traffic;
+
+use super::facts::{items, join, lines, plain};
+use super::{findings, name_link, recovery_points};
+use crate::actions::{Action, ActionButton, RELEASES};
+use crate::cluster::diagnosis::Subject;
+use crate::cluster::feed::loaded;
+use crate::frame::Frame;
+use crate::health::Health;
+use crate::object::Object;
+use crate::route::{Page, Route};
+use crate::widgets::{
+    badge, card, empty_state, overflow_note, page_header, placeholder, table, table_card,
+};
+
+const WORKLOADS: [&str; 4] =
+    ["deployments.apps", "statefulsets.apps", "daemonsets.apps", "cronjobs.batch"];
+const ROUTES: [&str; 2] = ["ingresses.networking.k8s.io", "httproutes.gateway.networking.k8s.io"];
+
+const MAX_ROWS: usize = 100;
+const MAX_URLS: usize = 5;
+const MAX_RELEASES: usize = 10;
+
+pub(super) fn render(frame: &mut Frame, route: &Route) -> Markup {
+    let namespace = &route.namespace;
+    if namespace.is_empty() {
+        return list(frame);
+    }
+
+    let report = frame.diagnose(Subject::Namespace(namespace.clone()));
+    let timeline =
+        html! { a.button href=(Route::new(Page::Timeline, namespace)) { "Show changes" } };
+    html! {
+        (page_header(namespace, "The app in this namespace", &timeline))
+        (findings::needs_attention(frame, route, &report))
+        (visitors(frame, namespace))
+        (services(frame, namespace))
+        (releases(frame, namespace))
+        (recovery_points::render(frame, namespace))
+    }
+}
+
+#[derive(Default)]
+struct AppSummary {
+    services: usize,
+    urls: BTreeSet<String>,
+}
+
+fn list(frame: &mut Frame) -> Markup {
+    let mut apps = BTreeMap::<String, AppSummary>::new();
+    for resource in WORKLOADS {
+        for workload in frame.list(resource, "").iter() {
+            apps.entry(workload.namespace.clone()).or_default().services += 1;
+        }
+    }
+    for resource in ROUTES {
+        for route in frame.list_complete(resource, "").iter() {
+            apps.entry(route.namespace.clone()).or_default().urls.extend(urls(route));
+        }
+    }
+
+    let report = frame.diagnose(Subject::Namespace(String::new()));
+    let rows = html! {
+        @for (namespace, app) in apps.iter().take(MAX_ROWS) {
+            tr {
+                td { a.name data-item href=(Route::new(Page::Apps, namespace)) { (namespace) } }
+                td { (badge(&findings::status_of_namespace(&report, namespace))) }
+                td { (links(&app.urls)) }
+                td { (app.services) }
+                (traffic_cells(frame, "", |route| route.namespace == *namespace))
+            }
+        }
+    };
+    let body = html! {
+        @if apps.is_empty() { (empty_state("No apps", "Deploy one with 'ironclad compose up'.")) }
+        @else { (table(&["App", "Status", "URLs", "Services", "Requests", "Errors", "Mean latency"], &rows)) }
+        (overflow_note(apps.len(), MAX_ROWS))
+    };
+
+    html! {
+        (page_header("Apps", "One for each namespace, with the requests of the last five minutes", &html! {}))
+        section.card { (placeholder(&frame.list(WORKLOADS[0], "")).unwrap_or(body)) }
+    }
+}
+
+/// Returns the URLs of an Ingress or an HTTPRoute. The scheme of the latter is up to its Gateway.
+fn urls(route: &Object) -> BTreeSet<String> {
+    let spec = &route.value["spec"];
+    let mut urls = BTreeSet::from_iter(
+        items(&spec["hostnames"]).iter().map(|host| format!("http://{}/", host.text())),
+    );
+
+    let addresses = items(&route.value["status"]["loadBalancer"]["ingress"]);
+    let address =
+        addresses.iter().filter_map(|entry| entry["ip"].as_str()).find(|ip| !ip.contains(':'));
+    if spec.has("defaultBackend") {
+        urls.extend(address.map(|address| format!("http://{address}/")));
+    }
+
+    for rule in items(&spec["rules"]) {
+        let Some(host) = rule["host"].as_str().or(address) else { continue };
+        let mut secured = items(&spec["tls"]).iter().flat_map(|tls| items(&tls["hosts"]));
+        let scheme = if secured.any(|name| name.text() == host) { "https" } else { "http" };
+
+        for path in items(&rule["http"]["paths"]) {
+            urls.insert(format!(
+                "{scheme}://{host}/{}",
+                path["path"].text().trim_start_matches('/')
+            ));
+        }
+    }
+    urls
+}
+
+fn links(urls: &BTreeSet<String>) -> Markup {
+    lines(
+        urls.iter()
+            .take(MAX_URLS)
+            .map(|url| html! { a href=(url) target="_blank" rel="noreferrer" { (url) } }),
+    )
+}
+
+/// Renders the requests, errors and latency of the routes that `is_counted` selects.
+fn traffic_cells(
+    frame: &mut Frame,
+    namespace: &str,
+    is_counted: impl Fn(&wire::apiserver::ObjectReference) -> bool,
+) -> Markup {
+    let traffic = frame.await_feed(frame.cluster.traffic(namespace));
+    let Some(routes) = loaded(&traffic) else {
+        return html! { td.muted colspan="3" { "Not available" } };
+    };
+
+    let counted = routes.iter().filter(|traffic| traffic.route.as_ref().is_some_and(&is_counted));
+    let sum = |value: fn(&Traffic) -> f64| counted.clone().map(value).sum::<f64>();
+    let requests = sum(|traffic| traffic.requests as f64);
+    let errors = sum(|traffic| traffic.errors as f64);
+    let latency_micros =
+        sum(|traffic| traffic.mean_latency_micros as f64 * traffic.requests as f64);
+
+    html! {
+        @if requests > 0.0 {
+            td.requests { (requests as u64) }
+            td { (errors as u64) span.muted { (format!(" ({:.1}%)", 100.0 * errors / requests)) } }
+            td { (format!("{:.1} ms", latency_micros / requests / 1000.0)) }
+        } @else {
+            td.muted colspan="3" { "None reported" }
+        }
+    }
+}
+
+fn visitors(frame: &mut Frame, namespace: &str) -> Markup {
+    let rows = html! {
+        @for resource in ROUTES {
+            @for route in frame.list_complete(resource, namespace).iter().take(MAX_ROWS) {
+                tr id=(route.uid) {
+                    td { (links(&urls(route))) }
+                    td { a href=(Route::detail(resource, namespace, &route.name)) { (route.name) } }
+                    (traffic_cells(frame, namespace, |counted| counted.name == route.name && counted.kind == route.kind()))
+                }
+            }
+        }
+    };
+    table_card(
+        "Requests in the last five minutes",
+        &["URL", "Route", "Requests", "Errors", "Mean latency"],
+        &rows,
+    )
+}
+
+fn services(frame: &mut Frame, namespace: &str) -> Markup {
+    let rows = html! {
+        @for resource in WORKLOADS {
+            @let workloads = frame.list_complete(resource, namespace);
+            @for workload in frame.roll_up(workloads, namespace).iter().take(MAX_ROWS) {
+                @let detail = Route::detail(resource, namespace, &workload.name);
+                tr id=(workload.uid) {
+                    td { (name_link(resource, workload)) }
+                    td { @if let Some(status) = &workload.status { (status.summary) } }
+                    td.wrap { (images(workload)) }
+                    td.actions { a.button href=(detail.with("tab", "logs")) { "Logs" } }
+                }
+            }
+        }
+    };
+
+    if rows.0.is_empty() {
+        let empty = empty_state("No services", "Deploy some with 'ironclad compose up'.");
+        return card(
+            "Services",
+            &placeholder(&frame.list(WORKLOADS[0], namespace)).unwrap_or(empty),
+        );
+    }
+    table_card("Services", &["Service", "Pods", "Image", ""], &rows)
+}
+
+/// Lists a workload's images without their digests.
+fn images(workload: &Object) -> String {
+    let spec = &workload.value["spec"];
+    let template = &spec.get("jobTemplate").map_or(spec, |job| &job["spec"])["template"];
+    let images =
+        items(&template["spec"]["containers"]).iter().map(|container| plain(&container["image"]));
+    join(images.map(|image| image.split('@').next().unwrap_or_default().to_owned()), ", ")
+}
+
+fn releases(frame: &mut Frame, namespace: &str) -> Markup {
+    let objects = frame.list_complete(RELEASES, namespace);
+    let mut releases = Vec::from_iter(
+        objects.iter().filter_map(|object| Some((object, object.typed::<ComposeRelease>()?))),
+    );
+    releases.sort_by_key(|(object, release)| {
+        std::cmp::Reverse((object.created(), release.spec.number))
+    });
+
+    let mut running_projects = BTreeSet::new();
+    let rows = html! {
+        @for (object, ComposeRelease { spec, status, .. }) in releases.iter().take(MAX_RELEASES) {
+            @let is_current = status.phase != ReleasePhase::RolledBack && running_projects.insert(&spec.project);
+            @let health = match status.phase {
+                ReleasePhase::Succeeded => Health::Healthy,
+                ReleasePhase::Deploying => Health::Progressing,
+                ReleasePhase::Unknown => Health::Inactive,
+                _ => Health::Failing,
+            };
+            tr id=(object.uid) {
+                td {
+                    strong { (spec.project) " " (spec.number) }
+                    @if let Some(number) = spec.rollback_to { small.muted { "back to " (number) } }
+                }
+                td.wrap {
+                    (badge(&health.with(object.value["status"]["phase"].as_str().unwrap_or("Unknown"))))
+                    small.muted { (status.message) }
+                }
+                td { (spec.user) }
+                td { code { (format!("{:.10}", spec.origin.commit.as_deref().unwrap_or_default())) } }
+                td.muted { (frame.ago(object.created())) }
+                td.actions {
+                    @if is_current { span.chip { "current" } }
+                    @else if health != Health::Failing { (ActionButton::for_object(Action::Rollback, RELEASES, object).render(frame)) }
+                }
+            }
+        }
+    };
+    table_card("Releases", &["Release", "Outcome", "User", "Commit", "Deployed", ""], &rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_follow_the_tls_section_and_the_address() {
+        let ingress = Object::from_yaml(
+            "{kind: Ingress, status: {loadBalancer: {ingress: [{ip: 192.0.2.1}]}}, spec: {tls: [{hosts: [a.example]}],
+              rules: [{host: a.example, http: {paths: [{path: /api}]}}, {http: {paths: [{path: /}]}}]}}",
+        );
+        assert_eq!(Vec::from_iter(urls(&ingress)), ["http://192.0.2.1/", "https://a.example/api"]);
+    }
+}
