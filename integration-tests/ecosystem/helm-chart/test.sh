@@ -36,7 +36,7 @@ eventually prints hi field .data.text configmap -n inline hello
 
 step "a failure is reported, and HelmChartConfig overrides the values"
 eventually prints '*set greeting*' field '.status.conditions[0].message' helmchart -n kube-system pushed
-eventually rejected 'kube-system/pushed: ' ironclad status --data-dir "$CLUSTER_DIR"
+eventually rejected 'HelmChart kube-system/pushed' ironclad status --data-dir "$CLUSTER_DIR"
 for name in pushed web; do
   kubectl apply -f - <<<"{apiVersion: helm.cattle.io/v1, kind: HelmChartConfig, metadata: {name: $name, namespace: kube-system},
     spec: {valuesContent: 'greeting: welcome'}}"

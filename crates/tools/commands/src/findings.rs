@@ -117,11 +117,22 @@ pub(crate) fn format_problems(reply: &pb::ListProblemsReply, namespace: &str) ->
             0 => format!("          Affects {}", shown.join(", ")),
             more => format!("          Affects {} and {more} more", shown.join(", ")),
         });
+        if !finding.problem.is_empty() {
+            let age = daemon::Clock::system().now().as_second() - finding.since_seconds;
+            lines.push(format!(
+                "          Open for {}, as {}",
+                apimachinery::time::human_duration(age.max(0)),
+                finding.problem
+            ));
+        }
     }
 
     if !reply.findings.is_empty() {
         lines.push(String::new());
         lines.push("For evidence and fixes, run 'ironclad why -n NAMESPACE KIND/NAME'.".to_owned());
+    }
+    if !reply.stale.is_empty() {
+        lines.extend([String::new(), reply.stale.clone()]);
     }
 
     lines.extend(unchecked_lines(&reply.unchecked));
@@ -196,7 +207,7 @@ fn unchecked_lines(unchecked: &[String]) -> Vec<String> {
 }
 
 /// Returns `Deployment shop/web` or `Node n1`.
-fn qualified_name(object: &pb::ObjectReference) -> String {
+pub(crate) fn qualified_name(object: &pb::ObjectReference) -> String {
     match object.namespace.as_str() {
         "" => format!("{} {}", object.kind, object.name),
         namespace => format!("{} {namespace}/{}", object.kind, object.name),

@@ -25,7 +25,7 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The exit code is 0 only if every enabled component works and, except on a \
-         worker, all hosts and nodes are Ready. Away from the cluster's hosts, a kubeconfig is enough.
+         worker, no Problem is open. Away from the cluster's hosts, a kubeconfig is enough.
 
 To look closer:
   ironclad why             Workloads, nodes and connections
@@ -43,8 +43,8 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
     let Some(data_dir) = crate::host_selection::local_data_dir(&args.target)? else {
         return cluster_health::show_status(&args.target);
     };
-    let Report { text, problems } = report(&data_dir)?;
-    daemon::print_stdout(&text);
+    let Report { text, problem_list, problems, listed } = report(&data_dir)?;
+    daemon::print_stdout(&(text + &problem_list));
 
     let flag = data_dir.flag();
     let next_step = if problems.iter().any(|name| name == "store") {
@@ -53,7 +53,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
         format!("Run 'ironclad volume list{flag}' to see each volume")
     } else if problems == ["images"] || problems == ["settings"] || problems == ["upgrade"] {
         "See the line above".to_owned()
-    } else if problems.iter().all(|name| name.ends_with(" nodes") || name == "Helm charts") {
+    } else if problems.len() == listed {
         format!("Run 'ironclad why{flag}' to find the cause")
     } else {
         format!("Run 'ironclad doctor{flag}' to check the host")
@@ -107,7 +107,6 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
         if is_api_up {
             components.extend(volume_backups(data_dir).await?);
             components.extend(optional_rows(pushed_images(data_dir)).await);
-            components.extend(optional_rows(failed_charts(data_dir)).await);
             components.extend(optional_rows(broken_history(data_dir)).await);
         }
 
@@ -118,14 +117,21 @@ pub(crate) fn report(data_dir: &DataDir) -> anyhow::Result<Report> {
             .format_rows(&std::iter::once(heading).chain(rows).collect::<Vec<_>>());
 
         let unhealthy = components.into_iter().filter(|component| !component.is_healthy());
-        let mut report =
-            Report { text, problems: unhealthy.map(|component| component.name).collect() };
+        let mut report = Report {
+            text,
+            problems: unhealthy.map(|component| component.name).collect(),
+            ..Report::default()
+        };
 
         report.problems.dedup();
 
         // A worker may not list nodes or pods, and the table already shows a failed API server.
-        let summary = cluster_health::within_timeout(add_summary(data_dir, &mut report)).await;
-        if let Err(error) = summary
+        let summary = async {
+            let own_name =
+                cluster_health::within_timeout(add_summary(data_dir, &mut report)).await?;
+            report.add_problems(local_admin_channel(data_dir)?, "", own_name.as_deref()).await
+        };
+        if let Err(error) = summary.await
             && is_api_up
             && !host::facts::is_worker(data_dir)?
         {
@@ -175,11 +181,6 @@ async fn pushed_images(data_dir: &DataDir) -> anyhow::Result<Option<ComponentSta
     image_controller::status(&super::backup::volumes::connect(data_dir)?, &config).await
 }
 
-async fn failed_charts(data_dir: &DataDir) -> anyhow::Result<Vec<ComponentStatus>> {
-    let client = Client::new(local_admin_channel(data_dir)?, "ironclad");
-    launcher::status::failed_charts(&client).await
-}
-
 fn log_location(data_dir: &DataDir) -> String {
     if Layout::of(data_dir).uses_systemd() {
         return "journalctl -u 'ironclad*'".to_owned();
@@ -187,14 +188,15 @@ fn log_location(data_dir: &DataDir) -> String {
     data_dir.log_file().display().to_string()
 }
 
-/// Adds the other hosts, and the numbers of nodes and pods in the whole cluster.
-async fn add_summary(data_dir: &DataDir, report: &mut Report) -> anyhow::Result<()> {
+/// Adds the other hosts, and the numbers of nodes and pods in the whole cluster. Returns this host's name.
+async fn add_summary(data_dir: &DataDir, report: &mut Report) -> anyhow::Result<Option<String>> {
     let client = Client::new(local_admin_channel(data_dir)?, "ironclad");
 
     // This host was just probed. One that has never reported may run 0.2.0, and has only its Node.
-    if let Ok(own) =
-        host::settings::Settings::load(data_dir).and_then(|settings| HostFacts::observe(&settings))
-    {
+    let own = host::settings::Settings::load(data_dir)
+        .and_then(|settings| HostFacts::observe(&settings))
+        .ok();
+    if let Some(own) = &own {
         let mut others = cluster_health::list_hosts(&client).await?;
         let this_host = others.iter().find(|host| host.name() == own.node_name);
         if let Some(problem) = this_host.and_then(cluster_health::rejected_settings) {
@@ -208,5 +210,6 @@ async fn add_summary(data_dir: &DataDir, report: &mut Report) -> anyhow::Result<
             report.add_hosts(&others);
         }
     }
-    report.add_nodes_and_pods(&client).await
+    report.add_nodes_and_pods(&client).await?;
+    Ok(own.map(|own| own.node_name))
 }

@@ -1,12 +1,13 @@
 //! What `ironclad status` and `ironclad cluster status` show from the API alone. The hosts have
 //! probed themselves, so this has no health rule of its own.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use client::Client;
 use client::client::Scope;
-use daemon::outln;
+use daemon::{Channel, outln};
 use jiff::SignedDuration;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -14,9 +15,12 @@ use kinds::backup_report::CheckState;
 use kinds::condition::printable;
 use kinds::host::{DaemonState, Host, READY, StoreRole};
 use kinds::{ClusterUpgrade, ConditionStatus, cluster_upgrade};
-use operations::summary::{self, NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
+use operations::summary::{NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
+use wire::apiserver as pb;
+use wire::apiserver::diagnosis_client::DiagnosisClient;
 
 use crate::context::{ClusterFlags, Session};
+use crate::findings;
 use crate::printers::Table;
 
 /// The leader election Leases and their display names.
@@ -35,41 +39,58 @@ const MAX_REPORT_AGE: SignedDuration = SignedDuration::from_secs(90);
 pub struct Report {
     /// What to print.
     pub text: String,
+    /// What to print after that. It quotes applications' logs, so it stays out of support bundles.
+    pub problem_list: String,
     /// The names of whatever does not work.
     pub problems: Vec<String>,
+    /// How many of those are from the list that `ironclad why` shows.
+    pub listed: usize,
 }
 
 /// Runs `ironclad status` with only a kubeconfig.
 pub fn show_status(target: &ClusterFlags) -> anyhow::Result<()> {
     let mut report = Report::default();
     daemon::block_on(async {
-        let client = within_timeout(async {
-            let client = Session::open(target).await?.client;
-            report.add_hosts(&list_hosts(&client).await?);
+        let session = within_timeout(Session::open(target)).await?;
+        let client = &session.client;
 
+        let hosts = match within_timeout(list_hosts(client)).await {
+            Err(error) if is_forbidden(&error) => {
+                report.text += "Your permissions do not cover the hosts, nodes and backups.\n";
+                return report.add_problems(session.channel(), &session.namespace, None).await;
+            }
+            hosts => hosts?,
+        };
+        report.add_hosts(&hosts);
+
+        within_timeout(async {
             match client.get::<ClusterUpgrade>("", cluster_upgrade::NAME).await {
                 Err(error) if error.is_not_found() => {}
-                found => report.add_upgrade(&found?),
+                found => report
+                    .text
+                    .extend(found?.notice().map(|notice| format!("\nupgrade: {notice}\n"))),
             }
-            report.add_nodes_and_pods(&client).await?;
-            Ok(client)
-        });
+            report.add_nodes_and_pods(client).await
+        })
+        .await?;
 
-        for check in super::backup_checks::check_now(&client.await?).await {
+        for check in super::backup_checks::check_now(client).await {
             report.text +=
                 &format!("{}  {}  {}\n", check.name, word(check.state), printable(&check.message));
             if check.state == CheckState::Degraded {
                 report.problems.push(check.name);
             }
         }
-        Ok(())
+        report.add_problems(session.channel(), "", None).await
     })?;
-    report.text += "\nNot checked from here: the pod network, pushed images, Helm charts and the history. \
-                    Run 'ironclad status' on a control-plane host.\n";
 
-    daemon::print_stdout(&report.text);
+    daemon::print_stdout(&(report.text + &report.problem_list));
     ensure!(report.problems.is_empty(), "not healthy: {}.", report.problems.join(", "));
     Ok(())
+}
+
+fn is_forbidden(error: &anyhow::Error) -> bool {
+    error.downcast_ref().is_some_and(client::Error::is_forbidden)
 }
 
 /// Runs `ironclad cluster status` with only a kubeconfig.
@@ -177,7 +198,7 @@ impl Report {
             );
 
             details.extend(problems.iter().map(|problem| format!("{}: {problem}\n", host.name())));
-            if !problems.is_empty() {
+            if host.status.heartbeat_time.is_none() {
                 self.problems.push(format!("host {}", host.name()));
             }
         }
@@ -188,30 +209,39 @@ impl Report {
         }
     }
 
-    fn add_upgrade(&mut self, upgrade: &ClusterUpgrade) {
-        if let Some(notice) = upgrade.notice() {
-            self.text += &format!("\nupgrade: {notice}\n");
-        }
-        if upgrade.has_failed() {
-            self.problems.push("upgrade".to_owned());
-        }
+    /// Adds the list that `ironclad why` shows. `probed_host` names a host that was just looked at.
+    pub async fn add_problems(
+        &mut self,
+        channel: Channel,
+        namespace: &str,
+        probed_host: Option<&str>,
+    ) -> anyhow::Result<()> {
+        let request =
+            pb::ListProblemsRequest { namespace: namespace.to_owned(), recorded_only: false };
+        let reply = DiagnosisClient::new(channel)
+            .max_decoding_message_size(usize::MAX)
+            .list_problems(request)
+            .await;
+        let reply =
+            reply.map_err(findings::call_error).context("cannot list the problems")?.into_inner();
+        self.problem_list = format!("\n{}", findings::format_problems(&reply, namespace));
+
+        let failing =
+            reply.findings.iter().filter(|finding| fails_status(finding, &reply, probed_host));
+        let roots = failing
+            .flat_map(|finding| &finding.root)
+            .map(|root| printable(&findings::qualified_name(root)));
+        let roots = BTreeSet::from_iter(roots);
+        self.listed = roots.len();
+        self.problems.extend(roots);
+        Ok(())
     }
 
     /// Adds the numbers of nodes and pods in the whole cluster.
     pub async fn add_nodes_and_pods(&mut self, client: &Client) -> anyhow::Result<()> {
         let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
-        let without_tunnel = nodes.iter().filter(|node| lacks_tunnel(node)).count();
         let nodes: Vec<NodeSummary> = nodes.iter().map(NodeSummary::from).collect();
         self.text += &format!("\n{}\n", nodes_line(&nodes));
-
-        if without_tunnel > 0 {
-            self.problems.push(format!("the tunnels of {without_tunnel} of {} nodes", nodes.len()));
-        }
-
-        let not_ready = nodes.iter().filter(|node| !node.ready).count();
-        if not_ready > 0 {
-            self.problems.push(format!("{not_ready} of {} nodes", nodes.len()));
-        }
 
         let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
         let pods: Vec<PodSummary> = pods.iter().map(PodSummary::from).collect();
@@ -222,10 +252,24 @@ impl Report {
     }
 }
 
-/// Returns whether a Ready node reports that it has no tunnel to an API server.
-fn lacks_tunnel(node: &Node) -> bool {
-    let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref());
-    NodeSummary::from(node).ready && conditions.and_then(summary::missing_tunnels).is_some()
+/// Returns whether a finding makes `status` fail. An application gets the time to become a Problem, as
+/// in a rollout. A Problem that has just been repaired has no path.
+fn fails_status(
+    finding: &pb::Finding,
+    list: &pb::ListProblemsReply,
+    probed_host: Option<&str>,
+) -> bool {
+    let Some(origin) = finding.path.last() else { return finding.reason == "NotChecked" };
+    if !finding.problem.is_empty() {
+        return true;
+    }
+
+    // The report of a host that was just probed may be a few seconds behind.
+    match origin.kind.as_str() {
+        "Host" => Some(origin.name.as_str()) != probed_host,
+        "Node" | "HelmChart" => true,
+        _ => !list.stale.is_empty() || finding.affected.iter().any(|object| object.kind == "Node"),
+    }
 }
 
 /// One row of `ironclad cluster status`.

@@ -16,6 +16,7 @@ pub(super) fn diagnosis(reply: &pb::DiagnoseReply) -> Value {
 
 pub(super) fn problems(reply: &pb::ListProblemsReply) -> Value {
     json!({
+        "stale": reply.stale,
         "findings": Value::from_iter(reply.findings.iter().map(finding)),
         "unchecked": reply.unchecked,
     })
@@ -51,6 +52,8 @@ fn finding(finding: &pb::Finding) -> Value {
         "affectedCount": finding.affected_count,
         "evidence": Value::from_iter(evidence),
         "fixes": Value::from_iter(fixes),
+        "problem": finding.problem,
+        "sinceSeconds": finding.since_seconds,
     })
 }
 

@@ -214,6 +214,18 @@ pub(super) async fn trace(
                 trace.record("Application", Health::Degraded, detail);
             }
             trace.0.findings = diagnosis.findings;
+            // This request shows that the error in the log matters, even if the counters do not yet.
+            if status.is_some_and(|status| status.is_server_error()) {
+                let has_log = |finding: &&mut pb::Finding| {
+                    finding.evidence.iter().any(|evidence| evidence.source == "log")
+                };
+                trace
+                    .0
+                    .findings
+                    .iter_mut()
+                    .filter(has_log)
+                    .for_each(|finding| finding.set_severity(Health::Failing));
+            }
             trace.0.unchecked.extend(diagnosis.unchecked);
         }
         // A LoadBalancer or NodePort Service needs no route.
