@@ -2,6 +2,7 @@
 
 pub(crate) mod client_access;
 pub(crate) mod drain;
+pub(crate) mod grants;
 pub(crate) mod grpc;
 pub(crate) mod helm;
 pub(crate) mod kube_rs;
@@ -18,6 +19,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     [
         client_access::trials(),
         drain::trials(),
+        grants::trials(),
         grpc::trials(),
         helm::trials(),
         kube_rs::trials(),

@@ -249,6 +249,13 @@ fn workload_commands(tour: &mut Tour) -> anyhow::Result<()> {
     tour.succeeds("get @ pods", "Running")?;
     tour.succeeds("describe @ pod shell", "Containers:")?;
     tour.succeeds("why @ shell", "n1")?;
+    tour.succeeds("access grant @ ann --role viewer", "token:")?;
+    tour.succeeds("access list @", "active")?;
+    tour.succeeds("access revoke @ ann", "Revoked")?;
+    tour.succeeds("notify set @ http://127.0.0.1:1/hook", "Saved")?;
+    tour.succeeds("notify show @", "http://127.0.0.1")?;
+    tour.fails("notify test @", "cannot reach the webhook")?;
+    tour.succeeds("notify off @", "are off")?;
     tour.succeeds("logs @ deploy/web", "listening on port")?;
     tour.succeeds("exec @ deploy/web -- /demo echo hello", "hello")?;
     tour.succeeds("attach @ -i shell", "")?;

@@ -1,5 +1,6 @@
 //! One module per subcommand, with its flags and its implementation.
 
+pub(crate) mod access;
 pub mod apply;
 pub mod backup;
 pub mod backup_checks;
@@ -16,6 +17,7 @@ pub mod image;
 pub(crate) mod kubectl;
 pub(crate) mod logs;
 pub mod node;
+pub(crate) mod notify;
 pub mod restore;
 pub(crate) mod rollout;
 pub(crate) mod ui;

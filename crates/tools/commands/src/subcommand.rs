@@ -14,6 +14,9 @@ pub enum Command {
     /// List, move or restore local volumes
     #[command(subcommand)]
     Volume(cmd::volume::VolumeCommand),
+    /// Grant, list or revoke the access of colleagues and CI jobs
+    #[command(subcommand)]
+    Access(cmd::access::AccessCommand),
     /// Build and run a Compose project or a Swarm stack
     Compose(cmd::compose::Args),
     /// Apply manifests from files
@@ -36,6 +39,9 @@ pub enum Command {
     Kubectl(cmd::kubectl::Args),
     /// Find out why a workload, a node or a connection does not work
     Why(cmd::why::Args),
+    /// Send problems to a webhook, and ping a heartbeat URL
+    #[command(subcommand)]
+    Notify(cmd::notify::NotifyCommand),
     /// Show details and events of resources
     Describe(cmd::describe::Args),
     /// List who changed or deleted what, with diffs
@@ -67,6 +73,7 @@ impl Command {
         match self {
             Self::Node(command) => exit_success(cmd::node::main(&command)),
             Self::Volume(command) => exit_success(cmd::volume::main(&command)),
+            Self::Access(command) => exit_success(cmd::access::main(&command)),
             Self::Compose(args) => cmd::compose::main(&args),
             Self::Apply(args) => exit_success(cmd::apply::apply(&args)),
             Self::Get(args) => exit_success(cmd::get::main(&args)),
@@ -76,6 +83,7 @@ impl Command {
             Self::Wait(args) => exit_success(cmd::rollout::wait(&args)),
             Self::Image(command) => exit_success(cmd::image::main(&command, host)),
             Self::Kubectl(args) => exit_success(cmd::kubectl::exec(&args.arguments)),
+            Self::Notify(command) => exit_success(cmd::notify::main(&command)),
             Self::Why(args) => exit_success(cmd::why::main(&args)),
             Self::Describe(args) => exit_success(cmd::describe::main(&args)),
             Self::History(args) => exit_success(cmd::history::history(&args)),

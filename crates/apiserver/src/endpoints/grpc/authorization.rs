@@ -308,6 +308,28 @@ impl CallAuthorizer {
         self.authorizer.check(user, &attributes).await
     }
 
+    /// Authorizes listing a node's images or volumes. That needs `get` on `nodes/inventory`, which gives
+    /// no control of the node, or else `proxy_verb` on `nodes/proxy`.
+    pub(super) async fn authorize_node_inventory(
+        &self,
+        user: &User,
+        proxy_verb: Verb,
+        node: &str,
+    ) -> Result<(), ApiError> {
+        let inventory = Attributes {
+            verb: "get",
+            version: "v1",
+            resource: "nodes",
+            subresource: "inventory",
+            name: node,
+            ..Attributes::default()
+        };
+        if self.authorizer.allows(user, &inventory).await {
+            return self.authorize_node(user, Verb::Get, inventory.subresource, node).await;
+        }
+        self.authorize_node_proxy(user, proxy_verb, node).await
+    }
+
     /// Authorizes an operation on a node's images or volumes, which needs `nodes/proxy`.
     pub(super) async fn authorize_node_proxy(
         &self,

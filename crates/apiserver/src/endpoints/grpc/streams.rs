@@ -322,7 +322,11 @@ impl Images for GrpcService {
         call: Call<pb::ListImagesRequest>,
     ) -> Result<Reply<pb::ListImagesReply>, Status> {
         let user = authenticated_user(&call)?;
-        let mut agent = self.images_client(user, Verb::Get, &call.get_ref().node).await?;
+        let node = &call.get_ref().node;
+        let authorized = self.authorizer.authorize_node_inventory(&user, Verb::Get, node).await;
+        let channel = authorized.and_then(|()| self.nodes.channel(node));
+
+        let mut agent = ImagesClient::new(channel.map_err(|error| to_grpc_status(&error))?);
         agent.list(call.into_inner()).await.map_err(|e| from_agent_status(&e))
     }
 

@@ -11,6 +11,17 @@ use super::{GrpcService, authenticated_user, first_message, to_grpc_status};
 use crate::endpoints::request_info::Verb;
 
 impl GrpcService {
+    /// Authorizes a call that only lists the node's volumes.
+    async fn inventory_client(
+        &self,
+        user: &auth::User,
+        node: &str,
+    ) -> Result<VolumesClient<daemon::Channel>, Status> {
+        let authorized = self.authorizer.authorize_node_inventory(user, Verb::Create, node).await;
+        let channel = authorized.and_then(|()| self.nodes.channel(node));
+        channel.map(VolumesClient::new).map_err(|error| to_grpc_status(&error))
+    }
+
     /// Authorizes `create` on `nodes/proxy`, which gives access to all data on the node.
     async fn volumes_client(
         &self,
@@ -29,9 +40,9 @@ fn from_agent(node: &str, status: &Status) -> Status {
     Status::failed_precondition(format!("node {node}: {}", status.message()))
 }
 
-/// Implements the service, given its unary methods.
+/// Implements the service, given its unary methods and the function that authorizes each.
 macro_rules! forward_to_agent {
-    ($($method:ident($request:ident) -> $reply:ident;)*) => {
+    ($($method:ident($request:ident) -> $reply:ident, $client:ident;)*) => {
         #[tonic::async_trait]
         impl Volumes for GrpcService {
             type TransferStream = ResponseStream<pb::TransferOutput>;
@@ -39,7 +50,7 @@ macro_rules! forward_to_agent {
             $(async fn $method(&self, call: Call<pb::$request>) -> Result<Reply<pb::$reply>, Status> {
                 let user = authenticated_user(&call)?;
                 let node = call.get_ref().node.clone();
-                let mut agent = self.volumes_client(&user, &node).await?;
+                let mut agent = self.$client(&user, &node).await?;
                 agent.$method(call.into_inner()).await.map_err(|status| from_agent(&node, &status))
             })*
 
@@ -54,20 +65,20 @@ macro_rules! forward_to_agent {
 }
 
 forward_to_agent! {
-    get_capacity(GetVolumeCapacityRequest) -> GetVolumeCapacityReply;
-    inspect(VolumeRequest) -> VolumeState;
-    prepare(PrepareVolumeRequest) -> VolumeState;
-    finish(VolumeRequest) -> VolumeState;
-    seal(VolumeRequest) -> VolumeState;
-    unseal(VolumeRequest) -> VolumeState;
-    discard(VolumeRequest) -> VolumeState;
-    create_snapshot(VolumeSnapshotRequest) -> VolumeSnapshotReply;
-    delete_snapshot(VolumeSnapshotRequest) -> VolumeSnapshotReply;
-    capture(CaptureRequest) -> CaptureReply;
-    list_copies(ListCopiesRequest) -> ListCopiesReply;
-    replace(ReplaceVolumeRequest) -> VolumeState;
-    list_trash(TrashRequest) -> TrashReply;
-    empty_trash(TrashRequest) -> TrashReply;
+    get_capacity(GetVolumeCapacityRequest) -> GetVolumeCapacityReply, volumes_client;
+    inspect(VolumeRequest) -> VolumeState, volumes_client;
+    prepare(PrepareVolumeRequest) -> VolumeState, volumes_client;
+    finish(VolumeRequest) -> VolumeState, volumes_client;
+    seal(VolumeRequest) -> VolumeState, volumes_client;
+    unseal(VolumeRequest) -> VolumeState, volumes_client;
+    discard(VolumeRequest) -> VolumeState, volumes_client;
+    create_snapshot(VolumeSnapshotRequest) -> VolumeSnapshotReply, volumes_client;
+    delete_snapshot(VolumeSnapshotRequest) -> VolumeSnapshotReply, volumes_client;
+    capture(CaptureRequest) -> CaptureReply, volumes_client;
+    list_copies(ListCopiesRequest) -> ListCopiesReply, inventory_client;
+    replace(ReplaceVolumeRequest) -> VolumeState, volumes_client;
+    list_trash(TrashRequest) -> TrashReply, inventory_client;
+    empty_trash(TrashRequest) -> TrashReply, volumes_client;
 }
 
 async fn forward_transfer(

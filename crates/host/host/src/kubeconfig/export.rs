@@ -1,4 +1,4 @@
-//! Exports the administrator's credentials as a kubeconfig of their own, or into a user's file.
+//! Exports credentials as a kubeconfig of their own, or the administrator's into a user's file.
 
 use std::io::{ErrorKind, Write as _};
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::{Kubeconfig, entry_mut, non_empty_str, read_admin};
+use super::{CLUSTER_NAME, Connection, Kubeconfig, entry_mut, non_empty_str, read_admin};
 use crate::address::{parse_server, url_host};
 use crate::data_dir::DataDir;
 
@@ -28,6 +28,83 @@ pub enum OnConflict {
     Fail,
     /// Replace those entries.
     Overwrite,
+}
+
+/// The `cluster` entry of an exported kubeconfig.
+struct ClusterEntry {
+    cluster: Value,
+    /// The server's host, unless the API server's certificate is known to name it.
+    uncovered_host: Option<String>,
+}
+
+impl ClusterEntry {
+    fn new(
+        connection: &Connection,
+        data_dir: Option<&DataDir>,
+        server: Option<&str>,
+    ) -> anyhow::Result<Self> {
+        let mut cluster = json!({
+            "server": connection.server,
+            "certificate-authority-data": STANDARD.encode(&connection.tls.ca),
+        });
+        if let Some(name) = &connection.tls.server_name {
+            cluster["tls-server-name"] = json!(name);
+        }
+        let Some(server) = server.filter(|server| *server != connection.server) else {
+            return Ok(Self { cluster, uncovered_host: None });
+        };
+
+        let (host, mut port) = parse_server(server)?;
+        if !server.trim_end_matches('/').ends_with(&format!(":{port}")) {
+            port = parse_server(&connection.server)?.1;
+        }
+        cluster["server"] = json!(format!("https://{}:{port}", url_host(&host)));
+
+        let certificate =
+            data_dir.and_then(|dir| std::fs::read_to_string(dir.pki().join("apiserver.crt")).ok());
+        if certificate.is_some_and(|pem| certificate_covers(&pem, &host)) {
+            return Ok(Self { cluster, uncovered_host: None });
+        }
+        cluster["tls-server-name"] = json!(UNIVERSAL_SERVER_NAME);
+        Ok(Self { cluster, uncovered_host: Some(host) })
+    }
+}
+
+/// A kubeconfig for a bearer token.
+pub struct TokenExport {
+    cluster: Value,
+}
+
+impl TokenExport {
+    /// Takes the CA from `connection`. `server` is a host, `host:port` or URL.
+    ///
+    /// # Errors
+    /// Fails if `server` is invalid.
+    pub fn new(
+        connection: &Connection,
+        data_dir: Option<&DataDir>,
+        server: &str,
+    ) -> anyhow::Result<Self> {
+        Ok(Self { cluster: ClusterEntry::new(connection, data_dir, Some(server))?.cluster })
+    }
+
+    /// Returns the URL of the API server.
+    #[must_use]
+    pub fn server(&self) -> &str {
+        self.cluster["server"].as_str().unwrap_or_default()
+    }
+
+    /// Renders the kubeconfig. Its entries are called `ironclad-<user>`, so it can be merged with others.
+    #[must_use]
+    pub fn to_yaml(&self, user: &str, token: &str, namespace: Option<&str>) -> String {
+        let name = format!("{CLUSTER_NAME}-{user}");
+        let mut document = json!({"apiVersion": "v1", "kind": "Config", "current-context": name});
+        *entry_mut(&mut document, "cluster", &name) = self.cluster.clone();
+        *entry_mut(&mut document, "user", &name) = json!({"token": token});
+        *entry_mut(&mut document, "context", &name) =
+            json!({"cluster": name, "user": name, "namespace": namespace.unwrap_or("default")});
+        render_yaml(document)
+    }
 }
 
 /// The cluster, user and context entries that give a client administrator access.
@@ -50,26 +127,9 @@ impl AdminExport {
     /// Fails if `server` is invalid or the admin kubeconfig cannot be read.
     pub fn new(data_dir: &DataDir, name: &str, server: Option<&str>) -> anyhow::Result<Self> {
         let admin = read_admin(&data_dir.kubeconfig())?;
+        let ClusterEntry { cluster, uncovered_host } =
+            ClusterEntry::new(&admin, Some(data_dir), server)?;
         let identity = admin.tls.identity.context("the admin kubeconfig has no certificate")?;
-        let mut cluster = json!({
-            "server": admin.server,
-            "certificate-authority-data": STANDARD.encode(&admin.tls.ca),
-        });
-
-        let mut uncovered_host = None;
-        if let Some(server) = server {
-            let (host, mut port) = parse_server(server)?;
-            if !server.trim_end_matches('/').ends_with(&format!(":{port}")) {
-                port = parse_server(&admin.server)?.1;
-            }
-            cluster["server"] = json!(format!("https://{}:{port}", url_host(&host)));
-
-            let certificate = std::fs::read_to_string(data_dir.pki().join("apiserver.crt"));
-            if !certificate.is_ok_and(|pem| certificate_covers(&pem, &host)) {
-                cluster["tls-server-name"] = json!(UNIVERSAL_SERVER_NAME);
-                uncovered_host = Some(host);
-            }
-        }
 
         let user = json!({
             "client-certificate-data": STANDARD.encode(&identity.cert),

@@ -372,7 +372,9 @@ impl Coordinator<'_> {
                 KeyKind::Ca => {
                     "Export kubeconfigs again, and renew the client certificates of users"
                 }
-                KeyKind::ServiceAccount => "Replace the tokens that 'kubectl create token' issued",
+                KeyKind::ServiceAccount => {
+                    "Replace the tokens that 'ironclad access grant' or 'kubectl create token' issued"
+                }
             };
             let still_needed =
                 if list.is_empty() { list } else { format!(" These depend on it:\n  {list}") };

@@ -214,9 +214,13 @@ impl PointProgress {
 
 /// Prints the RecoveryPoints of one namespace, or of all.
 pub async fn list(target: &ClusterFlags) -> anyhow::Result<()> {
-    let client = Session::open(target).await?.client;
-    let namespace = target.namespace.as_deref().unwrap_or_default();
-    let mut points = operations::volumes::recovery_points(&client, namespace).await?;
+    let session = Session::open(target).await?;
+    let list_in =
+        async |namespace| operations::volumes::recovery_points(&session.client, namespace).await;
+    let mut points = match list_in(target.namespace.as_deref().unwrap_or_default()).await {
+        Err(error) if error.is_forbidden() => list_in(&session.namespace).await?,
+        listed => listed?,
+    };
     if points.is_empty() {
         outln!("No recovery points found. Take one with 'ironclad backup create'.");
         return Ok(());

@@ -17,6 +17,7 @@ pub async fn check_now(client: &Client) -> Vec<Check> {
     let mut last = None;
     let cause = match tokio::time::timeout(CHECK_TIMEOUT, refresh(client, &mut last)).await {
         Ok(Ok(checks)) => return checks,
+        Ok(Err(error)) if error.is_forbidden() => "you may not request a check".to_owned(),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "the volume controller has not finished listing the target".to_owned(),
     };

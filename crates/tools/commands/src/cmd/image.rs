@@ -31,7 +31,7 @@ use wire::apiserver::list_images_reply::Image as Found;
 use wire::apiserver::load_image_input::Input;
 use wire::apiserver::{ListImagesRequest, LoadImageInput, PullImageRequest, RemoveImageRequest};
 
-use crate::context::ConnectionFlags;
+use crate::context::{ConnectionFlags, FIELD_MANAGER};
 use crate::host_support::HostSupport;
 use crate::printers::Table;
 use daemon::block_on;
@@ -205,7 +205,12 @@ impl NodeSelection {
 }
 
 async fn list_images(args: &ListArgs, host: &dyn HostSupport) -> anyhow::Result<()> {
-    let nodes = args.nodes.open(host).await?;
+    let nodes = match args.nodes.open(host).await {
+        Err(error) if error.downcast_ref().is_some_and(client::Error::is_forbidden) => {
+            return list_pushed_images(args).await;
+        }
+        opened => opened?,
+    };
     let mut images_by_node = Vec::new();
     let mut errors = Vec::new();
 
@@ -232,6 +237,38 @@ async fn list_images(args: &ListArgs, host: &dyn HostSupport) -> anyhow::Result<
     }
 
     ensure!(errors.is_empty(), "{}", errors.join("\n"));
+    Ok(())
+}
+
+/// Shows what a user can see who may read only one namespace.
+async fn list_pushed_images(args: &ListArgs) -> anyhow::Result<()> {
+    let cluster = args.nodes.connection.selection().resolve()?;
+    let client = Client::new(cluster.open().await?.0, FIELD_MANAGER);
+    let namespace = cluster.connection.namespace.unwrap_or_else(|| "default".to_owned());
+    let scope = Scope { namespace, ..Scope::default() };
+
+    let (mut images, _) = client.list::<kinds::Image>(&scope).await?;
+    images.retain(|image| image.spec.repository.contains(args.name.as_deref().unwrap_or_default()));
+    eprintln!(
+        "Your permissions do not cover the nodes. These images were pushed to namespace {}.",
+        scope.namespace
+    );
+
+    if args.quiet {
+        images.iter().for_each(|image| outln!("{}", image.spec.manifest.digest));
+        return Ok(());
+    }
+    let mut rows = vec![["IMAGE", "TAG", "SIZE", "DIGEST"].map(str::to_owned).to_vec()];
+    for kinds::Image { spec, .. } in images {
+        let tag = spec.tag.unwrap_or_else(|| "<none>".to_owned());
+        rows.push(vec![
+            spec.repository,
+            tag,
+            format_size(spec.bytes),
+            spec.manifest.digest.to_string(),
+        ]);
+    }
+    daemon::print_stdout(&Table::default().format_rows(&rows));
     Ok(())
 }
 

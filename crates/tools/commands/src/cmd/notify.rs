@@ -174,7 +174,13 @@ async fn test(client: &Client) -> anyhow::Result<()> {
 }
 
 async fn show(client: &Client) -> anyhow::Result<()> {
-    let settings = read_settings(client).await?;
+    let settings = match read_settings(client).await {
+        Err(error) if error.downcast_ref().is_some_and(client::Error::is_forbidden) => {
+            outln!("Your permissions do not cover the settings, which are in a Secret.");
+            return show_delivery(client).await;
+        }
+        settings => settings?,
+    };
     if settings.is_empty() {
         outln!("Notifications are off. {NOT_SET_UP}");
         return Ok(());
@@ -188,7 +194,10 @@ async fn show(client: &Client) -> anyhow::Result<()> {
     outln!("Webhook:       {}", server(URL_KEY));
     outln!("Format:        {}", text(FORMAT_KEY).as_deref().unwrap_or(FORMATS[0]));
     outln!("Heartbeat:     {}", server(HEARTBEAT_KEY));
+    show_delivery(client).await
+}
 
+async fn show_delivery(client: &Client) -> anyhow::Result<()> {
     let status = match client.get::<NotificationReport>("", NAME).await {
         Err(error) if error.is_not_found() => return Ok(()),
         found => found?.status,

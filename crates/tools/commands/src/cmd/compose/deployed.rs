@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use well_known::annotations::{FINISHED_AT, HOST_PORTS};
 use wire::apiserver::containers_client::ContainersClient;
 
+use crate::cmd::access::confinement::has_confined_label;
 use crate::cmd::apply::{take_over_manifest_fields, wait_for_deletion};
 use crate::cmd::restore::poll;
 use crate::context::{Session, kind_of};
@@ -204,6 +205,14 @@ impl Deployed {
             .get::<Namespace>("", self.namespace())
             .await
             .is_err_and(|error| error.is_not_found())
+    }
+
+    /// Returns whether `ironclad access grant` has set the namespace up for a deployer.
+    pub(super) async fn is_confined(&self) -> anyhow::Result<bool> {
+        match self.client().get::<Namespace>("", self.namespace()).await {
+            Err(error) if error.is_not_found() => Ok(false),
+            found => Ok(has_confined_label(&found?)),
+        }
     }
 
     pub(super) async fn ensure_namespace(&self) -> anyhow::Result<()> {

@@ -16,6 +16,7 @@ use well_known::annotations::{FOLDER, LinkedFolder};
 use super::deployed::{Deployed, LiveObject};
 use super::state::ProjectState;
 use super::upload::claim_binds;
+use crate::cmd::access::confinement::CONFINED_LABEL;
 use crate::cmd::restore::poll;
 
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
@@ -73,6 +74,37 @@ pub(super) async fn linked_folder(
 ) -> anyhow::Result<Option<LinkedFolder>> {
     let Some(name) = claim.json["spec"]["volumeName"].as_str() else { return Ok(None) };
     Ok(FOLDER.get(&deployed.client().get::<PersistentVolume>("", name).await?.metadata))
+}
+
+/// Fails if pods could write to more of `dir` than they already can. That is read from the
+/// PersistentVolume, because a deployer can change the project's state.
+pub(super) async fn check_no_new_writes(
+    deployed: &Deployed,
+    existing: &[LiveObject],
+    application: &Application,
+    dir: &Path,
+) -> anyhow::Result<()> {
+    let files = Project::files_claim(&deployed.project);
+    let mut writable = Vec::new();
+    // A pending claim can name any volume.
+    if let Some(claim) = existing.iter().find(|object| object.is_claim() && object.name() == files)
+        && claim.json["status"]["phase"] == "Bound"
+        && let Some(folder) = linked_folder(deployed, claim).await?
+    {
+        writable = folder.writable;
+    }
+
+    for bind in application.services.iter().flat_map(|service| &service.binds) {
+        ensure!(
+            !bind.is_writable
+                || writable.iter().any(|tree| bind.source.starts_with(dir.join(tree))),
+            "a deployer of this namespace could write to {} as root, so nothing was changed. Mount it with \
+             ':ro', or use a named volume. To accept that, run '{}'",
+            bind.source.display(),
+            shell::command!("kubectl label namespace {} {}-", deployed.namespace(), CONFINED_LABEL)
+        );
+    }
+    Ok(())
 }
 
 /// Where a command runs.

@@ -29,6 +29,8 @@ pub(super) struct PlanRequest {
     pub(super) own_node: Option<String>,
     /// The project's folder has moved to where the command runs.
     pub(super) takes_over: bool,
+    /// The user wants uploads, even on a node.
+    pub(super) prefers_upload: bool,
     pub(super) allows_missing_variables: bool,
     /// The namespace is missing, so no image can be read.
     pub(super) skips_images: bool,
@@ -138,6 +140,9 @@ impl Plan {
 
         // The first conversion finds the errors and the images. The second knows what is in those.
         let unresolved = select(project, &options, request)?;
+        if plan.placement == Placement::ThisFolder && deployed.is_confined().await? {
+            folder::check_no_new_writes(deployed, &plan.existing, &unresolved, &plan.dir).await?;
+        }
         if !request.skips_images {
             options.observed.images =
                 images::resolve(deployed, &mut plan.state, &unresolved, &request.images).await?;
@@ -182,6 +187,21 @@ impl Plan {
             containers(pod).any(is_running)
                 && client::local_volumes::claim_names(pod).contains(&files)
         });
+
+        // Once its claim is deleted, a folder can be uploaded in its place.
+        let uses_folder = self
+            .existing
+            .iter()
+            .any(|object| object.is_workload() || (object.is_claim() && object.name() == files));
+        if request.prefers_upload
+            && !uses_folder
+            && state.folder.as_ref() == Some(&self.dir)
+            && folder::own_node(deployed).await? == state.home_node
+        {
+            state.folder = None;
+            state.binds.clear();
+        }
+
         let mut is_restored_copy = false;
         if request.own_node.is_some()
             && state.folder.is_some()
@@ -233,6 +253,15 @@ impl Plan {
             data_nodes: &data_nodes,
         };
         self.placement = folder::placement(state, &here);
+
+        // A deployer controls the namespace's pods, so they get a copy of the folder.
+        let links_new_folder = self.placement == Placement::ThisFolder && state.folder.is_none();
+        if links_new_folder && request.images.adopted.is_empty() && deployed.is_confined().await? {
+            eprintln!(
+                "note: this namespace is set up for a deployer, so any bind mounts are uploaded"
+            );
+            self.placement = Placement::Uploaded;
+        }
         match (self.placement, &state.folder) {
             (Placement::ThisFolder, _) => state.home_node.clone_from(&request.own_node),
             (Placement::OtherFolder, Some(folder)) => eprintln!(

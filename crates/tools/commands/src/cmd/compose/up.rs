@@ -200,6 +200,7 @@ impl UpArgs {
             },
             skips_dependencies: self.no_deps,
             takes_over: self.take_over,
+            prefers_upload: self.upload,
             allows_missing_variables: self.allow_missing_variables,
             ..PlanRequest::default()
         }

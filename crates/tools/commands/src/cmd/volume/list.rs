@@ -4,16 +4,18 @@ use std::time::Duration;
 
 use client::Key;
 use client::client::Scope;
-use client::local_volumes::{VolumeFormat, fs_type};
+use client::local_volumes::{VolumeFormat, fs_type, is_backed_up};
 use daemon::{Clock, outln};
 use futures::StreamExt as _;
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use kinds::VolumeMove;
+use kinds::recovery_point::LastBackup;
 use operations::volumes::copies::ask_nodes;
-use operations::volumes::{BoundVolume, Volume, list_bound};
+use operations::volumes::{BoundVolume, Volume, list_bound, recovery_points};
 use wire::apiserver::volume_copy::State;
 use wire::apiserver::volumes_client::VolumesClient;
 
+use crate::cmd::restore::age;
 use crate::context::Session;
 use crate::printers::{Table, escape_terminal};
 
@@ -23,7 +25,10 @@ const MAX_CONCURRENT_INSPECTIONS: usize = 32;
 
 /// Lists all namespaces unless one is given, because a node's disk is shared by all.
 pub(super) async fn run(session: &Session, namespace: Option<&str>) -> anyhow::Result<()> {
-    let mut volumes = list_bound(&session.client).await?;
+    let mut volumes = match list_bound(&session.client).await {
+        Err(error) if error.is_forbidden() => return print_claims(session).await,
+        listed => listed?,
+    };
     volumes.retain(|bound| namespace.is_none_or(|name| name == bound.volume.claim.namespace));
     if volumes.is_empty() {
         outln!("No local volumes found.");
@@ -31,6 +36,39 @@ pub(super) async fn run(session: &Session, namespace: Option<&str>) -> anyhow::R
         print_volumes(session, &volumes).await?;
     }
     print_unclaimed_copies(session, &volumes, namespace).await
+}
+
+/// Shows what a user can see who may read only one namespace, and so no PersistentVolumes.
+async fn print_claims(session: &Session) -> anyhow::Result<()> {
+    let namespace = &session.namespace;
+    let scope = Scope { namespace: namespace.clone(), ..Scope::default() };
+    let (claims, _) = session.client.list::<PersistentVolumeClaim>(&scope).await?;
+    let points = recovery_points(&session.client, namespace).await?;
+
+    let mut rows = vec![
+        ["NAMESPACE", "CLAIM", "CAPACITY", "LAST BACKUP", "STATUS"].map(str::to_owned).to_vec(),
+    ];
+    for claim in claims {
+        let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
+        let backup = LastBackup::of(volume.unwrap_or_default(), &points, Clock::system().now());
+        let backup_age = match backup.time {
+            _ if !is_backed_up(&claim) => "opted out".to_owned(),
+            Some(time) => age(time),
+            None => "none".to_owned(),
+        };
+
+        let status = claim.status.unwrap_or_default();
+        let capacity = status.capacity.and_then(|mut sizes| sizes.remove("storage"));
+        rows.push(vec![
+            namespace.clone(),
+            claim.metadata.name.unwrap_or_default(),
+            capacity.unwrap_or_default().0,
+            backup_age,
+            escape_terminal(&backup.problem.or(status.phase).unwrap_or_default()),
+        ]);
+    }
+    daemon::print_stdout(&Table::default().format_rows(&rows));
+    Ok(())
 }
 
 /// Shows the data on the nodes that no claim has, apart from the trash.
@@ -144,6 +182,9 @@ async fn inspected_state(session: &Session, bound: &BoundVolume) -> String {
             _ => "ok".to_owned(),
         },
         Ok(Ok(_)) => "its data is missing. See 'ironclad why'".to_owned(),
+        Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied => escape_terminal(
+            bound.last_backup.problem.as_deref().unwrap_or("not checked: you may not ask its node"),
+        ),
         Ok(Err(status)) => format!("not checked: {}", escape_terminal(status.message())),
         Err(_) => "not checked: its node does not respond".to_owned(),
     }

@@ -1,0 +1,146 @@
+//! Keeps the new pods of a deployer's namespace away from the host: with Pod Security, and with an
+//! admission policy for what its level `baseline` allows. Both outlast the grant, as its pods do.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use api::pod_security::Level;
+use client::{Client, Key, Kind, Patch};
+use k8s_openapi::api::admissionregistration::v1::{
+    ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
+};
+use k8s_openapi::api::core::v1::{Namespace, Pod};
+use serde_json::json;
+use tokio::time::Instant;
+
+pub(super) const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
+
+/// Selects a namespace for the policy, and keeps `compose up` from giving its pods a folder to write to.
+pub(crate) const CONFINED_LABEL: &str = "access.ironclad.io/confined";
+
+const POLICY_NAME: &str = "ironclad-confined-namespaces";
+
+/// How long a new namespace may lack its ServiceAccount, without which no pod reaches Pod Security.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(crate) fn has_confined_label(namespace: &Namespace) -> bool {
+    namespace.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(CONFINED_LABEL))
+}
+
+pub(super) fn labelled_level(namespace: &Namespace) -> Option<Level> {
+    Level::parse(namespace.metadata.labels.as_ref()?.get(ENFORCE_LABEL)?)
+}
+
+pub(super) async fn ensure_namespace(client: &Client, name: &str) -> anyhow::Result<()> {
+    let mut namespace = Namespace::default();
+    namespace.metadata.name = Some(name.to_owned());
+    match client.create(&namespace).await {
+        Ok(_) => eprintln!("namespace/{name} created"),
+        Err(error) if error.is_already_exists() => {}
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
+}
+
+/// Confines a namespace. Returns `false`, and leaves it as it was, if Pod Security does not apply to it.
+pub(super) async fn confine(client: &Client, name: &str) -> anyhow::Result<bool> {
+    let set_label = async |key: &str, value: Option<&str>| {
+        let patch = Patch::Merge(json!({"metadata": {"labels": {key: value}}}));
+        client.patch::<Namespace>("", name, patch).await
+    };
+
+    // The label must not lower a stricter default of the cluster.
+    let earlier = labelled_level(&client.get("", name).await?);
+    let level = match enforced_level(client, name).await? {
+        Level::Privileged => earlier.unwrap_or(Level::Baseline),
+        level => level,
+    };
+    set_label(ENFORCE_LABEL, Some(level.name())).await?;
+
+    if enforced_level(client, name).await? == Level::Privileged {
+        set_label(ENFORCE_LABEL, earlier.map(Level::name)).await?;
+        return Ok(false);
+    }
+
+    apply_policy(client).await?;
+    set_label(CONFINED_LABEL, Some("true")).await?;
+    Ok(true)
+}
+
+/// Finds the level with a dry run, because the defaults and exemptions are not in the API.
+async fn enforced_level(client: &Client, namespace: &str) -> anyhow::Result<Level> {
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"generateName": "access-probe-"},
+        "spec": {"hostPID": true, "containers": [{"name": "probe", "image": "probe"}]},
+    });
+    let client = client.dry_run();
+    let deadline = Instant::now() + PROBE_TIMEOUT;
+
+    loop {
+        let result = client.create_raw(&Kind::of::<Pod>(), namespace, pod.to_string().into()).await;
+        let Err(error) = result else { return Ok(Level::Privileged) };
+
+        // These are Kubernetes' messages.
+        let message = error.to_string();
+        for level in [Level::Restricted, Level::Baseline] {
+            if message.contains(&format!("violates PodSecurity \"{}:", level.name())) {
+                return Ok(level);
+            }
+        }
+
+        // A quota, a policy or a webhook sees only the pods that Pod Security has admitted.
+        if !error.is_unavailable() && !message.contains("error looking up service account") {
+            return Ok(Level::Privileged);
+        }
+        if Instant::now() >= deadline {
+            return Err(error).context("cannot check Pod Security. See 'ironclad status'");
+        }
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// The node mounts NFS as root from its own address, and `externalIPs` divert the hosts' connections.
+async fn apply_policy(client: &Client) -> anyhow::Result<()> {
+    let policy = json!({
+        "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingAdmissionPolicy",
+        "metadata": {"name": POLICY_NAME},
+        "spec": {
+            "matchConstraints": {
+                "namespaceSelector": {"matchExpressions": [{"key": CONFINED_LABEL, "operator": "Exists"}]},
+                "resourceRules": [
+                    {"apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"], "operations": ["CREATE"]},
+                    {"apiGroups": [""], "apiVersions": ["v1"], "resources": ["services"], "operations": ["CREATE", "UPDATE"]},
+                ],
+            },
+            "validations": [
+                {
+                    "expression": "dyn(object).spec.?volumes.orValue([]).all(volume, !has(volume.nfs))",
+                    "message": "a namespace with a deployer can use NFS only through a PersistentVolume",
+                    "reason": "Forbidden",
+                },
+                {
+                    "expression": "dyn(object).spec.?externalIPs.orValue([]).all(address, oldObject != null && \
+                        address in dyn(oldObject).spec.?externalIPs.orValue([]))",
+                    "message": "a namespace with a deployer cannot add externalIPs",
+                    "reason": "Forbidden",
+                },
+            ],
+        },
+    });
+    let binding = json!({
+        "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingAdmissionPolicyBinding",
+        "metadata": {"name": POLICY_NAME},
+        "spec": {"policyName": POLICY_NAME, "validationActions": ["Deny"]},
+    });
+
+    for (kind, body) in [
+        (Kind::of::<ValidatingAdmissionPolicy>(), policy),
+        (Kind::of::<ValidatingAdmissionPolicyBinding>(), binding),
+    ] {
+        client
+            .patch_raw(&kind, &Key::new("", POLICY_NAME), Patch::Apply { body, force: true })
+            .await?;
+    }
+    Ok(())
+}

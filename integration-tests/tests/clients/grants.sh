@@ -1,0 +1,247 @@
+#!/bin/bash
+# Usage: grants.sh life_cycle|roles
+#
+# Tests `ironclad access` in an empty directory. KUBECONFIG is an administrator's, and IRONCLAD and IRONCTL name the binaries.
+set -eEuo pipefail
+trap 'echo "line $LINENO has failed: $BASH_COMMAND" >&2' ERR
+KEYS=$PWD
+IMAGE=ironclad/demo:0.1.0
+WAIT_SECONDS=60
+
+ironclad() { "$IRONCLAD" "$@"; }
+grant() { ironclad access grant "$@" >"$KEYS/new" && mv "$KEYS/new" "$KEYS/$1"; }
+as() { KUBECONFIG=$KEYS/$1 "${@:2}"; }
+
+# exits CODE PATTERN COMMAND...
+exits() {
+    local output code=0
+    output=$("${@:3}" 2>&1) || code=$?
+    if [ "$code" != "$1" ] || ! grep -Eq -- "$2" <<<"$output"; then
+        echo "${*:3}: expected $1 and '$2', got $code and: $output" >&2
+        return 1
+    fi
+}
+prints() { exits 0 "$@"; }
+fails() { exits 1 "$@"; }
+
+eventually() {
+    local deadline=$((SECONDS + WAIT_SECONDS))
+    while ((SECONDS < deadline)); do
+        if "$@" 2>/dev/null; then return; fi
+        sleep 0.2
+    done
+    "$@"
+}
+
+# open_stream NAME PATTERN COMMAND...: leaves a command running once it has printed the pattern.
+streams=()
+open_stream() {
+    local file=$KEYS/stream-$1
+    { "${@:3}" >"$file" 2>&1 || true; touch "$file.closed"; } >/dev/null 2>&1 &
+    streams+=("$file")
+    eventually prints "$2" cat "$file"
+}
+
+revoke_closes_streams() {
+    for file in "${streams[@]}"; do test ! -e "$file.closed"; done
+    ironclad access revoke "$1"
+    for file in "${streams[@]}"; do eventually prints . ls "$file.closed"; done
+}
+
+# pod NAMESPACE FIELDS
+pod() {
+    printf '%s\n' 'apiVersion: v1' 'kind: Pod' 'metadata: {name: attack}' "spec: {containers: [{name: c, image: '$IMAGE'}], $2}" |
+        kubectl create -n "$1" -f -
+}
+
+life_cycle() {
+    echo "# a deployer gets a new namespace, and nothing else"
+    "$IRONCTL" access grant ci --role deployer -n shop >"$KEYS/ci"
+    prints 600 stat -c %a ci
+    prints 'ci +deployer +shop .* active' ironclad access list
+    eventually as ci kubectl create configmap settings
+    eventually prints 'ironclad-access:ci.*configmap/settings' ironclad history -n shop
+    fails forbidden as ci kubectl get pods -n default
+    fails forbidden as ci kubectl create token -n ironclad-access ci
+    fails forbidden as ci kubectl label namespace shop pod-security.kubernetes.io/enforce-
+    fails forbidden as ci kubectl create rolebinding stay --clusterrole edit --serviceaccount shop:default
+    fails PodSecurity as ci pod shop 'volumes: [{name: v, hostPath: {path: /}}]'
+    fails 'NFS only' as ci pod shop 'volumes: [{name: v, nfs: {server: localhost, path: /}}]'
+    as ci kubectl create service clusterip web --tcp 80
+    fails 'cannot add externalIPs' as ci kubectl patch service web -p '{"spec": {"externalIPs": ["192.0.2.1"]}}'
+
+    echo "# a second grant renews the first"
+    fails 'already deployer' grant ci --role admin
+    cp ci earlier
+    grant ci --role deployer -n shop
+    fails Unauthorized as earlier kubectl get pods
+
+    echo "# a revocation closes watches, and cannot be undeleted"
+    open_stream rest settings as ci kubectl get configmaps --watch
+    open_stream grpc settings as ci ironclad get configmaps --watch
+    revoke_closes_streams ci
+    prints 'No access' ironclad access list
+    fails 'has no access' ironclad access revoke ci
+    ironclad undelete -n ironclad-access serviceaccount/ci --yes
+    fails Unauthorized as ci kubectl get pods
+
+    echo "# a name inherits nothing, and what others created stays"
+    grant ann --role admin
+    fails 'cannot replace itself' as ann grant ann --role admin
+    kubectl delete serviceaccount -n ironclad-access ann
+    grant ann --role viewer
+    fails forbidden as ann kubectl get secrets
+    fails forbidden as ann kubectl get clusterproblems
+    kubectl create clusterrolebinding by-hand --clusterrole edit --serviceaccount ironclad-access:ann
+    prints by-hand ironclad access revoke ann
+    fails by-hand grant ann --role viewer
+    kubectl create serviceaccount -n ironclad-access bot
+    fails 'leaves it alone' ironclad access revoke bot
+
+    echo "# a risk stops the grant before any change"
+    fails 'own components' grant eve --role deployer -n kube-system
+    pod default 'hostPID: true'
+    fails 'Pod attack uses host namespaces' grant eve --role deployer -n default
+    fails NotFound kubectl get serviceaccount -n ironclad-access eve
+    grant eve --role deployer -n default --allow-host-access
+    prints '^namespace/default' kubectl get namespaces -o name -l '!pod-security.kubernetes.io/enforce'
+    prints 'Pod attack' ironclad access list
+
+    echo "# a stricter level stays"
+    kubectl label namespace shop --overwrite pod-security.kubernetes.io/enforce=restricted
+    grant ci --role deployer -n shop
+    fails restricted as ci pod shop ''
+}
+
+# project NAME VOLUMES [FIELDS]: writes a Compose project, and enters its folder.
+project() {
+    mkdir -p "$KEYS/projects/$1/files"
+    cd "$KEYS/projects/$1"
+    printf '%s\n' "services: {web: {image: '$IMAGE', user: '0', stop_grace_period: 0s, volumes: [data:/data, '$2'], ${3:-}}}" \
+        'volumes: {data: }' >compose.yaml
+}
+
+# Each line of standard input is a pattern and a command.
+reads() {
+    while read -ra words; do
+        eventually prints "${words[0]}" as "$1" ironclad "${words[@]:1}" </dev/null
+    done
+}
+
+viewers_read() {
+    grant local --role viewer -n shop
+    grant global --role viewer
+    as global kubectl config set-context --current --namespace shop
+
+    for viewer in local global; do
+        reads $viewer <<'END'
+web-0 get all
+Containers describe pod web-0
+listening logs web-0
+. why
+healthy why web-0
+. status
+statefulset history
+Running compose ps
+listening compose logs
+shop compose ls
+8099 compose port web 8080
+Succeeded compose releases
+data volume list
+shop|No.recovery backup list
+IMAGE image list
+complete rollout status statefulset/web
+REVISION rollout history statefulset/web
+met wait --for=condition=Ready pod/web-0
+web-0 top pods
+Server version
+END
+        fails forbidden as $viewer ironclad get secrets
+        fails forbidden as $viewer ironclad exec web-0 -- /demo env
+    done
+
+    reads global <<'END'
+n1 get nodes,hosts
+n1 describe node n1
+n1 why node/n1
+n1 top nodes
+HOST status
+Ready cluster status
+backup config get
+demo image list
+trash volume trash
+Secret notify show
+local access list
+END
+    fails forbidden as global ironclad image delete "$IMAGE"
+    fails forbidden as global ironclad volume empty-trash --all
+    fails forbidden as local ironclad get pods -n default
+}
+
+roles() {
+    echo "# a deployer takes over an administrator's project"
+    project shop ./files:/files:ro "ports: ['8099:8080']"
+    ironclad compose up
+    prints 'can read .*/shop/files' grant ci --role deployer -n shop
+    viewers_read
+    project shop ./files:/files:ro "ports: ['8099:8080'], environment: [A=b]"
+    as ci ironclad compose up
+    as ci ironclad compose rollback
+    fails 'Read-only' as ci ironclad compose exec -T web /demo write /files/planted x
+
+    echo "# the node does not write to the folder for a pod either"
+    as ci kubectl create -f - <<END
+apiVersion: v1
+kind: Pod
+metadata: {name: fill, annotations: {ironclad.io/fill-from-image: /files}}
+spec:
+  volumes: [{name: v, persistentVolumeClaim: {claimName: shop.files}}]
+  containers: [{name: c, image: '$IMAGE', volumeMounts: [{name: v, mountPath: /files, subPath: files, readOnly: true}]}]
+END
+    eventually prints 'cannot fill.*only for reading' as ci kubectl get pod fill -o json
+    as ci kubectl delete pod fill --now
+
+    echo "# the administrator cannot open the folder by accident"
+    project shop ./files:/files
+    fails 'could write to' ironclad compose up
+
+    echo "# a revocation closes logs, shells and forwarded ports"
+    echo hello >greeting
+    mkfifo input
+    exec 3<>input
+    for client in kubectl ironclad; do
+        open_stream "$client-logs" listening as ci $client logs -f web-0
+    done
+    for client in "$IRONCLAD" kubectl 'env KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false kubectl'; do
+        open_stream "exec-${#streams[@]}" hello as ci bash -c "$client exec -i web-0 -- /demo cat < <(cat greeting input)" 3>&-
+    done
+    open_stream forward Forwarding as ci kubectl port-forward web-0 :8080
+    revoke_closes_streams ci
+    exec 3>&-
+
+    echo "# the advice for a writable folder works, and keeps the data"
+    project blog ./files:/files
+    echo kept >files/post
+    ironclad compose up
+    fails 'can write to .*/blog/files' grant ci --role deployer -n blog
+    advice=$(grant ci --role deployer -n blog 2>&1 | sed -n 's/.*keeps its files: //p' || true)
+    eval "${advice% && *}"
+    fails 'can be undeleted' grant ci --role deployer -n blog
+    eval "${advice##* && }"
+    grant ci --role deployer -n blog
+    echo uploaded >files/new
+    as ci ironclad compose up
+    prints kept as ci ironclad compose exec -T web /demo cat /files/post /files/new
+    as ci ironclad compose exec -T web /demo write /files/planted x
+    test -e files/post
+    test ! -e files/planted
+
+    echo "# an administrator's new project beside a deployer is uploaded"
+    grant dev --role deployer -n wiki
+    project wiki ./files:/files
+    ironclad compose up
+    as dev ironclad compose exec -T web /demo write /files/planted x
+    test ! -e files/planted
+}
+
+"$1"
