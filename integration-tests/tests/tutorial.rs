@@ -62,6 +62,9 @@ pub(crate) fn trials() -> Vec<Trial> {
         }));
     }
 
+    missing.extend(missing_tools(&["buildah", "restic"]));
+    trials.push(host::trial_unless_missing(&missing, "root_tutorial_first_week", run_first_week));
+
     let mut missing = vm::missing_prerequisites();
     missing.extend(missing_clients);
     missing.extend(missing_tools(&GUEST_TOOLS));
@@ -133,6 +136,25 @@ fn run_chapter(file: &str) -> anyhow::Result<()> {
             output: objects_before,
             ..Step::default()
         }])
+    })
+}
+
+/// Runs the guide to the first week, with a webhook that accepts everything.
+fn run_first_week() -> anyhow::Result<()> {
+    let repo = repo_path("");
+    let page = Page::read(&repo.join("docs/operations/first-week.md"))?;
+    let shell = Shell::new(&repo, &clients_dir())?;
+
+    with_cluster(&shell, &repo, || {
+        let webhook = std::net::TcpListener::bind("127.0.0.1:0")?;
+        shell.run(&format!("export WEBHOOK=http://{}/topic", webhook.local_addr()?))?;
+        std::thread::spawn(move || {
+            webhook
+                .incoming()
+                .try_for_each(|stream| crate::cluster::problems::receive(&stream?, 200).map(drop))
+        });
+
+        shell.check(&page.steps)
     })
 }
 

@@ -21,12 +21,12 @@ pub(crate) fn trials() -> Vec<Trial> {
 }
 
 /// Reads a request, responds with `status`, and returns the body.
-fn receive(mut stream: &TcpStream, status: u16) -> anyhow::Result<Value> {
+pub(crate) fn receive(mut stream: &TcpStream, status: u16) -> anyhow::Result<String> {
     let mut reader = BufReader::new(stream);
     let head = reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty());
     let length = head.filter_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).last();
 
-    let body = serde_json::from_reader(reader.take(length.context("no length")?))?;
+    let body = std::io::read_to_string(reader.take(length.context("no length")?))?;
     write!(stream, "HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n")?;
     Ok(body)
 }
@@ -39,7 +39,7 @@ async fn opens_and_closes() -> anyhow::Result<()> {
     std::thread::spawn(move || {
         let statuses = [500, 200, 503].into_iter().chain(std::iter::repeat(200));
         for (stream, status) in listener.incoming().zip(statuses) {
-            let message = receive(&stream?, status)?;
+            let message: Value = serde_json::from_str(&receive(&stream?, status)?)?;
             if status == 200 {
                 sender.send(message)?;
             }
