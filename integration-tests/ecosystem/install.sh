@@ -38,6 +38,7 @@ build_go() {
 
 [ "$(id -u)" -ne 0 ] || install_missing buildah docker-registry git knot postgresql redis-server skopeo
 fetch ecosystem-conda from_conda argocd-cli=3.4.3 opentofu=1.11.5 terraform-provider-kubernetes=3.1.0 traefik=3.7.1
+fetch alertmanager from_debian prometheus-alertmanager
 fetch nginx from_debian nginx
 fetch_tool nodejs
 fetch compose from_conda docker-compose=5.5.1

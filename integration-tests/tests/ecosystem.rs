@@ -15,6 +15,7 @@ const OPERATOR: &str = "ironclad-ecosystem-go/bin/operator";
 /// Each script's directory, and the files that it needs: in the cache, unless a path is absolute.
 const SOFTWARE: &[(&str, &[&str])] = &[
     ("acme", &["ironclad-ecosystem-go/bin/pebble", "/usr/sbin/knotd"]),
+    ("alertmanager", &["ironclad-alertmanager/usr/bin/prometheus-alertmanager", "/usr/bin/jq"]),
     ("ansible", &["ironclad-ansible/ansible"]),
     ("argo-cd", &["ironclad-ecosystem-conda/bin/argocd", "/usr/bin/git", "/usr/bin/redis-server"]),
     (

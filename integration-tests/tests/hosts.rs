@@ -38,6 +38,17 @@ const COMPOSE_FILES: [&str; 5] = [
 /// What the drill that adopts real applications from Docker needs beyond that.
 const ADOPTION_FILES: [&str; 2] = ["ironclad-compose/bin/docker-compose", "ironclad-compose-apps"];
 
+/// What the drills of notifications need.
+const NOTIFICATION_FILES: [&str; 7] = [
+    "/bin/busybox",
+    "/usr/bin/docker-registry",
+    "/usr/bin/jq",
+    "/usr/bin/pebble",
+    "/usr/bin/pgbench",
+    "/usr/bin/skopeo",
+    "ironclad-rclone/bin/rclone",
+];
+
 /// The root filesystem with cloud-init and an SSH server.
 const DEBIAN_CLOUD: &str = "ironclad-debian-cloud";
 
@@ -80,6 +91,36 @@ pub(crate) fn trials() -> Vec<Trial> {
             }),
             ("root_node_storage_drill_undelete_with_one_process", || {
                 run_on_hosts_from(systemd::debian_root, 1, "undelete.sh", "--one-process")
+            }),
+        ],
+    ));
+
+    let mut site_missing = systemd::missing_prerequisites();
+    site_missing.extend(host::missing_kubectl());
+    site_missing.extend(["openssl", "pebble"].into_iter().filter(|tool| vm::which(tool).is_none()));
+    trials.extend(host::trials_unless_missing(
+        &site_missing,
+        vec![
+            ("root_node_site_address_drill_with_unit_per_daemon", || {
+                run_on_hosts_from(systemd::debian_root, 3, "site-address.sh", "")
+            }),
+            ("root_node_site_address_drill_with_one_process", || {
+                run_on_hosts_from(systemd::debian_root, 3, "site-address.sh", "--one-process")
+            }),
+        ],
+    ));
+
+    let mut notification_missing = site_missing;
+    notification_missing
+        .extend(NOTIFICATION_FILES.into_iter().filter(|file| !host::cache_path(file).exists()));
+    trials.extend(host::trials_unless_missing(
+        &notification_missing,
+        vec![
+            ("root_node_notification_drill_reports_30_faults", || {
+                run_on_hosts_from(systemd::debian_root, 3, "problems.sh", "")
+            }),
+            ("root_node_notification_drill_is_quiet_for_an_hour", || {
+                run_on_hosts_from(systemd::debian_root, 3, "quiet-hour.sh", "")
             }),
         ],
     ));

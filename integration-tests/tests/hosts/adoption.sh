@@ -242,3 +242,4 @@ prints "^$kept_media$" media_checksum '*'
 
 echo "# blog had 1 GiB in a volume. Its target is 15s."
 cat "$SCRATCH/downtimes"
+run on n2 check_no_problem_is_open

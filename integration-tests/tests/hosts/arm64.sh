@@ -41,6 +41,7 @@ check_cluster() {
       spec: {defaultBackend: {service: {name: web, port: {number: 80}}}}}'
     eventually prints 'pod: web' fetch --insecure https://192.0.2.2
     run eventually ironclad status
+    run check_no_problem_is_open
 }
 
 kernel=$(echo "$1"/boot/vmlinuz-*-"$2")

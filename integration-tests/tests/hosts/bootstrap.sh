@@ -180,3 +180,4 @@ test_ansible() {
 run serve_release
 for host in n1 n2 n3 n4; do on $host remove_apt_sources; done
 "test_${1/-/_}"
+run on n1 check_no_problem_is_open

@@ -40,18 +40,6 @@ start_registry() {
     publish python:3 'exec "$@"'
 }
 
-start_pebble() {
-    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=pebble -addext subjectAltName=IP:10.83.0.254 \
-        -addext basicConstraints=CA:false -keyout "$SCRATCH/pebble.key" -out "$SCRATCH/pebble.crt" 2>/dev/null
-    echo "{\"pebble\": {\"listenAddress\": \":14000\", \"managementListenAddress\": \":15000\", \"httpPort\": 80,
-      \"certificate\": \"$SCRATCH/pebble.crt\", \"privateKey\": \"$SCRATCH/pebble.key\"}}" >"$SCRATCH/pebble.json"
-    echo '10.83.0.1 shop.example' >"$SCRATCH/hosts"
-
-    PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0 unshare --mount sh -c \
-        "mount --bind $SCRATCH/hosts /etc/hosts && exec /usr/bin/pebble -config $SCRATCH/pebble.json" >"$SCRATCH/pebble.log" &
-    eventually fetch --insecure --output "$SCRATCH/root.crt" https://127.0.0.1:15000/roots/0
-}
-
 # Points a host at this script instead of Docker Hub and Let's Encrypt. Standard input is the CA's TLS certificate.
 use_test_internet() {
     cat >/pebble.crt
@@ -101,7 +89,7 @@ push_with_docker() {
 }
 
 run start_registry
-start_pebble
+start_pebble 10.83.0.1 shop.example
 prepare_host n1
 prepare_host n2
 on n1 use_test_internet '[ingress.acme]' 'directory = "https://10.83.0.254:14000/dir"' 'ca_file = "/pebble.crt"' <"$SCRATCH/pebble.crt"
@@ -137,3 +125,4 @@ on n1 sh -c 'rm -r /var/lib/ironclad/node/registry/shop_*'
 run run_on_n2 docker ironclad.internal/shop/docker:1 Always
 eventually prints '^images .* on 2 nodes' on n1 ironclad status
 prints '^Hello: 1 orders$' visit
+run on n1 check_no_problem_is_open

@@ -82,3 +82,4 @@ run on n1 install "$1"
 for step in start_registries pull_without_node_credentials pull_with_node_credentials pull_with_native_snapshotter; do
     run on n1 $step
 done
+run on n1 check_no_problem_is_open

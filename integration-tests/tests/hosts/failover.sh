@@ -45,3 +45,6 @@ echo "# and goes on with the same repository"
 run on "$to" ironclad backup create
 prints '^2$' grep -c 'default  *db  *manual' < <(on "$from" ironclad backup list)
 run on "$from" ironclad backup verify "$(on "$to" ironclad backup list | grep -o 's3://.*tar.gz' | tail -n 1)"
+
+run power_on "$lost"
+run on "$to" check_no_problem_is_open

@@ -115,4 +115,5 @@ run check_traffic
 
 for host in n1 n2; do run on $host reload_firewall "$firewall"; done
 run check_traffic
+run on n1 check_no_problem_is_open
 for host in n2 n1; do run on $host uninstall; done

@@ -137,3 +137,4 @@ kubectl delete node/n2 statefulset/scratch
 kubectl delete --force --grace-period 0 pod/scratch-0 --ignore-not-found
 kubectl delete pvc/scratch
 kubectl wait --timeout 60s --for delete "pv/$lost_volume"
+run on n1 check_no_problem_is_open

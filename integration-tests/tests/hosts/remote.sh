@@ -85,3 +85,4 @@ runs_with cluster.recovery fast n1 n2
 
 holds n2
 eventually ironclad status
+run check_no_problem_is_open

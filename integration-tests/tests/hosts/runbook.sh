@@ -97,3 +97,4 @@ eventually in_pod db 'test -e /wal/pg'
 eventually prints '^10.83.0.2$' kubectl get pod db-0 -o 'jsonpath={.status.hostIP}'
 check_database db
 eventually prints 'volume backups +ok' on n2 ironclad status
+run on n2 check_no_problem_is_open

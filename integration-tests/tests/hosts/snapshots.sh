@@ -124,3 +124,4 @@ eventually prints '^0$' sh -c 'kubectl get pv -o name | wc --lines'
 run on n1 ironclad volume empty-trash --all
 eventually prints '^0$' on n1 sh -c 'find /var/lib/ironclad/local-path /mnt/xfs /mnt/btrfs -mindepth 1 | wc --lines'
 on n1 journalctl --no-pager --output cat --grep pause_ms
+run on n1 check_no_problem_is_open

@@ -65,6 +65,47 @@ on() {
     nsenter --all --target "${!init}" /usr/bin/env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin bash -c "$(script_for "${@:2}")"
 }
 
+# save_boot_command HOST: notes in $SCRATCH what power_on needs.
+save_boot_command() {
+    local init=$1_init
+    cat "/proc/$(ps -o ppid= "${!init}" | xargs)/cmdline" >"$SCRATCH/$1.boot"
+    on "$1" cat /sys/class/net/eth0/address >"$SCRATCH/$1.mac"
+}
+
+# power_on HOST: boots a host whose systemd has exited, as hosts.rs did, with a fresh network stack and empty cgroups.
+power_on() {
+    local boot cgroup controller parent
+    mapfile -d '' boot <"$SCRATCH/$1.boot"
+    for cgroup in "${boot[@]}"; do
+        [[ $cgroup == /sys/fs/cgroup/*ironclad-systemd* ]] || continue
+        eventually find "$cgroup" -mindepth 1 -depth -type d -delete
+        grep -so '[^ ]*' "$cgroup/cgroup.subtree_control" | while read -r controller; do
+            echo "-$controller" >"$cgroup/cgroup.subtree_control"
+        done || true
+    done
+
+    ip link delete "$1" 2>/dev/null || true
+    setpriv --pdeathsig KILL unshare --net sh -ec "
+        ip link add eth0 address $(cat "$SCRATCH/$1.mac") type veth peer name $1 netns $$
+        nsenter --net=/proc/$$/ns/net ip link set $1 up master switch
+        ip link set lo up && ip link set eth0 up
+        ip address add 10.83.0.${1#n}/24 dev eth0 && ip route add default via 10.83.0.254
+        exec \"\$@\"" sh "${boot[@]}" &>/dev/null &
+    parent=$!
+    disown
+
+    eventually pgrep --parent $parent --exact systemd
+    printf -v "$1_init" %s "$(pgrep --parent $parent --exact systemd)"
+    [[ " ${hosts[*]} " == *" $1 "* ]] || hosts+=("$1")
+}
+
 print_journal() {
     journalctl --no-pager --output=short-precise --lines=100 --unit='ironclad*'
+}
+
+has_no_problem() { ironclad why --all-namespaces --exit-code; }
+
+# Waits until the list of problems is current and empty. Each drill ends with this, on a control-plane host.
+check_no_problem_is_open() {
+    WAIT_SECONDS=180 POLL_SECONDS=2 eventually has_no_problem
 }

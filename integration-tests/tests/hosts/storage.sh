@@ -199,10 +199,24 @@ crash() { systemctl kill --kill-whom main --signal KILL "$1"; }
 # Kills every process of a host, as a power failure would.
 power_off() {
     local init=$1_init host remaining=()
+    save_boot_command "$1"
     kill -KILL "${!init}"
     for host in "${hosts[@]}"; do [ "$host" = "$1" ] || remaining+=("$host"); done
     hosts=("${remaining[@]}")
     ip link set "$1" down
+}
+
+# start_pebble ADDRESS NAME...: runs an ACME server, for which the names resolve to the address.
+start_pebble() {
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=pebble -addext subjectAltName=IP:10.83.0.254 \
+        -addext basicConstraints=CA:false -keyout "$SCRATCH/pebble.key" -out "$SCRATCH/pebble.crt" 2>/dev/null
+    echo "{\"pebble\": {\"listenAddress\": \":14000\", \"managementListenAddress\": \":15000\", \"httpPort\": 80,
+      \"certificate\": \"$SCRATCH/pebble.crt\", \"privateKey\": \"$SCRATCH/pebble.key\"}}" >"$SCRATCH/pebble.json"
+    echo "$*" >"$SCRATCH/hosts"
+
+    PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0 unshare --mount sh -c \
+        "mount --bind $SCRATCH/hosts /etc/hosts && exec /usr/bin/pebble -config $SCRATCH/pebble.json" >"$SCRATCH/pebble.log" &
+    eventually fetch --insecure --output "$SCRATCH/root.crt" https://127.0.0.1:15000/roots/0
 }
 
 # Serves a bucket from $SCRATCH/s3.

@@ -262,7 +262,7 @@ check_recovery() {
     block n3 ip daddr 10.83.0.2 reject with tcp reset
     eventually prints 'no tunnel to https://10.83.0.2:6443' on n1 sh -c 'ironclad why node/n3 || true'
     rejected 'node "n3" has no tunnel to this API server' via 2 logs web-n3
-    rejected 'tunnels of 1 of 2 nodes' on n1 ironclad status
+    rejected 'has no tunnel to an API server' on n1 ironclad status
     eventually rejected 'n3 has no tunnel to https://10.83.0.2:6443' on n3 ironclad status
     check_exec 1
     unblock n3
@@ -325,3 +325,4 @@ run check_images
 run check_volumes
 run check_recovery
 run check_access
+run on n1 check_no_problem_is_open

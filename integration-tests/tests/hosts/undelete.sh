@@ -79,5 +79,6 @@ echo "# the trash is emptied on request, and with the other volumes by a purge"
 prints 'shop/db: deleted' on n1 ironclad volume empty-trash -n shop db
 fails prints 'shop +db +n1' trash
 prints 'trash-pvc-' on n1 ls /var/lib/ironclad/local-path
+run on n1 check_no_problem_is_open
 run on n1 ironclad uninstall --purge --delete-volumes
 on n1 test ! -e /var/lib/ironclad/local-path

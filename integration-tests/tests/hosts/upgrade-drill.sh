@@ -156,6 +156,7 @@ echo "# [${SECONDS}s] n3 loses power"
 "$CLIENTS" visit "/?$MARKER" "${CONTROL_PLANE[@]:0:2}" >"$SCRATCH/visits" &
 visitor=$!
 eventually grep -qw n3 "$SCRATCH/visits"
+save_boot_command n3
 ip link set n3 down
 kill -KILL "${n3_init:?}"
 cut_at=$EPOCHREALTIME
@@ -196,3 +197,7 @@ prints '^[1-9]' grep -ac $MARKER < <(read_capture -A host 10.83.0.254)
 prints '^[1-9][0-9]{3}' wc -l < <(read_capture udp port 51871)
 fails grep -a -m 5 $MARKER < <(read_capture -A not host 10.83.0.254)
 fails grep -m 5 . < <(read_capture udp port 8472 or net 10.244.0.0/16)
+
+run power_on n3
+on n3 sh -c 'mkdir -p /dev/net && mknod -m 666 /dev/net/tun c 10 200'
+run on n1 check_no_problem_is_open

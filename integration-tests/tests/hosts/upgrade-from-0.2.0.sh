@@ -37,6 +37,7 @@ echo "# the records have moved to the Hosts"
 for host in n1 n2 n3; do eventually prints "^$host +ControlPlane +True +9/9 +0.3.0 +(Leader|Follower)" on n1 ironclad get hosts; done
 eventually prints '^n4 +Worker +True' on n1 ironclad get hosts
 prints true on n1 field host/gone .spec.removed
+run on n1 check_no_problem_is_open
 
 echo "# only the old command can go back"
 rejects "run that release's command" on n1 ironclad cluster upgrade --rollback

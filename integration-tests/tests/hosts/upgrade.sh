@@ -136,3 +136,4 @@ all_run 0.1.9
 
 test "$(containers)" = "$before"
 for host in n1 n2; do eventually on $host ironclad status; done
+run on n1 check_no_problem_is_open

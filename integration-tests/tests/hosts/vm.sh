@@ -240,4 +240,5 @@ run check_volumes
 
 run upgrade_containerd
 run check_node systemd
+run check_no_problem_is_open
 run check_power_off

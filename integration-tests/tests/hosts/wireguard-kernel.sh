@@ -144,3 +144,7 @@ run check_traffic
 run on_vm 'ip link delete ironclad.wg'
 run check_traffic
 run check_capture
+
+# The VM has no node agent.
+kubectl delete node vm
+run check_no_problem_is_open

@@ -417,3 +417,7 @@ run remove_node
 run check_capture_is_encrypted
 
 run switch_back
+
+# Its only pod was on n4.
+kubectl delete service web --ignore-not-found
+run on n1 check_no_problem_is_open
