@@ -105,10 +105,14 @@ impl Repository {
     }
 
     async fn remove_stale_locks(&self) -> anyhow::Result<()> {
-        if !self.target.list_files(&self.path("locks")).await?.is_empty() {
-            self.restic(&["unlock"]).await?;
+        if self.target.list_files(&self.path("locks")).await?.is_empty() {
+            return Ok(());
         }
-        Ok(())
+
+        // restic honours the lock of another host for half an hour. After `expect_deletions` and before
+        // the next check, it is that of a former leader's prune.
+        let was_interrupted = self.state().await?.record.files.is_empty();
+        self.restic(if was_interrupted { &["unlock", "--remove-all"] } else { &["unlock"] }).await
     }
 
     pub(crate) async fn write_record(&self, record: &CheckRecord) -> anyhow::Result<()> {
@@ -125,6 +129,12 @@ impl Repository {
         now: Timestamp,
     ) -> anyhow::Result<RepositoryState> {
         let mut state = self.state().await?;
+        if state.record.files.is_empty()
+            && let Err(error) = self.remove_stale_locks().await
+        {
+            tracing::info!(%error, "failed to unlock a repository");
+        }
+
         let sample = Sample::of(&state, budget_bytes);
         let corrupt = self.find_corrupt_file(sample.files).await?;
 
