@@ -34,7 +34,7 @@ async fn is_system_stopping() -> bool {
     systemctl.output().await.is_ok_and(|output| output.stdout.starts_with(b"stopping"))
 }
 
-/// This connects anew, because the host's own API server is stopping too.
+/// This opens a channel of its own, because the host's own API server is stopping too.
 async fn write(config: &Config, time: Time) -> anyhow::Result<()> {
     let client =
         Client::new(config.server.connect(config.tls.client()?.as_ref())?, "ironclad-host-agent");

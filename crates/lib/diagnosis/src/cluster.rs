@@ -38,6 +38,9 @@ const MAX_REMOTE_READS: usize = 20;
 /// Maximum number of failed reads that are reported.
 const MAX_UNCHECKED: usize = 20;
 
+/// Requests count as still failing for this long after the last one did.
+const ONGOING_SECONDS: i64 = 20;
+
 /// Assesses an object of any kind.
 pub(crate) type Rule = fn(&Cluster, &Object) -> Assessment;
 
@@ -191,14 +194,25 @@ impl<'a> Cluster<'a> {
         self.has_skipped_objects.get() || self.is_exhausted()
     }
 
+    pub(crate) fn is_ongoing(&self, failure: &RouteFailure) -> bool {
+        self.seconds_since(failure.last_time.0) <= ONGOING_SECONDS
+    }
+
     /// Returns the routes whose requests fail. An empty `namespace` selects all.
     pub(crate) fn route_failures(&self, namespace: &str) -> RouteFailures {
         let read = || {
-            let reports = self.reader.traffic(namespace).unwrap_or_default().into_iter();
-            let mut failures =
-                Vec::from_iter(reports.filter_map(|traffic| {
-                    Some((ObjectRef::from(traffic.route), traffic.failure?))
-                }));
+            let reports = self.reader.traffic(namespace).unwrap_or_default();
+            let working = reports
+                .iter()
+                .filter(|traffic| traffic.failure.is_none() && traffic.requests > traffic.errors);
+            let working = BTreeSet::from_iter(working.map(|traffic| &traffic.route));
+
+            // A host that has lost the site's address never sees the repair.
+            let mut failures = Vec::from_iter(reports.iter().filter_map(|traffic| {
+                let failure = traffic.failure?;
+                let is_outdated = !self.is_ongoing(&failure) && working.contains(&traffic.route);
+                (!is_outdated).then(|| (ObjectRef::from(traffic.route.clone()), failure))
+            }));
             failures.sort_by_key(|(_, failure)| failure.last_time);
             Rc::new(BTreeMap::from_iter(failures))
         };

@@ -13,19 +13,12 @@ use crate::command;
 use crate::finding::{Assessment, Finding, Health};
 use crate::object::{Object, ObjectRef};
 
-/// Requests count as still failing for this long after the last one did.
-const ONGOING_SECONDS: i64 = 20;
-
 /// Maximum number of a route's Services whose logs are read, and of pods for each.
 const MAX_BACKENDS: usize = 4;
 const MAX_PODS: usize = 2;
 
 /// The statuses with which the proxy itself responds while pods are replaced.
 const GATEWAY_ERRORS: [u16; 2] = [502, 503];
-
-fn is_ongoing(cluster: &Cluster, failure: &RouteFailure) -> bool {
-    cluster.seconds_since(failure.last_time.0) <= ONGOING_SECONDS
-}
 
 /// Returns a sentence without its period. It has no counts, which would change with each report.
 fn symptom(route: &ObjectRef, failure: &RouteFailure) -> String {
@@ -51,7 +44,7 @@ pub(super) fn assess(
     let this = &route.reference;
     let failures = cluster.route_failures(route.namespace());
     let Some(failure) = failures.get(this) else { return known };
-    let is_ongoing = is_ongoing(cluster, failure);
+    let is_ongoing = cluster.is_ongoing(failure);
 
     // What was only a note, or was given more time, is a cause once visitors notice it.
     let is_backend_failure =
@@ -93,7 +86,7 @@ fn find_causes(
 
     // Without new requests, an application's error stands until its pods are replaced.
     let is_replaced = pods.iter().any(|pod| pod.metadata.creation_timestamp > failure.last_time.0);
-    if !is_ongoing(cluster, failure)
+    if !cluster.is_ongoing(failure)
         && (is_gateway_error || is_replaced || failure.kind == FailureKind::Rejected)
     {
         return Vec::new();
@@ -188,7 +181,7 @@ pub(super) fn deleted_routes(cluster: &Cluster, namespace: &str) -> Vec<Finding>
     let failures = cluster.route_failures(namespace);
     let deleted = failures
         .iter()
-        .filter(|(route, failure)| is_ongoing(cluster, failure) && cluster.get(route).is_missing());
+        .filter(|(route, failure)| cluster.is_ongoing(failure) && cluster.get(route).is_missing());
 
     let findings = deleted.map(|(route, failure)| {
         let cause = format!("{}, because it was deleted.", symptom(route, failure));

@@ -225,3 +225,18 @@ fn failed_volume_backup_is_one_problem_also_with_its_dead_node() {
         assert!(scan(build, "shop").problems[0].is_effect);
     }
 }
+
+#[test]
+fn old_failure_on_one_host_is_over_once_another_serves_the_route() {
+    for (age, expected) in [(0, 1), (60, 0)] {
+        let build = || {
+            let mut cluster = with_failure("ServerError", 500, age);
+            let mut other_host = cluster.traffic[0].clone();
+            other_host.failure = None;
+            other_host.requests = 9;
+            cluster.traffic.push(other_host);
+            cluster
+        };
+        assert_eq!(scan(build, "shop").problems.len(), expected);
+    }
+}

@@ -123,7 +123,7 @@ fn links(urls: &BTreeSet<String>) -> Markup {
     lines(
         urls.iter()
             .take(MAX_URLS)
-            .map(|url| html! { a href=(url) target="_blank" rel="noreferrer" { (url) } }),
+            .map(|url| html! { a.reference href=(url) target="_blank" rel="noreferrer" { (url) } }),
     )
 }
 
