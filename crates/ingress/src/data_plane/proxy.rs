@@ -191,6 +191,8 @@ impl ClientConnection {
 
         let route = rule.as_ref().map(|rule| &rule.route.origin);
         let is_get = exchange.head.method == http::Method::GET;
+        let has_credentials = exchange.head.headers.contains_key(header::AUTHORIZATION)
+            || exchange.head.headers.contains_key(header::COOKIE);
         let waiting =
             plane.metrics.traffic.wait(if is_get { route.map(Arc::as_ref) } else { None }, started);
         let result = match (admitted, &rule) {
@@ -220,6 +222,7 @@ impl ClientConnection {
         let outcome = traffic::Outcome {
             origin: route,
             url: is_get.then_some(url),
+            has_credentials,
             status,
             headers: response.headers(),
             latency: elapsed,

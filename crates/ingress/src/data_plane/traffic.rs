@@ -66,6 +66,8 @@ pub(super) struct Outcome<'a> {
     pub(super) origin: Option<&'a Arc<Origin>>,
     /// Only for a GET.
     pub(super) url: Option<Url<'a>>,
+    /// Whether the request had a cookie or an `Authorization` header.
+    pub(super) has_credentials: bool,
     pub(super) status: u16,
     pub(super) headers: &'a http::HeaderMap,
     pub(super) latency: Duration,
@@ -143,7 +145,7 @@ impl Traffic {
             (..300 | 304, url) => {
                 let route = route?;
                 if let Some(url) = url {
-                    state.urls.remember_success(url, route.clone());
+                    state.urls.remember_success(url, route.clone(), outcome.has_credentials);
                 }
                 return Some(state.count(route, None, outcome.status, outcome.latency));
             }
@@ -152,7 +154,7 @@ impl Traffic {
                 is_loop.then_some(FailureKind::RedirectLoop)
             }
             (400..500, Some(url)) => {
-                let former = state.urls.former_route(url);
+                let former = state.urls.former_route(url, outcome.status);
                 let failure = former.is_some().then_some(FailureKind::Rejected);
                 route = former.or(route);
                 failure
@@ -243,7 +245,7 @@ mod tests {
     use super::*;
 
     /// Sends `before` once, and then `repeated` for a minute. A request is `PATH STATUS [LOCATION]`, and
-    /// the status 404 comes from no route.
+    /// the status 404 comes from no route. Successes of `/account` have credentials.
     fn failure(before: &[&str], repeated: &[&str]) -> Option<FailureKind> {
         let traffic = Traffic::default();
         let origin = Origin::of(&Ingress::default());
@@ -256,6 +258,7 @@ mod tests {
                 traffic.record(&Outcome {
                     origin: (words[1] != "404").then_some(&origin),
                     url: Some(Url { is_https: true, host: "a.example", target: words[0] }),
+                    has_credentials: *request == "/account 200",
                     status: words[1].parse().unwrap(),
                     headers: &HeaderMap::from_iter(location),
                     latency: Duration::ZERO,
@@ -275,13 +278,16 @@ mod tests {
             (&["/ 404"], Some(FailureKind::Rejected)),
             (&["/ 403"], Some(FailureKind::Rejected)),
             (&["/ 401", "/ 200"], None),
+            (&["/account 401"], None),
+            (&["/account 403"], None),
+            (&["/account 404"], Some(FailureKind::Rejected)),
             (&["/wp-admin 404", "/.env 403", "/ 501"], None),
             (&["/ 308 https://A.example"], Some(FailureKind::RedirectLoop)),
             (&["/a 302 /b", "/b 302 https://a.example:443/a"], Some(FailureKind::RedirectLoop)),
             (&["/ 301 https://b.example/"], None),
             (&["/ 302 /login", "/login 302 /", "/ 200"], None),
         ] {
-            assert_eq!(failure(&["/ 200"], repeated), expected, "{repeated:?}");
+            assert_eq!(failure(&["/ 200", "/account 200"], repeated), expected, "{repeated:?}");
         }
     }
 

@@ -74,9 +74,7 @@ pub fn scan(
                     && restricted.exists_if_allowed(object)
             };
             stranded.extend(cause.affected.iter().filter(is_down).cloned());
-        } else if cause.reason == "VolumeNotBackedUp"
-            && !cluster.follow(&ObjectRef::new::<BackupReport>("", backup_report::NAME)).is_empty()
-        {
+        } else if cause.reason == "VolumeNotBackedUp" && has_shared_backup_failure(&cluster) {
             scan.problems
                 .extend(symptom.map(|symptom| ProblemSpec { is_effect: true, ..to_spec(symptom) }));
         } else if let Some(symptom) = symptom {
@@ -101,6 +99,13 @@ fn findings(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
     let mut findings = rules::scan::problems(cluster, namespace);
     rules::change::attribute(cluster, &mut findings);
     findings
+}
+
+/// Returns whether backups fail because of the target or a node, and not only for some volume.
+fn has_shared_backup_failure(cluster: &Cluster) -> bool {
+    let report = ObjectRef::new::<BackupReport>("", backup_report::NAME);
+    let findings = cluster.follow(&report);
+    findings.iter().any(|finding| finding.reason == "BackupsFailing" || finding.root != report)
 }
 
 /// Tells a namespace that some of its objects are down, and that the cause is not its own.

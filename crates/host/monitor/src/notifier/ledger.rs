@@ -25,7 +25,8 @@ const NEW_REASON_AFTER: SignedDuration = SignedDuration::from_mins(10);
 /// that a tenant can cause.
 const MAX_PER_NAMESPACE: usize = 20;
 
-/// The most entries of each severity for all namespaces, and as many for the cluster.
+/// The most entries of each severity for all namespaces. There are as many for the cluster, and for the
+/// ClusterProblems that tenants can cause.
 const MAX_ENTRIES: usize = 100;
 
 const MAX_TEXT_CHARS: usize = 400;
@@ -166,12 +167,16 @@ impl Ledger {
                 && !entry.reason.ends_with("NotFound")
                 && entry.root.namespace.is_empty()
         };
-        let peers = self
-            .0
-            .iter()
-            .filter(|entry| entry.severity == new.severity && is_own(entry) == is_own(new));
+        let peers = self.0.iter().filter(|entry| {
+            entry.severity == new.severity
+                && is_own(entry) == is_own(new)
+                && entry.namespace.is_empty() == new.namespace.is_empty()
+        });
+
+        // A tenant can name a root in any namespace, so that must not widen its share.
         let neighbours = peers.clone().filter(|entry| {
-            entry.namespace == new.namespace && entry.root.namespace == new.root.namespace
+            entry.namespace == new.namespace
+                && (!new.namespace.is_empty() || entry.root.namespace == new.root.namespace)
         });
 
         peers.count() < MAX_ENTRIES && (is_own(new) || neighbours.count() < MAX_PER_NAMESPACE)
@@ -285,6 +290,23 @@ mod tests {
             vec![(key, ProblemSpec { severity, ..spec }), (Key::new("shop", "effect"), effect)]
         });
         assert_eq!(sent, ["4 +1 -0", "104 +1 -0"]);
+    }
+
+    #[test]
+    fn roots_in_made_up_namespaces_cannot_crowd_out_others() {
+        for owner in ["hostile", ""] {
+            let mut open = Problems::new();
+            for index in 0..MAX_ENTRIES {
+                let (key, mut spec) = problem(owner, &index.to_string());
+                spec.root.namespace = index.to_string();
+                open.insert(key, spec);
+            }
+            open.extend([problem("shop", "a")]);
+
+            let mut ledger = Ledger::default();
+            ledger.update(&open, Timestamp::UNIX_EPOCH);
+            assert!(ledger.0.iter().any(|entry| entry.namespace == "shop"), "{owner:?}");
+        }
     }
 
     #[test]

@@ -29,6 +29,7 @@ struct Success<Route> {
     url: u64,
     route: Route,
     time: Timestamp,
+    has_credentials: bool,
 }
 
 struct Redirect {
@@ -59,16 +60,22 @@ impl<Route: Clone> UrlMemory<Route> {
         self.now = now;
     }
 
-    pub(super) fn remember_success(&mut self, url: Url<'_>, route: Route) {
+    pub(super) fn remember_success(&mut self, url: Url<'_>, route: Route, has_credentials: bool) {
         let url = self.hasher.hash_one(url);
         self.redirects.remove(&(url % SLOTS));
-        self.successes.insert(url % SLOTS, Success { url, route, time: self.now });
+        self.successes.insert(url % SLOTS, Success { url, route, time: self.now, has_credentials });
     }
 
-    /// Returns the route that has recently served `url` with success.
-    pub(super) fn former_route(&self, url: Url<'_>) -> Option<Route> {
+    /// Returns the route that has recently served `url` with success, if `status` is unexpected.
+    pub(super) fn former_route(&self, url: Url<'_>, status: u16) -> Option<Route> {
         let url = self.hasher.hash_one(url);
         let success = self.successes.get(&(url % SLOTS))?;
+
+        // A page behind a login is meant to turn away strangers and expired sessions.
+        if success.has_credentials && matches!(status, 401 | 403) {
+            return None;
+        }
+
         (success.url == url && self.now.duration_since(success.time) < SUCCESS_LIFETIME)
             .then(|| success.route.clone())
     }

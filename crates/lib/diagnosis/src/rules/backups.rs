@@ -10,7 +10,6 @@ use super::{node, storage};
 use crate::cluster::Cluster;
 use crate::finding::{Assessment, Finding, Health};
 use crate::object::{GroupKind, Object, ObjectRef};
-use crate::text;
 
 pub(super) fn assess(cluster: &Cluster, report: &Object) -> Assessment {
     let status: BackupReportStatus = report.status();
@@ -36,11 +35,16 @@ pub(super) fn assess(cluster: &Cluster, report: &Object) -> Assessment {
         {
             findings.extend(outages);
         } else {
-            findings.push(backups_failing(format!(
-                "The check of {} fails: {}.",
-                check.name,
-                text::clause(&check.message)
-            )));
+            let detail = storage::backup_error(cluster, &check.message);
+            let finding = backups_failing(format!("The check of {} fails: {detail}.", check.name));
+
+            // One tenant can keep a check failing, which must not hide the failure of other backups.
+            let reason = if check.name == VOLUMES_CHECK {
+                "VolumeBackupsFailing"
+            } else {
+                "BackupCheckFailing"
+            };
+            findings.push(Finding { reason: reason.to_owned(), ..finding });
         }
     }
     Assessment::new(summary, findings)

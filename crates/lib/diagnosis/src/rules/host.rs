@@ -298,7 +298,7 @@ pub(super) fn pod_network(cluster: &Cluster) -> Vec<Finding> {
     all(cluster).iter().filter_map(|host| unreachable_from(cluster, host)).collect()
 }
 
-/// All hosts and volumes share a target, so their failures have one root.
+/// All hosts share a target, so their failures have one root.
 pub(super) fn backups_failing(cause: String) -> Finding {
     Finding::new("BackupsFailing", &ObjectRef::new::<BackupReport>("", backup_report::NAME), cause)
         .fix("Check the target and each kind of backup", command!("ironclad status"))

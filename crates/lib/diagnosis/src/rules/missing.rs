@@ -2,7 +2,7 @@
 
 use shell::command;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Purpose};
 use crate::command;
 use crate::finding::{Finding, Fix};
 use crate::object::{GroupKind, ObjectRef};
@@ -38,6 +38,11 @@ pub(crate) fn not_found(cluster: &Cluster, missing: &ObjectRef) -> Finding {
 
     // Listing the Secrets of all namespaces would alarm the readers of an audit log.
     if missing.kind.kind == "Secret" {
+        return finding;
+    }
+
+    // The rest is only evidence, and would let other namespaces use up the limits of this one's scan.
+    if cluster.purpose == Purpose::Record {
         return finding;
     }
 

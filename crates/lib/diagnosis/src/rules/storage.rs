@@ -18,7 +18,7 @@ use serde_json::json;
 use shell::command;
 
 use super::{missing, pod, template};
-use crate::cluster::{Cluster, Lookup};
+use crate::cluster::{Cluster, Lookup, Purpose};
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Fix, Health};
 use crate::object::{GroupKind, Object, ObjectRef, selector_matches};
@@ -131,6 +131,15 @@ fn stalled_move(cluster: &Cluster, claim: &Object) -> Option<Finding> {
     })
 }
 
+/// Returns why a backup has failed, for use inside a sentence. The output of a hook counts as a log.
+pub(super) fn backup_error<'a>(cluster: &Cluster, message: &'a str) -> &'a str {
+    let clause = text::clause(message);
+    if cluster.purpose == Purpose::Show || !clause.contains("-backup hook of pod ") {
+        return clause;
+    }
+    clause.split_once(": \"").map_or(clause, |(error, _output)| error)
+}
+
 /// Reports a volume whose last backup has failed, is damaged or is overdue.
 pub(super) fn failed_backup(cluster: &Cluster, claim: &Object, volume: &str) -> Option<Finding> {
     if claim.annotation("ironclad.io/backup").as_deref() == Some("false") {
@@ -141,7 +150,8 @@ pub(super) fn failed_backup(cluster: &Cluster, claim: &Object, volume: &str) -> 
     let points: Vec<RecoveryPoint> = points.iter().map(|point| point.field(&[])).collect();
     let problem = LastBackup::of(volume, &points, cluster.now).problem?;
 
-    let cause = format!("{} is not backed up: {}.", claim.reference, text::clause(&problem));
+    let cause =
+        format!("{} is not backed up: {}.", claim.reference, backup_error(cluster, &problem));
     let finding = Finding::new("VolumeNotBackedUp", &claim.reference, cause).degraded();
     Some(finding.advice("Remove the cause, and take a backup with 'ironclad backup create'"))
 }

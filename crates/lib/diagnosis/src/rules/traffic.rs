@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{PodCondition, Service};
 use kinds::route_traffic::{FailureKind, RouteFailure};
 use shell::command;
 
@@ -20,9 +20,15 @@ const MAX_PODS: usize = 2;
 /// The statuses with which the proxy itself responds while pods are replaced.
 const GATEWAY_ERRORS: [u16; 2] = [502, 503];
 
+/// A pod that has been ready for this long is no longer part of a rollout or a restart.
+const SETTLED_SECONDS: i64 = 60;
+
+/// The share of failed requests from which all visitors count as affected.
+const OUTAGE_PERCENT: u8 = 90;
+
 /// Returns a sentence without its period. It has no counts, which would change with each report.
 fn symptom(route: &ObjectRef, failure: &RouteFailure) -> String {
-    let visitors = if failure.percent >= 90 { "Visitors" } else { "Some visitors" };
+    let visitors = if failure.percent >= OUTAGE_PERCENT { "Visitors" } else { "Some visitors" };
     let result = match failure.kind {
         FailureKind::ServerError => format!("get the status {}", failure.status),
         FailureKind::Timeout => "get no response, and their requests time out".to_owned(),
@@ -83,11 +89,12 @@ fn find_causes(
 ) -> Vec<Finding> {
     let pods = ready_pods(cluster, backends);
     let is_gateway_error = GATEWAY_ERRORS.contains(&failure.status);
+    let is_passing = is_gateway_error && !is_dropped_by_settled_pods(&pods, failure);
 
     // Without new requests, an application's error stands until its pods are replaced.
     let is_replaced = pods.iter().any(|pod| pod.metadata.creation_timestamp > failure.last_time.0);
     if !cluster.is_ongoing(failure)
-        && (is_gateway_error || is_replaced || failure.kind == FailureKind::Rejected)
+        && (is_passing || is_replaced || failure.kind == FailureKind::Rejected)
     {
         return Vec::new();
     }
@@ -146,6 +153,23 @@ fn find_causes(
             .fix("Check the servers behind the route", command::describe(route)),
     };
     vec![finding]
+}
+
+/// Returns whether nearly all requests got a 502 from pods that were ready long before, and ever since.
+fn is_dropped_by_settled_pods(pods: &[Rc<Object>], failure: &RouteFailure) -> bool {
+    let is_settled = |pod: &Rc<Object>| {
+        let conditions: Vec<PodCondition> = pod.field(&["status", "conditions"]);
+        let ready = conditions.into_iter().find(|condition| condition.type_ == "Ready");
+        let since = ready.and_then(|ready| ready.last_transition_time);
+        since.is_some_and(|since| {
+            failure.last_time.0.as_second() - since.0.as_second() >= SETTLED_SECONDS
+        })
+    };
+
+    failure.status == 502
+        && failure.percent >= OUTAGE_PERCENT
+        && !pods.is_empty()
+        && pods.iter().all(is_settled)
 }
 
 /// Returns the newest ready pods of each backend.

@@ -17,6 +17,7 @@ fn cluster(changes: &Value) -> FakeCluster {
     let mut web = pod(json!({"ready": true, "state": {"running": {"startedAt": ago(900)}}}));
     web["metadata"] = owned_by("apps/v1", "Deployment", "web");
     web["metadata"]["labels"] = json!({"app": "web"});
+    web["status"]["conditions"][0]["lastTransitionTime"] = json!(ago(400));
 
     let is_ready = changes["Pod/shop/web"].is_null();
     let mut objects = json!({
@@ -118,6 +119,8 @@ fn failing_requests_are_a_problem_although_the_pods_are_ready() {
     for (kind, status, age, expected) in [
         ("ServerError", 500, 0, &["ServerErrors"][..]),
         ("ServerError", 500, 300, &["ServerErrors"]),
+        ("ServerError", 502, 300, &["ServerErrors"]),
+        ("ServerError", 502, 390, &[]),
         ("ServerError", 503, 300, &[]),
         ("Timeout", 499, 0, &["RequestsTimeOut"]),
         ("RedirectLoop", 302, 0, &["RedirectLoop"]),
@@ -193,12 +196,14 @@ fn cause_in_a_secret_is_recorded_only_for_administrators() {
 }
 
 #[test]
-fn failed_volume_backup_is_one_problem_also_with_its_dead_node() {
-    for (is_ready, expected) in [("True", "BackupsFailing"), ("Unknown", "NodeNotReady")] {
+fn failed_volume_backup_is_notified_unless_its_node_is_dead() {
+    for (is_ready, expected) in [("True", "VolumeBackupsFailing"), ("Unknown", "NodeNotReady")] {
         let build = || {
             let mut cluster =
                 cluster(&json!({"Node//n2": {"conditions": [condition("Ready", is_ready)]}}));
-            let checks = json!([{"name": "volume backups", "state": "Degraded"}]);
+            let message = r#"the pre-backup hook of pod a/b failed: exit code 1: "hunter2""#;
+            let checks =
+                json!([{"name": "volume backups", "state": "Degraded", "message": message}]);
             cluster.add(
                 "BackupReport.ironclad.io//cluster",
                 json!({"status": {"checkTime": ago(9), "checks": checks}}),
@@ -222,7 +227,8 @@ fn failed_volume_backup_is_one_problem_also_with_its_dead_node() {
 
         let causes = scan(build, "").cluster_problems;
         assert_eq!(Vec::from_iter(causes.iter().map(|cause| &*cause.reason)), [expected]);
-        assert!(scan(build, "shop").problems[0].is_effect);
+        assert!(!causes[0].cause.contains("hunter2"), "{causes:?}");
+        assert_eq!(scan(build, "shop").problems[0].is_effect, is_ready == "Unknown");
     }
 }
 
