@@ -484,11 +484,14 @@ mod tests {
         let (mut client, server) = tokio::io::duplex(1 << 16);
         let service = tower::service_fn(handler);
         let (executor, driver) = inline_executor::inline_executor();
+        let mut builder = Builder::new(executor);
+        configure_for_apis(&mut builder);
 
         let connection = serve_http(
             Box::new(AuthorityFixup::new(server)),
             hyper_util::service::TowerToHyperService::new(service),
-            executor,
+            builder,
+            std::future::pending(),
             ctx.shutdown.clone(),
             ctx.sockets.clone(),
         );
