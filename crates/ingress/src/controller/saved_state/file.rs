@@ -16,6 +16,10 @@ use crate::config::Config;
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 const KEY_PURPOSE: &[u8] = b"ironclad-ingress saved state v1";
 
+/// Maximum size of the contents, which may be kept in `/run`. They are saved whole or not at all: the
+/// hosts of a namespace that was left out would go to any other that asks for them.
+const CONTENT_BYTES_MAX: usize = 32 << 20;
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StateError {
     #[error(transparent)]
@@ -24,6 +28,8 @@ pub(super) enum StateError {
     Json(#[from] serde_json::Error),
     #[error("the file is damaged, or from before a reboot or a change of the client key")]
     Cipher(#[from] aws_lc_rs::error::Unspecified),
+    #[error("the routes take {0} bytes, and the limit is {CONTENT_BYTES_MAX}")]
+    TooLarge(usize),
 }
 
 #[derive(Clone)]
@@ -60,6 +66,10 @@ impl StateFile {
 
     /// Replaces the contents atomically. They are not synced, because a reboot voids them anyway.
     pub(super) fn write(&self, mut contents: Vec<u8>) -> Result<(), StateError> {
+        if contents.len() > CONTENT_BYTES_MAX {
+            return Err(StateError::TooLarge(contents.len()));
+        }
+
         if self.read().is_ok_and(|current| current == contents) {
             #[expect(clippy::disallowed_methods, reason = "file times follow the real clock")]
             return Ok(daemon::private_files::append(&self.path)?.set_modified(SystemTime::now())?);
@@ -127,6 +137,15 @@ mod tests {
         assert_eq!(file.read().unwrap(), CONTENTS);
         assert_eq!(file.path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         assert!(!String::from_utf8_lossy(&std::fs::read(&file.path).unwrap()).contains("PRIVATE"));
+    }
+
+    #[test]
+    fn oversized_state_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+
+        let result = written_file(&dir).write(vec![0; CONTENT_BYTES_MAX + 1]);
+
+        assert!(matches!(result, Err(StateError::TooLarge(_))));
     }
 
     #[test]

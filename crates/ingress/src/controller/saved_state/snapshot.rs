@@ -20,10 +20,6 @@ use crate::gateway::resources::{
 use crate::inputs::dependencies::Dependencies;
 use crate::inputs::{SERVICE_INDEX, secrets};
 
-/// Maximum size of the tenants' objects, which may be kept in `/run`. The largest namespaces are left
-/// out until the rest fits.
-const TENANT_BYTES_MAX: usize = 32 << 20;
-
 /// The objects of each watched kind, by namespace.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Snapshot(BTreeMap<String, BTreeMap<String, Vec<Box<RawValue>>>>);
@@ -129,8 +125,6 @@ impl Snapshot {
     pub(crate) fn take(view: &ClusterView) -> serde_json::Result<Self> {
         let mut saver = Saver { view, snapshot: Self::default() };
         visit_kinds(&mut saver)?;
-
-        saver.snapshot.shrink_to(TENANT_BYTES_MAX);
         Ok(saver.snapshot)
     }
 
@@ -146,51 +140,5 @@ impl Snapshot {
             dependencies: Arc::default(),
             failing_hosts: BTreeSet::new(),
         })
-    }
-
-    fn shrink_to(&mut self, bytes_max: usize) {
-        let mut sizes = BTreeMap::<String, usize>::new();
-        for (namespace, objects) in self.0.values().flatten() {
-            let bytes: usize = objects.iter().map(|json| json.get().len()).sum();
-            *sizes.entry(namespace.clone()).or_default() += bytes;
-        }
-        sizes.remove("");
-
-        let mut sizes = Vec::from_iter(sizes);
-        sizes.sort_by_key(|(_, bytes)| *bytes);
-
-        let mut total = 0;
-        for (namespace, bytes) in sizes {
-            total += bytes;
-            if total > bytes_max {
-                tracing::warn!(namespace, bytes, "the namespace's routes are too large to save");
-                for namespaces in self.0.values_mut() {
-                    namespaces.remove(&namespace);
-                }
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn oversized_snapshot_loses_only_the_largest_namespace() {
-        let large = "x".repeat(60);
-        let objects = json!({
-            "Node": {"": [large, large, large]},
-            "Ingress": {"hostile": [large], "shop": [large]},
-            "Secret": {"hostile": [large]},
-        });
-        let mut snapshot: Snapshot = serde_json::from_str(&objects.to_string()).unwrap();
-
-        snapshot.shrink_to(150);
-
-        let namespaces = Vec::from_iter(snapshot.0.values().flat_map(BTreeMap::keys));
-        assert_eq!(namespaces, ["shop", ""]);
     }
 }
