@@ -28,6 +28,9 @@ const EXCLUDE_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-
 /// The namespace and name of the Service that reserves a pool address for the built-in controller.
 const INGRESS_RESERVATION: (&str, &str) = ("kube-system", "ironclad-ingress");
 
+/// The Service of the API servers. It lists those that advertise an address other than loopback.
+const API_SERVICE: (&str, &str) = ("default", "kubernetes");
+
 /// How long a LoadBalancer Service may lack an address before it needs attention.
 const ADDRESS_GRACE_SECONDS: i64 = 30;
 
@@ -62,6 +65,10 @@ pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
             None => return Assessment::unknown("its endpoints cannot be read"),
         },
     };
+
+    if ready == 0 && (service.namespace(), service.name()) == API_SERVICE {
+        return Assessment::new("no API server advertises an address for pods", None);
+    }
 
     let mut findings = if ready == 0 || spec.selector.is_some() {
         backend_findings(cluster, service)

@@ -198,7 +198,7 @@ impl Report {
             );
 
             details.extend(problems.iter().map(|problem| format!("{}: {problem}\n", host.name())));
-            if host.status.heartbeat_time.is_none() {
+            if !problems.is_empty() {
                 self.problems.push(format!("host {}", host.name()));
             }
         }
