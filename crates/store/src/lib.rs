@@ -36,6 +36,9 @@ pub use storage::data_dir::has_data;
 /// holds the etcd protocol version, which clients use to detect features.
 pub const RELEASE_HEADER: &str = "ironclad-release";
 
+/// Response header of `Maintenance.Status`: the disk of this member, which is one of several, is full.
+pub const DISK_FULL_HEADER: &str = "ironclad-disk-full";
+
 /// Request metadata of `KV.Range`: the size in bytes after which the response ends, with `more` set.
 /// The etcd API itself limits a range only by key count.
 pub const RANGE_BYTES_HEADER: &str = "ironclad-range-bytes";

@@ -29,7 +29,7 @@ use crate::server::metrics::ServerMetrics;
 use crate::server::pipeline::{self, PIPELINE_QUEUE_CAPACITY};
 use crate::server::recovery::Recovery;
 use crate::server::startup::{self, LoadedMember};
-use crate::server::{PENDING_PROPOSAL_BYTES_MAX, RAFT_QUEUE_CAPACITY, Server, join};
+use crate::server::{PENDING_PROPOSAL_BYTES_MAX, RAFT_QUEUE_CAPACITY, Server, disk_space, join};
 use crate::storage::fence;
 use crate::storage::wal::SyncTimer;
 use crate::watch::WatcherRegistry;
@@ -167,7 +167,7 @@ async fn open_member(config: &Config, ctx: &Context) -> anyhow::Result<Store> {
     Ok(Store { routes: routes(&services).await, server: server.clone() })
 }
 
-/// Starts lease expiry, member publication, auto-compaction and automatic defragmentation.
+/// Starts lease expiry, disk checks, member publication, auto-compaction and automatic defragmentation.
 fn start_background_work(
     server: &Arc<Server>,
     config: &Config,
@@ -197,6 +197,7 @@ fn start_background_work(
         let work = async {
             tokio::join!(
                 background.expire_leases(),
+                disk_space::monitor(&background),
                 publish(&background, local_member),
                 background.run_auto_compaction(retention)
             );

@@ -38,6 +38,10 @@ pub use range::{PageOptions, RangeResult};
 use range::RevisionWindow;
 use txn::WriteTxn;
 
+/// The alarm type of a member whose disk is full. Unlike `NOSPACE`, it blocks no write by itself.
+/// etcd has no such type, so clients do not see it. 0.2.0 replicates it like any other number.
+pub const DISK_FULL_ALARM: i32 = 100;
+
 /// Bytes of recent events kept in memory for slightly lagging watchers.
 const RECENT_BYTES_MAX: usize = 16 << 20;
 
@@ -198,10 +202,17 @@ impl MvccStore {
         self.live_bytes
     }
 
-    /// Iterates over the active alarms with their member IDs.
+    /// Iterates over the active alarms of etcd's types, with their member IDs.
     pub fn alarms(&self) -> impl Iterator<Item = (u64, AlarmType)> {
         let to_alarm_type = |kind: i32| AlarmType::try_from(kind).unwrap_or(AlarmType::None);
-        self.alarms.iter().map(move |(member, kind)| (*member, to_alarm_type(*kind)))
+        let alarms = self.alarms.iter().filter(|(_, kind)| *kind != DISK_FULL_ALARM);
+        alarms.map(move |(member, kind)| (*member, to_alarm_type(*kind)))
+    }
+
+    /// Returns whether a member has raised [`DISK_FULL_ALARM`].
+    #[must_use]
+    pub fn has_full_disk(&self, member: u64) -> bool {
+        self.alarms.contains(&(member, DISK_FULL_ALARM))
     }
 
     /// Returns whether any member has a `NOSPACE` alarm.

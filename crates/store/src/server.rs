@@ -5,6 +5,7 @@
 
 pub(crate) mod auto_defragment;
 pub mod defragment;
+pub(crate) mod disk_space;
 pub mod join;
 pub mod metrics;
 pub mod pipeline;
@@ -253,11 +254,12 @@ impl Server {
 
     /// Checks the storage quota and free disk space.
     ///
-    /// Raises this member's `NOSPACE` alarm when either is exhausted. It also clears the alarm,
-    /// because a single-process cluster has no other way to.
+    /// Raises this member's `NOSPACE` alarm when the quota, or the disk of a sole voter, is exhausted.
+    /// It also clears the alarm, because a single-process cluster has no other way to.
     ///
     /// # Errors
-    /// Fails if any member is out of space or the alarm cannot be replicated.
+    /// Fails if any member has that alarm, no quorum of voters has disk space, or the alarm cannot
+    /// be replicated.
     pub async fn check_quota(&self) -> Result<(), RequestError> {
         let local_id = self.identity.member;
         let (bytes, local_alarm, other_alarms) = {
@@ -270,13 +272,13 @@ impl Server {
 
         // Clear the alarm at a lower threshold to prevent flapping.
         let quota = if local_alarm { self.quota_bytes / 10 * 9 } else { self.quota_bytes };
-        let full = bytes > quota
-            || (if local_alarm { self.check_disk_space() } else { self.disk_is_full() });
+        let is_disk_full = if local_alarm { self.check_disk_space() } else { self.disk_is_full() };
+        let full = bytes > quota || (is_disk_full && self.is_sole_voter());
 
         if full != local_alarm {
             self.set_space_alarm(local_id, full).await?;
         }
-        if full || other_alarms {
+        if full || other_alarms || !self.quorum_has_room() {
             return Err(Error::NoSpace.into());
         }
 
@@ -288,11 +290,44 @@ impl Server {
     /// # Errors
     /// Fails if the proposal fails.
     pub async fn set_space_alarm(&self, member_id: u64, full: bool) -> Result<(), RequestError> {
-        let action = if full { AlarmAction::Activate } else { AlarmAction::Deactivate };
+        self.set_alarm(member_id, AlarmType::Nospace.into(), full).await
+    }
+
+    async fn set_alarm(
+        &self,
+        member_id: u64,
+        alarm: i32,
+        is_raised: bool,
+    ) -> Result<(), RequestError> {
+        let action = if is_raised { AlarmAction::Activate } else { AlarmAction::Deactivate };
         let action = action.into();
-        let alarm = AlarmType::Nospace.into();
         let alarm = wire::etcdserverpb::AlarmRequest { action, member_id, alarm };
         self.propose(&Proposer::Store, &Op::Alarm(alarm)).await.map(drop)
+    }
+
+    fn is_sole_voter(&self) -> bool {
+        self.members.borrow().voters() == [self.identity.member]
+    }
+
+    /// Returns the voters that have not reported a full disk.
+    #[must_use]
+    pub fn voters_with_room(&self) -> Vec<u64> {
+        let applied = self.applied.read();
+        let mut voters = applied.members.voters();
+        voters.retain(|voter| !applied.mvcc.has_full_disk(*voter));
+        voters
+    }
+
+    fn quorum_has_room(&self) -> bool {
+        let applied = self.applied.read();
+        let voters = applied.members.voters();
+        let full = voters.iter().filter(|voter| applied.mvcc.has_full_disk(**voter)).count();
+        full == 0 || full * 2 < voters.len()
+    }
+
+    /// Returns whether this member's disk is full, and the cluster has other voters.
+    pub(crate) fn is_full_among_peers(&self) -> bool {
+        self.disk_full.load(Ordering::Relaxed) && !self.is_sole_voter()
     }
 
     /// Returns whether the disk is full. Rechecks only if it was full last time.

@@ -28,7 +28,7 @@ const DISK_MOUNT_OPTIONS: &str = "size=400m";
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Free space below the store's reserve.
-const LOW_FREE_BYTES: u64 = 32 << 20;
+pub(crate) const LOW_FREE_BYTES: u64 = 32 << 20;
 
 /// How long the disk stays full: enough for a failed process to restart and for the cluster to
 /// react.
@@ -79,7 +79,7 @@ pub(crate) async fn wait_for_renewal(certificate: &Path) -> anyhow::Result<()> {
 }
 
 /// Nearly fills a store's disk and waits until writes are rejected for lack of space.
-pub(crate) async fn exhaust_store_disk(client: &Client, filler: &Path) -> anyhow::Result<()> {
+async fn exhaust_store_disk(client: &Client, filler: &Path) -> anyhow::Result<()> {
     fill(filler, LOW_FREE_BYTES)?;
     let rejection = write_until(client, "full", WriteOutcome::Rejected).await?;
     ensure!(rejection.contains("database space exceeded"), "refused with {rejection}");
@@ -87,7 +87,7 @@ pub(crate) async fn exhaust_store_disk(client: &Client, filler: &Path) -> anyhow
 }
 
 /// Grows `file` until `leave` bytes of the disk are free.
-fn fill(file: &Path, leave: u64) -> anyhow::Result<()> {
+pub(crate) fn fill(file: &Path, leave: u64) -> anyhow::Result<()> {
     let mut file = File::create(file)?;
     let mut size = 1 << 20;
     while size > 0 {

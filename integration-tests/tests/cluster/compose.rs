@@ -297,7 +297,7 @@ async fn upgrade(docker: &Docker, ip: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fills a member's disk: writes block but Service traffic continues. Runs last because the tmpfs
+/// Fills a member's disk: writes and Service traffic continue. Runs last because the tmpfs
 /// does not survive a restart.
 async fn full_disk(docker: &Docker, client: &Client, ip: &str) -> anyhow::Result<()> {
     let mount_small_disk = "cd /var/lib/ironclad; grep -q /ironclad/store /proc/mounts || \
@@ -311,7 +311,8 @@ async fn full_disk(docker: &Docker, client: &Client, ip: &str) -> anyhow::Result
 
     let load = LoadGenerator::start(WORKER3_NODE_PORT);
     let filler = docker.data_path("control3", "store/filler")?;
-    disk_full::exhaust_store_disk(client, &filler).await?;
+    disk_full::fill(&filler, disk_full::LOW_FREE_BYTES)?;
+    disk_full::write_until(client, "full", WriteOutcome::Accepted).await?;
     std::fs::remove_file(filler)?;
     disk_full::write_until(client, "free", WriteOutcome::Accepted).await?;
     println!("{} requests while a member's disk was full, none failed", load.stop().await?);

@@ -11,7 +11,7 @@ use client::{Cache, Client, InformerSpec, Patch};
 use daemon::Context;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
-use kinds::host::{DaemonState, GRACE_PERIOD, Host, HostSpec};
+use kinds::host::{DISK_SPACE_AVAILABLE, DaemonState, GRACE_PERIOD, Host, HostSpec};
 use kinds::{Condition, ConditionStatus, Time, condition};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -138,7 +138,18 @@ fn plan(
 fn unknown_status(host: &Host, now: Timestamp) -> Value {
     let message = "the host agent has stopped reporting";
     let mut conditions = host.status.conditions.clone();
+    let had_sick_store =
+        host.daemon("store").is_some_and(|store| store.state != DaemonState::Healthy);
+
     for old in &host.status.conditions {
+        // A store that runs out of disk space stops the host's process, so this explains the silence.
+        if had_sick_store
+            && old.type_ == DISK_SPACE_AVAILABLE
+            && old.status == ConditionStatus::False
+        {
+            continue;
+        }
+
         let reason = "HostAgentSilent".to_owned();
         let unknown = Condition::new(&old.type_, ConditionStatus::Unknown, reason, message, now);
         condition::set(&mut conditions, unknown);
@@ -224,6 +235,21 @@ mod tests {
         assert_eq!(marked.ready(), ConditionStatus::Unknown);
         assert_eq!(marked.daemon("dns").unwrap().state, DaemonState::Unknown);
         assert_eq!(plan(&[Arc::new(marked)], &[], &silent, NOW), []);
+    }
+
+    #[test]
+    fn silent_host_keeps_the_full_disk_of_its_store() {
+        for (state, expected) in
+            [(DaemonState::Degraded, "False"), (DaemonState::Healthy, "Unknown")]
+        {
+            let mut host = Host::clone(&host("a", json!({})));
+            host.status.daemons[0].name = "store".into();
+            host.status.daemons[0].state = state;
+            host.status.conditions =
+                vec![Condition::new(DISK_SPACE_AVAILABLE, false, String::new(), "", NOW)];
+
+            assert_eq!(unknown_status(&host, NOW)["status"]["conditions"][0]["status"], expected);
+        }
     }
 
     #[test]

@@ -354,6 +354,8 @@ pub struct MemberStatus {
     pub raft_index: u64,
     /// Whether it has a leader, and therefore a quorum.
     pub has_leader: bool,
+    /// Whether its disk is full, so that it may exit at any write.
+    pub is_disk_full: bool,
     /// Active alarms, and an error if there is no leader.
     pub errors: Vec<String>,
 }
@@ -413,6 +415,7 @@ async fn read_status(data_dir: &DataDir, address: &str) -> anyhow::Result<Member
         cluster_id: header.cluster_id,
         raft_index: status.raft_index,
         has_leader: status.leader != 0,
+        is_disk_full: headers.contains_key(store::DISK_FULL_HEADER),
         errors: status.errors,
     })
 }

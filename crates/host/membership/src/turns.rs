@@ -53,7 +53,7 @@ impl From<client::Error> for Blocked {
 /// The voting members of the store, as one host has just probed them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Voters {
-    /// The addresses of those that respond and have a leader.
+    /// The addresses of those that respond, and have a leader and disk space.
     pub up: Vec<String>,
     /// The addresses of the others.
     pub down: Vec<String>,
@@ -69,7 +69,7 @@ impl Voters {
         for MemberReport { address, state } in members::member_reports(data_dir).await? {
             match state {
                 Ok(status) if status.role == StoreRole::Learner => {}
-                Ok(status) if status.has_leader => voters.up.push(address),
+                Ok(status) if status.has_leader && !status.is_disk_full => voters.up.push(address),
                 _ => voters.down.push(address),
             }
         }

@@ -217,7 +217,8 @@ enum CheckError {
 }
 
 fn alarms(server: &Server) -> Vec<AlarmType> {
-    server.applied.read().mvcc.alarms().map(|(_, alarm)| alarm).collect()
+    let own_disk = server.is_full_among_peers().then_some(AlarmType::Nospace);
+    server.applied.read().mvcc.alarms().map(|(_, alarm)| alarm).chain(own_disk).collect()
 }
 
 /// Checks that a read can be served. Serializable reads always can.

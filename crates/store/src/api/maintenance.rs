@@ -81,6 +81,9 @@ impl Maintenance for Services {
     ) -> Result<Response<StatusResponse>, Status> {
         self.require_user(request).await?;
         let server = &self.server;
+        let is_disk_full = server.is_full_among_peers();
+        let disk_error = is_disk_full.then(|| "its disk is full".to_owned());
+
         let applied = server.applied.read();
         let to_i64 = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         let in_use = applied.mvcc.bytes() as u64;
@@ -100,7 +103,7 @@ impl Maintenance for Services {
             raft_index: server.committed.load(Ordering::Relaxed),
             raft_term: server.term.load(Ordering::Relaxed),
             raft_applied_index: applied.entry_id.index,
-            errors: no_leader_error.into_iter().chain(errors).collect(),
+            errors: no_leader_error.into_iter().chain(errors).chain(disk_error).collect(),
             db_size_in_use: to_i64(in_use),
             is_learner: applied.members.get(server.identity.member).is_some_and(|m| m.is_learner),
             storage_version: VERSION.to_owned(),
@@ -110,6 +113,9 @@ impl Maintenance for Services {
 
         let release = tonic::metadata::MetadataValue::from_static(env!("CARGO_PKG_VERSION"));
         response.metadata_mut().insert(crate::RELEASE_HEADER, release);
+        if is_disk_full {
+            response.metadata_mut().insert(crate::DISK_FULL_HEADER, 1_u32.into());
+        }
         Ok(response)
     }
 

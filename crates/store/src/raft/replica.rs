@@ -79,6 +79,8 @@ pub enum ReplicaInput {
     Transfer(u64),
     /// Transfers leadership to the most up-to-date voter.
     TransferToBest,
+    /// Transfers leadership to one of these voters, if one is active and has all committed entries.
+    TransferToAnyOf(Vec<u64>),
     /// A peer is unreachable.
     Unreachable(u64),
     /// Reports whether a snapshot reached a peer.
@@ -424,6 +426,7 @@ impl<D: Disk> Replica<D> {
                     self.node.transfer_leader(transferee);
                 }
             }
+            ReplicaInput::TransferToAnyOf(voters) => self.transfer_to_any_of(voters),
             ReplicaInput::Unreachable(id) => self.node.report_unreachable(id),
             ReplicaInput::SnapshotSent(id, delivered) => self.node.report_snapshot(id, delivered),
             ReplicaInput::Snapshot(entry_id) => self.node.set_snapshot(entry_id),
@@ -606,6 +609,17 @@ impl<D: Disk> Replica<D> {
             _ => active >= quorum(remaining.len()),
         };
         if healthy { Ok(()) } else { Err(MemberError::Unhealthy.into()) }
+    }
+
+    /// Raft drops proposals during a transfer, so none starts that would have to wait.
+    fn transfer_to_any_of(&mut self, voters: Vec<u64>) {
+        let is_ready =
+            |id: &u64| self.is_active(*id) && self.node.matched(*id) >= self.node.committed();
+        if self.node.is_leader()
+            && let Some(transferee) = voters.into_iter().find(is_ready)
+        {
+            self.node.transfer_leader(transferee);
+        }
     }
 
     /// Returns the active voter with the highest match index, if this member is the leader.

@@ -635,7 +635,11 @@ fn extend_batch(
     let deadline = server.clock.monotonic() + patience;
 
     while batch.bytes < BATCH_BYTES_MAX {
-        let job = if batch.bytes < DEFERRED_BYTES_MAX && batch.removed.is_empty() {
+        let job = if server.is_full_among_peers() {
+            // The others go on writing, and a commit that fails would stop this member. The WAL's
+            // preallocated space lasts long enough for the host to report the disk.
+            jobs.recv_timeout(patience).ok()?
+        } else if batch.bytes < DEFERRED_BYTES_MAX && batch.removed.is_empty() {
             // The WAL has grown regardless.
             server.check_disk_space();
             let _busy = snapshots.try_send(SnapshotRequest::IfDue);

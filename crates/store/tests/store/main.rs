@@ -3,6 +3,7 @@
 
 mod data_loss;
 mod fence;
+mod full_disk;
 mod model;
 mod power_loss;
 mod reopen;

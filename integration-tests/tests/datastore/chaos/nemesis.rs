@@ -12,10 +12,9 @@ use nix::sys::signal::Signal;
 use testkit::sim::Rng;
 use testkit::wait::eventually;
 use tokio::task::JoinSet;
-use wire::etcdserverpb::alarm_request::AlarmAction;
 use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::maintenance_client::MaintenanceClient;
-use wire::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, DeleteRangeRequest, StatusRequest};
+use wire::etcdserverpb::{DeleteRangeRequest, StatusRequest};
 
 use super::clients::{Clients, REQUEST_TIMEOUT};
 
@@ -168,15 +167,21 @@ impl Nemesis<'_> {
         let rejected_before = self.clients.rejected.load(Ordering::Relaxed);
         self.cluster.fill_disk(index, NetnsStoreCluster::reserve_bytes() / 2)?;
 
-        eventually("writes are rejected", async || {
-            ensure!(clients.rejected.load(Ordering::Relaxed) > rejected_before, "none was");
+        eventually("the member reports its disk, and does not lead", async || {
+            let mut client = MaintenanceClient::new(clients.channel(index));
+            let errors = client.status(StatusRequest {}).await?.into_inner().errors;
+            ensure!(errors == ["its disk is full"] && leader(clients).await? != index);
             Ok(())
         })
         .await?;
 
-        ensure!(!alarms(clients).await?.is_empty(), "no alarm");
         self.cluster.fill_disk(index, 0)?;
         tokio::time::sleep(DISK_FULL_DURATION).await;
+        clients.wait_for_progress("writes continue on the others", async || Ok(())).await?;
+        ensure!(
+            clients.rejected.load(Ordering::Relaxed) == rejected_before,
+            "a write was rejected"
+        );
         self.cluster.free_disk(index)?;
 
         let cluster = &mut *self.cluster;
@@ -185,10 +190,6 @@ impl Nemesis<'_> {
                 if let Some(exit_status) = cluster.exit_status(index)? {
                     eprintln!("m{index} exited: {exit_status}");
                     cluster.start(index)?;
-                }
-
-                for alarm in alarms(clients).await? {
-                    alarm_call(clients, AlarmAction::Deactivate, alarm).await?;
                 }
                 Ok(())
             })
@@ -247,30 +248,4 @@ async fn leader(clients: &Clients) -> anyhow::Result<usize> {
         latest_leader.map(|(_, index)| index).context("no leader")
     })
     .await
-}
-
-async fn alarms(clients: &Clients) -> anyhow::Result<Vec<AlarmMember>> {
-    alarm_call(clients, AlarmAction::Get, AlarmMember::default()).await
-}
-
-/// Sends an alarm request to the first member that responds.
-async fn alarm_call(
-    clients: &Clients,
-    action: AlarmAction,
-    alarm_member: AlarmMember,
-) -> anyhow::Result<Vec<AlarmMember>> {
-    let alarm = if alarm_member.alarm == 0 { AlarmType::None.into() } else { alarm_member.alarm };
-    let request = AlarmRequest { action: action.into(), member_id: alarm_member.member_id, alarm };
-    let mut last_error = anyhow::anyhow!("no member was contacted");
-
-    for index in 0..MEMBERS {
-        let mut client = MaintenanceClient::new(clients.channel(index));
-        match tokio::time::timeout(REQUEST_TIMEOUT, client.alarm(request)).await {
-            Ok(Ok(response)) => return Ok(response.into_inner().alarms),
-            Ok(Err(status)) => last_error = status.into(),
-            Err(elapsed) => last_error = elapsed.into(),
-        }
-    }
-
-    Err(last_error)
 }

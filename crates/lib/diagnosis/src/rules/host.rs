@@ -33,14 +33,16 @@ struct ConditionRule {
     advice: &'static str,
 }
 
+const DISK_RULE: ConditionRule = ConditionRule {
+    condition: host::DISK_SPACE_AVAILABLE,
+    reason: "DiskFillingUp",
+    severity: Health::Degraded,
+    predicate: "is running out of disk space",
+    advice: "Enlarge the disk, or free space, for example with 'ironclad image prune'",
+};
+
 const CONDITION_RULES: [ConditionRule; 7] = [
-    ConditionRule {
-        condition: host::DISK_SPACE_AVAILABLE,
-        reason: "DiskFillingUp",
-        severity: Health::Degraded,
-        predicate: "is running out of disk space",
-        advice: "Enlarge the disk, or free space, for example with 'ironclad image prune'",
-    },
+    DISK_RULE,
     ConditionRule {
         condition: host::CERTIFICATES_VALID,
         reason: "CertificateExpiring",
@@ -115,8 +117,34 @@ pub(super) fn is_rebooting(cluster: &Cluster, name: &str) -> bool {
     announced.is_some_and(|time| cluster.seconds_since(time.0).abs() < REBOOT_SECONDS)
 }
 
+/// Returns what a host last said about its lack of disk space, if its store member suffered too.
+fn store_disk_shortage(host: &Host) -> Option<&str> {
+    host.daemon("store").filter(|store| store.state != DaemonState::Healthy)?;
+    let disk = kinds::condition::find(&host.status.conditions, host::DISK_SPACE_AVAILABLE)?;
+    (disk.status == ConditionStatus::False).then(|| text::clause(&disk.message))
+}
+
+/// Reports a full disk under a store member. It explains what else fails on that host, which may
+/// since have stopped.
+pub(super) fn full_store_disk(cluster: &Cluster, name: &str) -> Option<Finding> {
+    let host = find(cluster, name)?;
+    let shortage = store_disk_shortage(&host)?;
+
+    let this = ObjectRef::new::<Host>("", name);
+    let effect = if is_silent(cluster, &host) {
+        "It has stopped reporting"
+    } else {
+        "Its store member is not healthy"
+    };
+    let ConditionRule { reason, predicate, advice, .. } = DISK_RULE;
+    let cause =
+        format!("{this} {predicate}: {shortage}. {effect}.{}", quorum_margin(cluster, name));
+    Some(on_host(Finding::new(reason, &this, cause).advice(advice)))
+}
+
 fn has_working_member(cluster: &Cluster, host: &Host) -> bool {
     !is_silent(cluster, host)
+        && store_disk_shortage(host).is_none()
         && host.daemon("store").is_none_or(|store| store.state != DaemonState::Failed)
 }
 
@@ -156,6 +184,9 @@ pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
     }
     if is_rebooting(cluster, host.name()) {
         return Assessment::progressing("rebooting");
+    }
+    if let Some(finding) = full_store_disk(cluster, host.name()) {
+        return Assessment::new("out of disk space", [finding]);
     }
 
     // A dead host is one problem, which its Node reports.

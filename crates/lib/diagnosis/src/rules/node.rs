@@ -39,13 +39,20 @@ pub(super) fn outage(cluster: &Cluster, name: &str) -> Vec<Finding> {
 /// Returns what the node's conditions report.
 pub(super) fn problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
     if !node.is_ready() {
-        let finding = host::failed_node_agent(cluster, node.name())
+        let finding = host::full_store_disk(cluster, node.name())
+            .or_else(|| host::failed_node_agent(cluster, node.name()))
             .unwrap_or_else(|| not_ready(cluster, node));
         return vec![finding.progressing_if(host::is_rebooting(cluster, node.name()))];
     }
 
     let conditions = node.conditions().into_iter().filter(|condition| condition.is_true());
     let findings = conditions.filter_map(|condition| {
+        if condition.type_ == "DiskPressure"
+            && let Some(finding) = host::full_store_disk(cluster, node.name())
+        {
+            return Some(finding);
+        }
+
         let (problem, advice) = match condition.type_.as_str() {
             "MemoryPressure" => ("is low on memory", "Set memory limits, or move pods elsewhere"),
             "DiskPressure" => ("is low on disk space", "Free disk space on the host"),
