@@ -98,6 +98,9 @@ async fn find_last_backup(
     ensure!(permission != Permission::Read, writer::read_only_message(&target));
 
     let Some(verified) = History::read(data_dir).verified_in(&target.location) else {
+        if config.interval_s != 0 {
+            target.check_writable().await?;
+        }
         return Ok(Observation::NoneYet(target.location));
     };
 
@@ -136,4 +139,40 @@ async fn digest(target: &Target, name: &BackupName) -> anyhow::Result<Vec<u8>> {
         digest.update(&chunk);
     }
     Ok(digest.finalize().to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use host::component_status::State;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn broken_target_is_reported_before_the_first_backup() {
+        let scratch = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::new(Some(scratch.path()));
+        let in_directory = |dir| BackupConfig { dir, ..BackupConfig::default() };
+
+        let mut unreachable = BackupConfig::default();
+        unreachable.s3.url = "s3://bucket".into();
+        unreachable.s3.endpoint = "http://127.0.0.1:1".into();
+        unreachable.s3.access_key_id = "id".into();
+        unreachable.s3.secret_access_key = "secret".into();
+
+        for (config, expected) in [
+            (in_directory(scratch.path().join("new")), State::Warning),
+            (in_directory("/proc/backups".into()), State::Degraded),
+            (unreachable, State::Degraded),
+        ] {
+            let observed = observe(&config, &data_dir).await;
+            let status = History::default().status(
+                &observed,
+                &config,
+                Duration::ZERO,
+                jiff::Timestamp::UNIX_EPOCH,
+            );
+            assert_eq!(status.state, expected, "{observed:?}");
+        }
+        assert_eq!(scratch.path().read_dir().unwrap().count(), 0);
+    }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use daemon::net::http_client::system_roots;
 use futures::TryStreamExt as _;
 use host::settings::S3Config;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
@@ -49,6 +50,9 @@ impl Location {
 
         // The endpoint's scheme decides whether TLS is used.
         let mut options = ClientOptions::new().with_allow_http(true).with_timeout(REQUEST_TIMEOUT);
+
+        // The system's verifier does not start without CA certificates, which plain HTTP does not need.
+        options = options.with_no_system_certificates(system_roots().is_empty());
         if let Some(file) = &config.ca_file {
             let pem =
                 std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;

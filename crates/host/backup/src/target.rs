@@ -1,5 +1,6 @@
 //! The place where backups are kept: a directory or an S3 bucket.
 
+use std::io::Write as _;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
@@ -18,6 +19,8 @@ use crate::s3;
 
 /// The file systems whose data is on other hosts: NFS, SMB2, CIFS, Ceph and FUSE.
 const REMOTE_FILE_SYSTEMS: [u32; 5] = [0x6969, 0xFE53_4D42, 0xFF53_4D42, 0x00C3_6400, 0x6573_5546];
+
+const PROBE: &[u8] = b"Ironclad checks that it can write here.\n";
 
 /// A directory or bucket with backups. Each method fails with a message that names it.
 #[derive(Debug, Clone)]
@@ -81,6 +84,21 @@ impl Target {
             Ok(())
         };
         write.await.map_err(|error| self.explain(&error))
+    }
+
+    /// Checks that a file can be written. It creates no directory, whose disk may be mounted later.
+    pub(crate) async fn check_writable(&self) -> anyhow::Result<()> {
+        if let Some(dir) = &self.dir {
+            let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(dir);
+            let written =
+                tempfile::tempfile_in(existing).and_then(|mut file| file.write_all(PROBE));
+            return written.map_err(|error| self.explain(&error.into()));
+        }
+
+        let path = format!("probe-{:016x}", rand::random::<u64>());
+        self.write(&path, Bytes::from_static(PROBE)).await?;
+        let _may_be_append_only = self.delete(&path).await;
+        Ok(())
     }
 
     /// Reads a file that may not exist.
