@@ -25,6 +25,7 @@ pub(crate) fn trials() -> Vec<Trial> {
 
     vec![
         host::trial("backup_restores_onto_a_new_host_unless_damaged", restores_unless_damaged),
+        host::trial("backup_restore_revives_no_revoked_grant", revives_no_grant),
         host::trial("backup_is_encrypted_in_the_age_format", encrypts).requires("age", has_age),
         host::trial("backup_target_has_one_writer_and_status_looks_at_it", has_one_writer),
         host::trial("backup_is_taken_before_an_upgrade", backs_up_before_upgrade),
@@ -114,6 +115,37 @@ fn restores_unless_damaged() -> anyhow::Result<()> {
     let stranger = start_cluster(&[])?;
     stranger.run_cli(&["down"])?;
     expect_error(stranger.run_cli(&["restore", &file]), "belongs to another cluster")
+}
+
+fn revives_no_grant() -> anyhow::Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let [file, kubeconfig] = ["backup", "kubeconfig"].map(|name| path_in(&scratch, name));
+    let cluster = start_cluster(&[])?;
+    let grant = || {
+        let server = cluster.address();
+        let printed =
+            cluster.run_cli(&["access", "grant", "ann", "--role", "admin", "--server", &server])?;
+        anyhow::Ok(fs::write(&kubeconfig, printed)?)
+    };
+    let is_accepted = || {
+        let mut get = Command::new(binary_path("ironclad")?);
+        let output = get.args(["get", "configmaps", "--kubeconfig", &kubeconfig]).output()?;
+        anyhow::Ok(output.status.success())
+    };
+
+    grant()?;
+    ensure!(is_accepted()?);
+    cluster.run_cli(&["backup", "create", "--output", &file])?;
+    cluster.run_cli(&["access", "revoke", "ann"])?;
+
+    cluster.run_cli(&["down"])?;
+    ensure!(cluster.run_cli(&["restore", &file])?.contains("the access of ann is revoked"));
+    cluster.up()?;
+    ensure!(!is_accepted()? && cluster.run_cli(&["access", "list"])?.contains("revoked"));
+
+    grant()?;
+    ensure!(is_accepted()?);
+    Ok(())
 }
 
 fn has_one_writer() -> anyhow::Result<()> {
@@ -262,7 +294,13 @@ fn schedule_uploads() -> anyhow::Result<()> {
 
     let replacement = Cluster::new()?;
     fs::write(replacement.dir().join("ironclad.toml"), s3_settings)?;
-    replacement.run_cli(&["restore", url])?;
+
+    // Plain HTTP needs no CA certificates.
+    let mut restore = Command::new(binary_path("ironclad")?);
+    restore.args(["restore", url, "--data-dir"]).arg(replacement.dir());
+    let output = restore.env("SSL_CERT_FILE", "/dev/null").env_remove("SSL_CERT_DIR").output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
     replacement.up()?;
     ensure!(has_config_map(&replacement, "precious")?);
     Ok(())

@@ -7,6 +7,7 @@
 //! Each keeps the old data aside, and changes the data directory through a `Transaction`, so that
 //! it takes effect completely or not at all.
 
+mod grants;
 pub mod rejoin;
 pub mod reset;
 pub mod restore;
@@ -38,6 +39,8 @@ pub struct Recovered {
     pub former_members: Vec<String>,
     /// A copy of the administrator's `EncryptionConfiguration` from the backup, if it has one.
     pub encryption_config: Option<PathBuf>,
+    /// The names of the grants of `ironclad access` that a restore has revoked.
+    pub revoked_grants: Vec<String>,
 }
 
 /// Completes a restore, reset or rejoin that was interrupted after its commit point. Call this

@@ -54,7 +54,13 @@ pub fn run(data_dir: &DataDir, options: ResetOptions) -> anyhow::Result<Recovere
     stage_sole_member(&mut transaction, data_dir, &host.store_dir, state)?;
 
     let old_data = transaction.commit()?;
-    Ok(Recovered { keys, old_data, former_members: others.addresses(), encryption_config: None })
+    Ok(Recovered {
+        keys,
+        old_data,
+        former_members: others.addresses(),
+        encryption_config: None,
+        revoked_grants: Vec::new(),
+    })
 }
 
 fn check_quorum_is_lost(

@@ -460,6 +460,13 @@ fn restore_cluster(
              that is gone for good, run 'ironclad backup create --take-over' once this one runs."
         );
     }
+    if !recovered.revoked_grants.is_empty() {
+        outln!(
+            "Warning: the access of {} is revoked, because a backup does not know of later revocations. \
+             'ironclad access list' shows their roles. Run 'ironclad access grant' for those who still need it.",
+            recovered.revoked_grants.join(", ")
+        );
+    }
     for warning in warnings {
         outln!("Warning: {warning}");
     }
