@@ -110,7 +110,7 @@ pub(crate) fn decide(
             location,
             ..
         }) if data.volume_id == volume.name => {
-            return Decision::Release { node: (*location).to_owned() };
+            return release_unless_in_doubt(location, &copies, options);
         }
         Some(copy) => {
             wanted.spec.options.from = vec![copy.id.clone()];
@@ -141,6 +141,23 @@ pub(crate) fn decide(
     match plan::plan(&wanted, survey).obstacle {
         Some(cause) => Decision::Ask(cause.message),
         None => Decision::Restore(Box::new(wanted.spec)),
+    }
+}
+
+/// Releases the data on `node`. Since the last backup, the volume may have been moved or restored to
+/// another node, so all must have responded.
+fn release_unless_in_doubt(
+    node: &str,
+    copies: &[DataCopy<'_>],
+    options: &RecoveryOptions,
+) -> Decision {
+    match copies.iter().find(|copy| matches!(copy.source, Source::SilentNode)) {
+        Some(silent) if !options.decline_newer => Decision::Ask(format!(
+            "node {} does not respond, and may have newer data. Start it, delete its Node if it is \
+             lost, or choose a copy",
+            silent.location
+        )),
+        _ => Decision::Release { node: node.to_owned() },
     }
 }
 

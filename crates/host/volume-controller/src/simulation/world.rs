@@ -511,12 +511,12 @@ impl World {
             .flat_map(|target| target.backups().filter(|(_, backup)| is_restorable(target, backup)))
     }
 
-    /// A worker that is down does not count. The pods of a restored cluster do not wait for it if
-    /// they still have the data that their last backup was read from.
+    /// A worker that is down counts too.
     fn newest_version(&self) -> Version {
-        let on_nodes = self.directories.iter().filter(|directory| {
-            self.is_up(&directory.node) && directory.report.state() != State::Incomplete
-        });
+        let on_nodes = self
+            .directories
+            .iter()
+            .filter(|directory| directory.report.state() != State::Incomplete);
         let own = self.restorable_backups().filter(|(point, _)| is_own(point));
         on_nodes
             .map(|directory| directory.version)
@@ -617,4 +617,29 @@ impl World {
         self.back_up(OTHER_CLUSTER, CLAIMS.len());
         Ok(())
     }
+}
+
+#[test]
+fn restored_cluster_waits_for_a_worker_that_may_have_newer_data() {
+    let mut world = World::new(None);
+    world.apply(Action::BackUp { volumes: CLAIMS.len() }).unwrap();
+
+    // The volumes were restored onto the worker while the server was away with the originals.
+    for volume in world.volumes.clone() {
+        let moved = VolumeInfo { node: NODES[1].to_owned(), ..volume };
+        world.add_directory(&moved, world.now, State::Idle);
+    }
+    world.apply(Action::ToggleWorker).unwrap();
+    world.apply(Action::RestoreCluster(0)).unwrap();
+    assert!(world.mounts().is_empty());
+
+    // The user can decline the worker's data for the whole cluster, or for some claims.
+    let declined = RecoveryOptions { decline_newer: true, ..RecoveryOptions::default() };
+    let decision = decide(&world.volumes[0], &world.survey(), &declined, NODES[0]);
+    assert_eq!(decision, Decision::Release { node: NODES[0].to_owned() });
+
+    let mut spec = NamespaceRestoreSpec { namespace: NAMESPACE.to_owned(), ..Default::default() };
+    spec.options.from = vec!["current".to_owned()];
+    spec.options.decline = vec!["node/worker".to_owned()];
+    assert!(world.restore(spec, usize::MAX) && !world.mounts().is_empty());
 }
