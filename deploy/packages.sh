@@ -37,8 +37,8 @@ BUILD_PACKAGES=(build-essential ca-certificates cmake pkg-config protobuf-compil
 FETCH_PACKAGES=(python3-pip)
 # Node runtime dependencies.
 NODE_PACKAGES=(containerd runc containernetworking-plugins nftables iproute2 e2fsprogs restic rsync)
-# The unit tests run rsync, and read the time zone database.
-UNIT_TEST_PACKAGES=(rsync tzdata)
+# The unit tests run restic and rsync, and read the time zone database.
+UNIT_TEST_PACKAGES=(restic rsync tzdata)
 # Tools that the other tests run without checking for them.
 BASIC_TEST_PACKAGES=(curl etcd-client iproute2 openssl procps)
 # Tools and reference implementations for the gate. A test that lacks one is skipped.

@@ -46,3 +46,33 @@ async fn write(config: &Config, time: Time) -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use testkit::fake_api::FakeApi;
+    use tokio::net::TcpListener;
+    use wire::apiserver::objects_server::ObjectsServer;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn shutdown_notice_fails_over_from_a_stopped_api_server() {
+        let api = FakeApi::new();
+        api.put("ironclad.io", "hosts", json!(Host::new("n1", Default::default())));
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let urls = format!("http://127.0.0.1:1,http://{}", listener.local_addr().unwrap());
+        let routes = tonic::service::Routes::new(ObjectsServer::new(api.clone()));
+        let ctx = Context::new(Default::default());
+        ctx.tasks
+            .spawn_critical("API", daemon::net::server::serve(listener, None, routes, ctx.clone()));
+
+        let mut config = Config { server: urls.parse().unwrap(), ..Config::default() };
+        config.host.node_name = "n1".into();
+        let written = tokio::time::timeout(TIMEOUT, write(&config, ctx.clock.now().into())).await;
+        written.unwrap().unwrap();
+
+        let host = api.get("ironclad.io", "hosts", "", "n1").unwrap();
+        assert!(host["status"]["shutdownTime"].is_string());
+    }
+}

@@ -269,6 +269,10 @@ impl Sample {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Stdio;
+
+    use testkit::wait::eventually;
+
     use super::*;
     use crate::catalog::FileInfo;
 
@@ -286,5 +290,36 @@ mod tests {
             state.record.next_file = sample.next_file;
             state.record.files = state.files.clone();
         }
+    }
+
+    #[tokio::test]
+    async fn check_removes_a_fresh_lock_only_after_an_interrupted_prune() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target::in_directory(dir.path()).unwrap();
+        let repository = Repository::new(&target, "shop/db/volume", &Password::from("secret"));
+        repository.prepare().await.unwrap();
+        repository.check(0, Timestamp::UNIX_EPOCH).await.unwrap();
+
+        // restic honours the lock of a running process like that of a host that has lost power.
+        let locks = dir.path().join(repository.path("locks"));
+        std::fs::create_dir_all(&locks).unwrap();
+        let mut restic = tokio::process::Command::new("restic");
+        restic.args(["backup", "--stdin", "--no-cache", "--quiet", "--repo"]);
+        restic.arg(locks.parent().unwrap()).env("RESTIC_PASSWORD", "secret");
+        let _holder = restic.stdin(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+
+        let is_locked = || locks.read_dir().is_ok_and(|files| files.count() > 0);
+        let locked = async || {
+            ensure!(is_locked());
+            Ok(())
+        };
+        eventually("restic takes a lock", locked).await.unwrap();
+
+        repository.prepare().await.unwrap();
+        assert!(is_locked());
+
+        repository.expect_deletions().await.unwrap();
+        repository.check(0, Timestamp::UNIX_EPOCH).await.unwrap();
+        assert!(!is_locked());
     }
 }
