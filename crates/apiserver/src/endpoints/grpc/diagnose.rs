@@ -159,7 +159,7 @@ impl Diagnosis for DiagnosisService {
         call: Call<pb::ListProblemsRequest>,
     ) -> Result<Reply<pb::ListProblemsReply>, Status> {
         let user = authenticated_user(&call)?;
-        let pb::ListProblemsRequest { namespace, recorded_only } = call.into_inner();
+        let namespace = call.into_inner().namespace;
 
         // Without access to pods, an empty result would be misleading.
         self.authorize_list(&user, "", "pods", &namespace).await?;
@@ -169,11 +169,7 @@ impl Diagnosis for DiagnosisService {
             let freshness = Freshness::of(&hosts, now);
             let recorded = problem_list::recorded(reader, &namespace);
 
-            let mut reply =
-                match recorded_only && freshness == Freshness::Current && recorded.is_ok() {
-                    true => pb::ListProblemsReply::default(),
-                    false => convert::problems(diagnosis::list_problems(reader, &namespace, now)),
-                };
+            let mut reply = convert::problems(diagnosis::list_problems(reader, &namespace, now));
             reply.findings = problem_list::combine(recorded.unwrap_or_default(), reply.findings);
             reply.stale = freshness.warning().unwrap_or_default();
             reply

@@ -216,8 +216,7 @@ impl Report {
         namespace: &str,
         probed_host: Option<&str>,
     ) -> anyhow::Result<()> {
-        let request =
-            pb::ListProblemsRequest { namespace: namespace.to_owned(), recorded_only: false };
+        let request = pb::ListProblemsRequest { namespace: namespace.to_owned() };
         let reply = DiagnosisClient::new(channel)
             .max_decoding_message_size(usize::MAX)
             .list_problems(request)

@@ -113,8 +113,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
 
 async fn list_problems(session: &Session, args: &Args) -> anyhow::Result<Output> {
     let list = async |namespace: &str| {
-        let request =
-            pb::ListProblemsRequest { namespace: namespace.to_owned(), recorded_only: false };
+        let request = pb::ListProblemsRequest { namespace: namespace.to_owned() };
         session.diagnosis_client().list_problems(request).await
     };
 

@@ -105,10 +105,7 @@ async fn call(cluster: &Cluster, subject: &Subject) -> Result<pb::DiagnoseReply,
             Ok(client.diagnose(request).await?.into_inner())
         }
         Subject::Namespace(namespace) => {
-            let request = with_timeout(pb::ListProblemsRequest {
-                namespace: namespace.clone(),
-                recorded_only: false,
-            });
+            let request = with_timeout(pb::ListProblemsRequest { namespace: namespace.clone() });
             let reply = client.list_problems(request).await?.into_inner();
             Ok(pb::DiagnoseReply {
                 findings: reply.findings,
