@@ -550,9 +550,9 @@ impl<'a> Compiler<'a> {
                 let key = PathKey::new(host, entry);
                 self.claim_path(key, origin, entry);
 
-                let route = self
-                    .route(ingress, &entry.backend, variant(written_path(entry)), &mut routes)
-                    .filter(|_| is_served);
+                let route =
+                    self.route(ingress, &entry.backend, variant(written_path(entry)), &mut routes);
+                let route = if is_served { route } else { None };
                 match route.zip(self.path_match(ingress, entry, &policy)) {
                     Some((route, path)) => self.add_path(ingress, key, path, &scope, route),
                     // A less specific rule must not get the requests that this one would check.

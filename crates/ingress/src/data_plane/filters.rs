@@ -180,15 +180,17 @@ impl Exchange<'_> {
     fn apply_cors(&mut self, cors: &Cors) -> Result<(), Reply> {
         let request = &self.head.headers;
         let Some(origin) = request.get(header::ORIGIN) else { return Ok(()) };
-        let method = request
-            .get(header::ACCESS_CONTROL_REQUEST_METHOD)
-            .filter(|_| self.head.method == Method::OPTIONS);
+        let method = match self.head.method {
+            Method::OPTIONS => request.get(header::ACCESS_CONTROL_REQUEST_METHOD),
+            _ => None,
+        };
 
         let any = HeaderValue::from_static("*");
         let is_any = |list: &[String]| list.iter().any(|item| item == "*");
         let list = |allowed: &[String], requested: Option<&HeaderValue>| match is_any(allowed) {
             true => requested.cloned(),
-            false => allowed.join(", ").parse().ok().filter(|_| !allowed.is_empty()),
+            false if allowed.is_empty() => None,
+            false => allowed.join(", ").parse().ok(),
         };
 
         let mut granted: Vec<(HeaderName, Option<HeaderValue>)> = Vec::new();

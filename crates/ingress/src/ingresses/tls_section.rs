@@ -141,10 +141,10 @@ impl<'a> Compiler<'a> {
         for (host, certificate) in hosts {
             let policy = self.host_policy(ingress, host);
             let is_checked = policy.is_denied || policy.client_auth.is_some();
-            let passthrough = first_paths
-                .get(host)
-                .filter(|_| !is_checked)
-                .and_then(|paths| self.passthrough_route(ingress, paths));
+            let passthrough = match first_paths.get(host) {
+                Some(paths) if !is_checked => self.passthrough_route(ingress, paths),
+                _ => None,
+            };
             let tls = TlsHost {
                 hostname: host.to_owned(),
                 origin: origin.clone(),
