@@ -67,8 +67,23 @@ life_cycle() {
     fails forbidden as ci kubectl create rolebinding stay --clusterrole edit --serviceaccount shop:default
     fails PodSecurity as ci pod shop 'volumes: [{name: v, hostPath: {path: /}}]'
     fails 'NFS only' as ci pod shop 'volumes: [{name: v, nfs: {server: localhost, path: /}}]'
+    fails PriorityClasses as ci pod shop 'priorityClassName: system-node-critical'
     as ci kubectl create service clusterip web --tcp 80
     fails 'cannot add externalIPs' as ci kubectl patch service web -p '{"spec": {"externalIPs": ["192.0.2.1"]}}'
+    fails host-ports as ci kubectl create service loadbalancer thief --tcp 9093
+    as ci kubectl annotate service web 'ironclad.io/host-ports=*'
+    as ci kubectl patch service web -p '{"spec": {"type": "LoadBalancer"}}'
+    fails host-ports as ci kubectl annotate service web ironclad.io/host-ports-
+
+    echo "# a deployer of the default namespace does not get the API's Service"
+    grant local --role deployer -n default
+    fails 'Service of the API' as local kubectl patch service kubernetes -p '{"spec": {"selector": {"app": "thief"}}}'
+    fails 'Service of the API' as local kubectl delete service kubernetes
+    prints 'do not cover the deliveries' as local ironclad notify show
+    as local kubectl create service clusterip other --tcp 80
+    as local kubectl delete service other
+    ironclad access revoke local
+    kubectl label namespace default pod-security.kubernetes.io/enforce- access.ironclad.io/confined-
 
     echo "# a second grant renews the first"
     fails 'already deployer' grant ci --role admin
@@ -83,6 +98,7 @@ life_cycle() {
     prints 'No access' ironclad access list
     fails 'has no access' ironclad access revoke ci
     ironclad undelete -n ironclad-access serviceaccount/ci --yes
+    prints '^ci .*revoked' ironclad access list
     fails Unauthorized as ci kubectl get pods
 
     echo "# a name inherits nothing, and what others created stays"

@@ -200,6 +200,10 @@ async fn show(client: &Client) -> anyhow::Result<()> {
 async fn show_delivery(client: &Client) -> anyhow::Result<()> {
     let status = match client.get::<NotificationReport>("", NAME).await {
         Err(error) if error.is_not_found() => return Ok(()),
+        Err(error) if error.is_forbidden() => {
+            outln!("Your permissions do not cover the deliveries.");
+            return Ok(());
+        }
         found => found?.status,
     };
     outln!(

@@ -12,6 +12,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use serde_json::json;
 use tokio::time::Instant;
+use well_known::annotations::HOST_PORTS;
 
 pub(super) const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
 
@@ -100,8 +101,21 @@ async fn enforced_level(client: &Client, namespace: &str) -> anyhow::Result<Leve
     }
 }
 
-/// The node mounts NFS as root from its own address, and `externalIPs` divert the hosts' connections.
+/// The node mounts NFS as root from its own address, and `externalIPs` divert the hosts' connections. So
+/// does a load balancer on the nodes' addresses, unless the proxy first binds its ports. A pod
+/// with a system priority would preempt those of other namespaces.
 async fn apply_policy(client: &Client) -> anyhow::Result<()> {
+    // The ports that the new and the old version of a Service take from the hosts.
+    let diverted_ports = format!(
+        "[dyn(object), dyn(oldObject)].map(service, \
+            service != null \
+            && service.spec.?type.orValue('') == 'LoadBalancer' \
+            && !has(service.spec.loadBalancerClass) \
+            && !('{name}' in service.metadata.?annotations.orValue({{}})) \
+            ? service.spec.ports.map(port, string(port.port) + port.protocol) : [])",
+        name = HOST_PORTS.name
+    );
+
     let policy = json!({
         "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingAdmissionPolicy",
         "metadata": {"name": POLICY_NAME},
@@ -110,19 +124,42 @@ async fn apply_policy(client: &Client) -> anyhow::Result<()> {
                 "namespaceSelector": {"matchExpressions": [{"key": CONFINED_LABEL, "operator": "Exists"}]},
                 "resourceRules": [
                     {"apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"], "operations": ["CREATE"]},
-                    {"apiGroups": [""], "apiVersions": ["v1"], "resources": ["services"], "operations": ["CREATE", "UPDATE"]},
+                    {"apiGroups": [""], "apiVersions": ["v1"], "resources": ["services"], "operations": ["CREATE", "UPDATE", "DELETE"]},
                 ],
             },
+            "variables": [
+                {"name": "spec", "expression": "object == null ? dyn({}) : dyn(object).spec"},
+                {"name": "diverted", "expression": diverted_ports},
+            ],
             "validations": [
                 {
-                    "expression": "dyn(object).spec.?volumes.orValue([]).all(volume, !has(volume.nfs))",
+                    "expression": "[request.kind.kind, request.namespace, request.?name.orValue('')] != ['Service', 'default', 'kubernetes'] \
+                        || !request.userInfo.username.startsWith('system:serviceaccount:')",
+                    "message": "a ServiceAccount cannot change the Service of the API servers",
+                    "reason": "Forbidden",
+                },
+                {
+                    "expression": "variables.spec.?volumes.orValue([]).all(volume, !has(volume.nfs))",
                     "message": "a namespace with a deployer can use NFS only through a PersistentVolume",
                     "reason": "Forbidden",
                 },
                 {
-                    "expression": "dyn(object).spec.?externalIPs.orValue([]).all(address, oldObject != null && \
+                    "expression": "!variables.spec.?priorityClassName.orValue('').startsWith('system-')",
+                    "message": "a namespace with a deployer cannot use the system's PriorityClasses",
+                    "reason": "Forbidden",
+                },
+                {
+                    "expression": "variables.spec.?externalIPs.orValue([]).all(address, oldObject != null && \
                         address in dyn(oldObject).spec.?externalIPs.orValue([]))",
                     "message": "a namespace with a deployer cannot add externalIPs",
+                    "reason": "Forbidden",
+                },
+                {
+                    "expression": "variables.diverted[0].all(port, port in variables.diverted[1])",
+                    "message": format!(
+                        "in a namespace with a deployer, a LoadBalancer Service needs the annotation {HOST_PORTS}: \"*\", \
+                         or a loadBalancerClass such as ironclad.io/pool"
+                    ),
                     "reason": "Forbidden",
                 },
             ],

@@ -29,6 +29,9 @@ const BINDING_PREFIX: &str = "ironclad-access:";
 /// A copy of the token's expiry time, for `access list`. It is written last.
 const EXPIRES_ANNOTATION: &str = "access.ironclad.io/expires";
 
+/// A copy of the UID in the token. An undeleted ServiceAccount has another.
+const UID_ANNOTATION: &str = "access.ironclad.io/uid";
+
 /// The roles that every cluster binds to all users or all ServiceAccounts.
 const PUBLIC_ROLES: [&str; 4] = [
     "system:basic-user",
@@ -268,8 +271,13 @@ impl Grant<'_> {
     }
 
     pub(super) fn status(&self, now: Timestamp) -> &'static str {
+        let is_revoked = self.account.is_none_or(|account| {
+            let issued_for = annotation(&account.metadata, UID_ANNOTATION);
+            issued_for.is_some() && issued_for != account.metadata.uid.as_deref()
+        });
+
         match self.expires() {
-            _ if self.account.is_none() => "revoked",
+            _ if is_revoked => "revoked",
             Some(time) if time <= now => "expired",
             Some(_) if !self.bindings.is_empty() => "active",
             _ => "incomplete",
@@ -386,6 +394,7 @@ pub(super) async fn issue(
     // This fails if a concurrent grant has taken the name, whose token must not get our role.
     let annotations = account.metadata.annotations.get_or_insert_default();
     annotations.insert(EXPIRES_ANNOTATION.to_owned(), issued.expires.to_string());
+    annotations.insert(UID_ANNOTATION.to_owned(), account.metadata.uid.clone().unwrap_or_default());
     if let Err(error) = client.update(&account).await {
         binding.delete(client).await?;
         return Err(error).context("cannot finish the grant. Run the command again");

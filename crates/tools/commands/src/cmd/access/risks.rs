@@ -101,6 +101,7 @@ impl Risk {
             Self::PrivilegedWorkload { object, reasons } => {
                 format!("{object} uses {}. Remove that, or move it to another namespace.", reasons.join(", "))
             }
+
             Self::HostVolume { volume, path } => format!(
                 "Its pods can mount {path} through the PersistentVolume {volume}. Delete that, or reserve it for \
                  another namespace with claimRef."
@@ -125,6 +126,7 @@ impl Risk {
             Self::UnknownTrash { error } => {
                 format!("Its deleted volumes were not checked: {error}. Start or delete that node.")
             }
+
             Self::ServiceAccountRights { binding } => format!(
                 "Its ServiceAccounts have the rights of {binding}, and their tokens outlast a revocation. Delete \
                  that binding."
@@ -305,6 +307,10 @@ fn workload_risk(object: &Value) -> Option<Risk> {
     if pod["spec"]["volumes"].items().iter().any(|volume| volume.has("nfs")) {
         reasons.push("nfs volumes");
     }
+    if pod["spec"]["priorityClassName"].text().starts_with("system-") {
+        reasons.push("a system priority");
+    }
+
     (!reasons.is_empty())
         .then(|| Risk::PrivilegedWorkload { object: display_name(object), reasons })
 }
@@ -348,6 +354,10 @@ mod tests {
                 None,
             ),
             (json!({"kind": "Pod", "spec": {"volumes": [{"nfs": {}}]}}), Some("nfs")),
+            (
+                json!({"kind": "Pod", "spec": {"priorityClassName": "system-node-critical"}}),
+                Some("priority"),
+            ),
             (json!({"kind": "Deployment", "spec": template}), Some("Deployment")),
             (
                 json!({"kind": "CronJob", "spec": {"jobTemplate": {"spec": template}}}),
