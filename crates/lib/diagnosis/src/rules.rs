@@ -123,8 +123,9 @@ pub(crate) fn look_closer(cluster: &Cluster, object: &Object, known: Assessment)
         }
     }
 
+    let published = service::is_published(object).then(|| vec![object.reference.clone()]);
     if known.health < Health::Failing
-        && let Some(backends) = route_backends(object)
+        && let Some(backends) = route_backends(object).or(published)
     {
         findings.extend(traffic::logged_note(cluster, &backends));
     }

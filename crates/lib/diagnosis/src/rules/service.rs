@@ -131,6 +131,12 @@ pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
     }
 }
 
+/// Returns whether an object is a Service that visitors reach without a route.
+pub(super) fn is_published(object: &Object) -> bool {
+    object.reference.is::<Service>()
+        && matches!(&*object.field::<String>(&["spec", "type"]), "LoadBalancer" | "NodePort")
+}
+
 /// Returns notes about settings that are valid, and often not understood.
 fn surprises(
     cluster: &Cluster,

@@ -1,6 +1,7 @@
-//! `ironclad why URL`: sends one request from this computer, and diagnoses the route that
+//! `ironclad why URL`: sends one request from this computer, and diagnoses the route or Service that
 //! should serve it.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -22,8 +23,8 @@ use crate::findings;
 /// The limit for each step.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-const ROUTE_RESOURCES: [&str; 2] =
-    ["ingresses.networking.k8s.io", "httproutes.gateway.networking.k8s.io"];
+const ROUTE_RESOURCES: [&str; 3] =
+    ["ingresses.networking.k8s.io", "httproutes.gateway.networking.k8s.io", "services"];
 
 #[derive(Default)]
 struct Trace(pb::TraceConnectionReply);
@@ -54,7 +55,7 @@ impl Trace {
 
     async fn send(&mut self, url: &Uri, host: &str) -> Option<StatusCode> {
         let is_https = url.scheme_str() == Some("https");
-        let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
+        let port = port_of(url);
         let addresses =
             Vec::from_iter(self.attempt("DNS", tokio::net::lookup_host((host, port))).await?);
         let listed =
@@ -151,6 +152,29 @@ impl Rule<'_> {
     }
 }
 
+fn port_of(url: &Uri) -> u16 {
+    url.port_u16().unwrap_or(if url.scheme_str() == Some("https") { 443 } else { 80 })
+}
+
+/// Returns whether a Service has a port on the nodes or, if `host` is its address, on a load balancer.
+/// A host name or a loopback address may lead to any load balancer, on a port that no route uses.
+fn publishes(service: &Value, host: &str, port: u16) -> bool {
+    let has_port = |field: &str| {
+        items(service, &["spec", "ports"])
+            .iter()
+            .any(|entry| entry[field].as_int() == Some(port.into()))
+    };
+    let addresses = items(service, &["status", "loadBalancer", "ingress"]);
+    let has_address = match host.parse::<IpAddr>() {
+        Ok(address) if !address.is_loopback() => {
+            addresses.iter().any(|entry| entry["ip"].text() == host)
+        }
+        _ => !addresses.is_empty() && ![80, 443].contains(&port),
+    };
+
+    service["spec"].has("selector") && (has_port("nodePort") || (has_address && has_port("port")))
+}
+
 /// Says what the routes have instead of a rule for the request.
 fn describe_miss<'a>(rules: impl Iterator<Item = Rule<'a>>, host: &str) -> String {
     let paths = rules.filter(|rule| rule.host.eq_ignore_ascii_case(host)).map(|rule| {
@@ -189,12 +213,14 @@ pub(super) async fn trace(
     let rate = |route| {
         rules(route).into_iter().filter_map(|rule| rule.specificity(host, url.path())).max()
     };
-    let best = routes
-        .iter()
-        .filter_map(|(resource, route)| Some((rate(route)?, resource, route)))
-        .max_by_key(|rated| rated.0);
+    let matching = routes.iter().filter(|(_, route)| rate(route).is_some());
+    let best_route = matching.max_by_key(|(_, route)| rate(route));
+    let service = routes.iter().find(|(_, service)| publishes(service, host, port_of(&url)));
+
+    // On the ports of the web, the Service is that of an Ingress controller.
+    let best = if url.port().is_some() { service.or(best_route) } else { best_route.or(service) };
     match best {
-        Some((_, resource, route)) => {
+        Some((resource, route)) => {
             let key = Key::new(meta::namespace(route), meta::name(route));
             let diagnosis = findings::diagnose(session, findings::key_of(resource, &key))
                 .await
@@ -228,7 +254,7 @@ pub(super) async fn trace(
             }
             trace.0.unchecked.extend(diagnosis.unchecked);
         }
-        // A LoadBalancer or NodePort Service needs no route.
+        // A pod's host port needs no route.
         None if status.is_some_and(|status| status.as_u16() < 404) => {
             trace.record("Route", Health::Healthy, "no Ingress or HTTPRoute is involved");
         }
@@ -248,6 +274,25 @@ pub(super) async fn trace(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn service_is_found_by_its_published_port() {
+        let service = Value::from(serde_json::json!({
+            "spec": {"selector": {}, "ports": [{"port": 8000, "nodePort": 30080}, {"port": 80}]},
+            "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}},
+        }));
+
+        for (host, port, expected) in [
+            ("192.0.2.1", 8000, true),
+            ("192.0.2.1", 80, true),
+            ("192.0.2.2", 8000, false),
+            ("192.0.2.2", 30080, true),
+            ("localhost", 8000, true),
+            ("shop.example", 80, false),
+        ] {
+            assert_eq!(publishes(&service, host, port), expected, "{host}:{port}");
+        }
+    }
 
     #[test]
     fn rule_matches_whole_path_segments() {
