@@ -87,6 +87,9 @@ pub struct NotifiedProblem {
     pub namespace: String,
     /// The name of the Problem or ClusterProblem.
     pub name: String,
+    /// The namespace against whose limit of messages it counts. Empty for one of the cluster itself.
+    #[serde(default)]
+    pub tenant: String,
     /// Its reason.
     pub reason: String,
     /// Its severity.

@@ -49,6 +49,7 @@ impl Format {
                 "opened": Value::from_iter(message.opened.iter().map(plain)),
                 "closed": Value::from_iter(message.closed.iter().map(plain)),
             }),
+
             // In a code block, what a tenant has written cannot mention users or disguise a link.
             Self::Slack => {
                 let escape = |text: &str| {
@@ -59,6 +60,7 @@ impl Format {
                 };
                 json!({"text": format!("*{}*\n```\n{}\n```", escape(&title), escape(&text(message)))})
             }
+
             Self::Alertmanager => {
                 let firing = message
                     .opened
@@ -68,6 +70,7 @@ impl Format {
                     .chain(message.closed.iter().map(|problem| alert(cluster, problem, now)))
                     .collect()
             }
+
             Self::Ntfy => {
                 let is_urgent =
                     message.opened.iter().any(|problem| problem.severity == Severity::Failing);
@@ -84,6 +87,7 @@ impl Format {
                 return Payload { headers, body: text(message) };
             }
         };
+
         Payload {
             headers: vec![("Content-Type", "application/json".to_owned())],
             body: body.to_string(),

@@ -61,6 +61,7 @@ pub(super) fn entry(key: &Key, spec: &ProblemSpec, now: Timestamp) -> NotifiedPr
     NotifiedProblem {
         namespace: key.namespace.clone(),
         name: key.name.clone(),
+        tenant: tenant(key, spec).to_owned(),
         reason: shorten(&spec.reason),
         severity: spec.severity,
         cause: shorten(&spec.cause),
@@ -72,6 +73,20 @@ pub(super) fn entry(key: &Key, spec: &ProblemSpec, now: Timestamp) -> NotifiedPr
         phase_time: now.into(),
         recurrences: 0,
     }
+}
+
+/// Returns the namespace that has caused a problem. A tenant can also cause a ClusterProblem, and can
+/// make up its root, for example by naming a missing StorageClass.
+fn tenant<'a>(key: &'a Key, spec: &'a ProblemSpec) -> &'a str {
+    if !key.namespace.is_empty() {
+        return &key.namespace;
+    }
+    if spec.root.namespace.is_empty() && !spec.reason.ends_with("NotFound") {
+        return "";
+    }
+
+    let affected = spec.affected.iter().find(|object| !object.namespace.is_empty());
+    &affected.unwrap_or(&spec.root).namespace
 }
 
 /// A message gets a command that only reads. A fix should be chosen with the evidence at hand.
@@ -161,24 +176,14 @@ impl Ledger {
     }
 
     fn has_room_for(&self, new: &NotifiedProblem) -> bool {
-        // A tenant can also cause a ClusterProblem, for example by naming a missing StorageClass.
-        let is_own = |entry: &NotifiedProblem| {
-            entry.namespace.is_empty()
-                && !entry.reason.ends_with("NotFound")
-                && entry.root.namespace.is_empty()
-        };
+        let is_own = |entry: &NotifiedProblem| entry.tenant.is_empty();
         let peers = self.0.iter().filter(|entry| {
             entry.severity == new.severity
                 && is_own(entry) == is_own(new)
                 && entry.namespace.is_empty() == new.namespace.is_empty()
         });
 
-        // A tenant can name a root in any namespace, so that must not widen its share.
-        let neighbours = peers.clone().filter(|entry| {
-            entry.namespace == new.namespace
-                && (!new.namespace.is_empty() || entry.root.namespace == new.root.namespace)
-        });
-
+        let neighbours = peers.clone().filter(|entry| entry.tenant == new.tenant);
         peers.count() < MAX_ENTRIES && (is_own(new) || neighbours.count() < MAX_PER_NAMESPACE)
     }
 
@@ -215,7 +220,7 @@ impl Ledger {
 
 #[cfg(test)]
 mod tests {
-    use kinds::problem::Severity;
+    use kinds::problem::{ObjectName, Severity};
 
     use super::*;
 
@@ -307,6 +312,30 @@ mod tests {
             ledger.update(&open, Timestamp::UNIX_EPOCH);
             assert!(ledger.0.iter().any(|entry| entry.namespace == "shop"), "{owner:?}");
         }
+    }
+
+    #[test]
+    fn cluster_problems_count_against_the_namespace_that_causes_them() {
+        let missing_class = |namespace: &str, class: &str| {
+            let (key, spec) = problem("", class);
+            let claim = ObjectName { namespace: namespace.to_owned(), ..ObjectName::default() };
+            (
+                key,
+                ProblemSpec {
+                    reason: "StorageClassNotFound".to_owned(),
+                    affected: vec![claim],
+                    ..spec
+                },
+            )
+        };
+
+        let sent = messages(0, |second| {
+            let mut open =
+                Vec::from_iter((0..21).map(|index| missing_class("hostile", &index.to_string())));
+            open.extend((second >= 100).then(|| missing_class("shop", "gp2")));
+            open
+        });
+        assert_eq!(sent, ["4 +20 -0", "104 +1 -0"]);
     }
 
     #[test]
