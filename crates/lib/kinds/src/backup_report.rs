@@ -72,6 +72,8 @@ pub struct BackupReportStatus {
     pub check_time: Option<Time>,
     /// The bucket, or the directory with its host.
     pub location: String,
+    /// Whether the cluster cannot use the target at all. The first check then says why.
+    pub is_target_failing: bool,
     /// The results.
     pub checks: Vec<Check>,
 }

@@ -102,6 +102,7 @@ async fn pass(backups: &Backups, times: &BackupTimes) -> anyhow::Result<Duration
         observed_generation: report.as_ref().and_then(|report| report.metadata.generation),
         check_time: Some(pass.now.into()),
         location: pass.catalogs.first().map(|catalog| catalog.location.clone()).unwrap_or_default(),
+        is_target_failing: pass.access.is_err(),
         checks: pass.checks(&restores),
     };
     publish(cluster, report, status).await?;

@@ -29,7 +29,17 @@ pub(super) fn assess(cluster: &Cluster, report: &Object) -> Assessment {
         return Assessment::new(summary, findings);
     }
 
-    for check in status.checks.iter().filter(|check| check.state == CheckState::Degraded) {
+    // The hosts and the volume controller notice a broken target at different times.
+    let mut failing = status.checks.iter().filter(|check| check.state == CheckState::Degraded);
+    if status.is_target_failing
+        && let Some(check) = failing.next()
+        && findings.is_empty()
+    {
+        let detail = storage::backup_error(cluster, &check.message);
+        findings.push(backups_failing(format!("No volume is backed up: {detail}.")));
+    }
+
+    for check in failing {
         if check.name == VOLUMES_CHECK
             && let Some(outages) = node_outages(cluster)
         {
