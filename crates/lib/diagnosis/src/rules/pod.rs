@@ -57,6 +57,15 @@ pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
     }
 
     let pod = PodContext::new(cluster, object, status);
+    // The exit code of a shell is that of the last command that its user has typed.
+    let is_shell = object.controller().is_none()
+        && pod.spec.containers.iter().any(|container| container.tty == Some(true));
+    if phase == "Failed" && is_shell {
+        return Assessment::new(
+            "its session has ended",
+            failure(&pod).into_iter().map(Finding::intended),
+        );
+    }
     if phase == "Failed" {
         return Assessment::new("terminated with an error", failure(&pod));
     }

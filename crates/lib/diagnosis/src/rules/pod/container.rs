@@ -26,6 +26,9 @@ const INIT_WAIT_SECONDS: i64 = 60;
 /// How long it may do anything else, such as migrating a database.
 const INIT_WORK_SECONDS: i64 = 600;
 
+/// A loop that waits for something repeats its output within this many lines.
+const LOOP_LINES: usize = 10;
+
 /// A worker that exits successfully after this long is restarted on purpose.
 const WORKER_RUN_SECONDS: i64 = 30;
 
@@ -411,7 +414,8 @@ fn unfinished_init(container: &ContainerContext, uptime: i64) -> Finding {
     let mut words = container.command_words().flat_map(|word| word.split([' ', ';', '\n']));
     let has_loop = words.any(|word| ["until", "while", "infinity", "tail"].contains(&word));
     let last_lines = Vec::from_iter(log::lines(&log).take(2));
-    let is_advancing = matches!(&last_lines[..], [last, previous] if last.text != previous.text);
+    let recent = Vec::from_iter(log::lines(&log).take(LOOP_LINES).map(|line| line.text));
+    let is_advancing = recent.len() > 1 && !recent[1..].contains(&recent[0]);
     let is_waiting = is_server
         || (has_loop && !is_advancing)
         || last_lines.iter().any(|line| line.is_error() || line.has("wait|retry"));

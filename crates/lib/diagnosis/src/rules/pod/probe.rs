@@ -7,13 +7,17 @@ use serde_json::{Value, json};
 
 use super::context::{ContainerContext, Run, explains_exit, logs_command};
 use super::{crash, log};
-use crate::cluster::Event;
+use crate::cluster::{Event, Purpose};
 use crate::finding::{Finding, Fix};
 use crate::rules::sockets::Listeners;
 use crate::text;
 
 /// How long after its second attempt a failing probe starts to need attention.
 const PROBE_GRACE_SECONDS: i64 = 5;
+
+/// How long the first start of a container may take until it listens, before that becomes a Problem.
+/// Visitors that get errors meanwhile make it one sooner.
+const SLOW_START_SECONDS: i64 = 300;
 
 /// The startup probe that is suggested for a slow starter allows this many periods.
 const SUGGESTED_STARTUP_FAILURES: i32 = 60;
@@ -82,7 +86,23 @@ pub(super) fn unready(container: &ContainerContext, uptime: i64) -> Option<Findi
     if is_recent {
         return Some(failure.symptom().progressing_if(true));
     }
-    Some(failure.root_cause().unwrap_or_else(|| failure.symptom().log(container.current_log())))
+
+    let symptom = || {
+        failure
+            .symptom()
+            .log(container.current_log())
+            .progressing_if(is_starting_slowly(container, uptime))
+    };
+    Some(failure.root_cause().unwrap_or_else(symptom))
+}
+
+fn is_starting_slowly(container: &ContainerContext, uptime: i64) -> bool {
+    let pod = container.pod;
+    pod.cluster.purpose == Purpose::Record
+        && uptime < SLOW_START_SECONDS
+        && container.status.restart_count == 0
+        && Listeners::of(pod.cluster, pod.object)
+            .is_some_and(|listeners| listeners.all().is_empty())
 }
 
 /// Returns a finding if the node agent stopped this run of the container for failing a probe.
