@@ -12,6 +12,9 @@ use crate::finding::{Assessment, Finding, Health};
 use crate::object::{Condition, Object};
 use crate::text;
 
+/// The Events about a successful run, such as the deletion of its Job, come within this time.
+const SUCCESS_EVENTS_SECONDS: i64 = 30;
+
 fn true_condition(job: &Object, type_: &str) -> Option<Condition> {
     job.condition(type_).filter(Condition::is_true)
 }
@@ -172,6 +175,10 @@ pub(super) fn assess_cron_job(cluster: &Cluster, cron_job: &Object) -> Assessmen
         findings.push(finding.fix("Check schedule, timeZone and startingDeadlineSeconds", edit));
     }
 
+    if !findings.iter().any(Finding::needs_attention) {
+        findings.extend(vanished_failure(cluster, cron_job));
+    }
+
     if let ["*", hour, ..] = Vec::from_iter(spec.schedule.split_whitespace())[..]
         && hour != "*"
         && !hour.contains('-')
@@ -188,6 +195,53 @@ pub(super) fn assess_cron_job(cluster: &Cluster, cron_job: &Object) -> Assessmen
     let history =
         last_run.map_or("has not run yet".to_owned(), |t| format!("last ran {}", cluster.ago(t)));
     Assessment::new(format!("{history}, with the schedule {:?}", spec.schedule), findings)
+}
+
+/// Reports a run that did not succeed, and whose Job was deleted or replaced.
+fn vanished_failure(cluster: &Cluster, cron_job: &Object) -> Option<Finding> {
+    let status: CronJobStatus = cron_job.status();
+    let scheduled = status.last_schedule_time?.0;
+    let succeeded = status.last_successful_time.map(|time| time.0).unwrap_or_default();
+
+    // Such a Job can be gone before the controller has seen its success.
+    let ttl: Option<i32> =
+        cron_job.field(&["spec", "jobTemplate", "spec", "ttlSecondsAfterFinished"]);
+    if succeeded >= scheduled || (ttl == Some(0) && !has_failure_event(cluster, cron_job)) {
+        return None;
+    }
+
+    // While a run is active, only an Event tells of the one before it.
+    let event = cluster.last_event(cron_job, &["SawCompletedJob", "SuccessfulDelete"]);
+    let event = event.filter(|event| {
+        event.last_seen.duration_since(succeeded).as_secs() > SUCCESS_EVENTS_SECONDS
+    });
+    if event.is_none() && status.active.is_some_and(|active| !active.is_empty()) {
+        return None;
+    }
+
+    let this = &cron_job.reference;
+    let cause =
+        format!("The last run of {this} did not succeed, and its Job was deleted or replaced.");
+    let fix = "To keep the next failed Job, check failedJobsHistoryLimit, ttlSecondsAfterFinished and concurrencyPolicy";
+    Some(Finding::new("JobFailed", this, cause).events(event).fix(fix, command::edit(this)))
+}
+
+/// Returns whether the Events of a CronJob's last finished Job say that it failed.
+fn has_failure_event(cluster: &Cluster, cron_job: &Object) -> bool {
+    let events = cluster.list::<Event>(cron_job.namespace()).unwrap_or_default();
+    let outcomes = events.iter().filter_map(|event| {
+        let has_failed = match event.field::<String>(&["reason"]).as_str() {
+            "Completed" => false,
+            "BackoffLimitExceeded" | "DeadlineExceeded" | "PodFailurePolicy" => true,
+            _ => return None,
+        };
+
+        // The name of a Job ends with the minute for which it was scheduled.
+        let job: String = event.field(&["involvedObject", "name"]);
+        let minute: u64 = job.strip_prefix(cron_job.name())?.strip_prefix('-')?.parse().ok()?;
+        Some((minute, has_failed))
+    });
+    outcomes.max().is_some_and(|(_, has_failed)| has_failed)
 }
 
 /// Returns whether a cron expression names a day that its month lacks, such as February 30.
