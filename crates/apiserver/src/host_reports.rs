@@ -44,7 +44,7 @@ impl Freshness {
         let Self::Stale(checked) = self else { return None };
         let since = checked.map(|time| format!(" since {time}")).unwrap_or_default();
         Some(format!(
-            "The list of Problems is stale, and no notifications are sent: no host agent has updated it{since}."
+            "The list of Problems is stale, and notifications may be missing: no host agent has updated it{since}."
         ))
     }
 }
@@ -87,8 +87,11 @@ fn current_routes(host: Host, now: Timestamp) -> Vec<RouteTraffic> {
     }
 
     let mut routes = host.status.routes;
-    for failure in routes.iter_mut().flat_map(|traffic| &mut traffic.failure) {
-        failure.last_time.0 = failure.last_time.0.checked_add(age).unwrap_or(now);
+    for traffic in &mut routes {
+        let failed_at = traffic.failure.iter_mut().map(|failure| &mut failure.last_time);
+        for time in failed_at.chain(&mut traffic.last_success_time) {
+            time.0 = time.0.checked_add(age).unwrap_or(now);
+        }
     }
     routes
 }

@@ -465,6 +465,12 @@ enum Standing {
 }
 
 impl Rule {
+    /// Returns whether the rule admits only some clients, by their address or their identity.
+    pub(crate) fn restricts_access(&self) -> bool {
+        self.scope.client_auth.is_some()
+            || self.route.filters.iter().any(filter::Filter::restricts_access)
+    }
+
     /// Returns a key by which the best match sorts first.
     fn rank(&self, standing: Standing) -> impl Ord + use<> {
         let length = match &self.path {

@@ -80,6 +80,7 @@ fn add(problems: &mut Problems, key: Key, spec: ProblemSpec) {
     };
 
     known.severity = known.severity.max(spec.severity);
+    known.failing_route = known.failing_route.take().or(spec.failing_route);
     known.affected_count = known.affected_count.saturating_add(spec.affected_count);
     for object in spec.affected {
         if known.affected.contains(&object) {

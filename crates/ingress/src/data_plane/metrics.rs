@@ -65,7 +65,12 @@ impl Metrics {
         metrics
     }
 
-    pub(super) fn record_request(&self, outcome: &Outcome<'_>, cached: &mut Option<CachedSeries>) {
+    /// Returns the route's counters if the request has succeeded.
+    pub(super) fn record_request(
+        &self,
+        outcome: &Outcome<'_>,
+        cached: &mut Option<CachedSeries>,
+    ) -> Option<Arc<Counters>> {
         let Outcome { origin, status, latency, .. } = *outcome;
         cached.take_if(|entry| {
             entry.status != status
@@ -87,6 +92,7 @@ impl Metrics {
             Some(counters) if !count.is_multiple_of(URL_SAMPLING) => counters.add(latency),
             _ => series.successes = self.traffic.record(outcome),
         }
+        series.successes.clone()
     }
 
     /// Drops the series of the routes that `table` does not have.

@@ -36,6 +36,7 @@ use super::profile::{
     self, BACKEND_IDLE_MAX, BACKEND_IDLE_TIMEOUT, HTTP2_ACKNOWLEDGE_TIMEOUT, SMALL_BODY_BYTES,
 };
 use super::request_body::RequestBody;
+use super::traffic::Counters;
 use super::upgrade;
 use crate::routing::route::{Backend, Endpoint, Timeouts};
 use crate::routing::transport::{DEFAULT_ATTEMPTS, Transport};
@@ -327,7 +328,12 @@ impl ConnectionPool {
                     // hyper would continue in HTTP/1.0, and drop the next chunked body.
                     let is_reusable = !is_bulk || response.version() == Version::HTTP_11;
                     let return_to = is_reusable.then(|| (self.idle.clone(), key, pooled));
-                    return Ok(response.map(|body| PooledBody { body, return_to, _lease: None }));
+                    return Ok(response.map(|body| PooledBody {
+                        body,
+                        route_counters: None,
+                        return_to,
+                        _lease: None,
+                    }));
                 }
                 Err(error) => error,
             };
@@ -372,6 +378,7 @@ impl ConnectionPool {
                     Ok(response) => {
                         return Ok(response.map(|body| PooledBody {
                             body,
+                            route_counters: None,
                             return_to: None,
                             _lease: Some(lease),
                         }));
@@ -543,6 +550,8 @@ async fn sweep(idle: IdleConnections, http2_connections: Http2Pool, dns_cache: D
 /// A response body that returns its connection to the pool when dropped.
 pub(super) struct PooledBody {
     body: Incoming,
+    /// Where a failure of the body is counted.
+    pub(super) route_counters: Option<Arc<Counters>>,
     return_to: Option<(IdleConnections, PoolKey, Box<PooledConnection>)>,
     _lease: Option<StreamLease>,
 }
@@ -568,7 +577,13 @@ impl Body for PooledBody {
         mut self: Pin<&mut Self>,
         cx: &mut TaskContext<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
+        let frame = Pin::new(&mut self.body).poll_frame(cx);
+        if let Poll::Ready(Some(Err(_))) = frame
+            && let Some(counters) = self.route_counters.take()
+        {
+            counters.add_truncation();
+        }
+        frame
     }
 
     fn is_end_stream(&self) -> bool {

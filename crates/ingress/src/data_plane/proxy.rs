@@ -203,9 +203,6 @@ impl ClientConnection {
 
         let mut response = result.unwrap_or_else(|reply| exchange.own_response(reply));
         exchange.edit_response(rule.as_deref(), &mut response);
-        if compresses {
-            response = response_body::compress(&exchange.head.headers, response);
-        }
 
         // Send the client's next request to the instance that has taken over. HTTP/2 gets a GOAWAY.
         if plane.ctx.sockets.is_handed_over()
@@ -222,12 +219,18 @@ impl ClientConnection {
         let outcome = traffic::Outcome {
             origin: route,
             url: is_get.then_some(url),
-            has_credentials,
+            is_private: has_credentials
+                || rule.as_ref().is_some_and(|rule| rule.restricts_access()),
             status,
             headers: response.headers(),
             latency: elapsed,
         };
-        plane.metrics.record_request(&outcome, &mut self.last_series.lock());
+        let successes = plane.metrics.record_request(&outcome, &mut self.last_series.lock());
+        response.body_mut().count_truncation_in(successes);
+        if compresses {
+            response = response_body::compress(&exchange.head.headers, response);
+        }
+
         if plane.access_log {
             let (kind, route) = route.map(|origin| (origin.kind, &*origin.key)).unwrap_or_default();
             let Exchange { head, origin, host, .. } = exchange;

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write as _};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use tokio::time::Instant;
 
 use super::pool::PooledBody;
 use super::stall_timer::StallTimer;
+use super::traffic::Counters;
 
 /// A shorter body would not get shorter.
 const COMPRESSED_BYTES_MIN: u64 = 256;
@@ -28,6 +30,17 @@ pub(super) enum ResponseBody {
     /// A backend's body that fails if the backend is silent for too long.
     Timed(PooledBody, StallTimer),
     Other(UnsyncBoxBody<Bytes, io::Error>),
+}
+
+impl ResponseBody {
+    /// A body without a length may be a stream, which every rollout cuts off.
+    pub(super) fn count_truncation_in(&mut self, counters: Option<Arc<Counters>>) {
+        if let Self::Backend(body) | Self::Timed(body, _) = self
+            && body.size_hint().exact().is_some()
+        {
+            body.route_counters = counters;
+        }
+    }
 }
 
 impl Body for ResponseBody {

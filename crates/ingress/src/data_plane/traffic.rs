@@ -51,7 +51,19 @@ struct RouteId {
 struct RouteState {
     counters: Arc<Counters>,
     failures: Failures,
+    inconclusive: u32,
     window: Window,
+    /// Whether the last sample found its visitors rejected.
+    is_rejecting: bool,
+}
+
+/// What a response says about its route.
+#[derive(Clone, Copy)]
+enum Verdict {
+    Success,
+    /// A working site and a broken one can both give it.
+    Inconclusive,
+    Failure(FailureKind),
 }
 
 /// The requests since the last sample. A connection keeps these, so that a success takes no lock.
@@ -59,6 +71,8 @@ struct RouteState {
 pub(super) struct Counters {
     requests: AtomicU32,
     latency_micros: AtomicU64,
+    /// The successes whose body has failed afterwards.
+    truncated: AtomicU32,
 }
 
 /// A request that has got its response.
@@ -66,8 +80,8 @@ pub(super) struct Outcome<'a> {
     pub(super) origin: Option<&'a Arc<Origin>>,
     /// Only for a GET.
     pub(super) url: Option<Url<'a>>,
-    /// Whether the request had a cookie or an `Authorization` header.
-    pub(super) has_credentials: bool,
+    /// Whether the request had credentials, or its route admits only some clients.
+    pub(super) is_private: bool,
     pub(super) status: u16,
     pub(super) headers: &'a http::HeaderMap,
     pub(super) latency: Duration,
@@ -98,7 +112,18 @@ impl RouteId {
     }
 }
 
+impl Outcome<'_> {
+    fn redirects_to_https(&self, url: Url<'_>) -> bool {
+        let location = self.headers.get(http::header::LOCATION);
+        !url.is_https && location.is_some_and(|location| location.as_bytes().starts_with(b"https:"))
+    }
+}
+
 impl Counters {
+    pub(super) fn add_truncation(&self) {
+        self.truncated.fetch_add(1, Ordering::Relaxed);
+    }
+
     pub(super) fn add(&self, latency: Duration) {
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.latency_micros
@@ -116,14 +141,16 @@ impl State {
     fn count(
         &mut self,
         route: RouteId,
-        failure: Option<FailureKind>,
+        verdict: Verdict,
         status: u16,
         latency: Duration,
     ) -> Arc<Counters> {
         let route = self.routes.entry(route).or_default();
         route.counters.add(latency);
-        if let Some(kind) = failure {
-            *route.failures.entry((kind, status)).or_default() += 1;
+        match verdict {
+            Verdict::Success => {}
+            Verdict::Inconclusive => route.inconclusive += 1,
+            Verdict::Failure(kind) => *route.failures.entry((kind, status)).or_default() += 1,
         }
         route.counters.clone()
     }
@@ -141,31 +168,44 @@ impl Traffic {
         let mut state = self.0.lock();
         let mut route = outcome.origin.map(|origin| RouteId::of(origin));
 
-        let failure = match (outcome.status, outcome.url) {
+        let verdict = match (outcome.status, outcome.url) {
             (..300 | 304, url) => {
                 let route = route?;
                 if let Some(url) = url {
-                    state.urls.remember_success(url, route.clone(), outcome.has_credentials);
+                    state.urls.remember_success(url, route.clone(), outcome.is_private);
                 }
-                return Some(state.count(route, None, outcome.status, outcome.latency));
+                return Some(state.count(route, Verdict::Success, outcome.status, outcome.latency));
             }
             (300..400, Some(url)) => {
                 let is_loop = state.urls.follow_redirect(url, outcome.headers);
-                is_loop.then_some(FailureKind::RedirectLoop)
+                if is_loop {
+                    Verdict::Failure(FailureKind::RedirectLoop)
+                } else if outcome.redirects_to_https(url) {
+                    Verdict::Inconclusive
+                } else {
+                    Verdict::Success
+                }
             }
-            (400..500, Some(url)) => {
-                let former = state.urls.former_route(url, outcome.status);
-                let failure = former.is_some().then_some(FailureKind::Rejected);
-                route = former.or(route);
-                failure
-            }
+            (400..500, Some(url)) => match state.urls.former_route(url, outcome.status) {
+                Some(former) => {
+                    // Time repairs no site. Only the URL of a removed route or page is forgotten.
+                    if route.as_ref() == Some(&former)
+                        && state.routes.get(&former).is_some_and(|route| route.is_rejecting)
+                    {
+                        state.urls.prolong_success(url);
+                    }
+                    route = Some(former);
+                    Verdict::Failure(FailureKind::Rejected)
+                }
+                None => Verdict::Inconclusive,
+            },
             // Any client can get 501 and 505 with an odd request.
-            (300..500 | 501 | 505, _) => None,
-            (504, _) => Some(FailureKind::Timeout),
-            (500.., _) => Some(FailureKind::ServerError),
+            (300..500 | 501 | 505, _) => Verdict::Inconclusive,
+            (504, _) => Verdict::Failure(FailureKind::Timeout),
+            (500.., _) => Verdict::Failure(FailureKind::ServerError),
         };
 
-        state.count(route?, failure, outcome.status, outcome.latency);
+        state.count(route?, verdict, outcome.status, outcome.latency);
         None
     }
 
@@ -181,18 +221,28 @@ impl Traffic {
 
         let mut report = Vec::new();
         state.routes.retain(|id, route| {
+            let truncated = route.counters.truncated.swap(0, Ordering::Relaxed);
+            if truncated > 0 {
+                route
+                    .failures
+                    .insert((FailureKind::Truncated, http::StatusCode::OK.as_u16()), truncated);
+            }
+
             route.window.push(Sample {
                 time: now,
-                requests: route.counters.requests.swap(0, Ordering::Relaxed),
+                // A slow response is cut off in a later sample than it began.
+                requests: route.counters.requests.swap(0, Ordering::Relaxed).max(truncated),
+                inconclusive: std::mem::take(&mut route.inconclusive),
                 latency_micros: route.counters.latency_micros.swap(0, Ordering::Relaxed),
                 failures: std::mem::take(&mut route.failures),
             });
-            report.extend(
-                route
-                    .window
-                    .summary(now)
-                    .map(|summary| RouteTraffic { route: id.name(), ..summary }),
-            );
+
+            let summary = route.window.summary(now);
+            let failure = summary.as_ref().and_then(|summary| summary.failure);
+            route.is_rejecting =
+                failure.is_some_and(|failure| failure.kind == FailureKind::Rejected);
+            report.extend(summary.map(|summary| RouteTraffic { route: id.name(), ..summary }));
+
             !route.window.is_empty() || Arc::strong_count(&route.counters) > 1
         });
         state.report = fair_share(report);
@@ -229,7 +279,7 @@ impl Drop for Waiting<'_> {
         if waited >= ABANDONED_AFTER {
             self.traffic.0.lock().count(
                 RouteId::of(origin),
-                Some(FailureKind::Timeout),
+                Verdict::Failure(FailureKind::Timeout),
                 CLIENT_CLOSED_REQUEST,
                 waited,
             );
@@ -244,21 +294,26 @@ mod tests {
 
     use super::*;
 
-    /// Sends `before` once, and then `repeated` for a minute. A request is `PATH STATUS [LOCATION]`, and
-    /// the status 404 comes from no route. Successes of `/account` have credentials.
-    fn failure(before: &[&str], repeated: &[&str]) -> Option<FailureKind> {
+    /// Sends `before` once, and then `repeated` for `minutes`. A request is `PATH STATUS [LOCATION]`, and
+    /// the status 404 comes from no route. Successes of `/account` have credentials, and
+    /// `/plain` is requested without TLS.
+    fn failure(before: &[&str], repeated: &[&str], minutes: u32) -> Option<FailureKind> {
         let traffic = Traffic::default();
         let origin = Origin::of(&Ingress::default());
 
-        for round in 0..12 {
+        for round in 0..12 * minutes {
             for request in if round == 0 { before } else { repeated } {
                 let words = Vec::from_iter(request.split(' '));
                 let location =
                     words.get(2).map(|location| (header::LOCATION, location.parse().unwrap()));
                 traffic.record(&Outcome {
                     origin: (words[1] != "404").then_some(&origin),
-                    url: Some(Url { is_https: true, host: "a.example", target: words[0] }),
-                    has_credentials: *request == "/account 200",
+                    url: Some(Url {
+                        is_https: words[0] != "/plain",
+                        host: "a.example",
+                        target: words[0],
+                    }),
+                    is_private: *request == "/account 200",
                     status: words[1].parse().unwrap(),
                     headers: &HeaderMap::from_iter(location),
                     latency: Duration::ZERO,
@@ -287,8 +342,47 @@ mod tests {
             (&["/ 301 https://b.example/"], None),
             (&["/ 302 /login", "/login 302 /", "/ 200"], None),
         ] {
-            assert_eq!(failure(&["/ 200", "/account 200"], repeated), expected, "{repeated:?}");
+            assert_eq!(failure(&["/ 200", "/account 200"], repeated, 1), expected, "{repeated:?}");
         }
+    }
+
+    #[test]
+    fn only_a_success_ends_a_failure() {
+        for (request, is_over) in [
+            ("/ 200", true),
+            ("/ 302 /login", true),
+            ("/.env 403", false),
+            ("/plain 308 https://a.example/plain", false),
+        ] {
+            assert_eq!(failure(&["/ 500"; 3], &[request], 1).is_none(), is_over, "{request}");
+        }
+    }
+
+    #[test]
+    fn truncation_in_a_later_sample_is_a_failure() {
+        let traffic = Traffic::default();
+        let route = RouteId::of(&Origin::of(&Ingress::default()));
+        for round in 0..3 {
+            let time = Timestamp::UNIX_EPOCH + SAMPLE_INTERVAL * round * 2;
+            let counters =
+                traffic.0.lock().count(route.clone(), Verdict::Success, 200, Duration::ZERO);
+            traffic.sample(time);
+            counters.add_truncation();
+            traffic.sample(time + SAMPLE_INTERVAL);
+        }
+
+        assert_eq!(traffic.report()[0].failure.unwrap().kind, FailureKind::Truncated);
+    }
+
+    #[test]
+    fn one_burst_of_timeouts_is_no_failure() {
+        assert_eq!(failure(&["/ 504"; 3], &[], 1), None);
+    }
+
+    #[test]
+    fn rejections_remain_a_failure_unless_the_route_was_removed() {
+        assert_eq!(failure(&["/ 200"], &["/ 403"], 90), Some(FailureKind::Rejected));
+        assert_eq!(failure(&["/ 200"], &["/ 404"], 90), None);
     }
 
     #[test]

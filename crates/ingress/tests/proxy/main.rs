@@ -144,6 +144,17 @@ fn with_channel(
     config: ingress::Config,
     test: impl FnOnce(SocketAddr, SocketAddr) + Send + 'static,
 ) -> String {
+    let ctx = daemon::Context::new(CancellationToken::new());
+    with_context(&ctx, channel, config, test);
+    ctx.metrics.render()
+}
+
+fn with_context(
+    ctx: &daemon::Context,
+    channel: daemon::Channel,
+    config: ingress::Config,
+    test: impl FnOnce(SocketAddr, SocketAddr) + Send + 'static,
+) {
     let http = free_address();
     let https = free_address();
     let config = ingress::Config {
@@ -155,7 +166,6 @@ fn with_channel(
     };
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let ctx = daemon::Context::new(CancellationToken::new());
     runtime.block_on(async {
         let task_ctx = ctx.clone();
         ctx.tasks.spawn_critical("ingress", async move {
@@ -170,8 +180,6 @@ fn with_channel(
         done.await.unwrap();
         ctx.shutdown.cancel();
     });
-
-    ctx.metrics.render()
 }
 
 /// Turns the names of headers to lower case.

@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use kinds::route_traffic::FailureKind;
+
 use super::annotations::assert_response;
 use super::*;
 
@@ -89,4 +91,60 @@ fn endpoint_that_does_not_answer_delays_only_one_request() {
             assert_eq!((0..40).filter(is_delayed).count(), 1);
         },
     );
+}
+
+#[test]
+fn clients_outside_an_allowlist_are_no_failure_of_the_site() {
+    let annotations =
+        json!({"nginx.ingress.kubernetes.io/allowlist-source-range": "198.51.100.0/24"});
+    let api = fake_cluster(&[start_backend()], annotations);
+    let config = ingress::Config {
+        trusted_proxies: "127.0.0.0/8".parse().unwrap(),
+        ..ingress::Config::default()
+    };
+    let ctx = daemon::Context::new(CancellationToken::new());
+    let traffic: ingress::Traffic = ctx.metrics.get_or_register();
+
+    with_context(&ctx, api.channel(), config, move |http, _| {
+        assert_response(&get(http, "/", "x-forwarded-for: 198.51.100.7\n"), 200, &[]);
+        for _ in 0..20 {
+            assert_response(&get(http, "/", ""), 403, &[]);
+        }
+
+        assert_eq!(counted_failure(&traffic, 21), None);
+    });
+}
+
+/// Waits until the only route has had this many requests, and returns how they fail.
+fn counted_failure(traffic: &ingress::Traffic, requests: u32) -> Option<FailureKind> {
+    let route = eventually_blocking(DEFAULT_TIMEOUT, "all requests are counted", || {
+        let counted = traffic.report().into_iter().find(|route| route.requests >= requests);
+        counted.ok_or_else(|| anyhow::anyhow!("{:?}", traffic.report()))
+    });
+    route.unwrap().failure.map(|failure| failure.kind)
+}
+
+#[test]
+fn truncated_responses_are_a_failure_of_the_site() {
+    use std::io::{BufRead as _, Write as _};
+
+    let backend = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let api = fake_cluster(&[backend.local_addr().unwrap().port()], json!({}));
+    std::thread::spawn(move || {
+        for mut stream in backend.incoming().flatten() {
+            let mut lines = std::io::BufReader::new(&stream).lines().map_while(Result::ok);
+            if lines.any(|line| line.is_empty()) {
+                stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\nshort").unwrap();
+            }
+        }
+    });
+
+    let ctx = daemon::Context::new(CancellationToken::new());
+    let traffic: ingress::Traffic = ctx.metrics.get_or_register();
+    with_context(&ctx, api.channel(), ingress::Config::default(), move |http, _| {
+        for _ in 0..20 {
+            get(http, "/", "");
+        }
+        assert_eq!(counted_failure(&traffic, 20), Some(FailureKind::Truncated));
+    });
 }

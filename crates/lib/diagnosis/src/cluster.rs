@@ -12,6 +12,8 @@ use apimachinery::time::human_duration;
 use jiff::Timestamp;
 use k8s_openapi::Resource;
 use k8s_openapi::api::core::v1 as core;
+use kinds::Problem;
+use kinds::problem::{FailingRoute, ProblemSpec};
 use kinds::route_traffic::RouteFailure;
 
 use crate::finding::{Assessment, Finding, MAX_FINDINGS};
@@ -202,21 +204,41 @@ impl<'a> Cluster<'a> {
     pub(crate) fn route_failures(&self, namespace: &str) -> RouteFailures {
         let read = || {
             let reports = self.reader.traffic(namespace).unwrap_or_default();
-            let working = reports
-                .iter()
-                .filter(|traffic| traffic.failure.is_none() && traffic.requests > traffic.errors);
-            let working = BTreeSet::from_iter(working.map(|traffic| &traffic.route));
+            let mut successes = BTreeMap::new();
+            let mut failing = Vec::new();
+            for traffic in reports {
+                if let Some(failure) = traffic.failure {
+                    failing.push(FailingRoute { route: traffic.route, failure });
+                } else {
+                    let latest = successes.entry(traffic.route).or_default();
+                    *latest = traffic.last_success_time.max(*latest);
+                }
+            }
 
             // A host that has lost the site's address never sees the repair.
-            let mut failures = Vec::from_iter(reports.iter().filter_map(|traffic| {
-                let failure = traffic.failure?;
-                let is_outdated = !self.is_ongoing(&failure) && working.contains(&traffic.route);
-                (!is_outdated).then(|| (ObjectRef::from(traffic.route.clone()), failure))
-            }));
-            failures.sort_by_key(|(_, failure)| failure.last_time);
-            Rc::new(BTreeMap::from_iter(failures))
+            let is_repaired = |failing: &FailingRoute| {
+                successes.get(&failing.route).copied().flatten() > Some(failing.failure.last_time)
+            };
+            failing.retain(|failing| self.is_ongoing(&failing.failure) || !is_repaired(failing));
+            failing.sort_by_key(|failing| failing.failure.last_time);
+
+            // The hosts forget a failure after some minutes without visitors, and when they restart.
+            let recorded = self.recorded_routes(namespace).filter(|failing| !is_repaired(failing));
+            let all = recorded
+                .chain(failing)
+                .map(|failing| (ObjectRef::from(failing.route), failing.failure));
+            Rc::new(all.collect())
         };
         self.route_failures.borrow_mut().entry(namespace.to_owned()).or_insert_with(read).clone()
+    }
+
+    /// Returns the routes whose failed requests keep a Problem open.
+    pub(crate) fn recorded_routes(&self, namespace: &str) -> impl Iterator<Item = FailingRoute> {
+        let problems = self.list_if_allowed(&GroupKind::of::<Problem>(), namespace);
+        problems.into_iter().filter_map(|problem| {
+            let failing = problem.spec::<ProblemSpec>().failing_route?;
+            (failing.route.namespace == problem.namespace()).then_some(failing)
+        })
     }
 
     pub(crate) fn kinds(&self) -> Vec<ServedKind> {

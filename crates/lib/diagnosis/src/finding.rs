@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use indexmap::IndexMap;
-use kinds::problem::SuspectedChange;
+use kinds::problem::{FailingRoute, SuspectedChange};
 use shell::Command;
 
 use crate::object::ObjectRef;
@@ -102,6 +102,8 @@ pub struct Finding {
     pub fixes: Vec<Fix>,
     /// The change that the evidence describes, without its values.
     pub(crate) change: Option<SuspectedChange>,
+    /// Set if only the requests of visitors show it.
+    pub(crate) failing_route: Option<FailingRoute>,
     /// A log to add to the evidence. It is read after merging, once for all replicas.
     pub(crate) log: Option<ContainerLog>,
     /// Whether it rests on what a tenant can forge, so that no command may be added.
@@ -174,6 +176,7 @@ impl Finding {
             evidence: Vec::new(),
             fixes: Vec::new(),
             change: None,
+            failing_route: None,
             log: None,
             is_advice_only: false,
         }
@@ -331,6 +334,7 @@ pub(crate) fn merge(findings: impl IntoIterator<Item = Finding>) -> Vec<Finding>
         if let Some(merged) = by_cause.get_mut(&key) {
             merged.severity = merged.severity.max(finding.severity);
             merged.affected.extend(finding.affected);
+            merged.failing_route = merged.failing_route.take().or(finding.failing_route);
         } else {
             by_cause.insert(key, finding);
         }

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use kinds::condition::printable;
 use kinds::problem::{self, MAX_AFFECTED, ObjectName, ProblemSpec, Severity};
 use kinds::{BackupReport, Host, backup_report};
+use shell::command;
 
 use crate::cluster::{Cluster, Purpose};
 use crate::finding::{Finding, Health};
@@ -57,6 +58,7 @@ pub fn scan(
     scan.is_incomplete |= restricted.is_incomplete();
 
     let mut stranded = BTreeSet::new();
+    let mut host_problems = Vec::new();
     for cause in &causes {
         let same = visible
             .iter()
@@ -67,7 +69,7 @@ pub fn scan(
         // A tenant can name any node, so only one that exists is the cluster's problem.
         let is_host = cause.root.is::<Node>() || cause.root.is::<Host>();
         if is_host && !cluster.get(&cause.root).is_missing() {
-            scan.cluster_problems.push(to_spec(cause));
+            host_problems.push(to_spec(cause));
             let is_down = |object: &&ObjectRef| {
                 !object.is::<Pod>()
                     && cluster.assess(object).health == Health::Failing
@@ -90,9 +92,32 @@ pub fn scan(
     if !stranded.is_empty() {
         scan.problems.insert(0, host_outage(namespace, stranded));
     }
-    scan.problems.truncate(MAX_PROBLEMS);
-    scan.cluster_problems.truncate(MAX_CLUSTER_PROBLEMS);
+
+    limit(&mut scan.problems, MAX_PROBLEMS, namespace);
+    limit(&mut scan.cluster_problems, MAX_CLUSTER_PROBLEMS, namespace);
+    scan.cluster_problems.append(&mut host_problems);
     scan
+}
+
+/// Replaces the last of too many problems with one that stands for them all.
+fn limit(problems: &mut Vec<ProblemSpec>, max: usize, namespace: &str) {
+    if problems.len() <= max {
+        return;
+    }
+    let rest = problems.split_off(max - 1);
+
+    let root = ObjectRef::new::<Namespace>("", namespace);
+    let mut finding = Finding::new(
+        "MoreProblems",
+        &root,
+        format!("{root} has {} more problems than are listed.", rest.len()),
+    )
+    .fix("List all of them", command!("ironclad why -n {}", namespace))
+    .affecting(&root);
+    finding.affected.extend(rest.iter().map(|problem| problem.root.clone().into()));
+
+    let severity = rest.iter().map(|problem| problem.severity).max().unwrap_or_default();
+    problems.push(ProblemSpec { severity, ..to_spec(&finding) });
 }
 
 fn findings(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
@@ -147,6 +172,7 @@ fn to_spec(finding: &Finding) -> ProblemSpec {
         affected_count: u32::try_from(finding.affected.len()).unwrap_or(u32::MAX),
         change: finding.change.clone(),
         fixes: fixes.collect(),
+        failing_route: finding.failing_route.clone(),
         is_effect: false,
     }
 }

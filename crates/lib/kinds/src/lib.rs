@@ -12,6 +12,7 @@ mod definition;
 pub mod host;
 pub mod image;
 pub mod notification_report;
+mod object_name;
 pub mod problem;
 pub mod recovery_point;
 pub mod restore;

@@ -1,13 +1,13 @@
 //! `Problem` and `ClusterProblem`: one root cause, for as long as it lasts. See ADR 53.
 
-use std::fmt;
-
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::condition::Time;
 use crate::definition::{Column, Definition, Scope};
+pub use crate::object_name::ObjectName;
+use crate::route_traffic::RouteFailure;
 
 /// The role `view` may read them.
 pub const DEFINITION: Definition = Definition::of::<Problem>(Scope::Namespaced, COLUMNS);
@@ -78,6 +78,9 @@ pub struct ProblemSpec {
     pub change: Option<SuspectedChange>,
     /// Alternatives, most likely first.
     pub fixes: Vec<Fix>,
+    /// Set if only the requests of visitors show the problem. It then lasts until a request succeeds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failing_route: Option<FailingRoute>,
     /// Whether this only shows a namespace the effect of a ClusterProblem. It is then not notified.
     pub is_effect: bool,
 }
@@ -105,30 +108,13 @@ impl Severity {
     }
 }
 
-/// Names an object.
-#[derive(
-    Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
-)]
-#[serde(default)]
-pub struct ObjectName {
-    /// The API group. Empty for the core group.
-    pub group: String,
-    /// The kind, such as Deployment.
-    pub kind: String,
-    /// Empty for a cluster-scoped object.
-    pub namespace: String,
-    /// The object's name.
-    pub name: String,
-}
-
-impl fmt::Display for ObjectName {
-    /// Writes `Deployment shop/web` or `Node n1`.
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.namespace.as_str() {
-            "" => write!(formatter, "{} {}", self.kind, self.name),
-            namespace => write!(formatter, "{} {namespace}/{}", self.kind, self.name),
-        }
-    }
+/// A route whose latest requests have failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct FailingRoute {
+    /// The Ingress, HTTPRoute or GRPCRoute.
+    pub route: ObjectName,
+    /// How they failed.
+    pub failure: RouteFailure,
 }
 
 /// An entry of the cluster's history, without the changed values.

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::condition::Time;
-use crate::problem::ObjectName;
+use crate::object_name::ObjectName;
 
 /// The most routes that a host reports.
 pub const MAX_ROUTES: usize = 128;
@@ -20,10 +20,13 @@ pub struct RouteTraffic {
     pub route: ObjectName,
     /// The number of requests.
     pub requests: u32,
-    /// The number of those that ended in a server error, a timeout or a redirect loop.
+    /// The number of those that ended in a server error, a timeout, a truncation or a redirect loop.
     pub errors: u32,
     /// The mean time until the headers of the response, in microseconds.
     pub mean_latency_micros: u32,
+    /// When a request last succeeded, by the host's clock. A 4xx or a redirect to HTTPS does not count.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_success_time: Option<Time>,
     /// How the latest requests fail, if they do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<RouteFailure>,
@@ -52,6 +55,8 @@ pub enum FailureKind {
     ServerError,
     /// The client or the proxy gave up waiting.
     Timeout,
+    /// The backend sent less of the response than it had announced.
+    Truncated,
     /// The response is a redirect that leads back to the request.
     RedirectLoop,
     /// A URL that used to work is now rejected or not found.

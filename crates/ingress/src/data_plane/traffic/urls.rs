@@ -29,7 +29,7 @@ struct Success<Route> {
     url: u64,
     route: Route,
     time: Timestamp,
-    has_credentials: bool,
+    is_private: bool,
 }
 
 struct Redirect {
@@ -60,10 +60,10 @@ impl<Route: Clone> UrlMemory<Route> {
         self.now = now;
     }
 
-    pub(super) fn remember_success(&mut self, url: Url<'_>, route: Route, has_credentials: bool) {
+    pub(super) fn remember_success(&mut self, url: Url<'_>, route: Route, is_private: bool) {
         let url = self.hasher.hash_one(url);
         self.redirects.remove(&(url % SLOTS));
-        self.successes.insert(url % SLOTS, Success { url, route, time: self.now, has_credentials });
+        self.successes.insert(url % SLOTS, Success { url, route, time: self.now, is_private });
     }
 
     /// Returns the route that has recently served `url` with success, if `status` is unexpected.
@@ -71,13 +71,20 @@ impl<Route: Clone> UrlMemory<Route> {
         let url = self.hasher.hash_one(url);
         let success = self.successes.get(&(url % SLOTS))?;
 
-        // A page behind a login is meant to turn away strangers and expired sessions.
-        if success.has_credentials && matches!(status, 401 | 403) {
+        // A page behind a login or an allowlist is meant to turn away strangers and expired sessions.
+        if success.is_private && matches!(status, 401 | 403) {
             return None;
         }
 
         (success.url == url && self.now.duration_since(success.time) < SUCCESS_LIFETIME)
             .then(|| success.route.clone())
+    }
+
+    /// Renews the success that [`Self::former_route`] has found.
+    pub(super) fn prolong_success(&mut self, url: Url<'_>) {
+        if let Some(success) = self.successes.get_mut(&(self.hasher.hash_one(url) % SLOTS)) {
+            success.time = self.now;
+        }
     }
 
     /// Notes a redirect, and returns whether the known ones lead from there back to `url`.

@@ -5,15 +5,20 @@ use std::collections::{BTreeMap, VecDeque};
 use jiff::{SignedDuration, Timestamp};
 use kinds::route_traffic::{FailureKind, PERIOD_SECONDS, RouteFailure, RouteTraffic};
 
-/// For how long a failure stands if no further request comes.
-const RETENTION: SignedDuration = SignedDuration::from_mins(15);
+/// The time in which the failed requests of a site with few visitors add up.
+const RETENTION: SignedDuration = SignedDuration::from_hours(1);
 
 /// The most samples with requests that are kept. They cover [`PERIOD_SECONDS`].
 const MAX_SAMPLES: usize = 64;
 
-/// The verdict rests on the last samples that had requests.
+/// The verdict rests on the last samples that had successes or failures.
 const JUDGED_SAMPLES: usize = 6;
 const MIN_FAILURES: u64 = 3;
+const MIN_SUCCESSES: u64 = 3;
+
+/// Failures that are closer together are a burst. That counts only while nothing else succeeds.
+const MIN_DURATION: SignedDuration = SignedDuration::from_secs(12);
+const OUTAGE_PERCENT: u64 = 90;
 
 /// The numbers of failed requests, by kind and status.
 pub(super) type Failures = BTreeMap<(FailureKind, u16), u32>;
@@ -22,11 +27,24 @@ pub(super) type Failures = BTreeMap<(FailureKind, u16), u32>;
 pub(super) struct Sample {
     pub(super) time: Timestamp,
     pub(super) requests: u32,
+    /// Those that neither failed nor show that the site works.
+    pub(super) inconclusive: u32,
     pub(super) latency_micros: u64,
     pub(super) failures: Failures,
 }
 
 impl Sample {
+    fn has_many_failures(&self) -> bool {
+        self.failures.keys().any(|(kind, _)| {
+            self.failed(*kind) * 100 >= threshold_percent(*kind) * u64::from(self.requests)
+        })
+    }
+
+    fn succeeded(&self) -> u64 {
+        let failed: u32 = self.failures.values().sum();
+        self.requests.saturating_sub(self.inconclusive).saturating_sub(failed).into()
+    }
+
     fn failed(&self, kind: FailureKind) -> u64 {
         self.failures
             .iter()
@@ -40,7 +58,7 @@ impl Sample {
 fn threshold_percent(kind: FailureKind) -> u64 {
     match kind {
         FailureKind::ServerError => 10,
-        FailureKind::Timeout => 30,
+        FailureKind::Timeout | FailureKind::Truncated => 30,
         FailureKind::RedirectLoop => 75,
         FailureKind::Rejected => 90,
     }
@@ -65,49 +83,67 @@ impl Window {
 
     /// Returns `None` if there is nothing to report. The result names no route.
     pub(super) fn summary(&self, now: Timestamp) -> Option<RouteTraffic> {
-        use FailureKind::{RedirectLoop, Rejected, ServerError, Timeout};
+        use FailureKind::{RedirectLoop, Rejected, ServerError, Timeout, Truncated};
 
-        let period = self
-            .0
-            .iter()
-            .take_while(|sample| now.duration_since(sample.time).as_secs() < PERIOD_SECONDS.into());
+        let is_recent = |time| now.duration_since(time).as_secs() < PERIOD_SECONDS.into();
+        let period = self.0.iter().take_while(|sample| is_recent(sample.time));
         let requests: u64 = period.clone().map(|sample| u64::from(sample.requests)).sum();
         let latency: u64 = period.clone().map(|sample| sample.latency_micros).sum();
         let errors = period
-            .flat_map(|sample| [ServerError, Timeout, RedirectLoop].map(|kind| sample.failed(kind)))
+            .flat_map(|sample| {
+                [ServerError, Timeout, Truncated, RedirectLoop].map(|kind| sample.failed(kind))
+            })
             .sum();
 
-        let failures =
-            [ServerError, Timeout, RedirectLoop, Rejected].map(|kind| self.failure(kind));
+        // An older failure lives on in its Problem. Another host may have seen the repair.
+        let failures = [ServerError, Timeout, Truncated, RedirectLoop, Rejected]
+            .map(|kind| self.failure(kind));
         let failure = failures
             .into_iter()
             .flatten()
+            .filter(|failure| is_recent(failure.last_time.0))
             .max_by_key(|failure| (failure.last_time, failure.percent));
 
         let saturate = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
-        (requests > 0 || failure.is_some()).then(|| RouteTraffic {
+        (requests > 0).then(|| RouteTraffic {
             requests: saturate(requests),
             errors: saturate(errors),
             mean_latency_micros: saturate(latency / requests.max(1)),
+            last_success_time: self.last_success_time().map(Into::into),
             failure,
             ..RouteTraffic::default()
         })
     }
 
+    /// One success proves little: a broken site can still serve a redirect or its robots.txt.
+    fn last_success_time(&self) -> Option<Timestamp> {
+        let mut working = self.0.iter().take_while(|sample| !sample.has_many_failures());
+        let successes: u64 = working.clone().map(Sample::succeeded).sum();
+        let last = working.find(|sample| sample.succeeded() > 0)?;
+        (successes >= MIN_SUCCESSES).then_some(last.time)
+    }
+
     fn failure(&self, kind: FailureKind) -> Option<RouteFailure> {
-        let judged = Vec::from_iter(self.0.iter().take(JUDGED_SAMPLES));
+        let conclusive = self.0.iter().filter(|sample| sample.requests > sample.inconclusive);
+        let judged = Vec::from_iter(conclusive.take(JUDGED_SAMPLES));
         let newest = judged.iter().position(|sample| sample.failed(kind) > 0)?;
         let oldest = judged.iter().rposition(|sample| sample.failed(kind) > 0)?;
-        let requests = |samples: &[&Sample]| {
-            samples.iter().map(|sample| u64::from(sample.requests)).sum::<u64>()
-        };
 
+        let requests: u64 =
+            judged[newest..=oldest].iter().map(|sample| u64::from(sample.requests)).sum();
         let failed: u64 = judged.iter().map(|sample| sample.failed(kind)).sum();
-        let percent = failed * 100 / requests(&judged[newest..=oldest]);
+        let percent = failed * 100 / requests;
 
-        // It is over once the requests since then would have had several failures.
-        let is_over = requests(&judged[..newest]) * percent >= MIN_FAILURES * 100;
+        // It is over once the successes since then would have had several failures among them.
+        let succeeded: u64 = judged[..newest].iter().map(|sample| sample.succeeded()).sum();
+        let is_over = succeeded * percent >= MIN_FAILURES * 100;
         if failed < MIN_FAILURES || percent < threshold_percent(kind) || is_over {
+            return None;
+        }
+
+        // One impatient client can cause a burst of timeouts.
+        let is_burst = judged[newest].time.duration_since(judged[oldest].time) < MIN_DURATION;
+        if is_burst && (percent < OUTAGE_PERCENT || succeeded > 0 || kind == FailureKind::Timeout) {
             return None;
         }
 
@@ -122,6 +158,18 @@ impl Window {
 mod tests {
     use super::*;
 
+    fn summary(samples: &[(u32, u32)], idle_minutes: i64) -> RouteTraffic {
+        let mut window = Window::default();
+        let mut time = Timestamp::UNIX_EPOCH;
+        for &(failed, requests) in samples {
+            time += SignedDuration::from_secs(5);
+            let failures = [((FailureKind::ServerError, 500), failed)].into();
+            window.push(Sample { time, requests, inconclusive: 0, latency_micros: 0, failures });
+        }
+
+        window.summary(time + SignedDuration::from_mins(idle_minutes)).unwrap_or_default()
+    }
+
     #[test]
     fn route_fails_while_enough_of_its_latest_requests_do() {
         // The failed and all requests of each sample, the idle minutes after them, and the share.
@@ -129,24 +177,27 @@ mod tests {
             (&[(0, 500), (500, 500)][..], 0, Some(100)),
             (&[(500, 500), (0, 5)], 0, None),
             (&[(1, 1), (1, 1)], 0, None),
-            (&[(1, 1), (1, 1), (1, 1)], 10, Some(100)),
-            (&[(1, 1), (1, 1), (1, 1)], 20, None),
-            (&[(1, 5), (1, 5), (1, 5), (0, 5)], 0, Some(20)),
+            (&[(1, 1), (1, 1), (1, 1)], 4, Some(100)),
+            (&[(1, 1), (1, 1), (1, 1)], 6, None),
+            (&[(1, 5), (1, 5), (1, 5), (1, 5), (0, 5)], 0, Some(20)),
+            (&[(3, 18)], 0, None),
+            (&[(3, 3), (0, 1)], 0, None),
             (&[(5, 500), (5, 500)], 0, None),
         ] {
-            let sample = |time, failed, requests| {
-                let failures = [((FailureKind::ServerError, 500), failed)].into();
-                Sample { time, requests, latency_micros: 0, failures }
-            };
-            let mut window = Window::default();
-            for (failed, requests) in samples {
-                window.push(sample(Timestamp::UNIX_EPOCH, *failed, *requests));
-            }
-
-            let now = Timestamp::UNIX_EPOCH + SignedDuration::from_mins(idle_minutes);
-            window.push(sample(now, 0, 0));
-            let failure = window.summary(now).and_then(|summary| summary.failure);
+            let failure = summary(samples, idle_minutes).failure;
             assert_eq!(failure.map(|failure| failure.percent), expected, "{samples:?}");
+        }
+    }
+
+    #[test]
+    fn route_works_after_several_successes_since_its_last_failures() {
+        for (samples, expected) in [
+            (&[(0, 1)][..], false),
+            (&[(0, 9), (1, 2)], false),
+            (&[(9, 9), (0, 1), (0, 2)], true),
+            (&[(9, 9), (1, 100)], true),
+        ] {
+            assert_eq!(summary(samples, 0).last_success_time.is_some(), expected, "{samples:?}");
         }
     }
 }

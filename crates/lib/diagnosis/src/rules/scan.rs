@@ -6,7 +6,7 @@ use super::template::is_workload;
 use super::traffic;
 use crate::cluster::{Cluster, Purpose};
 use crate::finding::{Assessment, Finding, Health, merge};
-use crate::object::{GroupKind, Object};
+use crate::object::{GroupKind, Object, ObjectRef};
 use crate::text;
 
 /// The built-in kinds whose objects are all assessed. Dependents come before what they depend on,
@@ -71,12 +71,17 @@ pub(crate) fn problems(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
 
     let current = objects.iter().filter(|object| !is_covered_by_controller(cluster, object));
     let findings = current.flat_map(|object| cluster.follow(&object.reference));
-    let mut findings = merge(findings.filter(Finding::needs_attention));
+    let findings = merge(findings.filter(Finding::needs_attention));
 
-    if cluster.purpose == Purpose::Show || !namespace.is_empty() {
-        findings = merge(findings.into_iter().chain(traffic::deleted_routes(cluster, namespace)));
+    // A deleted namespace has no scan of its own, so that of the cluster reports its routes.
+    let mut deleted_routes = traffic::deleted_routes(cluster, namespace);
+    if cluster.purpose == Purpose::Record && namespace.is_empty() {
+        deleted_routes.retain(|finding| {
+            let namespace = cluster.get(&ObjectRef::new::<Namespace>("", &finding.root.namespace));
+            namespace.found().is_none_or(|namespace| namespace.is_terminating())
+        });
     }
-    findings
+    merge(findings.into_iter().chain(deleted_routes))
 }
 
 /// Returns whether an object is left to its controller's rule, which knows whether it has been

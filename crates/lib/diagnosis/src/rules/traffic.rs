@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use k8s_openapi::api::core::v1::{PodCondition, Service};
+use kinds::problem::FailingRoute;
 use kinds::route_traffic::{FailureKind, RouteFailure};
 use shell::command;
 
@@ -11,7 +12,7 @@ use super::{host, missing, pod, service};
 use crate::cluster::Cluster;
 use crate::command;
 use crate::finding::{Assessment, Finding, Health};
-use crate::object::{Object, ObjectRef};
+use crate::object::{Labels, Object, ObjectRef};
 
 /// Maximum number of a route's Services whose logs are read, and of pods for each.
 const MAX_BACKENDS: usize = 4;
@@ -26,12 +27,16 @@ const SETTLED_SECONDS: i64 = 60;
 /// The share of failed requests from which all visitors count as affected.
 const OUTAGE_PERCENT: u8 = 90;
 
+const VISIT_ADVICE: &str =
+    "If it is repaired, visit the site: this closes once three requests succeed";
+
 /// Returns a sentence without its period. It has no counts, which would change with each report.
 fn symptom(route: &ObjectRef, failure: &RouteFailure) -> String {
     let visitors = if failure.percent >= OUTAGE_PERCENT { "Visitors" } else { "Some visitors" };
     let result = match failure.kind {
         FailureKind::ServerError => format!("get the status {}", failure.status),
         FailureKind::Timeout => "get no response, and their requests time out".to_owned(),
+        FailureKind::Truncated => "get responses that are cut off".to_owned(),
         FailureKind::RedirectLoop => "are caught in a redirect loop".to_owned(),
         FailureKind::Rejected => {
             format!("get the status {} for URLs that used to work", failure.status)
@@ -53,8 +58,10 @@ pub(super) fn assess(
     let is_ongoing = cluster.is_ongoing(failure);
 
     // What was only a note, or was given more time, is a cause once visitors notice it.
-    let is_backend_failure =
-        matches!(failure.kind, FailureKind::ServerError | FailureKind::Timeout);
+    let is_backend_failure = matches!(
+        failure.kind,
+        FailureKind::ServerError | FailureKind::Timeout | FailureKind::Truncated
+    );
     let explains = |finding: &Finding| match finding.severity {
         Health::Failing => true,
         Health::Healthy => finding.reason == "ScaledToZero" && failure.status == 503,
@@ -67,7 +74,11 @@ pub(super) fn assess(
     };
     let (mut causes, others): (Vec<_>, Vec<_>) = known.findings.iter().cloned().partition(explains);
     if causes.is_empty() {
-        causes = find_causes(cluster, this, backends, failure);
+        let failing_route = FailingRoute { route: this.into(), failure: *failure };
+        for mut cause in find_causes(cluster, route, backends, failure) {
+            cause.failing_route = Some(failing_route.clone());
+            causes.push(if is_ongoing { cause } else { cause.advice(VISIT_ADVICE) });
+        }
     }
     if causes.is_empty() {
         return known;
@@ -83,19 +94,13 @@ pub(super) fn assess(
 /// Looks behind a route whose objects seem to be in order.
 fn find_causes(
     cluster: &Cluster,
-    route: &ObjectRef,
+    object: &Object,
     backends: &[ObjectRef],
     failure: &RouteFailure,
 ) -> Vec<Finding> {
+    let route = &object.reference;
     let pods = ready_pods(cluster, backends);
-    let is_gateway_error = GATEWAY_ERRORS.contains(&failure.status);
-    let is_passing = is_gateway_error && !is_dropped_by_settled_pods(&pods, failure);
-
-    // Without new requests, an application's error stands until its pods are replaced.
-    let is_replaced = pods.iter().any(|pod| pod.metadata.creation_timestamp > failure.last_time.0);
-    if !cluster.is_ongoing(failure)
-        && (is_passing || is_replaced || failure.kind == FailureKind::Rejected)
-    {
+    if !cluster.is_ongoing(failure) && !outlasts_visitors(cluster, object, backends, failure) {
         return Vec::new();
     }
 
@@ -109,6 +114,7 @@ fn find_causes(
     let reason = match failure.kind {
         FailureKind::ServerError => "ServerErrors",
         FailureKind::Timeout => "RequestsTimeOut",
+        FailureKind::Truncated => "ResponsesTruncated",
         FailureKind::RedirectLoop => {
             let finding = Finding::new("RedirectLoop", route, format!("{symptom}."))
                 .advice("If the application redirects to HTTPS, make it trust X-Forwarded-Proto")
@@ -123,7 +129,7 @@ fn find_causes(
         }
     };
 
-    if is_gateway_error || failure.kind == FailureKind::Timeout {
+    if GATEWAY_ERRORS.contains(&failure.status) || failure.kind == FailureKind::Timeout {
         let broken_links = host::pod_network(cluster);
         if !broken_links.is_empty() {
             return broken_links;
@@ -155,7 +161,35 @@ fn find_causes(
     vec![finding]
 }
 
-/// Returns whether nearly all requests got a 502 from pods that were ready long before, and ever since.
+/// Returns whether a failure stands although no request has come since.
+fn outlasts_visitors(
+    cluster: &Cluster,
+    route: &Object,
+    backends: &[ObjectRef],
+    failure: &RouteFailure,
+) -> bool {
+    let is_newer = |object: &Object| object.metadata.creation_timestamp > failure.last_time.0;
+    let is_replaced = |service: Rc<Object>| {
+        let has_selector = !service.field::<Labels>(&["spec", "selector"]).is_empty();
+        let pods = service::selected_pods(cluster, &service).unwrap_or_default();
+        is_newer(&service)
+            || (has_selector && pods.iter().filter(|pod| pod.is_ready()).all(|pod| is_newer(pod)))
+    };
+    let mut services =
+        backends.iter().take(MAX_BACKENDS).filter_map(|backend| cluster.get(backend).found());
+    if is_newer(route) || services.any(is_replaced) {
+        return false;
+    }
+
+    // A few rejections or gateway errors pass by themselves, unlike those that have become a Problem.
+    let may_pass = failure.kind == FailureKind::Rejected
+        || (GATEWAY_ERRORS.contains(&failure.status)
+            && !is_dropped_by_settled_pods(&ready_pods(cluster, backends), failure));
+    let mut recorded = cluster.recorded_routes(route.namespace());
+    !may_pass || recorded.any(|failing| ObjectRef::from(failing.route) == route.reference)
+}
+
+/// Returns whether nearly all requests failed with pods that were ready long before, and ever since.
 fn is_dropped_by_settled_pods(pods: &[Rc<Object>], failure: &RouteFailure) -> bool {
     let is_settled = |pod: &Rc<Object>| {
         let conditions: Vec<PodCondition> = pod.field(&["status", "conditions"]);
@@ -166,10 +200,7 @@ fn is_dropped_by_settled_pods(pods: &[Rc<Object>], failure: &RouteFailure) -> bo
         })
     };
 
-    failure.status == 502
-        && failure.percent >= OUTAGE_PERCENT
-        && !pods.is_empty()
-        && pods.iter().all(is_settled)
+    failure.percent >= OUTAGE_PERCENT && !pods.is_empty() && pods.iter().all(is_settled)
 }
 
 /// Returns the newest ready pods of each backend.

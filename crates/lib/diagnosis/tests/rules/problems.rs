@@ -105,6 +105,25 @@ fn each_fault_of_a_host_is_one_problem() {
 }
 
 #[test]
+fn full_disk_of_a_store_member_is_one_problem() {
+    for ready in ["True", "Unknown"] {
+        let ready = condition("Ready", ready);
+        let changes = json!({
+            "Node//n2": {"conditions": [ready, condition("DiskPressure", "True")]},
+            "Host//n2": {
+                "conditions": [ready, condition("DiskSpaceAvailable", "False")],
+                "daemons": [{"name": "store", "state": "Degraded"}],
+            },
+        });
+
+        let found = scan(|| cluster(&changes), "").cluster_problems;
+        let [problem] = &found[..] else { panic!("{found:?}") };
+        assert!(problem.cause.contains("\"n2\" is running out of disk space"), "{found:?}");
+        assert!(problem.cause.contains("2 of 3"), "{found:?}");
+    }
+}
+
+#[test]
 fn namespace_learns_that_its_site_is_down_and_nothing_about_the_node() {
     let unknown = json!({"conditions": [condition("Ready", "Unknown")]});
     let found = scan(|| cluster(&json!({"Node//n1": unknown, "Pod/shop/web": unknown})), "shop");
@@ -121,7 +140,9 @@ fn failing_requests_are_a_problem_although_the_pods_are_ready() {
         ("ServerError", 500, 300, &["ServerErrors"]),
         ("ServerError", 502, 300, &["ServerErrors"]),
         ("ServerError", 502, 390, &[]),
-        ("ServerError", 503, 300, &[]),
+        ("ServerError", 503, 300, &["ServerErrors"]),
+        ("ServerError", 503, 390, &[]),
+        ("Truncated", 200, 0, &["ResponsesTruncated"]),
         ("Timeout", 499, 0, &["RequestsTimeOut"]),
         ("RedirectLoop", 302, 0, &["RedirectLoop"]),
         ("Rejected", 404, 0, &["RequestsRejected"]),
@@ -173,19 +194,27 @@ fn port_of_a_compose_worker_is_no_problem_unless_a_route_uses_it() {
     }
 }
 
+fn add_site_with_expired_certificate(cluster: &mut FakeCluster, name: &str) {
+    let certificate = k8s_openapi::ByteString(include_bytes!("expired.crt").to_vec());
+    cluster.add(
+        &format!("Secret/shop/{name}-tls"),
+        json!({"data": {"tls.crt": certificate, "tls.key": ""}}),
+    );
+
+    let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+    let ingress =
+        json!({"spec": {"tls": [{"secretName": format!("{name}-tls")}]}, "status": status});
+    cluster.add(&format!("Ingress.networking.k8s.io/shop/{name}"), ingress);
+
+    let event = json!({"involvedObject": {"uid": name}, "type": "Warning", "reason": "CertificateExpiring"});
+    cluster.add(&format!("Event/shop/{name}-warning"), event);
+}
+
 #[test]
 fn cause_in_a_secret_is_recorded_only_for_administrators() {
     let build = || {
         let mut cluster = cluster(&json!({}));
-        let certificate = k8s_openapi::ByteString(include_bytes!("expired.crt").to_vec());
-        cluster.add("Secret/shop/tls", json!({"data": {"tls.crt": certificate, "tls.key": ""}}));
-
-        let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
-        let ingress = json!({"spec": {"tls": [{"secretName": "tls"}]}, "status": status});
-        cluster.add("Ingress.networking.k8s.io/shop/site", ingress);
-
-        let event = json!({"involvedObject": {"uid": "site"}, "type": "Warning", "reason": "CertificateExpiring"});
-        cluster.add("Event/shop/warning", event);
+        add_site_with_expired_certificate(&mut cluster, "site");
         cluster
     };
 
@@ -234,15 +263,230 @@ fn failed_volume_backup_is_notified_unless_its_node_is_dead() {
 
 #[test]
 fn old_failure_on_one_host_is_over_once_another_serves_the_route() {
-    for (age, expected) in [(0, 1), (60, 0)] {
+    for (age, success_age, expected) in [(9, 0, 1), (60, 0, 0), (60, 90, 1)] {
         let build = || {
             let mut cluster = with_failure("ServerError", 500, age);
             let mut other_host = cluster.traffic[0].clone();
             other_host.failure = None;
-            other_host.requests = 9;
+            other_host.last_success_time = serde_json::from_value(json!(ago(success_age))).unwrap();
             cluster.traffic.push(other_host);
             cluster
         };
         assert_eq!(scan(build, "shop").problems.len(), expected);
+    }
+}
+
+#[test]
+fn problem_of_a_site_outlasts_the_hosts_reports_until_a_request_succeeds() {
+    for (kind, status) in [("ServerError", 500), ("ServerError", 503), ("Rejected", 404)] {
+        let mut spec = json!(scan(|| with_failure(kind, status, 0), "shop").problems[0]);
+        spec["failingRoute"]["failure"]["lastTime"] = json!(ago(350));
+        let route = &spec["failingRoute"]["route"];
+
+        for (reports, expected) in [
+            (json!([]), 1),
+            (json!([{"route": route, "requests": 9}]), 1),
+            (json!([{"route": route, "requests": 9, "lastSuccessTime": ago(360)}]), 1),
+            (json!([{"route": route, "requests": 9, "lastSuccessTime": ago(5)}]), 0),
+        ] {
+            let build = || {
+                let mut cluster = cluster(&json!({}));
+                cluster.add("Problem.ironclad.io/shop/web", json!({"spec": spec}));
+                cluster.traffic = serde_json::from_value(reports.clone()).unwrap();
+                cluster
+            };
+            assert_eq!(scan(build, "shop").problems.len(), expected, "{status} {reports}");
+        }
+    }
+}
+
+#[test]
+fn causes_beyond_the_limit_of_a_namespace_are_counted() {
+    let build = || {
+        let mut cluster = cluster(&json!({}));
+        for index in 0..9 {
+            add_site_with_expired_certificate(&mut cluster, &format!("site{index}"));
+        }
+        cluster
+    };
+
+    let found = scan(build, "shop").cluster_problems;
+    assert_eq!(found.len(), 5);
+    assert!(
+        found[4].cause.contains("5 more problems") && found[4].affected.len() == 6,
+        "{found:?}"
+    );
+}
+
+#[test]
+fn credentials_in_a_logged_url_are_not_recorded() {
+    for log in [
+        "error: cannot connect to postgres://shop:hunter2@db:5432/shop: connection refused",
+        "error: cannot connect to redis://hunter2:1234@cache: connection refused",
+        "error: Post \"https://hooks.example/a/hunter2?key=hunter2\": no such host",
+        "error: GET https://api.example:8443/hunter2: permission denied",
+    ] {
+        let build = || FakeCluster {
+            log: Some(log),
+            ..cluster(&json!({"Pod/shop/web": crashed_pod()["status"]}))
+        };
+        let found = scan(build, "shop");
+        assert!(
+            found.problems.len() == 1 && !format!("{found:?}").contains("hunter2"),
+            "{found:?}"
+        );
+    }
+}
+
+#[test]
+fn broken_backup_target_is_one_problem() {
+    for host_backups in ["True", "False"] {
+        let build = || {
+            let conditions =
+                [condition("Ready", "True"), condition("BackupsHealthy", host_backups)];
+            let mut cluster = cluster(&json!({"Host//n1": {"conditions": conditions}}));
+
+            let checks = json!([{"name": "volume backups", "state": "Degraded"}]);
+            let status = json!({"checkTime": ago(9), "isTargetFailing": true, "checks": checks});
+            cluster.add("BackupReport.ironclad.io//cluster", json!({"status": status}));
+            cluster
+        };
+
+        let causes = scan(build, "").cluster_problems;
+        assert_eq!(Vec::from_iter(causes.iter().map(|cause| &*cause.reason)), ["BackupsFailing"]);
+    }
+}
+
+#[test]
+fn published_service_leads_to_the_error_in_its_log() {
+    let mut cluster = FakeCluster { log: Some(ERROR_LOG), ..cluster(&json!({})) };
+    let spec = json!({"type": "NodePort", "selector": {"app": "web"}, "ports": [{"port": 80}]});
+    let service = cluster.add("Service/shop/published", json!({"spec": spec}));
+
+    let findings = diagnosis::diagnose(&cluster, &service, NOW).result.findings;
+    assert!(findings.iter().any(|finding| finding.cause.contains("orders")), "{findings:?}");
+}
+
+#[test]
+fn cron_job_without_its_failed_jobs_is_a_problem() {
+    for (succeeded, active, event, expected) in
+        [(50, 0, 49, 0), (500, 0, 499, 1), (500, 1, 499, 0), (500, 1, 60, 1)]
+    {
+        let build = || {
+            let mut cluster = FakeCluster::with_node();
+            let status = json!({"lastScheduleTime": ago(60), "lastSuccessfulTime": ago(succeeded), "active": vec![json!({}); active]});
+            cluster.add(
+                "CronJob.batch/shop/report",
+                json!({"spec": {"schedule": "@hourly"}, "status": status}),
+            );
+            cluster.add("Event/shop/deleted", json!({"involvedObject": {"uid": "report"}, "reason": "SuccessfulDelete", "lastTimestamp": ago(event)}));
+            cluster
+        };
+        assert_eq!(scan(build, "shop").problems.len(), expected, "{succeeded} {active} {event}");
+    }
+}
+
+#[test]
+fn slow_start_and_closed_shell_are_no_problem_but_a_waiting_loop_is() {
+    let starting = |uptime| {
+        let mut pod = pod(json!({"state": {"running": {"startedAt": ago(uptime)}}}));
+        pod["spec"]["containers"][0]["readinessProbe"] = json!({"tcpSocket": {"port": 80}});
+        pod
+    };
+    let failed = |has_tty: bool| {
+        let mut pod = crashed_pod();
+        pod["status"]["phase"] = json!("Failed");
+        pod["spec"]["containers"][0]["tty"] = json!(has_tty);
+        pod
+    };
+
+    let mut waiting = pod(json!({}));
+    waiting["spec"]["initContainers"] =
+        json!([{"name": "init", "command": ["sh", "-c", "until check; do :; done"]}]);
+    waiting["status"]["phase"] = json!("Pending");
+    waiting["status"]["initContainerStatuses"] =
+        json!([{"name": "init", "state": {"running": {"startedAt": ago(100)}}}]);
+
+    for (pod, expected) in [
+        (starting(100), 0),
+        (starting(400), 1),
+        (failed(true), 0),
+        (failed(false), 1),
+        (waiting, 1),
+    ] {
+        let build = || {
+            let mut cluster = FakeCluster {
+                sockets: Some(Vec::new()),
+                log: Some("a\nb\na\nb\n"),
+                ..FakeCluster::with_node()
+            };
+            cluster.add("Pod/shop/a", pod.clone());
+            cluster
+        };
+        assert_eq!(scan(build, "shop").problems.len(), expected, "{pod}");
+    }
+}
+
+#[test]
+fn site_of_a_deleted_namespace_is_a_problem_of_the_cluster() {
+    for (namespace, expected) in [("Namespace//shop", 0), ("Namespace//other", 1)] {
+        let build = || {
+            let mut cluster = with_failure("Rejected", 404, 0);
+            cluster.objects.retain(|(object, _)| object.namespace.is_empty());
+            cluster.add(namespace, json!({}));
+            cluster
+        };
+        assert_eq!(scan(build, "").cluster_problems.len(), expected, "{namespace}");
+    }
+}
+
+#[test]
+fn cron_job_whose_jobs_vanish_at_once_is_judged_by_their_events() {
+    for (reasons, expected) in
+        [(["BackoffLimitExceeded", "Completed"], 0), (["Completed", "BackoffLimitExceeded"], 1)]
+    {
+        let build = || {
+            let mut cluster = FakeCluster::with_node();
+            let spec = json!({"jobTemplate": {"spec": {"ttlSecondsAfterFinished": 0}}});
+            cluster.add(
+                "CronJob.batch/shop/report",
+                json!({"spec": spec, "status": {"lastScheduleTime": ago(60)}}),
+            );
+            for (minute, reason) in reasons.iter().enumerate() {
+                let event = json!({"involvedObject": {"name": format!("report-{minute}")}, "reason": reason});
+                cluster.add(&format!("Event/shop/{minute}"), event);
+            }
+            cluster
+        };
+        assert_eq!(scan(build, "shop").problems.len(), expected, "{reasons:?}");
+    }
+}
+
+#[test]
+fn old_failure_stands_while_one_of_its_pods_serves() {
+    for (ages, expected) in [(&[900, 5, 5][..], true), (&[5], false), (&[], false)] {
+        let build = || {
+            let mut cluster = with_failure("ServerError", 500, 300);
+            cluster.objects.retain(|(object, _)| object.kind.kind != "Pod");
+            let template = json!({"metadata": {"labels": {"app": "web"}}});
+            cluster.add(
+                "Deployment.apps/shop/web",
+                json!({"spec": {"replicas": ages.len(), "template": template}}),
+            );
+
+            for (index, age) in ages.iter().enumerate() {
+                let mut pod = pod(json!({"ready": true}));
+                pod["metadata"] = json!({"labels": {"app": "web"}, "creationTimestamp": ago(*age)});
+                cluster.add(&format!("Pod/shop/{index}"), pod);
+            }
+            cluster
+        };
+
+        let found = scan(build, "shop").problems;
+        assert_eq!(
+            found.iter().any(|problem| problem.reason == "ServerErrors"),
+            expected,
+            "{ages:?}: {found:?}"
+        );
     }
 }
