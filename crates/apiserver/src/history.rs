@@ -114,9 +114,13 @@ impl History {
         let (commands, command_receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
 
         if config.enabled {
-            let etcd = storage.etcd.clone();
-            let recorder =
-                Recorder::new(etcd, config.clone(), ctx.clone(), state_sender, command_receiver);
+            let recorder = Recorder::new(
+                &storage,
+                config.clone(),
+                ctx.clone(),
+                state_sender,
+                command_receiver,
+            );
             ctx.tasks.spawn(recorder.run());
         } else if let Some(Err(error)) = config.dir.as_deref().map(Journal::delete) {
             tracing::warn!(%error, "failed to delete the history");

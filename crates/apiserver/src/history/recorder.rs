@@ -20,6 +20,8 @@ use super::journal::{Batch, Checkpoint, Journal, JournalError, Scan};
 use super::record::Record;
 use super::versions::{self, Versions};
 use crate::config::HistoryConfig;
+use crate::storage::Storage;
+use crate::storage::cacher::WatchCache;
 use crate::storage::cacher::reflector::is_kms_outage;
 use crate::storage::etcd::{Etcd, StoreError};
 use crate::storage::pager::Pager;
@@ -33,8 +35,8 @@ pub(super) const PURGED_PREFIX: &str = "/ironclad/history/purged/";
 /// How long markers are collected, so that a busy cluster syncs the journal only this often.
 const FLUSH_DELAY: Duration = Duration::from_millis(500);
 
-/// This many markers are written without further delay.
-const MAX_PENDING_MARKERS: usize = 16_384;
+/// This many markers are written without further delay, while the watch cache still has their changes.
+const MAX_PENDING_MARKERS: usize = 4096;
 
 /// How many changes have their versions read in one transaction. Each may have 3 MiB.
 const CHANGES_PER_READ: usize = 16;
@@ -72,6 +74,7 @@ pub(super) enum Command {
 
 pub(super) struct Recorder {
     etcd: Etcd,
+    cache: Arc<WatchCache>,
     config: HistoryConfig,
     ctx: Context,
     state: watch::Sender<State>,
@@ -85,14 +88,15 @@ pub(super) struct Recorder {
 
 impl Recorder {
     pub(super) fn new(
-        etcd: Etcd,
+        storage: &Storage,
         config: HistoryConfig,
         ctx: Context,
         state: watch::Sender<State>,
         commands: mpsc::Receiver<Command>,
     ) -> Self {
         Self {
-            etcd,
+            etcd: storage.etcd.clone(),
+            cache: storage.cache.clone(),
             config,
             ctx,
             state,
@@ -271,7 +275,7 @@ impl Recorder {
                 chunk.iter().filter_map(|item| advance(&mut batch, item)).collect();
             has_purge |= records.iter().any(|record| record.change.operation() == Operation::Purge);
 
-            let sealed = self.read_versions(&records).await?;
+            let sealed = self.sealed_versions(&records).await?;
             batch_bytes += sealed.iter().map(Bytes::len).sum::<usize>();
             batch.changes.extend(records.into_iter().zip(sealed));
 
@@ -292,7 +296,33 @@ impl Recorder {
         Ok(())
     }
 
-    /// Returns the sealed versions of each record. They are empty if the store no longer has them.
+    /// Returns the sealed versions of each record. The watch cache has them unless one of the two watches lags.
+    async fn sealed_versions(&self, records: &[Record]) -> anyhow::Result<Vec<Bytes>> {
+        let mut all = Vec::with_capacity(records.len());
+        for record in records {
+            if reads_of(record).next().is_none() {
+                all.push(Bytes::new());
+            } else if let Some(versions) = self.cached_versions(record) {
+                all.push(versions.seal(&self.etcd, &record.storage_key)?);
+            } else {
+                all.extend(self.read_versions(&records[all.len()..]).await?);
+                break;
+            }
+        }
+        Ok(all)
+    }
+
+    fn cached_versions(&self, record: &Record) -> Option<Versions> {
+        let change = self.cache.change(&record.storage_key, record.change.id)?;
+        let after = match record.change.operation() {
+            Operation::Update if change.deleted => return None,
+            Operation::Update => change.entry.stored_json()?,
+            _ => Bytes::new(),
+        };
+        Some(Versions { before: change.before.as_ref()?.stored_json()?, after })
+    }
+
+    /// Reads and seals the versions of each record. They are empty if the store no longer has them.
     async fn read_versions(&self, records: &[Record]) -> anyhow::Result<Vec<Bytes>> {
         let reads: Vec<(Bytes, i64)> = records.iter().flat_map(reads_of).collect();
         let mut values = match self.etcd.values_at(&reads).await {

@@ -521,6 +521,17 @@ impl WatchCache {
         *self.revision.borrow()
     }
 
+    /// Returns the change that `revision` made to a full storage key, if the history has it.
+    pub(crate) fn change(&self, storage_key: &[u8], revision: i64) -> Option<Arc<CacheEvent>> {
+        let (prefix, key) = self.split_key(str::from_utf8(storage_key).ok()?)?;
+        let resource_cache = self.resource(prefix);
+        let history = &resource_cache.state.read().history;
+
+        let start = history.partition_point(|change| change.revision < revision);
+        let mut changes = history.range(start..).take_while(|change| change.revision == revision);
+        changes.find(|change| change.key == key).cloned()
+    }
+
     /// Returns a random ID that changes whenever the cache is refilled.
     ///
     /// While it stays the same, a revision always means the same state. Otherwise the store may have

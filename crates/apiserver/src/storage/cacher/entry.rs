@@ -17,6 +17,9 @@ use crate::storage::selectable::SelectableAttrs;
 /// Compressing a smaller object would save less than the entry's own size.
 pub(super) const MIN_COMPRESSED_BYTES: usize = 1 << 10;
 
+/// What precedes the digits of a revision.
+const REVISION_MEMBER: &[u8] = b"\"resourceVersion\":\"";
+
 /// Canonical JSON with `metadata.resourceVersion`.
 #[derive(Debug)]
 enum Json {
@@ -73,6 +76,15 @@ impl Entry {
             Json::Plain(json) => json.clone(),
             Json::Compressed(compressed) => compressed.decompress().into(),
         }
+    }
+
+    /// Returns the JSON as the store has it, without `resourceVersion`. Only the result of [`Self::new`] has one.
+    pub(crate) fn stored_json(&self) -> Option<Bytes> {
+        let json = self.json();
+        let digits = revision_digits(&json)?;
+        let rest = &json[digits.end + 1..];
+        let rest = rest.strip_prefix(b",").unwrap_or(rest);
+        Some([&json[..digits.start - REVISION_MEMBER.len()], rest].concat().into())
     }
 
     /// Returns the size of the JSON in bytes.
@@ -185,7 +197,7 @@ pub(crate) fn splice_revision(json: &[u8], revision: i64) -> Bytes {
         Vec::with_capacity(json.len() + revision_text.len() + 20 + usize::from(!is_metadata_empty));
 
     out.extend_from_slice(&json[..=brace]);
-    out.extend_from_slice(b"\"resourceVersion\":\"");
+    out.extend_from_slice(REVISION_MEMBER);
     out.extend_from_slice(revision_text.as_bytes());
     out.push(b'"');
 
@@ -197,17 +209,20 @@ pub(crate) fn splice_revision(json: &[u8], revision: i64) -> Bytes {
     out.into()
 }
 
-/// Replaces the `resourceVersion` that `splice_revision` inserted. Returns `None` if it is not in
-/// that position.
-fn replace_revision(json: &[u8], revision: i64) -> Option<Bytes> {
-    const MEMBER: &[u8] = b"\"resourceVersion\":\"";
-    let from = metadata_brace(json)? + 1;
-    let rest = json[from..].strip_prefix(MEMBER)?;
-    let end = rest.iter().position(|b| *b == b'"')?;
-    let mut revision_text = itoa::Buffer::new();
+/// Finds the `resourceVersion` that `splice_revision` inserted. Returns `None` if it is not in that
+/// position.
+fn revision_digits(json: &[u8]) -> Option<std::ops::Range<usize>> {
+    let member = metadata_brace(json)? + 1;
+    let rest = json[member..].strip_prefix(REVISION_MEMBER)?;
+    let start = member + REVISION_MEMBER.len();
+    Some(start..start + rest.iter().position(|byte| *byte == b'"')?)
+}
 
+fn replace_revision(json: &[u8], revision: i64) -> Option<Bytes> {
+    let digits = revision_digits(json)?;
+    let mut text = itoa::Buffer::new();
     Some(
-        [&json[..from], MEMBER, revision_text.format(revision).as_bytes(), &rest[end..]]
+        [&json[..digits.start], text.format(revision).as_bytes(), &json[digits.end..]]
             .concat()
             .into(),
     )
@@ -227,6 +242,15 @@ mod tests {
             spliced(r#"{"data":{"metadata":{"x":"\"}"}},"kind":"K","metadata":{"name":"a"}}"#),
             r#"{"data":{"metadata":{"x":"\"}"}},"kind":"K","metadata":{"resourceVersion":"42","name":"a"}}"#
         );
+    }
+
+    #[test]
+    fn entry_gives_back_the_stored_json() {
+        for stored in
+            [r#"{"metadata":{}}"#, r#"{"a":{"resourceVersion":"1"},"metadata":{"name":"a"}}"#]
+        {
+            assert_eq!(Entry::new(stored.as_bytes(), 42).stored_json().unwrap(), stored);
+        }
     }
 
     #[test]
