@@ -7,6 +7,7 @@ mod auth_backend;
 mod authentication;
 mod authorization;
 mod control_plane;
+mod costs;
 mod cve_review;
 mod encryption;
 mod extensions;
