@@ -125,6 +125,31 @@ pub(crate) fn trials() -> Vec<Trial> {
         ],
     ));
 
+    let mut system_missing = notification_missing;
+    system_missing.extend(
+        ["python3", "strip", "wireguard-go"].into_iter().filter(|tool| vm::which(tool).is_none()),
+    );
+    trials.extend(host::trials_unless_missing(
+        &system_missing,
+        vec![
+            ("root_node_system_drill_with_unit_per_daemon", || {
+                run_on_hosts_from(systemd::debian_root, 4, "system.sh", "")
+            }),
+            ("root_node_system_drill_with_one_process", || {
+                run_on_hosts_from(systemd::debian_root, 4, "system.sh", "--one-process")
+            }),
+            ("root_node_system_drill_catches_injected_bugs", || {
+                run_on_hosts_from(systemd::debian_root, 4, "system.sh", "--injected-bugs")
+            }),
+        ],
+    ));
+
+    let judge = host::trial("system_judge_tells_violations_from_excused_failures", || {
+        let directory = repo_path("integration-tests/tests/hosts/system");
+        run(Command::new("python3").args(["-B", "-m", "unittest"]).current_dir(directory))
+    });
+    trials.push(judge.requires("python3", vm::which("python3").is_some()));
+
     let mut remote_missing = systemd::missing_prerequisites();
     remote_missing.extend(host::missing_kubectl());
     remote_missing.extend(["grpcurl", "jq"].into_iter().filter(|tool| vm::which(tool).is_none()));

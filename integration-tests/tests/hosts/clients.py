@@ -1,18 +1,23 @@
 #!/usr/bin/env python3
-"""The clients of upgrade-drill.sh. Each runs until it is killed, and prints one line per outcome.
+"""The clients of upgrade-drill.sh and system.sh. Each runs until it is killed, and prints one line per outcome.
 
     clients.py visit PATH ADDRESS...     requests a page from each Ingress in turn, and never retries
     clients.py write PKI ADDRESS...      creates ConfigMaps, and prints the name of each acknowledged one
+
+$WRITE_RESOURCE selects another resource, and $WRITE_INTERVAL_S another rate.
 """
 
 import http.client
 import itertools
 import json
+import os
 import ssl
 import sys
 import time
 
 ERRORS = (OSError, http.client.HTTPException)
+WRITE_RESOURCE = os.getenv("WRITE_RESOURCE", "configmaps")
+WRITE_INTERVAL_S = float(os.getenv("WRITE_INTERVAL_S", "0.1"))
 
 
 def visit(path, addresses):
@@ -41,11 +46,11 @@ def write(pki, addresses):
         connection = http.client.HTTPSConnection(address, 6443, timeout=5, context=context)
         try:
             for number in itertools.islice(numbers, 20):
-                time.sleep(0.1)
+                time.sleep(WRITE_INTERVAL_S)
                 name = f"write-{number}"
                 body = json.dumps({"metadata": {"name": name}})
                 headers = {"Content-Type": "application/json"}
-                connection.request("POST", "/api/v1/namespaces/default/configmaps", body, headers)
+                connection.request("POST", f"/api/v1/namespaces/default/{WRITE_RESOURCE}", body, headers)
                 response = connection.getresponse()
                 response.read()
                 if response.status != 201:

@@ -8,9 +8,14 @@ API_VIP=10.83.0.100
 OUTSIDE=10.83.0.254
 
 now() { echo "$EPOCHSECONDS"; }
+is_defined() { declare -F "$1" >/dev/null; }
 say() { echo "# [$(date +%T)] $*"; }
 
-# Serves the image app:1. Its commands are `app` and `database`.
+# block TABLE HOOK RULE: adds a firewall rule.
+block() { nft "add table inet $1; add chain inet $1 $2 { type filter hook $2 priority -300; }; add rule inet $1 $2 $3"; }
+unblock() { nft delete table inet "$1"; }
+
+# Serves the image app:1. Its commands are `app` and `database`, which is durable only with FSYNC=on.
 start_registry() {
     echo "{version: 0.1, storage: {filesystem: {rootdirectory: $SCRATCH/registry}}, http: {addr: '$OUTSIDE:5000'}}" >"$SCRATCH/registry.yaml"
     docker-registry serve "$SCRATCH/registry.yaml" &>/dev/null &
@@ -30,9 +35,9 @@ if [ ! -e \$PGDATA ]; then
     initdb --username postgres --no-sync --wal-segsize 1
     echo 'host all all all password' >>\$PGDATA/pg_hba.conf
     echo "set password_encryption = md5; create user shop password 'secret';" \
-        "create table visits (id serial); alter table visits owner to shop" | postgres --single postgres
+        "create table visits (id bigserial); alter table visits owner to shop" | postgres --single postgres
 fi
-exec postgres -h '*' -k /tmp -c fsync=off -c jit=off
+exec postgres -h '*' -k /tmp -c fsync=\${FSYNC:-off} -c jit=off
 SH
 
     write_image app env >"$SCRATCH/image.tar"
@@ -65,14 +70,19 @@ use_test_internet() {
         'email = "me@example.com"' 'directory = "https://10.83.0.254:14000/dir"' 'ca_file = "/pebble.crt"' >/etc/ironclad/ironclad.toml
 }
 
-# start_cluster LAYOUT_FLAG BACKUP_INTERVAL_S NAME...: the CA issues certificates for the names.
-start_cluster() {
-    local host flags=(--api-vip "$API_VIP" --load-balancer-pools "$SITE/32")
+# start_internet NAME...: the CA issues certificates for the names.
+start_internet() {
     run start_registry
-    start_pebble $SITE "${@:3}"
+    start_pebble $SITE "$@"
     start_s3
     mkdir "$SCRATCH"/{sites,visits}
     touch "$SCRATCH"/{messages,heartbeats}
+}
+
+# start_cluster LAYOUT_FLAG BACKUP_INTERVAL_S NAME...
+start_cluster() {
+    local host flags=(--api-vip "$API_VIP" --load-balancer-pools "$SITE/32")
+    start_internet "${@:3}"
 
     for host in n1 n2 n3; do
         hosts+=("$host")
@@ -82,10 +92,14 @@ start_cluster() {
         read -ra flags <<<"$(on n1 ironclad token create --control-plane | sed -n 's/.*join //p')"
     done
     on n1 ironclad kubeconfig | sed "s|server: .*|server: https://$API_VIP:6443|" >"$KUBECONFIG"
+    use_bucket "$2"
+}
 
+# use_bucket BACKUP_INTERVAL_S
+use_bucket() {
     kubectl -n kube-system create secret generic ironclad-backup --from-literal access_key_id=drill-id --from-literal secret_access_key=drill-secret
     run on n1 ironclad config set backup.s3.url=s3://bucket/lab backup.s3.endpoint=http://$OUTSIDE:9000 \
-        backup.secret_name=ironclad-backup backup.interval_s="$2"
+        backup.secret_name=ironclad-backup backup.interval_s="$1"
 }
 
 start_notifications() {

@@ -21,7 +21,6 @@ CLOSE_SECONDS_MAX=420
 UNNOTICED_FAILURES_MAX=3
 
 is_selected() { [[ $1 =~ ${FAULTS:-.} ]]; }
-is_defined() { declare -F "$1" >/dev/null; }
 miss() { say "MISS: $*" | tee --append "$SCRATCH/misses"; }
 
 # entries FILTER: applies a jq filter to the list of what has opened and closed since $started, in namespaces that match $scope.
@@ -59,7 +58,10 @@ wait_for_notification() {
         (($(now) < deadline + OVERTIME_SECONDS)) || break
     done
 
-    notified_at=$(entries 'map(select(.open))[0].time // empty')
+    # An earlier message without the cause may be about the previous fault.
+    local earliest=${failed_at:-$started}
+    [ "$named" = no ] || earliest=$started
+    notified_at=$(entries "map(select(.open and .time >= $earliest))[0].time // empty")
     delay=${notified_at:+$((notified_at - ${failed_at:-$started}))}
 }
 

@@ -65,6 +65,29 @@ on() {
     nsenter --all --target "${!init}" /usr/bin/env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin bash -c "$(script_for "${@:2}")"
 }
 
+# put_behind_nat NUMBER: puts a router between a host and the switch. It takes over the host's address, and accepts no
+# connection from outside.
+put_behind_nat() {
+    unshare --net sleep infinity &
+    local router=$! host=n$1
+    printf -v "${host}_router" %s $router
+    eventually fails test "/proc/$router/ns/net" -ef /proc/self/ns/net
+
+    ip link set "$host" netns $router
+    ip link add "nat$1" up master switch type veth peer name uplink netns $router
+    nsenter --net --target $router sh -e <<SCRIPT
+ip address add 10.83.0.$1/24 dev uplink && ip link set uplink up
+ip address add 192.168.$1.1/24 dev $host && ip link set $host up
+echo 1 >/proc/sys/net/ipv4/ip_forward
+nft 'table ip nat {
+  chain out { type nat hook postrouting priority srcnat; oifname uplink masquerade; }
+  chain local { type filter hook input priority 0; iifname uplink drop; }
+  chain through { type filter hook forward priority 0; iifname uplink ct state new drop; }
+}'
+SCRIPT
+    on "$host" sh -ec "ip address flush dev eth0; ip address add 192.168.$1.2/24 dev eth0; ip route add default via 192.168.$1.1"
+}
+
 # save_boot_command HOST: notes in $SCRATCH what power_on needs.
 save_boot_command() {
     local init=$1_init
@@ -84,12 +107,18 @@ power_on() {
         done || true
     done
 
-    ip link delete "$1" 2>/dev/null || true
+    local router=$1_router number=${1#n}
+    local uplink=$$ address=10.83.0.$number gateway=10.83.0.254 attach="link set $1 master switch"
+    if [ -n "${!router:-}" ]; then
+        uplink=${!router} address=192.168.$number.2 gateway=192.168.$number.1 attach="address add 192.168.$number.1/24 dev $1"
+    fi
+
+    nsenter --net --target "$uplink" ip link delete "$1" 2>/dev/null || true
     setpriv --pdeathsig KILL unshare --net sh -ec "
-        ip link add eth0 address $(cat "$SCRATCH/$1.mac") type veth peer name $1 netns $$
-        nsenter --net=/proc/$$/ns/net ip link set $1 up master switch
+        ip link add eth0 address $(cat "$SCRATCH/$1.mac") type veth peer name $1 netns $uplink
+        nsenter --net --target $uplink sh -c 'ip $attach && ip link set $1 up'
         ip link set lo up && ip link set eth0 up
-        ip address add 10.83.0.${1#n}/24 dev eth0 && ip route add default via 10.83.0.254
+        ip address add $address/24 dev eth0 && ip route add default via $gateway
         exec \"\$@\"" sh "${boot[@]}" &>/dev/null &
     parent=$!
     disown

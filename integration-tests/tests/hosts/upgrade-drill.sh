@@ -9,28 +9,6 @@ CONTROL_PLANE=(10.83.0.{1,2,3})
 # The path of the site's requests, which the packet capture is searched for.
 MARKER=plaintext-marker
 
-# put_behind_nat NUMBER: puts a router between a host and the switch. It takes over the host's address, and accepts no
-# connection from outside.
-put_behind_nat() {
-    unshare --net sleep infinity &
-    local router=$! host=n$1
-    eventually fails test "/proc/$router/ns/net" -ef /proc/self/ns/net
-
-    ip link set "$host" netns $router
-    ip link add "nat$1" up master switch type veth peer name uplink netns $router
-    nsenter --net --target $router sh -e <<SCRIPT
-ip address add 10.83.0.$1/24 dev uplink && ip link set uplink up
-ip address add 192.168.$1.1/24 dev $host && ip link set $host up
-echo 1 >/proc/sys/net/ipv4/ip_forward
-nft 'table ip nat {
-  chain out { type nat hook postrouting priority srcnat; oifname uplink masquerade; }
-  chain local { type filter hook input priority 0; iifname uplink drop; }
-  chain through { type filter hook forward priority 0; iifname uplink ct state new drop; }
-}'
-SCRIPT
-    on "$host" sh -ec "ip address flush dev eth0; ip address add 192.168.$1.2/24 dev eth0; ip route add default via 192.168.$1.1"
-}
-
 # The kernel may have no WireGuard.
 add_wireguard_go() {
     cp "$(command -v wireguard-go)" "$(root_of "$1")/usr/bin/"

@@ -32,13 +32,13 @@ def execute(statement):
         raise DatabaseError(error)
 
 
-def render():
+def render(visit):
     while os.path.exists("/tmp/deadlock"):
         time.sleep(1)
 
     leaked.append(b"x" * (int(os.getenv("CACHE_MIB", "0")) << 20))
     if "PGHOST" in os.environ:
-        execute("insert into visits default values")
+        execute(f"insert into visits values ({visit})")
     if "API_URL" in os.environ:
         urllib.request.urlopen(os.environ["API_URL"], timeout=3).close()
     if "SESSION_DIR" in os.environ:
@@ -58,7 +58,7 @@ class App(BaseHTTPRequestHandler):
             self.respond(404, "not found")
         else:
             try:
-                self.respond(200, render())
+                self.respond(200, render(int(self.headers.get("visit", 0))))
             except Exception:
                 sys.stderr.write(traceback.format_exc())
                 self.respond(500, "internal server error")

@@ -139,10 +139,6 @@ break_default_deny() {
 
 # Dependencies
 
-# block TABLE HOOK RULE: adds a firewall rule.
-block() { nft "add table inet $1; add chain inet $1 $2 { type filter hook $2 priority -300; }; add rule inet $1 $2 $3"; }
-unblock() { nft delete table inet "$1"; }
-
 start_partner() {
     mkdir "$SCRATCH/partner" && touch "$SCRATCH/partner/index.html"
     busybox httpd -f -p 8081 -h "$SCRATCH/partner" &

@@ -6,6 +6,7 @@ The webhook, the heartbeat monitor and the visitors. Each line that it writes ha
 - DIR/messages gets each notification as JSON, with `time` and `sender` added.
 - DIR/heartbeats gets the time and the sender of each ping.
 - While DIR/sites/NAME exists, a visitor requests the URL in it from ADDRESS, and appends the results to DIR/visits/NAME.
+- DIR/commits gets the ID of each successful visit, which is its start in milliseconds. The app stores that in its database.
 """
 
 import json
@@ -44,8 +45,11 @@ class Receiver(BaseHTTPRequestHandler):
 
 
 def visit(site):
+    started_ms = time.time_ns() // 1_000_000
     try:
-        browser.open(site.read_text().strip(), timeout=VISIT_TIMEOUT_S).read()
+        request = urllib.request.Request(site.read_text().strip(), headers={"visit": str(started_ms)})
+        browser.open(request, timeout=VISIT_TIMEOUT_S).read()
+        append("commits", f"{int(time.time())} {started_ms}")
         result = "ok"
     except Exception as error:
         result = "failed " + " ".join(str(error).split())
