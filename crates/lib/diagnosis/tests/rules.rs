@@ -31,6 +31,8 @@ struct FakeCluster {
     forbidden_kinds: Vec<&'static str>,
     /// The object that was created a minute ago.
     created: Option<ObjectRef>,
+    /// The object that was updated then.
+    updated: Option<ObjectRef>,
     log: Option<&'static str>,
     log_reads: Cell<usize>,
     sockets: Option<Vec<SocketAddr>>,
@@ -110,6 +112,12 @@ impl ClusterReader for FakeCluster {
             summary: String::new(),
             fields: Vec::new(),
         };
+        if self.updated.as_ref() == Some(object) {
+            return Ok(vec![diagnosis::Change {
+                kind: diagnosis::ChangeKind::Updated,
+                ..creation
+            }]);
+        }
         Ok(Vec::from_iter((self.created.as_ref() == Some(object)).then_some(creation)))
     }
 

@@ -22,6 +22,18 @@ const RECENT_SECONDS: i64 = 24 * 3600;
 /// A failure that starts within this time after a change is attributed to it.
 const MAX_DELAY_SECONDS: i64 = 600;
 
+/// The reasons whose root is a Node, although the fault is on its host.
+const HOST_REASONS: [&str; 8] = [
+    "NodeNotReady",
+    "PodNetworkBroken",
+    "PodEncryption",
+    "NetworkUnavailable",
+    "TunnelUnavailable",
+    "DiskPressure",
+    "MemoryPressure",
+    "PIDPressure",
+];
+
 /// Adds to each problem the latest change that may have caused it.
 pub(crate) fn attribute(cluster: &Cluster, findings: &mut [Finding]) {
     let problems =
@@ -127,10 +139,8 @@ fn is_relevant(cluster: &Cluster, finding: &Finding, object: &ObjectRef, change:
                 && field != "spec.replicas"
                 && !field.ends_with("/restartedAt")
         }),
-        // No change of a Node stops its agent.
-        ChangeKind::Updated if matches!(&*finding.reason, "NodeNotReady" | "PodNetworkBroken") => {
-            false
-        }
+        // No change of a Node stops its agent or fills its disk.
+        ChangeKind::Updated if HOST_REASONS.contains(&&*finding.reason) => false,
         // Time has done that.
         ChangeKind::Updated if finding.reason == "CertificateExpiring" => false,
         // Only their agents change these.

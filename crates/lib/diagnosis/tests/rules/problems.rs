@@ -490,3 +490,13 @@ fn old_failure_stands_while_one_of_its_pods_serves() {
         );
     }
 }
+
+#[test]
+fn full_disk_is_not_blamed_on_a_change_of_the_node() {
+    let conditions = [condition("Ready", "True"), condition("DiskPressure", "True")];
+    let build = || FakeCluster {
+        updated: Some(diagnosis::GroupKind::new("", "Node").named("", "n2")),
+        ..cluster(&json!({"Node//n2": {"conditions": conditions}}))
+    };
+    assert_eq!(scan(build, "").cluster_problems[0].change, None);
+}
