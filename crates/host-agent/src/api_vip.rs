@@ -58,7 +58,8 @@ pub fn start(address: IpAddr, api_server: watch::Receiver<Option<Channel>>, ctx:
 
     // Shutdown waits for a critical task, so the election can still remove the address.
     let candidacy = watch::Sender::default();
-    let election = virtual_ip::run(Purpose::Api, candidacy.subscribe(), ctx.clone());
+    let election =
+        virtual_ip::run(Purpose::Api, candidacy.subscribe(), async { false }, ctx.clone());
     ctx.tasks.spawn_critical("virtual IP", election);
 
     ctx.tasks.spawn_loop("virtual IP candidacy", async move {

@@ -19,12 +19,18 @@ pub fn is_needed(config: &Config) -> bool {
 }
 
 /// Makes this host a candidate while it serves routes. A failure of the election stops `ctx`.
-pub fn start(cluster: ClusterSection, ctx: &Context) {
+/// At shutdown, `keeps_serving` tells whether the Ingress controller outlives this process.
+pub fn start(
+    cluster: ClusterSection,
+    keeps_serving: impl Future<Output = bool> + Send + 'static,
+    ctx: &Context,
+) {
     let (report_sender, mut reports) = watch::channel(None);
     ctx.tasks.spawn_loop("Ingress verdict", ingress_verdict::follow(report_sender));
 
     let candidacies = watch::Sender::default();
-    let election = virtual_ip::run(Purpose::Ingress, candidacies.subscribe(), ctx.clone());
+    let election =
+        virtual_ip::run(Purpose::Ingress, candidacies.subscribe(), keeps_serving, ctx.clone());
     ctx.tasks.spawn_critical("Ingress address", election);
 
     ctx.tasks.spawn_loop("Ingress address candidacy", async move {

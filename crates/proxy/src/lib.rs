@@ -387,7 +387,11 @@ struct FamilyDataPlane<A> {
 
 impl<A: Address + l2::NeighborProtocol> FamilyDataPlane<A> {
     fn start(proxier: proxier::Proxier<A>, ctx: &Context) -> Self {
-        Self { frontends: FrontendMap::default(), proxier, announcer: l2::start(ctx).candidates }
+        Self {
+            frontends: FrontendMap::default(),
+            proxier,
+            announcer: l2::start(async { false }, ctx).candidates,
+        }
     }
 
     fn publish_load_balancer_ips(

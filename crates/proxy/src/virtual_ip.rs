@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use daemon::Context;
+use futures::FutureExt as _;
 use rtnetlink::Handle;
 use tokio::sync::watch;
 
@@ -51,28 +52,32 @@ pub fn is_on_link(address: IpAddr) -> bool {
     }
 }
 
-/// Takes part in the elections for the addresses of `candidacy`, until shutdown.
+/// Takes part in the elections for the addresses of `candidacy`, until shutdown. If `keeps_serving`
+/// is then true, the other hosts leave the addresses here for the time of a restart.
 ///
 /// # Errors
 /// Fails if an address cannot be added or announced, for example without root privileges.
 pub async fn run(
     purpose: Purpose,
     candidacy: watch::Receiver<Candidacy>,
+    keeps_serving: impl Future<Output = bool> + Send + 'static,
     ctx: Context,
 ) -> anyhow::Result<()> {
     let handle = routes::connect_rtnetlink(&ctx)?;
-    let ipv4 = elect::<Ipv4Addr>(purpose, candidacy.clone(), &handle, &ctx);
-    let ipv6 = elect::<Ipv6Addr>(purpose, candidacy, &handle, &ctx);
+    let keeps_serving = keeps_serving.shared();
+    let ipv4 = elect::<Ipv4Addr>(purpose, candidacy.clone(), keeps_serving.clone(), &handle, &ctx);
+    let ipv6 = elect::<Ipv6Addr>(purpose, candidacy, keeps_serving, &handle, &ctx);
     tokio::try_join!(ipv4, ipv6).map(drop)
 }
 
 async fn elect<A: NeighborProtocol>(
     purpose: Purpose,
     mut candidacy: watch::Receiver<Candidacy>,
+    keeps_serving: impl Future<Output = bool> + Send + 'static,
     handle: &Handle,
     ctx: &Context,
 ) -> anyhow::Result<()> {
-    let l2::Announcer { candidates, mut owned } = l2::start::<A>(ctx);
+    let l2::Announcer { candidates, mut owned } = l2::start::<A>(keeps_serving, ctx);
     let mut held = BTreeSet::<A>::new();
     candidacy.mark_changed();
 

@@ -53,6 +53,7 @@ filter() {
 
 heal() { nft delete table bridge drill; }
 freeze() { on "$1" signal_controller STOP; }
+stop_daemons() { on "$1" systemctl stop --no-block "${units[@]}"; }
 unplug() { ip link set "$1" down; }
 cut_off_from_peers() { filter forward "iifname $1 ether type ip drop" "oifname $1 ether type ip drop"; }
 
@@ -122,12 +123,21 @@ eventually visit
 run wait_until_all_serve
 prints '^1$' orders
 
+echo "# a restart of the holder's host agent does not move the address"
+keeps_answering 15 &
+if [ -n "$layout" ]; then on "$(holder)" ironclad restart; else on "$(holder)" systemctl restart ironclad-host-agent; fi
+wait $!
+
 fail_over freeze
 eventually has_left_status "$failed"
 visit $API_VIP
 on "$failed" signal_controller CONT
 run wait_until_all_serve
 prints "$successor" holder
+
+fail_over stop_daemons
+on "$failed" systemctl start "${units[@]}"
+run wait_until_all_serve
 
 fail_over cut_off_from_peers
 eventually has_left_status "$failed"

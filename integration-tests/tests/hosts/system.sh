@@ -53,7 +53,7 @@ set_up() {
     round=first run deploy
     round=second run deploy
     kubectl exec -n shop db-0 -- sync -f /data
-    start_notifications
+    VISIT_INTERVAL_S=0.5 start_notifications
     start_visitor shop https
 
     cp -r "$(root_of n1)$(at n1 sh -c 'dirname $(ls /etc/ironclad/pki/admin.crt /var/lib/ironclad/pki/admin.crt 2>/dev/null | head -n 1)')/." "$SCRATCH/pki"

@@ -74,7 +74,9 @@ pub(crate) fn launch(config: &HostConfig, options: RunOptions) -> anyhow::Result
     let previous_flags = std::fs::read_to_string(data_dir.flags_file());
     let has_new_flags = settings.save_flags()? && data_dir.has_cluster();
     if !options.detach {
-        return supervisor::run(config, |config, ctx| run(config, options, ctx));
+        return supervisor::run(config, |config, requests, ctx| {
+            run(config, options, requests, ctx)
+        });
     }
 
     // Flags with which the process exits at once must not break the next start.
@@ -126,7 +128,12 @@ pub(crate) fn stop(data_dir: &DataDir) -> anyhow::Result<()> {
 }
 
 /// Runs the daemons until shutdown. Returns a [`host_agent::Reload`] earlier if they must restart.
-async fn run(config: HostConfig, options: RunOptions, ctx: Context) -> anyhow::Result<()> {
+async fn run(
+    config: HostConfig,
+    options: RunOptions,
+    requests: supervisor::Requests,
+    ctx: Context,
+) -> anyhow::Result<()> {
     let data_dir = &config.settings.data_dir;
     let progress = readiness::track_progress(data_dir, &ctx);
     settings_attempt::fail_at_deadline(data_dir.clone(), &ctx);
@@ -147,7 +154,7 @@ async fn run(config: HostConfig, options: RunOptions, ctx: Context) -> anyhow::R
         children::start(&plan, Daemon::Ingress, &progress, &ctx).await?;
     }
 
-    let own_api_server = start_virtual_ips(&plan, &progress, &ctx);
+    let own_api_server = start_virtual_ips(&plan, requests, &progress, &ctx);
     let control_plane = ControlPlane::start(&plan, options, &progress, &ctx).await?;
     let agent = start_host_agent(&plan, control_plane.as_ref(), &progress, &ctx)?;
     own_api_server.send_replace(agent.own_api_server());
@@ -227,6 +234,7 @@ fn start_host_agent(
 /// host's own API server.
 fn start_virtual_ips(
     plan: &HostPlan,
+    requests: supervisor::Requests,
     progress: &Progress,
     ctx: &Context,
 ) -> watch::Sender<Option<daemon::Channel>> {
@@ -244,8 +252,13 @@ fn start_virtual_ips(
     }
 
     if ingress_vip::is_needed(&plan.host_agent) {
+        let data_dir = plan.data_dir().clone();
         supervise("ingress-vip", progress, ctx, move |daemon_ctx| {
-            ingress_vip::start(cluster.clone(), &daemon_ctx);
+            let requests = requests.clone();
+            let data_dir = data_dir.clone();
+            let keeps_serving = async move { !requests.include_children(&data_dir) };
+
+            ingress_vip::start(cluster.clone(), keeps_serving, &daemon_ctx);
             daemon_ctx.health.started();
             daemon_ctx.shutdown.cancelled_owned().map(Ok)
         });

@@ -32,6 +32,13 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(400);
 /// Time without an announcement after which another node takes over.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_millis(1200);
 
+/// The same after the owner has announced that it keeps serving while its announcer restarts. This is
+/// less than the time for which the kernel keeps the address.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The penalty of that announcement.
+const RESTARTING: Penalty = Penalty::MAX;
+
 /// How long a new candidate listens before it claims an IP.
 const INITIAL_LISTEN: Duration = Duration::from_millis(600);
 
@@ -200,7 +207,7 @@ impl<A: NeighborProtocol> Claims<A> {
                 tracing::info!(%address, penalty = claim.local.penalty, "announcing IP from this node");
             }
             (claim.is_owner, claim.next_announcement) = (true, now + ANNOUNCE_INTERVAL);
-(*address, claim.local)
+            (*address, claim.local)
         })
         .collect()
     }
@@ -216,6 +223,12 @@ impl<A: NeighborProtocol> Claims<A> {
         else {
             return;
         };
+
+        if from.penalty == RESTARTING && !claim.is_owner && claim.last_owner == Some(from.mac) {
+            claim.next_announcement =
+                now + RESTART_TIMEOUT + claim_backoff(address, claim.local.mac);
+            return;
+        }
 
         if claim.is_owner && claim.local < from {
             claim.next_announcement = now;
@@ -242,6 +255,18 @@ impl<A: NeighborProtocol> Claims<A> {
         {
             claim.next_announcement = now + claim_backoff(address, claim.local.mac);
         }
+    }
+
+    /// Exempts the IPs that this node serves well from their release. Returns their last announcements.
+    fn suspend(&mut self) -> Vec<(A, Speaker)> {
+        let mut announcements = Vec::new();
+        for (address, claim) in &mut self.0 {
+            if claim.is_owner && claim.local.penalty == 0 {
+                claim.is_owner = false;
+                announcements.push((*address, Speaker { penalty: RESTARTING, ..claim.local }));
+            }
+        }
+        announcements
     }
 
     /// Returns the IPs that this node owns, in order.
@@ -298,10 +323,19 @@ pub(crate) struct Announcer<A> {
 }
 
 /// Starts the announcer. It opens no socket until there are candidate IPs.
-pub(crate) fn start<A: NeighborProtocol>(ctx: &Context) -> Announcer<A> {
+///
+/// At shutdown, `keeps_serving` tells whether this node goes on serving its IPs. They then wait for the
+/// next announcer, because moving an IP breaks its connections.
+pub(crate) fn start<A: NeighborProtocol>(
+    keeps_serving: impl Future<Output = bool> + Send + 'static,
+    ctx: &Context,
+) -> Announcer<A> {
     let (candidates, candidate_ips) = watch::channel(Candidates::new());
     let (owned_ips, owned) = watch::channel(BTreeSet::new());
-    ctx.tasks.spawn_critical("IP announcer", run::<A>(candidate_ips, owned_ips, ctx.clone()));
+    ctx.tasks.spawn_critical(
+        "IP announcer",
+        run::<A>(candidate_ips, owned_ips, keeps_serving, ctx.clone()),
+    );
     Announcer { candidates, owned }
 }
 
@@ -309,6 +343,7 @@ pub(crate) fn start<A: NeighborProtocol>(ctx: &Context) -> Announcer<A> {
 async fn run<A: NeighborProtocol>(
     mut candidate_ips: watch::Receiver<Candidates<A>>,
     owned_ips: watch::Sender<BTreeSet<A>>,
+    keeps_serving: impl Future<Output = bool>,
     ctx: Context,
 ) -> anyhow::Result<()> {
     while candidate_ips.borrow_and_update().is_empty() {
@@ -339,7 +374,7 @@ async fn run<A: NeighborProtocol>(
             claims.next_deadline().map_or(Duration::MAX, |deadline| deadline.saturating_sub(now));
         let candidates = tokio::select! {
             biased; // Check shutdown first, so that owned IPs are released.
-            () = ctx.shutdown.cancelled() => Candidates::new(),
+            () = ctx.shutdown.cancelled() => break,
             changed = candidate_ips.changed() => {
                 if changed.is_err() {
                     return Ok(());
@@ -372,10 +407,17 @@ async fn run<A: NeighborProtocol>(
         for (address, local) in claims.set_candidates(&speakers.collect(), ctx.clock.monotonic()) {
             send_message(&socket, &old_links, address, local, NeighborMessage::Release);
         }
-        if ctx.shutdown.is_cancelled() {
-            return Ok(());
+    }
+
+    if claims.owned().count() > 0 && keeps_serving.await {
+        for (address, local) in claims.suspend() {
+            send_message(&socket, &links, address, local, NeighborMessage::Announce);
         }
     }
+    for (address, local) in claims.set_candidates(&BTreeMap::new(), ctx.clock.monotonic()) {
+        send_message(&socket, &links, address, local, NeighborMessage::Release);
+    }
+    Ok(())
 }
 
 /// Replies to a request, or updates the election state.
@@ -529,6 +571,25 @@ mod tests {
             history.dedup();
             assert_eq!(history, expected, "{case}");
             assert_eq!(owners(&nodes).len(), 1, "{case}");
+        }
+    }
+
+    #[test]
+    fn ip_waits_a_limited_time_for_an_owner_that_restarts() {
+        for (back_at_ms, expected) in [(9000, 2), (12_000, 1)] {
+            let mut nodes = [node(1, 1000), node(2, 0)];
+            simulate(&mut nodes, 0, 3000);
+
+            let now = Duration::from_millis(3000);
+            for (address, from) in nodes[1].1.suspend() {
+                nodes[0].1.on_announce(address, from, now);
+            }
+            assert_eq!(nodes[1].1.set_candidates(&BTreeMap::new(), now), []);
+            simulate(&mut nodes, 3000, back_at_ms);
+
+            nodes[1] = node(2, back_at_ms);
+            simulate(&mut nodes, back_at_ms, 20_000);
+            assert_eq!(owners(&nodes), [expected]);
         }
     }
 

@@ -10,6 +10,7 @@ The webhook, the heartbeat monitor and the visitors. Each line that it writes ha
 """
 
 import json
+import os
 import socket
 import ssl
 import sys
@@ -20,7 +21,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 DIRECTORY = Path(sys.argv[1])
-VISIT_INTERVAL_S = 2
+VISIT_INTERVAL_S = float(os.getenv("VISIT_INTERVAL_S", "2"))
 VISIT_TIMEOUT_S = 10
 
 

@@ -65,7 +65,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// full disk) may be temporary.
 pub(crate) fn run<W>(
     config: &HostConfig,
-    work: impl FnOnce(HostConfig, Context) -> W,
+    work: impl FnOnce(HostConfig, Requests, Context) -> W,
 ) -> anyhow::Result<()>
 where
     W: Future<Output = anyhow::Result<()>>,
@@ -104,7 +104,8 @@ where
 
         let requests = Requests::listen(reload_signal, settings.health.shutdown_delay(), &ctx);
         let address_changes = count_address_changes(&ctx);
-        let outcome = run_with_shutdown_timeout(work(effective, ctx.clone()), &ctx).await;
+        let outcome =
+            run_with_shutdown_timeout(work(effective, requests.clone(), ctx.clone()), &ctx).await;
 
         let outcome = match requests.stop.is_cancelled() {
             true => outcome.or_else(|error| if error.is::<Reload>() { Ok(()) } else { Err(error) }),
@@ -115,7 +116,7 @@ where
         };
 
         // After a failure, applications keep their DNS and Ingress.
-        if requests.stop.is_cancelled() && !RestartGuard::exists(data_dir) {
+        if requests.include_children(data_dir) {
             children::stop_all(data_dir).await?;
         }
         outcome
@@ -128,12 +129,17 @@ where
 
 /// What signals have asked of the process. Either request also starts the shutdown of its daemons.
 #[derive(Clone, Default)]
-struct Requests {
+pub(crate) struct Requests {
     stop: CancellationToken,
     reload: CancellationToken,
 }
 
 impl Requests {
+    /// Returns whether DNS and the Ingress controller stop together with this process.
+    pub(super) fn include_children(&self, data_dir: &DataDir) -> bool {
+        self.stop.is_cancelled() && !RestartGuard::exists(data_dir)
+    }
+
     /// Listens until the runtime ends. After a signal, the process still serves for `delay`.
     fn listen(mut reload_signal: unix::Signal, delay: Duration, ctx: &Context) -> Self {
         let requests = Self::default();

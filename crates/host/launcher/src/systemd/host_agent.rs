@@ -15,11 +15,15 @@ use tokio::sync::watch;
 
 use super::prepare::RESTART_OUTDATED;
 use crate::host_checks::HostChecker;
+use crate::plan::Daemon;
 use crate::status::{self, HostProber};
 use crate::{preflight, settings_attempt, startup};
 
 const RETRY_INITIAL: Duration = Duration::from_secs(5);
 const RETRY_MAX: Duration = Duration::from_secs(300);
+
+/// The other hosts take the address over after little more than this.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the daemon until shutdown, or until the host's daemons must restart.
 pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
@@ -29,7 +33,7 @@ pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
         api_vip::start(address, watch::Sender::new(Some(channel)).subscribe(), &ctx);
     }
     if ingress_vip::is_needed(&config) {
-        ingress_vip::start(config.cluster.clone(), &ctx);
+        ingress_vip::start(config.cluster.clone(), ingress_keeps_running(), &ctx);
     }
     if let Some(credentials) = agent.worker_credentials() {
         credentials.register_metrics(&ctx.metrics);
@@ -68,6 +72,24 @@ pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
 
     ctx.shutdown.cancel();
     Ok(())
+}
+
+/// Returns whether the Ingress controller's unit is active, and has no job that could stop it.
+async fn ingress_keeps_running() -> bool {
+    let mut systemctl = tokio::process::Command::new("systemctl");
+    systemctl.args([
+        "show",
+        "--property",
+        "ActiveState,Job",
+        "--value",
+        &Daemon::Ingress.binary_name(),
+    ]);
+    let output = systemctl.env_remove("NOTIFY_SOCKET").kill_on_drop(true).output();
+
+    let Ok(Ok(output)) = tokio::time::timeout(SYSTEMCTL_TIMEOUT, output).await else {
+        return false;
+    };
+    output.stdout.trim_ascii() == b"active"
 }
 
 /// This waits for a lock that `ironclad install` holds while it restarts this very service, so it
