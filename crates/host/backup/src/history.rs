@@ -136,8 +136,10 @@ impl History {
         now: Timestamp,
     ) -> ComponentStatus {
         let age_of = |time: Timestamp| (now.as_second() - time.as_second()).max(0);
+
+        // The schedule may have run since the target was looked at.
         let age_s = match observed {
-            Observation::Intact(taken) => Some(age_of(*taken)),
+            Observation::Intact(taken) => self.last_success.max(Some(*taken)).map(age_of),
             _ => self.last_success.map(age_of),
         };
         let age = match observed {
@@ -186,6 +188,19 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn schedule_that_ran_after_the_last_look_at_the_target_is_running() {
+        let config = BackupConfig { interval_s: 60, ..BackupConfig::default() };
+        let time = |second| Timestamp::from_second(second).unwrap();
+
+        for (last_success, expected) in [(90, State::Ok), (0, State::Degraded)] {
+            let history = History { last_success: Some(time(last_success)), ..History::default() };
+            let status =
+                history.status(&Observation::Intact(time(0)), &config, Duration::MAX, time(140));
+            assert_eq!(status.state, expected);
+        }
+    }
 
     #[test]
     fn last_upgrade_backup_of_the_previous_build_stays_pinned() {
