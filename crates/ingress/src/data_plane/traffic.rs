@@ -330,6 +330,7 @@ mod tests {
             (&["/ 200"][..], None),
             (&["/ 500"], Some(FailureKind::ServerError)),
             (&["/ 504"], Some(FailureKind::Timeout)),
+            (&["/ 504", "/ 200", "/ 200", "/ 200"], Some(FailureKind::Timeout)),
             (&["/ 404"], Some(FailureKind::Rejected)),
             (&["/ 403"], Some(FailureKind::Rejected)),
             (&["/ 401", "/ 200"], None),

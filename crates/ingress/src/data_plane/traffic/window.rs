@@ -58,7 +58,8 @@ impl Sample {
 fn threshold_percent(kind: FailureKind) -> u64 {
     match kind {
         FailureKind::ServerError => 10,
-        FailureKind::Timeout | FailureKind::Truncated => 30,
+        // One replica of three that hangs must be well above this.
+        FailureKind::Timeout | FailureKind::Truncated => 20,
         FailureKind::RedirectLoop => 75,
         FailureKind::Rejected => 90,
     }
