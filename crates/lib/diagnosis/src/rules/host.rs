@@ -324,6 +324,21 @@ fn unreachable_from(cluster: &Cluster, host: &Host) -> Option<Finding> {
     )
 }
 
+/// Reports a host that has just missed its heartbeats. Its Node stays Ready for about a minute longer.
+pub(super) fn just_fallen_silent(cluster: &Cluster) -> Option<Finding> {
+    all(cluster).iter().find_map(|host| {
+        let age = report_age_seconds(cluster, host)?;
+        if age <= MISSED_HEARTBEAT_SECONDS || age > MAX_REPORT_AGE_SECONDS {
+            return None;
+        }
+
+        let node = ObjectRef::new::<Node>("", host.name());
+        let cause = format!("{node} is not reporting: its host or its network is down.");
+        let is_ready = cluster.get(&node).found()?.is_ready();
+        is_ready.then(|| on_host(Finding::new("NodeNotReady", &node, cause)))
+    })
+}
+
 /// Returns the broken links of the pod network.
 pub(super) fn pod_network(cluster: &Cluster) -> Vec<Finding> {
     all(cluster).iter().filter_map(|host| unreachable_from(cluster, host)).collect()

@@ -129,6 +129,13 @@ fn find_causes(
         }
     };
 
+    // Visitors notice a dead host before the node controller does.
+    if !is_recorded(cluster, route)
+        && let Some(finding) = host::just_fallen_silent(cluster)
+    {
+        return vec![finding];
+    }
+
     if GATEWAY_ERRORS.contains(&failure.status) || failure.kind == FailureKind::Timeout {
         let broken_links = host::pod_network(cluster);
         if !broken_links.is_empty() {
@@ -185,8 +192,14 @@ fn outlasts_visitors(
     let may_pass = failure.kind == FailureKind::Rejected
         || (GATEWAY_ERRORS.contains(&failure.status)
             && !is_dropped_by_settled_pods(&ready_pods(cluster, backends), failure));
-    let mut recorded = cluster.recorded_routes(route.namespace());
-    !may_pass || recorded.any(|failing| ObjectRef::from(failing.route) == route.reference)
+    !may_pass || is_recorded(cluster, &route.reference)
+}
+
+/// Returns whether the failed requests of a route already keep a Problem open.
+fn is_recorded(cluster: &Cluster, route: &ObjectRef) -> bool {
+    cluster
+        .recorded_routes(&route.namespace)
+        .any(|failing| ObjectRef::from(failing.route) == *route)
 }
 
 /// Returns whether nearly all requests failed with pods that were ready long before, and ever since.

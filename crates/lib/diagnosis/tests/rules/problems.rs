@@ -500,3 +500,33 @@ fn full_disk_is_not_blamed_on_a_change_of_the_node() {
     };
     assert_eq!(scan(build, "").cluster_problems[0].change, None);
 }
+
+#[test]
+fn errors_right_after_a_host_falls_silent_are_its_problem() {
+    for (age, is_effect) in [(15, false), (40, true), (100, false)] {
+        let build = || FakeCluster {
+            traffic: with_failure("ServerError", 500, 0).traffic,
+            ..cluster(&json!({"Host//n2": {"heartbeatTime": ago(age)}}))
+        };
+
+        let found = scan(build, "shop");
+        assert_eq!(found.problems[0].is_effect, is_effect, "{found:?}");
+        assert_eq!(found.cluster_problems.len(), usize::from(is_effect));
+    }
+}
+
+#[test]
+fn service_that_cannot_be_read_is_not_said_to_be_missing() {
+    let mut cluster = FakeCluster {
+        log: Some("error: cannot connect to db.other:5432: connection refused"),
+        forbidden_kinds: vec!["Service"],
+        ..FakeCluster::with_node()
+    };
+    let pod = cluster.add("Pod/shop/a", crashed_pod());
+
+    let finding = &diagnosis::diagnose(&cluster, &pod, NOW).result.findings[0];
+    assert!(
+        finding.reason == "ConnectionFailed" && !finding.cause.contains("Service"),
+        "{finding:?}"
+    );
+}

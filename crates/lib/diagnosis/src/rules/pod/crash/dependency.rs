@@ -312,8 +312,12 @@ fn outside_failure(
 
     let destination =
         destination.filter(|destination| !is_service && destination.host.contains('.'))?;
+
+    // A user of one namespace does not know the Services of the others.
+    let knows_services = !pod.cluster.list_if_allowed(&GroupKind::of::<Service>(), "").is_empty();
+    let remark = if knows_services { ", which is not the address of any Service" } else { "" };
     let cause = format!(
-        "{container} cannot connect to {destination}, which is not the address of any Service{}.",
+        "{container} cannot connect to {destination}{remark}{}.",
         line.quoted(container.pod.cluster)
     );
     let fix = pod.owner.edit("If the server is in the cluster, use the name of its Service");
