@@ -126,6 +126,9 @@ try_backup_fault() { site=shop scope='^(|shop|kube-system)$' judge; }
 try_host_fault() {
     CONTAINER_FIELDS='env: [{name: PGHOST, value: db.shop}]' eventually deploy_site "$site" 'replicas: 3' "$(spread_over_hosts)"
     open_site
+
+    # The previous fault may have failed a backup, whose Problem has not opened yet.
+    on n1 check_no_problem_is_open
     scope='' judge
     eventually kubectl wait nodes --all --for condition=Ready
     close_site
