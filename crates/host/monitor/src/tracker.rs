@@ -16,6 +16,9 @@ const OPEN_DEGRADED_AFTER: Duration = Duration::from_secs(75);
 /// How long a finding must be gone. A crashing container looks well for moments.
 const CLOSE_AFTER: Duration = Duration::from_secs(15);
 
+/// The same while what it affected fails for another cause, which is about to open.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// How often a Problem is rewritten only because its details have changed.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -185,6 +188,11 @@ impl Tracker {
             add(&mut found, key.clone(), spec.clone());
         }
 
+        let is_new = |key| self.sightings.get(key).is_some_and(|sighting| sighting.open.is_none());
+        let successors =
+            found.iter().filter(|(key, spec)| is_new(*key) && spec.severity == Severity::Failing);
+        let still_failing = BTreeSet::from_iter(successors.flat_map(|(_, spec)| &spec.affected));
+
         // Not having looked is no reason to close a Problem.
         let has_looked = |namespace: &str| {
             self.scopes
@@ -195,8 +203,12 @@ impl Tracker {
             let is_unchecked = |spec: &ProblemSpec| {
                 !has_looked(&key.namespace) || !has_looked(&spec.root.namespace)
             };
+            let mut affected = sighting.open.iter().flat_map(|spec| &spec.affected);
+            let has_successor = affected.any(|object| still_failing.contains(object));
+            let close_after = if has_successor { HANDOVER_TIMEOUT } else { CLOSE_AFTER };
+
             found.contains_key(key)
-                || now.saturating_sub(sighting.last_seen) < CLOSE_AFTER
+                || now.saturating_sub(sighting.last_seen) < close_after
                 || sighting.open.as_ref().is_some_and(is_unchecked)
         });
 
@@ -326,5 +338,27 @@ mod tests {
             name.starts_with('x') && name.len() <= 63 && !name.contains(['.', '/', ' ']),
             "{name}"
         );
+    }
+
+    #[test]
+    fn outage_has_a_problem_while_its_cause_changes() {
+        let mut tracker = Tracker::default();
+        for second in 0..150 {
+            let kind = if second < 100 { "StatefulSet" } else { "Deployment" };
+            let finding = ProblemSpec {
+                affected: vec![ObjectName::default()],
+                ..spec(kind, "", Severity::Failing)
+            };
+            let scan = Scan { problems: vec![finding], is_complete: true, ..Scan::default() };
+
+            let now = Duration::from_secs(second);
+            tracker.record("shop", scan, Timestamp::UNIX_EPOCH, now);
+            let expected = match second {
+                ..30 => 0,
+                130 => 2,
+                _ => 1,
+            };
+            assert_eq!(tracker.open_problems(now).len(), expected, "{second}");
+        }
     }
 }
