@@ -85,6 +85,7 @@ judge() {
 
     if [ -n "$failed_at" ] && { [ -z "$delay" ] || ((delay > NOTIFICATION_SECONDS_MAX)); }; then miss "$fault was not notified in time"; fi
     if [ "$fault" = sender_dies ]; then check_one_entry; fi
+    if [ -n "$delay" ] && [ -z "$(still_open)" ]; then miss "$fault was reported as resolved before its repair"; fi
 
     if is_defined "repair_$fault"; then "repair_$fault"; else in_site rollout undo deployment/web; fi >/dev/null
     repaired_at=$(now)

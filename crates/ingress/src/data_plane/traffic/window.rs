@@ -16,6 +16,9 @@ const JUDGED_SAMPLES: usize = 6;
 const MIN_FAILURES: u64 = 3;
 const MIN_SUCCESSES: u64 = 3;
 
+/// A run of successes that is this many times as long as the usual one ends a partial failure.
+const UNLIKELY_RUN_FACTOR: u64 = 8;
+
 /// Failures that are closer together are a burst. That counts only while nothing else succeeds.
 const MIN_DURATION: SignedDuration = SignedDuration::from_secs(12);
 const OUTAGE_PERCENT: u64 = 90;
@@ -121,7 +124,21 @@ impl Window {
         let mut working = self.0.iter().take_while(|sample| !sample.has_many_failures());
         let successes: u64 = working.clone().map(Sample::succeeded).sum();
         let last = working.find(|sample| sample.succeeded() > 0)?;
-        (successes >= MIN_SUCCESSES).then_some(last.time)
+        (successes >= self.successes_needed()).then_some(last.time)
+    }
+
+    /// If only some requests have failed, as with one bad replica, several successes in a row are chance.
+    fn successes_needed(&self) -> u64 {
+        let earlier = self.0.iter().skip_while(|sample| !sample.has_many_failures());
+        let earlier = Vec::from_iter(earlier.take(2 * JUDGED_SAMPLES));
+        let Some(first) = earlier.iter().rposition(|sample| sample.has_many_failures()) else {
+            return MIN_SUCCESSES;
+        };
+
+        let episode = earlier[..=first].iter();
+        let succeeded: u64 = episode.clone().map(|sample| sample.succeeded()).sum();
+        let failed: u32 = episode.flat_map(|sample| sample.failures.values()).sum();
+        MIN_SUCCESSES + UNLIKELY_RUN_FACTOR * succeeded / u64::from(failed.max(1))
     }
 
     fn failure(&self, kind: FailureKind) -> Option<RouteFailure> {
@@ -197,6 +214,8 @@ mod tests {
             (&[(0, 9), (1, 2)], false),
             (&[(9, 9), (0, 1), (0, 2)], true),
             (&[(9, 9), (1, 100)], true),
+            (&[(1, 3), (1, 3), (1, 3), (0, 9)], false),
+            (&[(1, 3), (1, 3), (1, 3), (0, 20)], true),
         ] {
             assert_eq!(summary(samples, 0).last_success_time.is_some(), expected, "{samples:?}");
         }

@@ -28,7 +28,7 @@ const SETTLED_SECONDS: i64 = 60;
 const OUTAGE_PERCENT: u8 = 90;
 
 const VISIT_ADVICE: &str =
-    "If it is repaired, visit the site: this closes once three requests succeed";
+    "If it is repaired, visit the site: this closes once several requests succeed";
 
 /// Returns a sentence without its period. It has no counts, which would change with each report.
 fn symptom(route: &ObjectRef, failure: &RouteFailure) -> String {
