@@ -56,7 +56,9 @@ set_up() {
     VISIT_INTERVAL_S=0.5 start_notifications
     start_visitor shop https
 
-    cp -r "$(root_of n1)$(at n1 sh -c 'dirname $(ls /etc/ironclad/pki/admin.crt /var/lib/ironclad/pki/admin.crt 2>/dev/null | head -n 1)')/." "$SCRATCH/pki"
+    local pki=/etc/ironclad/pki
+    [ -z "$layout" ] || pki=/var/lib/ironclad/pki
+    cp -r "$(root_of n1)$pki/." "$SCRATCH/pki"
     WRITE_RESOURCE=secrets WRITE_INTERVAL_S=1 "$(dirname "$0")/clients.py" write "$SCRATCH/pki" 10.83.0.{1,2,3} >"$SCRATCH/writes" &
 }
 

@@ -29,7 +29,7 @@ has_no_leftovers() {
 
     # Each pod has a sandbox and one container.
     prints "^$(($# * 2))$" awk '/rootfs$/ { count++ } END { print count + 0 }' <<<"$mounts" || return
-    prints "^$#$" awk '$3 == "nsfs" { count++ } END { print count + 0 }' /proc/1/mounts || return
+    prints "^$#$" awk '/^nsfs / { count++ } END { print count + 0 }' /proc/1/mounts || return
     prints "^$#$" sh -c 'pgrep containerd-shim | wc --lines' || return
     for name in restic rsync runc; do fails pgrep --list-full --exact $name || return; done
     fails pgrep --list-full --runstates T,Z . || return
