@@ -12,7 +12,7 @@ const RETENTION: SignedDuration = SignedDuration::from_hours(1);
 const MAX_SAMPLES: usize = 64;
 
 /// The verdict rests on the last samples that had successes or failures.
-const JUDGED_SAMPLES: usize = 6;
+const JUDGED_SAMPLES: usize = 12;
 const MIN_FAILURES: u64 = 3;
 const MIN_SUCCESSES: u64 = 3;
 
@@ -61,8 +61,8 @@ impl Sample {
 fn threshold_percent(kind: FailureKind) -> u64 {
     match kind {
         FailureKind::ServerError => 10,
-        // One replica of three that hangs must be well above this.
-        FailureKind::Timeout | FailureKind::Truncated => 20,
+        // One replica of three that hangs must stay above this in a lucky minute.
+        FailureKind::Timeout | FailureKind::Truncated => 12,
         FailureKind::RedirectLoop => 75,
         FailureKind::Rejected => 90,
     }
@@ -130,7 +130,7 @@ impl Window {
     /// If only some requests have failed, as with one bad replica, several successes in a row are chance.
     fn successes_needed(&self) -> u64 {
         let earlier = self.0.iter().skip_while(|sample| !sample.has_many_failures());
-        let earlier = Vec::from_iter(earlier.take(2 * JUDGED_SAMPLES));
+        let earlier = Vec::from_iter(earlier.take(JUDGED_SAMPLES));
         let Some(first) = earlier.iter().rposition(|sample| sample.has_many_failures()) else {
             return MIN_SUCCESSES;
         };
@@ -204,6 +204,21 @@ mod tests {
         ] {
             let failure = summary(samples, idle_minutes).failure;
             assert_eq!(failure.map(|failure| failure.percent), expected, "{samples:?}");
+        }
+    }
+
+    #[test]
+    fn sparse_timeouts_are_reported_without_a_gap() {
+        // The timeouts in each sample of a visitor whose site has one hanging replica.
+        let timeouts = [1, 0, 1, 0, 0, 0, 1, 1, 0, 0, 1, 1, 0, 1];
+        let mut window = Window::default();
+        let mut time = Timestamp::UNIX_EPOCH;
+
+        for (index, failed) in timeouts.into_iter().enumerate() {
+            time += SignedDuration::from_secs(5);
+            let failures = [((FailureKind::Timeout, 499), failed)].into();
+            window.push(Sample { time, requests: 3, inconclusive: 0, latency_micros: 0, failures });
+            assert_eq!(window.failure(FailureKind::Timeout).is_some(), index >= 6, "{index}");
         }
     }
 
