@@ -210,7 +210,7 @@ fn vanished_failure(cluster: &Cluster, cron_job: &Object) -> Option<Finding> {
         return None;
     }
 
-    // While a run is active, only an Event tells of the one before it.
+    // While a run is active, only an Event records the outcome of the previous one.
     let event = cluster.last_event(cron_job, &["SawCompletedJob", "SuccessfulDelete"]);
     let event = event.filter(|event| {
         event.last_seen.duration_since(succeeded).as_secs() > SUCCESS_EVENTS_SECONDS
