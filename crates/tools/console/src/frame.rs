@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use kinds::{ClusterProblem, Problem};
 use wire::apiserver as pb;
 
 use crate::cluster::Cluster;
@@ -17,6 +18,7 @@ use crate::cluster::usage::CurrentUsage;
 use crate::health::Health;
 use crate::logs::LogSources;
 use crate::object::Object;
+use crate::problems::ProblemIndex;
 use crate::topology::{self, Inventory};
 
 pub(crate) struct Frame {
@@ -89,9 +91,34 @@ impl Frame {
         snapshot
     }
 
-    /// Gives progressing workloads the health that they have on the map. Their own status does not
-    /// distinguish pods that are starting from pods that are failing.
+    /// Returns the Problems of a namespace, and the ClusterProblems if the user may read them.
+    pub(crate) fn problems(&mut self, namespace: &str) -> ProblemIndex {
+        let own = self.list_complete("problems.ironclad.io", namespace);
+        let shared = self.list_complete("clusterproblems.ironclad.io", "");
+
+        let own = own.iter().filter_map(Object::typed::<Problem>).map(|problem| problem.spec);
+        let shared = shared.iter().filter_map(Object::typed::<ClusterProblem>);
+        ProblemIndex::new(own.chain(shared.map(|problem| problem.spec)).collect())
+    }
+
+    /// Gives objects the health that they have on the map.
     pub(crate) fn roll_up(&mut self, snapshot: Arc<Snapshot>, namespace: &str) -> Arc<Snapshot> {
+        let mut snapshot = self.roll_up_pods(snapshot, namespace);
+        let problems = self.problems(namespace);
+        if problems.is_empty() {
+            return snapshot;
+        }
+
+        for object in &mut Arc::make_mut(&mut snapshot).objects {
+            if let Some(status) = problems.worse_status(object, object.health()) {
+                Arc::make_mut(object).status = Some(status);
+            }
+        }
+        snapshot
+    }
+
+    /// A workload's own status does not distinguish pods that are starting from pods that are failing.
+    fn roll_up_pods(&mut self, snapshot: Arc<Snapshot>, namespace: &str) -> Arc<Snapshot> {
         let is_undecided = |object: &&Object| {
             object.health() == Health::Progressing && object.value["spec"].has("template")
         };

@@ -1,4 +1,4 @@
-//! Judges an object's health from its own status. `topology` rolls it up across objects.
+//! Summarizes an object's own status, as kubectl's columns do. `problems` adds what is wrong with it.
 
 use apimachinery::meta;
 use apimachinery::value::Value;

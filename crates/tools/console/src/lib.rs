@@ -26,6 +26,7 @@ mod live;
 mod logs;
 mod object;
 mod pages;
+mod problems;
 mod references;
 mod route;
 mod search;

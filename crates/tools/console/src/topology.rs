@@ -7,31 +7,20 @@ use apimachinery::value::Value;
 
 use crate::health::{Health, Status};
 use crate::object::Object;
-
-/// The reasons of the Ingress controller's events, with their effects and summaries.
-const ROUTE_PROBLEMS: [(&str, Health, &str); 7] = [
-    ("SecretNotFound", Health::Degraded, "No certificate"),
-    ("InvalidCertificate", Health::Degraded, "Invalid certificate"),
-    ("CertificateExpiring", Health::Degraded, "Certificate expires"),
-    ("CertificateNotIssued", Health::Degraded, "Certificate not issued"),
-    ("HostConflict", Health::Degraded, "Host name is taken"),
-    ("AccessControlInvalid", Health::Failing, "Denies all requests"),
-    ("AccessControlUnsupported", Health::Failing, "Denies all requests"),
-];
+use crate::problems::ProblemIndex;
 
 /// The objects to link.
 #[derive(Default)]
 pub(crate) struct Inventory<'a> {
     /// Ingresses, and the routes of the Gateway API.
     pub(crate) ingresses: Vec<&'a Object>,
-    /// They report missing and expiring certificates, without access to Secrets.
-    pub(crate) events: Vec<&'a Object>,
     /// `None` if the Services could not be read.
     pub(crate) services: Option<Vec<&'a Object>>,
     /// Deployments, ReplicaSets, Jobs and the other controllers of pods.
     pub(crate) controllers: Vec<&'a Object>,
     pub(crate) pods: Vec<&'a Object>,
     pub(crate) nodes: Vec<&'a Object>,
+    pub(crate) problems: ProblemIndex,
 }
 
 /// An object with its rolled-up status.
@@ -87,6 +76,15 @@ impl<'a> Application<'a> {
         let workloads = self.workloads.iter().map(|workload| &workload.vertex);
         self.ingresses.iter().chain(&self.services).chain(workloads)
     }
+
+    fn show_problems(&mut self, problems: &ProblemIndex) {
+        let workloads = self.workloads.iter_mut().map(|workload| &mut workload.vertex);
+        for vertex in self.ingresses.iter_mut().chain(&mut self.services).chain(workloads) {
+            if let Some(status) = problems.worse_status(vertex.object, vertex.status.health) {
+                vertex.status = status;
+            }
+        }
+    }
 }
 
 /// Returns the applications in an order that does not depend on health, so that the map stays
@@ -100,12 +98,14 @@ pub(crate) fn build<'a>(inventory: &Inventory<'a>) -> Vec<Application<'a>> {
 
     let by_name = services.iter().map(|service| (service.object.name.as_str(), service)).collect();
     let link = |ingress: &&'a Object| match inventory.services {
-        Some(_) => add_route_problems(link_ingress(ingress, &by_name), &inventory.events),
+        Some(_) => link_ingress(ingress, &by_name),
         None => Vertex::new(ingress),
     };
     let ingresses = inventory.ingresses.iter().map(link).collect();
 
-    split_connected(Application { ingresses, services, workloads })
+    let mut all = Application { ingresses, services, workloads };
+    all.show_problems(&inventory.problems);
+    split_connected(all)
 }
 
 /// Groups the pods under their top-level controllers.
@@ -273,38 +273,6 @@ fn link_ingress<'a>(ingress: &'a Object, services: &HashMap<&str, &Vertex<'a>>) 
     Vertex { object: ingress, status, targets }
 }
 
-/// Lowers the health of a route that no Gateway serves, or about which the controller warns.
-fn add_route_problems<'a>(mut route: Vertex<'a>, events: &[&Object]) -> Vertex<'a> {
-    let parents = route.object.value["status"]["parents"].items().iter();
-    let mut conditions = parents.flat_map(|parent| parent["conditions"].items());
-    if let Some(rejection) = conditions.find(|condition| condition["status"].text() == "False") {
-        route.status = Health::Failing.with(rejection["reason"].text());
-        return route;
-    }
-
-    let status = &route.object.value["status"];
-    if !route.object.value["spec"]["parentRefs"].items().is_empty()
-        && status["parents"].items().is_empty()
-    {
-        route.status = Health::Failing.with("No Gateway");
-    }
-
-    // The controller records `Resolved`, with the reason in the message, when a problem ends.
-    let own = events.iter().map(|event| &event.value);
-    let own: Vec<_> =
-        own.filter(|event| event["involvedObject"]["uid"].text() == route.uid()).collect();
-    for (reason, health, summary) in ROUTE_PROBLEMS {
-        let related = own.iter().filter(|event| {
-            event["reason"].text() == reason || event["message"].text().starts_with(reason)
-        });
-        let latest = related.max_by_key(|event| event["lastTimestamp"].text());
-        if latest.is_some_and(|event| event["reason"].text() == reason) {
-            route.status = route.status.health.max(health).with(summary);
-        }
-    }
-    route
-}
-
 /// Splits a graph into its connected components.
 fn split_connected(all: Application<'_>) -> Vec<Application<'_>> {
     let mut neighbors: HashMap<&str, Vec<&str>> = HashMap::new();
@@ -371,7 +339,7 @@ mod tests {
 
         let applications = build(&Inventory {
             ingresses: vec![&ingress],
-            events: Vec::new(),
+            problems: ProblemIndex::default(),
             services: Some(vec![&service]),
             controllers: vec![&deployment, &replica_set],
             pods: pods.iter().collect(),
@@ -390,6 +358,31 @@ mod tests {
         assert_eq!(health_with(&selector, [Healthy, Degraded]), [[Healthy; 3]]);
         assert_eq!(health_with(&selector, [Healthy, Failing]), [[Degraded; 3]]);
         assert_eq!(health_with(&selector, [Failing, Failing]), [[Failing; 3]]);
+    }
+
+    #[test]
+    fn ready_objects_show_their_most_severe_problem() {
+        let ingress = object("Ingress", "web", "", json!({}));
+        let deployments = ["web", "worker"].map(|name| object("Deployment", name, "", json!({})));
+        let problems = json!([
+            {"severity": "Failing", "reason": "ServerErrors", "root": {"kind": "Deployment", "name": "web"},
+                "affected": [{"kind": "Ingress", "name": "web"}]},
+            {"severity": "Degraded", "reason": "CertificateExpiring", "root": {"kind": "Ingress", "name": "web"}},
+            {"severity": "Failing", "root": {"kind": "Deployment", "namespace": "other", "name": "worker"}},
+        ]);
+
+        let applications = build(&Inventory {
+            ingresses: vec![&ingress],
+            controllers: deployments.iter().collect(),
+            problems: ProblemIndex::new(serde_json::from_value(problems).unwrap()),
+            ..Inventory::default()
+        });
+
+        let vertices = applications.iter().flat_map(Application::vertices);
+        assert_eq!(
+            Vec::from_iter(vertices.map(|vertex| vertex.status.clone())),
+            [Failing.with("ServerErrors"), Failing.with("ServerErrors"), Healthy.with("")]
+        );
     }
 
     #[test]

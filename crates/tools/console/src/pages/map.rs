@@ -92,14 +92,13 @@ fn namespace_chooser(frame: &mut Frame, pods: &Snapshot, search: &str) -> Markup
 
 fn graph(frame: &mut Frame, namespace: &str, pods: &Snapshot, search: &str) -> Markup {
     let routes = ROUTES.map(|resource| frame.list(resource, namespace));
-    let events = frame.list("events", namespace);
     let services = frame.list("services", namespace);
     let controllers = CONTROLLERS.map(|resource| frame.list(resource, namespace));
     let nodes = frame.list("nodes", "");
 
     let mut applications = topology::build(&Inventory {
         ingresses: routes.iter().flat_map(|snapshot| snapshot.iter()).collect(),
-        events: events.iter().collect(),
+        problems: frame.problems(namespace),
         services: services.is_synced.then(|| services.iter().collect()),
         controllers: controllers.iter().flat_map(|snapshot| snapshot.iter()).collect(),
         pods: pods.iter().collect(),

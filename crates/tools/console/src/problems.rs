@@ -1,0 +1,48 @@
+//! Shows the cluster's Problems on the objects that they affect. An object's own status does not say
+//! whether it works: a ready pod can fail every request.
+
+use std::collections::BTreeMap;
+
+use apimachinery::meta;
+use kinds::problem::{ObjectName, ProblemSpec, Severity};
+
+use crate::health::{Health, Status};
+use crate::object::Object;
+
+/// The most severe Problem of each affected object.
+#[derive(Default)]
+pub(crate) struct ProblemIndex(BTreeMap<ObjectName, Status>);
+
+impl ProblemIndex {
+    pub(crate) fn new(mut problems: Vec<ProblemSpec>) -> Self {
+        problems.sort_by_key(|problem| problem.severity);
+
+        let mut statuses = BTreeMap::new();
+        for problem in problems {
+            let health = match problem.severity {
+                Severity::Degraded => Health::Degraded,
+                Severity::Failing => Health::Failing,
+            };
+            for object in problem.affected.into_iter().chain([problem.root]) {
+                statuses.insert(object, health.with(&problem.reason));
+            }
+        }
+        Self(statuses)
+    }
+
+    /// Returns the status that a Problem gives an object, if that is worse than `health`.
+    pub(crate) fn worse_status(&self, object: &Object, health: Health) -> Option<Status> {
+        let (group, _) = meta::split_api_version(object.value["apiVersion"].text());
+        let name = ObjectName {
+            group: group.to_owned(),
+            kind: object.kind().to_owned(),
+            namespace: object.namespace.clone(),
+            name: object.name.clone(),
+        };
+        self.0.get(&name).filter(|status| status.health > health).cloned()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
