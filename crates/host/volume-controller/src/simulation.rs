@@ -7,13 +7,13 @@
 //! 2. What is called ok can be restored, and retention keeps the last backup that can.
 //! 3. No cluster changes the backups of another.
 
+mod model;
 mod target;
-mod world;
 
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
-use world::{Action, Fault, World};
+use model::{Action, Fault, World};
 
 fn actions() -> impl Strategy<Value = Vec<Action>> {
     let steps = || prop_oneof![3 => Just(usize::MAX), 1 => 0..12_usize];

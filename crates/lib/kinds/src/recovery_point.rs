@@ -72,12 +72,21 @@ pub enum Trigger {
     /// A user of the namespace has asked for it. The last backup.keep of these are kept.
     #[default]
     Requested,
+    /// 'ironclad compose up' has asked for it before a release. As many of these are kept besides.
+    Release,
+    /// Likewise, after a failed release whose own snapshot is the last of the working app.
+    Retry,
     /// A cluster administrator has asked for it. It never expires.
     #[serde(alias = "manual")]
     Manual,
     /// It was due. These are kept by hours, days, weeks and months.
     #[serde(alias = "scheduled")]
     Scheduled,
+}
+
+impl Trigger {
+    /// Those that a user of the namespace may choose. Each displaces only older points of its own kind.
+    pub const OF_TENANTS: [Self; 3] = [Self::Requested, Self::Release, Self::Retry];
 }
 
 /// What a recovery point holds.

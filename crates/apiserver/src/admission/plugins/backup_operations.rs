@@ -5,7 +5,7 @@
 //! controller impersonates. A CertificateSigningRequest records its creator in the same way.
 
 use apimachinery::error::ApiError;
-use kinds::recovery_point::RecoveryPointSpec;
+use kinds::recovery_point::{RecoveryPointSpec, Trigger};
 use kinds::restore::Requester;
 use kinds::{ClusterRecoveryPoint, ComposeRelease, NamespaceRestore, RecoveryPoint, VolumeRestore};
 use serde_json::json;
@@ -53,8 +53,9 @@ impl ValidatingPlugin for BackupOperations {
         let is_new = attrs.old.is_none();
         let needs_administrator = match attrs.resource.plural.as_ref() {
             "recoverypoints" => {
-                let spec = unchanged_spec(attrs, |point: RecoveryPoint| point.spec)?;
-                is_new && spec != RecoveryPointSpec::default()
+                let RecoveryPointSpec { trigger, existing } =
+                    unchanged_spec(attrs, |point: RecoveryPoint| point.spec)?;
+                is_new && (existing.is_some() || !Trigger::OF_TENANTS.contains(&trigger))
             }
             "volumerestores" => {
                 let spec = unchanged_spec(attrs, |restore: VolumeRestore| restore.spec)?;

@@ -6,7 +6,7 @@ use host::settings::BackupConfig;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::backup_report::CheckState;
-use kinds::recovery_point::{PointPhase, RecoveryPoint};
+use kinds::recovery_point::{PointPhase, RecoveryPoint, Trigger};
 use well_known::labels::REHEARSAL;
 
 use crate::catalog::{Catalog, Integrity};
@@ -76,12 +76,12 @@ pub(crate) fn assess(
     let due_now = |state, message| Assessment { state, message, verified_at: None, due_at: now };
 
     // A backup from the future means that a clock was wrong, and must not hide the later ones.
-    let newest = catalog.backups().rfind(|(point, backup)| {
+    let backups = Vec::from_iter(catalog.backups().filter(|(point, backup)| {
         backup.volume == volume.name
             && point.created_at < now + GRACE_PERIOD
             && point.key_id.as_ref().is_none_or(|id| id == key_id)
-    });
-    let Some((point, backup)) = newest else {
+    }));
+    let Some(&(point, backup)) = backups.last() else {
         let is_late = now > volume.created_at + GRACE_PERIOD;
         let state = if is_late { CheckState::Degraded } else { CheckState::Warning };
         let message = format!("{claim} has no backup in {} yet", catalog.location);
@@ -130,8 +130,13 @@ pub(crate) fn assess(
         }
     };
 
+    // A tenant's points last only until the next few, so they cannot stand in for a scheduled one.
+    let lasting = backups.iter().rfind(|(point, _)| !Trigger::OF_TENANTS.contains(&point.trigger));
+    let due_at =
+        lasting.map_or(volume.created_at, |(point, _)| point.created_at) + interval(config);
+
     let verified_at = (integrity == Integrity::Verified).then_some(point.created_at);
-    Assessment { state, message, verified_at, due_at: point.created_at + interval(config) }
+    Assessment { state, message, verified_at, due_at }
 }
 
 /// Returns when to request a point in a namespace whose first volume is `due_at` that time.

@@ -140,7 +140,10 @@ impl Upkeep<'_> {
                 .iter()
                 .filter(|point| self.is_own(point) && point.trigger != Trigger::Manual),
         );
-        let last = points.iter().rev().take(self.config.keep);
+        let triggers = BTreeSet::from_iter(points.iter().map(|point| point.trigger));
+        let last = triggers.into_iter().flat_map(|trigger| {
+            points.iter().rev().filter(move |point| point.trigger == trigger).take(self.config.keep)
+        });
         let recent = last.filter(|point| {
             !point.is_legacy()
                 && self.now.duration_since(point.created_at) < self.deleted_retention()
@@ -173,7 +176,9 @@ impl Upkeep<'_> {
         let mut kept = Vec::from_iter(
             points(Trigger::Scheduled).filter(|point| times.contains(&point.created_at)),
         );
-        kept.extend(points(Trigger::Requested).rev().take(self.config.keep));
+        for trigger in Trigger::OF_TENANTS {
+            kept.extend(points(trigger).rev().take(self.config.keep));
+        }
 
         let verified =
             Vec::from_iter(backups.iter().filter(|(point, backup)| {

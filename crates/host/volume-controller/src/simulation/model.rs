@@ -222,7 +222,7 @@ impl World {
         self.tick();
         match action {
             Action::Write => self.write(),
-            Action::BackUp { volumes } => self.back_up(CLUSTER, volumes),
+            Action::BackUp { volumes } => self.back_up(CLUSTER, Trigger::Scheduled, volumes),
             Action::Move => self.move_volumes(),
             Action::DeleteClaims => self.delete_claims(),
             Action::Undelete => self.undelete(),
@@ -263,7 +263,7 @@ impl World {
         }
     }
 
-    fn back_up(&mut self, cluster: &str, successes: usize) {
+    fn back_up(&mut self, cluster: &str, trigger: Trigger, successes: usize) {
         let id = self.tick();
         let mut point = Point {
             name: id.clone(),
@@ -271,7 +271,7 @@ impl World {
             cluster_id: Some(cluster.to_owned()),
             key_id: Some(cluster.to_owned()),
             created_at: self.now,
-            trigger: Trigger::Scheduled,
+            trigger,
             namespace: namespace(cluster),
             ..Point::default()
         };
@@ -614,7 +614,7 @@ impl World {
         ] {
             prop_assert_eq!(second.permission(&ownership), Permission::Read);
         }
-        self.back_up(OTHER_CLUSTER, CLAIMS.len());
+        self.back_up(OTHER_CLUSTER, Trigger::Scheduled, CLAIMS.len());
         Ok(())
     }
 }
@@ -642,4 +642,27 @@ fn restored_cluster_waits_for_a_worker_that_may_have_newer_data() {
     spec.options.from = vec!["current".to_owned()];
     spec.options.decline = vec!["node/worker".to_owned()];
     assert!(world.restore(spec, usize::MAX) && !world.mounts().is_empty());
+}
+
+#[test]
+fn hourly_releases_neither_delay_nor_displace_other_backups() {
+    let mut world = World::new(None);
+    let VolumeInfo { claim, name, .. } = world.volumes[0].clone();
+    let wanted = WantedVolume { claim, name, created_at: world.now, identity: None };
+    world.back_up(CLUSTER, Trigger::Requested, CLAIMS.len());
+
+    let mut scheduled_hours = Vec::new();
+    for hour in 1..=30 {
+        world.back_up(CLUSTER, Trigger::Release, CLAIMS.len());
+        world.apply(Action::Expire { hours: 1, steps: usize::MAX }).unwrap();
+
+        if assess(&wanted, &world.targets[0], CLUSTER, &config(), world.now).due_at <= world.now {
+            world.back_up(CLUSTER, Trigger::Scheduled, CLAIMS.len());
+            scheduled_hours.push(hour);
+        }
+    }
+
+    assert_eq!(scheduled_hours, [12, 24]);
+    let kept = Vec::from_iter(world.targets[0].points.iter().map(|point| point.trigger));
+    assert_eq!(kept, [Trigger::Requested, Trigger::Scheduled, Trigger::Release]);
 }

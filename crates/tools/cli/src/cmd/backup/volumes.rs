@@ -75,6 +75,8 @@ pub(super) async fn list(target: &Target, namespace: Option<&str>) -> anyhow::Re
     for (point, backup) in backups {
         let trigger = match point.trigger {
             Trigger::Requested => "requested",
+            Trigger::Release => "release",
+            Trigger::Retry => "retry",
             Trigger::Manual => "manual",
             Trigger::Scheduled => "scheduled",
         };

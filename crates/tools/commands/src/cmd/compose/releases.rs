@@ -12,6 +12,7 @@ use kinds::compose_release::{
     ComposeReleaseSpec, ComposeReleaseStatus, ReleaseImage, ReleasePhase,
 };
 use kinds::condition::printable;
+use kinds::recovery_point::Trigger;
 use serde_json::{Value, json};
 use well_known::annotations::IMAGE_ID;
 
@@ -148,6 +149,16 @@ pub(super) fn recovery_point_after(all: &[ComposeRelease], number: u32) -> anyho
     )
 }
 
+/// Returns the kind of the next snapshot. Attempts to fix a failed release must not displace the one that undoes it.
+pub(super) fn snapshot_trigger(all: &[ComposeRelease]) -> Trigger {
+    let mut since_success = all.iter().rev().take_while(|release| !may_have_succeeded(release));
+    if since_success.any(|release| release.status.recovery_point.is_some()) {
+        Trigger::Retry
+    } else {
+        Trigger::Release
+    }
+}
+
 /// Returns the numbers of the releases that are no longer kept.
 fn expired(all: &[ComposeRelease]) -> BTreeSet<u32> {
     let successes =
@@ -171,6 +182,9 @@ impl<'a> Releases<'a> {
             Err(error) if error.is_not_found() => {
                 bail!("the cluster is older than this command. Run 'ironclad upgrade'")
             }
+            Err(error) if error.is_forbidden() => bail!(
+                "{error}. A project and its namespace are named after the folder. For another name, pass -p"
+            ),
             listed => listed?.0,
         };
         all.sort_by_key(|release| release.spec.number);
@@ -358,6 +372,15 @@ mod tests {
         recovery_point_after(&all, 1).expect_err("the next snapshot has the bad migration");
         all.remove(2);
         recovery_point_after(&all, 1).unwrap_err();
+    }
+
+    #[test]
+    fn only_the_first_snapshot_after_a_success_is_no_retry() {
+        let mut all = history(&[(Succeeded, "a"), (Failed, "b"), (Failed, "b"), (Succeeded, "c")]);
+        all[2].status.recovery_point = Some("before-3".to_owned());
+
+        let triggers = [2, 3, 4].map(|count| snapshot_trigger(&all[..count]));
+        assert_eq!(triggers, [Trigger::Release, Trigger::Retry, Trigger::Release]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use client::client::DeleteOptions;
 use kinds::RecoveryPoint;
-use kinds::recovery_point::{BackupState, PointPhase};
+use kinds::recovery_point::{BackupState, PointPhase, Trigger};
 use tokio::time::Instant;
 
 use super::deployed::Deployed;
@@ -21,10 +21,11 @@ const START_PATIENCE: Duration = Duration::from_secs(120);
 pub(super) async fn take(
     deployed: &Deployed,
     release: u32,
+    trigger: Trigger,
     claims: &BTreeSet<String>,
 ) -> Option<String> {
     deployed.say("Taking a snapshot of the volumes. --no-snapshot skips that");
-    let taken = request(deployed, release, claims).await.inspect_err(|error| {
+    let taken = request(deployed, release, trigger, claims).await.inspect_err(|error| {
         eprintln!(
             "warning: there is no snapshot, so 'rollback --with-data' cannot undo this release: {}",
             escape_terminal(&crate::describe_error(error))
@@ -36,12 +37,14 @@ pub(super) async fn take(
 async fn request(
     deployed: &Deployed,
     release: u32,
+    trigger: Trigger,
     claims: &BTreeSet<String>,
 ) -> anyhow::Result<String> {
     let client = deployed.client();
     let mut point = RecoveryPoint::default();
     point.metadata.generate_name = Some(format!("before-{}-{release}-", deployed.project));
     point.metadata.namespace = Some(deployed.namespace().to_owned());
+    point.spec.trigger = trigger;
     point = client.create(&point).await?;
 
     let name = point.metadata.name.clone().unwrap_or_default();

@@ -497,8 +497,12 @@ impl Deployment<'_> {
         if changes.needs_snapshot(application) {
             let is_wanted =
                 !claims.is_empty() && !self.flags.no_snapshot && self.adoption.is_none();
-            let point =
-                if is_wanted { snapshot::take(self.deployed, number, &claims).await } else { None };
+            let trigger = releases::snapshot_trigger(&releases.all);
+            let point = if is_wanted {
+                snapshot::take(self.deployed, number, trigger, &claims).await
+            } else {
+                None
+            };
 
             // It stays so if this command is killed.
             releases
