@@ -64,6 +64,8 @@ in_pod db 'rm /data/large'
 echo "# a failed hook fails the backup, and the post hook still runs"
 in_pod db 'touch /data/fail'
 rejected 'pre-backup hook of pod shop/db-0 failed' on n1 ironclad backup create
+kubectl delete recoverypoints --all
+rejected 'volume backups +degraded .*pre-backup hook' on n1 ironclad status
 in_pod db 'rm /data/fail; test ! -e /data/during-backup'
 
 echo "# an unreachable bucket is reported"
@@ -71,6 +73,13 @@ kill "$s3" && wait "$s3" || true
 rejected 'Check the settings in \[backup.s3\]' on n1 ironclad backup create
 eventually prints 'db .*the backup failed: cannot use s3://bucket/lab' on n1 ironclad volume list
 start_s3
+
+echo "# a restart of the node agent fails no backup"
+on n1 ironclad backup create &
+command=$!
+POLL_SECONDS=0.1 eventually prints 'backing up db' kubectl get recoverypoints -o wide
+on n1 systemctl restart ironclad-node-agent
+run wait $command
 
 echo "# a backup resumes after the controller has crashed"
 start_load && mark_recovery_point

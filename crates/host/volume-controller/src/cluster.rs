@@ -57,10 +57,22 @@ pub struct Cluster {
     pub(crate) data: Channel,
 }
 
+/// A call to a node has ended because a daemon on the way has stopped.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Disconnected(String);
+
 /// Keeps only the message of a failed call to a node.
 #[must_use]
 pub fn node_error(status: tonic::Status) -> anyhow::Error {
-    anyhow!("{}", status.message())
+    use tonic::Code::{Aborted, Cancelled, Unavailable, Unknown};
+
+    match status.code() {
+        Aborted | Cancelled | Unavailable | Unknown => {
+            Disconnected(status.message().to_owned()).into()
+        }
+        _ => anyhow!("{}", status.message()),
+    }
 }
 
 impl Cluster {
@@ -330,7 +342,7 @@ impl Cluster {
             bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
             let _peer_has_finished = to_peer.write_all(&data).await;
         }
-        bail!("the connection to the node was lost")
+        bail!(Disconnected("the connection to the node was lost".to_owned()))
     }
 
     /// Copies data from one node to another, and adds what passes to `bytes`.

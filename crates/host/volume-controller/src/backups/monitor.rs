@@ -75,6 +75,11 @@ fn inputs(core: &Cache, requests: &Cache) -> BTreeSet<String> {
     let mut inputs =
         BTreeSet::from_iter(volumes.map(|volume| format!("{} on {}", volume.name(), volume.node)));
 
+    // If one of these is deleted, its claims seem to be backed up until a pass has recreated it.
+    let points = requests.list::<RecoveryPoint>();
+    let partial = points.iter().filter(|point| point.status.phase == PointPhase::Partial);
+    inputs.extend(partial.map(|point| point.id().to_owned()));
+
     let running = Restore::cached(requests).into_iter().filter(Restore::is_running);
     inputs.extend(running.map(|restore| restore.uid().to_owned()));
     inputs.extend(
@@ -234,11 +239,19 @@ impl<'a> Pass<'a> {
             config,
             now: self.now,
         };
+        let mut recreated = Vec::new();
         for write in views.writes() {
+            if let Write::Create(point) = &write {
+                recreated.push(point.clone());
+            }
             if let Err(error) = perform(cluster, write).await {
                 tracing::info!(%error, namespace = name, "failed to update a recovery point");
             }
         }
+
+        // Deleting the object of a failed backup does not repair that.
+        let mut points = Vec::from_iter(points.into_iter().chain(&recreated));
+        points.sort_by_key(|point| point.status.time);
 
         let mut due_times = Vec::new();
         for bound in volumes {

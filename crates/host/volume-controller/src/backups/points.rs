@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use backup::target::Target;
@@ -29,11 +30,17 @@ use wire::apiserver::{
 use super::{Backups, views};
 use crate::catalog::{Catalog, FailedVolume, Integrity, Point, VolumeBackup};
 use crate::claims::connected_claims;
-use crate::cluster::{CHUNK_BYTES, Cluster, node_error, report_progress, transfer_start};
+use crate::cluster::{
+    CHUNK_BYTES, Cluster, Disconnected, node_error, report_progress, transfer_start,
+};
 use crate::objects;
 use crate::passwords::{self, Password};
 use crate::repository::rest_server::{self, Access};
 use crate::repository::{Repository, check_free_space};
+
+/// These attempts outlast a clean restart of a node's daemons, which is no reason to report a failure.
+const MAX_ATTEMPTS: u32 = 5;
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 /// The operation that takes recovery points.
 pub(super) struct Points {
@@ -58,6 +65,21 @@ impl Subject {
             volume: self.volume.name().to_owned(),
             message: printable(&format!("{error:#}")),
         }
+    }
+}
+
+/// One attempt at the volumes that are captured together.
+#[derive(Default)]
+struct GroupResult {
+    saved: Vec<VolumeBackup>,
+    failed: Vec<FailedVolume>,
+    was_disconnected: bool,
+}
+
+impl GroupResult {
+    fn add_failure(&mut self, subject: &Subject, error: &anyhow::Error) {
+        self.failed.push(subject.failure(error));
+        self.was_disconnected |= error.is::<Disconnected>();
     }
 }
 
@@ -260,15 +282,29 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Captures volumes of one node together, and uploads each. A failure is recorded in the point.
+    /// Backs up volumes of one node from one instant. A failure is recorded in the point.
     async fn back_up_group(&mut self, node: &str, group: &[&Subject]) {
+        let mut result = self.attempt_group(node, group).await;
+        for _ in 1..MAX_ATTEMPTS {
+            if !result.was_disconnected {
+                break;
+            }
+            tokio::time::sleep(RECONNECT_DELAY).await;
+            result = self.attempt_group(node, group).await;
+        }
+
+        self.point.volumes.extend(result.saved);
+        self.point.failed_volumes.extend(result.failed);
+    }
+
+    /// Captures the volumes together, and uploads each.
+    async fn attempt_group(&mut self, node: &str, group: &[&Subject]) -> GroupResult {
+        let mut outcome = GroupResult::default();
         let captured = match self.capture(node, group).await {
             Ok(captured) => captured,
             Err(error) => {
-                return self
-                    .point
-                    .failed_volumes
-                    .extend(group.iter().map(|subject| subject.failure(&error)));
+                group.iter().for_each(|subject| outcome.add_failure(subject, &error));
+                return outcome;
             }
         };
 
@@ -285,9 +321,9 @@ impl Attempt<'_> {
                         backup.companions =
                             others.map(|other| other.volume.claim.name.clone()).collect();
                     }
-                    self.point.volumes.push(backup);
+                    outcome.saved.push(backup);
                 }
-                Err(error) => self.point.failed_volumes.push(subject.failure(&error)),
+                Err(error) => outcome.add_failure(subject, &error),
             }
 
             if !result.snapshot_id.is_empty() {
@@ -300,6 +336,7 @@ impl Attempt<'_> {
                     self.backups.cluster.nodes().delete_snapshot(request).await;
             }
         }
+        outcome
     }
 
     async fn capture(&self, node: &str, group: &[&Subject]) -> anyhow::Result<Vec<CapturedVolume>> {
