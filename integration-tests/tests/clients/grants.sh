@@ -72,7 +72,11 @@ life_cycle() {
     fails 'cannot add externalIPs' as ci kubectl patch service web -p '{"spec": {"externalIPs": ["192.0.2.1"]}}'
     fails host-ports as ci kubectl create service loadbalancer thief --tcp 9093
     as ci kubectl annotate service web 'ironclad.io/host-ports=*'
-    as ci kubectl patch service web -p '{"spec": {"type": "LoadBalancer"}}'
+    kubectl create service nodeport allowed -n shop --tcp 80
+    as ci kubectl label service allowed keeps=its-port
+    fails 'node ports' as ci kubectl create service nodeport thief --tcp 80 --node-port 31000
+    fails 'node ports' as ci kubectl patch service web -p '{"spec": {"type": "LoadBalancer"}}'
+    as ci kubectl patch service web -p '{"spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false}}'
     fails host-ports as ci kubectl annotate service web ironclad.io/host-ports-
 
     echo "# a deployer of the default namespace does not get the API's Service"
@@ -100,6 +104,14 @@ life_cycle() {
     ironclad undelete -n ironclad-access serviceaccount/ci --yes
     prints '^ci .*revoked' ironclad access list
     fails Unauthorized as ci kubectl get pods
+
+    echo "# a binding that comes back gives nothing to a later grant"
+    ironclad access revoke ci
+    grant ci --role viewer
+    ironclad undelete -n shop rolebinding/ironclad-access:ci --yes
+    fails forbidden as ci kubectl get secrets -n shop
+    [ "$(ironclad access list | grep --count '^ci ')" = 1 ]
+    ironclad access revoke ci
 
     echo "# a name inherits nothing, and what others created stays"
     grant ann --role admin
@@ -203,7 +215,16 @@ roles() {
     project shop ./files:/files:ro "ports: ['8099:8080'], environment: [A=b]"
     as ci ironclad compose up
     as ci ironclad compose rollback
+    cp -r . ../checkout
+    fails 'pass -p' as ci ironclad compose -f ../checkout/compose.yaml up
     fails 'Read-only' as ci ironclad compose exec -T web /demo write /files/planted x
+
+    echo "# a restore brings back no grant, because the namespace may no longer be confined"
+    ironclad backup create -n shop
+    kubectl delete rolebinding -n shop ironclad-access:ci
+    prints 'repeat .ironclad access grant' ironclad backup restore -n shop
+    fails forbidden as ci kubectl get pods
+    grant ci --role deployer -n shop
 
     echo "# the node does not write to the folder for a pod either"
     as ci kubectl create -f - <<END

@@ -148,6 +148,10 @@ fn resource_covers(rule: &str, resource: &str, subresource: &str) -> bool {
     }
 }
 
+/// Ties a binding of `ironclad access grant` to one ServiceAccount. If the binding is restored or
+/// undeleted, it gives nothing to a later holder of the name. Kubernetes binds only names.
+const GRANTEE_UID_ANNOTATION: &str = "access.ironclad.io/uid";
+
 /// A role's rules, with the scope that a binding gives them.
 #[derive(Debug, Clone)]
 struct Grant {
@@ -156,6 +160,15 @@ struct Grant {
     rules: Arc<Vec<PolicyRule>>,
     /// Describes the binding, role and subject, as the reason of a decision.
     source: Arc<str>,
+    /// The value of [`GRANTEE_UID_ANNOTATION`].
+    grantee_uid: Option<String>,
+}
+
+impl Grant {
+    /// An impersonated user has no UID.
+    fn is_for(&self, user: &User) -> bool {
+        user.uid.is_empty() || self.grantee_uid.as_ref().is_none_or(|uid| *uid == user.uid)
+    }
 }
 
 /// All RBAC bindings, indexed by user and group.
@@ -234,6 +247,8 @@ impl RbacPolicy {
                 namespace: namespace.to_owned(),
                 rules: rules.clone(),
                 source: source.into(),
+                grantee_uid: apimachinery::meta::annotation(binding, GRANTEE_UID_ANNOTATION)
+                    .map(str::to_owned),
             };
             index.entry(key).or_default().push(grant);
         }
@@ -245,7 +260,8 @@ impl RbacPolicy {
     }
 
     fn grants(&self, user: &User) -> impl Iterator<Item = &Grant> {
-        let direct = self.users.get(&user.name).into_iter().flatten();
+        let direct =
+            self.users.get(&user.name).into_iter().flatten().filter(|grant| grant.is_for(user));
         direct.chain(user.groups.iter().filter_map(|g| self.groups.get(g)).flatten())
     }
 

@@ -23,6 +23,9 @@ use crate::repository::check_free_space;
 
 const KEY_PURPOSE: &str = "objects";
 
+const MANAGER_LABEL: &str = "app.kubernetes.io/managed-by";
+const GRANT_MANAGER: &str = "ironclad-access";
+
 /// The most JSON in one point. A restore holds it in memory.
 const MAX_BYTES: usize = 128 << 20;
 
@@ -223,6 +226,14 @@ pub async fn create_missing(
     for object in objects {
         let kind = text(&object["kind"]);
         let label = format!("{}/{}", kind.to_lowercase(), text(&object["metadata"]["name"]));
+
+        // Only `access grant` checks whether today's namespace keeps a deployer from the host.
+        if kind == "RoleBinding" && object["metadata"]["labels"][MANAGER_LABEL] == GRANT_MANAGER {
+            outcome.notes.push(format!(
+                "{label} is left out. If it is missing, repeat 'ironclad access grant'"
+            ));
+            continue;
+        }
 
         // Only the registry writes Images. Their blobs are the namespace's own.
         let author = if kind == "Image" && object["apiVersion"] == "ironclad.io/v1" {

@@ -102,7 +102,7 @@ async fn enforced_level(client: &Client, namespace: &str) -> anyhow::Result<Leve
 }
 
 /// The node mounts NFS as root from its own address, and `externalIPs` divert the hosts' connections. So
-/// does a load balancer on the nodes' addresses, unless the proxy first binds its ports. A pod
+/// do node ports, and a load balancer on the nodes' addresses unless the proxy first binds its ports. A pod
 /// with a system priority would preempt those of other namespaces.
 async fn apply_policy(client: &Client) -> anyhow::Result<()> {
     // The ports that the new and the old version of a Service take from the hosts.
@@ -115,6 +115,13 @@ async fn apply_policy(client: &Client) -> anyhow::Result<()> {
             ? service.spec.ports.map(port, string(port.port) + port.protocol) : [])",
         name = HOST_PORTS.name
     );
+
+    // Likewise its node ports, with 0 for one that is not allocated yet.
+    let node_ports = "[dyn(object), dyn(oldObject)].map(service, \
+        service == null ? [] : service.spec.?ports.orValue([]) \
+            .filter(port, has(port.nodePort) || service.spec.type == 'NodePort' \
+                || service.spec.?allocateLoadBalancerNodePorts.orValue(false)) \
+            .map(port, string(port.?nodePort.orValue(0)) + port.protocol))";
 
     let policy = json!({
         "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingAdmissionPolicy",
@@ -130,6 +137,7 @@ async fn apply_policy(client: &Client) -> anyhow::Result<()> {
             "variables": [
                 {"name": "spec", "expression": "object == null ? dyn({}) : dyn(object).spec"},
                 {"name": "diverted", "expression": diverted_ports},
+                {"name": "nodePorts", "expression": node_ports},
             ],
             "validations": [
                 {
@@ -160,6 +168,15 @@ async fn apply_policy(client: &Client) -> anyhow::Result<()> {
                         "in a namespace with a deployer, a LoadBalancer Service needs the annotation {HOST_PORTS}: \"*\", \
                          or a loadBalancerClass such as ironclad.io/pool"
                     ),
+                    "reason": "Forbidden",
+                },
+                // Controllers elsewhere may: cert-manager solves its challenges through a NodePort Service.
+                {
+                    "expression": "variables.nodePorts[0].all(port, port in variables.nodePorts[1]) \
+                        || !['ironclad-access', request.namespace].exists(home, \
+                            request.userInfo.username.startsWith('system:serviceaccount:' + home + ':'))",
+                    "message": "a deployer cannot add node ports. Use an Ingress, or a LoadBalancer \
+                        Service with allocateLoadBalancerNodePorts: false",
                     "reason": "Forbidden",
                 },
             ],

@@ -29,7 +29,8 @@ const BINDING_PREFIX: &str = "ironclad-access:";
 /// A copy of the token's expiry time, for `access list`. It is written last.
 const EXPIRES_ANNOTATION: &str = "access.ironclad.io/expires";
 
-/// A copy of the UID in the token. An undeleted ServiceAccount has another.
+/// A copy of the UID in the token. An undeleted ServiceAccount has another. On the binding, it keeps the
+/// API server from applying that to a later grant of the same name.
 const UID_ANNOTATION: &str = "access.ironclad.io/uid";
 
 /// The roles that every cluster binds to all users or all ServiceAccounts.
@@ -256,9 +257,15 @@ impl Grant<'_> {
         self.account.is_some() || !self.bindings.is_empty()
     }
 
-    /// There are several only if a binding was restored or copied.
+    /// There are several only if a binding was copied. One of an earlier grant does not count.
     pub(super) fn accesses(&self) -> impl Iterator<Item = Access> {
-        self.bindings.iter().filter_map(|binding| {
+        let uid = self.account.and_then(|account| annotation(&account.metadata, UID_ANNOTATION));
+        let current = self.bindings.iter().filter(move |binding| {
+            let bound_uid = annotation(&binding.metadata, UID_ANNOTATION);
+            uid.zip(bound_uid).is_none_or(|(own, bound)| own == bound)
+        });
+
+        current.filter_map(|binding| {
             [Role::Viewer, Role::Deployer, Role::Admin]
                 .into_iter()
                 .map(|role| Access { role, namespace: binding.metadata.namespace.clone() })
@@ -379,10 +386,14 @@ pub(super) async fn issue(
     let issued = issued.context("the API server has issued no token")?;
 
     let namespace = access.namespace.as_deref();
+    let uid = account.metadata.uid.clone().unwrap_or_default();
+    let mut metadata = managed_metadata(namespace, &format!("{BINDING_PREFIX}{name}"));
+    metadata.annotations = Some([(UID_ANNOTATION.to_owned(), uid.clone())].into());
+
     let body = json!({
         "apiVersion": "rbac.authorization.k8s.io/v1",
         "kind": if namespace.is_some() { "RoleBinding" } else { "ClusterRoleBinding" },
-        "metadata": managed_metadata(namespace, &format!("{BINDING_PREFIX}{name}")),
+        "metadata": metadata,
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": access.cluster_role()},
         "subjects": [{"kind": "ServiceAccount", "namespace": NAMESPACE, "name": name}],
     });
@@ -394,7 +405,7 @@ pub(super) async fn issue(
     // This fails if a concurrent grant has taken the name, whose token must not get our role.
     let annotations = account.metadata.annotations.get_or_insert_default();
     annotations.insert(EXPIRES_ANNOTATION.to_owned(), issued.expires.to_string());
-    annotations.insert(UID_ANNOTATION.to_owned(), account.metadata.uid.clone().unwrap_or_default());
+    annotations.insert(UID_ANNOTATION.to_owned(), uid);
     if let Err(error) = client.update(&account).await {
         binding.delete(client).await?;
         return Err(error).context("cannot finish the grant. Run the command again");
