@@ -89,7 +89,9 @@ fn current_routes(host: Host, now: Timestamp) -> Vec<RouteTraffic> {
     let mut routes = host.status.routes;
     for traffic in &mut routes {
         let failed_at = traffic.failure.iter_mut().map(|failure| &mut failure.last_time);
-        for time in failed_at.chain(&mut traffic.last_success_time) {
+        let succeeded_at =
+            traffic.service_success_times.values_mut().chain(&mut traffic.last_success_time);
+        for time in failed_at.chain(succeeded_at) {
             time.0 = time.0.checked_add(age).unwrap_or(now);
         }
     }

@@ -254,14 +254,12 @@ fn has_changed(old: &HostStatus, new: &HostStatus) -> bool {
         let daemons = status.daemons.iter().map(|daemon| (daemon.name.clone(), daemon.state));
         (Vec::from_iter(conditions), Vec::from_iter(daemons), status.store_role)
     };
-    let failing_routes = |status: &HostStatus| {
-        BTreeSet::from_iter(
-            status
-                .routes
-                .iter()
-                .filter_map(|traffic| Some((traffic.route.clone(), traffic.failure?.kind))),
-        )
-    };
+    let failing_routes =
+        |status: &HostStatus| {
+            BTreeSet::from_iter(status.routes.iter().filter_map(|traffic| {
+                Some((traffic.route.clone(), traffic.failure.as_ref()?.kind))
+            }))
+        };
 
     essentials(old) != essentials(new)
         || failing_routes(old) != failing_routes(new)

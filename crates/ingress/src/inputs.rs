@@ -228,6 +228,7 @@ impl<'a> Inputs<'a> {
 
         let uid = service.as_ref().and_then(|service| service.metadata.uid.as_deref());
         let backend = Backend {
+            service: Some(name().into()),
             endpoints: self.endpoints(key, uid.unwrap_or_default(), &port),
             external: self
                 .external_host(spec)

@@ -42,6 +42,7 @@ pub(super) struct Metrics {
 /// The series that a connection used last, to avoid a lookup.
 pub(super) struct CachedSeries {
     origin: Option<Arc<Origin>>,
+    service: Option<Arc<str>>,
     status: u16,
     requests: Counter,
     durations: Histogram,
@@ -71,9 +72,10 @@ impl Metrics {
         outcome: &Outcome<'_>,
         cached: &mut Option<CachedSeries>,
     ) -> Option<Arc<Counters>> {
-        let Outcome { origin, status, latency, .. } = *outcome;
+        let Outcome { origin, service, status, latency, .. } = *outcome;
         cached.take_if(|entry| {
             entry.status != status
+                || entry.service.as_ref() != service
                 || entry.origin.as_ref().map(Arc::as_ptr) != origin.map(Arc::as_ptr)
         });
         let series = cached.get_or_insert_with(|| {
@@ -83,7 +85,14 @@ impl Metrics {
             let requests = self.requests.get_or_create_owned(&labels);
             let durations = self.durations.get_or_create_owned(&labels.route);
             self.labels.lock().insert(labels);
-            CachedSeries { origin: origin.cloned(), status, requests, durations, successes: None }
+            CachedSeries {
+                origin: origin.cloned(),
+                service: service.cloned(),
+                status,
+                requests,
+                durations,
+                successes: None,
+            }
         });
 
         let count = series.requests.inc();

@@ -190,11 +190,18 @@ impl ClientConnection {
         drop(table);
 
         let route = rule.as_ref().map(|rule| &rule.route.origin);
+        let service = match rule.as_ref().map(|rule| &rule.route.backends[..]) {
+            Some([only]) => only.backend.service.as_ref(),
+            _ => None,
+        };
         let is_get = exchange.head.method == http::Method::GET;
         let has_credentials = exchange.head.headers.contains_key(header::AUTHORIZATION)
             || exchange.head.headers.contains_key(header::COOKIE);
-        let waiting =
-            plane.metrics.traffic.wait(if is_get { route.map(Arc::as_ref) } else { None }, started);
+        let waiting = plane.metrics.traffic.wait(
+            if is_get { route.map(Arc::as_ref) } else { None },
+            service,
+            started,
+        );
         let result = match (admitted, &rule) {
             (Ok(()), Some(rule)) => exchange.serve(rule).await,
             (admitted, _) => Err(admitted.err().unwrap_or(NOT_FOUND)),
@@ -218,6 +225,7 @@ impl ClientConnection {
         let url = traffic::Url { is_https: exchange.origin.is_https, host: exchange.host, target };
         let outcome = traffic::Outcome {
             origin: route,
+            service,
             url: is_get.then_some(url),
             is_private: has_credentials
                 || rule.as_ref().is_some_and(|rule| rule.restricts_access()),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use daemon::metrics::MetricSet;
 use jiff::Timestamp;
 use kinds::problem::ObjectName;
-use kinds::route_traffic::{FailureKind, MAX_ROUTES, RouteTraffic};
+use kinds::route_traffic::{FailureKind, MAX_ROUTES, RouteFailure, RouteTraffic};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -25,6 +25,13 @@ pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A client that leaves sooner has changed its mind, and not lost its patience.
 const ABANDONED_AFTER: Duration = Duration::from_millis(900);
+
+/// The most Services of one route that are also judged alone.
+const MAX_SERVICES: usize = 16;
+
+/// The failures that a Service causes, and not the route's own settings.
+const BACKEND_FAILURES: [FailureKind; 3] =
+    [FailureKind::ServerError, FailureKind::Timeout, FailureKind::Truncated];
 
 /// nginx's status for a request whose client has left.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
@@ -49,12 +56,20 @@ struct RouteId {
 
 #[derive(Default)]
 struct RouteState {
+    /// `None` has the requests that belong to no other entry.
+    services: BTreeMap<Option<Arc<str>>, ServiceState>,
+    window: Window,
+    /// Whether the last sample found its visitors rejected.
+    is_rejecting: bool,
+}
+
+/// The requests that a route sends to one Service.
+#[derive(Default)]
+struct ServiceState {
     counters: Arc<Counters>,
     failures: Failures,
     inconclusive: u32,
     window: Window,
-    /// Whether the last sample found its visitors rejected.
-    is_rejecting: bool,
 }
 
 /// What a response says about its route.
@@ -78,6 +93,8 @@ pub(super) struct Counters {
 /// A request that has got its response.
 pub(super) struct Outcome<'a> {
     pub(super) origin: Option<&'a Arc<Origin>>,
+    /// The name of its rule's Service, unless that has several.
+    pub(super) service: Option<&'a Arc<str>>,
     /// Only for a GET.
     pub(super) url: Option<Url<'a>>,
     /// Whether the request had credentials, or its route admits only some clients.
@@ -91,6 +108,7 @@ pub(super) struct Outcome<'a> {
 pub(super) struct Waiting<'a> {
     traffic: &'a Traffic,
     origin: Option<&'a Origin>,
+    service: Option<&'a Arc<str>>,
     started: Instant,
 }
 
@@ -138,21 +156,93 @@ impl MetricSet for Traffic {
 }
 
 impl State {
-    fn count(
-        &mut self,
-        route: RouteId,
-        verdict: Verdict,
-        status: u16,
-        latency: Duration,
-    ) -> Arc<Counters> {
-        let route = self.routes.entry(route).or_default();
-        route.counters.add(latency);
+    fn service(&mut self, route: RouteId, name: Option<&Arc<str>>) -> &mut ServiceState {
+        let services = &mut self.routes.entry(route).or_default().services;
+        let name = name.cloned();
+        let has_room = services.len() < MAX_SERVICES || services.contains_key(&name);
+        services.entry(if has_room { name } else { None }).or_default()
+    }
+}
+
+impl ServiceState {
+    fn count(&mut self, verdict: Verdict, status: u16, latency: Duration) -> Arc<Counters> {
+        self.counters.add(latency);
         match verdict {
             Verdict::Success => {}
-            Verdict::Inconclusive => route.inconclusive += 1,
-            Verdict::Failure(kind) => *route.failures.entry((kind, status)).or_default() += 1,
+            Verdict::Inconclusive => self.inconclusive += 1,
+            Verdict::Failure(kind) => *self.failures.entry((kind, status)).or_default() += 1,
         }
-        route.counters.clone()
+        self.counters.clone()
+    }
+
+    fn take_sample(&mut self, now: Timestamp) -> Sample {
+        let truncated = self.counters.truncated.swap(0, Ordering::Relaxed);
+        if truncated > 0 {
+            self.failures
+                .insert((FailureKind::Truncated, http::StatusCode::OK.as_u16()), truncated);
+        }
+
+        Sample {
+            time: now,
+            // A slow response is cut off in a later sample than it began.
+            requests: self.counters.requests.swap(0, Ordering::Relaxed).max(truncated),
+            inconclusive: std::mem::take(&mut self.inconclusive),
+            latency_micros: self.counters.latency_micros.swap(0, Ordering::Relaxed),
+            failures: std::mem::take(&mut self.failures),
+        }
+    }
+}
+
+impl RouteState {
+    /// Ends an interval, and returns what there is to report.
+    fn sample(&mut self, now: Timestamp) -> Option<RouteTraffic> {
+        let mut total = Sample { time: now, ..Sample::default() };
+        self.services.retain(|_, service| {
+            let sample = service.take_sample(now);
+            total.add(&sample);
+            service.window.push(sample);
+            !service.window.is_empty() || Arc::strong_count(&service.counters) > 1
+        });
+        self.window.push(total);
+        let mut summary = self.window.summary(now)?;
+
+        for (name, service) in self.named_services() {
+            if let Some(time) = service.window.last_success_time() {
+                summary.service_success_times.insert(name.to_owned(), time.into());
+            }
+        }
+        summary.failure = match summary.failure {
+            Some(failure) => {
+                Some(RouteFailure { service: self.only_service_with(failure.kind), ..failure })
+            }
+            None => self.service_outage(now),
+        };
+        Some(summary)
+    }
+
+    fn named_services(&self) -> impl Iterator<Item = (&str, &ServiceState)> {
+        self.services.iter().filter_map(|(name, service)| Some((name.as_deref()?, service)))
+    }
+
+    fn only_service_with(&self, kind: FailureKind) -> Option<String> {
+        let failing =
+            self.services.iter().filter(|(_, service)| service.window.failure(kind).is_some());
+        match Vec::from_iter(failing)[..] {
+            [(Some(name), _)] if BACKEND_FAILURES.contains(&kind) => Some(name.to_string()),
+            _ => None,
+        }
+    }
+
+    /// The many requests for a site's assets must not hide that all those for its API fail.
+    fn service_outage(&self, now: Timestamp) -> Option<RouteFailure> {
+        let outages = self.named_services().filter_map(|(name, service)| {
+            let outage =
+                BACKEND_FAILURES.into_iter().find_map(|kind| service.window.outage(kind))?;
+            Some(RouteFailure { service: Some(name.to_owned()), ..outage })
+        });
+        outages
+            .filter(|outage| window::is_recent(outage.last_time.0, now))
+            .max_by_key(|outage| outage.last_time)
     }
 }
 
@@ -174,7 +264,8 @@ impl Traffic {
                 if let Some(url) = url {
                     state.urls.remember_success(url, route.clone(), outcome.is_private);
                 }
-                return Some(state.count(route, Verdict::Success, outcome.status, outcome.latency));
+                let service = state.service(route, outcome.service);
+                return Some(service.count(Verdict::Success, outcome.status, outcome.latency));
             }
             (300..400, Some(url)) => {
                 let is_loop = state.urls.follow_redirect(url, outcome.headers);
@@ -185,6 +276,10 @@ impl Traffic {
                 } else {
                     Verdict::Success
                 }
+            }
+            // An open tab keeps polling an item that was deleted.
+            (404 | 410, Some(url)) if route.is_some() && url.names_an_item() => {
+                Verdict::Inconclusive
             }
             (400..500, Some(url)) => match state.urls.former_route(url, outcome.status) {
                 Some(former) => {
@@ -205,13 +300,18 @@ impl Traffic {
             (500.., _) => Verdict::Failure(FailureKind::ServerError),
         };
 
-        state.count(route?, verdict, outcome.status, outcome.latency);
+        state.service(route?, outcome.service).count(verdict, outcome.status, outcome.latency);
         None
     }
 
     /// Starts to wait for the response of `origin`. `None` stands for a request that its client delays.
-    pub(super) fn wait<'a>(&'a self, origin: Option<&'a Origin>, started: Instant) -> Waiting<'a> {
-        Waiting { traffic: self, origin, started }
+    pub(super) fn wait<'a>(
+        &'a self,
+        origin: Option<&'a Origin>,
+        service: Option<&'a Arc<str>>,
+        started: Instant,
+    ) -> Waiting<'a> {
+        Waiting { traffic: self, origin, service, started }
     }
 
     /// Updates the report. Call this at each [`SAMPLE_INTERVAL`].
@@ -221,29 +321,13 @@ impl Traffic {
 
         let mut report = Vec::new();
         state.routes.retain(|id, route| {
-            let truncated = route.counters.truncated.swap(0, Ordering::Relaxed);
-            if truncated > 0 {
-                route
-                    .failures
-                    .insert((FailureKind::Truncated, http::StatusCode::OK.as_u16()), truncated);
-            }
-
-            route.window.push(Sample {
-                time: now,
-                // A slow response is cut off in a later sample than it began.
-                requests: route.counters.requests.swap(0, Ordering::Relaxed).max(truncated),
-                inconclusive: std::mem::take(&mut route.inconclusive),
-                latency_micros: route.counters.latency_micros.swap(0, Ordering::Relaxed),
-                failures: std::mem::take(&mut route.failures),
-            });
-
-            let summary = route.window.summary(now);
-            let failure = summary.as_ref().and_then(|summary| summary.failure);
+            let summary = route.sample(now);
+            let failure = summary.as_ref().and_then(|summary| summary.failure.as_ref());
             route.is_rejecting =
                 failure.is_some_and(|failure| failure.kind == FailureKind::Rejected);
             report.extend(summary.map(|summary| RouteTraffic { route: id.name(), ..summary }));
 
-            !route.window.is_empty() || Arc::strong_count(&route.counters) > 1
+            !route.services.is_empty()
         });
         state.report = fair_share(report);
     }
@@ -277,8 +361,7 @@ impl Drop for Waiting<'_> {
 
         let waited = self.started.elapsed();
         if waited >= ABANDONED_AFTER {
-            self.traffic.0.lock().count(
-                RouteId::of(origin),
+            self.traffic.0.lock().service(RouteId::of(origin), self.service).count(
                 Verdict::Failure(FailureKind::Timeout),
                 CLIENT_CLOSED_REQUEST,
                 waited,
@@ -296,7 +379,7 @@ mod tests {
 
     /// Sends `before` once, and then `repeated` for `minutes`. A request is `PATH STATUS [LOCATION]`, and
     /// the status 404 comes from no route. Successes of `/account` have credentials, and
-    /// `/plain` is requested without TLS.
+    /// `/plain` is requested without TLS. `/api` has a Service of its own.
     fn failure(before: &[&str], repeated: &[&str], minutes: u32) -> Option<FailureKind> {
         let traffic = Traffic::default();
         let origin = Origin::of(&Ingress::default());
@@ -308,6 +391,7 @@ mod tests {
                     words.get(2).map(|location| (header::LOCATION, location.parse().unwrap()));
                 traffic.record(&Outcome {
                     origin: (words[1] != "404").then_some(&origin),
+                    service: Some(&if words[0] == "/api" { "api" } else { "web" }.into()),
                     url: Some(Url {
                         is_https: words[0] != "/plain",
                         host: "a.example",
@@ -321,7 +405,7 @@ mod tests {
             }
             traffic.sample(Timestamp::UNIX_EPOCH + SAMPLE_INTERVAL * round);
         }
-        traffic.report().first()?.failure.map(|failure| failure.kind)
+        traffic.report().first()?.failure.as_ref().map(|failure| failure.kind)
     }
 
     #[test]
@@ -333,6 +417,7 @@ mod tests {
             (&["/ 504", "/ 200", "/ 200", "/ 200"], Some(FailureKind::Timeout)),
             (&["/ 404"], Some(FailureKind::Rejected)),
             (&["/ 403"], Some(FailureKind::Rejected)),
+            (&["/ 403", "/favicon.ico 403"], Some(FailureKind::Rejected)),
             (&["/ 401", "/ 200"], None),
             (&["/account 401"], None),
             (&["/account 403"], None),
@@ -365,14 +450,35 @@ mod tests {
         let route = RouteId::of(&Origin::of(&Ingress::default()));
         for round in 0..3 {
             let time = Timestamp::UNIX_EPOCH + SAMPLE_INTERVAL * round * 2;
-            let counters =
-                traffic.0.lock().count(route.clone(), Verdict::Success, 200, Duration::ZERO);
+            let counters = traffic.0.lock().service(route.clone(), None).count(
+                Verdict::Success,
+                200,
+                Duration::ZERO,
+            );
             traffic.sample(time);
             counters.add_truncation();
             traffic.sample(time + SAMPLE_INTERVAL);
         }
 
-        assert_eq!(traffic.report()[0].failure.unwrap().kind, FailureKind::Truncated);
+        assert_eq!(traffic.report()[0].failure.as_ref().unwrap().kind, FailureKind::Truncated);
+    }
+
+    #[test]
+    fn service_that_fails_every_request_is_not_hidden_by_another() {
+        let page_view = |api: &[&'static str]| [&["/ 200"; 20][..], api].concat();
+
+        assert_eq!(failure(&[], &page_view(&["/api 500"]), 1), Some(FailureKind::ServerError));
+        assert_eq!(failure(&[], &page_view(&["/api 500", "/api 200"]), 1), None);
+        assert_eq!(failure(&[], &page_view(&["/api 504"]), 1), Some(FailureKind::Timeout));
+        assert_eq!(failure(&["/api 500"; 3], &page_view(&[]), 1), None, "a burst");
+    }
+
+    #[test]
+    fn deleted_item_is_no_failure() {
+        for path in ["/jobs/7", "/jobs/job_k3x9.json", "/jobs?id=7"] {
+            assert_eq!(failure(&[&format!("{path} 200")], &[&format!("{path} 410")], 1), None);
+        }
+        assert_eq!(failure(&["/v1/jobs 200"], &["/v1/jobs 410"], 1), Some(FailureKind::Rejected));
     }
 
     #[test]

@@ -66,6 +66,8 @@ pub(crate) struct WeightedBackend {
 /// A port of a Service, and how to talk to it.
 #[derive(Clone, Default)]
 pub(crate) struct Backend {
+    /// The Service's name, unless it cannot be used.
+    pub(crate) service: Option<Arc<str>>,
     pub(crate) endpoints: Arc<[Endpoint]>,
     /// The host and port of an ExternalName Service, used instead of `endpoints`.
     pub(crate) external: Option<(String, u16)>,

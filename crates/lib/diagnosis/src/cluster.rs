@@ -209,15 +209,24 @@ impl<'a> Cluster<'a> {
             for traffic in reports {
                 if let Some(failure) = traffic.failure {
                     failing.push(FailingRoute { route: traffic.route, failure });
-                } else {
-                    let latest = successes.entry(traffic.route).or_default();
-                    *latest = traffic.last_success_time.max(*latest);
+                    continue;
+                }
+
+                let of_services = traffic
+                    .service_success_times
+                    .into_iter()
+                    .map(|(name, time)| (Some(name), time));
+                for (service, time) in
+                    of_services.chain(traffic.last_success_time.map(|time| (None, time)))
+                {
+                    let latest = successes.entry((traffic.route.clone(), service)).or_insert(time);
+                    *latest = time.max(*latest);
                 }
             }
 
             // A host that has lost the site's address never sees the repair.
-            let is_repaired = |failing: &FailingRoute| {
-                successes.get(&failing.route).copied().flatten() > Some(failing.failure.last_time)
+            let is_repaired = |FailingRoute { route, failure }: &FailingRoute| {
+                successes.get(&(route.clone(), failure.service.clone())) > Some(&failure.last_time)
             };
             failing.retain(|failing| self.is_ongoing(&failing.failure) || !is_repaired(failing));
             failing.sort_by_key(|failing| failing.failure.last_time);
@@ -230,6 +239,14 @@ impl<'a> Cluster<'a> {
             Rc::new(all.collect())
         };
         self.route_failures.borrow_mut().entry(namespace.to_owned()).or_insert_with(read).clone()
+    }
+
+    /// Returns whether a route has had requests in the last minutes.
+    pub(crate) fn has_visitors(&self, route: &ObjectRef) -> bool {
+        let reports = self.reader.traffic(&route.namespace).unwrap_or_default();
+        reports
+            .into_iter()
+            .any(|traffic| traffic.requests > 0 && ObjectRef::from(traffic.route) == *route)
     }
 
     /// Returns the routes whose failed requests keep a Problem open.

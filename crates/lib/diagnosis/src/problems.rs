@@ -11,6 +11,7 @@ use kinds::condition::printable;
 use kinds::problem::{self, MAX_AFFECTED, ObjectName, ProblemSpec, Severity};
 use kinds::{BackupReport, Host, backup_report};
 use shell::command;
+use well_known::labels::REHEARSAL;
 
 use crate::cluster::{Cluster, Purpose};
 use crate::finding::{Finding, Health};
@@ -46,6 +47,10 @@ pub fn scan(
     now: Timestamp,
 ) -> Scan {
     let cluster = Cluster::new(administrator, rules::assess, now).with_purpose(Purpose::Record);
+    if is_rehearsal(&cluster, namespace) {
+        return Scan::default();
+    }
+
     let causes = findings(&cluster, namespace);
     let mut scan = Scan { is_incomplete: cluster.is_incomplete(), ..Scan::default() };
     if namespace.is_empty() || causes.is_empty() {
@@ -97,6 +102,15 @@ pub fn scan(
     limit(&mut scan.cluster_problems, MAX_CLUSTER_PROBLEMS, namespace);
     scan.cluster_problems.append(&mut host_problems);
     scan
+}
+
+/// A rehearsal reports its own result, and its scratch namespace serves no visitors.
+fn is_rehearsal(cluster: &Cluster, namespace: &str) -> bool {
+    if namespace.is_empty() {
+        return false;
+    }
+    let namespace = cluster.get(&ObjectRef::new::<Namespace>("", namespace)).found();
+    namespace.is_some_and(|namespace| namespace.metadata.labels.contains_key(REHEARSAL))
 }
 
 /// Replaces the last of too many problems with one that stands for them all.

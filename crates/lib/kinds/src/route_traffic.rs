@@ -1,5 +1,7 @@
 //! What the visitors of one Ingress or route have recently got from one host.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -27,13 +29,16 @@ pub struct RouteTraffic {
     /// When a request last succeeded, by the host's clock. A 4xx or a redirect to HTTPS does not count.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_success_time: Option<Time>,
+    /// The same for each of its Services, by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub service_success_times: BTreeMap<String, Time>,
     /// How the latest requests fail, if they do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<RouteFailure>,
 }
 
 /// How the latest requests of a route fail.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RouteFailure {
     /// The most frequent kind of failure.
@@ -44,6 +49,9 @@ pub struct RouteFailure {
     pub percent: u8,
     /// When a request last failed, by the host's clock.
     pub last_time: Time,
+    /// The name of the Service whose requests fail, if the route's others work.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
 }
 
 /// The ways in which a request fails.

@@ -25,6 +25,18 @@ pub(in crate::data_plane) struct Url<'a> {
     pub(in crate::data_plane) target: &'a str,
 }
 
+impl Url<'_> {
+    /// Returns whether the path or the query has a digit, other than in a version such as `v1`.
+    pub(super) fn names_an_item(self) -> bool {
+        let is_version = |segment: &str| {
+            segment.strip_prefix('v').is_some_and(|number| number.parse::<u8>().is_ok())
+        };
+        self.target.split('/').any(|segment| {
+            segment.bytes().any(|byte| byte.is_ascii_digit()) && !is_version(segment)
+        })
+    }
+}
+
 struct Success<Route> {
     url: u64,
     route: Route,

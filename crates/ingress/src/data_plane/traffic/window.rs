@@ -27,6 +27,7 @@ const OUTAGE_PERCENT: u64 = 90;
 pub(super) type Failures = BTreeMap<(FailureKind, u16), u32>;
 
 /// The requests of one interval.
+#[derive(Default)]
 pub(super) struct Sample {
     pub(super) time: Timestamp,
     pub(super) requests: u32,
@@ -37,10 +38,32 @@ pub(super) struct Sample {
 }
 
 impl Sample {
+    pub(super) fn add(&mut self, other: &Self) {
+        self.requests += other.requests;
+        self.inconclusive += other.inconclusive;
+        self.latency_micros += other.latency_micros;
+        for (failure, count) in &other.failures {
+            *self.failures.entry(*failure).or_default() += count;
+        }
+    }
+
     fn has_many_failures(&self) -> bool {
         self.failures.keys().any(|(kind, _)| {
-            self.failed(*kind) * 100 >= threshold_percent(*kind) * u64::from(self.requests)
+            self.failed(*kind) * 100 >= threshold_percent(*kind) * self.judged_requests(*kind)
         })
+    }
+
+    /// Returns the requests of which a share must fail. A missing favicon would keep a site that rejects
+    /// everything below a high threshold.
+    fn judged_requests(&self, kind: FailureKind) -> u64 {
+        match kind {
+            FailureKind::Rejected | FailureKind::RedirectLoop => {
+                self.requests.saturating_sub(self.inconclusive).into()
+            }
+            FailureKind::ServerError | FailureKind::Timeout | FailureKind::Truncated => {
+                self.requests.into()
+            }
+        }
     }
 
     fn succeeded(&self) -> u64 {
@@ -68,6 +91,11 @@ fn threshold_percent(kind: FailureKind) -> u64 {
     }
 }
 
+/// Returns whether a report covers `time`.
+pub(super) fn is_recent(time: Timestamp, now: Timestamp) -> bool {
+    now.duration_since(time).as_secs() < PERIOD_SECONDS.into()
+}
+
 /// Newest first.
 #[derive(Default)]
 pub(super) struct Window(VecDeque<Sample>);
@@ -89,8 +117,7 @@ impl Window {
     pub(super) fn summary(&self, now: Timestamp) -> Option<RouteTraffic> {
         use FailureKind::{RedirectLoop, Rejected, ServerError, Timeout, Truncated};
 
-        let is_recent = |time| now.duration_since(time).as_secs() < PERIOD_SECONDS.into();
-        let period = self.0.iter().take_while(|sample| is_recent(sample.time));
+        let period = self.0.iter().take_while(|sample| is_recent(sample.time, now));
         let requests: u64 = period.clone().map(|sample| u64::from(sample.requests)).sum();
         let latency: u64 = period.clone().map(|sample| sample.latency_micros).sum();
         let errors = period
@@ -105,7 +132,7 @@ impl Window {
         let failure = failures
             .into_iter()
             .flatten()
-            .filter(|failure| is_recent(failure.last_time.0))
+            .filter(|failure| is_recent(failure.last_time.0, now))
             .max_by_key(|failure| (failure.last_time, failure.percent));
 
         let saturate = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
@@ -119,8 +146,18 @@ impl Window {
         })
     }
 
+    /// Returns the failure if several samples in a row, up to the last, have no success.
+    pub(super) fn outage(&self, kind: FailureKind) -> Option<RouteFailure> {
+        let without_success = self.0.iter().take_while(|sample| sample.succeeded() == 0);
+        let failing = without_success.filter(|sample| sample.failed(kind) > 0);
+        if (failing.count() as u64) < MIN_FAILURES {
+            return None;
+        }
+        self.failure(kind)
+    }
+
     /// One success proves little: a broken site can still serve a redirect or its robots.txt.
-    fn last_success_time(&self) -> Option<Timestamp> {
+    pub(super) fn last_success_time(&self) -> Option<Timestamp> {
         let mut working = self.0.iter().take_while(|sample| !sample.has_many_failures());
         let successes: u64 = working.clone().map(Sample::succeeded).sum();
         let last = working.find(|sample| sample.succeeded() > 0)?;
@@ -141,16 +178,16 @@ impl Window {
         MIN_SUCCESSES + UNLIKELY_RUN_FACTOR * succeeded / u64::from(failed.max(1))
     }
 
-    fn failure(&self, kind: FailureKind) -> Option<RouteFailure> {
+    pub(super) fn failure(&self, kind: FailureKind) -> Option<RouteFailure> {
         let conclusive = self.0.iter().filter(|sample| sample.requests > sample.inconclusive);
         let judged = Vec::from_iter(conclusive.take(JUDGED_SAMPLES));
         let newest = judged.iter().position(|sample| sample.failed(kind) > 0)?;
         let oldest = judged.iter().rposition(|sample| sample.failed(kind) > 0)?;
 
         let requests: u64 =
-            judged[newest..=oldest].iter().map(|sample| u64::from(sample.requests)).sum();
+            judged[newest..=oldest].iter().map(|sample| sample.judged_requests(kind)).sum();
         let failed: u64 = judged.iter().map(|sample| sample.failed(kind)).sum();
-        let percent = failed * 100 / requests;
+        let percent = failed * 100 / requests.max(1);
 
         // It is over once the successes since then would have had several failures among them.
         let succeeded: u64 = judged[..newest].iter().map(|sample| sample.succeeded()).sum();
@@ -168,7 +205,13 @@ impl Window {
         let statuses = judged[newest].failures.iter().filter(|((other, _), _)| *other == kind);
         let ((_, status), _) = statuses.max_by_key(|(_, count)| **count)?;
         let percent = u8::try_from(percent.min(100)).ok()?;
-        Some(RouteFailure { kind, status: *status, percent, last_time: judged[newest].time.into() })
+        Some(RouteFailure {
+            kind,
+            status: *status,
+            percent,
+            last_time: judged[newest].time.into(),
+            service: None,
+        })
     }
 }
 

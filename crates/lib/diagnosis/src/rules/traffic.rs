@@ -57,6 +57,14 @@ pub(super) fn assess(
     let Some(failure) = failures.get(this) else { return known };
     let is_ongoing = cluster.is_ongoing(failure);
 
+    // The route's other Services neither cause the failure of one, nor repair it.
+    let is_named = |backend: &&ObjectRef| failure.service.as_ref() == Some(&backend.name);
+    let backends = match backends.iter().find(is_named) {
+        Some(service) => std::slice::from_ref(service),
+        None if failure.service.is_some() && !is_ongoing => return known,
+        None => backends,
+    };
+
     // What was only a note, or was given more time, is a cause once visitors notice it.
     let is_backend_failure = matches!(
         failure.kind,
@@ -74,7 +82,7 @@ pub(super) fn assess(
     };
     let (mut causes, others): (Vec<_>, Vec<_>) = known.findings.iter().cloned().partition(explains);
     if causes.is_empty() {
-        let failing_route = FailingRoute { route: this.into(), failure: *failure };
+        let failing_route = FailingRoute { route: this.into(), failure: failure.clone() };
         for mut cause in find_causes(cluster, route, backends, failure) {
             cause.failing_route = Some(failing_route.clone());
             causes.push(if is_ongoing { cause } else { cause.advice(VISIT_ADVICE) });
@@ -175,6 +183,14 @@ fn outlasts_visitors(
     backends: &[ObjectRef],
     failure: &RouteFailure,
 ) -> bool {
+    // A host that has restarted cannot tell that the rejections go on, so only a success ends them.
+    if failure.kind == FailureKind::Rejected
+        && is_recorded(cluster, &route.reference)
+        && cluster.has_visitors(&route.reference)
+    {
+        return true;
+    }
+
     let is_newer = |object: &Object| object.metadata.creation_timestamp > failure.last_time.0;
     let is_replaced = |service: Rc<Object>| {
         let has_selector = !service.field::<Labels>(&["spec", "selector"]).is_empty();

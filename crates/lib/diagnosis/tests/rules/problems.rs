@@ -301,6 +301,50 @@ fn problem_of_a_site_outlasts_the_hosts_reports_until_a_request_succeeds() {
 }
 
 #[test]
+fn failure_of_one_service_ends_only_with_its_own_success_or_its_removal() {
+    let mut spec = json!(scan(|| with_failure("ServerError", 500, 0), "shop").problems[0]);
+    spec["failingRoute"]["failure"]["lastTime"] = json!(ago(350));
+
+    for (failing, working, expected) in
+        [("web", "assets", 1), ("web", "web", 0), ("removed", "web", 0)]
+    {
+        spec["failingRoute"]["failure"]["service"] = json!(failing);
+        let reports = json!([{
+            "route": spec["failingRoute"]["route"], "requests": 9,
+            "lastSuccessTime": ago(5), "serviceSuccessTimes": {working: ago(5)},
+        }]);
+        let build = || {
+            let mut cluster = cluster(&json!({}));
+            cluster.add("Problem.ironclad.io/shop/web", json!({"spec": spec}));
+            cluster.traffic = serde_json::from_value(reports.clone()).unwrap();
+            cluster
+        };
+        assert_eq!(scan(build, "shop").problems.len(), expected, "{failing} {working}");
+    }
+}
+
+#[test]
+fn new_pods_do_not_end_rejections_while_visitors_have_no_success() {
+    let mut spec = json!(scan(|| with_failure("Rejected", 403, 0), "shop").problems[0]);
+    spec["failingRoute"]["failure"]["lastTime"] = json!("1969-01-01T00:00:00Z");
+    let route = &spec["failingRoute"]["route"];
+
+    for (reports, expected) in [
+        (json!([]), 0),
+        (json!([{"route": route, "requests": 9}]), 1),
+        (json!([{"route": route, "requests": 9, "lastSuccessTime": ago(5)}]), 0),
+    ] {
+        let build = || {
+            let mut cluster = cluster(&json!({}));
+            cluster.add("Problem.ironclad.io/shop/web", json!({"spec": spec}));
+            cluster.traffic = serde_json::from_value(reports.clone()).unwrap();
+            cluster
+        };
+        assert_eq!(scan(build, "shop").problems.len(), expected, "{reports}");
+    }
+}
+
+#[test]
 fn causes_beyond_the_limit_of_a_namespace_are_counted() {
     let build = || {
         let mut cluster = cluster(&json!({}));
@@ -529,4 +573,16 @@ fn service_that_cannot_be_read_is_not_said_to_be_missing() {
         finding.reason == "ConnectionFailed" && !finding.cause.contains("Service"),
         "{finding:?}"
     );
+}
+
+#[test]
+fn scratch_namespace_of_a_rehearsal_has_no_problems() {
+    for (labels, expected) in [(json!({}), 1), (json!({"ironclad.io/rehearsal-of": "live"}), 0)] {
+        let build = || {
+            let mut cluster = with_failure("ServerError", 500, 5);
+            cluster.add("Namespace//shop", json!({"metadata": {"labels": labels}}));
+            cluster
+        };
+        assert_eq!(scan(build, "shop").problems.len(), expected, "{labels}");
+    }
 }
