@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use integration_tests::host::Trial;
 use integration_tests::{Cluster, expect_error, host};
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{ResourceQuota, Secret, Service};
 use serde_json::{Value, json};
 
 /// The time within which a problem must be notified.
@@ -68,6 +68,12 @@ async fn opens_and_closes() -> anyhow::Result<()> {
     wait_for("opened", "Test")?;
     ensure!(!cluster.run_cli(&["notify", "show"])?.contains("credential"));
 
+    let quota: ResourceQuota = serde_json::from_value(json!({
+        "metadata": {"namespace": "default", "name": "none"},
+        "spec": {"hard": {"count/problems.ironclad.io": "0"}},
+    }))?;
+    cluster.client()?.create(&quota).await?;
+
     let service: Service = serde_json::from_value(json!({
         "metadata": {"namespace": "default", "name": "web"},
         "spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]},
@@ -86,5 +92,25 @@ async fn opens_and_closes() -> anyhow::Result<()> {
     cluster.run_cli(&["restart"])?;
     cluster.run_cli(&["delete", "service/web"])?;
     wait_for("closed", "SelectorMatchesNoPods")?;
+
+    // A backup cannot know which problems were reported after it.
+    let scratch = tempfile::tempdir()?;
+    let file = scratch.path().join("backup").display().to_string();
+    cluster.run_cli(&["notify", "set", &url, "--heartbeat", "http://127.0.0.1:1/"])?;
+    cluster.run_cli(&["backup", "create", "--output", &file])?;
+    cluster.run_cli(&["down"])?;
+    cluster.run_cli(&["restore", &file])?;
+    cluster.up()?;
+    wait_for("closed", "ClusterRestored")?;
+
+    // A trial restore on another host must not hide the death of the original.
+    let copy = Cluster::new()?;
+    ensure!(copy.run_cli(&["restore", &file])?.contains("pings no heartbeat"));
+    copy.up()?;
+    let secret: Secret = copy.client()?.get("kube-system", "ironclad-notifications").await?;
+    let settings = secret.data.unwrap_or_default();
+    ensure!(
+        !settings.contains_key("heartbeat-url") && settings["cluster-name"].0 == b"Restored copy"
+    );
     Ok(())
 }

@@ -8,9 +8,11 @@
 //! it takes effect completely or not at all.
 
 mod grants;
+mod notifications;
 pub mod rejoin;
 pub mod reset;
 pub mod restore;
+mod stored_object;
 mod survivors;
 mod transaction;
 pub mod volumes;
@@ -41,6 +43,8 @@ pub struct Recovered {
     pub encryption_config: Option<PathBuf>,
     /// The names of the grants of `ironclad access` that a restore has revoked.
     pub revoked_grants: Vec<String>,
+    /// Whether the cluster has notifications, and now sends them as a copy.
+    pub notifies_as_copy: bool,
 }
 
 /// Completes a restore, reset or rejoin that was interrupted after its commit point. Call this

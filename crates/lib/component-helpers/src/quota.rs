@@ -38,6 +38,12 @@ const MAX_ALLOCATED_DEVICES: i64 = 32;
 /// Returns the quota usage of an object.
 pub fn object_usage(group: &str, plural: &str, object: &Value) -> Usage {
     let mut used = Usage::new();
+
+    // The cluster bounds these itself, and a full quota must not hide that something is broken.
+    if (group, plural) == ("ironclad.io", "problems") {
+        return used;
+    }
+
     let count = if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") };
     used.insert(format!("count/{count}"), Quantity::from_int(1));
 

@@ -18,7 +18,7 @@ use pki::key_rotation::SERIAL_FILE;
 use super::survivors::OtherMembers;
 use super::transaction::Transaction;
 use super::volumes::{self, RecoveryOptions};
-use super::{Recovered, StoppedHost, check_stopped, grants, stage_sole_member};
+use super::{Recovered, StoppedHost, check_stopped, grants, notifications, stage_sole_member};
 use crate::archive::{Backup, Manifest};
 use crate::contents::{MANIFESTS_DIR, PKI_DIR, SETTINGS_FILE, named_file_entry};
 use crate::writer::Restore;
@@ -105,6 +105,12 @@ pub fn run(
     options.volumes.replaced_node = (!is_configured).then(|| backup.manifest.node.clone());
     daemon::block_on(volumes::hold(&mut backup, &options.volumes))?;
     let revoked_grants = grants::revoke_all(&mut backup.state)?;
+    daemon::block_on(notifications::withdraw_all(&mut backup))?;
+    let notifies_as_copy = if is_configured || options.take_over {
+        false
+    } else {
+        daemon::block_on(notifications::mark_as_copy(&mut backup))?
+    };
     let Backup { manifest, files, state } = backup;
 
     // The store is staged first: its staging directory shows that a restore has begun.
@@ -162,6 +168,7 @@ pub fn run(
         former_members: others.addresses(),
         encryption_config,
         revoked_grants,
+        notifies_as_copy,
     })
 }
 

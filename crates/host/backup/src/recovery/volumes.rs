@@ -10,12 +10,10 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use storage_format::codec::decode_stored_object;
-use storage_format::encryption::offline::OfflineEncryption;
 use well_known::annotations::{POPULATE_FROM, RECOVERY};
 use well_known::labels::VOLUME_NODE;
-use wire::mvccpb::KeyValue;
 
+use super::stored_object::edit_object;
 use crate::archive::Backup;
 use crate::namespace::load_keys;
 
@@ -25,10 +23,9 @@ pub const RECOVERY_HOLD: &str = "recovery";
 const VOLUMES_PREFIX: &[u8] = b"/registry/persistentvolumes/";
 
 /// The operations that must not run a second time, and the reports about another time.
-const DROPPED_PREFIXES: [&[u8]; 7] = [
+const DROPPED_PREFIXES: [&[u8]; 6] = [
     b"/registry/ironclad.io/problems/",
     b"/registry/ironclad.io/clusterproblems/",
-    b"/registry/ironclad.io/notificationreports/",
     b"/registry/ironclad.io/backupreports/",
     b"/registry/ironclad.io/clusterrecoverypoints/",
     b"/registry/ironclad.io/namespacerestores/",
@@ -53,44 +50,32 @@ pub struct RecoveryOptions {
 pub(super) async fn hold(backup: &mut Backup, options: &RecoveryOptions) -> anyhow::Result<()> {
     // A KMS plugin may not run yet, and is rarely needed for PersistentVolumes.
     let encryption = load_keys(backup).await.ok().flatten();
+    let options = serde_json::to_string(options)?;
     let mut writes = Vec::new();
 
     for (key, value) in backup.state.entries() {
-        if DROPPED_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
-            writes.push((Bytes::copy_from_slice(key), None));
+        let new_value = if DROPPED_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
+            None
         } else if key.starts_with(VOLUMES_PREFIX) {
-            let mut record = KeyValue {
-                key: key.to_vec().into(),
-                value: value.to_vec().into(),
-                ..KeyValue::default()
-            };
-            let held = hold_volume(&mut record, options, encryption.as_ref()).await;
-            held.with_context(|| format!("cannot read {}", String::from_utf8_lossy(key)))?;
-            writes.push((record.key, Some(record.value)));
-        }
+            let hold = |volume: &mut Value| hold_volume(volume, &options);
+            let held = edit_object(key, value, encryption.as_ref(), hold).await;
+            Some(held.with_context(|| format!("cannot read {}", String::from_utf8_lossy(key)))?)
+        } else {
+            continue;
+        };
+        writes.push((Bytes::copy_from_slice(key), new_value));
     }
 
     writes.into_iter().try_for_each(|(key, value)| backup.state.write(key, value))
 }
 
-async fn hold_volume(
-    record: &mut KeyValue,
-    options: &RecoveryOptions,
-    encryption: Option<&OfflineEncryption>,
-) -> anyhow::Result<()> {
-    if let Some(encryption) = encryption {
-        encryption.decrypt(record).await?;
-    }
-    let stored = decode_stored_object(&record.key, &record.value)?.context("it is no object")?;
-    let mut volume: Value = serde_json::from_slice(&stored.json)?;
-
+/// `options` is the JSON of the [`RecoveryOptions`].
+fn hold_volume(volume: &mut Value, options: &str) {
     if volume["metadata"]["labels"][VOLUME_NODE].is_string()
         && volume["spec"]["claimRef"].is_object()
     {
         let annotations = &mut volume["metadata"]["annotations"];
         annotations[POPULATE_FROM] = RECOVERY_HOLD.into();
-        annotations[RECOVERY] = serde_json::to_string(options)?.into();
-        record.value = serde_json::to_vec(&volume)?.into();
+        annotations[RECOVERY] = options.into();
     }
-    encryption.map_or(Ok(()), |encryption| encryption.encrypt(record))
 }

@@ -460,6 +460,12 @@ fn restore_cluster(
              that is gone for good, run 'ironclad backup create --take-over' once this one runs."
         );
     }
+    if recovered.notifies_as_copy {
+        outln!(
+            "Warning: this copy pings no heartbeat URL, and does not notify under the original's name. If it \
+             replaces the original, repeat 'ironclad notify set' with the URL, --name and --heartbeat."
+        );
+    }
     if !recovered.revoked_grants.is_empty() {
         outln!(
             "Warning: the access of {} is revoked, because a backup does not know of later revocations. \
