@@ -124,6 +124,11 @@ impl VolumeService {
         };
         let post = backup_hooks::run(&self.runtime, &pods, Phase::Post).await;
 
+        // A shutdown ends the copy, and the next start deletes the snapshots. The caller can try again.
+        if self.ctx.shutdown.is_cancelled() {
+            return Err(local_storage::Error::Interrupted.into());
+        }
+
         let hook_failed = |error| Status::failed_precondition(format!("{error:#}"));
         let captured = captured.map_err(hook_failed)??;
         if let Err(error) = post {

@@ -35,9 +35,15 @@ impl GrpcService {
 }
 
 /// Keeps the agent's code from looking like a failure of this API server, which would make the
-/// client fail over.
+/// client fail over. `ABORTED` says that the agent may only be restarting.
 fn from_agent(node: &str, status: &Status) -> Status {
-    Status::failed_precondition(format!("node {node}: {}", status.message()))
+    use tonic::Code::{Aborted, Cancelled, Unavailable, Unknown};
+
+    let message = format!("node {node}: {}", status.message());
+    match status.code() {
+        Aborted | Cancelled | Unavailable | Unknown => Status::aborted(message),
+        _ => Status::failed_precondition(message),
+    }
 }
 
 /// Implements the service, given its unary methods and the function that authorizes each.
