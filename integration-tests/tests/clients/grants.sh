@@ -224,6 +224,8 @@ roles() {
     kubectl delete rolebinding -n shop ironclad-access:ci
     prints 'repeat .ironclad access grant' ironclad backup restore -n shop
     fails forbidden as ci kubectl get pods
+    kubectl label namespace shop pod-security.kubernetes.io/enforce-
+    fails 'workloads are left out' ironclad backup restore -n shop
     grant ci --role deployer -n shop
 
     echo "# the node does not write to the folder for a pod either"

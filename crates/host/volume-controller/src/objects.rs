@@ -11,6 +11,8 @@ use client::{Key, Kind};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::cluster_config::{PASSWORD_SECRET, SECRET_NAMESPACE, SECRET_PREFIX};
 use oci::registry::{HOST, STORE_ANNOTATION};
 use serde_json::{Value, json};
@@ -25,6 +27,8 @@ const KEY_PURPOSE: &str = "objects";
 
 const MANAGER_LABEL: &str = "app.kubernetes.io/managed-by";
 const GRANT_MANAGER: &str = "ironclad-access";
+const CONFINED_LABEL: &str = "access.ironclad.io/confined";
+const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
 
 /// The most JSON in one point. A restore holds it in memory.
 const MAX_BYTES: usize = 128 << 20;
@@ -257,6 +261,35 @@ pub async fn create_missing(
         }
     }
     Ok(())
+}
+
+/// Like [`create_missing`], for the workloads of the namespace that was `saved`. Pod Security rejects only
+/// pods, so a deployer may have left a privileged template among them.
+///
+/// # Errors
+/// If the namespace cannot be read.
+pub async fn create_workloads(
+    cluster: &Cluster,
+    author: &Cluster,
+    saved: &ObjectMeta,
+    workloads: &[Value],
+    outcome: &mut Outcome,
+) -> anyhow::Result<()> {
+    let Some(first) = workloads.first() else { return Ok(()) };
+    let name = text(&first["metadata"]["namespace"]);
+    let live: Namespace = cluster.client.get("", name).await?;
+
+    let had_deployer =
+        saved.labels.as_ref().is_some_and(|labels| labels.contains_key(CONFINED_LABEL));
+    let level = live.metadata.labels.as_ref().and_then(|labels| labels.get(ENFORCE_LABEL));
+    if had_deployer && level.is_none() {
+        outcome.failures.push(format!(
+            "the workloads are left out, because a deployer could write them. Give namespace {name} the label \
+             {ENFORCE_LABEL}=baseline, and repeat the restore"
+        ));
+        return Ok(());
+    }
+    create_missing(cluster, author, workloads, outcome).await
 }
 
 /// Returns `false` if the object exists already.

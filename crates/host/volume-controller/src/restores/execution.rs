@@ -612,7 +612,7 @@ impl Execution<'_> {
         {
             outcome.failures.push(format!("cannot restore the pushed images: {error:#}"));
         }
-        objects::create_missing(cluster, author, workloads, outcome).await
+        objects::create_workloads(cluster, author, &point.namespace, workloads, outcome).await
     }
 
     async fn clean_up(&self) -> anyhow::Result<()> {

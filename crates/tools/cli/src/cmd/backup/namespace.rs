@@ -69,7 +69,7 @@ pub(super) async fn restore(
             restored.err().map(|error| format!("cannot restore the pushed images: {error:#}")),
         );
     }
-    objects::create_missing(&cluster, &cluster, workloads, &mut outcome).await?;
+    objects::create_workloads(&cluster, &cluster, &former, workloads, &mut outcome).await?;
 
     for line in outcome.notes.iter().chain(&outcome.failures) {
         outln!("{}", escape_terminal(line));
