@@ -24,6 +24,9 @@ use crate::checks::CheckResults;
 use crate::config::Config;
 use crate::registration::Registration;
 
+/// A worker's Host may have 32 KiB in all.
+const MAX_WORKER_ROUTES_BYTES: usize = 20 << 10;
+
 /// How often the backup target is looked at. A bucket charges for each request.
 const BACKUP_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -244,7 +247,17 @@ fn updated_status(
     status.daemon_summary = printable(&summary);
     status.store_role = result.store_role;
     status.routes = result.routes.clone();
+    if result.store_role.is_none() {
+        limit_routes(&mut status.routes);
+    }
     status
+}
+
+/// Drops the last routes, which matter least, until the API server accepts the status from a worker.
+fn limit_routes(routes: &mut Vec<RouteTraffic>) {
+    while json!(routes).to_string().len() > MAX_WORKER_ROUTES_BYTES {
+        routes.truncate(routes.len() * 3 / 4);
+    }
 }
 
 /// Returns whether more than messages and times differ. Those wait for the next heartbeat.
@@ -288,5 +301,15 @@ mod tests {
         assert!(has_changed(&healthy, &failed));
         assert_eq!(failed.daemon_summary, "1/2 (not ingress)");
         assert_eq!(failed.conditions[0].status, false.into());
+    }
+
+    #[test]
+    fn routes_with_long_names_fit_into_a_workers_host() {
+        let mut traffic = RouteTraffic::default();
+        traffic.route.name = "x".repeat(253);
+        let mut routes = vec![traffic; kinds::route_traffic::MAX_ROUTES];
+
+        limit_routes(&mut routes);
+        assert!((32..64).contains(&routes.len()), "{}", routes.len());
     }
 }
