@@ -198,8 +198,9 @@ impl ClientConnection {
         let has_credentials = exchange.head.headers.contains_key(header::AUTHORIZATION)
             || exchange.head.headers.contains_key(header::COOKIE);
         let waiting = plane.metrics.traffic.wait(
-            if is_get { route.map(Arc::as_ref) } else { None },
+            route.map(Arc::as_ref),
             service,
+            exchange.body.clone(),
             started,
         );
         let result = match (admitted, &rule) {

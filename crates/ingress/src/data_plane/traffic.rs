@@ -16,6 +16,7 @@ use tokio::time::Instant;
 mod urls;
 mod window;
 
+use super::request_body::RequestBody;
 use crate::routing::Origin;
 pub(super) use urls::Url;
 use urls::UrlMemory;
@@ -28,6 +29,9 @@ const ABANDONED_AFTER: Duration = Duration::from_millis(900);
 
 /// The most Services of one route that are also judged alone.
 const MAX_SERVICES: usize = 16;
+
+/// The most Services in the whole report, which must fit into a Host.
+const MAX_REPORTED_SERVICES: usize = 2 * MAX_ROUTES;
 
 /// The failures that a Service causes, and not the route's own settings.
 const BACKEND_FAILURES: [FailureKind; 3] =
@@ -70,6 +74,8 @@ struct ServiceState {
     failures: Failures,
     inconclusive: u32,
     window: Window,
+    /// The ID of a URL.
+    last_missing_item: Option<u64>,
 }
 
 /// What a response says about its route.
@@ -109,6 +115,7 @@ pub(super) struct Waiting<'a> {
     traffic: &'a Traffic,
     origin: Option<&'a Origin>,
     service: Option<&'a Arc<str>>,
+    body: RequestBody,
     started: Instant,
 }
 
@@ -156,6 +163,24 @@ impl MetricSet for Traffic {
 }
 
 impl State {
+    /// Judges a 4xx for a URL that the same route used to serve.
+    fn judge_rejection(&mut self, route: RouteId, url: Url<'_>, outcome: &Outcome<'_>) -> Verdict {
+        // Time repairs no site.
+        if self.routes.get(&route).is_some_and(|route| route.is_rejecting) {
+            self.urls.prolong_success(url);
+        }
+
+        // An open tab keeps polling one item that was deleted.
+        if matches!(outcome.status, 404 | 410) && url.names_an_item() {
+            let item = self.urls.id(url);
+            let previous = self.service(route, outcome.service).last_missing_item.replace(item);
+            if previous.is_none_or(|previous| previous == item) {
+                return Verdict::Inconclusive;
+            }
+        }
+        Verdict::Failure(FailureKind::Rejected)
+    }
+
     fn service(&mut self, route: RouteId, name: Option<&Arc<str>>) -> &mut ServiceState {
         let services = &mut self.routes.entry(route).or_default().services;
         let name = name.cloned();
@@ -213,7 +238,7 @@ impl RouteState {
         }
         summary.failure = match summary.failure {
             Some(failure) => {
-                Some(RouteFailure { service: self.only_service_with(failure.kind), ..failure })
+                Some(RouteFailure { service: self.worst_service(failure.kind), ..failure })
             }
             None => self.service_outage(now),
         };
@@ -224,20 +249,24 @@ impl RouteState {
         self.services.iter().filter_map(|(name, service)| Some((name.as_deref()?, service)))
     }
 
-    fn only_service_with(&self, kind: FailureKind) -> Option<String> {
-        let failing =
-            self.services.iter().filter(|(_, service)| service.window.failure(kind).is_some());
-        match Vec::from_iter(failing)[..] {
-            [(Some(name), _)] if BACKEND_FAILURES.contains(&kind) => Some(name.to_string()),
-            _ => None,
+    fn worst_service(&self, kind: FailureKind) -> Option<String> {
+        if !BACKEND_FAILURES.contains(&kind) {
+            return None;
         }
+
+        let failing = self
+            .services
+            .iter()
+            .filter_map(|(name, service)| Some((name, service.window.failure(kind)?)));
+        let (name, _) = failing.max_by_key(|(_, failure)| (failure.last_time, failure.percent))?;
+        name.as_deref().map(str::to_owned)
     }
 
     /// The many requests for a site's assets must not hide that all those for its API fail.
     fn service_outage(&self, now: Timestamp) -> Option<RouteFailure> {
         let outages = self.named_services().filter_map(|(name, service)| {
-            let outage =
-                BACKEND_FAILURES.into_iter().find_map(|kind| service.window.outage(kind))?;
+            let mut kinds = BACKEND_FAILURES.into_iter().chain([FailureKind::Rejected]);
+            let outage = kinds.find_map(|kind| service.window.outage(kind))?;
             Some(RouteFailure { service: Some(name.to_owned()), ..outage })
         });
         outages
@@ -277,21 +306,13 @@ impl Traffic {
                     Verdict::Success
                 }
             }
-            // An open tab keeps polling an item that was deleted.
-            (404 | 410, Some(url)) if route.is_some() && url.names_an_item() => {
-                Verdict::Inconclusive
-            }
             (400..500, Some(url)) => match state.urls.former_route(url, outcome.status) {
-                Some(former) => {
-                    // Time repairs no site. Only the URL of a removed route or page is forgotten.
-                    if route.as_ref() == Some(&former)
-                        && state.routes.get(&former).is_some_and(|route| route.is_rejecting)
-                    {
-                        state.urls.prolong_success(url);
-                    }
+                // Only the URL of a removed route or page is forgotten in time.
+                Some(former) if route.as_ref() != Some(&former) => {
                     route = Some(former);
                     Verdict::Failure(FailureKind::Rejected)
                 }
+                Some(same) => state.judge_rejection(same, url, outcome),
                 None => Verdict::Inconclusive,
             },
             // Any client can get 501 and 505 with an odd request.
@@ -304,14 +325,15 @@ impl Traffic {
         None
     }
 
-    /// Starts to wait for the response of `origin`. `None` stands for a request that its client delays.
+    /// Starts to wait for the response of `origin`.
     pub(super) fn wait<'a>(
         &'a self,
         origin: Option<&'a Origin>,
         service: Option<&'a Arc<str>>,
+        body: RequestBody,
         started: Instant,
     ) -> Waiting<'a> {
-        Waiting { traffic: self, origin, service, started }
+        Waiting { traffic: self, origin, service, body, started }
     }
 
     /// Updates the report. Call this at each [`SAMPLE_INTERVAL`].
@@ -346,7 +368,16 @@ fn fair_share(mut routes: Vec<RouteTraffic>) -> Vec<RouteTraffic> {
     }
 
     ranked.sort_by_key(|(rank, route)| (route.failure.is_none(), *rank));
-    ranked.into_iter().take(MAX_ROUTES).map(|(_, route)| route).collect()
+    let mut kept = Vec::from_iter(ranked.into_iter().take(MAX_ROUTES).map(|(_, route)| route));
+
+    let mut services = 0;
+    for route in &mut kept {
+        services += route.service_success_times.len();
+        if services > MAX_REPORTED_SERVICES {
+            route.service_success_times.clear();
+        }
+    }
+    kept
 }
 
 impl Waiting<'_> {
@@ -359,7 +390,11 @@ impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         let Some(origin) = self.origin else { return };
 
-        let waited = self.started.elapsed();
+        // The time of an upload is the client's own.
+        if self.body.is_unfinished() {
+            return;
+        }
+        let waited = self.body.last_progress().unwrap_or(self.started).elapsed();
         if waited >= ABANDONED_AFTER {
             self.traffic.0.lock().service(RouteId::of(origin), self.service).count(
                 Verdict::Failure(FailureKind::Timeout),
@@ -470,7 +505,27 @@ mod tests {
         assert_eq!(failure(&[], &page_view(&["/api 500"]), 1), Some(FailureKind::ServerError));
         assert_eq!(failure(&[], &page_view(&["/api 500", "/api 200"]), 1), None);
         assert_eq!(failure(&[], &page_view(&["/api 504"]), 1), Some(FailureKind::Timeout));
+        assert_eq!(
+            failure(&["/api 200"], &page_view(&["/api 410"]), 1),
+            Some(FailureKind::Rejected)
+        );
         assert_eq!(failure(&["/api 500"; 3], &page_view(&[]), 1), None, "a burst");
+    }
+
+    #[test]
+    fn failure_names_a_service_also_if_several_fail() {
+        let traffic = Traffic::default();
+        let route = RouteId::of(&Origin::of(&Ingress::default()));
+        for round in 0..6 {
+            for name in ["auth", "cart"] {
+                let mut state = traffic.0.lock();
+                let service = state.service(route.clone(), Some(&name.into()));
+                service.count(Verdict::Failure(FailureKind::ServerError), 500, Duration::ZERO);
+            }
+            traffic.sample(Timestamp::UNIX_EPOCH + SAMPLE_INTERVAL * round);
+        }
+
+        assert_eq!(traffic.report()[0].failure.as_ref().unwrap().service.as_deref(), Some("cart"));
     }
 
     #[test]
@@ -478,6 +533,10 @@ mod tests {
         for path in ["/jobs/7", "/jobs/job_k3x9.json", "/jobs?id=7"] {
             assert_eq!(failure(&[&format!("{path} 200")], &[&format!("{path} 410")], 1), None);
         }
+        assert_eq!(
+            failure(&["/1 200", "/2 200"], &["/1 410", "/2 410"], 1),
+            Some(FailureKind::Rejected)
+        );
         assert_eq!(failure(&["/v1/jobs 200"], &["/v1/jobs 410"], 1), Some(FailureKind::Rejected));
     }
 

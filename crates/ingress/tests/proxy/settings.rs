@@ -148,3 +148,32 @@ fn truncated_responses_are_a_failure_of_the_site() {
         assert_eq!(counted_failure(&traffic, 20), Some(FailureKind::Truncated));
     });
 }
+
+#[test]
+fn abandoned_post_is_an_error_once_its_body_is_complete() {
+    use std::io::{Read as _, Write as _};
+
+    let silent_backend = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let api = fake_cluster(&[silent_backend.local_addr().unwrap().port()], json!({}));
+
+    let ctx = daemon::Context::new(CancellationToken::new());
+    let traffic: ingress::Traffic = ctx.metrics.get_or_register();
+    with_context(&ctx, api.channel(), ingress::Config::default(), move |http, _| {
+        for body in ["{", "{}"] {
+            let mut client = std::net::TcpStream::connect(http).unwrap();
+            write!(
+                client,
+                "POST / HTTP/1.1\r\nhost: plain.example\r\ncontent-length: 2\r\n\r\n{body}"
+            )
+            .unwrap();
+            client.set_read_timeout(Some(std::time::Duration::from_secs(3))).unwrap();
+            client.read(&mut [0]).unwrap_err();
+        }
+
+        let route = eventually_blocking(DEFAULT_TIMEOUT, "an error is counted", || {
+            let counted = traffic.report().into_iter().find(|route| route.errors > 0);
+            counted.ok_or_else(|| anyhow::anyhow!("{:?}", traffic.report()))
+        });
+        assert_eq!(route.unwrap().errors, 1);
+    });
+}

@@ -140,7 +140,8 @@ pub(crate) enum Purpose {
 }
 
 /// The latest failure of each route, on any host.
-type RouteFailures = Rc<BTreeMap<ObjectRef, RouteFailure>>;
+/// The last failure of each Service of a route, newest first.
+type RouteFailures = Rc<BTreeMap<ObjectRef, Vec<RouteFailure>>>;
 
 /// A lazily read view of a cluster, for the duration of one diagnosis.
 pub(crate) struct Cluster<'a> {
@@ -233,10 +234,13 @@ impl<'a> Cluster<'a> {
 
             // The hosts forget a failure after some minutes without visitors, and when they restart.
             let recorded = self.recorded_routes(namespace).filter(|failing| !is_repaired(failing));
-            let all = recorded
-                .chain(failing)
-                .map(|failing| (ObjectRef::from(failing.route), failing.failure));
-            Rc::new(all.collect())
+            let mut by_route = BTreeMap::<ObjectRef, Vec<RouteFailure>>::new();
+            for FailingRoute { route, failure } in recorded.chain(failing) {
+                let failures = by_route.entry(route.into()).or_default();
+                failures.retain(|older| older.service != failure.service);
+                failures.insert(0, failure);
+            }
+            Rc::new(by_route)
         };
         self.route_failures.borrow_mut().entry(namespace.to_owned()).or_insert_with(read).clone()
     }

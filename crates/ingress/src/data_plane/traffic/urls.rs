@@ -72,6 +72,10 @@ impl<Route: Clone> UrlMemory<Route> {
         self.now = now;
     }
 
+    pub(super) fn id(&self, url: Url<'_>) -> u64 {
+        self.hasher.hash_one(url)
+    }
+
     pub(super) fn remember_success(&mut self, url: Url<'_>, route: Route, is_private: bool) {
         let url = self.hasher.hash_one(url);
         self.redirects.remove(&(url % SLOTS));

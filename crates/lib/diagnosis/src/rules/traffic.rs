@@ -52,14 +52,41 @@ pub(super) fn assess(
     backends: &[ObjectRef],
     known: Assessment,
 ) -> Assessment {
-    let this = &route.reference;
     let failures = cluster.route_failures(route.namespace());
-    let Some(failure) = failures.get(this) else { return known };
+    let Some([newest, older @ ..]) = failures.get(&route.reference).map(Vec::as_slice) else {
+        return known;
+    };
+
+    let mut assessment = add_failure(cluster, route, backends, newest, known);
+    if backends.len() > 1 {
+        for failure in older.iter().filter(|failure| failure.service.is_some()) {
+            assessment = add_failure(cluster, route, backends, failure, assessment);
+        }
+    }
+    assessment
+}
+
+fn add_failure(
+    cluster: &Cluster,
+    route: &Object,
+    backends: &[ObjectRef],
+    failure: &RouteFailure,
+    known: Assessment,
+) -> Assessment {
+    let this = &route.reference;
     let is_ongoing = cluster.is_ongoing(failure);
 
     // The route's other Services neither cause the failure of one, nor repair it.
     let is_named = |backend: &&ObjectRef| failure.service.as_ref() == Some(&backend.name);
-    let backends = match backends.iter().find(is_named) {
+    let named = backends.iter().find(is_named);
+    let has_other_services = backends.len() > 1;
+    let is_elsewhere = |finding: &Finding| {
+        has_other_services
+            && named.is_some_and(|service| {
+                cluster.follow(service).iter().all(|own| own.root != finding.root)
+            })
+    };
+    let backends = match named {
         Some(service) => std::slice::from_ref(service),
         None if failure.service.is_some() && !is_ongoing => return known,
         None => backends,
@@ -71,6 +98,7 @@ pub(super) fn assess(
         FailureKind::ServerError | FailureKind::Timeout | FailureKind::Truncated
     );
     let explains = |finding: &Finding| match finding.severity {
+        _ if is_elsewhere(finding) => false,
         Health::Failing => true,
         Health::Healthy => finding.reason == "ScaledToZero" && failure.status == 503,
         _ => {
@@ -265,6 +293,7 @@ pub(super) fn deleted_routes(cluster: &Cluster, namespace: &str) -> Vec<Finding>
     let failures = cluster.route_failures(namespace);
     let deleted = failures
         .iter()
+        .filter_map(|(route, failures)| Some((route, failures.first()?)))
         .filter(|(route, failure)| cluster.is_ongoing(failure) && cluster.get(route).is_missing());
 
     let findings = deleted.map(|(route, failure)| {

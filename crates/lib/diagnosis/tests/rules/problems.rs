@@ -324,6 +324,32 @@ fn failure_of_one_service_ends_only_with_its_own_success_or_its_removal() {
 }
 
 #[test]
+fn fault_of_another_service_does_not_end_a_failure() {
+    let mut spec = json!(scan(|| with_failure("ServerError", 500, 0), "shop").problems[0]);
+    spec["failingRoute"]["failure"]["service"] = json!("web");
+
+    let build = || {
+        let backend = |name| json!({"service": {"name": name, "port": {"number": 80}}});
+        let path = json!({"path": "/assets", "pathType": "Prefix", "backend": backend("missing")});
+        let ingress = json!({
+            "spec": {"defaultBackend": backend("web"), "rules": [{"http": {"paths": [path]}}]},
+            "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}},
+        });
+
+        let mut cluster = with_failure("ServerError", 503, 0);
+        cluster.objects.retain(|(object, _)| object.kind.kind != "Ingress");
+        cluster.add("Ingress.networking.k8s.io/shop/web", ingress);
+        cluster.add("Problem.ironclad.io/shop/web", json!({"spec": spec}));
+        cluster
+    };
+
+    let mut reasons =
+        Vec::from_iter(scan(build, "shop").problems.into_iter().map(|problem| problem.reason));
+    reasons.sort();
+    assert_eq!(reasons, ["ServerErrors", "ServiceNotFound"]);
+}
+
+#[test]
 fn new_pods_do_not_end_rejections_while_visitors_have_no_success() {
     let mut spec = json!(scan(|| with_failure("Rejected", 403, 0), "shop").problems[0]);
     spec["failingRoute"]["failure"]["lastTime"] = json!("1969-01-01T00:00:00Z");
