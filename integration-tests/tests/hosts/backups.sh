@@ -132,4 +132,5 @@ on n2 check_difficult_files db
 connect limited
 prints 42 sql 'select * from note'
 run on n2 ironclad backup verify "$(newest_backup n2)"
+run on n2 ironclad node delete n1 --skip-drain --force
 run on n2 check_no_problem_is_open
