@@ -36,14 +36,20 @@ def visit(path, addresses):
         time.sleep(0.05)
 
 
-def write(pki, addresses):
+def admin_context(pki):
+    """`pki` may be a link, which changes when the CA is rotated."""
+    pki = os.path.realpath(pki)
     context = ssl.create_default_context(cafile=f"{pki}/ca.crt")
     context.load_cert_chain(f"{pki}/admin.crt", f"{pki}/admin.key")
+    return context
+
+
+def write(pki, addresses):
     numbers = itertools.count()
 
     # Like any client of several API servers, this moves on to the next after an error.
     for address in itertools.cycle(addresses):
-        connection = http.client.HTTPSConnection(address, 6443, timeout=5, context=context)
+        connection = http.client.HTTPSConnection(address, 6443, timeout=5, context=admin_context(pki))
         try:
             for number in itertools.islice(numbers, 20):
                 time.sleep(WRITE_INTERVAL_S)

@@ -46,7 +46,7 @@ set_up() {
     at n1 tee --append /etc/ironclad/ironclad.toml <<<$'[cluster]\npod_encryption = "wireguard"\nrecovery = "fast"' >/dev/null
     run at n1 ironclad install ${layout:+"$layout"} --api-vip $API_VIP --load-balancer-pools $SITE/32
     for host in n2 n3 n4; do operator=n1 run join_host $host; done
-    at n1 ironclad kubeconfig | sed "s|server: .*|server: https://$API_VIP:6443|" >"$KUBECONFIG"
+    export_credentials n1
     use_bucket $BACKUP_INTERVAL_SECONDS
 
     # The second release gives the first rollback a target.
@@ -56,9 +56,6 @@ set_up() {
     VISIT_INTERVAL_S=0.5 start_notifications
     start_visitor shop https
 
-    local pki=/etc/ironclad/pki
-    [ -z "$layout" ] || pki=/var/lib/ironclad/pki
-    cp -r "$(root_of n1)$pki/." "$SCRATCH/pki"
     WRITE_RESOURCE=secrets WRITE_INTERVAL_S=1 "$(dirname "$0")/clients.py" write "$SCRATCH/pki" 10.83.0.{1,2,3} >"$SCRATCH/writes" &
 }
 

@@ -85,3 +85,15 @@ join_host() {
     read -ra flags <<<"$(sed -n 's/.*join //p' <<<"$output")"
     at "$1" timeout "$COMMAND_SECONDS" ironclad install ${layout:+"$layout"} "${flags[@]}"
 }
+
+# export_credentials HOST: gives the clients outside the hosts a new kubeconfig and certificate.
+export_credentials() {
+    local pki=/etc/ironclad/pki copy
+    [ -z "$layout" ] || pki=/var/lib/ironclad/pki
+    copy=$(mktemp --directory "$SCRATCH/pki.XXXXXX")
+
+    at "$1" tar -C $pki -c ca.crt admin.crt admin.key | tar -C "$copy" -x || return
+    at "$1" ironclad kubeconfig >"$copy/kubeconfig" || return
+    sed "s|server: .*|server: https://$API_VIP:6443|" "$copy/kubeconfig" >"$KUBECONFIG"
+    ln --symbolic --force --no-dereference "$copy" "$SCRATCH/pki"
+}

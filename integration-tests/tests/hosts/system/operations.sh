@@ -11,6 +11,12 @@ operate() { at "$operator" timeout $COMMAND_SECONDS ironclad "$@"; }
 database_node() { kubectl get pod -n shop db-0 -o 'jsonpath={.spec.nodeName}'; }
 database_claim() { kubectl get pvc -n shop -o 'jsonpath={.items[0].metadata.name}'; }
 
+# once STEP COMMAND...: runs a step of an operation, unless it has succeeded in an earlier attempt.
+once() {
+    [ ! -e "$SCRATCH/$1-in-$round" ] || return 0
+    "${@:2}" && touch "$SCRATCH/$1-in-$round"
+}
+
 # The round has only its fault.
 nothing() { true; }
 
@@ -61,6 +67,19 @@ move() { remote volume move -n shop "$claim" --to "$target"; }
 
 rotate_encryption_key() { operate secrets-encrypt rotate; }
 rotate_certificates() { at "$target" timeout $COMMAND_SECONDS ironclad certificate rotate; }
+
+rotate_ca() {
+    once switched operate certificate rotate-ca || return
+    export_credentials "$operator" || return
+    operate certificate rotate-ca --finish
+}
+
+# The app's pods do not use their tokens.
+rotate_service_account_key() {
+    once switched operate certificate rotate-service-account-key || return
+    operate certificate rotate-service-account-key --finish --force
+}
+
 change_setting() { remote config set backup.keep=$((round + 20)); }
 
 # Packages this build as the next $version.
@@ -87,9 +106,6 @@ prepare_replace_host() {
     boot_new_disk "$target"
 }
 replace_host() {
-    if [ ! -e "$SCRATCH/removed-in-$round" ]; then
-        operate node delete "$target" --skip-drain --force || return
-        touch "$SCRATCH/removed-in-$round"
-    fi
+    once removed operate node delete "$target" --skip-drain --force || return
     join_host "$target"
 }

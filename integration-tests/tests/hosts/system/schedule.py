@@ -22,6 +22,8 @@ OPERATIONS = {
     "move": 10,
     "rotate_encryption_key": 7,
     "rotate_certificates": 3,
+    "rotate_ca": 90,
+    "rotate_service_account_key": 60,
     "change_setting": 25,
     "upgrade": 70,
     "replace_host": 20,
