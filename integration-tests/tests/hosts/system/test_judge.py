@@ -55,7 +55,8 @@ class JudgeTest(unittest.TestCase):
             self.assertEqual(bool(undetected), is_violated, (victims, messages))
 
     def test_seed_repeats_a_schedule_that_has_every_operation(self):
-        first, again, other = (list(itertools.islice(schedule.rounds(seed), 10)) for seed in (1, 1, 2))
+        count = len(schedule.OPERATIONS)
+        first, again, other = (list(itertools.islice(schedule.rounds(seed), count)) for seed in (1, 1, 2))
         self.assertEqual(first, again)
         self.assertNotEqual(first, other)
         self.assertEqual({round.operation for round in first}, set(schedule.OPERATIONS))
