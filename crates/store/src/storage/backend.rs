@@ -485,7 +485,7 @@ impl DiskBackend {
         (at, size): (Revision, u32),
         last_block: &mut Option<(u8, Vec<u8>)>,
     ) -> sled::Result<Option<Bytes>> {
-        let family = if size as usize >= LARGE_BYTES { VALUES_PREFIX } else { EVENTS_PREFIX };
+        let family = family_of(size);
         let find_value = |block: &Vec<u8>| {
             block::records(block).find(|(revision, _)| *revision == at).map(|(_, bytes)| {
                 if family == VALUES_PREFIX {
@@ -600,10 +600,6 @@ impl DiskBackend {
 
 impl Backend for DiskBackend {
     fn values(&self, locations: &[(Revision, u32)]) -> Vec<Option<Bytes>> {
-        let mut order: Vec<usize> = (0..locations.len()).collect();
-
-        // Read in revision order, so that each block is loaded once.
-        order.sort_unstable_by_key(|i| locations[*i].0);
         let mut values = vec![None; locations.len()];
         let mut last_block = None;
 
@@ -611,7 +607,7 @@ impl Backend for DiskBackend {
             return values;
         }
 
-        for i in order {
+        for i in read_order(locations) {
             values[i] = self.read_value(locations[i], &mut last_block).unwrap_or_else(|error| {
                 tracing::error!(%error, main = locations[i].0.main, "failed to read an evicted value from the backend");
                 None
@@ -636,6 +632,21 @@ impl Backend for DiskBackend {
             mvcc::Error::Corrupt
         })
     }
+}
+
+/// Returns the key prefix of the blocks that hold a value of `size` bytes.
+fn family_of(size: u32) -> u8 {
+    if size as usize >= LARGE_BYTES { VALUES_PREFIX } else { EVENTS_PREFIX }
+}
+
+/// Returns the indexes of `locations` in the order of their blocks, so that each block is loaded once.
+fn read_order(locations: &[(Revision, u32)]) -> Vec<usize> {
+    let mut order = Vec::from_iter(0..locations.len());
+    order.sort_unstable_by_key(|&index| {
+        let (revision, size) = locations[index];
+        (family_of(size), revision)
+    });
+    order
 }
 
 /// Packs events into blocks and collects them in a sled batch.
@@ -782,6 +793,15 @@ mod tests {
 
         let event = wire::mvccpb::Event { kv: Some(kv), ..Default::default() };
         RevisionEvents { main, events: Arc::from(vec![event]) }
+    }
+
+    #[test]
+    fn alternating_large_and_small_values_are_read_block_by_block() {
+        // The API server writes each object together with a small record for its history.
+        let large = u32::try_from(LARGE_BYTES).unwrap();
+        let write = |main| [(Revision { main, sub: 0 }, large), (Revision { main, sub: 1 }, 100)];
+
+        assert_eq!(read_order(&[write(1), write(3), write(2)].concat()), [1, 5, 3, 0, 4, 2]);
     }
 
     #[test]
