@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 
 use apimachinery::meta::split_api_version;
 use apimachinery::raw_json::members;
@@ -101,6 +102,8 @@ pub(crate) struct Object {
     pub(crate) reference: ObjectRef,
     pub(crate) metadata: Metadata,
     json: Bytes,
+    /// Where `json` has its status. Rules read that often, and it comes after everything else.
+    status: Range<usize>,
 }
 
 /// The parts of `ObjectMeta` that relate objects to each other.
@@ -156,8 +159,17 @@ impl well_known::annotations::Annotated for Object {
 
 impl Object {
     pub(crate) fn new(kind: &GroupKind, json: Bytes) -> Self {
-        let metadata: Metadata = parse_field(&json, &["metadata"]).unwrap_or_default();
-        Self { reference: kind.named(&metadata.namespace, &metadata.name), metadata, json }
+        let mut metadata = Metadata::default();
+        let mut status = Range::default();
+        for (key, value) in members(&json) {
+            match key {
+                b"metadata" => metadata = parse_field(&json[value], &[]).unwrap_or_default(),
+                b"status" => status = value,
+                _ => {}
+            }
+        }
+
+        Self { reference: kind.named(&metadata.namespace, &metadata.name), metadata, json, status }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -174,7 +186,11 @@ impl Object {
 
     /// Parses the field at `path`. Returns the default if it is absent or has another type.
     pub(crate) fn field<T: DeserializeOwned + Default>(&self, path: &[&str]) -> T {
-        parse_field(&self.json, path).unwrap_or_default()
+        let parsed = match path {
+            ["status", rest @ ..] => parse_field(&self.json[self.status.clone()], rest),
+            _ => parse_field(&self.json, path),
+        };
+        parsed.unwrap_or_default()
     }
 
     pub(crate) fn spec<T: DeserializeOwned + Default>(&self) -> T {
