@@ -477,10 +477,23 @@ impl<'a> Cluster<'a> {
         changes.ok()
     }
 
-    fn read_log(&self, log: &ContainerLog) -> String {
-        let tail = self.reader.log_tail(log);
+    fn log_or_empty(&self, log: &ContainerLog, tail: Result<String, ReadError>) -> String {
         tail.inspect_err(|error| self.record(format!("logs in {}: {error}", log.pod.namespace)))
             .unwrap_or_default()
+    }
+
+    fn read_log(&self, log: &ContainerLog) -> String {
+        self.log_or_empty(log, self.reader.log_tail(log))
+    }
+
+    /// Reads the log of a run that has exited. The node may have created the next container, which has
+    /// no log yet, and which the pod's status does not show.
+    fn read_exit_log(&self, log: &ContainerLog) -> String {
+        let mut tail = self.reader.log_tail(log);
+        if !log.previous && matches!(tail.as_deref(), Ok("") | Err(ReadError::Failed(_))) {
+            tail = self.reader.log_tail(&ContainerLog { previous: true, ..log.clone() }).or(tail);
+        }
+        self.log_or_empty(log, tail)
     }
 
     /// Returns the end of a log, or nothing.
@@ -493,7 +506,9 @@ impl<'a> Cluster<'a> {
             ));
             return Rc::default();
         }
-        logs.entry(key).or_insert_with(|| self.read_log(log).into()).clone()
+
+        let read = if key.exit_code.is_some() { Self::read_exit_log } else { Self::read_log };
+        logs.entry(key).or_insert_with(|| read(self, log).into()).clone()
     }
 
     /// Interprets a log once for all replicas.

@@ -34,6 +34,8 @@ struct FakeCluster {
     /// The object that was updated then.
     updated: Option<ObjectRef>,
     log: Option<&'static str>,
+    /// Whether the node has a newer container than the status shows, which has logged nothing yet.
+    is_restarting: bool,
     log_reads: Cell<usize>,
     sockets: Option<Vec<SocketAddr>>,
     traffic: Vec<RouteTraffic>,
@@ -121,8 +123,11 @@ impl ClusterReader for FakeCluster {
         Ok(Vec::from_iter((self.created.as_ref() == Some(object)).then_some(creation)))
     }
 
-    fn log_tail(&self, _log: &ContainerLog) -> Result<String, ReadError> {
+    fn log_tail(&self, log: &ContainerLog) -> Result<String, ReadError> {
         self.log_reads.set(self.log_reads.get() + 1);
+        if self.is_restarting && !log.previous {
+            return Ok(String::new());
+        }
         Ok(self.log.unwrap_or("last line").to_owned())
     }
 
@@ -204,6 +209,18 @@ fn pull_errors_are_classified() {
         let cause = &diagnosis::diagnose(&cluster, &pod, NOW).result.findings[0].cause;
         assert!(cause.contains(expected), "{cause}");
     }
+}
+
+#[test]
+fn crash_keeps_its_cause_while_the_node_starts_the_next_container() {
+    let log = Some("error: it contains a lost+found directory");
+    let mut cluster = FakeCluster { log, is_restarting: true, ..FakeCluster::with_node() };
+    let pod = cluster.add("Pod/shop/a", crashed_pod());
+
+    assert_eq!(
+        diagnosis::diagnose(&cluster, &pod, NOW).result.findings[0].reason,
+        "VolumeNotEmpty"
+    );
 }
 
 #[test]
