@@ -1,6 +1,7 @@
 //! Whatever can be rejected is, before anything changes.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use client::Kind;
@@ -9,11 +10,15 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use well_known::annotations::HOST_PORTS;
 use wire::apiserver::host_ports_client::HostPortsClient;
-use wire::apiserver::{CheckHostPortsRequest, HostPort};
+use wire::apiserver::{CheckHostPortsReply, CheckHostPortsRequest, HostPort};
 
 use super::deployed::{Deployed, LiveObject, writable_mounts};
 use crate::context::kind_of;
 use crate::printers::escape_terminal;
+
+/// A proxy gets five seconds to close the ports of a Service that `down` or `stop` has just deleted.
+const MAX_PORT_POLLS: u32 = 10;
+const PORT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
@@ -68,11 +73,11 @@ pub(super) async fn check_ports(
     }
 
     let request = CheckHostPortsRequest { namespace: deployed.namespace().to_owned(), ports };
-    let reply = HostPortsClient::new(deployed.session.channel())
-        .check(request)
-        .await
-        .map_err(client::Error::from)?
-        .into_inner();
+    let check = async || {
+        let reply = HostPortsClient::new(deployed.session.channel()).check(request.clone()).await;
+        Ok(reply.map_err(client::Error::from)?.into_inner())
+    };
+    let reply = lasting_conflicts(check, freed, PORT_POLL_INTERVAL).await?;
     if !reply.unchecked_nodes.is_empty() {
         eprintln!(
             "warning: cannot tell whether the ports are free on {}",
@@ -80,15 +85,38 @@ pub(super) async fn check_ports(
         );
     }
 
-    for conflict in reply.conflicts {
-        let number = conflict.port.unwrap_or_default().port;
-        ensure!(
-            !conflict.node.is_empty() && freed.contains(&number),
-            "port {number} cannot be published, because {}. Free it or choose another. No service was changed",
+    if let Some(conflict) = reply.conflicts.into_iter().next() {
+        bail!(
+            "port {} cannot be published, because {}. Free it or choose another. No service was changed",
+            conflict.port.unwrap_or_default().port,
             escape_terminal(conflict.reason.trim_end_matches('.'))
         );
     }
     Ok(())
+}
+
+/// Repeats `check` while only sockets on the nodes conflict, which may be those of the proxies.
+async fn lasting_conflicts(
+    check: impl AsyncFn() -> anyhow::Result<CheckHostPortsReply>,
+    freed: &BTreeSet<u32>,
+    interval: Duration,
+) -> anyhow::Result<CheckHostPortsReply> {
+    let mut polls = 0;
+    loop {
+        let mut reply = check().await?;
+        reply.conflicts.retain(|conflict| {
+            let is_freed = conflict.port.as_ref().is_some_and(|port| freed.contains(&port.port));
+            conflict.node.is_empty() || !is_freed
+        });
+
+        let is_final = reply.conflicts.is_empty()
+            || reply.conflicts.iter().any(|conflict| conflict.node.is_empty());
+        if is_final || polls == MAX_PORT_POLLS {
+            return Ok(reply);
+        }
+        polls += 1;
+        tokio::time::sleep(interval).await;
+    }
 }
 
 /// Fails if Pod Security would reject a service's pods. Its workload would be accepted, and stall.
@@ -178,4 +206,28 @@ pub(super) async fn check_external_objects(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use wire::apiserver::check_host_ports_reply::Conflict;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn port_check_waits_only_for_a_socket_that_is_about_to_close() {
+        for (node, held_for_checks, conflicts) in [("n1", 2, 0), ("n1", 100, 1), ("", 1, 1)] {
+            let checks = std::cell::Cell::new(0);
+            let check = async || {
+                let mut reply = CheckHostPortsReply::default();
+                if checks.replace(checks.get() + 1) < held_for_checks {
+                    reply.conflicts.push(Conflict { node: node.to_owned(), ..Conflict::default() });
+                }
+                Ok(reply)
+            };
+
+            let reply = lasting_conflicts(check, &BTreeSet::new(), Duration::ZERO).await.unwrap();
+            assert_eq!(reply.conflicts.len(), conflicts, "{node:?}, {held_for_checks}");
+        }
+    }
 }

@@ -133,7 +133,7 @@ pub(super) async fn transition(
     let mut names = super::inspect::select(deployed, services).await?;
     locked(deployed, async {
         super::legacy::check_stoppable(deployed, &names).await?;
-let releases = Releases::load(deployed).await?;
+        let releases = Releases::load(deployed).await?;
         let mut application = releases.current_application()?;
         names = match transition {
             Transition::Stop => return stop_all(deployed, &application, &names).await,
@@ -144,19 +144,22 @@ let releases = Releases::load(deployed).await?;
         // Starting the services of a failed release would deploy the rest of it.
         ensure!(
             releases.current().is_some_and(super::releases::may_have_succeeded),
-            "the last release has not succeeded. Run 'ironclad compose up' or 'ironclad compose rollback'"
+            "the last release has not succeeded. Run 'ironclad compose up' or \
+             'ironclad compose rollback'"
         );
-        if transition == Transition::Restart {
-            stop_all(deployed, &application, &names).await?;
-        }
 
         // A missing claim must not be created empty.
         application.retain(&names);
         application.shared.retain(|object| object["kind"] != "PersistentVolumeClaim");
         checks::check_ports(deployed, &application, &BTreeSet::new()).await?;
+
+        if transition == Transition::Restart {
+            stop_all(deployed, &releases.current_application()?, &names).await?;
+        }
         Startup::new(deployed, &application, &BTreeSet::new()).run().await?;
         super::addresses::wait(deployed).await
-    }).await
+    })
+    .await
 }
 
 /// Returns whether `down --volumes` deletes a claim. `services` are those that it removes.
