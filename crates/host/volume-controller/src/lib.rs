@@ -25,6 +25,7 @@ mod moves;
 pub mod objects;
 pub mod passwords;
 mod populate;
+mod reconnects;
 pub mod repository;
 mod restores;
 #[cfg(test)]

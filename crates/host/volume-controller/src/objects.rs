@@ -21,6 +21,7 @@ use wire::apiserver::ResourceKind;
 use crate::catalog::{Point, sha256};
 use crate::cluster::Cluster;
 use crate::passwords::Password;
+use crate::reconnects::Reconnects;
 use crate::repository::check_free_space;
 
 const KEY_PURPOSE: &str = "objects";
@@ -81,7 +82,8 @@ pub(crate) async fn back_up(
     let mut bytes = 0;
     let mut listed = std::collections::BTreeSet::new();
 
-    for served in cluster.client.resources().await? {
+    let mut reconnects = Reconnects::default();
+    for served in reconnects.repeat(|| cluster.client.resources()).await? {
         let resource = served.resource.unwrap_or_default();
         let is_stored =
             ["create", "list"].iter().all(|verb| served.verbs.iter().any(|known| known == verb));
@@ -96,7 +98,7 @@ pub(crate) async fn back_up(
         // One kind whose conversion webhook is down must not cost the others their backup.
         let kind =
             Kind { group: resource.group, version: resource.version, resource: resource.resource };
-        let objects = match cluster.client.list_raw(&kind, &scope).await {
+        let objects = match reconnects.repeat(|| cluster.client.list_raw(&kind, &scope)).await {
             Ok((objects, _)) => objects,
             Err(error) => {
                 point.errors.push(format!("cannot list {kind}: {error}"));

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use backup::target::Target;
@@ -30,17 +29,12 @@ use wire::apiserver::{
 use super::{Backups, views};
 use crate::catalog::{Catalog, FailedVolume, Integrity, Point, VolumeBackup};
 use crate::claims::connected_claims;
-use crate::cluster::{
-    CHUNK_BYTES, Cluster, Disconnected, node_error, report_progress, transfer_start,
-};
+use crate::cluster::{CHUNK_BYTES, Cluster, node_error, report_progress, transfer_start};
 use crate::objects;
 use crate::passwords::{self, Password};
+use crate::reconnects::{Reconnects, is_disconnection};
 use crate::repository::rest_server::{self, Access};
 use crate::repository::{Repository, check_free_space};
-
-/// These attempts outlast a clean restart of a node's daemons, which is no reason to report a failure.
-const MAX_ATTEMPTS: u32 = 5;
-const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 /// The operation that takes recovery points.
 pub(super) struct Points {
@@ -79,7 +73,7 @@ struct GroupResult {
 impl GroupResult {
     fn add_failure(&mut self, subject: &Subject, error: &anyhow::Error) {
         self.failed.push(subject.failure(error));
-        self.was_disconnected |= error.is::<Disconnected>();
+        self.was_disconnected |= is_disconnection(error);
     }
 }
 
@@ -128,7 +122,8 @@ impl Operation for Points {
             .patch_status::<RecoveryPoint>(&request.metadata, json!({"phase": PointPhase::Running}))
             .await?;
 
-        let status = match Box::pin(self.take(request, &subjects)).await {
+        let take = || Box::pin(self.take(request, &subjects));
+        let status = match Reconnects::default().repeat(take).await {
             Ok(status) => status,
             Err(error) => RecoveryPointStatus {
                 phase: PointPhase::Failed,
@@ -285,11 +280,8 @@ impl Attempt<'_> {
     /// Backs up volumes of one node from one instant. A failure is recorded in the point.
     async fn back_up_group(&mut self, node: &str, group: &[&Subject]) {
         let mut result = self.attempt_group(node, group).await;
-        for _ in 1..MAX_ATTEMPTS {
-            if !result.was_disconnected {
-                break;
-            }
-            tokio::time::sleep(RECONNECT_DELAY).await;
+        let mut reconnects = Reconnects::default();
+        while result.was_disconnected && reconnects.wait().await {
             result = self.attempt_group(node, group).await;
         }
 
