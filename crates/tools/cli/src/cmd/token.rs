@@ -4,6 +4,8 @@ use commands::context::{ClusterFlags, Session};
 use commands::printers::Table;
 use daemon::outln;
 use shell::command;
+use std::io::IsTerminal as _;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -160,9 +162,21 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     let role_flag = if args.control_plane { " --control-plane" } else { "" };
 
     // Only the address is text from the cluster.
-    let join = command!("ironclad join --server {}", server);
+    let quoted = command!("ironclad join --server {}", server).to_string();
+    let join = if std::io::stdout().is_terminal() {
+        quoted
+    } else {
+        join_for_script(&server).unwrap_or(quoted)
+    };
     outln!("{join} --token {join_token} --ca-hash {hash}{role_flag}");
     Ok(())
+}
+
+/// Starts the command without the quotes that zsh needs around an IPv6 address, because scripts split
+/// it at spaces. Returns `None` unless the server is an IP address, which no shell can misread.
+fn join_for_script(server: &str) -> Option<String> {
+    let address: SocketAddr = server.strip_prefix("https://")?.parse().ok()?;
+    Some(format!("{} https://{address}", command!("ironclad join --server")))
 }
 
 /// Returns the URL of a running API server, preferably this host's, if this host is a member.
@@ -231,4 +245,16 @@ async fn list(client: &Client) -> anyhow::Result<()> {
     let rows: Vec<Vec<String>> = std::iter::once(heading).chain(rows).collect();
     daemon::print_stdout(&Table::default().format_rows(&rows));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn script_gets_only_an_ip_address_without_quotes() {
+        let join = join_for_script("https://[2001:db8::1]:6443");
+        assert_eq!(join.unwrap(), "ironclad join --server https://[2001:db8::1]:6443");
+        assert_eq!(join_for_script("https://[::1]:6443;reboot"), None);
+    }
 }
