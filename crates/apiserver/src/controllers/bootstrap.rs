@@ -209,11 +209,19 @@ pub(crate) async fn ensure_exists(registry: &Arc<Registry>, object: Value) -> an
     let inserted = registry.insert(&request, object, &FieldTracking::Update(&options), false).await;
     match unless_undecodable(inserted) {
         Ok(()) | Err(ApiError::AlreadyExists { .. }) => Ok(()),
+        // A Service that is newer than the cached read fails earlier, because its address is taken.
+        Err(ApiError::Invalid { .. }) if is_stored(registry, &request).await => Ok(()),
         Err(error) => {
             let kind = &request.resource.kind;
             Err(error).context(format!("{kind} {}/{}", request.namespace, request.name))
         }
     }
+}
+
+async fn is_stored(registry: &Registry, request: &Request) -> bool {
+    let stored =
+        registry.storage.get_from_store(&request.resource, &request.namespace, &request.name).await;
+    matches!(stored, Ok(Some(_)))
 }
 
 /// Reconciles a default role or binding: restores missing rules, subjects, labels and annotations,
