@@ -100,6 +100,10 @@ in_pod db 'dd if=/dev/zero of=/data/more bs=1M count=100'
 check_database db
 
 echo "# a full host disk fails a snapshot and an expansion, and harms no volume"
+# Otherwise the node would make room by emptying its trash.
+eventually prints '^1$' sh -c 'kubectl get pv -o name | wc --lines'
+run on n1 ironclad volume empty-trash --all
+eventually prints '^1$' on n1 sh -c 'find /mnt/xfs -name disk.img | wc --lines'
 # shellcheck disable=SC2016 # The inner shell expands it.
 on n1 sh -c 'fallocate --length $(($(df --output=avail -B1 /mnt/xfs | tail -n 1) - 100000000)) /mnt/xfs/filler'
 request_snapshot no-space db
