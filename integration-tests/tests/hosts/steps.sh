@@ -136,5 +136,8 @@ has_no_problem() { ironclad why --all-namespaces --exit-code; }
 
 # Waits until the list of problems is current and empty. Each drill ends with this, on a control-plane host.
 check_no_problem_is_open() {
-    WAIT_SECONDS=180 POLL_SECONDS=2 eventually has_no_problem
+    WAIT_SECONDS=90 POLL_SECONDS=2 eventually has_no_problem >/dev/null && return 0
+
+    echo "# these problems are slow to close"
+    has_no_problem || WAIT_SECONDS=90 POLL_SECONDS=2 eventually has_no_problem
 }
