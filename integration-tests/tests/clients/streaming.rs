@@ -51,7 +51,10 @@ fn cluster_with_pod() -> anyhow::Result<Cluster> {
 
 fn exec_survives_paused_reader() -> anyhow::Result<()> {
     let cluster = cluster_with_pod()?;
-    let file = &node_agent::images::builtin::DEMO.binary()?;
+
+    // The cluster may run another build than this test, with another demo binary.
+    let file = kubectl(&cluster, &["exec", "demo", "--", "/demo", "cat", "/demo"]).output()?.stdout;
+    ensure!(file.starts_with(b"\x7fELF"), "cannot read the demo binary");
 
     // One copy fits into the socket buffers, so the session ends during the pause. Ten do not.
     let mut sessions = Vec::new();
