@@ -5,6 +5,8 @@ target := env("CARGO_TARGET_DIR", "target")
 workloads := "--bin ironclad --bench workloads"
 # Runs integration tests against release binaries. Debug builds are too slow for 100 pods or for QEMU.
 night := 'PROGRAMS="$(realpath ' + target + '/release)" cargo test --workspace --test daemons --'
+# How many conformance specs run at once. Those marked [Serial] run alone, at the end.
+processes := "4"
 
 # List the recipes
 default:
@@ -29,9 +31,11 @@ test-full *options:
 # Run the Kubernetes conformance suite against a cluster with two or more nodes (docs/conformance.md)
 conformance e2e_test kubeconfig focus='\[Conformance\]':
     @test -x {{quote(e2e_test)}} || { echo "error:" {{quote(e2e_test)}} "is not executable. See docs/conformance.md for where to get e2e.test." >&2; exit 1; }
+    @test -x "$(dirname "$(realpath {{quote(e2e_test)}})")/ginkgo" || { echo "error: keep ginkgo beside e2e.test, as in their archive." >&2; exit 1; }
     @test -r {{quote(kubeconfig)}} || { echo "error: cannot read the kubeconfig" {{quote(kubeconfig)}} >&2; exit 1; }
-    "$(realpath {{quote(e2e_test)}})" --kubeconfig="$(realpath {{quote(kubeconfig)}})" --provider=skeleton \
-        --ginkgo.focus={{quote(focus)}} --ginkgo.timeout=24h --report-dir="{{target}}/conformance"
+    suite=$(realpath {{quote(e2e_test)}}) && \
+        "$(dirname "$suite")/ginkgo" --procs={{processes}} --focus={{quote(focus)}} --silence-skips --timeout=24h "$suite" -- \
+        --kubeconfig="$(realpath {{quote(kubeconfig)}})" --provider=skeleton --report-dir="$(realpath -m "{{target}}/conformance")"
 
 # Build and sign a release in target/dist (docs/releasing.md)
 release *options:
