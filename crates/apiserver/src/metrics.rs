@@ -12,6 +12,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
 use crate::authorization::rbac::Attributes;
+use crate::storage::cacher::entry::DECODES;
 
 /// Upper bounds of the duration buckets, in seconds.
 const LATENCY_BUCKETS_SECONDS: [f64; 16] =
@@ -113,6 +114,9 @@ impl Metrics {
 
         let help = "Number of stored objects, by resource";
         registry.register("apiserver_storage_objects", help, metrics.objects.clone());
+
+        let help = "Number of times that a stored object was parsed";
+        registry.register("apiserver_storage_decodes", help, DECODES.clone());
 
         let help = "Current depth of each internal work queue";
         registry.register("workqueue_depth", help, metrics.queues.clone());

@@ -1,7 +1,8 @@
-//! What one client's requests cost the store. Unlike throughput, these counts do not depend on the machine.
+//! What one client's requests cost. Unlike throughput, these counts do not depend on the machine.
 
 use std::process::Command;
 
+use http_body_util::BodyExt as _;
 use hyper::Method;
 use integration_tests::apiservers::ApiServers;
 use serde_json::{Value, json};
@@ -14,23 +15,26 @@ const REQUESTS: u64 = 50;
 /// The objects are so large that the rest of a message does not count.
 const OBJECT_BYTES: usize = 12 << 10;
 
-/// The store's work for each request, rounded.
+/// The work for each request, rounded. All but the decodes is the store's.
 #[derive(Debug, PartialEq, Eq)]
 struct Cost {
     calls: u64,
     fsyncs: u64,
     objects_received: u64,
     objects_sent: u64,
+    /// How many stored objects the API server parses.
+    decodes: u64,
 }
 
 /// The object comes back once, for the watch cache.
-const WRITE: Cost = Cost { calls: 1, fsyncs: 1, objects_received: 1, objects_sent: 1 };
-const DELETE: Cost = Cost { calls: 1, fsyncs: 1, objects_received: 0, objects_sent: 0 };
+const CREATE: Cost = Cost { calls: 1, fsyncs: 1, objects_received: 1, objects_sent: 1, decodes: 0 };
+const UPDATE: Cost = Cost { decodes: 1, ..CREATE };
+const DELETE: Cost = Cost { objects_received: 0, objects_sent: 0, ..UPDATE };
 
 /// A consistent read asks only for the store's revision, on the watch that is already open.
-const READ: Cost = Cost { calls: 0, fsyncs: 0, objects_received: 0, objects_sent: 0 };
+const READ: Cost = Cost { calls: 0, fsyncs: 0, objects_received: 0, objects_sent: 0, decodes: 0 };
 
-/// Returns the store's metrics, once the history has recorded all writes.
+/// Returns the metrics of the store and the API server, once the history has recorded all writes.
 async fn settled_metrics(servers: &ApiServers) -> String {
     let url = format!("https://{}", servers.address(0));
     let channel = integration_tests::channel(&url, &servers.pki(), "admin").unwrap();
@@ -39,7 +43,10 @@ async fn settled_metrics(servers: &ApiServers) -> String {
 
     let url = format!("http://{}/metrics", servers.store_address());
     let output = Command::new("curl").args(["--silent", "--fail", &url]).output().unwrap();
-    String::from_utf8(output.stdout).unwrap()
+    let rest = servers.rest(0).await.unwrap();
+    let response = rest.open(Method::GET, "/metrics", "").await.unwrap();
+    let own = response.into_body().collect().await.unwrap().to_bytes();
+    String::from_utf8([&output.stdout[..], &own].concat()).unwrap()
 }
 
 /// Adds up the series of a counter.
@@ -75,11 +82,12 @@ async fn measure(servers: &ApiServers, method: &Method, path: &str, body: &Value
             OBJECT_BYTES,
         ),
         objects_sent: per_request("etcd_network_client_grpc_sent_bytes_total", OBJECT_BYTES),
+        decodes: per_request("apiserver_storage_decodes_total", 1),
     }
 }
 
 #[tokio::test]
-async fn each_request_costs_the_store_at_most_one_call_and_one_fsync() {
+async fn each_request_costs_at_most_one_store_call_fsync_and_decode() {
     let servers = ApiServers::start(1).await.unwrap();
     let account = r#"{"metadata": {"name": "default"}}"#;
     let rest = servers.rest(0).await.unwrap();
@@ -94,15 +102,15 @@ async fn each_request_costs_the_store_at_most_one_call_and_one_fsync() {
 
     let mut differences = Vec::new();
     for (method, path, body, expected) in [
-        (Method::POST, "configmaps", json!({"metadata": metadata}), WRITE),
+        (Method::POST, "configmaps", json!({"metadata": metadata}), CREATE),
         (Method::GET, "configmaps/NAME", Value::Null, READ),
         (Method::GET, "configmaps?limit=1", Value::Null, READ),
-        (Method::PATCH, "configmaps/NAME", label.clone(), WRITE),
+        (Method::PATCH, "configmaps/NAME", label.clone(), UPDATE),
         (Method::DELETE, "configmaps/NAME", Value::Null, DELETE),
-        (Method::POST, "pods", pod, WRITE),
-        (Method::POST, "pods/NAME/binding", binding, WRITE),
-        (Method::PATCH, "pods/NAME/status", json!({"status": {"phase": "Running"}}), WRITE),
-        (Method::PATCH, "pods/NAME", label, WRITE),
+        (Method::POST, "pods", pod, CREATE),
+        (Method::POST, "pods/NAME/binding", binding, UPDATE),
+        (Method::PATCH, "pods/NAME/status", json!({"status": {"phase": "Running"}}), UPDATE),
+        (Method::PATCH, "pods/NAME", label, UPDATE),
     ] {
         let cost = measure(&servers, &method, path, &body).await;
         if cost != expected {

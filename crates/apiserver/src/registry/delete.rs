@@ -56,6 +56,7 @@ enum DeleteAction {
 struct Deletion {
     /// The object's last state.
     entry: Arc<Entry>,
+    uid: String,
     /// Whether it was removed from storage, rather than left terminating.
     removed: bool,
 }
@@ -73,12 +74,11 @@ impl Registry {
             return Ok(Outcome::Status { status, code: 200 });
         }
 
-        let Deletion { entry, removed } = self.delete_one(request, options).await?;
+        let Deletion { entry, uid, removed } = self.delete_one(request, options).await?;
 
         warn_about_orphans(request, options);
         let resource = &request.resource;
         if removed && !resource.strategy.returns_deleted {
-            let uid = apimachinery::meta::uid(&entry.parse()).to_owned();
             let status = deleted_status(resource, &request.name, &uid);
             return Ok(Outcome::Status { status, code: 200 });
         }
@@ -155,6 +155,7 @@ impl Registry {
 
             let Some(entry) = current.clone() else { return Err(request.not_found()) };
             let record = self.history.describe(request, Mutation::Delete(&old));
+            let uid = apimachinery::meta::uid(&old).to_owned();
             let (committed, removed) = match action {
                 DeleteAction::Nothing => (CommitResult::Done(entry.clone()), false),
                 DeleteAction::Remove(object) if options.dry_run => {
@@ -192,7 +193,7 @@ impl Registry {
             };
 
             match committed {
-                CommitResult::Done(entry) => return Ok(Deletion { entry, removed }),
+                CommitResult::Done(entry) => return Ok(Deletion { entry, uid, removed }),
                 CommitResult::Conflict(latest) => {
                     current = latest;
                     read_from_store = true;

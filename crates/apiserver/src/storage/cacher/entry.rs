@@ -3,12 +3,13 @@
 //! Watchers read a new entry within moments, and most entries are rarely read after that. So the
 //! cache then compresses them in place.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use apimachinery::compressed_json::{CompressedJson, Compressor};
 use apimachinery::value::Value;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
+use prometheus_client::metrics::counter::Counter;
 use storage_format::codec::{UndecodableValue, metadata_brace};
 
 use crate::storage::etcd::{Etcd, StoredValue};
@@ -19,6 +20,9 @@ pub(super) const MIN_COMPRESSED_BYTES: usize = 1 << 10;
 
 /// What precedes the digits of a revision.
 const REVISION_MEMBER: &[u8] = b"\"resourceVersion\":\"";
+
+/// How often this process has parsed an entry. It is global, so that no entry needs a pointer to it.
+pub(crate) static DECODES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// Canonical JSON with `metadata.resourceVersion`.
 #[derive(Debug)]
@@ -164,6 +168,7 @@ impl Entry {
     /// Parses the object without caching the result. Returns `Null` for invalid JSON, which
     /// `codec` lets through only for keys that hold no API object.
     pub(crate) fn parse(&self) -> Value {
+        DECODES.inc();
         apimachinery::codec::json::parse_stored(&self.json()).unwrap_or(Value::Null)
     }
 
