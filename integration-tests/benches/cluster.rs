@@ -12,11 +12,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use anyhow::ensure;
 use client::client::DeleteOptions;
 use client::{Cache, Client, InformerSpec};
 use daemon::Context;
-use integration_tests::binary_path;
 use integration_tests::processes::DaemonProcesses;
+use integration_tests::systemd::{self, SystemdHost};
+use integration_tests::{binary_path, host, vm};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use nix::sys::signal::{SIGKILL, kill};
 use nix::unistd::Pid;
@@ -88,14 +90,17 @@ fn run_cluster_benchmarks(cluster: &BenchCluster, runtime: &Runtime) {
     print_latency("ironclad up -> node Ready, again", &warm_starts, "1500 ms");
 
     runtime.block_on(cluster.measure_pod_start());
-    cluster.measure_idle(IdleGoals { memory: "60 MiB", cpu: "0.50 %" });
+    measure_idle(IdleGoals { memory: "80 MiB", cpu: "0.50 %" });
     cluster.print_binary_size();
     cluster.purge();
 
     println!("store, API server, scheduler and controllers alone:");
     cluster.ironclad(&["up", "--detach", "--no-node"]);
-    cluster.measure_idle(IdleGoals { memory: "45 MiB", cpu: "0.50 %" });
+    measure_idle(IdleGoals { memory: "45 MiB", cpu: "0.50 %" });
     cluster.purge();
+
+    println!("one systemd unit per daemon:");
+    measure_unit_per_daemon(&cluster.binary).unwrap();
 }
 
 /// The benchmarks of `just bench-node`.
@@ -105,7 +110,7 @@ fn run_node_benchmarks(cluster: &BenchCluster, runtime: &Runtime) {
     runtime.block_on(cluster.measure_many_pods());
 
     println!("with {IDLE_PODS} pods that do nothing:");
-    cluster.measure_idle(IdleGoals { memory: "", cpu: "1.00 %" });
+    measure_idle(IdleGoals { memory: "", cpu: "1.00 %" });
     cluster.purge();
 
     runtime.block_on(measure_standalone_agent());
@@ -254,59 +259,76 @@ impl BenchCluster {
         ctx.shutdown.cancel();
     }
 
-    /// Measures the idle memory and CPU use of Ironclad and of containerd. `goals` apply to
-    /// Ironclad only.
-    fn measure_idle(&self, goals: IdleGoals) {
-        std::thread::sleep(SETTLE_TIME);
-        let processes = self.processes();
-        let cpu_seconds = |pids: &Vec<u32>| -> f64 {
-            pids.iter().map(|&pid| integration_tests::cpu_seconds(pid).unwrap()).sum()
-        };
-        let cpu_before: Vec<f64> = processes.values().map(cpu_seconds).collect();
-        std::thread::sleep(IDLE_PERIOD);
-
-        for ((&name, pids), cpu_before) in processes.iter().zip(cpu_before) {
-            let cpu_percent = (cpu_seconds(pids) - cpu_before) / IDLE_PERIOD.as_secs_f64() * 100.0;
-            let pss_mib = |pid| read_proc_mib(&format!("/proc/{pid}/smaps_rollup"), "Pss:");
-            let memory_mib = pids.iter().map(pss_mib).sum();
-            let goals = if name == "ironclad" { goals } else { IdleGoals::default() };
-
-            print_memory(&format!("idle memory (PSS), {name}"), memory_mib, goals.memory);
-            println!("{:<36} {cpu_percent:>6.2} % {:>29}", format!("idle CPU, {name}"), goals.cpu);
-        }
-    }
-
-    /// Returns the IDs of the cluster's processes by binary. Those of `ironclad` include its
-    /// supervisor, DNS and the Ingress controller. Those of `containerd` exclude the shims.
-    fn processes(&self) -> BTreeMap<&'static str, Vec<u32>> {
-        let mut found = BTreeMap::<_, Vec<u32>>::new();
-        for entry in std::fs::read_dir("/proc").unwrap().flatten() {
-            let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
-                continue;
-            };
-
-            let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
-            let line = String::from_utf8_lossy(&line).replace('\0', " ");
-            if !line.contains(&self.dir.display().to_string()) {
-                continue;
-            }
-
-            let binary = match line.split(' ').next().and_then(|path| path.rsplit('/').next()) {
-                Some("containerd") => "containerd",
-                Some(name) if name.starts_with("ironclad") => "ironclad",
-                _ => continue,
-            };
-            found.entry(binary).or_default().push(pid);
-        }
-
-        found
-    }
-
     fn print_binary_size(&self) {
         let bytes = std::fs::metadata(&self.binary).unwrap().len();
         let mib = bytes as f64 / f64::from(1 << 20);
         println!("{:<36} {mib:>6.1} MiB", "size of the binary, ironclad");
     }
+}
+
+/// Measures the idle memory and CPU use of Ironclad and of containerd. `goals` apply to
+/// Ironclad only.
+fn measure_idle(goals: IdleGoals) {
+    std::thread::sleep(SETTLE_TIME);
+    let processes = cluster_processes();
+    let cpu_seconds = |pids: &Vec<u32>| -> f64 {
+        pids.iter().map(|&pid| integration_tests::cpu_seconds(pid).unwrap()).sum()
+    };
+    let cpu_before: Vec<f64> = processes.values().map(cpu_seconds).collect();
+    std::thread::sleep(IDLE_PERIOD);
+
+    for ((&name, pids), cpu_before) in processes.iter().zip(cpu_before) {
+        let cpu_percent = (cpu_seconds(pids) - cpu_before) / IDLE_PERIOD.as_secs_f64() * 100.0;
+        let pss_mib = |pid| read_proc_mib(&format!("/proc/{pid}/smaps_rollup"), "Pss:");
+        let memory_mib = pids.iter().map(pss_mib).sum();
+        let goals = if name == "ironclad" { goals } else { IdleGoals::default() };
+
+        print_memory(&format!("idle memory (PSS), {name}"), memory_mib, goals.memory);
+        println!("{:<36} {cpu_percent:>6.2} % {:>29}", format!("idle CPU, {name}"), goals.cpu);
+    }
+}
+
+/// Returns the IDs of the cluster's processes by binary. Those of `ironclad` include its
+/// supervisor, DNS and the Ingress controller. Those of `containerd` exclude the shims.
+fn cluster_processes() -> BTreeMap<&'static str, Vec<u32>> {
+    let network_of = |process: &Path| std::fs::read_link(process.join("ns/net")).ok();
+    let mut found = BTreeMap::<_, Vec<u32>>::new();
+    for entry in std::fs::read_dir("/proc").unwrap().flatten() {
+        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
+            continue;
+        };
+
+        let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
+        let line = String::from_utf8_lossy(&line).replace('\0', " ");
+        if network_of(&entry.path()) != network_of(Path::new("/proc/self")) {
+            continue;
+        }
+
+        let binary = match line.split(' ').next().and_then(|path| path.rsplit('/').next()) {
+            Some("containerd") => "containerd",
+            Some(name) if name.starts_with("ironclad") => "ironclad",
+            _ => continue,
+        };
+        found.entry(binary).or_default().push(pid);
+    }
+
+    found
+}
+
+/// Measures the default installation, in a Debian whose systemd runs in namespaces.
+fn measure_unit_per_daemon(binary: &Path) -> anyhow::Result<()> {
+    let missing = systemd::missing_prerequisites();
+    ensure!(missing.is_empty(), "this needs {}", missing.join(", "));
+
+    host::add_uplink("192.0.2.2", "192.0.2.1")?;
+    let root = systemd::debian_root()?;
+    vm::install(binary, &root.path().join("release/ironclad"), root.path())?;
+    let booted = SystemdHost::boot(root, None)?;
+
+    let output = booted.command("/release/ironclad")?.arg("install").output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    measure_idle(IdleGoals::default());
+    Ok(())
 }
 
 /// Measures the memory of the node agent as a separate process.
@@ -371,7 +393,7 @@ async fn time_kill_detection(cache: &Cache, pod: &Pod) -> Duration {
     };
 
     let id = status().and_then(|status| status.container_id).unwrap();
-    let groups = integration_tests::host::cgroups(&[id.rsplit('/').next().unwrap().to_owned()]);
+    let groups = host::cgroups(&[id.rsplit('/').next().unwrap().to_owned()]);
     let processes = std::fs::read_to_string(groups[0].join("cgroup.procs")).unwrap();
     let started_at = Instant::now();
 
