@@ -419,5 +419,9 @@ run check_capture_is_encrypted
 run switch_back
 
 # Its only pod was on n4.
-kubectl delete service web --ignore-not-found
+kubectl delete service,ingress web --ignore-not-found
+
+# Without WireGuard, no pod traffic passes its NAT.
+on n3 systemctl stop 'ironclad*'
+run on n1 ironclad node delete n3 --skip-drain --force
 run on n1 check_no_problem_is_open
