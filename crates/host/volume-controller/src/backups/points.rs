@@ -228,7 +228,9 @@ impl Attempt<'_> {
         {
             self.point.errors.push(format!("cannot back up the objects: {error:#}"));
         }
-        match config.images.back_up(cluster, self.target, &self.password, &namespace).await {
+        let back_up_images =
+            || config.images.back_up(cluster, self.target, &self.password, &namespace);
+        match Reconnects::default().repeat(back_up_images).await {
             Ok(images) => self.point.images = images,
             Err(error) => {
                 self.point.errors.push(format!("cannot back up the pushed images: {error:#}"))
