@@ -30,6 +30,7 @@ pub(crate) mod transport;
 
 use crate::config::RoutingSettings;
 use hostname::HostMap;
+use ownership::{ConfinedNamespaces, HostOwners};
 use path::PathError;
 use route::Route;
 use tls::{Certificate, ClientAuth};
@@ -116,6 +117,10 @@ pub(crate) struct Port {
     hosts: HostMap<VirtualHost>,
     /// One for each namespace.
     tls_hosts: HostMap<Vec<Arc<TlsHost>>>,
+    /// Their wildcards and rules for any host do not apply to the hosts of other namespaces.
+    confined: ConfinedNamespaces,
+    /// Has the names without a rule on this port too. Empty unless all namespaces share the port.
+    owners: Arc<HostOwners>,
 }
 
 /// The rules of one host name or wildcard.
@@ -127,7 +132,7 @@ struct VirtualHost {
     owner: Option<Arc<str>>,
     /// Whether the less specific rules of other namespaces are skipped too.
     is_reserved: bool,
-    /// Whether that includes the routes which other namespaces attach to the owner's Gateways.
+    /// Whether an Ingress of the owner uses the name. See [`Rule::host_user`].
     is_for_ingress: bool,
 }
 
@@ -276,6 +281,8 @@ impl Port {
             default_certificate: None,
             hosts: HostMap::default(),
             tls_hosts: HostMap::default(),
+            confined: ConfinedNamespaces::default(),
+            owners: Arc::default(),
         }
     }
 
@@ -310,6 +317,7 @@ impl Port {
             let found = host.rules.iter().find(|rule| {
                 rule.path.matches(key)
                     && applies(&rule.scope)
+                    && !self.intrudes(rule, host, request.host)
                     && request
                         .only_namespace
                         .is_none_or(|only| *rule.route.origin.namespace == *only)
@@ -328,6 +336,22 @@ impl Port {
         }
 
         None
+    }
+
+    /// Returns whether `rule` of `entry` would give a deployer the requests for another's `host`.
+    fn intrudes(&self, rule: &Rule, entry: &VirtualHost, host: &str) -> bool {
+        let origin = &rule.route.origin;
+        if !self.confined.contains(origin) || !self.owners.is_foreign(host, &origin.namespace) {
+            return false;
+        }
+
+        // The builder has checked the rules of the owner's own entry.
+        let owned = self.owned_host(host);
+        let is_checked = owned.is_some_and(|owned| std::ptr::eq(owned, entry))
+            && entry.owner.as_deref() == self.owners.of_name_or_wildcard(host);
+
+        let user = rule.host_user(owned.is_some_and(|owned| owned.is_for_ingress));
+        !is_checked && self.owners.is_foreign(host, &user.namespace)
     }
 
     /// Returns the namespace of the Ingress or route that gets a request, unless its rule is for any
@@ -372,9 +396,18 @@ impl Port {
             is_allowed && matches!(tls.mode, TlsMode::Https) && tls.client_auth.is_none()
         };
 
+        // The builder has checked the entries for the name itself.
+        let intrudes = move |tls: &TlsHost| {
+            tls.hostname != host
+                && self.confined.contains(&tls.origin)
+                && self.owners.is_foreign(host, &tls.origin.namespace)
+        };
         let all = move || {
-            self.tls_hosts.matches(host).flat_map(|(entries, is_nested)| {
-                entries.iter().filter(move |tls| !(is_nested && tls.origin.is_ingress()))
+            self.tls_hosts.matches(host).flat_map(move |(entries, is_nested)| {
+                entries
+                    .iter()
+                    .filter(move |tls| !(is_nested && tls.origin.is_ingress()))
+                    .filter(move |tls| !intrudes(tls))
             })
         };
         all().filter(is_own).chain(all().filter(move |tls| !is_own(tls) && is_harmless(tls)))
@@ -465,6 +498,12 @@ enum Standing {
 }
 
 impl Rule {
+    /// Returns the object that needs the right to the host name. A Gateway lets the routes of other
+    /// namespaces use its names, but not those that Ingresses use.
+    fn host_user(&self, is_ingress_host: bool) -> &Origin {
+        if is_ingress_host { &self.route.origin } else { &self.scope.origin }
+    }
+
     /// Returns whether the rule admits only some clients, by their address or their identity.
     pub(crate) fn restricts_access(&self) -> bool {
         self.scope.client_auth.is_some()

@@ -28,7 +28,6 @@ const KEY_PURPOSE: &str = "objects";
 
 const MANAGER_LABEL: &str = "app.kubernetes.io/managed-by";
 const GRANT_MANAGER: &str = "ironclad-access";
-const CONFINED_LABEL: &str = "access.ironclad.io/confined";
 const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
 
 /// The most JSON in one point. A restore holds it in memory.
@@ -281,8 +280,10 @@ pub async fn create_workloads(
     let name = text(&first["metadata"]["namespace"]);
     let live: Namespace = cluster.client.get("", name).await?;
 
-    let had_deployer =
-        saved.labels.as_ref().is_some_and(|labels| labels.contains_key(CONFINED_LABEL));
+    let had_deployer = saved
+        .labels
+        .as_ref()
+        .is_some_and(|labels| labels.contains_key(well_known::labels::CONFINED));
     let level = live.metadata.labels.as_ref().and_then(|labels| labels.get(ENFORCE_LABEL));
     if had_deployer && level.is_none() {
         outcome.failures.push(format!(

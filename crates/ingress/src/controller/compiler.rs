@@ -23,7 +23,7 @@ use crate::inputs::secrets::DataRef;
 use crate::inputs::topology::Topology;
 use crate::inputs::{Inputs, Sources};
 use crate::routing::builder::{Problems, TableBuilder};
-use crate::routing::ownership::{Claim, Holders, Records};
+use crate::routing::ownership::{Claim, ConfinedNamespaces, Holders, Records};
 use crate::routing::{Origin, RoutingTable, SocketId};
 use crate::writes::{Change, Write};
 use crate::{gateway, ingresses};
@@ -156,6 +156,7 @@ impl Compiler {
             records.entry(namespace.as_str().into()).or_default().insert(Claim::host(host));
         }
         output.builder.holders = Holders::new(records, std::mem::take(&mut self.held));
+        output.builder.confined = ConfinedNamespaces::read(core);
 
         let sources = Sources {
             core,

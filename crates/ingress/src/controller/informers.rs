@@ -14,7 +14,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use kinds::host::{DaemonState, Host};
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
-use well_known::ingress_nodes;
+use well_known::{ingress_nodes, labels};
 
 use super::compiler::{ClusterView, owned_ingresses};
 use crate::config::{Config, Role};
@@ -242,11 +242,15 @@ impl Informers {
             .kind::<Service>(InformerSpec::all())
             .kind::<EndpointSlice>(InformerSpec::all().index(SERVICE_INDEX, service_key_index))
             .kind::<Node>(InformerSpec::all().project(&nodes::FIELDS))
+            .kind::<Namespace>(
+                InformerSpec::all().labels(labels::CONFINED).project(&["metadata.labels"]),
+            )
             .kind(secret_spec)
             .start_with_fast_reconnect(&self.ctx);
 
         // Any Service may take or free one of the hosts' ports.
         self.wake_on(&core, "Service", |_| true);
+        self.wake_on(&core, "Namespace", |_| true);
         self.wake_on(&core, "Node", |change| {
             change.old_as().map(NodeInfo::of) != change.new_as().map(NodeInfo::of)
         });

@@ -83,6 +83,11 @@ impl Api {
         self.put(kind, namespace, "web", json!({"spec": spec}));
     }
 
+    fn confine(&mut self, namespace: &str) {
+        let labels = json!({well_known::labels::CONFINED: "true"});
+        self.put("Namespace", "", namespace, json!({"metadata": {"labels": labels}}));
+    }
+
     /// Creates a Gateway with one listener for all namespaces, and its Service with `node_port`.
     fn put_gateway(&mut self, namespace: &str, protocol: &str, port: u16, node_port: u16) {
         let all = json!({"namespaces": {"from": "All"}});
@@ -124,7 +129,7 @@ impl Api {
         let slices = InformerSpec::all().index(SERVICE_INDEX, service_key_index);
         let view = ClusterView {
             base: cache!(Ingress, IngressClass, CustomResourceDefinition),
-            core: Some(self.add::<EndpointSlice>(cache!(Service, Secret, Node), slices)),
+            core: Some(self.add::<EndpointSlice>(cache!(Service, Secret, Node, Namespace), slices)),
             gateway_api: cache!(
                 GatewayClass,
                 Gateway,
@@ -175,14 +180,15 @@ impl Api {
     }
 }
 
-/// Checks that a new process derives the same sockets and status from the saved objects.
+/// Checks that a new process derives the same sockets, route and status from the saved objects.
 fn assert_survives_saving(view: &ClusterView) {
     let outcome = |view: &ClusterView| {
         let output =
             compiler("n1").compile(view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);
         let changes = output.writes.iter().map(|write| &write.change);
         let statuses = changes.filter(|change| matches!(change, Change::Status { .. }));
-        format!("{:?} {:?}", output.table.ports.keys(), Vec::from_iter(statuses))
+        let sockets = output.table.ports.keys();
+        format!("{sockets:?} {:?} {:?}", find_serving(&output.table), Vec::from_iter(statuses))
     };
     let expected = outcome(view);
 
@@ -214,8 +220,12 @@ fn route(parent: Value, host: &str, method: Option<&str>) -> Value {
     json!({"parentRefs": [parent], "hostnames": [host], "rules": [{"matches": matches}]})
 }
 
-/// Returns the namespace that gets `GET /app` for [`HOST`].
 fn serving(table: &RoutingTable) -> String {
+    find_serving(table).expect("a rule matches")
+}
+
+/// Returns the namespace that gets `GET /app` for [`HOST`].
+fn find_serving(table: &RoutingTable) -> Option<String> {
     let headers = HeaderMap::new();
     let query = RouteQuery {
         host: HOST,
@@ -225,7 +235,8 @@ fn serving(table: &RoutingTable) -> String {
         headers: &headers,
         only_namespace: None,
     };
-    table.ports[&SocketId::Http].find(query).unwrap().unwrap().route.origin.namespace.to_string()
+    let rule = table.ports.get(&SocketId::Http)?.find(query).unwrap()?;
+    Some(rule.route.origin.namespace.to_string())
 }
 
 #[test]
@@ -256,6 +267,124 @@ fn path_stays_with_its_holder_across_restarts() {
         assert!(api.0.keys().all(|(_, key)| key.name != "ironclad-routes-victim"));
         api.put_spec("Ingress", "victim", contested.clone());
         assert_eq!(serving(&api.restart()), "tenant", "{contested}");
+    }
+}
+
+#[test]
+fn deployer_gets_no_request_for_the_site_of_another_namespace() {
+    for (site, attack) in [
+        (ingress(HOST, "/"), ingress(HOST, "/app")),
+        (ingress("*.victim.test", "/"), ingress(HOST, "/")),
+        (ingress("*.victim.test", "/"), ingress("*.victim.test", "/app")),
+        // The site has no rule for the request.
+        (ingress(HOST, "/api"), ingress("*.victim.test", "/")),
+        (ingress(HOST, "/api"), ingress("", "/")),
+        (ingress(HOST, "/api"), json!({"defaultBackend": backend()})),
+        // It has no rule on this port.
+        (json!({"tls": [{"hosts": [HOST], "secretName": "tls"}]}), ingress("", "/")),
+    ] {
+        for (is_confined, shares_hosts) in [(false, "false"), (true, "false"), (true, "true")] {
+            let mut api = Api::new();
+            api.put_spec("Ingress", "victim", site.clone());
+            if is_confined {
+                api.confine("tenant");
+            }
+            api.restart();
+
+            let metadata = json!({"annotations": {"ironclad.io/share-hosts": shares_hosts}});
+            api.put("Ingress", "tenant", "web", json!({"metadata": metadata, "spec": attack}));
+            for _ in 0..2 {
+                let is_taken = find_serving(&api.restart()).as_deref() == Some("tenant");
+                assert_eq!(is_taken, !is_confined, "{site} {attack}");
+            }
+        }
+    }
+}
+
+#[test]
+fn deployer_supplies_no_certificate_for_the_site_of_another_namespace() {
+    for name in [HOST, "*.victim.test"] {
+        for is_confined in [false, true] {
+            let mut api = Api::new();
+            api.put_spec("Ingress", "victim", ingress(HOST, "/"));
+            if is_confined {
+                api.confine("tenant");
+            }
+            api.restart();
+
+            api.put_spec(
+                "Ingress",
+                "tenant",
+                json!({"tls": [{"hosts": [name], "secretName": "tls"}]}),
+            );
+            let table = api.restart();
+            let mut offered = table.ports[&SocketId::Https].tls_hosts(HOST);
+            assert_eq!(
+                offered.any(|tls| &*tls.origin.namespace == "tenant"),
+                !is_confined,
+                "{name}"
+            );
+        }
+    }
+}
+
+#[test]
+fn deployers_wildcard_owns_no_later_name_in_a_domain_that_others_use() {
+    let mut api = Api::new();
+    api.confine("tenant");
+    api.confine("victim");
+    api.put_spec("Ingress", "victim", ingress("blog.victim.test", "/"));
+    api.restart();
+    api.put_spec("Ingress", "tenant", ingress("*.victim.test", "/"));
+    api.restart();
+
+    api.put("Ingress", "victim", "later", json!({"spec": ingress(HOST, "/")}));
+    assert_eq!(serving(&api.restart()), "victim");
+}
+
+#[test]
+fn deployer_does_not_supply_the_default_certificate() {
+    let data = json!({
+        "tls.crt": ByteString(include_bytes!("../../tests/shop.crt").to_vec()),
+        "tls.key": ByteString(include_bytes!("../../tests/shop.key").to_vec()),
+    });
+    for is_confined in [false, true] {
+        let mut api = Api::new();
+        if is_confined {
+            api.confine("tenant");
+        }
+        api.put("Secret", "tenant", "tls", json!({"type": "kubernetes.io/tls", "data": data}));
+        api.put_spec(
+            "Ingress",
+            "tenant",
+            json!({"defaultBackend": backend(), "tls": [{"secretName": "tls"}]}),
+        );
+
+        let table = api.restart();
+        assert_eq!(table.ports[&SocketId::Https].default_certificate.is_some(), !is_confined);
+    }
+}
+
+#[test]
+fn confined_namespace_keeps_its_own_sites_and_those_that_it_shared() {
+    for own in [ingress(HOST, "/"), ingress("*.victim.test", "/"), ingress("", "/")] {
+        let mut api = Api::new();
+        api.confine("tenant");
+        api.put("Ingress", "tenant", "api", json!({"spec": ingress(HOST, "/api")}));
+        api.put_spec("Ingress", "tenant", own);
+        assert_eq!(serving(&api.restart()), "tenant");
+    }
+
+    let mut api = Api::new();
+    api.put_spec("Ingress", "victim", ingress(HOST, "/"));
+    api.restart();
+    api.put_spec("Ingress", "tenant", ingress(HOST, "/blog"));
+    api.restart();
+
+    api.confine("tenant");
+    api.put("Ingress", "tenant", "later", json!({"spec": ingress(HOST, "/app")}));
+    for _ in 0..2 {
+        assert_eq!(serving(&api.restart()), "tenant");
     }
 }
 

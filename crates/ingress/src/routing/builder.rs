@@ -6,7 +6,7 @@ use std::sync::Arc;
 use client::Key;
 
 use super::hostname::parent_wildcard;
-use super::ownership::{Claim, Holders, HostOwners, HostUsers};
+use super::ownership::{Claim, ConfinedNamespaces, Holders, HostOwners, HostUsers};
 use super::route::Route;
 use super::tls::Certificate;
 use super::{
@@ -93,6 +93,7 @@ pub(crate) struct TableBuilder {
     pub(crate) socket_users: BTreeMap<SocketId, Vec<Arc<Origin>>>,
     pub(crate) certificates: BTreeMap<Key, CertificateUse>,
     pub(crate) holders: Holders,
+    pub(crate) confined: ConfinedNamespaces,
     ports: BTreeMap<SocketId, Port>,
     rules: Vec<PendingRule>,
     rule_counts: HashMap<Arc<str>, usize>,
@@ -185,13 +186,19 @@ impl TableBuilder {
         self.streams.push((socket, route));
     }
 
-    /// Offers a certificate for the unknown server names on the hosts' HTTPS port.
+    /// Offers a certificate for the unknown server names on the hosts' HTTPS port. A deployer's is
+    /// not taken, because the sites of other namespaces would get it.
     pub(crate) fn add_default_certificate(
         &mut self,
         origin: &Arc<Origin>,
         certificate: Arc<Certificate>,
     ) {
-        self.holders.request(&Claim::default_certificate(), origin);
+        let claim = Claim::default_certificate();
+        if self.confined.contains(origin) && !self.holders.has_held(&claim, &origin.namespace) {
+            return;
+        }
+
+        self.holders.request(&claim, origin);
         self.default_certificates.push((origin.clone(), certificate));
     }
 
@@ -211,12 +218,17 @@ impl TableBuilder {
     }
 
     /// Moves the ports into `table`, and leaves the problems, the certificates and the holders.
-    pub(crate) fn finish(&mut self, table: &mut RoutingTable) -> HostOwners {
-        let owners = HostOwners::new(&self.host_users, &mut self.holders);
+    pub(crate) fn finish(&mut self, table: &mut RoutingTable) -> Arc<HostOwners> {
+        self.confined.disown_wildcards(&mut self.host_users, &self.holders);
+        let owners = Arc::new(HostOwners::new(&self.host_users, &mut self.holders));
         self.place_rules(&owners, table.settings.reserve_hosts);
         self.place_tls_hosts(&owners, table.settings.reserve_hosts);
         self.place_port_defaults();
         table.ports = std::mem::take(&mut self.ports);
+        for (_, port) in table.ports.iter_mut().filter(|(socket, _)| socket.is_shared()) {
+            port.confined = self.confined.clone();
+            port.owners = owners.clone();
+        }
 
         for (secret, usage) in &mut self.certificates {
             let foreign: BTreeSet<String>;
@@ -239,14 +251,18 @@ impl TableBuilder {
     }
 
     fn place_rules(&mut self, owners: &HostOwners, reserves_hosts: bool) {
+        let mut is_ingress_host = HashMap::new();
         let mut admitted = Vec::new();
         for PendingRule { socket, hostname, rule } in std::mem::take(&mut self.rules) {
             let is_reserved = reserves_hosts && socket.is_shared();
 
-            // A Gateway lets other namespaces use its host names, but not those of Ingresses.
-            let is_for_ingress = is_reserved && self.is_owned_through_ingress(&hostname, owners);
-            let user = if is_for_ingress { &rule.route.origin } else { &rule.scope.origin };
-            if is_reserved && owners.is_foreign(&hostname, &user.namespace) {
+            let is_for_ingress = *is_ingress_host
+                .entry(hostname.clone())
+                .or_insert_with(|| self.is_owned_through_ingress(&hostname, owners));
+            let user = rule.host_user(is_for_ingress);
+
+            let is_foreign = socket.is_shared() && owners.is_foreign(&hostname, &user.namespace);
+            if is_foreign && (is_reserved || self.is_kept_off(&hostname, &rule.route.origin)) {
                 let message = format!(
                     "{hostname} is reserved for another namespace, which used it or a wildcard for it first."
                 );
@@ -269,6 +285,13 @@ impl TableBuilder {
         }
 
         self.rank_rules(&admitted);
+    }
+
+    /// Returns whether `origin` must stay off another namespace's host. A namespace that shared the
+    /// host before it was confined goes on sharing it: to drop only its new rules could expose a path
+    /// that they protect.
+    fn is_kept_off(&self, hostname: &str, origin: &Origin) -> bool {
+        self.confined.contains(origin) && !self.holders.has_shared_host(hostname, &origin.namespace)
     }
 
     /// Gives each host its rules, best match first, and reports the paths that others hold.
@@ -359,7 +382,8 @@ impl TableBuilder {
                     owner.is_some_and(|owner| declared.contains(&(name.clone(), owner.into())))
                 });
 
-                if reserves_hosts || owner_has_tls || !matches!(mode, TlsMode::Https) {
+                let is_reserved = reserves_hosts || self.is_kept_off(hostname, origin);
+                if is_reserved || owner_has_tls || !matches!(mode, TlsMode::Https) {
                     let message = format!(
                         "Another namespace serves {hostname}, so its TLS settings are used for it."
                     );

@@ -7,7 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use client::Cache;
+use k8s_openapi::api::core::v1::Namespace;
 use serde::{Deserialize, Serialize};
+use well_known::labels::CONFINED;
 
 use super::hostname::parent_wildcard;
 use super::{Origin, PathMatch, SocketId};
@@ -41,7 +44,12 @@ impl Claim {
             PathMatch::Regex { regex, .. } => format!("pattern {}", regex.as_str()),
             PathMatch::Fallback => "default".to_owned(),
         };
-        Self(format!("path {} {hostname} {path}", socket_name(socket)))
+        Self(Self::start_of_paths(socket, hostname).0 + &path)
+    }
+
+    /// The text that the claims on all paths of a host start with.
+    fn start_of_paths(socket: SocketId, hostname: &str) -> Self {
+        Self(format!("path {} {hostname} ", socket_name(socket)))
     }
 
     /// The TLS connections with this server name.
@@ -129,6 +137,16 @@ impl Holders {
         self.tenure(claim, namespace) != Tenure::None
     }
 
+    /// Returns whether `namespace` had a path of `hostname` on the hosts' ports before this compilation.
+    pub(super) fn has_shared_host(&self, hostname: &str, namespace: &str) -> bool {
+        let start = Claim::start_of_paths(SocketId::Http, hostname);
+        let has_path = |records: &Records| {
+            let next = records.get(namespace).and_then(|held| held.range(&start..).next());
+            next.is_some_and(|claim| claim.0.starts_with(&start.0))
+        };
+        has_path(&self.recorded) || has_path(&self.remembered)
+    }
+
     /// Returns whether only other namespaces had `claim` before this compilation.
     pub(crate) fn was_foreign(&self, claim: &Claim, namespace: &str) -> bool {
         let mut all = self.recorded.values().chain(self.remembered.values());
@@ -168,6 +186,52 @@ impl Holders {
             records.entry(namespace).or_default().insert(claim);
         }
         records
+    }
+}
+
+/// The namespaces that have had a deployer. For them, the host names of all others are reserved.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ConfinedNamespaces(Arc<BTreeSet<String>>);
+
+impl ConfinedNamespaces {
+    pub(crate) fn read(cache: &Cache) -> Self {
+        // A preview of Ingresses has no Namespaces.
+        if !cache.has_kind("Namespace") {
+            return Self::default();
+        }
+
+        let mut namespaces = cache.list::<Namespace>();
+        namespaces.retain(|namespace| {
+            namespace.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(CONFINED))
+        });
+        let names = namespaces.iter().filter_map(|namespace| namespace.metadata.name.clone());
+        Self(Arc::new(names.collect()))
+    }
+
+    pub(super) fn contains(&self, origin: &Origin) -> bool {
+        self.0.contains(&*origin.namespace)
+    }
+
+    /// Keeps a deployer's new wildcard from owning the future names of a domain that others use.
+    pub(super) fn disown_wildcards(&self, users: &mut HostUsers, holders: &Holders) {
+        let mut below = HashMap::<String, BTreeSet<Arc<str>>>::new();
+        for (host, origins) in users.iter() {
+            if let Some(wildcard) =
+                parent_wildcard(host).filter(|wildcard| users.contains_key(wildcard))
+            {
+                let namespaces = origins.iter().map(|origin| origin.namespace.clone());
+                below.entry(wildcard).or_default().extend(namespaces);
+            }
+        }
+
+        for (wildcard, namespaces) in below {
+            let claim = Claim::host(&wildcard);
+            users.entry(wildcard).or_default().retain(|origin| {
+                !self.contains(origin)
+                    || holders.has_held(&claim, &origin.namespace)
+                    || namespaces.iter().all(|namespace| *namespace == origin.namespace)
+            });
+        }
     }
 }
 
@@ -220,8 +284,11 @@ impl HostOwners {
 
     /// Returns whether `host` has an owner other than `namespace`.
     pub(crate) fn is_foreign(&self, host: &str, namespace: &str) -> bool {
-        let owner = self.get(host).or_else(|| self.get(&parent_wildcard(host)?));
-        owner.is_some_and(|owner| owner != namespace)
+        self.of_name_or_wildcard(host).is_some_and(|owner| owner != namespace)
+    }
+
+    pub(super) fn of_name_or_wildcard(&self, host: &str) -> Option<&str> {
+        self.get(host).or_else(|| self.get(&parent_wildcard(host)?))
     }
 
     /// Returns whether a certificate for `name` would be valid for a host of another namespace.

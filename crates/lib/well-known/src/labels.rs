@@ -8,3 +8,7 @@ pub const VOLUME_NODE: &str = "ironclad.io/node";
 
 /// Marks the scratch namespace of a rehearsal, which is not backed up. The value is its original.
 pub const REHEARSAL: &str = "ironclad.io/rehearsal-of";
+
+/// Marks a namespace that has had a deployer. It gets no access to the hosts, nor to the sites of
+/// other namespaces.
+pub const CONFINED: &str = "access.ironclad.io/confined";

@@ -88,7 +88,9 @@ impl KindVisitor for Saver<'_> {
         _: InformerSpec<T>,
         is_used: Filter<T>,
     ) -> serde_json::Result<()> {
-        let mut caches = self.view.core.iter().chain([&self.view.base, &self.view.gateway_api]);
+        // `core` comes last, because it has only some of the Namespaces.
+        let mut caches =
+            [&self.view.base, &self.view.gateway_api].into_iter().chain(&self.view.core);
         let Some(cache) = caches.find(|cache| cache.has_kind(T::KIND)) else { return Ok(()) };
 
         let namespaces = self.snapshot.0.entry(T::KIND.to_owned()).or_default();

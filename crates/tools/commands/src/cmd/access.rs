@@ -191,10 +191,7 @@ async fn prepare_for_deployer(
     }
 
     eprintln!("Namespace {namespace} rejects privileged pods and host paths, also yours.");
-    eprintln!(
-        "note: the deployer can add paths to the sites of other namespaces, unless the hosts set \
-         ingress.reserve_hosts = true."
-    );
+    eprintln!("It cannot use the host names of other namespaces, unless it shares them already.");
     for path in survey.linked_paths() {
         eprintln!("note: the deployer can read {}.", escape_terminal(&path.to_string_lossy()));
     }

@@ -13,11 +13,9 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use serde_json::json;
 use tokio::time::Instant;
 use well_known::annotations::HOST_PORTS;
+use well_known::labels::CONFINED;
 
 pub(super) const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
-
-/// Selects a namespace for the policy, and keeps `compose up` from giving its pods a folder to write to.
-pub(crate) const CONFINED_LABEL: &str = "access.ironclad.io/confined";
 
 const POLICY_NAME: &str = "ironclad-confined-namespaces";
 
@@ -26,7 +24,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) fn has_confined_label(namespace: &Namespace) -> bool {
-    namespace.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(CONFINED_LABEL))
+    namespace.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(CONFINED))
 }
 
 pub(super) fn labelled_level(namespace: &Namespace) -> Option<Level> {
@@ -65,7 +63,7 @@ pub(super) async fn confine(client: &Client, name: &str) -> anyhow::Result<bool>
     }
 
     apply_policy(client).await?;
-    set_label(CONFINED_LABEL, Some("true")).await?;
+    set_label(CONFINED, Some("true")).await?;
     Ok(true)
 }
 
@@ -128,7 +126,7 @@ async fn apply_policy(client: &Client) -> anyhow::Result<()> {
         "metadata": {"name": POLICY_NAME},
         "spec": {
             "matchConstraints": {
-                "namespaceSelector": {"matchExpressions": [{"key": CONFINED_LABEL, "operator": "Exists"}]},
+                "namespaceSelector": {"matchExpressions": [{"key": CONFINED, "operator": "Exists"}]},
                 "resourceRules": [
                     {"apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"], "operations": ["CREATE"]},
                     {"apiGroups": [""], "apiVersions": ["v1"], "resources": ["services"], "operations": ["CREATE", "UPDATE", "DELETE"]},

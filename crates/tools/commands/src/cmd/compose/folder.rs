@@ -16,7 +16,6 @@ use well_known::annotations::{FOLDER, LinkedFolder};
 use super::deployed::{Deployed, LiveObject};
 use super::state::ProjectState;
 use super::upload::claim_binds;
-use crate::cmd::access::confinement::CONFINED_LABEL;
 use crate::cmd::restore::poll;
 
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
@@ -101,7 +100,11 @@ pub(super) async fn check_no_new_writes(
             "a deployer of this namespace could write to {} as root, so nothing was changed. Mount it with \
              ':ro', or use a named volume. To accept that, run '{}'",
             bind.source.display(),
-            shell::command!("kubectl label namespace {} {}-", deployed.namespace(), CONFINED_LABEL)
+            shell::command!(
+                "kubectl label namespace {} {}-",
+                deployed.namespace(),
+                well_known::labels::CONFINED
+            )
         );
     }
     Ok(())
