@@ -83,6 +83,16 @@ rejected 'port 8000 cannot be published' ironclad compose -p second up --upload
 rejected 'which something else uses' with 'name: kube-system' up
 prints '*deployment/visitor would be configured*+*workingDir: /tmp*' with 'services: {visitor: {working_dir: /tmp}}' up --dry-run
 
+step "a restart that cannot get a port stops nothing"
+ironclad compose stop web
+kubectl create service loadbalancer squatter --tcp 8000
+eventually prints '?*' field '.status.loadBalancer.ingress[0].ip' service squatter
+before=$(pods)
+rejected 'port 8000 cannot be published' ironclad compose restart
+prints "$before" pods
+kubectl delete service squatter
+ironclad compose start web
+
 step "a release that fails returns to the one before, and two at once do not interleave"
 VISITOR='echo no configuration; exit 1' rejected 'no configuration' ironclad compose up visitor
 prints '*RolledBack*visitor has failed*' ironclad compose releases
