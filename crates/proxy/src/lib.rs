@@ -355,7 +355,8 @@ fn start_informers(config: &Config, client: Client, ctx: &Context) -> Cache {
 
     if config.host_ports {
         let local_pods = InformerSpec::all().fields(&format!("spec.nodeName={}", config.node_name));
-        builder = builder.kind::<Pod>(local_pods.project(&host_ports::POD_FIELDS));
+        builder =
+            builder.kind::<Pod>(local_pods.skip_undecodable().project(&host_ports::POD_FIELDS));
     }
     builder.start(ctx)
 }

@@ -14,7 +14,9 @@ use apimachinery::selector::LabelSelector;
 use client::Key;
 use client::plan::object_reference;
 use k8s_openapi::api::core::v1::{Namespace, ObjectReference, Pod, PodIP, PodSpec, PodStatus};
-use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
+use k8s_openapi::api::networking::v1::{
+    NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use well_known::ingress_nodes;
@@ -197,6 +199,15 @@ pub(crate) fn ingress_controller_pod(addresses: impl Iterator<Item = IpAddr>) ->
     Pod { metadata, spec: Some(PodSpec::default()), status: Some(status) }
 }
 
+/// Returns a policy that denies all traffic to and from the pods of `namespace`.
+pub(crate) fn deny_all_policy(namespace: &str) -> NetworkPolicy {
+    let metadata =
+        meta::ObjectMeta { namespace: Some(namespace.to_owned()), ..meta::ObjectMeta::default() };
+    let policy_types = Some(vec!["Ingress".to_owned(), "Egress".to_owned()]);
+    let spec = NetworkPolicySpec { policy_types, ..NetworkPolicySpec::default() };
+    NetworkPolicy { metadata, spec: Some(spec) }
+}
+
 fn is_ingress_controller(pod: &Pod) -> bool {
     pod.metadata.uid.as_deref() == Some(INGRESS_CONTROLLER_UID)
 }
@@ -257,7 +268,7 @@ fn index_key(object: &meta::ObjectMeta, label: Option<(&String, &String)>) -> St
     label.map_or_else(|| namespace.to_owned(), |(key, value)| format!("{namespace}/{key}={value}"))
 }
 
-fn is_on_node(pod: &Pod, node: &str) -> bool {
+pub(crate) fn is_on_node(pod: &Pod, node: &str) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node)
 }
 

@@ -2,11 +2,16 @@
 //!
 //! Pods and namespaces are watched only once the first policy exists, so clusters without policies
 //! pay nothing.
+//!
+//! An object that the API server cannot decode must not stop the controller: after a reboot, the
+//! node would have no rules at all.
 
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::client::Scope;
 use client::ingress_ports::is_ingress_node;
 use client::{Cache, Client, EventType, InformerSpec, Recorder};
 use daemon::{Backoff, Context};
@@ -16,7 +21,8 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use crate::config::{DualStackCidrs, ProxyMode};
 use crate::model::{Cidr, to_family_cidr};
 use crate::network_policy::{
-    CompiledPolicies, diff, index_keys_for_node, ingress_controller_pod, required_label,
+    CompiledPolicies, deny_all_policy, diff, index_keys_for_node, ingress_controller_pod,
+    is_on_node, required_label,
 };
 use crate::pod_network::{gateway_address, pod_cidrs};
 use crate::predicates::{notify_on_change, same_node, same_pod};
@@ -27,6 +33,9 @@ use crate::proxier::nftables::{self, IpFamily};
 const LABEL_INDEX: &str = "label";
 const RETRY_INITIAL: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// How often policies are listed while an undecodable one prevents their watch.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Changes within this window are batched into one sync.
 const BATCH_WINDOW: Duration = Duration::from_millis(5);
@@ -64,19 +73,80 @@ struct AppliedPolicies<A> {
     node_cidr: Option<Cidr<A>>,
 }
 
-/// Starts the informers for everything that the rules depend on.
+/// Supplies the policies, from an informer or else from lists.
+struct PolicySource {
+    client: Client,
+    cache: Cache,
+}
+
+impl PolicySource {
+    fn start(client: Client, ctx: &Context) -> Self {
+        let spec = InformerSpec::all().index(LABEL_INDEX, required_label);
+        let cache = Cache::builder(client.clone()).kind::<NetworkPolicy>(spec).start(ctx);
+        Self { client, cache }
+    }
+
+    fn needs_polling(&self) -> bool {
+        self.cache.has_undecodable::<NetworkPolicy>()
+    }
+
+    /// While each sync lists the policies, changes of pods must not make syncs more frequent.
+    fn batch_window(&self) -> Duration {
+        if self.needs_polling() { POLL_INTERVAL } else { BATCH_WINDOW }
+    }
+
+    fn is_ready(&self) -> bool {
+        self.needs_polling() || self.cache.is_synced()
+    }
+
+    fn has_policies(&self) -> bool {
+        self.needs_polling() || self.cache.count::<NetworkPolicy>() > 0
+    }
+
+    /// Returns the policies that may select one of `pods` on `node`. An undecodable policy could be
+    /// any, so it isolates its whole namespace.
+    async fn candidates(
+        &self,
+        node: &str,
+        pods: &[Arc<Pod>],
+    ) -> anyhow::Result<Vec<Arc<NetworkPolicy>>> {
+        if !self.needs_polling() {
+            return Ok(candidate_policies(&self.cache, node, pods));
+        }
+
+        let namespaces: BTreeSet<&str> = pods
+            .iter()
+            .filter(|pod| is_on_node(pod, node))
+            .filter_map(|pod| pod.metadata.namespace.as_deref())
+            .collect();
+
+        let mut policies = Vec::new();
+        for namespace in namespaces {
+            let scope = Scope { namespace: namespace.to_owned(), ..Scope::default() };
+            match self.client.list::<NetworkPolicy>(&scope).await {
+                Ok((listed, _)) => policies.extend(listed.into_iter().map(Arc::new)),
+                Err(error) if error.is_storage_read_error() => {
+                    tracing::warn!(%error, namespace, "denying all traffic of a namespace");
+                    policies.push(Arc::new(deny_all_policy(namespace)));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(policies)
+    }
+}
+
+/// Starts the informers for what policies select. An absent pod or namespace is allowed nothing.
 fn start_informers(client: Client, ctx: &Context) -> Cache {
     Cache::builder(client)
-        .kind::<NetworkPolicy>(InformerSpec::all().index(LABEL_INDEX, required_label))
-        .kind::<Pod>(InformerSpec::all().project(&POD_FIELDS))
-        .kind::<Namespace>(InformerSpec::all().project(&["metadata"]))
-        .kind::<Node>(InformerSpec::all().project(&["metadata.labels", "spec"]))
+        .kind::<Pod>(InformerSpec::all().skip_undecodable().project(&POD_FIELDS))
+        .kind::<Namespace>(InformerSpec::all().skip_undecodable().project(&["metadata"]))
+        .kind::<Node>(InformerSpec::all().skip_undecodable().project(&["metadata.labels", "spec"]))
         .start(ctx)
 }
 
-/// Notifies `wake` of each change that can affect the rules.
+/// Notifies `wake` of each change in `cache` that can affect the rules.
 fn notify_on_policy_inputs(cache: &Cache, wake: &tokio::sync::watch::Sender<()>) {
-    notify_on_change::<NetworkPolicy>(cache, wake, |old, new| old.spec == new.spec);
     notify_on_change::<Pod>(cache, wake, same_pod);
     notify_on_change::<Namespace>(cache, wake, |old, new| {
         old.metadata.labels == new.metadata.labels
@@ -91,30 +161,29 @@ fn notify_on_policy_inputs(cache: &Cache, wake: &tokio::sync::watch::Sender<()>)
 /// # Errors
 /// Fails if an informer stops.
 pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyhow::Result<()> {
-    let name = &local.node;
-    let mode = local.mode;
-    let policy_cache =
-        Cache::builder(client.clone()).kind::<NetworkPolicy>(InformerSpec::all()).start(&ctx);
-    let mut changes = policy_cache.changes();
+    let source = PolicySource::start(client.clone(), &ctx);
+    let mut policy_changes = source.cache.changes();
 
-    tokio::select! {
-        () = ctx.shutdown.cancelled() => return Ok(()),
-        () = policy_cache.wait_for_sync() => {}
+    while !source.is_ready() {
+        tokio::select! {
+            () = ctx.shutdown.cancelled() => return Ok(()),
+            changed = policy_changes.changed() => changed?,
+        }
     }
 
-    if policy_cache.count::<NetworkPolicy>() == 0 {
+    if !source.has_policies() {
         // Remove rules that a previous run left for policies deleted since.
         ctx.tasks.spawn_blocking(move || remove_rules(local.pod_cidrs)).await??;
     }
 
-    while policy_cache.count::<NetworkPolicy>() == 0 {
+    while !source.has_policies() {
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
-            changed = changes.changed() => changed?,
+            changed = policy_changes.changed() => changed?,
         }
     }
 
-    if mode == ProxyMode::Userspace {
+    if local.mode == ProxyMode::Userspace {
         tracing::warn!(
             "in userspace mode, Service traffic comes from the node and bypasses \
              NetworkPolicies"
@@ -136,6 +205,7 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
 
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
+        policy_changes.mark_unchanged();
         if local.table.take_damage() {
             ipv4 = None;
             ipv6 = None;
@@ -143,16 +213,16 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
 
         let sync_all = async {
             if local.pod_cidrs.ipv4.is_some() {
-                sync_family(&cache, name, mode, &local.events, &mut ipv4, &ctx).await?;
+                sync_family(&cache, &source, &local, &mut ipv4, &ctx).await?;
             }
             if local.pod_cidrs.ipv6.is_some() {
-                sync_family(&cache, name, mode, &local.events, &mut ipv6, &ctx).await?;
+                sync_family(&cache, &source, &local, &mut ipv6, &ctx).await?;
             }
 
             anyhow::Ok(())
         };
 
-        let mut wait = None;
+        let mut wait = source.needs_polling().then_some(POLL_INTERVAL);
         match sync_all.await {
             Ok(()) => {
                 local.table.set_programmed();
@@ -169,9 +239,13 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
             () = ctx.shutdown.cancelled() => {}
             () = tokio::time::sleep(wait.unwrap_or(Duration::MAX)) => {}
             () = local.table.damaged() => {}
+            changed = policy_changes.changed() => {
+                changed?;
+                tokio::time::sleep(source.batch_window()).await;
+            }
             changed = changes.changed() => {
                 changed?;
-                tokio::time::sleep(BATCH_WINDOW).await;
+                tokio::time::sleep(source.batch_window()).await;
             }
         }
     }
@@ -182,24 +256,26 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
 /// Syncs the rules of one IP family.
 async fn sync_family<A: IpFamily>(
     cache: &Cache,
-    node: &str,
-    mode: ProxyMode,
-    events: &Recorder,
+    source: &PolicySource,
+    local: &PolicyNode,
     applied: &mut Option<AppliedPolicies<A>>,
     ctx: &Context,
 ) -> anyhow::Result<()> {
+    let node = &local.node;
+    let mode = local.mode;
+
     let mut pods = cache.list::<Pod>();
     for node in cache.list::<Node>().iter().filter(|node| is_ingress_node(node)) {
         let addresses = pod_cidrs(node).into_iter().map(gateway_address);
         pods.push(Arc::new(ingress_controller_pod(addresses)));
     }
 
-    let policies =
-        CompiledPolicies::new(&candidate_policies(cache, node, &pods), &pods, &cache.list(), node);
+    let candidates = source.candidates(node, &pods).await?;
+    let policies = CompiledPolicies::new(&candidates, &pods, &cache.list(), node);
 
     for (key, policy) in &policies.truncated {
         if applied.as_ref().is_none_or(|old| !old.policies.truncated.contains_key(key)) {
-            events.record(
+            local.events.record(
                 policy.clone(),
                 EventType::Warning,
                 "NetworkPolicyTooLarge",
@@ -208,9 +284,11 @@ async fn sync_family<A: IpFamily>(
         }
     }
 
+    // Without the CIDR, unknown pods are not blocked. So it outlasts an undecodable Node.
     let node_cidr = cache
         .get::<Node>("", node)
-        .and_then(|node| pod_cidrs(&node).into_iter().find_map(to_family_cidr));
+        .and_then(|node| pod_cidrs(&node).into_iter().find_map(to_family_cidr))
+        .or_else(|| applied.as_ref()?.node_cidr);
 
     let old = applied.take();
     let new = AppliedPolicies { policies, node_cidr };

@@ -42,6 +42,7 @@ mod races;
 mod restart;
 mod sctp;
 mod traffic_policy;
+mod undecodable;
 
 use netns::{MAC, Netns, TIMEOUT, connect, ip, probe, probe_many};
 
@@ -133,6 +134,15 @@ pub(crate) fn trials() -> Vec<Trial> {
             missing.clone(),
             ("root_modes_no_packet_bypasses_policies_being_replaced", || {
                 in_new_netns(restart::no_packet_bypasses_policy);
+                Ok(())
+            }),
+        ),
+        (
+            missing.clone(),
+            ("root_modes_policies_hold_despite_undecodable_objects", || {
+                in_new_netns(undecodable::other_namespaces_keep_their_policies);
+                in_new_netns(undecodable::policy_isolates_its_namespace_until_it_is_deleted);
+                in_new_netns(undecodable::absent_pod_is_blocked_even_without_its_node);
                 Ok(())
             }),
         ),

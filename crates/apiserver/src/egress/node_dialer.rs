@@ -50,7 +50,11 @@ impl NodeDialer {
         let policies =
             self.cache.resource("networkpolicies").list(&format!("{}/", meta::namespace(pod)), "");
         let policies = Vec::from_iter(policies.into_iter().map(|(_, entry)| entry.parsed()));
-        if !network_policy::admits(&policies, pod, self.source, address.port()) {
+
+        // An undecodable policy may be the one that isolates the pod.
+        let prefix = format!("/registry/networkpolicies/{}/", meta::namespace(pod));
+        let is_complete = self.cache.undecodable.check_prefix(&prefix).is_ok();
+        if !is_complete || !network_policy::admits(&policies, pod, self.source, address.port()) {
             let source = self.source;
             let destination = format!("{}/{uid}/{address}/direct", self.instance);
             return Dialer::new(destination, move || dial_isolated_pod(address, source));
@@ -150,4 +154,26 @@ async fn dial_isolated_pod(address: SocketAddr, source: IpAddr) -> anyhow::Resul
              Add an ipBlock with {source} to one of them"
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn undecodable_policy_closes_the_tunnel_to_the_pods_of_its_namespace() {
+        let address = SocketAddr::from(([10, 244, 0, 5], 443));
+        let pod =
+            apimachinery::codec::json::parse(br#"{"metadata":{"namespace":"shop"}}"#).unwrap();
+        let cache = Arc::new(WatchCache::new(["networkpolicies".to_owned()]));
+        let tunnels = Tunnels::new("server".to_owned());
+        let dialer = Arc::new(NodeDialer::new(cache.clone(), tunnels, [192, 0, 2, 1].into()));
+        let through_tunnel = dialer.pod_dialer(&pod, address);
+
+        cache.undecodable.insert_damaged("/registry/networkpolicies/shop2/closed");
+        assert_eq!(dialer.pod_dialer(&pod, address), through_tunnel);
+
+        cache.undecodable.insert_damaged("/registry/networkpolicies/shop/closed");
+        assert_ne!(dialer.pod_dialer(&pod, address), through_tunnel);
+    }
 }

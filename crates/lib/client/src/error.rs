@@ -79,6 +79,12 @@ impl Error {
         matches!(self, Self::Transport(_) | Self::Api { code: 503, .. })
     }
 
+    /// Returns whether the server cannot decode a stored object that the request needs (KEP-3926).
+    #[must_use]
+    pub fn is_storage_read_error(&self) -> bool {
+        self.reason() == "StorageReadError"
+    }
+
     /// Returns whether the request was forbidden.
     #[must_use]
     pub fn is_forbidden(&self) -> bool {

@@ -521,6 +521,13 @@ impl Cache {
         self.informers.values().all(|informer| informer.store.read().has_synced())
     }
 
+    /// Returns whether the informer for `T` is empty or stale, because the server cannot decode one
+    /// of the objects. [`Self::changes`] is notified when this starts and ends.
+    #[must_use]
+    pub fn has_undecodable<T: Object>(&self) -> bool {
+        self.informer(T::KIND).store.read().has_undecodable
+    }
+
     /// Waits until every informer has completed its initial list.
     pub async fn wait_for_sync(&self) {
         wait_until(&self.notifiers.listed, || self.is_synced()).await;
@@ -710,6 +717,12 @@ impl Informer {
                     continue;
                 }
                 Err(error) => {
+                    if matches!(&error, WatchError::Request(error) if error.is_storage_read_error())
+                    {
+                        self.store.write().has_undecodable = true;
+                        notifiers.changes.send_modify(|n| *n += 1);
+                    }
+
                     let failure = Some((from_revision, error.to_string()));
                     if retry == Retry::Backoff || failure != logged_failure {
                         tracing::info!(kind = self.name, from_revision, %error, "watch failed");

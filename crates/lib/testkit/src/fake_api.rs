@@ -14,7 +14,7 @@
 //! let client = Client::new(api.channel(), "test");
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -45,6 +45,7 @@ struct State {
     revision: i64,
     id_counter: u64,
     objects: BTreeMap<Id, Value>,
+    undecodable: BTreeSet<Id>,
     history: Vec<HistoryEntry>,
     oldest_revision: i64,
     epoch: u64,
@@ -91,6 +92,12 @@ impl FakeApi {
         state.store(id, object);
         drop(state);
         self.changes.send_modify(|n| *n += 1);
+    }
+
+    /// Adds an object that fails the lists and new watches that include it, until it is removed.
+    pub fn put_undecodable(&self, group: &str, resource: &str, namespace: &str, name: &str) {
+        let id = (format!("{group}/{resource}"), namespace.to_owned(), name.to_owned());
+        self.lock().undecodable.insert(id);
     }
 
     /// Removes an object, as if some other client had.
@@ -175,6 +182,7 @@ impl State {
     }
 
     fn remove(&mut self, id: &Id) -> Option<Value> {
+        self.undecodable.remove(id);
         let mut object = self.objects.remove(id)?;
         self.revision += 1;
         object["metadata"]["resourceVersion"] = json!(self.revision.to_string());
@@ -186,6 +194,14 @@ impl State {
         self.history.push(HistoryEntry { revision, kind, id, object: object.clone(), before });
 
         Some(object)
+    }
+
+    fn check_decodable(&self, resource: &str, namespace: &str) -> Result<(), Status> {
+        let is_listed = |id: &Id| id.0 == resource && (namespace.is_empty() || id.1 == namespace);
+        if self.undecodable.iter().any(is_listed) {
+            return Err(status_error(500, "StorageReadError", "cannot decode a stored value"));
+        }
+        Ok(())
     }
 
     fn get_or_not_found(&self, id: &Id) -> Result<Value, Status> {
@@ -364,6 +380,7 @@ impl Objects for FakeApi {
         let request = request.into_inner();
         let (resource, namespace, _) = id(request.key.as_ref())?;
         let state = self.lock();
+        state.check_decodable(&resource, &namespace)?;
 
         let items = state.objects.iter().filter(|(id, o)| {
             id.0 == resource
@@ -618,6 +635,9 @@ impl Watcher {
         let state = api.lock();
         if request.revision != 0 && request.revision < state.oldest_revision {
             return Err(status_error(410, "Expired", "too old resource version"));
+        }
+        if request.revision == 0 && !request.skip_undecodable {
+            state.check_decodable(&resource, &namespace)?;
         }
 
         let revision = request.revision;

@@ -65,7 +65,10 @@ pub(crate) struct TestNode {
 
 impl TestNode {
     pub(crate) fn start(config: proxy::Config) -> Self {
-        let api = FakeApi::new();
+        Self::start_on(FakeApi::new(), config)
+    }
+
+    pub(crate) fn start_on(api: FakeApi, config: proxy::Config) -> Self {
         let [web, isolated, client] = [5, 6, 7].map(|last| add_pod(&api, last));
         put_objects(&api, &web);
 

@@ -76,6 +76,13 @@ impl UndecodableKeys {
         self.0.write().insert(version.error.key.clone(), version);
     }
 
+    #[cfg(test)]
+    pub(crate) fn insert_damaged(&self, key: &str) {
+        let cause = DecodeFailure::Damaged(String::new());
+        let error = UndecodableValue { key: key.to_owned(), cause };
+        self.insert(UndecodableVersion { revision: 1, error });
+    }
+
     pub(super) fn replace(&self, versions: Vec<UndecodableVersion>) {
         *self.0.write() = versions
             .into_iter()

@@ -116,6 +116,8 @@ pub(crate) struct Store {
     indexes: Vec<Index>,
     revision: i64,
     synced: bool,
+    /// Whether a list has failed on an undecodable object since the last complete one.
+    pub(crate) has_undecodable: bool,
     /// Number of evictable objects parsed since the last `Store::evict_parsed`.
     newly_parsed: AtomicUsize,
     /// The keys seen since a relist began. All other objects are removed when it ends.
@@ -132,6 +134,7 @@ impl Store {
             indexes: indexes.into_iter().map(index).collect(),
             revision: 0,
             synced: false,
+            has_undecodable: false,
             newly_parsed: 0.into(),
             relist: None,
         }
@@ -241,6 +244,7 @@ impl Store {
         // After a restore, the list can be older than the previous one.
         self.revision = revision;
         self.synced = true;
+        self.has_undecodable = false;
 
         let Some(listed_keys) = self.relist.take() else { return Vec::new() };
         let removed: Vec<Arc<Key>> =
