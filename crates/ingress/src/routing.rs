@@ -23,6 +23,7 @@ pub(crate) mod htpasswd;
 mod legacy_certificates;
 pub(crate) mod ownership;
 pub mod path;
+pub(crate) mod reservations;
 pub(crate) mod route;
 pub(crate) mod template;
 pub(crate) mod tls;
@@ -317,7 +318,7 @@ impl Port {
             let found = host.rules.iter().find(|rule| {
                 rule.path.matches(key)
                     && applies(&rule.scope)
-                    && !self.intrudes(rule, host, request.host)
+                    && !self.violates_confinement(rule, host, request.host)
                     && request
                         .only_namespace
                         .is_none_or(|only| *rule.route.origin.namespace == *only)
@@ -339,7 +340,7 @@ impl Port {
     }
 
     /// Returns whether `rule` of `entry` would give a deployer the requests for another's `host`.
-    fn intrudes(&self, rule: &Rule, entry: &VirtualHost, host: &str) -> bool {
+    fn violates_confinement(&self, rule: &Rule, entry: &VirtualHost, host: &str) -> bool {
         let origin = &rule.route.origin;
         if !self.confined.contains(origin) || !self.owners.is_foreign(host, &origin.namespace) {
             return false;
@@ -397,7 +398,7 @@ impl Port {
         };
 
         // The builder has checked the entries for the name itself.
-        let intrudes = move |tls: &TlsHost| {
+        let violates_confinement = move |tls: &TlsHost| {
             tls.hostname != host
                 && self.confined.contains(&tls.origin)
                 && self.owners.is_foreign(host, &tls.origin.namespace)
@@ -407,7 +408,7 @@ impl Port {
                 entries
                     .iter()
                     .filter(move |tls| !(is_nested && tls.origin.is_ingress()))
-                    .filter(move |tls| !intrudes(tls))
+                    .filter(move |tls| !violates_confinement(tls))
             })
         };
         all().filter(is_own).chain(all().filter(move |tls| !is_own(tls) && is_harmless(tls)))

@@ -24,6 +24,7 @@ use crate::inputs::topology::Topology;
 use crate::inputs::{Inputs, Sources};
 use crate::routing::builder::{Problems, TableBuilder};
 use crate::routing::ownership::{Claim, ConfinedNamespaces, Holders, Records};
+use crate::routing::reservations::Reservations;
 use crate::routing::{Origin, RoutingTable, SocketId};
 use crate::writes::{Change, Write};
 use crate::{gateway, ingresses};
@@ -155,8 +156,13 @@ impl Compiler {
         for (host, namespace) in &host_owners {
             records.entry(namespace.as_str().into()).or_default().insert(Claim::host(host));
         }
-        output.builder.holders = Holders::new(records, std::mem::take(&mut self.held));
         output.builder.confined = ConfinedNamespaces::read(core);
+        output.builder.reservations = Reservations::read(&records, now);
+        if !output.builder.confined.is_empty() {
+            output.builder.reservations.renew(&self.held, now);
+            output.builder.reservations.renew(&records, now);
+        }
+        output.builder.holders = Holders::new(records, std::mem::take(&mut self.held));
 
         let sources = Sources {
             core,
@@ -215,6 +221,7 @@ impl Compiler {
         output.table.acme_thumbprint.clone_from(&acme_thumbprint);
         let owners = output.builder.finish(&mut output.table);
         self.held = std::mem::take(&mut output.builder.holders).into_records();
+        output.builder.reservations.add_unused_to(&mut self.held);
 
         if self.role == Role::Worker {
             output.missing_copies =
@@ -223,7 +230,9 @@ impl Compiler {
         }
 
         self.request_certificates(core, acme, &mut output);
-        host_owners.retain(|host, namespace| owners.get(host) == Some(namespace.as_str()));
+        host_owners.retain(|host, namespace| {
+            owners.get(host) == Some(namespace.as_str()) && !owners.is_unused(host)
+        });
         let desired = SharedState {
             settings,
             host_owners,

@@ -14,7 +14,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use serde_json::{Value, json};
 use well_known::ingress_nodes::{CONTROL_PLANE_LABEL, SECRET_COPY_TYPE};
 
-use super::compiler::{ClusterView, Compiler};
+use super::compiler::{ClusterView, Compilation, Compiler};
 use super::saved_state::snapshot::Snapshot;
 use crate::acme::AcmeStatus;
 use crate::config::Config;
@@ -27,6 +27,7 @@ use crate::routing::{RouteQuery, RoutingTable, SocketId, TlsMode};
 use crate::writes::Change;
 
 mod gateway;
+mod reservations;
 
 const HOST: &str = "app.victim.test";
 
@@ -119,6 +120,10 @@ impl Api {
 
     /// Compiles the objects, and makes the writes to Secrets, EndpointSlices and the Gateway API.
     fn compile(&mut self, compiler: &mut Compiler) -> RoutingTable {
+        self.compile_at(compiler, jiff::Timestamp::UNIX_EPOCH).table
+    }
+
+    fn compile_at(&mut self, compiler: &mut Compiler, now: jiff::Timestamp) -> Compilation {
         macro_rules! cache {
             ($($kind:ty),*) => {{
                 let cache = Cache::fake();
@@ -144,10 +149,10 @@ impl Api {
             failing_hosts: self.names_of("FailingHost"),
         };
 
-        let output = compiler.compile(&view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);
+        let mut output = compiler.compile(&view, &AcmeStatus::default(), now);
         assert_survives_saving(&view);
 
-        for write in output.writes {
+        for write in output.writes.drain(..) {
             let kind = match &*write.kind.resource {
                 "secrets" => "Secret",
                 "endpointslices" => "EndpointSlice",
@@ -167,7 +172,7 @@ impl Api {
                 other => panic!("{other:?}"),
             }
         }
-        output.table
+        output
     }
 
     /// Compiles in a new process, which knows only what is in the API.
@@ -367,7 +372,7 @@ fn deployer_does_not_supply_the_default_certificate() {
 
 #[test]
 fn confined_namespace_keeps_its_own_sites_and_those_that_it_shared() {
-    for own in [ingress(HOST, "/"), ingress("*.victim.test", "/"), ingress("", "/")] {
+    for own in [ingress(HOST, "/"), ingress("*.victim.test", "/")] {
         let mut api = Api::new();
         api.confine("tenant");
         api.put("Ingress", "tenant", "api", json!({"spec": ingress(HOST, "/api")}));

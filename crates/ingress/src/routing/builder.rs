@@ -7,6 +7,7 @@ use client::Key;
 
 use super::hostname::parent_wildcard;
 use super::ownership::{Claim, ConfinedNamespaces, Holders, HostOwners, HostUsers};
+use super::reservations::{RESERVATION_DAYS, Reservations};
 use super::route::Route;
 use super::tls::Certificate;
 use super::{
@@ -94,6 +95,8 @@ pub(crate) struct TableBuilder {
     pub(crate) certificates: BTreeMap<Key, CertificateUse>,
     pub(crate) holders: Holders,
     pub(crate) confined: ConfinedNamespaces,
+    /// Empty in a cluster without deployers.
+    pub(crate) reservations: Reservations,
     ports: BTreeMap<SocketId, Port>,
     rules: Vec<PendingRule>,
     rule_counts: HashMap<Arc<str>, usize>,
@@ -126,9 +129,31 @@ impl TableBuilder {
 
     /// Records that `origin` serves a host name or wildcard.
     pub(crate) fn claim(&mut self, hostname: &str, origin: &Arc<Origin>) {
+        self.claim_for_route(hostname, origin, origin);
+    }
+
+    /// Like [`Self::claim`], where `origin` may be the Gateway of another namespace's `route`.
+    fn claim_for_route(&mut self, hostname: &str, origin: &Arc<Origin>, route: &Origin) {
+        if origin.shares_hosts {
+            self.reservations.release(hostname, &origin.namespace);
+            return;
+        }
+
         // A wildcard such as `*.com` would take the names of everyone else.
         let is_too_wide = hostname.strip_prefix("*.").is_some_and(|parent| !parent.contains('.'));
-        if hostname.is_empty() || is_too_wide || origin.shares_hosts {
+        let matches_ips =
+            hostname.rsplit('.').next().is_some_and(|label| label.parse::<u8>().is_ok());
+        if hostname.is_empty() || is_too_wide || (matches_ips && self.confined.contains(origin)) {
+            return;
+        }
+
+        // A deployer is no candidate for another's name, and so cannot inherit it.
+        if self.confined.contains(route)
+            && let Some(last_owner) = self.reservations.of_name_or_wildcard(hostname)
+            && *last_owner != *origin.namespace
+            && *last_owner != *route.namespace
+            && !self.holders.has_held(&Claim::host(hostname), &origin.namespace)
+        {
             return;
         }
 
@@ -153,7 +178,7 @@ impl TableBuilder {
             return false;
         }
 
-        self.claim(hostname, &rule.scope.origin);
+        self.claim_for_route(hostname, &rule.scope.origin, origin);
         if !rule.conditions.is_empty() || matches!(rule.path, PathMatch::Regex { .. }) {
             let count = self
                 .pattern_counts
@@ -176,7 +201,7 @@ impl TableBuilder {
 
     /// Adds the TLS settings of a server name to an open port.
     pub(crate) fn add_tls_host(&mut self, socket: SocketId, host: TlsHost) {
-        self.claim(&host.hostname, &host.origin);
+        self.claim_for_route(&host.hostname, &host.origin, host.claimant());
         self.tls_hosts.push((socket, host));
     }
 
@@ -219,8 +244,14 @@ impl TableBuilder {
 
     /// Moves the ports into `table`, and leaves the problems, the certificates and the holders.
     pub(crate) fn finish(&mut self, table: &mut RoutingTable) -> Arc<HostOwners> {
-        self.confined.disown_wildcards(&mut self.host_users, &self.holders);
-        let owners = Arc::new(HostOwners::new(&self.host_users, &mut self.holders));
+        self.confined.disown_wildcards(&mut self.host_users, &self.reservations);
+        let owners = Arc::new(HostOwners::new(
+            &self.host_users,
+            &mut self.holders,
+            &self.reservations,
+            &self.confined,
+        ));
+        self.reject_unowned_hosts(&owners);
         self.place_rules(&owners, table.settings.reserve_hosts);
         self.place_tls_hosts(&owners, table.settings.reserve_hosts);
         self.place_port_defaults();
@@ -250,6 +281,32 @@ impl TableBuilder {
         owners
     }
 
+    /// Drops the deployers' rules for names without an owner. They would get the requests for the
+    /// hosts' IPs, or hold paths of the namespace that takes the name later.
+    fn reject_unowned_hosts(&mut self, owners: &HostOwners) {
+        const MESSAGE: &str = "In a namespace with a deployer, each rule needs a host name of its own: \
+            not a shared one, an IP address, or a wildcard that covers the names of others.";
+
+        let rejected: Vec<PendingRule>;
+        (rejected, self.rules) = std::mem::take(&mut self.rules).into_iter().partition(|pending| {
+            pending.socket.is_shared()
+                && owners.of_name_or_wildcard(&pending.hostname).is_none()
+                && self.is_denied_sharing(&pending.hostname, &pending.rule.scope.origin)
+        });
+
+        let is_default = |rule: &Rule| matches!(rule.path, PathMatch::Fallback);
+        let defaults = self.rules.iter().filter(|pending| is_default(&pending.rule));
+        let with_named_default: HashSet<&str> =
+            defaults.map(|pending| &*pending.rule.route.origin.key).collect();
+
+        for PendingRule { rule, .. } in rejected {
+            // A default backend still serves the host names of its own Ingress.
+            if !(is_default(&rule) && with_named_default.contains(&*rule.route.origin.key)) {
+                self.problems.add(&rule.route.origin, "HostRequired", MESSAGE);
+            }
+        }
+    }
+
     fn place_rules(&mut self, owners: &HostOwners, reserves_hosts: bool) {
         let mut is_ingress_host = HashMap::new();
         let mut admitted = Vec::new();
@@ -262,11 +319,13 @@ impl TableBuilder {
             let user = rule.host_user(is_for_ingress);
 
             let is_foreign = socket.is_shared() && owners.is_foreign(&hostname, &user.namespace);
-            if is_foreign && (is_reserved || self.is_kept_off(&hostname, &rule.route.origin)) {
+            if is_foreign && (is_reserved || self.is_denied_sharing(&hostname, &rule.route.origin))
+            {
                 let message = format!(
-                    "{hostname} is reserved for another namespace, which used it or a wildcard for it first."
+                    "{hostname} is reserved for another namespace, which uses it or a wildcard for it, \
+                     or did within {RESERVATION_DAYS} days."
                 );
-                self.problems.add(&rule.route.origin, "HostConflict", message);
+                self.problems.add(&rule.route.origin, "HostReserved", message);
                 continue;
             }
 
@@ -280,7 +339,16 @@ impl TableBuilder {
                 .map_or_else(|| rule.clone(), |path| Arc::new(Rule { path, ..Rule::clone(&rule) }));
 
             let claim = Claim::path(socket, &hostname, &rule.path);
-            self.holders.request_on_host(&claim, &rule.route.origin, host.owner.as_deref());
+            let host_owner = host.owner.clone();
+            if is_foreign && self.must_wait_for_owner(&claim, &hostname, &rule.route.origin, owners)
+            {
+                let message =
+                    format!("{hostname} gets no new paths while its owner does not use it.");
+                self.problems.add(&rule.route.origin, "HostReserved", message);
+                continue;
+            }
+
+            self.holders.request_on_host(&claim, &rule.route.origin, host_owner.as_deref());
             admitted.push((claim, PendingRule { socket, hostname, rule }));
         }
 
@@ -290,8 +358,22 @@ impl TableBuilder {
     /// Returns whether `origin` must stay off another namespace's host. A namespace that shared the
     /// host before it was confined goes on sharing it: to drop only its new rules could expose a path
     /// that they protect.
-    fn is_kept_off(&self, hostname: &str, origin: &Origin) -> bool {
+    fn is_denied_sharing(&self, hostname: &str, origin: &Origin) -> bool {
         self.confined.contains(origin) && !self.holders.has_shared_host(hostname, &origin.namespace)
+    }
+
+    /// Returns whether a deployer that shares a host asks for something that its absent owner may
+    /// have held.
+    fn must_wait_for_owner(
+        &self,
+        claim: &Claim,
+        hostname: &str,
+        origin: &Origin,
+        owners: &HostOwners,
+    ) -> bool {
+        self.confined.contains(origin)
+            && owners.is_unused(hostname)
+            && !self.holders.has_held(claim, &origin.namespace)
     }
 
     /// Gives each host its rules, best match first, and reports the paths that others hold.
@@ -374,6 +456,7 @@ impl TableBuilder {
         let mut admitted = Vec::new();
         for (socket, host) in hosts {
             let TlsHost { hostname, origin, mode, .. } = &host;
+            let claim = Claim::server_name(socket, hostname);
             if socket.is_shared() && owners.is_foreign(hostname, &origin.namespace) {
                 // Another namespace may add HTTPS to a host that has none, but never replace it.
                 let names = [Some(hostname.clone()), parent_wildcard(hostname)];
@@ -382,7 +465,9 @@ impl TableBuilder {
                     owner.is_some_and(|owner| declared.contains(&(name.clone(), owner.into())))
                 });
 
-                let is_reserved = reserves_hosts || self.is_kept_off(hostname, origin);
+                let is_reserved = reserves_hosts
+                    || self.is_denied_sharing(hostname, origin)
+                    || self.must_wait_for_owner(&claim, hostname, origin, owners);
                 if is_reserved || owner_has_tls || !matches!(mode, TlsMode::Https) {
                     let message = format!(
                         "Another namespace serves {hostname}, so its TLS settings are used for it."
@@ -392,7 +477,6 @@ impl TableBuilder {
                 }
             }
 
-            let claim = Claim::server_name(socket, hostname);
             self.holders.request_on_host(&claim, host.claimant(), owners.get(hostname));
             admitted.push((socket, host, claim));
         }

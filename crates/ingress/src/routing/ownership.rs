@@ -8,11 +8,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use client::Cache;
+use jiff::civil::Date;
 use k8s_openapi::api::core::v1::Namespace;
 use serde::{Deserialize, Serialize};
 use well_known::labels::CONFINED;
 
 use super::hostname::parent_wildcard;
+use super::reservations::Reservations;
 use super::{Origin, PathMatch, SocketId};
 
 /// Something that one namespace holds. Its text is stored, and so must not change.
@@ -24,6 +26,22 @@ impl Claim {
     /// A host name or wildcard. Only its owner gets a certificate for it.
     pub(crate) fn host(hostname: &str) -> Self {
         Self(format!("host {hostname}"))
+    }
+
+    /// The inverse of [`Self::host`].
+    pub(super) fn as_host(&self) -> Option<&str> {
+        self.0.strip_prefix("host ")
+    }
+
+    /// A host name or wildcard that its owner no longer uses. See [`Reservations`].
+    pub(super) fn reservation(hostname: &str, last_day: Date) -> Self {
+        Self(format!("former-host {hostname} until {last_day}"))
+    }
+
+    /// The inverse of [`Self::reservation`].
+    pub(super) fn as_reservation(&self) -> Option<(&str, Date)> {
+        let (hostname, last_day) = self.0.strip_prefix("former-host ")?.split_once(" until ")?;
+        Some((hostname, last_day.parse().ok()?))
     }
 
     /// The requests that `path` matches.
@@ -208,27 +226,33 @@ impl ConfinedNamespaces {
         Self(Arc::new(names.collect()))
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn contains(&self, origin: &Origin) -> bool {
         self.0.contains(&*origin.namespace)
     }
 
     /// Keeps a deployer's new wildcard from owning the future names of a domain that others use.
-    pub(super) fn disown_wildcards(&self, users: &mut HostUsers, holders: &Holders) {
+    pub(super) fn disown_wildcards(&self, users: &mut HostUsers, reservations: &Reservations) {
         let mut below = HashMap::<String, BTreeSet<Arc<str>>>::new();
-        for (host, origins) in users.iter() {
+        let used = users.iter().flat_map(|(host, origins)| {
+            origins.iter().map(move |origin| (host, &origin.namespace))
+        });
+        for (host, namespace) in used.chain(reservations.iter()) {
             if let Some(wildcard) =
                 parent_wildcard(host).filter(|wildcard| users.contains_key(wildcard))
             {
-                let namespaces = origins.iter().map(|origin| origin.namespace.clone());
-                below.entry(wildcard).or_default().extend(namespaces);
+                below.entry(wildcard).or_default().insert(namespace.clone());
             }
         }
 
         for (wildcard, namespaces) in below {
-            let claim = Claim::host(&wildcard);
+            let last_owner = reservations.get(&wildcard);
             users.entry(wildcard).or_default().retain(|origin| {
                 !self.contains(origin)
-                    || holders.has_held(&claim, &origin.namespace)
+                    || last_owner == Some(&*origin.namespace)
                     || namespaces.iter().all(|namespace| *namespace == origin.namespace)
             });
         }
@@ -242,12 +266,19 @@ pub(crate) type HostUsers = BTreeMap<String, Vec<Arc<Origin>>>;
 #[derive(Debug, Default)]
 pub(crate) struct HostOwners {
     all: HashMap<String, Arc<str>>,
+    /// The names that have an owner only through their reservation.
+    unused: BTreeSet<String>,
     /// The owners of the names below each wildcard. Two are enough to tell that one is foreign.
     below_wildcard: HashMap<String, Vec<Arc<str>>>,
 }
 
 impl HostOwners {
-    pub(super) fn new(users: &HostUsers, holders: &mut Holders) -> Self {
+    pub(super) fn new(
+        users: &HostUsers,
+        holders: &mut Holders,
+        reservations: &Reservations,
+        confined: &ConfinedNamespaces,
+    ) -> Self {
         let mut owners = Self::default();
         for (host, own_users) in users {
             // A wildcard serves the name too.
@@ -256,9 +287,16 @@ impl HostOwners {
 
             let claims = [Claim::host(host), Claim::host(&wildcard)];
             let first = candidates.min_by_key(|origin| {
-                let tenures =
+                let [of_name, of_wildcard] =
                     claims.each_ref().map(|claim| holders.tenure(claim, &origin.namespace));
-                (tenures, origin.created, origin.key.clone())
+                let is_new_owner = reservations.get(host) != Some(&*origin.namespace);
+                (
+                    of_name,
+                    of_name == Tenure::None && is_new_owner,
+                    of_wildcard,
+                    origin.created,
+                    origin.key.clone(),
+                )
             });
             let Some(first) = first else { continue };
             let namespace = &first.namespace;
@@ -268,18 +306,40 @@ impl HostOwners {
                 holders.request(&claims[0], first);
             }
             owners.all.insert(host.clone(), namespace.clone());
+            owners.add_below_wildcard(wildcard, namespace);
+        }
 
-            let below = owners.below_wildcard.entry(wildcard).or_default();
-            if below.len() < 2 && !below.contains(namespace) {
-                below.push(namespace.clone());
+        for (host, namespace) in reservations.iter() {
+            if owners.all.contains_key(host) {
+                continue;
+            }
+            owners.all.insert(host.clone(), namespace.clone());
+            owners.unused.insert(host.clone());
+
+            // An unused name denies a wildcard certificate only to deployers.
+            let wildcard = parent_wildcard(host).unwrap_or_default();
+            if owners.get(&wildcard).is_none_or(|owner| confined.0.contains(owner)) {
+                owners.add_below_wildcard(wildcard, namespace);
             }
         }
 
         owners
     }
 
+    fn add_below_wildcard(&mut self, wildcard: String, namespace: &Arc<str>) {
+        let below = self.below_wildcard.entry(wildcard).or_default();
+        if below.len() < 2 && !below.contains(namespace) {
+            below.push(namespace.clone());
+        }
+    }
+
     pub(crate) fn get(&self, host: &str) -> Option<&str> {
         self.all.get(host).map(Arc::as_ref)
+    }
+
+    /// Returns whether `host` is only reserved for its owner.
+    pub(crate) fn is_unused(&self, host: &str) -> bool {
+        self.unused.contains(host)
     }
 
     /// Returns whether `host` has an owner other than `namespace`.

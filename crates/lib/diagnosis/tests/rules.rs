@@ -458,6 +458,20 @@ fn protected_ingress_is_reported_and_never_moved_to_the_built_in_controller() {
 }
 
 #[test]
+fn ingress_with_rejected_rules_is_failing() {
+    for reason in ["HostReserved", "HostRequired"] {
+        let mut cluster = FakeCluster::default();
+        let ingress = cluster.add("Ingress.networking.k8s.io/shop/web", json!({}));
+        let event = json!({"involvedObject": {"uid": "web"}, "type": "Warning", "reason": reason, "message": "Rejected."});
+        cluster.add("Event/shop/1", event);
+
+        let result = diagnosis::diagnose(&cluster, &ingress, NOW).result;
+        assert_eq!(result.health, Health::Failing, "{reason}");
+        assert_eq!(result.summary, "has rules that are not served");
+    }
+}
+
+#[test]
 fn conflict_over_an_ingress_port_is_reported_while_it_lasts() {
     let event = |object: &str, reason: &str, message: &str| json!({"involvedObject": {"uid": object}, "type": "Warning", "reason": reason, "message": message});
     let mut cluster = FakeCluster::default();

@@ -31,15 +31,20 @@ const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 /// The controller's warnings that objects do not show, and what to do about each. They apply until
 /// it records the event `Resolved`.
-const CONTROLLER_WARNINGS: [(&str, &str); 7] = [
+const CONTROLLER_WARNINGS: [(&str, &str); 9] = [
     ("CertificateNotIssued", "See docs/operations/https.md#if-a-certificate-is-not-issued"),
     ("CertificateExpiring", "Renew it, or turn on ACME; see docs/operations/https.md"),
     ("AccessControlInvalid", "Correct the annotation, or the object that it names"),
     ("InvalidAnnotation", "Correct the annotation, or the object that it names"),
     ("InvalidPath", "Correct the path"),
     ("HostConflict", "Use another host name, or move this object into that namespace"),
+    ("HostReserved", "Use another host name; see docs/operations/ingress.md#release-a-host-name"),
+    ("HostRequired", "Give each rule a host name"),
     ("TooManyRules", "Use fewer host names and paths"),
 ];
+
+/// The warnings that mean that some or all rules get no request.
+const UNSERVED_REASONS: [&str; 3] = ["AccessControlInvalid", "HostReserved", "HostRequired"];
 
 /// How long an Ingress may lack an address before it needs attention.
 const ADDRESS_GRACE_SECONDS: i64 = 60;
@@ -80,6 +85,8 @@ pub(super) fn assess(cluster: &Cluster, ingress: &Object) -> Assessment {
     }
 
     let is_denied = warnings.iter().any(|finding| finding.reason == "AccessControlInvalid");
+    let has_rejected_rules =
+        warnings.iter().any(|finding| UNSERVED_REASONS.contains(&&*finding.reason));
     let has_expired = findings.iter().any(|finding| finding.reason == "CertificateExpired");
     findings.extend(
         warnings
@@ -88,6 +95,9 @@ pub(super) fn assess(cluster: &Cluster, ingress: &Object) -> Assessment {
     );
     if is_denied {
         return Assessment::new("is not served", findings);
+    }
+    if has_rejected_rules {
+        return Assessment::new("has rules that are not served", findings);
     }
 
     findings.extend(controller_warning(cluster, ingress, &spec));
@@ -130,7 +140,7 @@ pub(super) fn controller_warnings(cluster: &Cluster, object: &Object) -> Vec<Fin
 
         let cause = format!("{}.", text::clause(&event.message));
         let finding = Finding::new(reason, &object.reference, cause).events([event]).advice(advice);
-        Some(if *reason == "AccessControlInvalid" { finding } else { finding.degraded() })
+        Some(if UNSERVED_REASONS.contains(reason) { finding } else { finding.degraded() })
     });
     current.collect()
 }
