@@ -45,7 +45,7 @@ pub(crate) fn trials() -> Vec<Trial> {
                 run_in_namespaces(&format!("install_one_process {UPGRADE}"))
             }),
             ("root_services_report_frozen_daemons", || {
-                run_in_namespaces("install notice_frozen_daemons")
+                run_in_namespaces("install replace_frozen_dns notice_frozen_daemons")
             }),
             ("root_services_apply_and_revert_changes", || {
                 run_in_namespaces(&format!("install {CHANGES}"))

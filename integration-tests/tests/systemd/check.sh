@@ -186,6 +186,15 @@ survive_crash() {
     eventually ironclad status
 }
 
+# The watchdog of the other daemons fires no sooner than 15 seconds after they hang.
+replace_frozen_dns() {
+    local pid
+    pid=$(main_pid dns)
+    kill -STOP "$pid"
+    WAIT_SECONDS=14 eventually test ! -e "/proc/$pid"
+    eventually systemctl is-active ironclad-dns
+}
+
 # daemon_is DAEMON STATE: checks the Host's status.
 daemon_is() {
     ironclad get host vm -o "jsonpath={.status.daemons[?(@.name==\"$1\")].state}" | grep -x "$2"
@@ -199,10 +208,13 @@ notice_frozen_daemons() {
         pids+=("$(main_pid "$daemon")")
     done
 
+    # systemd could replace the DNS server before the host agent has reported it.
+    systemctl service-watchdogs no
     kill -STOP "${pids[@]}"
     for daemon in "${daemons[@]}"; do eventually daemon_is "$daemon" Failed; done
     kill -CONT "${pids[@]}"
     eventually daemon_is ingress Healthy
+    systemctl service-watchdogs yes
 
     # Without these, no Host can be read or written.
     pids=("$(main_pid store)" "$(main_pid apiserver)" "$(main_pid host-agent)")

@@ -25,7 +25,7 @@ macro_rules! templates {
 }
 
 /// The files of `deploy/systemd`, by their paths in the directory of units.
-const TEMPLATES: [(&str, &str); 18] = templates![
+const TEMPLATES: [(&str, &str); 19] = templates![
     "ironclad.target",
     "ironclad.service",
     "ironclad-.service.d/sandbox.conf",
@@ -36,6 +36,7 @@ const TEMPLATES: [(&str, &str); 18] = templates![
     "ironclad-containerd.service.d/service.conf",
     "ironclad-controller-manager.service",
     "ironclad-dns.service",
+    "ironclad-dns.service.d/watchdog.conf",
     "ironclad-host-agent.service",
     "ironclad-host-agent.service.d/sandbox.conf",
     "ironclad-ingress.service",
