@@ -399,11 +399,16 @@ impl<'a> Compiler<'a> {
     /// Records the hosts, and gives each alias that is no host to the first host that asks for it.
     fn collect_hosts(&mut self, all: &'a [ParsedIngress<'a>]) {
         let mains = || all.iter().filter(|ingress| ingress.annotations.canary.is_none());
+        let mut rule_hosts = HashSet::new();
         for ingress in mains() {
-            self.hosts.extend(ingress.rules().map(|(host, _)| (&*ingress.origin.namespace, host)));
+            for (host, _) in ingress.rules() {
+                self.hosts.insert((&*ingress.origin.namespace, host));
+                if !self.table.is_reserved_against(host, &ingress.origin) {
+                    rule_hosts.insert(host);
+                }
+            }
         }
 
-        let rule_hosts: HashSet<&str> = self.hosts.iter().map(|(_, host)| *host).collect();
         for ingress in mains().filter(|ingress| !ingress.annotations.aliases.is_empty()) {
             let namespace = &*ingress.origin.namespace;
             let Some(host) = ingress.hosts().pop_first() else { continue };

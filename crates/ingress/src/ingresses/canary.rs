@@ -22,6 +22,7 @@ impl<'a> Compiler<'a> {
         else {
             return self.add_rule(key.host, path, Vec::new(), scope, main);
         };
+        self.table.add_canary(key.host, &owner.origin, &ingress.origin);
 
         // Only the backend is the canary's own.
         let settings = if owner.annotations.protocol.is_some() { owner } else { ingress };

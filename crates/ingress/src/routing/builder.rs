@@ -105,6 +105,8 @@ pub(crate) struct TableBuilder {
     streams: Vec<(SocketId, Arc<Route>)>,
     default_certificates: Vec<(Arc<Origin>, Arc<Certificate>)>,
     host_users: HostUsers,
+    /// By the key of their main Ingress, and host name.
+    canaries: HashMap<(Arc<str>, String), Vec<Arc<Origin>>>,
 }
 
 impl TableBuilder {
@@ -148,10 +150,8 @@ impl TableBuilder {
         }
 
         // A deployer is no candidate for another's name, and so cannot inherit it.
-        if self.confined.contains(route)
-            && let Some(last_owner) = self.reservations.of_name_or_wildcard(hostname)
-            && *last_owner != *origin.namespace
-            && *last_owner != *route.namespace
+        if self.is_reserved_against(hostname, route)
+            && self.reservations.of_name_or_wildcard(hostname) != Some(&*origin.namespace)
             && !self.holders.has_held(&Claim::host(hostname), &origin.namespace)
         {
             return;
@@ -160,6 +160,35 @@ impl TableBuilder {
         let users = self.host_users.entry(hostname.to_owned()).or_default();
         if !users.last().is_some_and(|last| Arc::ptr_eq(last, origin)) {
             users.push(origin.clone());
+        }
+    }
+
+    /// Returns whether `origin` is a deployer's, and `hostname` was last another namespace's.
+    pub(crate) fn is_reserved_against(&self, hostname: &str, origin: &Origin) -> bool {
+        let last_owner = self.reservations.of_name_or_wildcard(hostname);
+        self.confined.contains(origin)
+            && last_owner.is_some_and(|owner| *owner != *origin.namespace)
+    }
+
+    /// Records that `canary` is served through the rules that `main` has for `hostname`.
+    pub(crate) fn add_canary(&mut self, hostname: &str, main: &Origin, canary: &Arc<Origin>) {
+        let canaries = self.canaries.entry((main.key.clone(), hostname.to_owned())).or_default();
+        canaries.push(canary.clone());
+    }
+
+    /// Reports a rejected rule of `origin` to it and to its canaries.
+    fn report_rejection(
+        &mut self,
+        hostname: &str,
+        origin: &Arc<Origin>,
+        reason: &'static str,
+        message: &str,
+    ) {
+        self.problems.add(origin, reason, message);
+
+        let canaries = self.canaries.remove(&(origin.key.clone(), hostname.to_owned()));
+        for canary in canaries.into_iter().flatten() {
+            self.problems.add(&canary, reason, message);
         }
     }
 
@@ -296,13 +325,13 @@ impl TableBuilder {
 
         let is_default = |rule: &Rule| matches!(rule.path, PathMatch::Fallback);
         let defaults = self.rules.iter().filter(|pending| is_default(&pending.rule));
-        let with_named_default: HashSet<&str> =
-            defaults.map(|pending| &*pending.rule.route.origin.key).collect();
+        let with_named_default: HashSet<Arc<str>> =
+            defaults.map(|pending| pending.rule.route.origin.key.clone()).collect();
 
-        for PendingRule { rule, .. } in rejected {
+        for PendingRule { hostname, rule, .. } in rejected {
             // A default backend still serves the host names of its own Ingress.
             if !(is_default(&rule) && with_named_default.contains(&*rule.route.origin.key)) {
-                self.problems.add(&rule.route.origin, "HostRequired", MESSAGE);
+                self.report_rejection(&hostname, &rule.route.origin, "HostRequired", MESSAGE);
             }
         }
     }
@@ -325,7 +354,7 @@ impl TableBuilder {
                     "{hostname} is reserved for another namespace, which uses it or a wildcard for it, \
                      or did within {RESERVATION_DAYS} days."
                 );
-                self.problems.add(&rule.route.origin, "HostReserved", message);
+                self.report_rejection(&hostname, &rule.route.origin, "HostReserved", &message);
                 continue;
             }
 
@@ -344,7 +373,7 @@ impl TableBuilder {
             {
                 let message =
                     format!("{hostname} gets no new paths while its owner does not use it.");
-                self.problems.add(&rule.route.origin, "HostReserved", message);
+                self.report_rejection(&hostname, &rule.route.origin, "HostReserved", &message);
                 continue;
             }
 
@@ -470,7 +499,7 @@ impl TableBuilder {
                     || self.must_wait_for_owner(&claim, hostname, origin, owners);
                 if is_reserved || owner_has_tls || !matches!(mode, TlsMode::Https) {
                     let message = format!(
-                        "Another namespace serves {hostname}, so its TLS settings are used for it."
+                        "{hostname} belongs to another namespace, so these TLS settings are not used for it."
                     );
                     self.problems.add(origin, "HostConflict", message);
                     continue;

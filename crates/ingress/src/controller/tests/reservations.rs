@@ -209,3 +209,37 @@ fn owner_releases_a_wildcard_by_sharing_it() {
     api.put_spec("Ingress", "tenant", ingress(HOST, "/"));
     assert_eq!(serving(&api.restart()), "tenant");
 }
+
+#[test]
+fn waiting_deployer_does_not_displace_a_recreated_alias() {
+    let mut site = https_site("main.victim.test");
+    site["metadata"]["annotations"]["nginx.ingress.kubernetes.io/server-alias"] = HOST.into();
+    let mut api = Api::new();
+    api.confine("tenant");
+    api.put("Ingress", "victim", "web", site.clone());
+    api.restart();
+
+    api.put_spec("Ingress", "tenant", ingress(HOST, "/"));
+    delete_site(&mut api);
+    api.restart();
+
+    api.put("Ingress", "victim", "web", site);
+    assert_eq!(serving(&api.restart()), "victim");
+}
+
+#[test]
+fn canary_is_told_that_its_host_is_reserved() {
+    let mut api = cluster_with_site(HOST);
+    let metadata = json!({"annotations": {"nginx.ingress.kubernetes.io/canary": "true"}});
+    api.put_spec("Ingress", "tenant", ingress(HOST, "/"));
+    api.put(
+        "Ingress",
+        "tenant",
+        "canary",
+        json!({"metadata": metadata, "spec": ingress(HOST, "/")}),
+    );
+
+    let output = api.compile_at(&mut compiler("n1"), day(0));
+    let mut problems = output.builder.problems.of("Ingress", &Key::new("tenant", "canary"));
+    assert!(problems.any(|problem| problem.reason == "HostReserved"));
+}

@@ -39,7 +39,7 @@ const CONTROLLER_WARNINGS: [(&str, &str); 9] = [
     ("InvalidPath", "Correct the path"),
     ("HostConflict", "Use another host name, or move this object into that namespace"),
     ("HostReserved", "Use another host name; see docs/operations/ingress.md#release-a-host-name"),
-    ("HostRequired", "Give each rule a host name"),
+    ("HostRequired", "Give each rule an exact host name, such as app.example.com"),
     ("TooManyRules", "Use fewer host names and paths"),
 ];
 
