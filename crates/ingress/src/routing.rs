@@ -16,6 +16,7 @@ use regex::Regex;
 use well_known::annotations::SHARE_HOSTS;
 
 pub(crate) mod builder;
+mod claim;
 pub(crate) mod filter;
 pub(crate) mod header_rules;
 pub(crate) mod hostname;

@@ -11,8 +11,8 @@ use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan as _};
 
+use super::claim::{Claim, Records};
 use super::hostname::parent_wildcard;
-use super::ownership::{Claim, Records};
 
 /// How long an unused name stays reserved.
 pub(super) const RESERVATION_DAYS: i32 = 30;
