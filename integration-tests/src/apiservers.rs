@@ -55,12 +55,7 @@ impl ApiServers {
         let pki = dir.path().join("pki").display().to_string();
         host::output(&binary_path("ironclad-pki")?.display().to_string(), &[&pki])?;
 
-        // Hold all listeners at once so that the ports are distinct.
-        let listeners: Vec<_> = (0..count + 2)
-            .map(|_| std::net::TcpListener::bind("127.0.0.1:0"))
-            .collect::<Result<_, _>>()?;
-        let ports: Vec<u16> =
-            listeners.iter().map(|l| Ok(l.local_addr()?.port())).collect::<std::io::Result<_>>()?;
+        let ports = (0..count + 2).map(|_| crate::ports::reserve()).collect::<Result<_, _>>()?;
         let servers = (0..count).map(|_| None).collect();
 
         Ok(Self { dir, ports, store: None, servers, settings: Vec::new() })

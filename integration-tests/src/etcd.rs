@@ -30,33 +30,14 @@ impl Drop for ChildGuard {
     }
 }
 
-/// Returns free loopback ports.
-///
-/// # Errors
-///
-/// Fails if binding fails.
-pub fn free_ports<const COUNT: usize>() -> anyhow::Result<[u16; COUNT]> {
-    // Hold all listeners at once so that the ports are distinct.
-    let mut listeners = Vec::new();
-    let mut ports = [0; COUNT];
-    for port in &mut ports {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
-        *port = listener.local_addr()?.port();
-        listeners.push(listener);
-    }
-
-    Ok(ports)
-}
-
 /// Starts etcd with its data under `dir` and returns its endpoint once it serves reads.
 ///
 /// # Errors
 ///
 /// Fails if it does not start.
 pub async fn start_etcd(dir: &Path) -> anyhow::Result<(ChildGuard, String)> {
-    let [client, peer] = free_ports()?;
-    let client = format!("http://127.0.0.1:{client}");
-    let peer = format!("http://127.0.0.1:{peer}");
+    let client = format!("http://127.0.0.1:{}", crate::ports::reserve()?);
+    let peer = format!("http://127.0.0.1:{}", crate::ports::reserve()?);
 
     let child = Command::new("etcd")
         .arg("--data-dir")
@@ -82,7 +63,7 @@ pub async fn start_etcd(dir: &Path) -> anyhow::Result<(ChildGuard, String)> {
 ///
 /// Fails if it cannot be spawned.
 pub fn start_store(dir: &Path, data: &str) -> anyhow::Result<(ChildGuard, String)> {
-    let [port] = free_ports()?;
+    let port = crate::ports::reserve()?;
     let listen = format!("client.listen=127.0.0.1:{port}");
     let child = Command::new(binary_path("ironclad-store")?)
         .args(["--set", data, "--set", &listen])

@@ -12,6 +12,7 @@ pub mod host;
 pub mod imports;
 pub mod load;
 pub mod netns;
+pub mod ports;
 pub mod power_cut;
 pub mod processes;
 pub mod sandbox;
@@ -88,10 +89,9 @@ impl Cluster {
     ///
     /// Fails if no directory or port is available.
     pub fn new() -> anyhow::Result<Self> {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
         Ok(Self {
             dir: tempfile::tempdir()?.keep(),
-            port: listener.local_addr()?.port(),
+            port: ports::reserve()?,
             has_node: false,
             extra_args: Vec::new(),
         })

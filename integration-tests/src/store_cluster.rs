@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use testkit::wait::eventually;
 
-use crate::{binary_path, host};
+use crate::{binary_path, host, ports};
 
 /// Timeout for any expected event. It is generous because the host may be busy.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,20 +37,16 @@ impl StoreCluster {
         let dir = tempfile::tempdir()?;
         generate_pki(&dir.path().join("pki"))?;
 
-        // Hold all listeners at once so that the ports are distinct.
-        let listeners: Vec<_> = (0..count * 2)
-            .map(|_| std::net::TcpListener::bind("127.0.0.1:0"))
-            .collect::<Result<_, _>>()?;
-        let ports: Vec<u16> =
-            listeners.iter().map(|l| Ok(l.local_addr()?.port())).collect::<std::io::Result<_>>()?;
-
-        let member = |ports: &[u16]| Member {
-            client: ports[0],
-            peer: ports[1],
-            settings: Vec::new(),
-            child: None,
-        };
-        Ok(Self { dir, members: ports.chunks(2).map(member).collect() })
+        let mut members = Vec::new();
+        for _ in 0..count {
+            members.push(Member {
+                client: ports::reserve()?,
+                peer: ports::reserve()?,
+                settings: Vec::new(),
+                child: None,
+            });
+        }
+        Ok(Self { dir, members })
     }
 
     /// Generates another CA with its own member certificates and returns their directory.
@@ -271,8 +267,11 @@ impl Drop for StoreCluster {
             }
         }
 
-        if std::thread::panicking() {
-            eprintln!("the members' logs were in {}", self.dir.path().display());
+        // The directory is deleted next. The test runner shows this only if the test has failed.
+        for index in 0..self.members.len() {
+            if let Ok(log) = self.log(index) {
+                eprintln!("the log of {}:\n{log}", Self::name(index));
+            }
         }
     }
 }

@@ -333,7 +333,8 @@ async fn full_priority_level_rejects_with_retry_after() {
 #[tokio::test]
 async fn connections_without_a_request_time_out() {
     let mut servers = ApiServers::prepare(1).unwrap();
-    let health = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let health =
+        std::net::SocketAddr::from(([127, 0, 0, 1], integration_tests::ports::reserve().unwrap()));
     let listen = format!("health.listen={health}");
     start_with(&mut servers, &[&listen, "connections.first_request_timeout_s=1"]).await;
 

@@ -255,7 +255,7 @@ impl Drop for S3Server {
 fn schedule_uploads() -> anyhow::Result<()> {
     let buckets = tempfile::tempdir()?;
     fs::create_dir(buckets.path().join("bucket"))?;
-    let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+    let address = format!("127.0.0.1:{}", integration_tests::ports::reserve()?);
     let s3_settings = format!(
         "[backup.s3]\nurl = 's3://bucket/lab'\nendpoint = 'http://{address}'\n\
          access_key_id = '{S3_KEY_ID}'\nsecret_access_key = '{S3_SECRET}'\n"

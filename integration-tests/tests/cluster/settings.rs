@@ -244,7 +244,8 @@ async fn etcd_over_tls() -> anyhow::Result<()> {
     let [ca, cert, key] =
         ["ca.crt", "etcd.crt", "etcd.key"].map(|f| pki.path(f).display().to_string());
 
-    let [client_port, peer_port] = etcd::free_ports()?;
+    let client_port = integration_tests::ports::reserve()?;
+    let peer_port = integration_tests::ports::reserve()?;
     let url = format!("https://127.0.0.1:{client_port}");
     let _etcd = ChildGuard(
         Command::new("etcd")

@@ -431,7 +431,7 @@ async fn snapshot_restores() -> anyhow::Result<()> {
     drop(members);
 
     // The restored store has every key and accepts writes.
-    let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+    let port = integration_tests::ports::reserve()?;
     let listen = format!("client.listen=127.0.0.1:{port}");
     let mut child = std::process::Command::new(&tool)
         .args(["--set", &data, "--set", &listen, "--set", "client.tls=none"])
