@@ -117,10 +117,16 @@ where
         () = wait_for_join_deadline(&ctx) => Ok(()),
     };
 
-    // A task's permanent failure is the cause of whatever `run` reported as it was interrupted.
-    match joined {
-        Err(error) if crate::PermanentError::is_cause_of(&error) => Err(error),
-        joined => run_result.and(joined),
+    exit_result(run_result, joined)
+}
+
+/// Combines the results of a daemon's startup and of its critical tasks. A task that fails during
+/// startup interrupts it, and only the task's error says why.
+fn exit_result(startup: anyhow::Result<()>, tasks: anyhow::Result<()>) -> anyhow::Result<()> {
+    match (startup, tasks) {
+        (_, Err(task)) if crate::PermanentError::is_cause_of(&task) => Err(task),
+        (Err(startup), Err(task)) => Err(startup.context(format!("{task:#}"))),
+        (startup, tasks) => startup.and(tasks),
     }
 }
 
@@ -155,4 +161,17 @@ fn print_help<C: Config>(name: &str) {
              environment\n(IRONCLAD_{env}__KEY, with __ between levels) and --set. Unknown keys \
              are errors."
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+
+    use super::*;
+
+    #[test]
+    fn interrupted_startup_reports_the_failed_task() {
+        let result = exit_result(Err(anyhow!("stopped")), Err(anyhow!("disk error")));
+        assert_eq!(format!("{:#}", result.unwrap_err()), "disk error: stopped");
+    }
 }
