@@ -17,7 +17,7 @@ const CONFIG_MAP: &str = "ironclad-dns";
 pub(crate) const CUSTOM_SOURCE: &str = "configmap/ironclad-dns";
 
 pub(crate) fn node_informer() -> InformerSpec<Node> {
-    InformerSpec::all().project(&["metadata.name", "status.addresses"])
+    InformerSpec::all().allow_partial_list(&[]).project(&["metadata.name", "status.addresses"])
 }
 
 pub(crate) fn config_map_informer() -> InformerSpec<ConfigMap> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use client::informer::service_key_index;
-use client::{Cache, Client, Executor, InformerSpec, Recorder};
+use client::{Cache, Client, Executor, InformerSpec, Key, Recorder};
 use daemon::{Backoff, Channel, Context, DaemonFuture};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -101,10 +101,16 @@ async fn run_server(config: &Config, channel: Channel, ctx: Context) -> anyhow::
         ctx.health.started();
     }
 
+    // If even this one is unreadable, as while a KMS is down, the saved zone is the better one.
+    let api_service = [Key::new("default", "kubernetes")];
     let cache = Cache::builder(client.clone())
-        .kind::<Namespace>(InformerSpec::all().project(&["metadata.name"]))
-        .kind::<Service>(InformerSpec::all())
-        .kind::<EndpointSlice>(InformerSpec::all().index(SERVICE_INDEX, service_key_index))
+        .kind::<Namespace>(InformerSpec::all().allow_partial_list(&[]).project(&["metadata.name"]))
+        .kind::<Service>(InformerSpec::all().allow_partial_list(&api_service))
+        .kind::<EndpointSlice>(
+            InformerSpec::all()
+                .allow_partial_list(&api_service)
+                .index(SERVICE_INDEX, service_key_index),
+        )
         .kind(hosts::node_informer())
         .kind(hosts::config_map_informer())
         .start_with_fast_reconnect(&ctx);

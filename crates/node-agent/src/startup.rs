@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use client::{Cache, Client, EventType, InformerSpec, Recorder};
+use client::{Cache, Client, EventType, InformerSpec, Key, Recorder};
 use daemon::metrics::{track_certificates, track_filesystem};
 use daemon::net::health_endpoints::{health_response, not_found};
 use daemon::net::optional_listener::OptionalListener;
@@ -83,7 +83,9 @@ pub(crate) async fn start_agent(
     let cache = Cache::builder(client.clone())
         .kind::<Pod>(InformerSpec::all().fields(&format!("spec.nodeName={name}")))
         .kind::<Node>(InformerSpec::all().fields(&format!("metadata.name={name}")))
-        .kind::<Service>(InformerSpec::all())
+        .kind::<Service>(
+            InformerSpec::all().allow_partial_list(&[Key::new("default", "kubernetes")]),
+        )
         .start(ctx);
 
     let host = MachineInfo::read(&config.data_dir);

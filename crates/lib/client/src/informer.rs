@@ -42,7 +42,7 @@ use tokio::sync::{Notify, watch};
 use wire::apiserver as pb;
 use wire::apiserver::watch_event::Type;
 
-use crate::client::{Client, Error, Key, Kind, Object, Scope};
+use crate::client::{Client, Error, Key, Kind, Object, OpenWatch, Scope};
 use store::{CachedObject, IndexFn, Store, StoreChange, Version};
 
 const INITIAL_WATCH_BACKOFF: Duration = Duration::from_millis(50);
@@ -55,19 +55,30 @@ const PROBE_BACKOFF_FACTOR: f64 = 1.05;
 /// these intervals.
 const EVICT_PARSED_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How often an informer that runs on a partial list checks whether it can get a complete one.
+const COMPLETE_LIST_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Configures the informer for one kind: its selectors, projection and indexes.
 pub struct InformerSpec<T> {
     scope: Scope,
     indexes: Vec<(&'static str, IndexFn)>,
     trim: fn(&mut T),
     compact: bool,
+    /// `None` if a partial list is not allowed.
+    required_in_partial_list: Option<Vec<Key>>,
 }
 
 impl<T: Object> InformerSpec<T> {
     /// Caches all objects of the kind.
     #[must_use]
     pub fn all() -> Self {
-        Self { scope: Scope::default(), indexes: Vec::new(), trim: |_| {}, compact: false }
+        Self {
+            scope: Scope::default(),
+            indexes: Vec::new(),
+            trim: |_| {},
+            compact: false,
+            required_in_partial_list: None,
+        }
     }
 
     /// Caches all objects of a kind that is numerous and rarely read. Idle objects are kept as JSON
@@ -103,6 +114,15 @@ impl<T: Object> InformerSpec<T> {
     #[must_use]
     pub fn skip_undecodable(mut self) -> Self {
         self.scope.skip_undecodable = true;
+        self
+    }
+
+    /// Follows the readable objects while the server cannot decode others, unless one of `required`
+    /// is among those. Unlike with [`Self::skip_undecodable`], a cached object keeps its last
+    /// readable version. Use this only if an absent object makes nothing be deleted or allowed.
+    #[must_use]
+    pub fn allow_partial_list(mut self, required: &[Key]) -> Self {
+        self.required_in_partial_list = Some(required.to_vec());
         self
     }
 
@@ -147,6 +167,7 @@ impl<T: Object> InformerSpec<T> {
             kind: Kind::of::<T>(),
             scope: std::mem::take(&mut self.scope),
             compact: self.compact,
+            required_in_partial_list: self.required_in_partial_list.take(),
             store: RwLock::new(self.into_store()),
             received_objects: AtomicU64::new(0),
             handlers: RwLock::default(),
@@ -261,6 +282,16 @@ enum WatchError {
     Request(#[from] Error),
     #[error("the server does not continue the event history of the last watch")]
     HistoryChanged,
+    #[error("the server can decode all objects again")]
+    Repaired,
+}
+
+/// Whether the list that started a watch has all objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Listing {
+    Complete,
+    /// See [`InformerSpec::allow_partial_list`].
+    Partial,
 }
 
 type EventHandler = Box<dyn Fn(&Delta<'_>) + Send + Sync>;
@@ -272,6 +303,8 @@ struct Informer {
     kind: Kind,
     scope: Scope,
     compact: bool,
+    /// `None` if a partial list is not allowed.
+    required_in_partial_list: Option<Vec<Key>>,
     store: RwLock<Store>,
     /// The number of watch events so far, without bookmarks.
     received_objects: AtomicU64,
@@ -429,7 +462,7 @@ impl Cache {
 
     /// Applies `event` as if it had arrived on the watch of `kind`.
     pub fn apply_event(&self, kind: &str, event: pb::WatchEvent) {
-        self.informer(kind).apply(event, &self.notifiers);
+        self.informer(kind).apply(event, Listing::Complete, &self.notifiers);
     }
 
     /// Returns the object with this namespace and name.
@@ -521,11 +554,11 @@ impl Cache {
         self.informers.values().all(|informer| informer.store.read().has_synced())
     }
 
-    /// Returns whether the informer for `T` is empty or stale, because the server cannot decode one
-    /// of the objects. [`Self::changes`] is notified when this starts and ends.
+    /// Returns whether the informer for `T` is incomplete or stale, because the server or this client
+    /// cannot decode one of the objects. [`Self::changes`] is notified when this starts and ends.
     #[must_use]
     pub fn has_undecodable<T: Object>(&self) -> bool {
-        self.informer(T::KIND).store.read().has_undecodable
+        self.informer(T::KIND).store.read().has_undecodable()
     }
 
     /// Waits until every informer has completed its initial list.
@@ -706,8 +739,8 @@ impl Informer {
                 .await;
 
             match result {
-                Err(WatchError::HistoryChanged) => {
-                    tracing::info!(kind = self.name, "the event history has changed, relisting");
+                Err(reason @ (WatchError::HistoryChanged | WatchError::Repaired)) => {
+                    tracing::info!(kind = self.name, %reason, "relisting");
                     self.store.write().begin_relist();
                     continue;
                 }
@@ -717,12 +750,6 @@ impl Informer {
                     continue;
                 }
                 Err(error) => {
-                    if matches!(&error, WatchError::Request(error) if error.is_storage_read_error())
-                    {
-                        self.store.write().has_undecodable = true;
-                        notifiers.changes.send_modify(|n| *n += 1);
-                    }
-
                     let failure = Some((from_revision, error.to_string()));
                     if retry == Retry::Backoff || failure != logged_failure {
                         tracing::info!(kind = self.name, from_revision, %error, "watch failed");
@@ -751,7 +778,7 @@ impl Informer {
         history_id: &mut Option<String>,
         backoff: &mut Backoff,
     ) -> Result<(), WatchError> {
-        let mut watch = client.open_watch(&self.kind, &self.scope, from_revision).await?;
+        let (mut watch, listing) = self.open_watch(client, notifiers, from_revision).await?;
         if retry == Retry::Probe {
             notifiers.server_reached.notify_waiters();
         }
@@ -765,18 +792,86 @@ impl Informer {
 
         self.watch_start_handlers.read().iter().for_each(|handler| handler());
 
-        while let Some(event) = watch.events.message().await.map_err(Error::from)? {
+        let mut repaired = std::pin::pin!(self.wait_until_listable(client));
+        loop {
+            let event = tokio::select! {
+                event = watch.events.message() => event.map_err(Error::from)?,
+                () = &mut repaired, if listing == Listing::Partial => return Err(WatchError::Repaired),
+            };
+            let Some(event) = event else { return Ok(()) };
+
+            if event.initial_done && listing == Listing::Partial {
+                self.keep_undecodable(client).await?;
+            }
+
             backoff.reset();
             if event.history_id != 0 {
                 *history_id = Some(event.history_id.to_string());
             }
-            self.apply(event, notifiers);
+            self.apply(event, listing, notifiers);
+        }
+    }
+
+    /// Opens a watch, and falls back to a partial list if that is allowed.
+    async fn open_watch(
+        &self,
+        client: &Client,
+        notifiers: &Notifiers,
+        from_revision: i64,
+    ) -> Result<(OpenWatch, Listing), Error> {
+        let resumes_partial_list = from_revision != 0 && self.store.read().is_list_failing;
+        let error = match client.open_watch(&self.kind, &self.scope, from_revision).await {
+            Ok(watch) if resumes_partial_list => return Ok((watch, Listing::Partial)),
+            Ok(watch) => return Ok((watch, Listing::Complete)),
+            Err(error) if error.is_storage_read_error() => error,
+            Err(error) => return Err(error),
+        };
+
+        self.store.write().is_list_failing = true;
+        notifiers.changes.send_modify(|n| *n += 1);
+
+        let Some(required) = &self.required_in_partial_list else { return Err(error) };
+        for key in required {
+            self.check_decodable(client, key).await?;
         }
 
+        tracing::warn!(kind = self.name, %error, "listing only the readable objects");
+        let scope = Scope { skip_undecodable: true, ..self.scope.clone() };
+        Ok((client.open_watch(&self.kind, &scope, from_revision).await?, Listing::Partial))
+    }
+
+    /// Succeeds if the object is readable or does not exist. It needs no permission but `watch`.
+    async fn check_decodable(&self, client: &Client, key: &Key) -> Result<(), Error> {
+        let fields = format!("metadata.name={}", key.name);
+        let scope = Scope { namespace: key.namespace.clone(), fields, ..Scope::default() };
+        client.open_watch(&self.kind, &scope, 0).await.map(drop)
+    }
+
+    /// Keeps the cached objects that a partial list has left out although they exist.
+    async fn keep_undecodable(&self, client: &Client) -> Result<(), Error> {
+        let unlisted = self.store.read().unlisted_keys();
+        for key in unlisted {
+            match self.check_decodable(client, &key).await {
+                Err(error) if error.is_storage_read_error() => {
+                    self.store.write().mark_undecodable(Key::clone(&key));
+                }
+                result => result?,
+            }
+        }
         Ok(())
     }
 
-    fn apply(&self, event: pb::WatchEvent, notifiers: &Notifiers) {
+    async fn wait_until_listable(&self, client: &Client) {
+        loop {
+            tokio::time::sleep(COMPLETE_LIST_INTERVAL).await;
+            if client.open_watch(&self.kind, &self.scope, 0).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    fn apply(&self, event: pb::WatchEvent, listing: Listing, notifiers: &Notifiers) {
+        let had_undecodable = self.store.read().has_undecodable();
         let kind = event.r#type();
         let object = event.object.unwrap_or_default();
         let revision = object.revision;
@@ -796,14 +891,19 @@ impl Informer {
                 match decoded {
                     Ok(parsed) => changes.extend(self.store.write().put(parsed, json, version)),
                     Err(error) => {
-                        tracing::warn!(kind = self.name, object.name, %error, "skipping object that failed to decode")
+                        tracing::warn!(kind = self.name, object.name, %error, "skipping object that failed to decode");
+                        self.store
+                            .write()
+                            .mark_undecodable(Key::new(object.namespace, object.name));
                     }
                 }
             }
         }
 
         if event.initial_done {
-            changes.extend(self.store.write().end_relist(revision));
+            let mut store = self.store.write();
+            store.is_list_failing = listing == Listing::Partial;
+            changes.extend(store.end_relist(revision));
         }
         for change in &changes {
             self.notify_handlers(change, event.initial_done);
@@ -813,7 +913,8 @@ impl Informer {
         }
 
         notifiers.progress.send_modify(|n| *n += 1);
-        if !changes.is_empty() || event.initial_done {
+        let has_undecodable = self.store.read().has_undecodable();
+        if !changes.is_empty() || event.initial_done || has_undecodable != had_undecodable {
             notifiers.changes.send_modify(|n| *n += 1);
         }
     }

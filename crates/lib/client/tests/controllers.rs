@@ -286,3 +286,63 @@ async fn status_batch_larger_than_one_grpc_message_is_split() -> anyhow::Result<
     assert!(results.iter().all(Result::is_ok), "{results:?}");
     Ok(())
 }
+
+fn start_partial_cache(api: &FakeApi) -> Cache {
+    Cache::builder(Client::new(api.channel(), "test"))
+        .kind(InformerSpec::<Pod>::all().allow_partial_list(&[Key::new("d", "required")]))
+        .start(&Context::new(CancellationToken::new()))
+}
+
+fn put_pod(api: &FakeApi, name: &str) {
+    api.put("", "pods", json!({"metadata": {"namespace": "d", "name": name}}));
+}
+
+async fn wait_for_pods(cache: &Cache, expected: &[&str]) {
+    let mut changes = cache.changes();
+    let expected: Vec<Key> = expected.iter().map(|name| Key::new("d", *name)).collect();
+    let matches = changes.wait_for(|_| cache.is_synced() && cache.keys("Pod") == expected);
+    assert!(tokio::time::timeout(TEST_TIMEOUT, matches).await.is_ok(), "{:?}", cache.keys("Pod"));
+}
+
+#[tokio::test]
+async fn partial_list_keeps_undecodable_objects_until_they_are_deleted() {
+    let api = FakeApi::new();
+    put_pod(&api, "damaged");
+    put_pod(&api, "deleted");
+    let cache = start_partial_cache(&api);
+    wait_for_pods(&cache, &["damaged", "deleted"]).await;
+
+    api.remove("", "pods", "d", "deleted");
+    api.remove("", "pods", "d", "damaged");
+    api.put_undecodable("", "pods", "d", "damaged");
+    put_pod(&api, "new");
+    api.expire();
+    api.close_watches();
+    wait_for_pods(&cache, &["damaged", "new"]).await;
+
+    // A resumed watch follows the readable objects, and still notices the repair.
+    api.close_watches();
+    api.remove("", "pods", "d", "new");
+    wait_for_pods(&cache, &["damaged"]).await;
+
+    api.remove("", "pods", "d", "damaged");
+    wait_for_pods(&cache, &[]).await;
+    assert!(!cache.has_undecodable::<Pod>());
+}
+
+#[tokio::test]
+async fn partial_list_syncs_only_if_required_objects_are_decodable() {
+    let api = FakeApi::new();
+    put_pod(&api, "readable");
+    api.put_undecodable("", "pods", "d", "required");
+    api.put_undecodable("", "pods", "d", "damaged");
+    let cache = start_partial_cache(&api);
+
+    // Each attempt to list counts as a change.
+    cache.changes().wait_for(|attempts| *attempts >= 3 || cache.is_synced()).await.unwrap();
+    assert!(!cache.is_synced());
+
+    api.remove("", "pods", "d", "required");
+    wait_for_pods(&cache, &["readable"]).await;
+    assert!(cache.has_undecodable::<Pod>());
+}

@@ -196,8 +196,18 @@ impl State {
         Some(object)
     }
 
-    fn check_decodable(&self, resource: &str, namespace: &str) -> Result<(), Status> {
-        let is_listed = |id: &Id| id.0 == resource && (namespace.is_empty() || id.1 == namespace);
+    fn check_decodable(
+        &self,
+        resource: &str,
+        namespace: &str,
+        field_selector: &str,
+    ) -> Result<(), Status> {
+        let name = field_selector.strip_prefix("metadata.name=");
+        let is_listed = |id: &Id| {
+            id.0 == resource
+                && (namespace.is_empty() || id.1 == namespace)
+                && name.is_none_or(|name| id.2 == name)
+        };
         if self.undecodable.iter().any(is_listed) {
             return Err(status_error(500, "StorageReadError", "cannot decode a stored value"));
         }
@@ -380,7 +390,7 @@ impl Objects for FakeApi {
         let request = request.into_inner();
         let (resource, namespace, _) = id(request.key.as_ref())?;
         let state = self.lock();
-        state.check_decodable(&resource, &namespace)?;
+        state.check_decodable(&resource, &namespace, &request.field_selector)?;
 
         let items = state.objects.iter().filter(|(id, o)| {
             id.0 == resource
@@ -637,7 +647,7 @@ impl Watcher {
             return Err(status_error(410, "Expired", "too old resource version"));
         }
         if request.revision == 0 && !request.skip_undecodable {
-            state.check_decodable(&resource, &namespace)?;
+            state.check_decodable(&resource, &namespace, &request.field_selector)?;
         }
 
         let revision = request.revision;

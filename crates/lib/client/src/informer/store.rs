@@ -117,7 +117,9 @@ pub(crate) struct Store {
     revision: i64,
     synced: bool,
     /// Whether a list has failed on an undecodable object since the last complete one.
-    pub(crate) has_undecodable: bool,
+    pub(crate) is_list_failing: bool,
+    /// The objects whose latest version is known to be unreadable.
+    undecodable: BTreeSet<Key>,
     /// Number of evictable objects parsed since the last `Store::evict_parsed`.
     newly_parsed: AtomicUsize,
     /// The keys seen since a relist began. All other objects are removed when it ends.
@@ -134,7 +136,8 @@ impl Store {
             indexes: indexes.into_iter().map(index).collect(),
             revision: 0,
             synced: false,
-            has_undecodable: false,
+            is_list_failing: false,
+            undecodable: BTreeSet::new(),
             newly_parsed: 0.into(),
             relist: None,
         }
@@ -146,6 +149,11 @@ impl Store {
 
     pub(crate) fn has_synced(&self) -> bool {
         self.synced
+    }
+
+    /// Returns whether an object is missing or stale, because the server or `decode` cannot read it.
+    pub(crate) fn has_undecodable(&self) -> bool {
+        self.is_list_failing || !self.undecodable.is_empty()
     }
 
     /// Returns one object. Once too many objects are parsed, results are no longer retained, so a
@@ -244,12 +252,26 @@ impl Store {
         // After a restore, the list can be older than the previous one.
         self.revision = revision;
         self.synced = true;
-        self.has_undecodable = false;
 
-        let Some(listed_keys) = self.relist.take() else { return Vec::new() };
-        let removed: Vec<Arc<Key>> =
-            self.objects.keys().filter(|key| !listed_keys.contains(*key)).cloned().collect();
+        let removed = self.unlisted_keys();
+        if let Some(listed_keys) = self.relist.take() {
+            self.undecodable.retain(|key| listed_keys.contains(key));
+        }
         removed.into_iter().filter_map(|key| self.remove(&key, revision)).collect()
+    }
+
+    /// Returns the objects that the current relist has not included so far.
+    pub(crate) fn unlisted_keys(&self) -> Vec<Arc<Key>> {
+        let Some(listed_keys) = &self.relist else { return Vec::new() };
+        self.objects.keys().filter(|key| !listed_keys.contains(*key)).cloned().collect()
+    }
+
+    /// Records that an object exists but cannot be decoded. Its last readable version stays.
+    pub(crate) fn mark_undecodable(&mut self, key: Key) {
+        if let Some(listed_keys) = &mut self.relist {
+            listed_keys.insert(Arc::new(key.clone()));
+        }
+        self.undecodable.insert(key);
     }
 
     /// Records that all events up to `revision` have been seen.
@@ -266,6 +288,7 @@ impl Store {
         version: Version,
     ) -> Option<StoreChange> {
         let key = Key::from_meta(new.meta());
+        self.undecodable.remove(&key);
         let key = self.objects.get_key_value(&key).map_or_else(|| key.into(), |(k, _)| k.clone());
 
         if let Some(listed_keys) = &mut self.relist {
@@ -307,6 +330,7 @@ impl Store {
             self.advance_revision(revision);
         }
 
+        self.undecodable.remove(key);
         let (key, old) = self.objects.remove_entry(key)?;
         let old = self.peek(&old);
         self.indexes.iter_mut().for_each(|index| index.update(&key, Some(&*old), None));
