@@ -20,7 +20,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use client::informer::service_key_index;
 use client::plan::object_reference;
-use client::{Cache, Client, EventType, InformerSpec, Key, Recorder};
+use client::{Cache, Client, EventType, InformerSpec, Key, Recorder, ingress_ports};
 use daemon::{Backoff, Channel, Context, DaemonFuture, ListenAddress};
 use ingress_verdict::reservation::is_address_reservation;
 use ipnet::IpNet;
@@ -340,12 +340,20 @@ fn node_sets<A: Address>(
 
 /// Starts the informers for Services, EndpointSlices, Nodes and, with host ports, local pods.
 fn start_informers(config: &Config, client: Client, ctx: &Context) -> Cache {
+    // These objects and all Nodes determine the protected ports.
+    let required = [
+        Key::new("default", "kubernetes"),
+        Key::new(ingress_ports::NAMESPACE, ingress_ports::NAME),
+    ];
     let mut builder = Cache::builder(client)
         .kind::<Service>(
-            InformerSpec::compact().labels("!service.kubernetes.io/service-proxy-name"),
+            InformerSpec::compact()
+                .allow_partial_list(&required)
+                .labels("!service.kubernetes.io/service-proxy-name"),
         )
         .kind::<EndpointSlice>(
             InformerSpec::compact()
+                .allow_partial_list(&required)
                 .labels("!service.kubernetes.io/headless")
                 .index(SERVICE_INDEX, service_key_index),
         )

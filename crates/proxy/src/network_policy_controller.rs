@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use client::client::Scope;
 use client::ingress_ports::is_ingress_node;
-use client::{Cache, Client, EventType, InformerSpec, Recorder};
+use client::{Cache, Client, Error, EventType, InformerSpec, Recorder};
 use daemon::{Backoff, Context};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -27,6 +27,7 @@ use crate::network_policy::{
 use crate::pod_network::{gateway_address, pod_cidrs};
 use crate::predicates::{notify_on_change, same_node, same_pod};
 use crate::proxier::nftables::monitor::TableWatch;
+use crate::proxier::nftables::network_policy::LocalPods;
 use crate::proxier::nftables::{self, IpFamily};
 
 /// The index of policies by [`required_label`].
@@ -70,7 +71,7 @@ pub(crate) struct PolicyNode {
 /// The rules last programmed for one IP family.
 struct AppliedPolicies<A> {
     policies: CompiledPolicies<A>,
-    node_cidr: Option<Cidr<A>>,
+    local_pods: Option<LocalPods<A>>,
 }
 
 /// Supplies the policies, from an informer or else from lists.
@@ -125,7 +126,7 @@ impl PolicySource {
             let scope = Scope { namespace: namespace.to_owned(), ..Scope::default() };
             match self.client.list::<NetworkPolicy>(&scope).await {
                 Ok((listed, _)) => policies.extend(listed.into_iter().map(Arc::new)),
-                Err(error) if error.is_storage_read_error() => {
+                Err(error) if error.is_storage_read_error() || matches!(error, Error::Codec(_)) => {
                     tracing::warn!(%error, namespace, "denying all traffic of a namespace");
                     policies.push(Arc::new(deny_all_policy(namespace)));
                 }
@@ -212,11 +213,11 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
         }
 
         let sync_all = async {
-            if local.pod_cidrs.ipv4.is_some() {
-                sync_family(&cache, &source, &local, &mut ipv4, &ctx).await?;
+            if let Some(cidr) = local.pod_cidrs.ipv4 {
+                sync_family(&cache, &source, &local, cidr, &mut ipv4, &ctx).await?;
             }
-            if local.pod_cidrs.ipv6.is_some() {
-                sync_family(&cache, &source, &local, &mut ipv6, &ctx).await?;
+            if let Some(cidr) = local.pod_cidrs.ipv6 {
+                sync_family(&cache, &source, &local, cidr, &mut ipv6, &ctx).await?;
             }
 
             anyhow::Ok(())
@@ -258,6 +259,7 @@ async fn sync_family<A: IpFamily>(
     cache: &Cache,
     source: &PolicySource,
     local: &PolicyNode,
+    cluster_cidr: Cidr<A>,
     applied: &mut Option<AppliedPolicies<A>>,
     ctx: &Context,
 ) -> anyhow::Result<()> {
@@ -284,14 +286,15 @@ async fn sync_family<A: IpFamily>(
         }
     }
 
-    // Without the CIDR, unknown pods are not blocked. So it outlasts an undecodable Node.
-    let node_cidr = cache
-        .get::<Node>("", node)
-        .and_then(|node| pod_cidrs(&node).into_iter().find_map(to_family_cidr))
-        .or_else(|| applied.as_ref()?.node_cidr);
+    let local_pods = match cache.get::<Node>("", node) {
+        Some(node) => {
+            pod_cidrs(&node).into_iter().find_map(to_family_cidr).map(LocalPods::NodeCidr)
+        }
+        None => Some(LocalPods::BehindVeth { cluster_cidr }),
+    };
 
     let old = applied.take();
-    let new = AppliedPolicies { policies, node_cidr };
+    let new = AppliedPolicies { policies, local_pods };
     *applied = Some(ctx.tasks.spawn_blocking(move || program_rules(old, new, mode)).await??);
     Ok(())
 }
@@ -316,9 +319,9 @@ fn program_rules<A: IpFamily>(
     new: AppliedPolicies<A>,
     mode: ProxyMode,
 ) -> anyhow::Result<AppliedPolicies<A>> {
-    match old.filter(|old| old.node_cidr == new.node_cidr) {
+    match old.filter(|old| old.local_pods == new.local_pods) {
         Some(old) => nftables::network_policy::apply(&diff(&old.policies, &new.policies))?,
-        None => nftables::network_policy::rebuild(&new.policies, new.node_cidr, mode)?,
+        None => nftables::network_policy::rebuild(&new.policies, new.local_pods, mode)?,
     }
     Ok(new)
 }

@@ -23,6 +23,7 @@ use proxy::model::{Backend, Cidr, Frontend, Masquerade, Protocol, ServiceEndpoin
 use proxy::network_policy::CompiledPolicies;
 use proxy::proxier::Proxier;
 use proxy::proxier::nftables::NodeSets;
+use proxy::proxier::nftables::network_policy::LocalPods;
 use serde_json::json;
 use testkit::fake_api::FakeApi;
 use testkit::wait::eventually_blocking;
@@ -142,6 +143,9 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_modes_policies_hold_despite_undecodable_objects", || {
                 in_new_netns(undecodable::other_namespaces_keep_their_policies);
                 in_new_netns(undecodable::policy_isolates_its_namespace_until_it_is_deleted);
+                in_new_netns(
+                    undecodable::policy_that_the_proxy_cannot_parse_isolates_its_namespace,
+                );
                 in_new_netns(undecodable::absent_pod_is_blocked_even_without_its_node);
                 Ok(())
             }),
@@ -585,7 +589,12 @@ fn network_policies_apply(mode: ProxyMode) {
     let policies = allow_six_to_five(&namespaces);
     let [five, six, seven] = &namespaces;
     let pod_cidr = Some(Cidr { base: Ipv4Addr::new(10, 244, 0, 0), prefix: 16 });
-    proxy::proxier::nftables::network_policy::rebuild(&policies, pod_cidr, mode).unwrap();
+    proxy::proxier::nftables::network_policy::rebuild(
+        &policies,
+        pod_cidr.map(LocalPods::NodeCidr),
+        mode,
+    )
+    .unwrap();
 
     let mut test_proxy = TestProxy::new(mode);
     test_proxy.set(model(&[&five.serve()], None, Masquerade::Always));

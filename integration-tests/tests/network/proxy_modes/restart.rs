@@ -7,6 +7,7 @@ use std::sync::mpsc::{TrySendError, sync_channel};
 use proxy::ProxyMode;
 use proxy::model::ruleset::{Balancer, build_ruleset};
 use proxy::model::{Cidr, Masquerade};
+use proxy::proxier::nftables::network_policy::LocalPods;
 use proxy::proxier::nftables::{self, ClusterCidrs, NodeSets};
 
 use super::netns::{Netns, TIMEOUT, probe};
@@ -60,7 +61,7 @@ pub(super) fn no_packet_bypasses_policy() {
     let replace = || {
         proxy::proxier::nftables::network_policy::rebuild(
             &policies,
-            Some(PODS),
+            Some(LocalPods::NodeCidr(PODS)),
             ProxyMode::Nftables,
         )
     };

@@ -198,6 +198,11 @@ pub(super) fn random(modulus: u32, register: u32) -> Expr {
     )
 }
 
+/// The `meta` key for the name of the input interface.
+pub(crate) const NFT_META_IIFNAME: u32 = 6;
+/// The `meta` key for the name of the output interface.
+pub(crate) const NFT_META_OIFNAME: u32 = 7;
+
 /// The `fib` flag that looks up the source address.
 pub(crate) const NFTA_FIB_F_SADDR: u32 = 1;
 /// The `fib` flag that looks up the destination address.
@@ -237,31 +242,30 @@ pub(super) fn not_from_loopback() -> [Expr; 2] {
     [expr(c"meta", &load), compare(R0, &LOOPBACK_IFINDEX.to_ne_bytes(), Cmp::Ne)]
 }
 
+/// Matches `iifname "veth*"` or `oifname "veth*"`, depending on `meta_key`.
+pub(crate) fn is_veth(meta_key: u32) -> [Expr; 2] {
+    let name = [(sys::NFTNL_EXPR_META_KEY, meta_key), (sys::NFTNL_EXPR_META_DREG, R0)];
+    [expr(c"meta", &name), compare(R0, b"veth", Cmp::Eq)]
+}
+
 /// Matches packets from a pod's veth that fail the reverse path check: `iifname "veth*" fib saddr .
 /// iif oif 0`.
 pub(crate) fn is_spoofed() -> [Expr; 4] {
-    const NFT_META_IIFNAME: u32 = 6;
     const NFT_FIB_RESULT_OIF: u32 = 1;
     const NFTA_FIB_F_IIF: u32 = 8;
 
-    let name = [(sys::NFTNL_EXPR_META_KEY, NFT_META_IIFNAME), (sys::NFTNL_EXPR_META_DREG, R0)];
+    let [load_name, has_veth_prefix] = is_veth(NFT_META_IIFNAME);
     let reverse_path = [
         (sys::NFTNL_EXPR_FIB_RESULT, NFT_FIB_RESULT_OIF),
         (sys::NFTNL_EXPR_FIB_DREG, R0),
         (sys::NFTNL_EXPR_FIB_FLAGS, NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF),
     ];
 
-    [
-        expr(c"meta", &name),
-        compare(R0, b"veth", Cmp::Eq),
-        expr(c"fib", &reverse_path),
-        compare(R0, &[0; 4], Cmp::Eq),
-    ]
+    [load_name, has_veth_prefix, expr(c"fib", &reverse_path), compare(R0, &[0; 4], Cmp::Eq)]
 }
 
 /// Matches packets whose input interface name starts with `name`.
 pub(super) fn match_iifname(name: &str) -> [Expr; 2] {
-    const NFT_META_IIFNAME: u32 = 6;
     let load = [(sys::NFTNL_EXPR_META_KEY, NFT_META_IIFNAME), (sys::NFTNL_EXPR_META_DREG, R0)];
     [expr(c"meta", &load), compare(R0, name.as_bytes(), Cmp::Eq)]
 }
@@ -317,7 +321,6 @@ pub(super) fn xtables_original_destination<A: IpFamily>(cidr: Cidr<A>) -> Expr {
 
 /// Matches packets whose output interface name starts with `name`.
 pub(super) fn match_oifname(name: &str) -> [Expr; 2] {
-    const NFT_META_OIFNAME: u32 = 7;
     let load = [(sys::NFTNL_EXPR_META_KEY, NFT_META_OIFNAME), (sys::NFTNL_EXPR_META_DREG, R0)];
     [expr(c"meta", &load), compare(R0, name.as_bytes(), Cmp::Eq)]
 }

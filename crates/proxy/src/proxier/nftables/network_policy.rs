@@ -11,8 +11,9 @@ use crate::network_policy::{
     self, AllowRule, CompiledPolicies, Direction, LOCAL_PODS_SET, Peers, PolicyOp,
 };
 use crate::proxier::nftables::expr::{
-    Cmp, NFTA_FIB_F_SADDR, compare, destination, destination_port, expr, is_local_address,
-    is_spoofed, lookup, lookup_inverted, mask, protocol, source,
+    Cmp, NFT_META_IIFNAME, NFT_META_OIFNAME, NFTA_FIB_F_SADDR, compare, destination,
+    destination_port, expr, is_local_address, is_spoofed, is_veth, lookup, lookup_inverted, mask,
+    protocol, source,
 };
 use crate::proxier::nftables::{
     Batch, Chain, ChainType, ElementOp, Expr, Hook, IpFamily, MsgType, NFT_REG_VERDICT, R0, R1,
@@ -73,7 +74,37 @@ fn peer_address_loader<A: IpFamily>(direction: Direction) -> AddressLoader {
     }
 }
 
-/// Replaces all policy rules of a family in one transaction. Traffic of unknown pods in `node_cidr`
+/// How to recognize the pods of this node, including those that the API has not reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LocalPods<A> {
+    /// By the pod CIDR of the Node.
+    NodeCidr(Cidr<A>),
+    /// By their interface, while the Node is missing or undecodable.
+    BehindVeth {
+        /// Tells pods from other containers of the host.
+        cluster_cidr: Cidr<A>,
+    },
+}
+
+impl<A: IpFamily> LocalPods<A> {
+    /// Returns the expressions that match their traffic in one direction.
+    fn matches(self, direction: Direction) -> Vec<Expr> {
+        let is_in = |cidr| match_cidr(pod_address_loader::<A>(direction), cidr, Cmp::Eq);
+        let interface = match direction {
+            Direction::Egress => NFT_META_IIFNAME,
+            Direction::Ingress => NFT_META_OIFNAME,
+        };
+
+        match self {
+            Self::NodeCidr(cidr) => is_in(cidr).into_iter().collect(),
+            Self::BehindVeth { cluster_cidr } => {
+                is_veth(interface).into_iter().chain(is_in(cluster_cidr)).collect()
+            }
+        }
+    }
+}
+
+/// Replaces all policy rules of a family in one transaction. Traffic of unknown `local_pods`
 /// is dropped.
 ///
 /// IPVS traffic bypasses the forward hook, so IPVS mode filters at postrouting.
@@ -82,11 +113,11 @@ fn peer_address_loader<A: IpFamily>(direction: Direction) -> AddressLoader {
 /// Fails with the errno if the kernel rejects the transaction.
 pub fn rebuild<A: IpFamily>(
     policies: &CompiledPolicies<A>,
-    node_cidr: Option<Cidr<A>>,
+    local_pods: Option<LocalPods<A>>,
     mode: ProxyMode,
 ) -> anyhow::Result<()> {
     base_chains::replace_table::<A>(TABLE, |batch, table| {
-        add_static_rules(batch, table, node_cidr, mode)?;
+        add_static_rules(batch, table, local_pods, mode)?;
         let ops = network_policy::diff(&CompiledPolicies::default(), policies);
         ops.iter().try_for_each(|op| write_op(batch, table, op))
     })
@@ -97,17 +128,17 @@ pub fn rebuild<A: IpFamily>(
 fn add_static_rules<A: IpFamily>(
     batch: &mut Batch,
     table: &Table,
-    node_cidr: Option<Cidr<A>>,
+    local_pods: Option<LocalPods<A>>,
     mode: ProxyMode,
 ) -> anyhow::Result<()> {
     const NF_IP_PRI_RAW: i32 = -300;
     const AFTER_SERVICE_FILTER_PRIORITY: i32 = 10;
 
-    let local_pods = pod_set::<A>(LOCAL_PODS_SET)?;
+    let known_pods = pod_set::<A>(LOCAL_PODS_SET)?;
     for set in [
         &isolation_map::<A>(Direction::Ingress),
         &isolation_map::<A>(Direction::Egress),
-        &local_pods,
+        &known_pods,
     ] {
         batch.add(&SetMessage(set, SetOp::Create), MsgType::Add);
     }
@@ -146,12 +177,12 @@ fn add_static_rules<A: IpFamily>(
     add_rule(batch, &chain, is_established().into_iter().chain([verdict(NF_ACCEPT)]));
     for direction in [Direction::Egress, Direction::Ingress] {
         let load_pod_address = pod_address_loader::<A>(direction);
-        if let Some(node_cidr) = node_cidr {
+        if let Some(local_pods) = local_pods {
             // Drop traffic of local pods whose policies are not known yet. For egress:
             // `ip saddr NODE_CIDR ip saddr != @known drop`
-            let is_local_pod = match_cidr(load_pod_address, node_cidr, Cmp::Eq);
+            let is_local_pod = local_pods.matches(direction);
             let unknown_pod =
-                [load_pod_address(R0), lookup_inverted(&local_pods, R0), verdict(NF_DROP)];
+                [load_pod_address(R0), lookup_inverted(&known_pods, R0), verdict(NF_DROP)];
             add_rule(batch, &chain, is_local_pod.into_iter().chain(unknown_pod));
         }
 
