@@ -277,6 +277,22 @@ mod tests {
     }
 
     #[test]
+    fn host_whose_kept_target_is_removed_starts_with_the_clusters() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::new(Some(dir.path()));
+        let mut cluster = shared(&format!("{TARGET_B}\n{ENCRYPTED}"));
+        cluster.kept_keys = old_host().kept_keys(&shared(TARGET_A).values(), None, &cluster);
+        let applied_keys = |own: &[Entry]| -> Vec<String> {
+            cluster.entries(own, &data_dir).unwrap().iter().map(Entry::key).collect()
+        };
+
+        let source = Source::Recorded(dir.path().to_owned());
+        let own_bucket = Entry::new("backup.s3.url", toml::Value::from("s3://a"), source);
+        assert!(applied_keys(&[own_bucket]).is_empty());
+        assert_eq!(applied_keys(&[]), ["backup.passphrase_file", "backup.s3.url"]);
+    }
+
+    #[test]
     fn record_from_before_a_rollback_does_not_override_the_host() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = DataDir::new(Some(dir.path()));

@@ -196,10 +196,15 @@ impl SharedValues {
         let defaults = Self::default().values();
         let mut entries = Vec::new();
 
+        // A host whose own target was removed must not fall back to local, unencrypted backups.
+        let has_own_target = own.iter().any(|entry| is_target_key(&entry.key()));
+        let is_kept =
+            |key: &str| self.kept_keys.contains(key) && (has_own_target || !is_target_key(key));
+
         for (key, mut value) in self.values() {
             let is_default =
                 defaults.get(&key) == Some(&value) && own.iter().all(|entry| entry.key() != key);
-            if is_default || self.kept_keys.contains(&key) {
+            if is_default || is_kept(&key) {
                 continue;
             }
 
