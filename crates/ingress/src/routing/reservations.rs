@@ -99,3 +99,26 @@ impl Reservations {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn namespace_over_the_limit_loses_only_its_own_oldest_name() {
+        let old = |host| Claim::reservation(host, jiff::civil::date(2030, 1, 1));
+        let recent = |index| Claim::reservation(&format!("n{index}.test"), Date::MAX);
+        let crowded = (0..NAMESPACE_RESERVATIONS_MAX).map(recent).chain([old("a.test")]);
+        let recorded = Records::from([
+            ("crowded".into(), crowded.collect()),
+            ("other".into(), [old("b.test")].into()),
+        ]);
+
+        let mut written = Records::new();
+        Reservations::read(&recorded, Timestamp::UNIX_EPOCH).add_unused_to(&mut written);
+
+        assert_eq!(written["crowded"].len(), NAMESPACE_RESERVATIONS_MAX);
+        assert!(!written["crowded"].contains(&old("a.test")));
+        assert!(written["other"].contains(&old("b.test")));
+    }
+}
