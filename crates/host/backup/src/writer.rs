@@ -5,6 +5,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use host::data_dir::{BACKUP_DIRECTORY, DataDir};
@@ -16,6 +17,10 @@ use crate::history::History;
 use crate::target::Target;
 
 const WRITER_FILE: &str = "writer.json";
+
+/// Some S3 servers, such as rclone's, show a partial file while another host rewrites it.
+const READ_ATTEMPTS: usize = 4;
+const READ_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The restore that has created this copy of a cluster. All its control-plane hosts have it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,9 +129,8 @@ pub async fn permission(target: &Target, data_dir: &DataDir) -> anyhow::Result<P
         }
     }
 
-    let ownership = match target.read(WRITER_FILE).await? {
-        // A damaged record names no cluster.
-        Some(json) => Ownership::Recorded(serde_json::from_slice(&json).unwrap_or_default()),
+    let ownership = match read_writer(target).await? {
+        Some(writer) => Ownership::Recorded(writer),
         None => {
             let archives = target.list_archives().await?;
             let had_backups = History::read(data_dir).verified_in(&target.location).is_some();
@@ -167,10 +171,27 @@ pub async fn take_over(target: &Target, data_dir: &DataDir) -> anyhow::Result<()
 
 /// Writes the record again, so that a bucket's rule for old files does not delete it.
 pub(crate) async fn renew(target: &Target) -> anyhow::Result<()> {
-    match target.read(WRITER_FILE).await? {
-        Some(json) => target.write(WRITER_FILE, json).await,
+    match read_writer(target).await? {
+        Some(writer) => target.write(WRITER_FILE, serde_json::to_vec_pretty(&writer)?.into()).await,
         None => Ok(()),
     }
+}
+
+/// Reads the record, if there is one. Fails if it stays damaged.
+async fn read_writer(target: &Target) -> anyhow::Result<Option<Writer>> {
+    for _ in 0..READ_ATTEMPTS {
+        let Some(json) = target.read(WRITER_FILE).await? else { return Ok(None) };
+        if let Ok(writer) = serde_json::from_slice(&json) {
+            return Ok(Some(writer));
+        }
+        tokio::time::sleep(READ_RETRY_DELAY).await;
+    }
+
+    bail!(
+        "this cluster is NOT BACKED UP, because {}/{WRITER_FILE} is damaged. If no other cluster \
+         uses that target, run 'ironclad backup create --take-over'",
+        target.location
+    )
 }
 
 /// Tells the user that this cluster does not back up to `target`, and what to do.
@@ -195,6 +216,25 @@ fn is_private(dir: &Path, data_dir: &DataDir) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn partial_record_is_neither_believed_nor_written_back() {
+        let store = std::sync::Arc::new(object_store::memory::InMemory::new());
+        let target = Target { store, location: "s3://bucket".into(), dir: None };
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::new(Some(dir.path()));
+        std::fs::create_dir_all(data_dir.pki()).unwrap();
+        std::fs::write(data_dir.cluster_id_file(), "aaaa").unwrap();
+
+        target.write(WRITER_FILE, "".into()).await.unwrap();
+        assert!(renew(&target).await.unwrap_err().to_string().contains("is damaged"));
+
+        // Another host finishes its write after the first read.
+        let (read, written) =
+            tokio::join!(permission(&target, &data_dir), take_over(&target, &data_dir));
+        written.unwrap();
+        assert_eq!(read.unwrap(), Permission::Write);
+    }
 
     #[test]
     fn copy_or_foreign_cluster_only_reads_until_it_takes_over() {
