@@ -1,5 +1,6 @@
 //! `ironclad.toml`, saved flags and `config show`, and what they change in a running cluster.
 
+use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         }),
         host::trial("settings_errors_stop_up_before_it_writes", errors_stop_up),
         host::trial("settings_restarts_take_turns_and_survive_mistakes", restarts),
+        host::trial("reload_is_not_reported_to_systemd_as_a_stop", reload_under_systemd),
         host::trial("cluster_config_changes_apply_or_are_reverted", cluster_config_changes)
             .requires("kubectl", host::missing_kubectl().is_none()),
         host::trial("cluster_config_takes_over_the_settings_of_0_2_0", settings_of_0_2_0),
@@ -115,6 +117,50 @@ fn restarts() -> anyhow::Result<()> {
         cluster.run_cli(&["get", "namespace", "default"])
     })?;
     Ok(std::fs::remove_file(cluster.dir().join("ironclad.toml"))?)
+}
+
+fn reload_under_systemd() -> anyhow::Result<()> {
+    let cluster = Cluster::new()?;
+    let socket_dir = tempfile::tempdir()?;
+    let socket = socket_dir.path().join("notify");
+    let systemd = UnixDatagram::bind(&socket)?;
+    systemd.set_read_timeout(Some(Duration::from_secs(60)))?;
+
+    let expect = |states: &[&str]| {
+        for state in states {
+            let mut buffer = [0; 64];
+            let length = systemd.recv(&mut buffer).with_context(|| format!("no {state}"))?;
+            let received = String::from_utf8_lossy(&buffer[..length]);
+            ensure!(received.trim() == *state, "expected {state}, but got {received}");
+        }
+        Ok(())
+    };
+
+    let mut up = Command::new(binary_path("ironclad")?);
+    up.args(["up", "--no-node", "--api-listen", &cluster.address(), "--data-dir"])
+        .arg(cluster.dir());
+    up.args(["--set", "health.shutdown_delay_s=5"]);
+    let mut process = ChildGuard(up.env("NOTIFY_SOCKET", &socket).spawn()?);
+    let pid = process.0.id().to_string();
+    expect(&["WATCHDOG=1", "READY=1"])?;
+
+    host::output("kill", &["-USR1", &pid])?;
+    expect(&["WATCHDOG=1", "READY=1"])?;
+
+    // A stop overrides a reload that is still draining.
+    host::output("kill", &["-USR1", &pid])?;
+    host::output("kill", &["-TERM", &pid])?;
+    expect(&["STOPPING=1"])?;
+    ensure!(process.0.wait()?.success(), "the process failed");
+
+    // A start that fails after a reload is left to systemd.
+    let _taken = std::net::TcpListener::bind(cluster.address())?;
+    let mut process = ChildGuard(up.env("IRONCLAD_WAITED_S", "0").spawn()?);
+    let status = eventually_blocking(Duration::from_secs(60), "the process exits", || {
+        process.0.try_wait()?.context("it is running")
+    })?;
+    ensure!(!status.success(), "the start succeeded");
+    Ok(())
 }
 
 /// Returns the row of `key` in `ironclad config show`, with single spaces.

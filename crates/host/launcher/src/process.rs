@@ -181,8 +181,10 @@ async fn run(
         }));
     }
 
-    ctx.health.started();
-    tracing::info!(data_dir = %data_dir.dir().display(), "cluster started");
+    if !ctx.shutdown.is_cancelled() {
+        ctx.health.started();
+        tracing::info!(data_dir = %data_dir.dir().display(), "cluster started");
+    }
 
     let reload = async {
         let reason = agent.wait_for_reload(preflight::check_cluster_settings, &ctx).await;

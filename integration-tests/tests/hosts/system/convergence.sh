@@ -36,6 +36,12 @@ has_no_leftovers() {
     prints '^$' systemctl list-units --failed --no-legend
 }
 
+# Checks that systemd has not had to kill a daemon that was stopping, and is not about to.
+has_no_stop_timeout() {
+    prints '^$' systemctl list-units --state deactivating --no-legend 'ironclad*' || return
+    fails grep "^ironclad.*'stop-sigterm' timed out" < <(journalctl --quiet --boot --output cat _PID=1)
+}
+
 has_converged() {
     local pods host uids
     site_works shop || return
@@ -48,6 +54,7 @@ has_converged() {
         mapfile -t uids < <(awk -v host="$host" '$1 == host && $3 == "Running" { print $2 }' <<<"$pods")
         echo "on $host:"
         at "$host" has_no_leftovers "${uids[@]}" || return
+        at "$host" has_no_stop_timeout || return
         prints "^$version " at "$host" cat /usr/local/share/ironclad/release || return
         at "$host" ironclad status >"$SCRATCH/status" || { cat "$SCRATCH/status" && return 1; }
     done

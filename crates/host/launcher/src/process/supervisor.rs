@@ -61,7 +61,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Runs `work` as the data directory's process until it finishes or is signalled. If it returns a
 /// [`Reload`], the process re-executes itself at once.
 ///
-/// A failure after startup re-executes the process, as systemd would, because its cause (such as a
+/// Without systemd, a failure after startup re-executes the process too, because its cause (such as a
 /// full disk) may be temporary.
 pub(crate) fn run<W>(
     config: &HostConfig,
@@ -96,13 +96,13 @@ where
     let outcome = runtime.block_on(async {
         let ctx = Context::new(CancellationToken::new());
         ctx.health.starting();
-        ctx.tasks.spawn(daemon::systemd::run_notifier(ctx.clone()));
         if let Some(address) = &settings.health.listen {
             daemon::net::health_endpoints::start(address, &ctx).await?;
         }
         daemon::log_rotation::start(data_dir.log_file(), &ctx);
 
         let requests = Requests::listen(reload_signal, settings.health.shutdown_delay(), &ctx);
+        start_systemd_notifier(&requests, &ctx);
         let address_changes = count_address_changes(&ctx);
         let outcome =
             run_with_shutdown_timeout(work(effective, requests.clone(), ctx.clone()), &ctx).await;
@@ -147,15 +147,21 @@ impl Requests {
         let ctx = ctx.clone();
 
         let listen = async move {
-            tokio::select! {
-                () = daemon::wait_for_shutdown_signal() => received.stop.cancel(),
-                _ = reload_signal.recv() => received.reload.cancel(),
-            }
-            ctx.shutdown.run_until_cancelled(ctx.health.drain(delay)).await;
-            ctx.shutdown.cancel();
+            let stop = async {
+                daemon::wait_for_shutdown_signal().await;
+                received.stop.cancel();
+            };
+            let shut_down = async {
+                tokio::select! {
+                    () = received.stop.cancelled() => {}
+                    _ = reload_signal.recv() => received.reload.cancel(),
+                }
+                ctx.shutdown.run_until_cancelled(ctx.health.drain(delay)).await;
+                ctx.shutdown.cancel();
+            };
 
-            daemon::wait_for_shutdown_signal().await;
-            received.stop.cancel();
+            // A stop can arrive at any time during a reload.
+            tokio::join!(stop, shut_down);
         };
 
         #[allow(clippy::disallowed_methods)]
@@ -163,6 +169,33 @@ impl Requests {
         tokio::spawn(listen);
         requests
     }
+}
+
+/// Reports to systemd until the process is told to stop. A shutdown that ends in `exec` must not be
+/// reported, because systemd kills a service that still runs 90 seconds after `STOPPING=1`.
+fn start_systemd_notifier(requests: &Requests, ctx: &Context) {
+    // The watchdog's timer runs on across an `exec`, so half of its timeout may have passed.
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]) {
+        tracing::warn!(%error, "failed to notify systemd");
+    }
+
+    let until_stop = Context { shutdown: requests.stop.clone(), ..ctx.clone() };
+    let shutdown = ctx.shutdown.clone();
+    let notify = async move {
+        // The watchdog ends a shutdown that blocks the main thread.
+        let is_overdue = async {
+            shutdown.cancelled().await;
+            tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+        };
+        tokio::select! {
+            () = daemon::systemd::run_notifier(until_stop) => {}
+            () = is_overdue => {}
+        }
+    };
+
+    #[allow(clippy::disallowed_methods)]
+    // It must outlive the tasks that a shutdown waits for.
+    tokio::spawn(notify);
 }
 
 /// Exports the number of address changes that earlier processes have handed down, and returns it.
@@ -197,6 +230,11 @@ async fn restart_if_needed(
         let changes = address_changes + u64::from(reason == Reload::AddressChanged);
         let error = restart_command(0).env(ADDRESS_CHANGES_VARIABLE, changes.to_string()).exec();
         return Err(error).context("cannot restart the process");
+    }
+
+    // systemd restarts the process itself, and does not show the unit as active meanwhile.
+    if std::env::var_os("NOTIFY_SOCKET").is_some() {
+        return outcome;
     }
 
     // Restart only after a failure past startup, or if an earlier restart is still being retried.
