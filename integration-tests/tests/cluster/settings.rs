@@ -136,7 +136,9 @@ fn reload_under_systemd() -> anyhow::Result<()> {
         Ok(())
     };
 
-    let mut up = Command::new(binary_path("ironclad")?);
+    // The process inherits a child, as after the reload of a node.
+    let mut up = Command::new("sh");
+    up.args(["-c", r#"sleep 1 & exec "$0" "$@""#]).arg(binary_path("ironclad")?);
     up.args(["up", "--no-node", "--api-listen", &cluster.address(), "--data-dir"])
         .arg(cluster.dir());
     up.args(["--set", "health.shutdown_delay_s=5"]);
@@ -146,6 +148,11 @@ fn reload_under_systemd() -> anyhow::Result<()> {
 
     host::output("kill", &["-USR1", &pid])?;
     expect(&["WATCHDOG=1", "READY=1"])?;
+
+    wait_until("the inherited child is reaped", || {
+        ensure!(host::output("pgrep", &["--parent", &pid, "sleep"]).is_err(), "it is a zombie");
+        Ok(())
+    })?;
 
     // A stop overrides a reload that is still draining.
     host::output("kill", &["-USR1", &pid])?;

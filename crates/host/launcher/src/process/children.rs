@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a child may take to exit after SIGTERM, before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often a predecessor that is draining its connections is checked.
+/// How often an inherited child, such as a predecessor that drains its connections, is checked.
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts `daemon` if the plan has it, and otherwise stops one that an earlier plan had.
@@ -39,10 +39,6 @@ pub(super) async fn start(
     let name = daemon.handover_name(plan.data_dir());
     if !plan.daemons().contains(&daemon) {
         return stop(&name).await;
-    }
-
-    if let Some(predecessor) = current_instance(&name).await {
-        ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(reap(predecessor)));
     }
 
     let plan_file = plan.write_file(daemon)?;
@@ -83,7 +79,17 @@ async fn run(daemon: Daemon, plan_file: PathBuf, name: String, ctx: Context) -> 
     Ok(())
 }
 
-/// Collects the exit status of a child that this process started before it re-executed itself.
+/// Collects the exit status of each child that this process started before it re-executed itself.
+/// Call it before any new child starts.
+pub(super) fn reap_inherited(ctx: &Context) {
+    for process in procfs::process::all_processes().into_iter().flatten().flatten() {
+        if process.stat().is_ok_and(|stat| stat.ppid == Pid::this().as_raw()) {
+            let reap = reap(Pid::from_raw(process.pid));
+            ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(reap));
+        }
+    }
+}
+
 async fn reap(pid: Pid) {
     while waitpid(pid, Some(WaitPidFlag::WNOHANG)) == Ok(WaitStatus::StillAlive) {
         tokio::time::sleep(REAP_INTERVAL).await;

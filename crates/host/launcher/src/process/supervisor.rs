@@ -96,6 +96,7 @@ where
     let outcome = runtime.block_on(async {
         let ctx = Context::new(CancellationToken::new());
         ctx.health.starting();
+        children::reap_inherited(&ctx);
         if let Some(address) = &settings.health.listen {
             daemon::net::health_endpoints::start(address, &ctx).await?;
         }
