@@ -50,6 +50,7 @@ kubectl -n kube-system create secret generic ironclad-backup --from-literal acce
 run on n1 ironclad config set backup.s3.url=s3://bucket/lab backup.s3.endpoint=http://10.83.0.254:9000 \
     backup.secret_name=ironclad-backup backup.interval_s=10 backup.keep=2 backup.keep_{hourly,daily,weekly,monthly}=0
 eventually prints 1 count_scheduled
+run on n1 ironclad backup list
 first_id=$(on n1 ironclad backup list | awk '$3 == "db" {print $5; exit}')
 eventually fails prints "$first_id" on n1 ironclad backup list
 run on n1 ironclad config unset backup.interval_s backup.keep
