@@ -227,11 +227,6 @@ pub(super) fn remove_other_spellings(headers: &mut HeaderMap, name: &HeaderName)
     }
 }
 
-pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
-    let media_type = headers.get(header::CONTENT_TYPE);
-    media_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
-}
-
 /// Returns the requested upgrade protocol, unless it is `h2c`. An h2c tunnel would let the client
 /// request any path.
 pub(super) fn allowed_upgrade(original: &HeaderMap) -> Option<&HeaderValue> {

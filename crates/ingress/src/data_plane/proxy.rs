@@ -398,8 +398,10 @@ impl Exchange<'_> {
         let is_upgrade = protocol.is_some();
         let protocol = protocol.cloned();
 
-        let is_plain_upload = self.body.is_unfinished() && !is_upgrade && !chosen.backend.is_http2;
-        let _memory = if is_plain_upload { self.buffer_body(route).await? } else { None };
+        // As in nginx, no header exempts a request. A WebSocket handshake has no body, and gRPC
+        // streams only to an HTTP/2 backend.
+        let is_http1_upload = self.body.is_unfinished() && !chosen.backend.is_http2;
+        let _memory = if is_http1_upload { self.buffer_body(route).await? } else { None };
 
         let request = BackendRequest {
             method: &self.head.method,
@@ -463,9 +465,6 @@ impl Exchange<'_> {
         let RequestBuffering::On { memory_bytes } = route.transport.request_buffering else {
             return Ok(None);
         };
-        if headers::is_grpc(&self.head.headers) {
-            return Ok(None);
-        }
 
         let buffers = &self.connection.worker.plane.buffers;
         let buffering =

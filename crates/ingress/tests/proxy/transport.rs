@@ -144,14 +144,28 @@ fn buffered_request_arrives_whole_and_with_a_length() {
 }
 
 #[test]
-fn request_is_streamed_without_buffering_and_for_grpc() {
-    for (annotations, header) in [
-        (json!({}), ""),
-        (nginx("proxy-request-buffering", "off"), ""),
-        (nginx("proxy-request-buffering", "on"), "content-type: application/grpc-web\n"),
-    ] {
-        with_peers(annotations, move |peers| {
-            let _client = peers.request(&format!("{POST}{header}content-length: 1000\n\nstart"));
+fn no_request_header_turns_buffering_off() {
+    with_peers(nginx("proxy-request-buffering", "on"), |peers| {
+        for header in [
+            "connection: upgrade\nupgrade: websocket",
+            "content-type: application/grpc",
+            "content-type: application/grpc-web",
+        ] {
+            let request = format!("{POST}{header}\ntransfer-encoding: chunked\n\n2\nok\n0\n\n");
+            let _client = peers.request(&request);
+
+            // The proxy knows the length only if it has waited for the whole body.
+            let head = expect(&peers.accept(), "\n\n").to_ascii_lowercase();
+            assert!(head.contains("content-length: 2\r"), "{head}");
+        }
+    });
+}
+
+#[test]
+fn request_is_streamed_without_buffering() {
+    for annotations in [json!({}), nginx("proxy-request-buffering", "off")] {
+        with_peers(annotations, |peers| {
+            let _client = peers.request(&format!("{POST}content-length: 1000\n\nstart"));
             expect(&peers.accept(), "start");
         });
     }
