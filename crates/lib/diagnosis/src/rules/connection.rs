@@ -237,8 +237,17 @@ fn find_endpoints(
         return trace.fail("Endpoints", "none is on the client's node", [finding]);
     }
 
-    let detail = format!("{} ready: {}", flows.len(), text::list(flows.iter().map(Flow::endpoint)));
-    trace.record("Endpoints", Assessment::new(detail, wrong_target));
+    let endpoints = text::list(flows.iter().map(Flow::endpoint));
+    let has_ready_pod = service::count_ready(&service::slices(cluster, service)?) > 0;
+    let result = if has_ready_pod {
+        Assessment::new(format!("{} ready: {endpoints}", flows.len()), wrong_target)
+    } else {
+        // The trace continues, because a NetworkPolicy may be what keeps peers from getting ready.
+        let findings = service::backend_findings(cluster, service).into_iter().chain(wrong_target);
+        let detail = format!("none is ready, but publishNotReadyAddresses leads to {endpoints}");
+        Assessment::new(detail, findings)
+    };
+    trace.record("Endpoints", result);
     Some(flows)
 }
 

@@ -285,14 +285,21 @@ pub(crate) fn slices(cluster: &Cluster, service: &Object) -> Option<Vec<Endpoint
     Some(own.map(|slice| slice.field(&[])).collect())
 }
 
+/// Returns the endpoints that get traffic. With `publishNotReadyAddresses`, that is all of them.
 pub(crate) fn ready_endpoints(slice: &EndpointSlice) -> impl Iterator<Item = &Endpoint> {
     let endpoints = slice.endpoints.iter().flatten();
     endpoints.filter(|endpoint| endpoint.conditions.as_ref().and_then(|c| c.ready) != Some(false))
 }
 
-/// Counts ready endpoints. A dual-stack pod appears in two slices and counts once.
-fn count_ready(slices: &[EndpointSlice]) -> usize {
-    let identities = slices.iter().flat_map(ready_endpoints).map(|endpoint| {
+/// Returns whether the endpoint's pod is ready, whatever `publishNotReadyAddresses` says.
+fn is_serving(endpoint: &Endpoint) -> bool {
+    endpoint.conditions.as_ref().and_then(|conditions| conditions.serving) != Some(false)
+}
+
+/// Counts the endpoints with ready pods. A dual-stack pod appears in two slices and counts once.
+pub(crate) fn count_ready(slices: &[EndpointSlice]) -> usize {
+    let endpoints = slices.iter().flat_map(ready_endpoints).filter(|endpoint| is_serving(endpoint));
+    let identities = endpoints.map(|endpoint| {
         let pod = endpoint.target_ref.as_ref().and_then(|target| target.name.as_ref());
         pod.or(endpoint.addresses.first())
     });

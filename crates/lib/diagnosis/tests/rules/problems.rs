@@ -1,6 +1,6 @@
 //! What a scan records, from the reports of the hosts and of the edge.
 
-use diagnosis::Scan;
+use diagnosis::{GroupKind, Health, Scan};
 use serde_json::{Value, json};
 
 use super::{FakeCluster, NOW, ago, crashed_pod, owned_by, pod};
@@ -121,6 +121,58 @@ fn full_disk_of_a_store_member_is_one_problem() {
         assert!(problem.cause.contains("\"n2\" is running out of disk space"), "{found:?}");
         assert!(problem.cause.contains("2 of 3"), "{found:?}");
     }
+}
+
+/// Returns a site whose database is on the dead node `n2`. As in a Compose project, its Service
+/// sets `publishNotReadyAddresses`, so the endpoint stays `ready`.
+fn with_database_on_dead_node() -> FakeCluster {
+    const LOG: &str = "connection to server at \"db\" (10.96.0.7), port 5432 failed: timeout expired\n\
+        GET / 500\n";
+
+    let unknown = json!({"conditions": [condition("Ready", "Unknown")]});
+    let mut cluster = FakeCluster {
+        objects: cluster(&json!({"Node//n2": unknown, "Host//n2": unknown})).objects,
+        log: Some(LOG.repeat(3).leak()),
+        ..with_failure("ServerError", 500, 0)
+    };
+
+    let mut database = pod(json!({"state": {"running": {"startedAt": ago(900)}}}));
+    database["metadata"]["labels"] = json!({"app": "db"});
+    database["spec"]["nodeName"] = json!("n2");
+    let service = json!({"spec": {
+        "clusterIP": "10.96.0.7", "selector": {"app": "db"}, "ports": [{"port": 5432}],
+        "publishNotReadyAddresses": true,
+    }});
+    let slice = json!({
+        "metadata": {"labels": {"kubernetes.io/service-name": "db"}},
+        "ports": [{"port": 5432}],
+        "endpoints": [{"addresses": ["10.1.0.3"], "conditions": {"ready": true, "serving": false}}],
+    });
+
+    cluster.add("Pod/shop/db-0", database);
+    cluster.add("Service/shop/db", service);
+    cluster.add("EndpointSlice.discovery.k8s.io/shop/db", slice);
+    cluster
+}
+
+#[test]
+fn service_that_publishes_only_unready_pods_is_failing() {
+    let service = GroupKind::new("", "Service").named("shop", "db");
+    let result = diagnosis::diagnose(&with_database_on_dead_node(), &service, NOW).result;
+
+    assert_eq!((result.health, &*result.summary), (Health::Failing, "no ready endpoints"));
+}
+
+#[test]
+fn site_that_fails_for_lack_of_its_database_is_not_blamed() {
+    let found = scan(with_database_on_dead_node, "shop");
+
+    let [cause] = &found.cluster_problems[..] else { panic!("{found:?}") };
+    assert_eq!(cause.reason, "NodeNotReady");
+    assert!(cause.affected.iter().any(|object| object.kind == "Ingress"), "{cause:?}");
+
+    let [effect] = &found.problems[..] else { panic!("{found:?}") };
+    assert_eq!(effect.reason, "HostProblem");
 }
 
 #[test]

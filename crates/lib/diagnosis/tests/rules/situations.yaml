@@ -227,6 +227,12 @@ situations:
 - {alarm: 'PodHasNoDNSName … subdomain is ""', log: "nc: bad address 'db-0.db'"}
 - {alarm: it is not headless, to: "db-0.db:5432", objects: {Pod/a/db-0: {spec: {subdomain: db}}}}
 - {quiet: A pod's name, to: "db-0.db:5432", objects: {Pod/a/db-0: {spec: {subdomain: db}}, Service/a/db: {spec: {clusterIP: None}}}}
+- alarm: BlockedByNetworkPolicy
+  to: "db:5432"
+  objects:
+    EndpointSlice.discovery.k8s.io/a/db:
+      endpoints: [{addresses: [10.1.0.3], targetRef: {kind: Pod, name: db-0}, conditions: {ready: true, serving: false}}]
+    NetworkPolicy.networking.k8s.io/a/deny: {spec: {podSelector: {}, policyTypes: [Ingress]}}
 - alarm: "they wait for each other … publishNotReadyAddresses"
   log: "nc: bad address 'p.peers'"
   pod: {spec: {subdomain: peers}}
