@@ -38,7 +38,10 @@ def visit(path, addresses):
 
 def admin_context(pki):
     """`pki` may be a link, which changes when the CA is rotated."""
-    pki = os.path.realpath(pki)
+    # realpath() would also resolve /proc/PID/root, and so leave that host's file system.
+    if os.path.islink(pki):
+        pki = os.readlink(pki)
+
     context = ssl.create_default_context(cafile=f"{pki}/ca.crt")
     context.load_cert_chain(f"{pki}/admin.crt", f"{pki}/admin.key")
     return context
