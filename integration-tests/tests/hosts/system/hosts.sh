@@ -59,7 +59,7 @@ cut_power() {
     local init=$1_init
     ip link set "$(switch_port "$1")" down
     rm "$SCRATCH/$1.pid"
-    mapfile -t hosts < <(printf '%s\n' "${hosts[@]}" | grep -vx "$1")
+    mapfile -t hosts < <(printf '%s\n' "${hosts[@]}" | sed "/^$1$/d")
 
     # EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH.
     perl -e 'open(DIR, "<", shift) && ioctl(DIR, 0x8004587d, $flags = pack("L", 2)) or die $!' "$(root_directory "$1")"
