@@ -4,6 +4,7 @@ use std::process::Command;
 
 use anyhow::ensure;
 use integration_tests::host::Trial;
+use integration_tests::processes::repo_path;
 use integration_tests::{Cluster, binary_path, host};
 
 pub(crate) fn trials() -> Vec<Trial> {
@@ -27,7 +28,8 @@ fn run(cluster: &Cluster, function: &str) -> anyhow::Result<()> {
     let scratch = tempfile::tempdir()?;
 
     let status = Command::new("bash")
-        .args([concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/grants.sh"), function])
+        .arg(repo_path("integration-tests/tests/clients/grants.sh"))
+        .arg(function)
         .env("IRONCLAD", binary_path("ironclad")?)
         .env("IRONCTL", binary_path("ironctl")?)
         .env("KUBECONFIG", cluster.dir().join("admin.kubeconfig"))
