@@ -106,7 +106,8 @@ publish other stolen shop.public.test
 publish other wildcard '*.other.test'
 eventually prints '*is not replaced*' why ingress/own
 eventually prints '*does not reach this cluster*' why ingress/lost
-eventually prints '*Another namespace serves*' why -n other ingress/stolen
+eventually prints '*so this one gets no certificate for it*' kubectl get events -n other
+eventually prints '*Use another host name*' why -n other ingress/stolen
 eventually prints '*needs DNS-01*' why -n other ingress/wildcard
 prints '' kubectl get secrets -n other -o name
 prints "$(printf precious | base64)" field '.data.tls\.key' secret own
