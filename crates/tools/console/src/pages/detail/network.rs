@@ -4,13 +4,23 @@ use apimachinery::value::Value;
 use maud::{Markup, html};
 
 use crate::frame::Frame;
-use crate::health::Health;
+use crate::health::{Health, Status};
 use crate::object::Object;
 use crate::pages::facts::{Facts, MAX_ENTRIES, items, join, lines, plain, plain_or, selector};
 use crate::pages::link_by_kind;
 use crate::widgets::{badge, card, optional_card, table, table_card};
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+
+/// With `publishNotReadyAddresses`, every endpoint is `ready`, and `serving` tells about its pod.
+fn endpoint_status(endpoint: &Value) -> Status {
+    let is_false = |condition| endpoint["conditions"][condition].as_bool() == Some(false);
+    if is_false("ready") || is_false("serving") {
+        Health::Degraded.with("Not ready")
+    } else {
+        Health::Healthy.with("Ready")
+    }
+}
 
 pub(super) fn service(frame: &mut Frame, service: &Object) -> Markup {
     let ports = html! {
@@ -35,10 +45,7 @@ pub(super) fn service(frame: &mut Frame, service: &Object) -> Markup {
     let endpoints = html! {
         @for (endpoint, ports) in endpoints.take(MAX_ENTRIES) {
             @let target = |field| endpoint["targetRef"][field].text();
-            @let status = match endpoint["conditions"]["ready"].as_bool() {
-                Some(false) => Health::Degraded.with("Not ready"),
-                _ => Health::Healthy.with("Ready"),
-            };
+            @let status = endpoint_status(endpoint);
             tr {
                 td { code { (plain(&endpoint["addresses"])) } }
                 td { (join(items(ports).iter().map(|port| plain(&port["port"])), ", ")) }
@@ -293,6 +300,19 @@ mod tests {
             ("ipBlock: {cidr: 10.0.0.0/8, except: [10.1.0.0/16]}", "10.0.0.0/8 except 10.1.0.0/16"),
         ] {
             assert_eq!(peer(&Object::from_yaml(yaml).value), expected);
+        }
+    }
+
+    #[test]
+    fn published_endpoint_of_an_unready_pod_is_not_shown_as_ready() {
+        for (endpoint, expected) in [
+            ("{}", "Ready"),
+            ("conditions: {ready: true, serving: true}", "Ready"),
+            ("conditions: {ready: true, serving: false}", "Not ready"),
+            ("conditions: {ready: false, serving: true}", "Not ready"),
+        ] {
+            let parsed = apimachinery::codec::yaml::parse(endpoint.as_bytes()).unwrap();
+            assert_eq!(super::endpoint_status(&parsed.value).summary, expected, "{endpoint}");
         }
     }
 }
