@@ -280,7 +280,7 @@ if [ "$tier" = full ]; then
   selected='not default()'
   [ ${#areas[@]} -eq 0 ] || selected+=" & test(/^($(IFS='|' && echo "${areas[*]}"))::/)"
 
-  if [ -z "${IRONCLAD_OLD_BINARY:-}" ] && can_run_root_tests && list_tests "$selected" --run-ignored all | grep rolling_upgrade >/dev/null; then
+  if [ -z "${IRONCLAD_OLD_BINARY:-}" ] && can_run_root_tests && list_tests "$selected" --run-ignored all | grep from_an_older_build >/dev/null; then
     step "build the release to upgrade from"
     IRONCLAD_OLD_BINARY=$(deploy/build-old-release.sh)
     export IRONCLAD_OLD_BINARY

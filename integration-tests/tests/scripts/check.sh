@@ -41,6 +41,7 @@ create_host() {
     fmt*) exit "${FMT_STATUS:-0}" ;;
     build*) echo "built with lints: ${CLIPPY_ARGS:-none}" ;;
     *"--run-ignored only") [ -z "$IRONCLAD_SKIP_ROOT_TESTS" ] || echo crate root_three ;;
+    *"--run-ignored all") echo crate "${IGNORED:-}" ;;
     "nextest list"*) printf "crate %s\n" one two ;;
     "nextest run"*) printf "%s [ 0.1s] (1/2) crate %s\n" PASS one "${RESULT:-PASS}" two ;;
     esac'
@@ -218,6 +219,17 @@ gate_ends_with_its_counts() {
   become_user
   run 0 MISSING='curl etcd-server' deploy/test.sh --unit
   ends_with 'unit: 2 passed, 0 failed, 0 skipped'
+}
+
+full_tier_builds_the_old_release_for_each_test_that_needs_it() {
+  stub deploy/build-old-release.sh true
+  run 0 deploy/test.sh --full --no-install
+  not called build-old-release.sh
+
+  for name in root_node_rolling_upgrade root_node_upgrade_drill root_services_on_several_hosts_upgrade; do
+    run 0 "IGNORED=${name}_from_an_older_build" deploy/test.sh --full --no-install
+    called build-old-release.sh
+  done
 }
 
 fetch_repeats_only_when_the_pin_changes() {
