@@ -158,6 +158,7 @@ async fn serve(
             topology: std::mem::take(&mut compilation.topology).into(),
             pool_addresses: compilation.pool_addresses.clone(),
             lacks_port: false,
+            lacks_routes: compilation.table.is_partial,
         };
         if serving.is_none() && !compilation.table.ports.is_empty() {
             serve_metrics();

@@ -23,6 +23,7 @@ pub(crate) mod hostname;
 pub(crate) mod htpasswd;
 mod legacy_certificates;
 pub(crate) mod ownership;
+mod partial;
 pub mod path;
 pub(crate) mod reservations;
 pub(crate) mod route;
@@ -74,6 +75,8 @@ pub(crate) struct RoutingTable {
     pub(crate) service_addresses: BTreeSet<IpAddr>,
     /// The same on all hosts of the cluster, and on no other.
     pub(crate) cluster_id: String,
+    /// Whether the objects of some namespaces are unknown. See `partial`.
+    pub(crate) is_partial: bool,
 }
 
 impl RoutingTable {
@@ -92,7 +95,8 @@ impl RoutingTable {
     /// Returns whether a tenant may be able to answer a connection to `address`.
     pub(crate) fn is_cluster_address(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
-        self.service_addresses.contains(&address)
+        self.is_partial
+            || self.service_addresses.contains(&address)
             || self.cluster_networks.iter().any(|cidr| cidr.contains(&address))
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use client::Cache;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 use well_known::ingress_nodes::NAMESPACE;
 
@@ -26,9 +27,14 @@ const RECORD_BYTES_MAX: usize = 768 << 10;
 /// Returns the records in the cache, with their namespaces.
 fn stored(core: &Cache) -> impl Iterator<Item = (Arc<str>, Arc<Secret>)> {
     core.list::<Secret>().into_iter().filter(|secret| is_for_workers(secret)).filter_map(|secret| {
-        let namespace = Arc::from(secret.metadata.name.as_ref()?.strip_prefix(NAME_PREFIX)?);
+        let namespace = Arc::from(holder(&secret.metadata)?);
         Some((namespace, secret))
     })
+}
+
+/// Returns the namespace whose claims a record lists.
+pub(super) fn holder(record: &ObjectMeta) -> Option<&str> {
+    record.name.as_ref()?.strip_prefix(NAME_PREFIX)
 }
 
 fn contents(secret: &Secret) -> Option<&[u8]> {

@@ -43,6 +43,8 @@ pub(crate) struct ClusterView {
     pub(crate) dependencies: Arc<Dependencies>,
     /// The hosts whose Ingress controller does not work, according to their agents.
     pub(crate) failing_hosts: BTreeSet<String>,
+    /// The host names that can be served, if the view lacks some namespaces.
+    pub(crate) only_hosts: Option<BTreeSet<String>>,
 }
 
 #[derive(Default)]
@@ -220,6 +222,9 @@ impl Compiler {
         output.table.settings = settings.clone();
         output.table.acme_thumbprint.clone_from(&acme_thumbprint);
         let owners = output.builder.finish(&mut output.table);
+        if let Some(hosts) = &view.only_hosts {
+            output.table.restrict_to(hosts);
+        }
         self.held = std::mem::take(&mut output.builder.holders).into_records();
         output.builder.reservations.add_unused_to(&mut self.held);
 

@@ -176,6 +176,7 @@ impl Informers {
             base: self.base.clone(),
             core: self.core.clone(),
             failing_hosts: self.hosts_with_failing("ingress"),
+            only_hosts: None,
             gateway_api: self.gateway_api.cache.clone(),
             dependencies: self.dependencies.clone(),
         }

@@ -45,6 +45,8 @@ pub(super) struct Subject {
     pub(super) pool_addresses: BTreeSet<IpAddr>,
     /// Whether another process has the HTTP or the HTTPS port.
     pub(super) lacks_port: bool,
+    /// Whether it serves saved routes, of which not all did fit.
+    pub(super) lacks_routes: bool,
 }
 
 /// What the monitor tells the control loop.
@@ -129,6 +131,7 @@ impl Monitor {
             workers_respond: responses.is_ok_and(|responses| responses.iter().all(Result::is_ok)),
             has_pod_network: reachability.has_pod_network,
             has_ports: !subject.lacks_port,
+            has_all_routes: !subject.lacks_routes,
             peer_count: subject.topology.peers.len(),
             unreachable: &reachability.unreachable,
             backends: &subject.topology.backends,

@@ -64,6 +64,7 @@ pub async fn check_nginx(
         gateway_api: Cache::fake(),
         dependencies: Default::default(),
         failing_hosts: BTreeSet::new(),
+        only_hosts: None,
     };
     let mut compiler = Compiler::new(&Config { nginx_class: true, ..Config::default() });
     let output = compiler.compile(&view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);

@@ -3,20 +3,23 @@
 //! The controller saves the objects that it compiled, not the table, so a new release can read what
 //! the previous one saved. It never writes to the API on the basis of saved objects.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use daemon::Context;
 use futures::FutureExt as _;
+use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 mod file;
 pub(super) mod snapshot;
 
-use super::compiler::ClusterView;
+use super::compiler::{ClusterView, Compiler};
 use super::informers::Informers;
+use crate::acme::AcmeStatus;
 use crate::config::Config;
-use file::StateFile;
+use file::{CONTENT_BYTES_MAX, StateError, StateFile};
 use snapshot::Snapshot;
 
 /// How long a new process waits for the API server while no other process serves.
@@ -55,7 +58,7 @@ impl SavedState {
         let file = StateFile::new(config);
         let (latest, changes) = watch::channel(None);
         if let Some(file) = file.clone() {
-            ctx.tasks.spawn(keep_saving(file, changes, ctx.clone()));
+            ctx.tasks.spawn(keep_saving(file, changes, config.clone(), ctx.clone()));
         }
 
         let has_predecessor = ctx.sockets.has_predecessor();
@@ -100,6 +103,8 @@ impl SavedState {
 
         match file.read().and_then(|json| Ok(serde_json::from_slice::<Snapshot>(&json)?.restore()?))
         {
+            // The predecessor has all routes.
+            Ok(view) if view.only_hosts.is_some() && self.has_predecessor => Source::ApiServer,
             Ok(view) => {
                 tracing::info!("the API server has not responded yet, serving the saved routes");
                 Source::Saved(view)
@@ -135,13 +140,30 @@ fn api_server_wait(age: Duration, has_predecessor: bool) -> Duration {
     }
 }
 
+/// Writes `view` to `file`, and returns the namespaces that did not fit.
+fn write_view(
+    file: &StateFile,
+    view: &ClusterView,
+    config: &Config,
+    now: Timestamp,
+) -> Result<BTreeSet<String>, StateError> {
+    let compile =
+        |view: &ClusterView| Compiler::new(config).compile(view, &AcmeStatus::default(), now).table;
+    let encoded = Snapshot::take(view)?.encode(CONTENT_BYTES_MAX, compile)?;
+
+    file.write(encoded.json)?;
+    Ok(encoded.omitted)
+}
+
 /// Saves each view, including the last one before the controller stops.
 async fn keep_saving(
     file: StateFile,
     mut views: watch::Receiver<Option<ClusterView>>,
+    config: Config,
     ctx: Context,
 ) {
     let mut was_failing = false;
+    let mut last_omitted = BTreeSet::new();
 
     // After a handover, the file belongs to the new process.
     while views.changed().await.is_ok() && !ctx.sockets.is_handed_over() {
@@ -152,7 +174,9 @@ async fn keep_saving(
 
         let started = Instant::now();
         let target = file.clone();
-        let saving = move || target.write(serde_json::to_vec(&Snapshot::take(&view)?)?);
+        let config = config.clone();
+        let now = ctx.clock.now();
+        let saving = move || write_view(&target, &view, &config, now);
         let Ok(result) = ctx.tasks.spawn_blocking(saving).await else { return };
 
         if let Err(error) = &result {
@@ -163,6 +187,12 @@ async fn keep_saving(
             }
         }
         was_failing = result.is_err();
+
+        let omitted = result.unwrap_or_default();
+        for namespace in omitted.difference(&last_omitted) {
+            tracing::warn!(%namespace, "too many routes to save, after a restart this namespace needs the API server");
+        }
+        last_omitted = omitted;
 
         let pause = SAVE_PAUSE.max(started.elapsed() * SAVE_PAUSE_FACTOR);
         ctx.shutdown.run_until_cancelled(tokio::time::sleep(pause)).await;

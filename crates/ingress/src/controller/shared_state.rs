@@ -10,6 +10,7 @@ use std::sync::Arc;
 use client::{Cache, Key};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use well_known::annotations::COPY_OF;
@@ -73,6 +74,12 @@ pub(super) fn copy_writes<'a>(
         core.list::<Secret>().iter().filter(is_obsolete).map(|copy| Write::delete(&**copy)),
     );
     writes
+}
+
+/// Returns the namespace of the object that [`copy_writes`] has copied.
+pub(super) fn source_namespace(copy: &ObjectMeta) -> Option<&str> {
+    let (_kind, key) = copy.annotations.as_ref()?.get(COPY_OF)?.split_once(' ')?;
+    Some(key.split_once('/')?.0)
 }
 
 /// The API server rejects this for a Secret of another type, which therefore stays as it is.

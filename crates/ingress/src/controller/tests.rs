@@ -27,6 +27,7 @@ use crate::routing::{RouteQuery, RoutingTable, SocketId, TlsMode};
 use crate::writes::Change;
 
 mod gateway;
+mod oversized;
 mod reservations;
 
 const HOST: &str = "app.victim.test";
@@ -123,7 +124,7 @@ impl Api {
         self.compile_at(compiler, jiff::Timestamp::UNIX_EPOCH).table
     }
 
-    fn compile_at(&mut self, compiler: &mut Compiler, now: jiff::Timestamp) -> Compilation {
+    fn view(&self) -> ClusterView {
         macro_rules! cache {
             ($($kind:ty),*) => {{
                 let cache = Cache::fake();
@@ -132,7 +133,7 @@ impl Api {
             }};
         }
         let slices = InformerSpec::all().index(SERVICE_INDEX, service_key_index);
-        let view = ClusterView {
+        ClusterView {
             base: cache!(Ingress, IngressClass, CustomResourceDefinition),
             core: Some(self.add::<EndpointSlice>(cache!(Service, Secret, Node, Namespace), slices)),
             gateway_api: cache!(
@@ -147,8 +148,12 @@ impl Api {
             ),
             dependencies: Arc::default(),
             failing_hosts: self.names_of("FailingHost"),
-        };
+            only_hosts: None,
+        }
+    }
 
+    fn compile_at(&mut self, compiler: &mut Compiler, now: jiff::Timestamp) -> Compilation {
+        let view = self.view();
         let mut output = compiler.compile(&view, &AcmeStatus::default(), now);
         assert_survives_saving(&view);
 

@@ -68,6 +68,7 @@ pub(super) struct Observed<'a> {
     pub(super) workers_respond: bool,
     pub(super) has_pod_network: bool,
     pub(super) has_ports: bool,
+    pub(super) has_all_routes: bool,
     /// The number of other nodes that are probed.
     pub(super) peer_count: usize,
     pub(super) unreachable: &'a BTreeSet<String>,
@@ -84,6 +85,9 @@ pub(super) fn decide(observed: Observed<'_>) -> Verdict {
     }
     if !observed.has_ports {
         return Verdict::PortClosed;
+    }
+    if !observed.has_all_routes {
+        return Verdict::CutOff;
     }
     if observed.unreachable.is_empty() {
         return Verdict::Serving;
@@ -117,6 +121,7 @@ mod tests {
         workers_respond: true,
         has_pod_network: true,
         has_ports: true,
+        has_all_routes: true,
         peer_count: 2,
         unreachable: &BTreeSet::new(),
         backends: &BTreeMap::new(),
@@ -128,6 +133,7 @@ mod tests {
         assert_eq!(decide(Observed { workers_respond: false, ..HEALTHY }), Verdict::Unresponsive);
         assert_eq!(decide(Observed { has_pod_network: false, ..HEALTHY }), Verdict::NoPodNetwork);
         assert_eq!(decide(Observed { has_ports: false, ..HEALTHY }), Verdict::PortClosed);
+        assert_eq!(decide(Observed { has_all_routes: false, ..HEALTHY }), Verdict::CutOff);
     }
 
     #[test]

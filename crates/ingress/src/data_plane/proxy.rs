@@ -30,6 +30,8 @@ use crate::routing::transport::RequestBuffering;
 use crate::routing::{ACME_CHALLENGE_PATH, Port, RouteQuery, RoutingTable, Rule, SocketId};
 
 const NOT_FOUND: Reply = Reply::new(StatusCode::NOT_FOUND, "no Ingress rule matches this request");
+const ROUTE_UNKNOWN: Reply =
+    Reply::new(StatusCode::SERVICE_UNAVAILABLE, "this route needs the API server");
 const MISDIRECTED: Reply =
     Reply::new(StatusCode::MISDIRECTED_REQUEST, "use another connection for this host");
 pub(super) const TOO_LARGE: Reply =
@@ -287,7 +289,9 @@ impl Exchange<'_> {
             headers: &self.head.headers,
             only_namespace: None,
         };
-        let rule = port.find(query)?.ok_or(NOT_FOUND)?;
+        let Some(rule) = port.find(query)? else {
+            return Err(if table.is_partial { ROUTE_UNKNOWN } else { NOT_FOUND });
+        };
         *found = Some(rule.clone());
 
         // The backend must get a path that belongs to this rule, however it reads it.

@@ -83,6 +83,7 @@ impl Cluster {
             gateway_api: Cache::fake(),
             dependencies: Arc::default(),
             failing_hosts: BTreeSet::new(),
+            only_hosts: None,
         };
         self.output =
             self.compiler.compile(&view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);

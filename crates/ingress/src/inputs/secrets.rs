@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use client::Key;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use sha2::{Digest as _, Sha256};
-use well_known::annotations::ACME_DIRECTORY;
+use well_known::annotations::{ACME_DIRECTORY, COPY_OF};
 use well_known::ingress_nodes;
 
 use crate::routing::tls::Certificate;
@@ -50,7 +50,8 @@ pub(crate) fn is_for_workers(secret: &Secret) -> bool {
 pub(crate) fn trim_secret(secret: &mut Secret) {
     secret.metadata.managed_fields = None;
     if let Some(annotations) = &mut secret.metadata.annotations {
-        annotations.retain(|key, _| key == ACME_DIRECTORY || key == CERT_MANAGER_ANNOTATION);
+        annotations
+            .retain(|key, _| [ACME_DIRECTORY, CERT_MANAGER_ANNOTATION, COPY_OF].contains(&&**key));
     }
 
     let keeps_all = is_for_workers(secret);

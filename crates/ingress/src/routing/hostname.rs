@@ -1,6 +1,6 @@
 //! Host name patterns: an exact name, a wildcard such as `*.example.com`, or `""` for any host.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 /// The longest DNS name (RFC 1035, section 2.3.4).
 pub(crate) const LENGTH_MAX: usize = 253;
@@ -26,6 +26,24 @@ impl<T> HostMap<T> {
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
         self.0.values()
+    }
+
+    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.0.values_mut()
+    }
+
+    /// Iterates over the patterns that match only one name.
+    pub(crate) fn exact_names(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str).filter(|key| !key.is_empty() && !key.starts_with('.'))
+    }
+
+    pub(crate) fn get_exact(&self, name: &str) -> Option<&T> {
+        self.0.get(name)
+    }
+
+    /// Removes all patterns but these exact `names`.
+    pub(crate) fn retain_exact(&mut self, names: &BTreeSet<String>) {
+        self.0.retain(|key, _| names.contains(key));
     }
 
     /// Returns the values whose pattern covers `host`, most specific first. The flag is set if a

@@ -1,5 +1,6 @@
 //! A controller that restarts while the API server is unreachable.
 
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,6 +14,16 @@ use crate::{KEY, connect_tls, exchange, fake_cluster, get, start_backend, with_c
 
 #[test]
 fn saved_routes_and_certificates_are_served_until_the_api_server_is_back() {
+    restart_beside_tenant(0, "404");
+}
+
+#[test]
+fn saved_routes_are_served_beside_a_namespace_that_does_not_fit() {
+    restart_beside_tenant(33, "503");
+}
+
+/// Another namespace has `tenant_mib` of Services. A request without a rule gets `unknown_status`.
+fn restart_beside_tenant(tenant_mib: usize, unknown_status: &'static str) {
     let dir = tempfile::tempdir().unwrap();
     let state_file = dir.path().join("routes");
     let key_file = dir.path().join("client.key");
@@ -22,6 +33,12 @@ fn saved_routes_and_certificates_are_served_until_the_api_server_is_back() {
     let config =
         ingress::Config { state_file: Some(state_file.clone()), tls, ..Default::default() };
     let api = fake_cluster(&[start_backend()], json!({}));
+    for index in 0..tenant_mib {
+        let annotations = json!({"padding": "x".repeat(1 << 20)});
+        let name = format!("large-{index}");
+        let metadata = json!({"namespace": "tenant", "name": name, "annotations": annotations});
+        api.put("", "services", json!({"metadata": metadata}));
+    }
 
     let saved = state_file.clone();
     with_channel(api.channel(), config.clone(), move |_, _| {
@@ -45,6 +62,10 @@ fn saved_routes_and_certificates_are_served_until_the_api_server_is_back() {
             exchange(connect_tls(https, "shop.example", None), request, "")
                 .starts_with("HTTP/1.1 200")
         );
+
+        let request = "GET / HTTP/1.1\nhost: other.example\nconnection: close\n\n";
+        let response = exchange(TcpStream::connect(http).unwrap(), request, "");
+        assert_eq!(response.split(' ').nth(1), Some(unknown_status));
 
         is_up.store(true, Ordering::SeqCst);
         let is_deleted = || {

@@ -46,7 +46,7 @@ pub enum Verdict {
     MissingBackends = 2,
     /// It does not reach most nodes, and misses backends of at most half of the namespaces.
     IsolatedMissingBackends = 3,
-    /// It reaches neither most nodes nor the backends of most namespaces.
+    /// It reaches neither most nodes nor the backends of most namespaces, or it lacks some routes.
     CutOff = 4,
     /// It has not reached a pod since the controller started.
     NoPodNetwork = 5,

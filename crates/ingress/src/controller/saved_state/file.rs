@@ -16,9 +16,8 @@ use crate::config::Config;
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 const KEY_PURPOSE: &[u8] = b"ironclad-ingress saved state v1";
 
-/// Maximum size of the contents, which may be kept in `/run`. They are saved whole or not at all: the
-/// hosts of a namespace that was left out would go to any other that asks for them.
-const CONTENT_BYTES_MAX: usize = 32 << 20;
+/// Maximum size of the contents, which may be kept in `/run`.
+pub(super) const CONTENT_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StateError {

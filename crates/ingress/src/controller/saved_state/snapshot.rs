@@ -9,20 +9,34 @@ use client::{Cache, InformerSpec, Key, ingress_ports};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use well_known::ingress_nodes;
 
 use crate::controller::compiler::ClusterView;
+use crate::controller::{claim_records, shared_state};
 use crate::gateway::resources::{
     BackendTLSPolicy, CustomResourceDefinition, GRPCRoute, Gateway, GatewayClass, HTTPRoute,
     ListenerSet, ReferenceGrant, TCPRoute, TLSRoute, UDPRoute,
 };
 use crate::inputs::dependencies::Dependencies;
 use crate::inputs::{SERVICE_INDEX, secrets};
+use crate::routing::RoutingTable;
 
-/// The objects of each watched kind, by namespace.
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Snapshot(BTreeMap<String, BTreeMap<String, Vec<Box<RawValue>>>>);
+pub(crate) struct Snapshot {
+    /// By kind and [`charged_namespace`].
+    objects: BTreeMap<String, BTreeMap<String, Vec<Box<RawValue>>>>,
+    /// See [`ClusterView::only_hosts`].
+    only_hosts: Option<BTreeSet<String>>,
+}
+
+pub(crate) struct EncodedSnapshot {
+    pub(crate) json: Vec<u8>,
+    /// The namespaces that did not fit.
+    pub(crate) omitted: BTreeSet<String>,
+}
 
 /// Selects the objects that routes depend on.
 type Filter<T> = fn(&T, &Dependencies) -> bool;
@@ -77,6 +91,17 @@ fn is_used_slice(slice: &EndpointSlice, dependencies: &Dependencies) -> bool {
         || dependencies.contains_service_of(slice)
 }
 
+/// Returns an object's namespace or, for the controller's own Secrets, the one that they are kept for.
+fn charged_namespace(metadata: &ObjectMeta) -> &str {
+    let own = metadata.namespace.as_deref().unwrap_or_default();
+    if own != ingress_nodes::NAMESPACE {
+        return own;
+    }
+    claim_records::holder(metadata)
+        .or_else(|| shared_state::source_namespace(metadata))
+        .unwrap_or(own)
+}
+
 struct Saver<'a> {
     view: &'a ClusterView,
     snapshot: Snapshot,
@@ -93,12 +118,11 @@ impl KindVisitor for Saver<'_> {
             [&self.view.base, &self.view.gateway_api].into_iter().chain(&self.view.core);
         let Some(cache) = caches.find(|cache| cache.has_kind(T::KIND)) else { return Ok(()) };
 
-        let namespaces = self.snapshot.0.entry(T::KIND.to_owned()).or_default();
+        let namespaces = self.snapshot.objects.entry(T::KIND.to_owned()).or_default();
         for object in cache.list::<T>() {
             if is_used(&object, &self.view.dependencies) {
-                let namespace = object.metadata().namespace.clone().unwrap_or_default();
                 namespaces
-                    .entry(namespace)
+                    .entry(charged_namespace(object.metadata()).to_owned())
                     .or_default()
                     .push(serde_json::value::to_raw_value(&*object)?);
             }
@@ -107,14 +131,14 @@ impl KindVisitor for Saver<'_> {
     }
 }
 
-struct Restorer {
-    snapshot: Snapshot,
+struct Restorer<'a> {
+    snapshot: &'a Snapshot,
     cache: Cache,
 }
 
-impl KindVisitor for Restorer {
+impl KindVisitor for Restorer<'_> {
     fn visit<T: Object>(&mut self, spec: InformerSpec<T>, _: Filter<T>) -> serde_json::Result<()> {
-        let Some(namespaces) = self.snapshot.0.remove(T::KIND) else { return Ok(()) };
+        let Some(namespaces) = self.snapshot.objects.get(T::KIND) else { return Ok(()) };
 
         let objects = namespaces.values().flatten().map(|json| T::read(json.get().as_bytes()));
         self.cache = self.cache.clone().with_objects(spec, objects.collect::<Result<_, _>>()?);
@@ -127,11 +151,59 @@ impl Snapshot {
     pub(crate) fn take(view: &ClusterView) -> serde_json::Result<Self> {
         let mut saver = Saver { view, snapshot: Self::default() };
         visit_kinds(&mut saver)?;
-        Ok(saver.snapshot)
+        Ok(Self { only_hosts: view.only_hosts.clone(), ..saver.snapshot })
+    }
+
+    /// Returns the JSON. If it exceeds `max_bytes`, leaves out the largest namespaces, and lists the
+    /// host names that `compile` then routes as before.
+    pub(crate) fn encode(
+        mut self,
+        max_bytes: usize,
+        compile: impl Fn(&ClusterView) -> RoutingTable,
+    ) -> serde_json::Result<EncodedSnapshot> {
+        let json = serde_json::to_vec(&self)?;
+        if json.len() <= max_bytes {
+            return Ok(EncodedSnapshot { json, omitted: BTreeSet::new() });
+        }
+        drop(json);
+
+        // The other half is for the list of host names.
+        let omitted = self.namespaces_beyond(max_bytes / 2);
+        let complete = compile(&self.restore()?);
+        for namespaces in self.objects.values_mut() {
+            namespaces.retain(|namespace, _| !omitted.contains(namespace));
+        }
+
+        self.only_hosts = Some(compile(&self.restore()?).unaffected_hosts(&complete));
+        Ok(EncodedSnapshot { json: serde_json::to_vec(&self)?, omitted })
+    }
+
+    /// Returns the largest namespaces, without which the objects take at most `max_bytes`.
+    fn namespaces_beyond(&self, max_bytes: usize) -> BTreeSet<String> {
+        let mut sizes = BTreeMap::<&str, usize>::new();
+        for (namespace, objects) in self.objects.values().flatten() {
+            let bytes: usize = objects.iter().map(|object| object.get().len()).sum();
+            *sizes.entry(namespace).or_default() += bytes;
+        }
+
+        // All routes depend on these.
+        let required = ["", ingress_nodes::NAMESPACE].map(|namespace| sizes.remove(namespace));
+        let mut total: usize = required.into_iter().flatten().sum();
+
+        let mut ascending = Vec::from_iter(sizes);
+        ascending.sort_by_key(|(_, bytes)| *bytes);
+        let mut beyond = BTreeSet::new();
+        for (namespace, bytes) in ascending {
+            total += bytes;
+            if total > max_bytes {
+                beyond.insert(namespace.to_owned());
+            }
+        }
+        beyond
     }
 
     /// Returns a view that compiles to the same table.
-    pub(crate) fn restore(self) -> serde_json::Result<ClusterView> {
+    pub(crate) fn restore(&self) -> serde_json::Result<ClusterView> {
         let mut restorer = Restorer { snapshot: self, cache: Cache::fake() };
         visit_kinds(&mut restorer)?;
 
@@ -141,6 +213,7 @@ impl Snapshot {
             gateway_api: restorer.cache,
             dependencies: Arc::default(),
             failing_hosts: BTreeSet::new(),
+            only_hosts: self.only_hosts.clone(),
         })
     }
 }

@@ -1,0 +1,102 @@
+//! What a restarted controller serves if a namespace has more objects than can be saved.
+
+use super::*;
+
+const LIMIT_BYTES: usize = 64 << 10;
+
+/// Has a site that no other namespace touches.
+fn cluster() -> Api {
+    let mut api = Api::new();
+    api.put_spec("Ingress", "bystander", ingress("bystander.test", "/"));
+    api
+}
+
+fn add_large_service(api: &mut Api, namespace: &str) {
+    let metadata = json!({"annotations": {"padding": "x".repeat(LIMIT_BYTES)}});
+    api.put("Service", namespace, "large", json!({"metadata": metadata}));
+}
+
+fn compile(view: &ClusterView) -> RoutingTable {
+    compiler("n1").compile(view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH).table
+}
+
+/// Restarts twice without the API server, because the first restart saves what it has restored.
+fn restored_table(api: &Api) -> RoutingTable {
+    let mut view = api.view();
+    for _ in 0..2 {
+        compile(&view);
+        let json = Snapshot::take(&view).unwrap().encode(LIMIT_BYTES, compile).unwrap().json;
+        assert!(json.len() <= LIMIT_BYTES);
+        view = serde_json::from_slice::<Snapshot>(&json).unwrap().restore().unwrap();
+    }
+    compile(&view)
+}
+
+#[test]
+fn oversized_namespace_does_not_displace_the_saved_sites_of_others() {
+    for host in ["tenant.test", "*.victim.test", ""] {
+        let mut api = cluster();
+        api.put_spec("Ingress", "victim", ingress(HOST, "/"));
+        api.restart();
+        api.put_spec("Ingress", "tenant", ingress(host, "/"));
+        assert!(!restored_table(&api).is_partial);
+
+        add_large_service(&mut api, "tenant");
+        let table = restored_table(&api);
+        assert!(table.is_partial);
+        assert_eq!(serving(&table), "victim", "{host}");
+    }
+}
+
+#[test]
+fn copies_for_workers_count_towards_the_namespace_of_their_source() {
+    let mut api = cluster();
+    api.put_spec("Ingress", "victim", ingress(HOST, "/"));
+    let certificate = ByteString(vec![0; LIMIT_BYTES]);
+    let annotations = json!({well_known::annotations::COPY_OF: "Secret tenant/tls"});
+    let copy = json!({
+        "metadata": {"annotations": annotations},
+        "type": SECRET_COPY_TYPE,
+        "data": {"tls.crt": certificate},
+    });
+    let mut cached: Secret = serde_json::from_value(copy).unwrap();
+    cached.metadata.namespace = Some("kube-system".to_owned());
+    crate::inputs::secrets::trim_secret(&mut cached);
+    api.put("Secret", "kube-system", "ironclad-ingress-0123", json!(cached));
+
+    assert_eq!(serving(&restored_table(&api)), "victim");
+}
+
+#[test]
+fn requests_for_an_unsaved_namespace_go_to_no_other() {
+    for other in [
+        ingress(HOST, "/"),
+        ingress(HOST, "/app"),
+        ingress("*.victim.test", "/"),
+        ingress("", "/"),
+        json!({"defaultBackend": backend()}),
+    ] {
+        for is_confined in [false, true] {
+            let mut api = cluster();
+            api.put_spec("Ingress", "victim", ingress(HOST, "/app"));
+            api.restart();
+            if is_confined {
+                api.confine("tenant");
+            }
+            api.put_spec("Ingress", "tenant", other.clone());
+            assert_eq!(serving(&api.restart()), "victim");
+
+            add_large_service(&mut api, "victim");
+            assert_eq!(find_serving(&restored_table(&api)), None, "{other} {is_confined}");
+        }
+    }
+}
+
+#[test]
+fn external_ip_of_an_unsaved_service_cannot_answer_an_auth_url() {
+    let mut api = cluster();
+    api.put_spec("Service", "tenant", json!({"externalIPs": ["203.0.113.1"]}));
+    add_large_service(&mut api, "tenant");
+
+    assert!(restored_table(&api).is_cluster_address([203, 0, 113, 1].into()));
+}
