@@ -223,10 +223,12 @@ impl Compiler {
         output.table.acme_thumbprint.clone_from(&acme_thumbprint);
         let owners = output.builder.finish(&mut output.table);
         if let Some(hosts) = &view.only_hosts {
+            // A claim that was won in the absence of its holder must not be remembered.
             output.table.restrict_to(hosts);
+        } else {
+            self.held = std::mem::take(&mut output.builder.holders).into_records();
+            output.builder.reservations.add_unused_to(&mut self.held);
         }
-        self.held = std::mem::take(&mut output.builder.holders).into_records();
-        output.builder.reservations.add_unused_to(&mut self.held);
 
         if self.role == Role::Worker {
             output.missing_copies =

@@ -37,6 +37,9 @@ const STALE_AFTER: Duration = Duration::from_secs(10 * 60);
 const SAVE_PAUSE: Duration = Duration::from_millis(250);
 const SAVE_PAUSE_FACTOR: u32 = 9;
 
+/// The longest pause, which overrides that share. Meanwhile, the file may lack a new access rule.
+const SAVE_PAUSE_MAX: Duration = Duration::from_secs(3);
+
 /// Where the controller's objects come from.
 enum Source {
     Undecided,
@@ -140,6 +143,10 @@ fn api_server_wait(age: Duration, has_predecessor: bool) -> Duration {
     }
 }
 
+fn save_pause(last_save: Duration) -> Duration {
+    (last_save * SAVE_PAUSE_FACTOR).clamp(SAVE_PAUSE, SAVE_PAUSE_MAX)
+}
+
 /// Writes `view` to `file`, and returns the namespaces that did not fit.
 fn write_view(
     file: &StateFile,
@@ -194,7 +201,7 @@ async fn keep_saving(
         }
         last_omitted = omitted;
 
-        let pause = SAVE_PAUSE.max(started.elapsed() * SAVE_PAUSE_FACTOR);
+        let pause = save_pause(started.elapsed());
         ctx.shutdown.run_until_cancelled(tokio::time::sleep(pause)).await;
     }
 }
@@ -202,6 +209,12 @@ async fn keep_saving(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slow_save_does_not_multiply_the_age_of_the_file() {
+        assert_eq!(save_pause(Duration::ZERO), SAVE_PAUSE);
+        assert_eq!(save_pause(Duration::from_secs(5)), SAVE_PAUSE_MAX);
+    }
 
     #[test]
     fn routes_of_a_long_stopped_host_are_a_last_resort() {

@@ -3,13 +3,17 @@
 //! Their requests would otherwise match a wildcard, a shorter path or a rejected rule of another
 //! namespace, which may lack their access control. So only unaffected host names are served.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Origin, Port, RoutingTable, Rule, TlsMode};
+use super::{Origin, Port, RoutingTable, Rule, TlsMode, hostname};
 
 impl RoutingTable {
-    /// Returns the exact host names on the hosts' ports that `complete` routes in the same way.
-    pub(crate) fn unaffected_hosts(&self, complete: &Self) -> BTreeSet<String> {
+    /// Returns the exact host names on the hosts' ports that `complete` routes in the same way,
+    /// by the namespace that owns them.
+    pub(crate) fn unaffected_hosts<'a>(
+        &self,
+        complete: &'a Self,
+    ) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
         let shared_ports = || complete.ports.iter().filter(|(socket, _)| socket.is_shared());
         let is_unaffected = |host: &&str| {
             shared_ports().all(|(socket, expected)| {
@@ -17,8 +21,13 @@ impl RoutingTable {
             })
         };
 
-        let hosts = shared_ports().flat_map(|(_, port)| port.hosts.exact_names());
-        hosts.filter(is_unaffected).map(String::from).collect()
+        let mut by_owner = BTreeMap::<_, BTreeSet<_>>::new();
+        for (_, port) in shared_ports() {
+            for host in port.hosts.exact_names().filter(is_unaffected) {
+                by_owner.entry(port.owner_of(host).unwrap_or_default()).or_default().insert(host);
+            }
+        }
+        by_owner
     }
 
     /// Drops all routes but the HTTP and HTTPS rules that name one of `hosts`.
@@ -48,7 +57,7 @@ impl Port {
 
     fn rule_sources(&self, host: &str) -> impl Iterator<Item = RuleSource<'_>> {
         let rules = self.hosts.get_exact(host).into_iter().flat_map(|entry| &entry.rules);
-        rules.map(|rule| RuleSource::of(rule))
+        rules.map(move |rule| RuleSource::of(rule, host))
     }
 }
 
@@ -57,16 +66,16 @@ impl Port {
 struct RuleSource<'a> {
     /// The kind and key of the route, and of its scope.
     objects: [(&'static str, &'a str); 2],
-    shadowed_by: &'a [String],
+    is_shadowed: bool,
     restricts_access: bool,
 }
 
 impl<'a> RuleSource<'a> {
-    fn of(rule: &'a Rule) -> Self {
+    fn of(rule: &'a Rule, host: &str) -> Self {
         let origins: [&Origin; 2] = [&rule.route.origin, &rule.scope.origin];
         Self {
             objects: origins.map(|origin| (origin.kind, &*origin.key)),
-            shadowed_by: &rule.scope.shadowed_by,
+            is_shadowed: rule.scope.shadowed_by.iter().any(|other| hostname::covers(other, host)),
             restricts_access: rule.restricts_access(),
         }
     }

@@ -9,8 +9,8 @@ use client::{Cache, InformerSpec, Key, ingress_ports};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use serde_json::value::RawValue;
 use well_known::ingress_nodes;
 
@@ -23,6 +23,12 @@ use crate::gateway::resources::{
 use crate::inputs::dependencies::Dependencies;
 use crate::inputs::{SERVICE_INDEX, secrets};
 use crate::routing::RoutingTable;
+
+/// Stands for the namespace of the objects that all routes depend on. They are never left out.
+const REQUIRED: &str = "";
+
+/// A snapshot that lacks namespaces keeps this fraction of its limit for the list of host names.
+const HOST_LIST_DIVISOR: usize = 4;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
@@ -92,14 +98,17 @@ fn is_used_slice(slice: &EndpointSlice, dependencies: &Dependencies) -> bool {
 }
 
 /// Returns an object's namespace or, for the controller's own Secrets, the one that they are kept for.
-fn charged_namespace(metadata: &ObjectMeta) -> &str {
-    let own = metadata.namespace.as_deref().unwrap_or_default();
-    if own != ingress_nodes::NAMESPACE {
-        return own;
+fn charged_namespace<T: Object>(object: &T) -> &str {
+    let metadata = object.metadata();
+    match (T::KIND, metadata.namespace.as_deref(), metadata.name.as_deref()) {
+        (_, Some(ingress_nodes::NAMESPACE), _) => claim_records::holder(metadata)
+            .or_else(|| shared_state::source_namespace(metadata))
+            .unwrap_or(REQUIRED),
+        ("Service" | "EndpointSlice", Some("default"), Some("kubernetes")) | (_, None, _) => {
+            REQUIRED
+        }
+        (_, Some(namespace), _) => namespace,
     }
-    claim_records::holder(metadata)
-        .or_else(|| shared_state::source_namespace(metadata))
-        .unwrap_or(own)
 }
 
 struct Saver<'a> {
@@ -122,7 +131,7 @@ impl KindVisitor for Saver<'_> {
         for object in cache.list::<T>() {
             if is_used(&object, &self.view.dependencies) {
                 namespaces
-                    .entry(charged_namespace(object.metadata()).to_owned())
+                    .entry(charged_namespace(&*object).to_owned())
                     .or_default()
                     .push(serde_json::value::to_raw_value(&*object)?);
             }
@@ -167,15 +176,21 @@ impl Snapshot {
         }
         drop(json);
 
-        // The other half is for the list of host names.
-        let omitted = self.namespaces_beyond(max_bytes / 2);
+        let omitted = self.namespaces_beyond(max_bytes - max_bytes / HOST_LIST_DIVISOR);
         let complete = compile(&self.restore()?);
         for namespaces in self.objects.values_mut() {
             namespaces.retain(|namespace, _| !omitted.contains(namespace));
         }
 
-        self.only_hosts = Some(compile(&self.restore()?).unaffected_hosts(&complete));
-        Ok(EncodedSnapshot { json: serde_json::to_vec(&self)?, omitted })
+        let mut hosts = compile(&self.restore()?).unaffected_hosts(&complete);
+        let list_bytes = |names: &BTreeSet<&str>| json!(names).to_string().len();
+        let sizes = hosts.iter().map(|(owner, names)| (*owner, list_bytes(names))).collect();
+        let free_bytes = max_bytes.saturating_sub(serde_json::to_vec(&self)?.len());
+        let unlisted = largest_beyond(sizes, free_bytes);
+        hosts.retain(|owner, _| !unlisted.contains(*owner));
+
+        self.only_hosts = Some(hosts.into_values().flatten().map(String::from).collect());
+        Ok(EncodedSnapshot { json: serde_json::to_vec(&self)?, omitted: &omitted | &unlisted })
     }
 
     /// Returns the largest namespaces, without which the objects take at most `max_bytes`.
@@ -186,20 +201,8 @@ impl Snapshot {
             *sizes.entry(namespace).or_default() += bytes;
         }
 
-        // All routes depend on these.
-        let required = ["", ingress_nodes::NAMESPACE].map(|namespace| sizes.remove(namespace));
-        let mut total: usize = required.into_iter().flatten().sum();
-
-        let mut ascending = Vec::from_iter(sizes);
-        ascending.sort_by_key(|(_, bytes)| *bytes);
-        let mut beyond = BTreeSet::new();
-        for (namespace, bytes) in ascending {
-            total += bytes;
-            if total > max_bytes {
-                beyond.insert(namespace.to_owned());
-            }
-        }
-        beyond
+        let required_bytes = sizes.remove(REQUIRED).unwrap_or_default();
+        largest_beyond(sizes, max_bytes.saturating_sub(required_bytes))
     }
 
     /// Returns a view that compiles to the same table.
@@ -216,4 +219,20 @@ impl Snapshot {
             only_hosts: self.only_hosts.clone(),
         })
     }
+}
+
+/// Returns the largest namespaces, without which `sizes` add up to at most `max_bytes`.
+fn largest_beyond(sizes: BTreeMap<&str, usize>, max_bytes: usize) -> BTreeSet<String> {
+    let mut ascending = Vec::from_iter(sizes);
+    ascending.sort_by_key(|(_, bytes)| *bytes);
+
+    let mut total = 0;
+    let mut beyond = BTreeSet::new();
+    for (namespace, bytes) in ascending {
+        total += bytes;
+        if total > max_bytes {
+            beyond.insert(namespace.to_owned());
+        }
+    }
+    beyond
 }

@@ -21,7 +21,7 @@ fn compile(view: &ClusterView) -> RoutingTable {
 }
 
 /// Restarts twice without the API server, because the first restart saves what it has restored.
-fn restored_table(api: &Api) -> RoutingTable {
+fn restored_view(api: &Api) -> ClusterView {
     let mut view = api.view();
     for _ in 0..2 {
         compile(&view);
@@ -29,7 +29,11 @@ fn restored_table(api: &Api) -> RoutingTable {
         assert!(json.len() <= LIMIT_BYTES);
         view = serde_json::from_slice::<Snapshot>(&json).unwrap().restore().unwrap();
     }
-    compile(&view)
+    view
+}
+
+fn restored_table(api: &Api) -> RoutingTable {
+    compile(&restored_view(api))
 }
 
 #[test]
@@ -99,4 +103,58 @@ fn external_ip_of_an_unsaved_service_cannot_answer_an_auth_url() {
     add_large_service(&mut api, "tenant");
 
     assert!(restored_table(&api).is_cluster_address([203, 0, 113, 1].into()));
+}
+
+#[test]
+fn deployer_keeps_no_path_of_an_unsaved_namespace_once_the_api_server_is_back() {
+    let mut api = cluster();
+    api.confine("tenant");
+    api.put_spec("Ingress", "victim", ingress(HOST, "/"));
+    api.restart();
+    api.put_spec("Ingress", "tenant", ingress(HOST, "/app"));
+    add_large_service(&mut api, "victim");
+
+    let mut restarted = compiler("n1");
+    restarted.compile(&restored_view(&api), &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);
+
+    assert_eq!(serving(&api.compile(&mut restarted)), "victim");
+}
+
+#[test]
+fn cluster_id_is_saved_without_the_default_namespace() {
+    let mut api = cluster();
+    api.put("Service", "default", "kubernetes", json!({}));
+    add_large_service(&mut api, "default");
+
+    assert_eq!(restored_table(&api).cluster_id, "default-kubernetes");
+}
+
+#[test]
+fn unsaved_listener_set_affects_only_the_host_that_it_shadows() {
+    for hostname in ["tenant.test", HOST] {
+        let mut api = cluster();
+        api.put_gateway("victim", "HTTP", 80, 20_001);
+        api.put_spec("HTTPRoute", "victim", route(parent("Gateway", "victim"), HOST, None));
+        assert_eq!(serving(&api.restart()), "victim");
+
+        let listener = json!({"name": "l", "protocol": "HTTP", "port": 80, "hostname": hostname});
+        let spec = json!({"parentRef": parent("Gateway", "victim"), "listeners": [listener]});
+        api.put_spec("ListenerSet", "tenant", spec);
+        let complete = find_serving(&api.restart());
+        add_large_service(&mut api, "tenant");
+
+        assert_eq!(find_serving(&restored_table(&api)), complete, "{hostname}");
+    }
+}
+
+#[test]
+fn long_host_names_do_not_displace_the_saved_sites_of_others() {
+    let mut api = cluster();
+    api.put_spec("Ingress", "victim", ingress(HOST, "/"));
+    let domain = vec!["x".repeat(60); 3].join(".");
+    let rules = Vec::from_iter((0..200).map(|index| json!({"host": format!("h{index}.{domain}")})));
+    api.put_spec("Ingress", "tenant", json!({"defaultBackend": backend(), "rules": rules}));
+    add_large_service(&mut api, "padded");
+
+    assert_eq!(serving(&restored_table(&api)), "victim");
 }
