@@ -558,7 +558,8 @@ impl<'a> Compiler<'a> {
                 let route =
                     self.route(ingress, &entry.backend, variant(written_path(entry)), &mut routes);
                 let route = if is_served { route } else { None };
-                match route.zip(self.path_match(ingress, entry, &policy)) {
+                let path_match = self.path_match(ingress, entry, &policy);
+                match route.zip(path_match.clone()) {
                     Some((route, path)) => self.add_path(ingress, key, path, &scope, route),
                     // A less specific rule must not get the requests that this one would check.
                     None if ingress
@@ -567,8 +568,10 @@ impl<'a> Compiler<'a> {
                         .is_none_or(|route| route.filters.iter().any(Filter::restricts_access))
                         || !is_served =>
                     {
-                        let path = loose_match(entry, ingress.path_syntax(entry, &policy));
-                        self.add_rule(host, path, Vec::new(), &scope, denied());
+                        let syntax = ingress.path_syntax(entry, &policy);
+                        for path in denied_paths(written_path(entry), syntax, path_match) {
+                            self.add_rule(host, path, Vec::new(), &scope, denied());
+                        }
                     }
                     None => {}
                 }
@@ -773,15 +776,50 @@ fn service_port(backend: &IngressBackend) -> Option<(&str, PortRef<'_>)> {
     ))
 }
 
-/// Matches every path that any controller could match with `entry`. nginx and Traefik match
+/// Returns what to deny in place of a path that cannot be served. `own` is what this controller
+/// would match, unless the path is a regular expression that it cannot compile.
+fn denied_paths(path: &str, syntax: PathSyntax, own: Option<PathMatch>) -> Vec<PathMatch> {
+    // The loose match takes a dot literally, or `/.git` would deny the whole host.
+    let mut loose = loose_match(path, syntax);
+    match (own, &mut loose) {
+        (Some(regex @ PathMatch::Regex { .. }), _) => return vec![loose, regex],
+        (None, PathMatch::LoosePrefix { prefix, .. }) => {
+            prefix.truncate(prefix.find('.').unwrap_or(prefix.len()));
+        }
+        _ => {}
+    }
+    vec![loose]
+}
+
+/// Returns whether a regular expression has a `|` outside all groups. It may be in PCRE's syntax.
+fn has_top_level_alternation(pattern: &str) -> bool {
+    let mut depth = 0_usize;
+    let mut is_in_class = false;
+    let mut characters = pattern.chars();
+
+    while let Some(character) = characters.next() {
+        match character {
+            '\\' => _ = characters.next(),
+            ']' => is_in_class = false,
+            _ if is_in_class => {}
+            '[' => is_in_class = true,
+            '(' => depth += 1,
+            ')' => depth = depth.saturating_sub(1),
+            '|' if depth == 0 => return true,
+            _ => {}
+        }
+    }
+    false
+}
+
+/// Matches the paths that other controllers could match with `path`. nginx and Traefik match
 /// `ImplementationSpecific` paths as text, and accept regular expressions.
-fn loose_match(entry: &HTTPIngressPath, syntax: PathSyntax) -> PathMatch {
-    let path = written_path(entry);
+fn loose_match(path: &str, syntax: PathSyntax) -> PathMatch {
     let literal = match path.find(['(', '[', '\\', '$', '|', '*', '+', '?', '{']) {
         None if syntax == PathSyntax::Exact => return PathMatch::exact(path),
         None if syntax == PathSyntax::Prefix => return PathMatch::prefix(path),
         None => path,
-        Some(_) if path.split('(').next().is_some_and(|start| start.contains('|')) => "",
+        Some(_) if has_top_level_alternation(path) => "",
         // A quantifier applies to the character before it.
         Some(end) if path[end..].starts_with(['*', '+', '?', '{']) => {
             path[..end].strip_suffix(|_: char| true).unwrap_or_default()

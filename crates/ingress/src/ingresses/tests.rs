@@ -404,3 +404,27 @@ fn alias_and_host_of_two_namespaces_leave_the_name_to_its_first_user() {
         assert_eq!(cluster.lookup("shop", "/login"), Some(port));
     }
 }
+
+#[test]
+fn regular_expression_without_its_access_control_denies_all_that_it_matches() {
+    let open = json!({"rules": [rule("h", &[("Prefix", "/", "a")])]});
+    let annotations =
+        nginx(&[("use-regex", "true"), ("auth-type", "basic"), ("auth-secret", "missing")]);
+
+    for (pattern, path, expected) in [
+        ("/v./admin", "/v1/admin", DENIED),
+        ("/admin(/|$)|/internal", "/internal", DENIED),
+        ("/.git", "/shop", 1),
+        // These do not compile.
+        ("/v./(?!public)", "/v1/admin", DENIED),
+        (r"/admin(?!s)\(|/internal", "/internal", DENIED),
+        ("/admin(?!s)[(]|/internal", "/internal", DENIED),
+        ("/admin(?!s|x)", "/shop", 1),
+    ] {
+        let rules = [rule("h", &[("ImplementationSpecific", pattern, "bb")])];
+        let cluster =
+            Cluster::new(&[open.clone(), json!({"annotations": annotations, "rules": rules})]);
+
+        assert_eq!(cluster.lookup("h", path), Some(expected), "{pattern}");
+    }
+}
