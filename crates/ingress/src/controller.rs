@@ -175,7 +175,8 @@ async fn serve(
             }
 
             let lacks_port = serving.bind_errors.keys().any(|socket| socket.is_shared());
-            serving.subject.send_replace(Subject { lacks_port, ..subject });
+            let lacks_routes = serving.plane.has_partial_table();
+            serving.subject.send_replace(Subject { lacks_port, lacks_routes, ..subject });
 
             // The writes must not send traffic to a port that another process has.
             if !serving.bind_errors.keys().eq(&compiler.unbound) {

@@ -118,6 +118,10 @@ impl DataPlane {
     pub(crate) fn set_table(&self, table: RoutingTable) {
         self.table.store(Arc::new(table));
     }
+
+    pub(crate) fn has_partial_table(&self) -> bool {
+        self.table.load().is_partial
+    }
 }
 
 /// The data plane as one thread sees it.

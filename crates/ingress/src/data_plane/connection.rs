@@ -91,7 +91,9 @@ impl Connection {
     ) -> anyhow::Result<Option<(Box<dyn Duplex>, TlsSession)>> {
         let plane = &self.worker.plane;
         let hello = tls::read_client_hello(&mut io).await?;
-        let selected = tls::select(plane.table.load().ports.get(&self.socket), &hello);
+        let Some(selected) = tls::select(&plane.table.load(), self.socket, &hello) else {
+            return Ok(None);
+        };
 
         let host = selected.host.clone();
         match host.as_ref().map(|host| &host.mode) {

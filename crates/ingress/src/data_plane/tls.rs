@@ -17,7 +17,7 @@ use tokio_rustls::StartHandshake;
 use super::headers::escape;
 use crate::routing::filter::HeaderEdit;
 use crate::routing::tls::{Certificate, ClientAuth, ClientAuthMode};
-use crate::routing::{Port, TlsHost, TlsMode};
+use crate::routing::{RoutingTable, SocketId, TlsHost, TlsMode};
 
 const HELLO_BYTES_MAX: usize = 64 << 10;
 
@@ -69,10 +69,18 @@ pub(super) async fn read_client_hello(io: &mut Box<dyn Duplex>) -> anyhow::Resul
     }
 }
 
-pub(super) fn select(port: Option<&Port>, hello: &ClientHello) -> Selection {
-    let Some(port) = port else { return Selection::default() };
+/// Returns `None` if the connection must be closed.
+pub(super) fn select(
+    table: &RoutingTable,
+    socket: SocketId,
+    hello: &ClientHello,
+) -> Option<Selection> {
+    let Some(port) = table.ports.get(&socket) else { return Some(Selection::default()) };
     let hello = hello.accepted.client_hello();
     let name = hello.server_name().unwrap_or_default();
+    if !table.knows_server_name(name) {
+        return None;
+    }
 
     // A listener can have certificates for several names and key types.
     let candidates =
@@ -82,10 +90,10 @@ pub(super) fn select(port: Option<&Port>, hello: &ClientHello) -> Selection {
         (!is_supported, !certificate.has_name(name))
     });
 
-    Selection {
+    Some(Selection {
         host: port.tls_hosts(name).next().cloned(),
         certificate: best.or(port.default_certificate.as_ref()).cloned(),
-    }
+    })
 }
 
 impl ServerConfigs {

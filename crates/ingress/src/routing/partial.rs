@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Origin, Port, RoutingTable, Rule, TlsMode, hostname};
+use super::{Origin, Port, RoutingTable, Rule, TlsMode};
 
 impl RoutingTable {
     /// Returns the exact host names on the hosts' ports that `complete` routes in the same way,
@@ -30,9 +30,17 @@ impl RoutingTable {
         by_owner
     }
 
+    /// Returns whether the table can tell how to serve TLS connections with `server_name`. If not,
+    /// they may be for a passthrough route, and must not be decrypted.
+    pub(crate) fn knows_server_name(&self, server_name: &str) -> bool {
+        !self.is_partial
+            || self.ports.values().any(|port| port.hosts.get_exact(server_name).is_some())
+    }
+
     /// Drops all routes but the HTTP and HTTPS rules that name one of `hosts`.
     pub(crate) fn restrict_to(&mut self, hosts: &BTreeSet<String>) {
         self.is_partial = true;
+        self.acme_hosts.retain(|host| hosts.contains(host));
         self.ports.retain(|socket, _| socket.is_shared());
 
         for port in self.ports.values_mut() {
@@ -52,12 +60,13 @@ impl Port {
         routes_requests
             && self.expects_tls(host) == expected.expects_tls(host)
             && self.owner_of(host) == expected.owner_of(host)
+            && self.owners.of_name_or_wildcard(host) == expected.owners.of_name_or_wildcard(host)
             && self.rule_sources(host).eq(expected.rule_sources(host))
     }
 
     fn rule_sources(&self, host: &str) -> impl Iterator<Item = RuleSource<'_>> {
         let rules = self.hosts.get_exact(host).into_iter().flat_map(|entry| &entry.rules);
-        rules.map(move |rule| RuleSource::of(rule, host))
+        rules.map(|rule| RuleSource::of(rule))
     }
 }
 
@@ -66,16 +75,14 @@ impl Port {
 struct RuleSource<'a> {
     /// The kind and key of the route, and of its scope.
     objects: [(&'static str, &'a str); 2],
-    is_shadowed: bool,
     restricts_access: bool,
 }
 
 impl<'a> RuleSource<'a> {
-    fn of(rule: &'a Rule, host: &str) -> Self {
+    fn of(rule: &'a Rule) -> Self {
         let origins: [&Origin; 2] = [&rule.route.origin, &rule.scope.origin];
         Self {
             objects: origins.map(|origin| (origin.kind, &*origin.key)),
-            is_shadowed: rule.scope.shadowed_by.iter().any(|other| hostname::covers(other, host)),
             restricts_access: rule.restricts_access(),
         }
     }

@@ -91,7 +91,9 @@ fn requests_for_an_unsaved_namespace_go_to_no_other() {
             assert_eq!(serving(&api.restart()), "victim");
 
             add_large_service(&mut api, "victim");
-            assert_eq!(find_serving(&restored_table(&api)), None, "{other} {is_confined}");
+            let table = restored_table(&api);
+            assert_eq!(find_serving(&table), None, "{other} {is_confined}");
+            assert!(!table.knows_server_name(HOST) && table.knows_server_name("bystander.test"));
         }
     }
 }
@@ -157,4 +159,28 @@ fn long_host_names_do_not_displace_the_saved_sites_of_others() {
     add_large_service(&mut api, "padded");
 
     assert_eq!(serving(&restored_table(&api)), "victim");
+}
+
+#[test]
+fn challenge_for_the_host_of_an_unsaved_namespace_is_not_answered() {
+    let mut table = RoutingTable { acme_hosts: [HOST.to_owned()].into(), ..Default::default() };
+
+    table.restrict_to(&BTreeSet::new());
+
+    assert!(table.acme_hosts.is_empty());
+}
+
+#[test]
+fn deployer_stays_off_the_wildcard_of_an_unsaved_namespace() {
+    let mut api = cluster();
+    let metadata = json!({"annotations": {"ironclad.io/share-hosts": "true"}});
+    api.put("Ingress", "tenant", "web", json!({"metadata": metadata, "spec": ingress(HOST, "/")}));
+    let tls = json!([{"hosts": ["*.victim.test"], "secretName": "tls"}]);
+    api.put_spec("Ingress", "victim", json!({"tls": tls}));
+    api.restart();
+    api.confine("tenant");
+    assert_eq!(find_serving(&api.restart()), None);
+
+    add_large_service(&mut api, "victim");
+    assert_eq!(find_serving(&restored_table(&api)), None);
 }
