@@ -78,7 +78,14 @@ check_streams() {
         eventually prints "pod: web-$node" fetch 127.0.0.1:8080
         kill $forwarder && wait $forwarder || true
     done
-    prints '^echoed$' via "$1" attach --quiet --stdin "cat-$1" <<<'echoed'
+    check_attach "$1"
+}
+
+# containerd 1.6.20 can lose the output of a container that exits. So stdin stays open until the line has come back.
+check_attach() {
+    local output=$SCRATCH/attached-$1
+    send_line() { echo echoed && eventually prints '^echoed$' cat "$output" >&2; }
+    send_line | via "$1" attach --quiet --stdin "cat-$1" >"$output"
 }
 
 check_network_policy() {
@@ -310,7 +317,7 @@ for node in n3 n4; do
 done
 run install_extension
 for server in 1 2; do
-    start_pod cat-$server n$((server + 2)) ecosystem/python:1 'args: [-c, "print(input())"], stdin: true, stdinOnce: true' 'restartPolicy: Never'
+    start_pod cat-$server n$((server + 2)) ironclad/demo:0.1.0 'args: [cat], stdin: true, stdinOnce: true' 'restartPolicy: Never'
     run check_streams $server
     run check_extension $server
 done
