@@ -163,6 +163,7 @@ check_reboot() {
     on_vm prints 'by the hook' cat /shared/stopped
     eventually prints '^bye$' ironclad logs web --previous
     prints Terminated field pod/batch .status.reason
+    ironclad delete pod/batch
     eventually prints 'pod: web' ironclad exec web -- /demo fetch web.default.svc.cluster.local
 }
 
