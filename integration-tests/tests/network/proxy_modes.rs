@@ -243,7 +243,11 @@ fn config(mode: ProxyMode) -> proxy::Config {
 
 /// Returns the kernel's IPVS table.
 fn virtual_servers() -> String {
-    std::fs::read_to_string("/proc/thread-self/net/ip_vs").unwrap()
+    // A second read skips one virtual server for each of another namespace that the first has passed.
+    let mut page = [0; 4096];
+    let mut file = std::fs::File::open("/proc/thread-self/net/ip_vs").unwrap();
+    let length = file.read(&mut page).unwrap();
+    String::from_utf8_lossy(&page[..length]).into_owned()
 }
 
 /// A running proxy data plane that the test updates as the daemon would.
