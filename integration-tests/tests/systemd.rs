@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
 use integration_tests::systemd::{self, SystemdHost};
@@ -159,7 +159,8 @@ fn add_test_files(root: &Path) -> anyhow::Result<()> {
     std::fs::copy(repo_path("docs/examples/hello.yaml"), root.join("hello.yaml"))?;
     if host::cache_path(PEBBLE).exists() {
         std::fs::copy(host::cache_path(PEBBLE), root.join("pebble"))?;
-        vm::install(&vm::which("openssl").context("no openssl")?, &root.join("openssl"), root)?;
+        // The one on the PATH may come with Node.js, and finds its libraries only in its own place.
+        vm::install(Path::new("/usr/bin/openssl"), &root.join("openssl"), root)?;
     }
     vm::install(&binary_path("ironclad")?, &root.join("release/ironclad"), root)
 }
