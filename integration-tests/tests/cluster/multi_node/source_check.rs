@@ -28,13 +28,17 @@ pub(super) async fn pods_fall_back_to_the_tunnel() -> anyhow::Result<()> {
         ];
         ensure!(routes.iter().all(|route| route.contains("vxlan") == uses_tunnel), "{routes:?}");
 
-        for status in [cluster.run_cli(&["status"])?, near.ironclad(&["status"])?] {
-            ensure!(status.contains("reaches 1 other node"), "{status}");
-        }
         let client = integration_tests::name(&pods[0]);
         cluster.run_cli(&["exec", client, "--", "/demo", "get", &server, "/"]).map(drop)
     };
+    let is_reported = async || -> anyhow::Result<()> {
+        for status in [cluster.run_cli(&["status"])?, near.ironclad(&["status"])?] {
+            ensure!(status.contains("reaches 1 other node"), "{status}");
+        }
+        Ok(())
+    };
     eventually("pod traffic is routed directly", async || works(false).await).await?;
+    eventually("both hosts are healthy", &is_reported).await?;
 
     // Drop pod addresses in both directions, and at first the tunnel too.
     let (port, network) = NEAR;
@@ -55,9 +59,13 @@ pub(super) async fn pods_fall_back_to_the_tunnel() -> anyhow::Result<()> {
 
     host::output("nft", &["delete table ip closed"])?;
     eventually("pod traffic is tunneled", async || works(true).await).await?;
+    eventually("both hosts are healthy with the tunnel", &is_reported).await?;
 
     // A restart keeps the tunnel.
     near.kill()?;
     near.ironclad(&["join", "--detach"])?;
-    works(true).await
+    works(true).await?;
+
+    // The Host's status follows with the agent's next probe.
+    eventually("both hosts are healthy after the restart", &is_reported).await
 }
