@@ -3,15 +3,23 @@
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, lchown};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use client::Client;
+use daemon::Backoff;
 use k8s_openapi::api::core::v1::{Container, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use nix::fcntl::OFlag;
+use tokio::time::Instant;
 
 use super::error::VolumeError;
 use super::projected::VolumeContent;
 use crate::pod::{containers, name, namespace, uid};
+
+/// How long a mount waits for the status of a claim that already names its volume.
+const BIND_TIMEOUT: Duration = Duration::from_secs(5);
+const INITIAL_BIND_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BIND_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Returns the name of the PVC behind a `persistentVolumeClaim` or generic ephemeral volume.
 pub(super) fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
@@ -69,7 +77,7 @@ pub(super) async fn get_bound_volume(
     volume: &Volume,
     claim: &str,
 ) -> Result<(PersistentVolumeClaim, PersistentVolume), VolumeError> {
-    let pvc = client.get::<PersistentVolumeClaim>(namespace(pod), claim).await?;
+    let pvc = wait_for_binding(client, namespace(pod), claim).await?;
 
     if volume.ephemeral.is_some() {
         let mut owners = pvc.metadata.owner_references.iter().flatten();
@@ -81,15 +89,42 @@ pub(super) async fn get_bound_volume(
         }
     }
 
-    let phase = pvc.status.as_ref().and_then(|s| s.phase.as_deref());
-    let volume = pvc.spec.as_ref().and_then(|s| s.volume_name.clone());
-    let volume = volume.filter(|name| !name.is_empty());
-    let (Some("Bound"), Some(volume)) = (phase, volume) else {
+    let ("Bound", Some(volume)) = (phase(&pvc), volume_name(&pvc)) else {
         return Err(VolumeError::ClaimNotBound(claim.to_owned()));
     };
 
-    let volume = client.get::<PersistentVolume>("", &volume).await?;
+    let volume = client.get::<PersistentVolume>("", volume).await?;
     Ok((pvc, volume))
+}
+
+/// Fetches a claim, and waits up to [`BIND_TIMEOUT`] while it is pending but names a volume.
+///
+/// The scheduler binds a pod once the PersistentVolume controller has written the claim's spec, and
+/// the controller writes the status next. A tenant can write the spec too, so only the status counts.
+async fn wait_for_binding(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+) -> Result<PersistentVolumeClaim, client::Error> {
+    let deadline = Instant::now() + BIND_TIMEOUT;
+    let mut backoff = Backoff::new(INITIAL_BIND_BACKOFF, MAX_BIND_BACKOFF);
+
+    loop {
+        let claim = client.get::<PersistentVolumeClaim>(namespace, name).await?;
+        let is_binding = phase(&claim) == "Pending" && volume_name(&claim).is_some();
+        if !is_binding || Instant::now() >= deadline {
+            return Ok(claim);
+        }
+        tokio::time::sleep(backoff.delay()).await;
+    }
+}
+
+fn phase(claim: &PersistentVolumeClaim) -> &str {
+    claim.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or("Pending")
+}
+
+fn volume_name(claim: &PersistentVolumeClaim) -> Option<&str> {
+    claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())
 }
 
 /// Returns the host path of a `local` or `hostPath` PersistentVolume.
@@ -189,8 +224,51 @@ fn set_ownership_recursive(target: &Path, group: u32, depth: usize) -> io::Resul
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use testkit::fake_api::FakeApi;
 
     use super::*;
+
+    fn put_claim(api: &FakeApi, phase: &str, volume_name: &str) {
+        let claim = json!({
+            "metadata": {"name": "data", "namespace": "shop"},
+            "spec": {"volumeName": volume_name},
+            "status": {"phase": phase},
+        });
+        api.put("", "persistentvolumeclaims", claim);
+    }
+
+    async fn resolve_claim(api: &FakeApi) -> Result<PersistentVolume, VolumeError> {
+        api.put("", "persistentvolumes", json!({"metadata": {"name": "pv"}}));
+        let client = Client::new(api.channel(), "node-agent");
+        let pod = client::json::from_value(json!({"metadata": {"namespace": "shop"}})).unwrap();
+
+        let (_, volume) = get_bound_volume(&client, &pod, &Volume::default(), "data").await?;
+        Ok(volume)
+    }
+
+    #[tokio::test]
+    async fn mount_waits_for_the_status_of_a_claim_that_is_being_bound() {
+        let api = FakeApi::new();
+        put_claim(&api, "Pending", "pv");
+
+        let mut resolving = std::pin::pin!(resolve_claim(&api));
+        let early = tokio::time::timeout(4 * INITIAL_BIND_BACKOFF, &mut resolving).await;
+        assert!(early.is_err(), "{early:?}");
+
+        put_claim(&api, "Bound", "pv");
+        assert_eq!(resolving.await.unwrap().metadata.name.unwrap(), "pv");
+    }
+
+    #[tokio::test]
+    async fn mount_fails_for_a_claim_that_does_not_become_bound() {
+        for (phase, volume_name) in [("Pending", ""), ("Lost", "pv"), ("Pending", "pv")] {
+            let api = FakeApi::new();
+            put_claim(&api, phase, volume_name);
+
+            let result = resolve_claim(&api).await;
+            assert!(matches!(result, Err(VolumeError::ClaimNotBound(_))), "{phase}: {result:?}");
+        }
+    }
 
     #[test]
     fn local_and_host_path_volumes_resolve_to_paths() {
