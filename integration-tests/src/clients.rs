@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use testkit::wait::eventually;
 use tokio::task::JoinSet;
 use wire::etcdserverpb::kv_client::KvClient;
@@ -17,7 +17,10 @@ use crate::store_cluster::StoreCluster;
 /// Number of concurrent writers.
 const WRITERS: usize = 4;
 /// How long a client waits for a response before it tries another member.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a single write may take. On a busy disk, one `fdatasync` can take seconds.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Writes that every round must see acknowledged.
 const ROUND_WRITES: usize = 40;
@@ -31,7 +34,7 @@ pub fn channel(endpoint: &str) -> anyhow::Result<daemon::Channel> {
     daemon::net::channel::connect(endpoint, None)
 }
 
-/// Writes a key with a short timeout.
+/// Writes a key.
 ///
 /// # Errors
 ///
@@ -41,7 +44,8 @@ pub async fn put(endpoint: &str, key: &str, value: &str) -> anyhow::Result<()> {
     let value = value.to_owned().into_bytes().into();
     let request = PutRequest { key, value, ..PutRequest::default() };
     let mut client = KvClient::new(channel(endpoint)?);
-    tokio::time::timeout(REQUEST_TIMEOUT, client.put(request)).await??;
+    let response = tokio::time::timeout(WRITE_TIMEOUT, client.put(request)).await;
+    response.with_context(|| format!("{endpoint} did not acknowledge a write"))??;
 
     Ok(())
 }
@@ -76,7 +80,7 @@ async fn keys(endpoint: &str, prefix: &str) -> anyhow::Result<Vec<String>> {
 pub async fn status(endpoint: &str) -> anyhow::Result<StatusResponse> {
     let request = MaintenanceClient::new(channel(endpoint)?);
     let request = async move { request.clone().status(StatusRequest {}).await };
-    Ok(tokio::time::timeout(REQUEST_TIMEOUT, request).await??.into_inner())
+    Ok(tokio::time::timeout(FAILOVER_TIMEOUT, request).await??.into_inner())
 }
 
 /// Waits until one of the given members is leader and returns its index.
@@ -153,12 +157,13 @@ impl Writers {
                     }
 
                     let key = format!("w{writer}/{number:06}");
-                    match put(&endpoints[index % endpoints.len()], &key, "x").await {
-                        Ok(()) => {
+                    let write = put(&endpoints[index % endpoints.len()], &key, "x");
+                    match tokio::time::timeout(FAILOVER_TIMEOUT, write).await {
+                        Ok(Ok(())) => {
                             acknowledged.fetch_add(1, Ordering::Relaxed);
                             keys.push(key);
                         }
-                        Err(_) => index += 1,
+                        Ok(Err(_)) | Err(_) => index += 1,
                     }
                 }
 
