@@ -189,6 +189,16 @@ logged_tests() {
 }
 passed_tests() { logged_tests 'PASS|LEAK'; }
 
+# failure_reason TEST: prints the first lines of the last error or panic of "BINARY NAME" in the log.
+failure_reason() {
+  awk -v test="$1" '
+    /^ *[A-Z+ -]+ \[[ >]*[0-9.]+s\] / { is_selected = ($(NF - 1) " " $NF == test); wanted = 0 }
+    wanted && !NF { wanted = 0 }
+    wanted { reason = reason substr($0, 1, 400) "\n"; wanted-- }
+    is_selected && /^ *(---- .* ----$|thread .* panicked at )/ { reason = ""; wanted = 4 }
+    END { printf "%s", reason }' "$log"
+}
+
 # run_tests FILTER: runs nextest and appends its output to the log. After a signal, it waits until the tests have exited.
 run_tests() {
   exec 3> >(trap '' INT TERM && exec tee -a "$log")
@@ -324,7 +334,11 @@ step summary
 grep -vxFf <(passed_tests) "$results/selected" >"$results/not-passed" || true
 cat "$results/skip-reasons"
 grep -vxFf <(logged_tests '.*') "$results/not-passed" | sed 's/^/NOT RUN /' || true
-grep -xFf <(logged_tests '.*') "$results/not-passed" | sed 's/^/FAIL /' || true
+# CI may keep only the end of the output.
+while read -r test; do
+  echo "FAIL $test"
+  failure_reason "$test"
+done < <(grep -xFf <(logged_tests '.*') "$results/not-passed")
 
 for name in "${failed_lints[@]}"; do
   echo "WARN the check of $name did not pass, which is an error only in CI"

@@ -40,6 +40,7 @@ shell_tests! {
     gate_fails_on_lints_only_in_ci,
     gate_fails_in_ci_if_root_lacks_its_privileges,
     gate_ends_with_its_counts,
+    gate_summary_says_why_a_test_failed,
     full_tier_builds_the_old_release_for_each_test_that_needs_it,
     fetch_repeats_only_when_the_pin_changes,
 }

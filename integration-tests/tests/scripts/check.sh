@@ -43,7 +43,7 @@ create_host() {
     *"--run-ignored only") [ -z "$IRONCLAD_SKIP_ROOT_TESTS" ] || echo crate root_three ;;
     *"--run-ignored all") echo crate "${IGNORED:-}" ;;
     "nextest list"*) printf "crate %s\n" one two ;;
-    "nextest run"*) printf "%s [ 0.1s] (1/2) crate %s\n" PASS one "${RESULT:-PASS}" two ;;
+    "nextest run"*) printf "%s [ 0.1s] (1/2) crate %s\n" PASS one "${RESULT:-PASS}" two; printf "${OUTPUT:-}" ;;
     esac'
 }
 
@@ -219,6 +219,13 @@ gate_ends_with_its_counts() {
   become_user
   run 0 MISSING='curl etcd-server' deploy/test.sh --unit
   ends_with 'unit: 2 passed, 0 failed, 0 skipped'
+}
+
+gate_summary_says_why_a_test_failed() {
+  for heading in '---- two ----' 'thread two panicked at a.rs:1:1:'; do
+    run 1 RESULT=FAIL "OUTPUT=  noise\n  $heading\n  the reason\n\n  more noise\n" deploy/test.sh
+    [[ $(<output) == *$'FAIL crate two\n  the reason\nThe output'* ]]
+  done
 }
 
 full_tier_builds_the_old_release_for_each_test_that_needs_it() {
