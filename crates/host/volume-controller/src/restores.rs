@@ -2,7 +2,8 @@
 //!
 //! A restore takes a `survey`, lists the `copies` of each claim, and makes a `plan`. Its `steps` fill
 //! new directories beside the volumes, and only then stop the pods and switch. So one that fails
-//! leaves the volumes as they were. `recovery` does the same for a cluster that was restored.
+//! before that leaves the volumes as they were. `recovery` does the same for a cluster that was
+//! restored.
 
 pub(crate) mod cleanup;
 pub(crate) mod copies;

@@ -11,8 +11,11 @@ use super::request::{Cause, Restore};
 /// How often a restore looks whether pods have stopped or started, or its turn has come.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often a step may fail. Giving up during the switch leaves the volumes to a recovery.
+/// How often a step may fail while the volumes are unchanged.
 const MAX_FAILURES: u32 = 5;
+
+/// The same from the switch on, which is about eight minutes. Giving up then leaves the volumes to a
+/// recovery, or the namespace without some objects.
 const MAX_SWITCH_FAILURES: u32 = 20;
 
 const DEFAULT_READY_TIMEOUT_S: u32 = 600;
@@ -67,14 +70,27 @@ pub(crate) enum Step {
 /// Returns why a restore gives up, if its step has failed too often.
 pub(crate) fn exhaustion(restore: &Restore) -> Option<Cause> {
     let status = &restore.status;
+    let has_switched = status.phase == RestorePhase::CreatingObjects && !restore.spec.rehearsal;
     let limit = match status.phase {
         RestorePhase::CleaningUp | RestorePhase::Finished => return None,
+        _ if has_switched => MAX_SWITCH_FAILURES,
         RestorePhase::Switching | RestorePhase::Releasing => MAX_SWITCH_FAILURES,
         _ => MAX_FAILURES,
     };
 
-    let stalled = kinds::condition::find(&status.conditions, STALLED)?;
-    (status.failures >= limit).then(|| Cause::new(RestoreReason::RequestFailed, &stalled.message))
+    let error = &kinds::condition::find(&status.conditions, STALLED)?.message;
+    if status.failures < limit {
+        return None;
+    }
+    if !has_switched {
+        return Some(Cause::new(RestoreReason::RequestFailed, error));
+    }
+
+    let message = format!(
+        "the restored data is in use, but objects may be missing. To create them, repeat the \
+         restore without --replace. The last error was: {error}"
+    );
+    Some(Cause::new(RestoreReason::Incomplete, message))
 }
 
 pub(crate) fn next_step(observed: &Observed) -> Next<Step> {
@@ -168,4 +184,47 @@ fn await_workloads(observed: &Observed) -> Next<Step> {
         return Next::Wait(POLL_INTERVAL * 4);
     };
     Next::Step(Step::Conclude(cause))
+}
+
+#[cfg(test)]
+mod tests {
+    use kinds::Condition;
+
+    use super::*;
+
+    const ERROR: &str = "the bucket is down";
+
+    fn stalled_restore(phase: RestorePhase, failures: u32) -> Restore {
+        let mut restore = Restore::default();
+        restore.status.phase = phase;
+        restore.status.failures = failures;
+
+        let reason = RestoreReason::RequestFailed;
+        let stalled = Condition::new(STALLED, true, reason, ERROR, Timestamp::UNIX_EPOCH);
+        restore.status.conditions.push(stalled);
+        restore
+    }
+
+    #[test]
+    fn restore_retries_longer_once_it_has_changed_the_volumes() {
+        for (phase, limit, reason) in [
+            (RestorePhase::Filling, MAX_FAILURES, RestoreReason::RequestFailed),
+            (RestorePhase::Switching, MAX_SWITCH_FAILURES, RestoreReason::RequestFailed),
+            (RestorePhase::CreatingObjects, MAX_SWITCH_FAILURES, RestoreReason::Incomplete),
+        ] {
+            assert_eq!(exhaustion(&stalled_restore(phase, limit - 1)), None, "{phase:?}");
+
+            let cause = exhaustion(&stalled_restore(phase, limit)).unwrap();
+            assert_eq!(cause.reason, reason, "{phase:?}");
+            assert!(cause.message.ends_with(ERROR), "{phase:?}");
+        }
+    }
+
+    #[test]
+    fn rehearsal_that_cannot_create_its_objects_fails_early() {
+        let mut restore = stalled_restore(RestorePhase::CreatingObjects, MAX_FAILURES);
+        restore.spec.rehearsal = true;
+
+        assert_eq!(exhaustion(&restore), Some(Cause::new(RestoreReason::RequestFailed, ERROR)));
+    }
 }
