@@ -57,9 +57,12 @@ rewrite-neighbour:
     GET http://HOST/Docs/a: [service other, target /Docs/a]
     GET http://HOST/a: [service main, target /new]
 regex-order:
-  ingresses: [{set: {use-regex: "true"}, paths: [Prefix /a/bar main, "ImplementationSpecific /a/[a-z]{3} other", "ImplementationSpecific /.* main", Prefix /ui other]}]
+  ingresses: [{set: {use-regex: "true"}, paths: [Prefix /a/bar main, "ImplementationSpecific /a/[a-z]{3} other"]}]
   checks:
     GET http://HOST/a/bar: [service other]
+regex-same-length:
+  ingresses: [{set: {use-regex: "true"}, paths: ["ImplementationSpecific /.* main", Prefix /ui other]}]
+  checks:
     GET http://HOST/ui: [service other]
 text-prefix:
   ingresses: [{paths: [ImplementationSpecific /app main, ImplementationSpecific /app/ other]}]

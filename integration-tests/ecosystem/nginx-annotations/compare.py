@@ -190,6 +190,8 @@ def main():
 
     # An Ingress without a class gets the built-in one.
     shared = {name: case for name, case in cases.items() if "class" not in case["ingresses"][0]}
+    # Traefik ranks rules only by their length, so its result for this case differs from run to run.
+    del shared["regex-same-length"]
     with tempfile.NamedTemporaryFile() as hosts, start_traefik(hosts.name) as traefik:
         try:
             theirs = failed_cases("Traefik", TRAEFIK_PORTS, shared)
