@@ -709,6 +709,19 @@ mod tests {
         assert_eq!(committed[0].data, "x");
     }
 
+    /// RUSTSEC-2024-0437: some versions of `protobuf` recurse once per unknown group. `deny.toml`
+    /// ignores that advisory because of this test.
+    #[test]
+    fn deeply_nested_groups_are_rejected_without_a_stack_overflow() {
+        // Field 100 with wire type 3, which starts a group.
+        const START_UNKNOWN_GROUP: [u8; 2] = [0xa3, 0x06];
+        let message = Bytes::from(START_UNKNOWN_GROUP.repeat(1_000_000));
+
+        let result = single_node(RaftStartState::default()).receive(&message);
+
+        assert!(matches!(result, Err(RaftNodeError::Encoding(_))), "{result:?}");
+    }
+
     #[test]
     fn entries_commit_only_after_persisting() {
         let mut node = single_node(RaftStartState::default());
