@@ -1,5 +1,6 @@
 //! An HTTP load generator that counts successful requests and records every failure.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -45,7 +46,13 @@ pub struct LoadGenerator {
 pub async fn fetch(address: &str, path: &str) -> anyhow::Result<String> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let connected = timeout_at(deadline, TcpStream::connect(address)).await;
-    let mut stream = connected.context("timed out connecting")?.context("connect")?;
+    let mut stream = match connected.context("timed out connecting")? {
+        // A reset follows a completed handshake. A rejected SYN is `ConnectionRefused`.
+        Err(error) if error.kind() == ErrorKind::ConnectionReset => {
+            return Err(error).context(IN_FLIGHT_PREFIX);
+        }
+        connected => connected.context("connect")?,
+    };
 
     let exchange = async {
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
@@ -167,4 +174,28 @@ struct LoadResults {
     succeeded: u64,
     /// A description of each failure.
     failures: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn request_is_in_flight_once_the_handshake_has_completed() {
+        let backend = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = backend.local_addr().unwrap().to_string();
+
+        // The backend dies with the connection in its accept queue, before the client runs again.
+        let mut request = std::pin::pin!(fetch(&address, "/"));
+        assert!(futures::poll!(&mut request).is_pending());
+        drop(backend);
+
+        let reset = format!("{:#}", request.await.unwrap_err());
+        assert!(reset.starts_with(IN_FLIGHT_PREFIX), "{reset}");
+
+        let rejected = format!("{:#}", fetch(&address, "/").await.unwrap_err());
+        assert!(!rejected.starts_with(IN_FLIGHT_PREFIX), "{rejected}");
+    }
 }
