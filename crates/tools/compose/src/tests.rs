@@ -385,3 +385,21 @@ fn service_with_the_image_of_another_is_built_too() {
 
     assert_eq!(application.services[0].image, application.services[1].image);
 }
+
+#[test]
+fn memory_reservation_is_a_request_and_is_named_as_a_difference() {
+    for (fields, request, is_named) in [
+        ("mem_reservation: 32m", "32Mi", true),
+        ("deploy: {resources: {reservations: {memory: 32m}}}", "32Mi", true),
+        ("mem_limit: 32m", "0", false),
+    ] {
+        let application = convert_web(fields, json!({}));
+
+        let resources = &container(&application, "Deployment", "web")["resources"];
+        assert_eq!(resources["requests"]["memory"], request, "{fields}");
+
+        let has_note =
+            application.notes.iter().any(|note| note.starts_with("web: reserved memory"));
+        assert_eq!(has_note, is_named, "{fields}");
+    }
+}

@@ -147,6 +147,11 @@ impl<'a> Deploy<'a> {
         deploy
     }
 
+    /// Returns whether the file has `mem_reservation`, or its equivalent in `deploy.resources`.
+    pub(super) fn reserves_memory(&self) -> bool {
+        self.resources["requests"]["memory"].as_str().is_some_and(|size| size != "0")
+    }
+
     fn read_deploy(&mut self, fields: &Fields<'a>) {
         self.replicas = fields.number("replicas").unwrap_or(self.replicas);
         match fields.text("mode") {

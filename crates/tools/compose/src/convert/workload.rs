@@ -101,6 +101,10 @@ pub(super) fn differences(models: &[ServiceModel<'_>]) -> Vec<String> {
             |model| model.mounts.has_anonymous_volumes,
             "anonymous volumes are used again after 'down'",
         ),
+        note(
+            |model| model.deploy.reserves_memory(),
+            "reserved memory counts for scheduling and eviction, and is no soft limit",
+        ),
         Some(
             "a restart gives a fresh container file system, and the default host name is the pod's"
                 .to_owned(),
