@@ -134,6 +134,9 @@ pub(crate) struct Port {
 struct VirtualHost {
     /// Best match first.
     rules: Vec<Arc<Rule>>,
+    /// For each namespace with a [confined](PathMatch::confined) pattern, all its rules as they were
+    /// written, best match first.
+    written_rules: BTreeMap<Arc<str>, Vec<Arc<Rule>>>,
     /// The namespace that owns the host name, on the ports that all namespaces share.
     owner: Option<Arc<str>>,
     /// Whether the less specific rules of other namespaces are skipped too.
@@ -312,6 +315,28 @@ impl Port {
     }
 
     fn find_by_key(&self, request: RouteQuery<'_>, key: &str) -> Option<&Arc<Rule>> {
+        let found = self.first_match(request, key, |host| &host.rules)?;
+
+        let namespace = &*found.route.origin.namespace;
+        let mut hosts = self.hosts.matches(request.host);
+        if !hosts.any(|(host, _)| host.written_rules.contains_key(namespace)) {
+            return Some(found);
+        }
+
+        // Confinement only decides which namespace gets a request. Among that namespace's own rules,
+        // a pattern keeps its rank, or an open prefix would get the requests that it protects.
+        let request = RouteQuery { only_namespace: Some(namespace), ..request };
+        self.first_match(request, key, |host| {
+            host.written_rules.get(namespace).unwrap_or(&host.rules)
+        })
+    }
+
+    fn first_match<'a>(
+        &'a self,
+        request: RouteQuery<'_>,
+        key: &str,
+        rules_of: impl Fn(&'a VirtualHost) -> &'a Vec<Arc<Rule>>,
+    ) -> Option<&'a Arc<Rule>> {
         let mut only_namespace = None::<&str>;
         let mut only_own_routes = false;
         for (host, is_nested) in self.hosts.matches(request.host) {
@@ -320,7 +345,7 @@ impl Port {
                     && only_namespace.is_none_or(|namespace| *origin.namespace == *namespace)
                     && !shadowed_by.iter().any(|other| hostname::covers(other, request.host))
             };
-            let found = host.rules.iter().find(|rule| {
+            let found = rules_of(host).iter().find(|rule| {
                 rule.path.matches(key)
                     && applies(&rule.scope)
                     && !self.violates_confinement(rule, host, request.host)
@@ -368,7 +393,8 @@ impl Port {
             .hosts
             .matches(request.host)
             .filter(|(host, is_nested)| host.owner.is_some() && !is_nested);
-        let mut rules = named.flat_map(|(host, _)| &host.rules);
+        let mut rules = named
+            .flat_map(|(host, _)| host.rules.iter().chain(host.written_rules.values().flatten()));
         rules.any(|rule| Arc::ptr_eq(rule, found)).then_some(&*found.route.origin.namespace)
     }
 

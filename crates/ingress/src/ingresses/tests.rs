@@ -428,3 +428,26 @@ fn regular_expression_without_its_access_control_denies_all_that_it_matches() {
         assert_eq!(cluster.lookup("h", path), Some(expected), "{pattern}");
     }
 }
+
+#[test]
+fn pattern_on_a_shared_host_keeps_its_rank_within_its_namespace() {
+    let owner = json!({"namespace": "other", "rules": [
+        rule("h", &[("Prefix", "/", "dddd"), ("Prefix", "/app/internal/owner", "dddd")]),
+    ]});
+    let open = json!({"rules": [rule("h", &[("Prefix", "/app", "a")])]});
+    let served = nginx(&[("use-regex", "true")]);
+    let broken =
+        nginx(&[("use-regex", "true"), ("auth-type", "basic"), ("auth-secret", "missing")]);
+
+    for pattern in ["/app/(admin|internal)", "/(app|web)/(admin|internal)"] {
+        for (annotations, expected) in [(&served, 2), (&broken, DENIED)] {
+            let rules = [rule("h", &[("ImplementationSpecific", pattern, "bb")])];
+            let protected = json!({"annotations": annotations, "rules": rules});
+            let cluster = Cluster::new(&[owner.clone(), open.clone(), protected]);
+
+            assert_eq!(cluster.lookup("h", "/app/admin"), Some(expected), "{pattern}");
+            assert_eq!(cluster.lookup("h", "/app/internal/owner"), Some(4), "{pattern}");
+            assert_eq!(cluster.lookup("h", "/web/admin"), Some(4), "{pattern}");
+        }
+    }
+}

@@ -339,6 +339,7 @@ impl TableBuilder {
     fn place_rules(&mut self, owners: &HostOwners, reserves_hosts: bool) {
         let mut is_ingress_host = HashMap::new();
         let mut admitted = Vec::new();
+        let mut written = Vec::new();
         for PendingRule { socket, hostname, rule } in std::mem::take(&mut self.rules) {
             let is_reserved = reserves_hosts && socket.is_shared();
 
@@ -361,9 +362,14 @@ impl TableBuilder {
             let Some(port) = self.ports.get_mut(&socket) else { continue };
             let host = port.hosts.get_or_insert_with(&hostname, || {
                 let owner = owners.get(&hostname).filter(|_| socket.is_shared()).map(Arc::from);
-                VirtualHost { rules: Vec::new(), owner, is_reserved, is_for_ingress }
+                VirtualHost { owner, is_reserved, is_for_ingress, ..VirtualHost::default() }
             });
             let confined = rule.path.confined().filter(|_| !host.is_owned_by(&rule.scope.origin));
+            if confined.is_some() {
+                host.written_rules.entry(rule.route.origin.namespace.clone()).or_default();
+            }
+
+            let written_rule = rule.clone();
             let rule = confined
                 .map_or_else(|| rule.clone(), |path| Arc::new(Rule { path, ..Rule::clone(&rule) }));
 
@@ -379,9 +385,25 @@ impl TableBuilder {
 
             self.holders.request_on_host(&claim, &rule.route.origin, host_owner.as_deref());
             admitted.push((claim, PendingRule { socket, hostname, rule }));
+            written.push(written_rule);
         }
 
         self.rank_rules(&admitted);
+        self.rank_written_rules(&admitted, written);
+    }
+
+    /// Fills [`VirtualHost::written_rules`]. `written` has each admitted rule before its confinement.
+    fn rank_written_rules(&mut self, admitted: &[(Claim, PendingRule)], written: Vec<Arc<Rule>>) {
+        let mut ranked = Vec::from_iter(admitted.iter().map(|(_, pending)| pending).zip(written));
+        ranked.sort_by_cached_key(|(_, rule)| rule.rank(Standing::Holder));
+
+        for (PendingRule { socket, hostname, .. }, rule) in ranked {
+            let Some(port) = self.ports.get_mut(socket) else { continue };
+            let host = port.hosts.get_or_insert_with(hostname, VirtualHost::default);
+            if let Some(rules) = host.written_rules.get_mut(&rule.route.origin.namespace) {
+                rules.push(rule);
+            }
+        }
     }
 
     /// Returns whether `origin` must stay off another namespace's host. A namespace that shared the
