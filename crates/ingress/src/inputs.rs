@@ -434,7 +434,7 @@ impl<'a> Inputs<'a> {
         }
 
         let compiled = self.sources.memos.regexes.get_or_create(pattern, |pattern| {
-            // Unicode classes would not fit. Match keys and header values are ASCII.
+            // Unicode classes would not fit, and those of nginx are ASCII too.
             let ascii = pattern.replace(r"\w", "[[:word:]]").replace(r"\d", "[[:digit:]]");
             let mut builder = RegexBuilder::new(&ascii);
             builder

@@ -495,8 +495,9 @@ impl PathMatch {
                     written.split_at(written.find(|c| r"\.^$|()[?*+{".contains(c))?);
                 let is_optional = rest.starts_with(['?', '*', '{']);
                 let prefix = literal.strip_suffix(|_: char| is_optional).unwrap_or(literal);
+                let prefix = path::match_key(prefix).into_owned();
                 let length = prefix.trim_end_matches('/').len();
-                Some(Self::Regex { regex: regex.clone(), prefix: prefix.to_owned(), length })
+                Some(Self::Regex { regex: regex.clone(), prefix, length })
             }
             _ => None,
         }
@@ -513,7 +514,11 @@ impl PathMatch {
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
             Self::TextPrefix(prefix) => key.starts_with(prefix),
             Self::LoosePrefix { prefix, .. } => starts_in_any_case(prefix),
-            Self::Regex { regex, prefix, .. } => starts_in_any_case(prefix) && regex.is_match(key),
+            Self::Regex { regex, prefix, .. } => {
+                starts_in_any_case(prefix)
+                    && (regex.is_match(key)
+                        || path::decoded_keys(key).iter().any(|decoded| regex.is_match(decoded)))
+            }
             Self::Fallback => true,
         }
     }

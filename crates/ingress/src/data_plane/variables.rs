@@ -75,10 +75,10 @@ impl Exchange<'_> {
 fn append_capture(text: &mut String, rule: &Rule, requested_path: &str, group: usize) {
     let PathMatch::Regex { regex, .. } = &rule.path else { return };
     let key = path::match_key(requested_path);
-    let Some(captured) = regex.captures(&key).and_then(|groups| groups.get(group)) else { return };
+    let Some(captured) = path::capture(regex, &key, group) else { return };
 
     let mut escaped = String::new();
-    path::append_escaped(&mut escaped, captured.as_str());
+    path::append_escaped(&mut escaped, &captured);
 
     // A path must not add parameters to a query.
     if text.contains('?') {

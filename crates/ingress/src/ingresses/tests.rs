@@ -451,3 +451,26 @@ fn pattern_on_a_shared_host_keeps_its_rank_within_its_namespace() {
         }
     }
 }
+
+#[test]
+fn regular_expression_matches_the_decoded_path() {
+    let open = json!({"rules": [rule("h", &[("Prefix", "/", "a")])]});
+    let annotations = nginx(&[("use-regex", "true")]);
+
+    for (pattern, path, expected) in [
+        ("/café", "/caf%C3%A9", 2),
+        ("/my files", "/my%20files", 2),
+        ("/my%20files", "/my%20files", 2),
+        ("/users/[^/]{1,8}/secret", "/users/a%20b%20c%20d/secret", 2),
+        ("/users/[^/]{1,8}/secret", "/users/%25%25%FF%FF/secret", 2),
+        ("/admin$", "/admin%0A", 2),
+        ("/admin$", "/admin%20", 1),
+        ("/static", "/%C5%BFtatic", 1),
+    ] {
+        let rules = [rule("h", &[("ImplementationSpecific", pattern, "bb")])];
+        let cluster =
+            Cluster::new(&[open.clone(), json!({"annotations": annotations, "rules": rules})]);
+
+        assert_eq!(cluster.lookup("h", path), Some(expected), "{pattern} {path}");
+    }
+}

@@ -7,6 +7,9 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
+use percent_encoding::percent_decode_str;
+use regex::Regex;
+
 /// The reason that a request path is rejected with status 400.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
@@ -67,6 +70,34 @@ pub fn match_key(path: &str) -> Cow<'_, str> {
     }
 
     Cow::Owned(key)
+}
+
+/// Returns the other texts that a regular expression is tried on, if a [`match_key`] has escapes.
+///
+/// nginx decodes the whole path first, and its `$` also matches before a final newline. A key with
+/// `%2F` is left to [`lenient_key`].
+pub(crate) fn decoded_keys(key: &str) -> Vec<String> {
+    // The Kelvin sign and the long s, which Unicode folds to `k` and `s`. nginx does not.
+    const FOLD_TO_ASCII: [char; 2] = ['\u{212a}', '\u{17f}'];
+
+    if !key.contains('%') || key.contains("%2F") {
+        return Vec::new();
+    }
+
+    let decoded = percent_decode_str(key).decode_utf8_lossy().replace(FOLD_TO_ASCII, "\u{fffd}");
+    let without_newline = decoded.strip_suffix('\n').map(str::to_owned);
+    std::iter::once(decoded).chain(without_newline).collect()
+}
+
+/// Returns what a group of `regex` matches in a [`match_key`], as a part of such a key.
+pub(crate) fn capture(regex: &Regex, key: &str, group: usize) -> Option<String> {
+    if let Some(groups) = regex.captures(key) {
+        return Some(groups.get(group)?.as_str().to_owned());
+    }
+
+    let decoded = decoded_keys(key);
+    let groups = decoded.iter().find_map(|decoded| regex.captures(decoded))?;
+    Some(match_key(&groups.get(group)?.as_str().replace('%', "%25")).into_owned())
 }
 
 /// Returns a [`match_key`] as the most lenient backend reads it: `%2F` and `\` separate segments,
@@ -211,6 +242,16 @@ mod tests {
 
         for path in ["", "admin", "*/admin"] {
             assert_eq!(normalize(path), Err(PathError::NotAbsolute), "{path}");
+        }
+    }
+
+    #[test]
+    fn capture_of_a_decoded_path_is_escaped_again() {
+        let regex = Regex::new("^/café/(.*)").unwrap();
+
+        for rest in ["a%20b", "%C3%A9", "%252e%252e", "a%0D"] {
+            let key = format!("/caf%C3%A9/{rest}");
+            assert_eq!(capture(&regex, &key, 1).as_deref(), Some(rest));
         }
     }
 
