@@ -25,7 +25,7 @@ mod tests;
 mod tls_section;
 
 use crate::inputs::secrets::DataRef;
-use crate::inputs::{BackendError, DataError, Inputs, PortRef, ServiceBackend};
+use crate::inputs::{BackendError, DataError, Inputs, PortRef, RegexError, ServiceBackend};
 use crate::routing::builder::{Problems, TableBuilder};
 use crate::routing::filter::Filter;
 use crate::routing::header_rules::{HeaderTemplate, ResponseRules};
@@ -63,6 +63,8 @@ struct ParsedIngress<'a> {
     /// Whether it was written for ingress-nginx.
     is_nginx: bool,
     has_nginx_class: bool,
+    /// Whether F5's nginx controller reads its paths as regular expressions, whatever their type.
+    has_f5_regex: bool,
     requests_acme: bool,
     /// Its routes are this one with their backends. `None` if it denies all requests.
     route: Option<Route>,
@@ -197,6 +199,7 @@ impl<'a> ParsedIngress<'a> {
             annotations: Annotations::parse(all, &origin.namespace),
             is_nginx: all.keys().any(|key| key.starts_with(NGINX_DOMAIN)) || has_nginx_class,
             has_nginx_class,
+            has_f5_regex: all.contains_key("nginx.org/path-regex"),
             requests_acme: annotations::requests_acme(Some(all)),
             route: None,
             rewriting_filters: Arc::default(),
@@ -568,8 +571,7 @@ impl<'a> Compiler<'a> {
                         .is_none_or(|route| route.filters.iter().any(Filter::restricts_access))
                         || !is_served =>
                     {
-                        let syntax = ingress.path_syntax(entry, &policy);
-                        for path in denied_paths(written_path(entry), syntax, path_match) {
+                        for path in self.denied_paths(ingress, entry, &policy, path_match) {
                             self.add_rule(host, path, Vec::new(), &scope, denied());
                         }
                     }
@@ -631,11 +633,7 @@ impl<'a> Compiler<'a> {
         match ingress.path_syntax(entry, policy) {
             PathSyntax::Exact => Some(PathMatch::exact(written)),
             PathSyntax::Regex => {
-                let regex = self.inputs.regex(
-                    &ingress.origin.namespace,
-                    format!("(?i)^(?:{written})"),
-                    written,
-                );
+                let regex = self.path_regex(ingress, written);
                 let report = |error| {
                     self.table.problems.add(
                         &ingress.origin,
@@ -643,14 +641,54 @@ impl<'a> Compiler<'a> {
                         format!("A path is not served: {error}."),
                     )
                 };
-                let length = written.trim_end_matches('/').len();
-                regex.map(|regex| PathMatch::regex(regex, length)).map_err(report).ok()
+                regex.map_err(report).ok()
             }
             PathSyntax::ImplementationSpecific if ingress.is_nginx => {
                 Some(PathMatch::TextPrefix(path::match_key(written).into_owned()))
             }
             _ => Some(PathMatch::prefix(written)),
         }
+    }
+
+    fn path_regex(
+        &self,
+        ingress: &ParsedIngress<'_>,
+        written: &str,
+    ) -> Result<PathMatch, RegexError> {
+        let pattern = format!("(?i)^(?:{written})");
+        let regex = self.inputs.regex(&ingress.origin.namespace, pattern, written)?;
+        Ok(PathMatch::regex(regex, written.trim_end_matches('/').len()))
+    }
+
+    /// Returns what to deny in place of a path that cannot be served. `own` is what this controller
+    /// would match, unless the path is a regular expression that it cannot compile.
+    fn denied_paths(
+        &self,
+        ingress: &ParsedIngress<'_>,
+        entry: &HTTPIngressPath,
+        policy: &HostPolicy,
+        own: Option<PathMatch>,
+    ) -> Vec<PathMatch> {
+        let written = written_path(entry);
+        let syntax = if ingress.has_f5_regex {
+            PathSyntax::Regex
+        } else {
+            ingress.path_syntax(entry, policy)
+        };
+
+        // The loose match takes a dot literally, or `/.git` would deny the whole host.
+        let mut loose = loose_match(written, syntax);
+        let PathMatch::LoosePrefix { prefix, .. } = &mut loose else { return vec![loose] };
+        let regex = match own {
+            Some(regex @ PathMatch::Regex { .. }) => Some(regex),
+            Some(_) if prefix.contains('.') => self.path_regex(ingress, written).ok(),
+            _ => None,
+        };
+
+        if regex.is_none() {
+            prefix.truncate(prefix.find('.').unwrap_or(prefix.len()));
+        }
+        std::iter::once(loose).chain(regex).collect()
     }
 
     /// Returns the route to a backend, or `None` if the Ingress denies all requests.
@@ -776,23 +814,14 @@ fn service_port(backend: &IngressBackend) -> Option<(&str, PortRef<'_>)> {
     ))
 }
 
-/// Returns what to deny in place of a path that cannot be served. `own` is what this controller
-/// would match, unless the path is a regular expression that it cannot compile.
-fn denied_paths(path: &str, syntax: PathSyntax, own: Option<PathMatch>) -> Vec<PathMatch> {
-    // The loose match takes a dot literally, or `/.git` would deny the whole host.
-    let mut loose = loose_match(path, syntax);
-    match (own, &mut loose) {
-        (Some(regex @ PathMatch::Regex { .. }), _) => return vec![loose, regex],
-        (None, PathMatch::LoosePrefix { prefix, .. }) => {
-            prefix.truncate(prefix.find('.').unwrap_or(prefix.len()));
-        }
-        _ => {}
-    }
-    vec![loose]
-}
-
-/// Returns whether a regular expression has a `|` outside all groups. It may be in PCRE's syntax.
+/// Returns whether a regular expression may have a `|` outside all groups. It may be in PCRE's syntax.
 fn has_top_level_alternation(pattern: &str) -> bool {
+    // After each of these, a parenthesis or a bracket can be a literal.
+    const QUOTING_SYNTAX: [&str; 9] = [r"\Q", r"\E", r"\c", "#", "(*", "(?C", "[]", "[^]", "[:"];
+    if QUOTING_SYNTAX.iter().any(|syntax| pattern.contains(syntax)) {
+        return pattern.contains('|');
+    }
+
     let mut depth = 0_usize;
     let mut is_in_class = false;
     let mut characters = pattern.chars();

@@ -419,6 +419,10 @@ fn regular_expression_without_its_access_control_denies_all_that_it_matches() {
         ("/v./(?!public)", "/v1/admin", DENIED),
         (r"/admin(?!s)\(|/internal", "/internal", DENIED),
         ("/admin(?!s)[(]|/internal", "/internal", DENIED),
+        ("/admin(?!s)[](]|/internal", "/internal", DENIED),
+        ("/admin(?!s)[[:alpha:](]|/internal", "/internal", DENIED),
+        (r"/admin\Q(\E|/internal", "/internal", DENIED),
+        ("/admin(?#(a)|/internal", "/internal", DENIED),
         ("/admin(?!s|x)", "/shop", 1),
     ] {
         let rules = [rule("h", &[("ImplementationSpecific", pattern, "bb")])];
@@ -472,5 +476,27 @@ fn regular_expression_matches_the_decoded_path() {
             Cluster::new(&[open.clone(), json!({"annotations": annotations, "rules": rules})]);
 
         assert_eq!(cluster.lookup("h", path), Some(expected), "{pattern} {path}");
+    }
+}
+
+#[test]
+fn dot_in_a_denied_path_of_another_controller_matches_any_character() {
+    let open = json!({"rules": [rule("h", &[("Prefix", "/", "a")])]});
+    let plain = json!({"nginx.org/basic-auth-secret": "s"});
+    let regex =
+        json!({"nginx.org/basic-auth-secret": "s", "nginx.org/path-regex": "case_sensitive"});
+
+    for (annotations, path_type, pattern, path, expected) in [
+        (&regex, "Prefix", "/v./admin", "/v1/admin", DENIED),
+        (&regex, "ImplementationSpecific", "/api/v./admin/.*", "/api/v1/admin/x", DENIED),
+        (&plain, "ImplementationSpecific", "/v./admin", "/v1/admin", DENIED),
+        (&plain, "Prefix", "/v./admin", "/v1/admin", 1),
+        (&regex, "Prefix", "/.git", "/shop", 1),
+    ] {
+        let rules = [rule("h", &[(path_type, pattern, "bb")])];
+        let cluster =
+            Cluster::new(&[open.clone(), json!({"annotations": annotations, "rules": rules})]);
+
+        assert_eq!(cluster.lookup("h", path), Some(expected), "{path_type} {pattern}");
     }
 }
