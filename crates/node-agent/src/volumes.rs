@@ -44,6 +44,7 @@ use k8s_openapi::api::core::v1::{
 use local_storage::VolumeStore;
 use nix::mount::{MsFlags, mount};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use crate::host::mounts::{SUB_PATHS_DIR, unmount_below};
@@ -266,6 +267,7 @@ impl VolumeManager {
         let mut quota = self.projection_quota(pod, sources);
         let mut volume_paths = BTreeMap::new();
         let mut first_error = None;
+        let bind_deadline = Instant::now() + pvc::BIND_TIMEOUT;
 
         for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
             if volume.image.is_some() {
@@ -275,7 +277,8 @@ impl VolumeManager {
 
             let name = &volume.name;
             let started = self.clock.monotonic();
-            let result = self.prepare_volume(pod, volume, node, sources, &mut quota).await;
+            let result =
+                self.prepare_volume(pod, volume, node, sources, &mut quota, bind_deadline).await;
 
             let outcome = if result.is_ok() { Outcome::Success } else { Outcome::Failure };
             let duration = self.clock.monotonic().saturating_sub(started);
@@ -326,9 +329,10 @@ impl VolumeManager {
         node: &NodeInfo,
         sources: &EnvSources,
         quota: &mut ProjectionQuota,
+        bind_deadline: Instant,
     ) -> Result<PathBuf, SetupError> {
         if let Some(claim) = pvc::claim_name(pod, volume) {
-            return Ok(self.prepare_pvc(pod, volume, &claim).await?);
+            return Ok(self.prepare_pvc(pod, volume, &claim, bind_deadline).await?);
         }
         if let Some(source) = &volume.nfs {
             return Ok(self.mount_nfs(pod, &volume.name, source, &[]).await?);
@@ -456,6 +460,7 @@ impl VolumeManager {
         pod: &Pod,
         volume: &Volume,
         claim: &str,
+        bind_deadline: Instant,
     ) -> Result<PathBuf, VolumeError> {
         let existing = self
             .mounted
@@ -485,7 +490,7 @@ impl VolumeManager {
                 MountedVolume::new(path, new_size)
             }
             Some(current) => return Ok(current.path),
-            None => self.mount_pvc(pod, volume, claim).await?,
+            None => self.mount_pvc(pod, volume, claim, bind_deadline).await?,
         };
 
         let path = current.path.clone();
@@ -500,8 +505,10 @@ impl VolumeManager {
         pod: &Pod,
         volume: &Volume,
         claim: &str,
+        bind_deadline: Instant,
     ) -> Result<MountedVolume, VolumeError> {
-        let (pvc, pv) = pvc::get_bound_volume(&self.client, pod, volume, claim).await?;
+        let (pvc, pv) =
+            pvc::get_bound_volume(&self.client, pod, volume, claim, bind_deadline).await?;
         pvc::check_volume_mode(pod, volume, pvc::is_block(&pv))?;
 
         let pv_spec = pv.spec.as_ref();
@@ -1035,7 +1042,11 @@ mod tests {
     }
 
     fn volumes(root: &Path) -> VolumeManager {
-        let client = Client::new(FakeApi::new().channel(), "node-agent");
+        volumes_with_api(root, &FakeApi::new())
+    }
+
+    fn volumes_with_api(root: &Path, api: &FakeApi) -> VolumeManager {
+        let client = Client::new(api.channel(), "node-agent");
         let unused_channel = crate::runtime::unix_channel(&root.join("no.sock"));
         let mut ctx = Context::new(CancellationToken::new());
         ctx.clock = Clock::manual(Timestamp::UNIX_EPOCH);
@@ -1162,5 +1173,30 @@ mod tests {
         assert!(error.ends_with("is not a file"), "{error}");
         assert!(check_host_path(&path_of("file"), "FileOrCreate").is_ok());
         assert!(check_host_path("relative", "").is_err());
+    }
+
+    #[tokio::test]
+    async fn pending_claims_of_a_pod_share_one_wait() {
+        let root = tempfile::tempdir().unwrap();
+        let api = FakeApi::new();
+        let claim = json!({
+            "metadata": {"name": "late", "namespace": "d"},
+            "spec": {"volumeName": "nothing"},
+            "status": {"phase": "Pending"},
+        });
+        api.put("", "persistentvolumeclaims", claim);
+
+        let unused = |index| json!({"name": format!("v{index}"), "persistentVolumeClaim": {"claimName": "late"}});
+        let pod = pod((0..20).map(unused).collect(), json!([]));
+        let volumes = volumes_with_api(root.path(), &api);
+        let node = NodeInfo::default();
+        let sources = sources();
+
+        let started = Instant::now();
+        let preparing = volumes.prepare(&pod, &node, &sources);
+        let paths = tokio::time::timeout(10 * pvc::BIND_TIMEOUT, preparing).await.unwrap();
+
+        assert!(paths.unwrap().is_empty());
+        assert!(started.elapsed() >= pvc::BIND_TIMEOUT);
     }
 }

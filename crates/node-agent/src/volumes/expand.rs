@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::error::VolumeError;
@@ -116,7 +117,8 @@ impl VolumeManager {
         last_size_bytes: i64,
     ) -> Result<Option<i64>, VolumeError> {
         let name = pvc::claim_name(pod, volume).unwrap_or_default();
-        let (pvc, pv) = pvc::get_bound_volume(&self.client, pod, volume, &name).await?;
+        let (pvc, pv) =
+            pvc::get_bound_volume(&self.client, pod, volume, &name, Instant::now()).await?;
         let Some(source) = csi::CsiVolume::from_pv(&pv, pvc::is_read_only(volume)) else {
             return Ok(None);
         };

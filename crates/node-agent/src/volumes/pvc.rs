@@ -16,8 +16,9 @@ use super::error::VolumeError;
 use super::projected::VolumeContent;
 use crate::pod::{containers, name, namespace, uid};
 
-/// How long a mount waits for the status of a claim that already names its volume.
-const BIND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a pod's mounts wait, in total, for the status of claims that already name their volumes.
+/// The pod's worker does nothing else meanwhile, not even stop the pod.
+pub(super) const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 const INITIAL_BIND_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BIND_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -76,8 +77,9 @@ pub(super) async fn get_bound_volume(
     pod: &Pod,
     volume: &Volume,
     claim: &str,
+    bind_deadline: Instant,
 ) -> Result<(PersistentVolumeClaim, PersistentVolume), VolumeError> {
-    let pvc = wait_for_binding(client, namespace(pod), claim).await?;
+    let pvc = wait_for_binding(client, namespace(pod), claim, bind_deadline).await?;
 
     if volume.ephemeral.is_some() {
         let mut owners = pvc.metadata.owner_references.iter().flatten();
@@ -97,7 +99,7 @@ pub(super) async fn get_bound_volume(
     Ok((pvc, volume))
 }
 
-/// Fetches a claim, and waits up to [`BIND_TIMEOUT`] while it is pending but names a volume.
+/// Fetches a claim, and waits until `deadline` while it is pending but names a volume.
 ///
 /// The scheduler binds a pod once the PersistentVolume controller has written the claim's spec, and
 /// the controller writes the status next. A tenant can write the spec too, so only the status counts.
@@ -105,8 +107,8 @@ async fn wait_for_binding(
     client: &Client,
     namespace: &str,
     name: &str,
+    deadline: Instant,
 ) -> Result<PersistentVolumeClaim, client::Error> {
-    let deadline = Instant::now() + BIND_TIMEOUT;
     let mut backoff = Backoff::new(INITIAL_BIND_BACKOFF, MAX_BIND_BACKOFF);
 
     loop {
@@ -242,7 +244,9 @@ mod tests {
         let client = Client::new(api.channel(), "node-agent");
         let pod = client::json::from_value(json!({"metadata": {"namespace": "shop"}})).unwrap();
 
-        let (_, volume) = get_bound_volume(&client, &pod, &Volume::default(), "data").await?;
+        let deadline = Instant::now() + BIND_TIMEOUT;
+        let (_, volume) =
+            get_bound_volume(&client, &pod, &Volume::default(), "data", deadline).await?;
         Ok(volume)
     }
 
