@@ -86,9 +86,14 @@ pub(crate) fn exhaustion(restore: &Restore) -> Option<Cause> {
         return Some(Cause::new(RestoreReason::RequestFailed, error));
     }
 
+    // The next scheduled point will lack those objects too, and a plain restore takes the newest.
+    let from = match &status.recovery_point {
+        Some(point) => format!(" and with --from {point}"),
+        None => String::new(),
+    };
     let message = format!(
         "the restored data is in use, but objects may be missing. To create them, repeat the \
-         restore without --replace. The last error was: {error}"
+         restore without --replace{from}. The last error was: {error}"
     );
     Some(Cause::new(RestoreReason::Incomplete, message))
 }
@@ -218,6 +223,15 @@ mod tests {
             assert_eq!(cause.reason, reason, "{phase:?}");
             assert!(cause.message.ends_with(ERROR), "{phase:?}");
         }
+    }
+
+    #[test]
+    fn incomplete_restore_names_the_point_that_has_its_objects() {
+        let mut restore = stalled_restore(RestorePhase::CreatingObjects, MAX_SWITCH_FAILURES);
+        restore.status.recovery_point = Some("point-1".to_owned());
+
+        let message = exhaustion(&restore).unwrap().message;
+        assert!(message.contains("without --replace and with --from point-1."), "{message}");
     }
 
     #[test]
