@@ -71,7 +71,9 @@ update_under_load() {
     eventually prints '^1$' sh -c 'kubectl get pods -n shop -l app.kubernetes.io/name=web -o name | wc --lines'
     touch "$SCRATCH/stop" && wait $visitors
     uniq --count "$SCRATCH/responses"
-    prints '^Welcome: 1 orders Hello: 1 orders$' xargs < <(uniq "$SCRATCH/responses")
+    # The old and the new pod overlap, so their responses can alternate.
+    prints '^Hello: 1 orders Welcome: 1 orders$' xargs < <(sort --unique "$SCRATCH/responses")
+    prints '^Hello: 1 orders$' tail --lines 1 "$SCRATCH/responses"
 }
 
 # run_on_n2 NAME IMAGE POLICY
