@@ -436,6 +436,9 @@ impl<'a> Inputs<'a> {
         let compiled = self.sources.memos.regexes.get_or_create(pattern, |pattern| {
             // Unicode classes would not fit, and those of nginx are ASCII too.
             let ascii = pattern.replace(r"\w", "[[:word:]]").replace(r"\d", "[[:digit:]]");
+            // These are literals in PCRE and RE2, and word boundaries in the `regex` crate.
+            let ascii = ascii.replace(r"\<", "<").replace(r"\>", ">");
+
             let mut builder = RegexBuilder::new(&ascii);
             builder
                 .size_limit(REGEX_BYTES_MAX)

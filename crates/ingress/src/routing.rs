@@ -303,6 +303,13 @@ impl Port {
         let key = path::match_key(request.path);
         let rule = self.find_by_key(request, &key);
 
+        if let Some(PathMatch::Regex { regex, .. }) = rule.map(|rule| &rule.path)
+            && !path::decodes_exactly(&key)
+            && !regex.is_match(&key)
+        {
+            return Err(PathError::InexactMatch);
+        }
+
         match path::lenient_key(&key)? {
             Some(lenient) if !self.leads_to(request, &lenient, rule) => Err(PathError::Ambiguous),
             _ => Ok(rule),

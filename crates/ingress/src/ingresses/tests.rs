@@ -466,8 +466,8 @@ fn regular_expression_matches_the_decoded_path() {
         ("/my files", "/my%20files", 2),
         ("/my%20files", "/my%20files", 2),
         ("/users/[^/]{1,8}/secret", "/users/a%20b%20c%20d/secret", 2),
-        ("/users/[^/]{1,8}/secret", "/users/%25%25%FF%FF/secret", 2),
-        ("/admin$", "/admin%0A", 2),
+        ("/users/[^/]{1,8}/secret", "/users/%25%25%25/secret", 2),
+        (r"/\<admin", "/%3Cadmin", 2),
         ("/admin$", "/admin%20", 1),
         ("/static", "/%C5%BFtatic", 1),
     ] {
@@ -498,5 +498,26 @@ fn dot_in_a_denied_path_of_another_controller_matches_any_character() {
             Cluster::new(&[open.clone(), json!({"annotations": annotations, "rules": rules})]);
 
         assert_eq!(cluster.lookup("h", path), Some(expected), "{path_type} {pattern}");
+    }
+}
+
+#[test]
+fn request_is_rejected_if_a_regular_expression_matches_it_only_inexactly() {
+    let open = json!({"rules": [rule("h", &[("Prefix", "/", "a")])]});
+    let annotations = nginx(&[("rewrite-target", "/$1")]);
+
+    for (pattern, path) in [
+        (r"/api/(\w+)$", "/api/admin%0A"),
+        ("/café/(.*)", "/caf%C3%A9/admin%0Ax"),
+        ("/café/(.*)", "/caf%C3%A9/%FF"),
+        ("/users/[^/]{1,8}/secret", "/users/%FF%FF%FF/secret"),
+        ("/my files/[^/]+/secret", "/my%20files/a%2Fb/secret"),
+    ] {
+        let rules = [rule("h", &[("ImplementationSpecific", pattern, "bb")])];
+        let cluster =
+            Cluster::new(&[open.clone(), json!({"annotations": annotations, "rules": rules})]);
+
+        let error = cluster.route("h", path, &HeaderMap::new()).err();
+        assert_eq!(error, Some(PathError::InexactMatch), "{pattern} {path}");
     }
 }

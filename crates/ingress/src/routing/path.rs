@@ -22,6 +22,9 @@ pub enum PathError {
     /// A backend could read the path as one that belongs to another rule.
     #[error("the path is ambiguous: remove \"%2F\", \"\\\" or \";\" from it")]
     Ambiguous,
+    /// A regular expression matches only the decoded path, whose groups would not be exact.
+    #[error("the path has a newline, \"%2F\" or an invalid character")]
+    InexactMatch,
     /// A rewrite would produce a `..` segment.
     #[error("the rewritten path would leave its directory")]
     LeavesTarget,
@@ -74,19 +77,27 @@ pub fn match_key(path: &str) -> Cow<'_, str> {
 
 /// Returns the other texts that a regular expression is tried on, if a [`match_key`] has escapes.
 ///
-/// nginx decodes the whole path first, and its `$` also matches before a final newline. A key with
-/// `%2F` is left to [`lenient_key`].
+/// nginx decodes the whole path first, and its `$` also matches before a final newline. `%2F` is
+/// left to [`lenient_key`].
 pub(crate) fn decoded_keys(key: &str) -> Vec<String> {
     // The Kelvin sign and the long s, which Unicode folds to `k` and `s`. nginx does not.
     const FOLD_TO_ASCII: [char; 2] = ['\u{212a}', '\u{17f}'];
 
-    if !key.contains('%') || key.contains("%2F") {
+    if !key.contains('%') {
         return Vec::new();
     }
 
-    let decoded = percent_decode_str(key).decode_utf8_lossy().replace(FOLD_TO_ASCII, "\u{fffd}");
+    let parts = key.split("%2F").map(|part| percent_decode_str(part).decode_utf8_lossy());
+    let decoded = Vec::from_iter(parts).join("%2F").replace(FOLD_TO_ASCII, "\u{fffd}");
     let without_newline = decoded.strip_suffix('\n').map(str::to_owned);
     std::iter::once(decoded).chain(without_newline).collect()
+}
+
+/// Returns whether the groups that match in [`decoded_keys`] have all the bytes of the request. A
+/// group ends at a newline, so a rewrite would turn `/admin%0A` into a path that another rule protects.
+pub(crate) fn decodes_exactly(key: &str) -> bool {
+    !key.contains("%2F")
+        && decoded_keys(key).iter().all(|decoded| !decoded.contains(['\n', '\u{fffd}']))
 }
 
 /// Returns what a group of `regex` matches in a [`match_key`], as a part of such a key.
