@@ -494,7 +494,7 @@ impl PathMatch {
         match self {
             Self::LoosePrefix { prefix, .. } => Some(Self::LoosePrefix {
                 prefix: prefix.clone(),
-                length: prefix.trim_end_matches('/').len(),
+                length: path::rank_length(prefix),
             }),
             Self::Regex { regex, .. } => {
                 let written = regex.as_str().split_once("^(?:")?.1;
@@ -503,7 +503,7 @@ impl PathMatch {
                 let is_optional = rest.starts_with(['?', '*', '{']);
                 let prefix = literal.strip_suffix(|_: char| is_optional).unwrap_or(literal);
                 let prefix = path::match_key(prefix).into_owned();
-                let length = prefix.trim_end_matches('/').len();
+                let length = path::rank_length(&prefix);
                 Some(Self::Regex { regex: regex.clone(), prefix, length })
             }
             _ => None,
@@ -557,8 +557,8 @@ impl Rule {
     /// Returns a key by which the best match sorts first.
     fn rank(&self, standing: Standing) -> impl Ord + use<> {
         let length = match &self.path {
-            PathMatch::Exact(path) | PathMatch::Prefix(path) | PathMatch::TextPrefix(path) => {
-                Some(path.trim_end_matches('/').len())
+            PathMatch::Exact(key) | PathMatch::Prefix(key) | PathMatch::TextPrefix(key) => {
+                Some(path::rank_length(key))
             }
             PathMatch::LoosePrefix { length, .. } | PathMatch::Regex { length, .. } => {
                 Some(*length)

@@ -521,3 +521,25 @@ fn request_is_rejected_if_a_regular_expression_matches_it_only_inexactly() {
         assert_eq!(error, Some(PathError::InexactMatch), "{pattern} {path}");
     }
 }
+
+#[test]
+fn paths_with_escapes_rank_by_their_decoded_length() {
+    const DOCUMENTS: &str = "/%E6%96%87%E6%A1%A3";
+    let ingress = |annotations: Value, path_type, path| json!({"annotations": annotations, "rules": [rule("h", &[(path_type, path, "bb")])]});
+
+    let open = ingress(json!({}), "Prefix", "/文档");
+    let broken = nginx(&[("auth-type", "basic"), ("auth-secret", "missing")]);
+    let cluster = Cluster::new(&[open, ingress(broken, "ImplementationSpecific", "/文档/admin")]);
+    assert_eq!(cluster.lookup("h", &format!("{DOCUMENTS}/admin")), Some(DENIED));
+
+    let regex = nginx(&[("use-regex", "true")]);
+    let owner = ingress(regex.clone(), "ImplementationSpecific", "/文档/(a|b)");
+    for (annotations, path) in [(json!({}), "/文档"), (regex, "/文档(.*)")] {
+        let rules = [rule("h", &[("ImplementationSpecific", path, "dddd")])];
+        let tenant = json!({"namespace": "other", "annotations": annotations, "rules": rules});
+        let cluster = Cluster::new(&[owner.clone(), tenant]);
+
+        assert_eq!(cluster.lookup("h", &format!("{DOCUMENTS}/a")), Some(2), "{path}");
+        assert_eq!(cluster.lookup("h", &format!("{DOCUMENTS}/c")), Some(4), "{path}");
+    }
+}

@@ -45,7 +45,7 @@ impl Claim {
             PathMatch::Prefix(prefix) | PathMatch::TextPrefix(prefix) => start(prefix),
             // A confined pattern competes with the plain prefix.
             PathMatch::LoosePrefix { prefix, length } | PathMatch::Regex { prefix, length, .. }
-                if *length == prefix.trim_end_matches('/').len() =>
+                if *length == super::path::rank_length(prefix) =>
             {
                 start(prefix)
             }

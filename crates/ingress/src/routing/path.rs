@@ -75,6 +75,12 @@ pub fn match_key(path: &str) -> Cow<'_, str> {
     Cow::Owned(key)
 }
 
+/// Returns the length in bytes that a rule for a [`match_key`] ranks by: decoded, as a pattern is
+/// written, and without trailing slashes.
+pub(crate) fn rank_length(key: &str) -> usize {
+    percent_decode_str(key.trim_end_matches('/')).count()
+}
+
 /// Returns the other texts that a regular expression is tried on, if a [`match_key`] has escapes.
 ///
 /// nginx decodes the whole path first, and its `$` also matches before a final newline. `%2F` is
