@@ -63,8 +63,8 @@ struct ParsedIngress<'a> {
     /// Whether it was written for ingress-nginx.
     is_nginx: bool,
     has_nginx_class: bool,
-    /// Whether F5's nginx controller reads its paths as regular expressions, whatever their type.
-    has_f5_regex: bool,
+    /// Whether another controller may read its paths as regular expressions, whatever their type.
+    has_foreign_regex: bool,
     requests_acme: bool,
     /// Its routes are this one with their backends. `None` if it denies all requests.
     route: Option<Route>,
@@ -199,7 +199,7 @@ impl<'a> ParsedIngress<'a> {
             annotations: Annotations::parse(all, &origin.namespace),
             is_nginx: all.keys().any(|key| key.starts_with(NGINX_DOMAIN)) || has_nginx_class,
             has_nginx_class,
-            has_f5_regex: all.contains_key("nginx.org/path-regex"),
+            has_foreign_regex: all.keys().any(|key| selects_foreign_path_syntax(key)),
             requests_acme: annotations::requests_acme(Some(all)),
             route: None,
             rewriting_filters: Arc::default(),
@@ -670,12 +670,31 @@ impl<'a> Compiler<'a> {
         own: Option<PathMatch>,
     ) -> Vec<PathMatch> {
         let written = written_path(entry);
-        let syntax = if ingress.has_f5_regex {
+        let syntax = if ingress.has_foreign_regex {
             PathSyntax::Regex
         } else {
             ingress.path_syntax(entry, policy)
         };
+        let mut denied = self.denied_matches(ingress, written, syntax, own);
 
+        // Kong marks a regular expression with `/~`.
+        if let Some(pattern) = written.strip_prefix("/~")
+            && pattern.starts_with('/')
+        {
+            let regex = self.path_regex(ingress, pattern).ok();
+            denied.extend(self.denied_matches(ingress, pattern, PathSyntax::Regex, regex));
+        }
+        denied
+    }
+
+    /// Like [`Self::denied_paths`], for one way to read the path.
+    fn denied_matches(
+        &self,
+        ingress: &ParsedIngress<'_>,
+        written: &str,
+        syntax: PathSyntax,
+        own: Option<PathMatch>,
+    ) -> Vec<PathMatch> {
         // The loose match takes a dot literally, or `/.git` would deny the whole host.
         let mut loose = loose_match(written, syntax);
         let PathMatch::LoosePrefix { prefix, .. } = &mut loose else { return vec![loose] };
@@ -790,6 +809,13 @@ impl<'a> Compiler<'a> {
         }
         backend
     }
+}
+
+/// Returns whether an annotation changes how another controller matches paths, as do F5's
+/// `path-regex`, Traefik's `router.pathmatcher` and HAProxy's `path-type`.
+fn selects_foreign_path_syntax(annotation: &str) -> bool {
+    !annotation.starts_with(NGINX_DOMAIN)
+        && ["regex", "pathmatcher", "path-type"].iter().any(|word| annotation.contains(word))
 }
 
 fn written_path(entry: &HTTPIngressPath) -> &str {

@@ -485,8 +485,16 @@ fn dot_in_a_denied_path_of_another_controller_matches_any_character() {
     let plain = json!({"nginx.org/basic-auth-secret": "s"});
     let regex =
         json!({"nginx.org/basic-auth-secret": "s", "nginx.org/path-regex": "case_sensitive"});
+    let traefik = json!({
+        "traefik.ingress.kubernetes.io/router.middlewares": "ns-auth@kubernetescrd",
+        "traefik.ingress.kubernetes.io/router.pathmatcher": "PathRegexp",
+    });
+    let kong = json!({"konghq.com/plugins": "key-auth"});
 
     for (annotations, path_type, pattern, path, expected) in [
+        (&traefik, "Prefix", "/v./admin", "/v1/admin", DENIED),
+        (&kong, "ImplementationSpecific", r"/~/v\d/admin", "/v1/admin", DENIED),
+        (&kong, "ImplementationSpecific", r"/~/v\d/admin", "/shop", 1),
         (&regex, "Prefix", "/v./admin", "/v1/admin", DENIED),
         (&regex, "ImplementationSpecific", "/api/v./admin/.*", "/api/v1/admin/x", DENIED),
         (&plain, "ImplementationSpecific", "/v./admin", "/v1/admin", DENIED),
