@@ -657,7 +657,7 @@ impl<'a> Compiler<'a> {
     ) -> Result<PathMatch, RegexError> {
         let pattern = format!("(?i)^(?:{written})");
         let regex = self.inputs.regex(&ingress.origin.namespace, pattern, written)?;
-        Ok(PathMatch::regex(regex, written.trim_end_matches('/').len()))
+        Ok(PathMatch::regex(regex, path::rank_length(written)))
     }
 
     /// Returns what to deny in place of a path that cannot be served. `own` is what this controller
@@ -882,6 +882,6 @@ fn loose_match(path: &str, syntax: PathSyntax) -> PathMatch {
         Some(end) => &path[..end],
     };
 
-    let length = path.trim_end_matches('/').len();
+    let length = path::rank_length(path);
     PathMatch::LoosePrefix { prefix: path::match_key(literal).into_owned(), length }
 }

@@ -112,7 +112,10 @@ impl RuleCompiler<'_> {
             None => PathMatch::prefix("/"),
             Some(NamedMatch { kind, value, .. }) => match kind.as_str() {
                 "Exact" => PathMatch::exact(value),
-                REGEX => PathMatch::regex(self.regex(value, value)?, value.len()),
+                REGEX => PathMatch::regex(
+                    self.regex(value, value)?,
+                    crate::routing::path::decoded_length(value),
+                ),
                 _ => PathMatch::prefix(value),
             },
         };

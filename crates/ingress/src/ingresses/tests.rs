@@ -541,6 +541,11 @@ fn paths_with_escapes_rank_by_their_decoded_length() {
     assert_eq!(cluster.lookup("h", &format!("{DOCUMENTS}/admin")), Some(DENIED));
 
     let regex = nginx(&[("use-regex", "true")]);
+    let escaped = ingress(regex.clone(), "ImplementationSpecific", DOCUMENTS);
+    let broken = nginx(&[("auth-type", "basic"), ("auth-secret", "missing")]);
+    let cluster = Cluster::new(&[escaped, ingress(broken, "Prefix", "/文档/admin")]);
+    assert_eq!(cluster.lookup("h", &format!("{DOCUMENTS}/admin")), Some(DENIED));
+
     let owner = ingress(regex.clone(), "ImplementationSpecific", "/文档/(a|b)");
     for (annotations, path) in [(json!({}), "/文档"), (regex, "/文档(.*)")] {
         let rules = [rule("h", &[("ImplementationSpecific", path, "dddd")])];

@@ -78,7 +78,12 @@ pub fn match_key(path: &str) -> Cow<'_, str> {
 /// Returns the length in bytes that a rule for a [`match_key`] ranks by: decoded, as a pattern is
 /// written, and without trailing slashes.
 pub(crate) fn rank_length(key: &str) -> usize {
-    percent_decode_str(key.trim_end_matches('/')).count()
+    decoded_length(key.trim_end_matches('/'))
+}
+
+/// Returns the length of a path or a pattern in bytes, with each escape counted as one.
+pub(crate) fn decoded_length(text: &str) -> usize {
+    percent_decode_str(text).count()
 }
 
 /// Returns the other texts that a regular expression is tried on, if a [`match_key`] has escapes.
