@@ -681,8 +681,12 @@ impl<'a> Compiler<'a> {
         if let Some(pattern) = written.strip_prefix("/~")
             && pattern.starts_with('/')
         {
-            let regex = self.path_regex(ingress, pattern).ok();
-            denied.extend(self.denied_matches(ingress, pattern, PathSyntax::Regex, regex));
+            match self.path_regex(ingress, pattern) {
+                Ok(regex) => denied.push(regex),
+                Err(_) => {
+                    denied.extend(self.denied_matches(ingress, pattern, PathSyntax::Regex, None))
+                }
+            }
         }
         denied
     }

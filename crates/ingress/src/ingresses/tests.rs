@@ -495,6 +495,8 @@ fn dot_in_a_denied_path_of_another_controller_matches_any_character() {
         (&traefik, "Prefix", "/v./admin", "/v1/admin", DENIED),
         (&kong, "ImplementationSpecific", r"/~/v\d/admin", "/v1/admin", DENIED),
         (&kong, "ImplementationSpecific", r"/~/v\d/admin", "/shop", 1),
+        (&kong, "ImplementationSpecific", "/~/(en|de)/admin", "/shop", 1),
+        (&kong, "ImplementationSpecific", "/~/(en|de)/admin", "/de/admin", DENIED),
         (&regex, "Prefix", "/v./admin", "/v1/admin", DENIED),
         (&regex, "ImplementationSpecific", "/api/v./admin/.*", "/api/v1/admin/x", DENIED),
         (&plain, "ImplementationSpecific", "/v./admin", "/v1/admin", DENIED),
