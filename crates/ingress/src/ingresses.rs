@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use client::Key;
-use component_helpers::ingress_annotations::{NGINX_DOMAIN, UnsupportedAnnotations};
+use component_helpers::ingress_annotations::{AccessScope, NGINX_DOMAIN, UnsupportedAnnotations};
 use http::{HeaderName, StatusCode};
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -29,6 +29,7 @@ use crate::inputs::{BackendError, DataError, Inputs, PortRef, RegexError, Servic
 use crate::routing::builder::{Problems, TableBuilder};
 use crate::routing::filter::Filter;
 use crate::routing::header_rules::{HeaderTemplate, ResponseRules};
+use crate::routing::hostname::parent_wildcard;
 use crate::routing::ownership::Claim;
 use crate::routing::route::{Backend, HttpsRedirect, RedirectStyle, Route};
 use crate::routing::template::Variable;
@@ -63,8 +64,8 @@ struct ParsedIngress<'a> {
     /// Whether it was written for ingress-nginx.
     is_nginx: bool,
     has_nginx_class: bool,
-    /// Whether another controller may read its paths as regular expressions, whatever their type.
-    has_foreign_regex: bool,
+    /// What is denied if it has no route.
+    access_scope: AccessScope,
     requests_acme: bool,
     /// Its routes are this one with their backends. `None` if it denies all requests.
     route: Option<Route>,
@@ -83,7 +84,8 @@ struct ParsedIngress<'a> {
 struct HostPolicy {
     uses_regex: bool,
     client_auth: Option<Arc<ClientAuth>>,
-    is_denied: bool,
+    /// The oldest Ingress whose access control covers the host, and cannot be applied.
+    denied_by: Option<Arc<Origin>>,
     response_rules: Option<Arc<ResponseRules>>,
 }
 
@@ -146,6 +148,8 @@ struct Compiler<'a> {
     written_paths: HashSet<(&'a str, &'a str, &'a str)>,
     /// By namespace and host.
     host_policies: HashMap<(&'a str, &'a str), HostPolicy>,
+    /// The Ingresses that deny [`AccessScope::MatchingHosts`], by namespace and host.
+    pattern_denials: HashMap<(&'a str, &'a str), &'a Arc<Origin>>,
     /// By namespace and path. An entry is removed when its main Ingress is found.
     canaries: BTreeMap<(&'a str, PathKey<'a>), CanaryPath<'a>>,
     /// The oldest Ingress of each namespace with a host and path. The table settles conflicts
@@ -170,6 +174,7 @@ pub(crate) fn compile(ingresses: &[Arc<Ingress>], inputs: &Inputs<'_>, table: &m
         aliases: HashMap::new(),
         written_paths: HashSet::new(),
         host_policies: HashMap::new(),
+        pattern_denials: HashMap::new(),
         canaries: BTreeMap::new(),
         path_owners: BTreeMap::new(),
     };
@@ -194,12 +199,13 @@ impl<'a> ParsedIngress<'a> {
         let no_annotations = BTreeMap::new();
         let all = ingress.metadata.annotations.as_ref().unwrap_or(&no_annotations);
         let has_nginx_class = class::class_name(ingress).is_some_and(|class| class == "nginx");
+        let unsupported = UnsupportedAnnotations::find(Some(all));
         let mut parsed = Self {
             spec: ingress.spec.as_ref()?,
             annotations: Annotations::parse(all, &origin.namespace),
             is_nginx: all.keys().any(|key| key.starts_with(NGINX_DOMAIN)) || has_nginx_class,
             has_nginx_class,
-            has_foreign_regex: all.keys().any(|key| selects_foreign_path_syntax(key)),
+            access_scope: unsupported.scope,
             requests_acme: annotations::requests_acme(Some(all)),
             route: None,
             rewriting_filters: Arc::default(),
@@ -210,11 +216,10 @@ impl<'a> ParsedIngress<'a> {
             origin: origin.clone(),
         };
 
-        let unsupported = UnsupportedAnnotations::find(Some(all));
         report_unsupported(&origin, &unsupported, problems);
         let mut is_denied = !unsupported.access_control.is_empty();
         let mut has_host_wide_access =
-            unsupported.is_host_wide || parsed.annotations.client_certificate.is_some();
+            unsupported.scope != AccessScope::Paths || parsed.annotations.client_certificate.is_some();
 
         for error in &parsed.annotations.errors {
             if error.consequence != Consequence::Ignored {
@@ -239,7 +244,9 @@ impl<'a> ParsedIngress<'a> {
             ),
         }
         parsed.host_policy.response_rules = parsed.annotations.host_response_rules.clone();
-        parsed.host_policy.is_denied = parsed.route.is_none() && has_host_wide_access;
+        if parsed.route.is_none() && has_host_wide_access {
+            parsed.host_policy.denied_by = Some(origin);
+        }
         Some(parsed)
     }
 
@@ -383,8 +390,11 @@ fn report_unsupported(
     found: &UnsupportedAnnotations<'_>,
     problems: &mut Problems,
 ) {
-    let denied =
-        "It denies all requests for this Ingress. Use the class of a controller that does.";
+    let denied = if found.scope == AccessScope::Paths {
+        "It denies all requests for this Ingress. Use the class of a controller that does."
+    } else {
+        "It denies all requests for this Ingress's hosts. Use the class of a controller that does."
+    };
     for (reason, keys, consequence) in [
         ("AccessControlUnsupported", &found.access_control, denied),
         ("AnnotationsIgnored", &found.ignored, "It ignores these annotations."),
@@ -458,6 +468,10 @@ impl<'a> Compiler<'a> {
         }
 
         for (host, paths) in self.aliased_rules(ingress) {
+            if ingress.access_scope == AccessScope::MatchingHosts {
+                self.pattern_denials.entry((namespace, host)).or_insert(&ingress.origin);
+            }
+
             if let Some(canary) = &ingress.annotations.canary {
                 for entry in paths {
                     let path = CanaryPath { ingress, canary, backend: &entry.backend };
@@ -472,7 +486,7 @@ impl<'a> Compiler<'a> {
             let own = &ingress.host_policy;
             let uses_regex = paths.iter().any(|entry| ingress.is_regex(entry));
             if uses_regex
-                || own.is_denied
+                || own.denied_by.is_some()
                 || own.client_auth.is_some()
                 || own.response_rules.is_some()
             {
@@ -480,14 +494,24 @@ impl<'a> Compiler<'a> {
                 policy.uses_regex |= uses_regex;
                 policy.response_rules =
                     policy.response_rules.take().or_else(|| own.response_rules.clone());
-                policy.is_denied |= own.is_denied;
+                policy.denied_by = policy.denied_by.take().or_else(|| own.denied_by.clone());
                 policy.client_auth = policy.client_auth.take().or_else(|| own.client_auth.clone());
             }
         }
     }
 
     fn host_policy(&self, ingress: &'a ParsedIngress<'a>, host: &'a str) -> HostPolicy {
-        self.host_policies.get(&(&*ingress.origin.namespace, host)).cloned().unwrap_or_default()
+        let namespace = &*ingress.origin.namespace;
+        let mut policy = self.host_policies.get(&(namespace, host)).cloned().unwrap_or_default();
+
+        if policy.denied_by.is_none() && !self.pattern_denials.is_empty() {
+            let wildcard = parent_wildcard(host);
+            let mut patterns = [Some(host), wildcard.as_deref(), Some("")].into_iter().flatten();
+            policy.denied_by = patterns.find_map(|pattern| {
+                self.pattern_denials.get(&(namespace, pattern)).map(|origin| Arc::clone(origin))
+            });
+        }
+        policy
     }
 
     /// A host's handshakes follow its oldest Ingress with client certificates, which must not weaken
@@ -532,13 +556,17 @@ impl<'a> Compiler<'a> {
                 shadowed_by: Vec::new(),
                 client_auth,
             });
-            let is_served = ingress.route.is_some() && !policy.is_denied;
+            let is_served = ingress.route.is_some() && policy.denied_by.is_none();
             self.table.claim(host, origin);
             if is_served {
                 self.add_redirects(ingress, host, paths, &scope);
-            } else if ingress.route.is_some() {
+            } else if ingress.route.is_some()
+                && let Some(cause) = &policy.denied_by
+            {
+                let host = if host.is_empty() { "its rules without a host" } else { host };
                 let message = format!(
-                    "All requests for {host} are denied, because the access control of another of its Ingresses cannot be applied."
+                    "All requests for {host} are denied, because the access control of Ingress {} may cover them, and cannot be applied.",
+                    cause.key
                 );
                 self.table.problems.add(origin, "AccessControlInvalid", message);
             }
@@ -580,7 +608,7 @@ impl<'a> Compiler<'a> {
             }
 
             let fallback = match default {
-                _ if policy.is_denied => Some(denied()),
+                _ if policy.denied_by.is_some() => Some(denied()),
                 Some(backend) => {
                     let variant = RouteVariant { is_rewritten: false, ..variant("/") };
                     Some(self.route(ingress, backend, variant, &mut routes).unwrap_or_else(denied))
@@ -670,37 +698,9 @@ impl<'a> Compiler<'a> {
         own: Option<PathMatch>,
     ) -> Vec<PathMatch> {
         let written = written_path(entry);
-        let syntax = if ingress.has_foreign_regex {
-            PathSyntax::Regex
-        } else {
-            ingress.path_syntax(entry, policy)
-        };
-        let mut denied = self.denied_matches(ingress, written, syntax, own);
 
-        // Kong marks a regular expression with `/~`.
-        if let Some(pattern) = written.strip_prefix("/~")
-            && pattern.starts_with('/')
-        {
-            match self.path_regex(ingress, pattern) {
-                Ok(regex) => denied.push(regex),
-                Err(_) => {
-                    denied.extend(self.denied_matches(ingress, pattern, PathSyntax::Regex, None))
-                }
-            }
-        }
-        denied
-    }
-
-    /// Like [`Self::denied_paths`], for one way to read the path.
-    fn denied_matches(
-        &self,
-        ingress: &ParsedIngress<'_>,
-        written: &str,
-        syntax: PathSyntax,
-        own: Option<PathMatch>,
-    ) -> Vec<PathMatch> {
         // The loose match takes a dot literally, or `/.git` would deny the whole host.
-        let mut loose = loose_match(written, syntax);
+        let mut loose = loose_match(written, ingress.path_syntax(entry, policy));
         let PathMatch::LoosePrefix { prefix, .. } = &mut loose else { return vec![loose] };
         let regex = match own {
             Some(regex @ PathMatch::Regex { .. }) => Some(regex),
@@ -815,13 +815,6 @@ impl<'a> Compiler<'a> {
     }
 }
 
-/// Returns whether an annotation changes how another controller matches paths, as do F5's
-/// `path-regex`, Traefik's `router.pathmatcher` and HAProxy's `path-type`.
-fn selects_foreign_path_syntax(annotation: &str) -> bool {
-    !annotation.starts_with(NGINX_DOMAIN)
-        && ["regex", "pathmatcher", "path-type"].iter().any(|word| annotation.contains(word))
-}
-
 fn written_path(entry: &HTTPIngressPath) -> &str {
     entry.path.as_deref().unwrap_or("/")
 }
@@ -871,8 +864,8 @@ fn has_top_level_alternation(pattern: &str) -> bool {
     false
 }
 
-/// Matches the paths that other controllers could match with `path`. nginx and Traefik match
-/// `ImplementationSpecific` paths as text, and accept regular expressions.
+/// Matches the paths that ingress-nginx could match with `path`. It matches `ImplementationSpecific`
+/// paths as text, and accepts regular expressions.
 fn loose_match(path: &str, syntax: PathSyntax) -> PathMatch {
     let literal = match path.find(['(', '[', '\\', '$', '|', '*', '+', '?', '{']) {
         None if syntax == PathSyntax::Exact => return PathMatch::exact(path),

@@ -246,7 +246,6 @@ fn requests_for_a_protected_route_reach_no_other_backend() {
     ]);
 
     for annotations in [
-        json!({"haproxy.org/auth-type": "basic-auth"}),
         nginx(&[("configuration-snippet", "deny all;")]),
         nginx(&[("auth-type", "basic"), ("auth-secret", "missing")]),
         nginx(&[("auth-url", "http://169.254.169.254/")]),
@@ -480,34 +479,38 @@ fn regular_expression_matches_the_decoded_path() {
 }
 
 #[test]
-fn dot_in_a_denied_path_of_another_controller_matches_any_character() {
-    let open = json!({"rules": [rule("h", &[("Prefix", "/", "a")])]});
-    let plain = json!({"nginx.org/basic-auth-secret": "s"});
-    let regex =
-        json!({"nginx.org/basic-auth-secret": "s", "nginx.org/path-regex": "case_sensitive"});
-    let traefik = json!({
-        "traefik.ingress.kubernetes.io/router.middlewares": "ns-auth@kubernetescrd",
-        "traefik.ingress.kubernetes.io/router.pathmatcher": "PathRegexp",
-    });
-    let kong = json!({"konghq.com/plugins": "key-auth"});
+fn access_control_of_another_controller_denies_each_host_that_it_may_cover() {
+    let open = json!({"rules": [
+        rule("a.example", &[("Prefix", "/", "a"), ("Exact", "/admin.php", "a")]),
+        rule("b.example", &[("Prefix", "/", "a")]),
+        rule("c.test", &[("Prefix", "/", "a")]),
+    ]});
+    let tenant =
+        json!({"namespace": "other", "rules": [rule("d.example", &[("Prefix", "/", "dddd")])]});
 
-    for (annotations, path_type, pattern, path, expected) in [
-        (&traefik, "Prefix", "/v./admin", "/v1/admin", DENIED),
-        (&kong, "ImplementationSpecific", r"/~/v\d/admin", "/v1/admin", DENIED),
-        (&kong, "ImplementationSpecific", r"/~/v\d/admin", "/shop", 1),
-        (&kong, "ImplementationSpecific", "/~/(en|de)/admin", "/shop", 1),
-        (&kong, "ImplementationSpecific", "/~/(en|de)/admin", "/de/admin", DENIED),
-        (&regex, "Prefix", "/v./admin", "/v1/admin", DENIED),
-        (&regex, "ImplementationSpecific", "/api/v./admin/.*", "/api/v1/admin/x", DENIED),
-        (&plain, "ImplementationSpecific", "/v./admin", "/v1/admin", DENIED),
-        (&plain, "Prefix", "/v./admin", "/v1/admin", 1),
-        (&regex, "Prefix", "/.git", "/shop", 1),
+    for annotations in [
+        json!({"traefik.ingress.kubernetes.io/router.middlewares": "ns-auth@kubernetescrd"}),
+        json!({"konghq.com/plugins": "key-auth", "konghq.com/regex-prefix": "/@"}),
+        json!({"haproxy.org/auth-type": "basic-auth"}),
+        json!({"nginx.org/basic-auth-secret": "s", format!("{NGINX_DOMAIN}/canary"): "true"}),
     ] {
-        let rules = [rule("h", &[(path_type, pattern, "bb")])];
-        let cluster =
-            Cluster::new(&[open.clone(), json!({"annotations": annotations, "rules": rules})]);
+        for (host, expected) in [
+            ("a.example", [DENIED, 1, 1, 4]),
+            ("*.example", [DENIED, DENIED, 1, 4]),
+            ("", [DENIED, DENIED, DENIED, 4]),
+        ] {
+            let rules = [rule(host, &[("Prefix", "/admin", "bb")])];
+            let protected = json!({"annotations": annotations, "rules": rules});
+            let cluster = Cluster::new(&[open.clone(), tenant.clone(), protected]);
 
-        assert_eq!(cluster.lookup("h", path), Some(expected), "{path_type} {pattern}");
+            for path in ["/", "/admin.php", "/x/admin"] {
+                let ports = ["a.example", "b.example", "c.test", "d.example"]
+                    .map(|host| cluster.lookup(host, path));
+                assert_eq!(ports, expected.map(Some), "{annotations} {host}{path}");
+            }
+            assert_eq!(cluster.reasons("ns", 0)[0], "AccessControlInvalid");
+            assert!(!cluster.reasons("other", 1).contains(&"AccessControlInvalid"));
+        }
     }
 }
 

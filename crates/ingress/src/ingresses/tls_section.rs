@@ -140,7 +140,7 @@ impl<'a> Compiler<'a> {
 
         for (host, certificate) in hosts {
             let policy = self.host_policy(ingress, host);
-            let is_checked = policy.is_denied || policy.client_auth.is_some();
+            let is_checked = policy.denied_by.is_some() || policy.client_auth.is_some();
             let passthrough = match first_paths.get(host) {
                 Some(paths) if !is_checked => self.passthrough_route(ingress, paths),
                 _ => None,

@@ -855,6 +855,7 @@ async fn ingresses_that_cannot_be_served_get_events() {
         "web AccessControlUnsupported",
         "web AnnotationsIgnored",
         "web PortUnavailable",
+        "web2 AccessControlInvalid",
         "web2 PathConflict",
     ];
     let recorded = api.wait_for(|api| api.all("", "events").len() >= wanted.len());

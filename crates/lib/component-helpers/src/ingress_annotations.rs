@@ -58,12 +58,6 @@ const ACCESS_CONTROLS: &[&str] = &[
     "policies",
 ];
 
-/// An access control whose name contains one of these applies to all paths of the Ingress's hosts.
-const HOST_WIDE_CONTROLS: &[&str] = &["auth-tls", "client-ca", "tls.options", "server-snippet"];
-
-/// With the value `master`, all annotations of an Ingress apply to the other Ingresses of its host.
-const MERGEABLE_TYPE: &str = "nginx.org/mergeable-ingress-type";
-
 /// The Traefik entry points that are public by convention. Others may be internal.
 const PUBLIC_ENTRY_POINTS: &[&str] = &["web", "websecure", "http", "https"];
 
@@ -74,18 +68,28 @@ pub struct UnsupportedAnnotations<'a> {
     pub access_control: Vec<&'a str>,
     /// Those that the Ingress is served without.
     pub ignored: Vec<&'a str>,
-    /// Whether the access control also covers the other Ingresses of the same hosts.
-    pub is_host_wide: bool,
+    /// The requests that the access control may apply to.
+    pub scope: AccessScope,
+}
+
+/// The requests that an Ingress's access control may apply to, from the fewest to the most.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AccessScope {
+    /// Those for the Ingress's paths.
+    #[default]
+    Paths,
+    /// All for its hosts, as with ingress-nginx's `server-snippet`.
+    Hosts,
+    /// Also those for the host names that its wildcards or its rules without a host match. Only
+    /// ingress-nginx's order of rules is implemented here. Other controllers match paths as text or
+    /// as unanchored patterns, and rank rules by length or priority, partly by settings of their own.
+    MatchingHosts,
 }
 
 impl<'a> UnsupportedAnnotations<'a> {
     /// Classifies the annotations of an Ingress.
     #[must_use]
     pub fn find(annotations: Option<&'a BTreeMap<String, String>>) -> Self {
-        let is_master = annotations
-            .and_then(|all| all.get(MERGEABLE_TYPE))
-            .is_some_and(|value| value == "master");
-
         let mut found = Self::default();
         for (key, value) in annotations.into_iter().flatten() {
             let Some((domain, name)) = key.split_once('/') else { continue };
@@ -101,8 +105,7 @@ impl<'a> UnsupportedAnnotations<'a> {
                 match classify(&name.to_lowercase(), &value.trim().to_lowercase()) {
                     Effect::RestrictsAccess => {
                         found.access_control.push(key);
-                        found.is_host_wide |=
-                            is_master || HOST_WIDE_CONTROLS.iter().any(|word| name.contains(word));
+                        found.scope = AccessScope::MatchingHosts;
                     }
                     Effect::Other => found.ignored.push(key),
                     Effect::None => {}
@@ -120,7 +123,9 @@ impl<'a> UnsupportedAnnotations<'a> {
                 self.access_control.push(key)
             }
         }
-        self.is_host_wide |= support == Some(Support::RestrictsHost);
+        if support == Some(Support::RestrictsHost) {
+            self.scope = self.scope.max(AccessScope::Hosts);
+        }
     }
 }
 
