@@ -218,8 +218,8 @@ impl<'a> ParsedIngress<'a> {
 
         report_unsupported(&origin, &unsupported, problems);
         let mut is_denied = !unsupported.access_control.is_empty();
-        let mut has_host_wide_access =
-            unsupported.scope != AccessScope::Paths || parsed.annotations.client_certificate.is_some();
+        let mut has_host_wide_access = unsupported.scope != AccessScope::Paths
+            || parsed.annotations.client_certificate.is_some();
 
         for error in &parsed.annotations.errors {
             if error.consequence != Consequence::Ignored {

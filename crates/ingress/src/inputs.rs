@@ -11,7 +11,6 @@ use daemon::net::tls::ClientIdentity;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use regex::{Regex, RegexBuilder};
 use sha2::{Digest as _, Sha256};
 use well_known::ingress_nodes;
 
@@ -25,6 +24,7 @@ pub(crate) mod topology;
 use crate::config::{DEFAULT_CLUSTER_DOMAIN, Role, RoutingSettings};
 use crate::routing::SocketId;
 use crate::routing::htpasswd::Htpasswd;
+use crate::routing::pattern::Pattern;
 use crate::routing::route::{Backend, Endpoint};
 use crate::routing::tls::{
     BackendTls, BackendTlsSettings, Certificate, ClientAuth, ClientAuthSettings, parse_roots,
@@ -44,9 +44,6 @@ pub(crate) const SERVICE_INDEX: &str = "service";
 
 /// Endpoints of all distinct backends of one namespace. Backends beyond that get none.
 const NAMESPACE_ENDPOINTS_MAX: usize = 250_000;
-
-/// Maximum memory of one regular expression, and of the cache of its matcher.
-const REGEX_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of regular expressions in one namespace.
 const NAMESPACE_REGEXES_MAX: usize = 2000;
@@ -425,7 +422,7 @@ impl<'a> Inputs<'a> {
         namespace: &str,
         pattern: String,
         written: &str,
-    ) -> Result<Arc<Regex>, RegexError> {
+    ) -> Result<Arc<Pattern>, RegexError> {
         let mut usage = self.usage.borrow_mut();
         let usage = usage.entry(namespace.to_owned()).or_default();
         usage.regexes += 1;
@@ -433,20 +430,8 @@ impl<'a> Inputs<'a> {
             return Err(RegexError::TooMany);
         }
 
-        let compiled = self.sources.memos.regexes.get_or_create(pattern, |pattern| {
-            // Unicode classes would not fit, and those of nginx are ASCII too.
-            let ascii = pattern.replace(r"\w", "[[:word:]]").replace(r"\d", "[[:digit:]]");
-            // These are literals in PCRE and RE2, and word boundaries in the `regex` crate.
-            let ascii = ascii.replace(r"\<", "<").replace(r"\>", ">");
-
-            let mut builder = RegexBuilder::new(&ascii);
-            builder
-                .size_limit(REGEX_BYTES_MAX)
-                .dfa_size_limit(REGEX_BYTES_MAX)
-                .build()
-                .ok()
-                .map(Arc::new)
-        });
+        let regexes = &self.sources.memos.regexes;
+        let compiled = regexes.get_or_create(pattern, |source| Pattern::new(source).map(Arc::new));
         compiled.ok_or_else(|| RegexError::Invalid(written.to_owned()))
     }
 }

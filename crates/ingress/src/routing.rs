@@ -12,7 +12,6 @@ use std::sync::Arc;
 use http::{HeaderMap, HeaderName, Method};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ObjectReference;
-use regex::Regex;
 use well_known::annotations::SHARE_HOSTS;
 
 pub(crate) mod builder;
@@ -25,6 +24,7 @@ mod legacy_certificates;
 pub(crate) mod ownership;
 mod partial;
 pub mod path;
+pub(crate) mod pattern;
 pub(crate) mod reservations;
 pub(crate) mod route;
 pub(crate) mod template;
@@ -35,6 +35,7 @@ use crate::config::RoutingSettings;
 use hostname::HostMap;
 use ownership::{ConfinedNamespaces, HostOwners};
 use path::PathError;
+use pattern::Pattern;
 use route::Route;
 use tls::{Certificate, ClientAuth};
 
@@ -214,7 +215,7 @@ pub(crate) enum PathMatch {
     },
     /// It ranks like a path of `length`, and matches only paths that start with `prefix`, in any case.
     Regex {
-        regex: Arc<Regex>,
+        regex: Arc<Pattern>,
         prefix: String,
         length: usize,
     },
@@ -234,7 +235,7 @@ pub(crate) enum Condition {
 #[derive(Clone)]
 pub(crate) enum ValueMatch {
     Exact(String),
-    Regex(Arc<Regex>),
+    Regex(Arc<Pattern>),
 }
 
 /// How TLS connections for one server name, or wildcard, are served.
@@ -305,7 +306,7 @@ impl Port {
 
         if let Some(PathMatch::Regex { regex, .. }) = rule.map(|rule| &rule.path)
             && !path::decodes_exactly(&key)
-            && !regex.is_match(&key)
+            && !regex.is_match(&*key)
         {
             return Err(PathError::InexactMatch);
         }
@@ -484,7 +485,7 @@ impl PathMatch {
         Self::Prefix(path::match_key(path.trim_end_matches('/')).into_owned())
     }
 
-    pub(crate) fn regex(regex: Arc<Regex>, length: usize) -> Self {
+    pub(crate) fn regex(regex: Arc<Pattern>, length: usize) -> Self {
         Self::Regex { regex, prefix: String::new(), length }
     }
 

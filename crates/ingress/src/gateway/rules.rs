@@ -16,6 +16,7 @@ use super::resources::{
 use super::status::{Check, Failure};
 use crate::inputs::{BackendError, PortRef, ServiceBackend};
 use crate::routing::filter::{Cors, Filter, HeaderEdit, PathRewrite, Redirect, editable_header};
+use crate::routing::pattern::Pattern;
 use crate::routing::route::{Backend, Route, TIMEOUT_MAX, Timeouts, WeightedBackend};
 use crate::routing::tls::BackendTlsSettings;
 use crate::routing::{Condition, Origin, PathMatch, ValueMatch};
@@ -101,7 +102,7 @@ impl RuleCompiler<'_> {
         Filter::Reject(status, "the route is invalid; see its status")
     }
 
-    fn regex(&self, pattern: &str, written: &str) -> Check<Arc<regex::Regex>> {
+    fn regex(&self, pattern: &str, written: &str) -> Check<Arc<Pattern>> {
         let anchored = format!("^(?:{pattern})$");
         self.references.inputs.regex(&self.origin.namespace, anchored, written).map_err(unsupported)
     }

@@ -466,6 +466,9 @@ fn regular_expression_matches_the_decoded_path() {
         ("/my%20files", "/my%20files", 2),
         ("/users/[^/]{1,8}/secret", "/users/a%20b%20c%20d/secret", 2),
         ("/users/[^/]{1,8}/secret", "/users/%25%25%25/secret", 2),
+        ("/users/[^/]{1,8}/secret", "/users/%FF%FF%FF/secret", 2),
+        ("/u/.{2}/x", "/u/%C3%A9/x", 2),
+        ("/café/.{2}/x", "/caf%C3%A9/%C3%A9/x", 2),
         (r"/\<admin", "/%3Cadmin", 2),
         ("/admin$", "/admin%20", 1),
         ("/static", "/%C5%BFtatic", 1),
@@ -522,8 +525,7 @@ fn request_is_rejected_if_a_regular_expression_matches_it_only_inexactly() {
     for (pattern, path) in [
         (r"/api/(\w+)$", "/api/admin%0A"),
         ("/café/(.*)", "/caf%C3%A9/admin%0Ax"),
-        ("/café/(.*)", "/caf%C3%A9/%FF"),
-        ("/users/[^/]{1,8}/secret", "/users/%FF%FF%FF/secret"),
+        ("/u/.{5}/x", "/u/a%2Fb;c/x"),
         ("/my files/[^/]+/secret", "/my%20files/a%2Fb/secret"),
     ] {
         let rules = [rule("h", &[("ImplementationSpecific", pattern, "bb")])];

@@ -7,8 +7,12 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-use percent_encoding::percent_decode_str;
-use regex::Regex;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+
+use super::pattern::Pattern;
+
+/// With the bytes that are not ASCII, those that [`match_key`] cannot take as they are.
+const ESCAPED_IN_PATH: &AsciiSet = &CONTROLS.add(b'%');
 
 /// The reason that a request path is rejected with status 400.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -23,7 +27,7 @@ pub enum PathError {
     #[error("the path is ambiguous: remove \"%2F\", \"\\\" or \";\" from it")]
     Ambiguous,
     /// A regular expression matches only the decoded path, whose groups would not be exact.
-    #[error("the path has a newline, \"%2F\" or an invalid character")]
+    #[error("the path has a newline or \"%2F\"")]
     InexactMatch,
     /// A rewrite would produce a `..` segment.
     #[error("the rewritten path would leave its directory")]
@@ -88,38 +92,41 @@ pub(crate) fn decoded_length(text: &str) -> usize {
 
 /// Returns the other texts that a regular expression is tried on, if a [`match_key`] has escapes.
 ///
-/// nginx decodes the whole path first, and its `$` also matches before a final newline. `%2F` is
-/// left to [`lenient_key`].
-pub(crate) fn decoded_keys(key: &str) -> Vec<String> {
-    // The Kelvin sign and the long s, which Unicode folds to `k` and `s`. nginx does not.
-    const FOLD_TO_ASCII: [char; 2] = ['\u{212a}', '\u{17f}'];
-
+/// nginx decodes the whole path first, and its `$` also matches before a final newline. A backend may
+/// keep `%2F` within a segment.
+pub(crate) fn decoded_keys(key: &str) -> Vec<Vec<u8>> {
     if !key.contains('%') {
         return Vec::new();
     }
 
-    let parts = key.split("%2F").map(|part| percent_decode_str(part).decode_utf8_lossy());
-    let decoded = Vec::from_iter(parts).join("%2F").replace(FOLD_TO_ASCII, "\u{fffd}");
-    let without_newline = decoded.strip_suffix('\n').map(str::to_owned);
-    std::iter::once(decoded).chain(without_newline).collect()
+    let decode = |text: &str| Vec::from_iter(percent_decode_str(text));
+    let mut keys = vec![decode(key)];
+    if key.contains("%2F") {
+        keys.push(decode(&key.replace("%2F", "%252F")));
+    }
+
+    let without_newline = keys.iter().filter_map(|decoded| decoded.strip_suffix(b"\n"));
+    let without_newline = Vec::from_iter(without_newline.map(<[u8]>::to_vec));
+    keys.extend(without_newline);
+    keys
 }
 
 /// Returns whether the groups that match in [`decoded_keys`] have all the bytes of the request. A
 /// group ends at a newline, so a rewrite would turn `/admin%0A` into a path that another rule protects.
 pub(crate) fn decodes_exactly(key: &str) -> bool {
-    !key.contains("%2F")
-        && decoded_keys(key).iter().all(|decoded| !decoded.contains(['\n', '\u{fffd}']))
+    !key.contains("%2F") && !key.contains("%0A")
 }
 
-/// Returns what a group of `regex` matches in a [`match_key`], as a part of such a key.
-pub(crate) fn capture(regex: &Regex, key: &str, group: usize) -> Option<String> {
-    if let Some(groups) = regex.captures(key) {
-        return Some(groups.get(group)?.as_str().to_owned());
+/// Returns what a group of `pattern` matches in a [`match_key`], as a part of such a key.
+pub(crate) fn capture(pattern: &Pattern, key: &str, group: usize) -> Option<String> {
+    if pattern.is_match(key) {
+        let captured = pattern.group(key.as_bytes(), group)?;
+        return Some(String::from_utf8_lossy(captured).into_owned());
     }
 
-    let decoded = decoded_keys(key);
-    let groups = decoded.iter().find_map(|decoded| regex.captures(decoded))?;
-    Some(match_key(&groups.get(group)?.as_str().replace('%', "%25")).into_owned())
+    let decoded = decoded_keys(key).into_iter().find(|decoded| pattern.is_match(decoded))?;
+    let escaped = percent_encode(pattern.group(&decoded, group)?, ESCAPED_IN_PATH).to_string();
+    Some(match_key(&escaped).into_owned())
 }
 
 /// Returns a [`match_key`] as the most lenient backend reads it: `%2F` and `\` separate segments,
@@ -269,11 +276,11 @@ mod tests {
 
     #[test]
     fn capture_of_a_decoded_path_is_escaped_again() {
-        let regex = Regex::new("^/café/(.*)").unwrap();
+        let pattern = Pattern::new("^/café/(.*)").unwrap();
 
-        for rest in ["a%20b", "%C3%A9", "%252e%252e", "a%0D"] {
+        for rest in ["a%20b", "%C3%A9", "%252e%252e", "a%0D", "a/%FF"] {
             let key = format!("/caf%C3%A9/{rest}");
-            assert_eq!(capture(&regex, &key, 1).as_deref(), Some(rest));
+            assert_eq!(capture(&pattern, &key, 1).as_deref(), Some(rest));
         }
     }
 
