@@ -215,19 +215,43 @@ async fn replicate(
             continue;
         }
 
-        let data = match (holders.first(), &archived) {
-            (Some(holder), _) => {
-                blob.on(cluster, holder).read(&blob.digest, 0, 0).await.map_err(node_error)?
-            }
-            (None, Some((archive, name))) => archive.read(name).await?,
-            (None, None) => anyhow::bail!("no node has it"),
+        let destination = &node.name;
+        let put = |data| async move {
+            blob.on(cluster, destination).put_copy(&blob.digest, data).await.map_err(node_error)
         };
-        match blob.on(cluster, &node.name).put_copy(&blob.digest, data).await {
+        let copied = match &archived {
+            Some((archive, name)) if holders.is_empty() => put(archive.read(name).await?).await,
+            _ => {
+                try_holders(&holders, |holder| async move {
+                    let source = blob.on(cluster, holder);
+                    put(source.read(&blob.digest, 0, 0).await.map_err(node_error)?).await
+                })
+                .await
+            }
+        };
+
+        match copied {
             Ok(()) => {
-                tracing::info!(%blob, node = node.name, from = holders.first(), "copied a blob");
+                tracing::info!(%blob, node = node.name, "copied a blob");
                 node.blobs.insert(blob.clone(), 0);
             }
-            Err(status) => outcome = Err(node_error(status).context(format!("node {}", node.name))),
+            Err(error) => outcome = Err(error.context(format!("node {}", node.name))),
+        }
+    }
+    outcome
+}
+
+/// Runs `copy` with each node that has a blob, until it succeeds. A node may have lost the blob since
+/// the inventory, or have a damaged one. The error is that of the last node.
+async fn try_holders<'a, F: Future<Output = anyhow::Result<()>>>(
+    holders: &'a [String],
+    copy: impl Fn(&'a str) -> F,
+) -> anyhow::Result<()> {
+    let mut outcome = Err(anyhow::anyhow!("no Ready node has it"));
+    for holder in holders {
+        outcome = copy(holder).await.with_context(|| format!("from node {holder}"));
+        if outcome.is_ok() {
+            break;
         }
     }
     outcome
@@ -269,17 +293,17 @@ async fn archive_blobs(
 ) -> anyhow::Result<()> {
     let mut outcome = Ok(());
     for blob in blobs {
-        let copy = async {
-            let holders = inventory.holders(blob);
-            let holder = holders.first().context("no Ready node has it")?;
-            let data =
-                blob.on(cluster, holder).read(&blob.digest, 0, 0).await.map_err(node_error)?;
-            archive.write(blob, data).await?;
-            archive.verify(blob).await
-        };
-
-        let copied = tokio::time::timeout(inventory.copy_timeout(blob), copy).await;
-        let copied = copied.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let holders = inventory.holders(blob);
+        let copied = try_holders(&holders, |holder| async move {
+            let copy = async {
+                let source = blob.on(cluster, holder);
+                let data = source.read(&blob.digest, 0, 0).await.map_err(node_error)?;
+                archive.write(blob, data).await?;
+                archive.verify(blob).await
+            };
+            tokio::time::timeout(inventory.copy_timeout(blob), copy).await?
+        })
+        .await;
         outcome = outcome.and(copied.with_context(|| format!("cannot back up {blob}")));
     }
     outcome
@@ -351,4 +375,28 @@ pub async fn status(
         }
     };
     Ok(Some(ComponentStatus::new(COMPONENT, state, detail)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn blob_is_copied_from_the_first_holder_that_can_supply_it() {
+        for (holders, expected) in [
+            (&["lost", "good"][..], Ok(())),
+            (&["good", "lost"], Ok(())),
+            (&["lost"], Err("from node lost: not found")),
+            (&[], Err("no Ready node has it")),
+        ] {
+            let holders = Vec::from_iter(holders.iter().copied().map(str::to_owned));
+            let copied = try_holders(&holders, |holder| async move {
+                ensure!(holder == "good", "not found");
+                Ok(())
+            });
+
+            let copied = copied.await.map_err(|error| format!("{error:#}"));
+            assert_eq!(copied, expected.map_err(str::to_owned), "{holders:?}");
+        }
+    }
 }
