@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::condition::{Condition, Time};
+use crate::condition::{Condition, Time, find_true};
 use crate::definition::{Column, Definition, Scope};
 
 const COLUMNS: &[Column] = &[
@@ -121,6 +121,34 @@ pub struct NamespaceRestoreSpec {
     pub options: RestoreOptions,
 }
 
+impl NamespaceRestoreSpec {
+    /// Returns the namespace that is written to, or `None` for the scratch namespace of a rehearsal.
+    #[must_use]
+    pub fn written_namespace(&self) -> Option<&str> {
+        (!self.rehearsal).then(|| self.target_namespace.as_deref().unwrap_or(&self.namespace))
+    }
+}
+
+/// Returns the last restore that has created objects in `namespace`, if it has left something out.
+/// The recovery points that were taken since then lack that too.
+#[must_use]
+pub fn last_incomplete<'a>(
+    restores: &'a [NamespaceRestore],
+    namespace: &str,
+) -> Option<&'a NamespaceRestore> {
+    let of_objects = restores.iter().filter(|restore| {
+        restore.spec.written_namespace() == Some(namespace) && restore.spec.options.has_objects()
+    });
+    let (last, outcome) = of_objects
+        .filter_map(|restore| Some((restore, restore.status.outcome()?)))
+        .filter(|(_, outcome)| {
+            matches!(outcome.reason, RestoreReason::Restored | RestoreReason::Incomplete)
+        })
+        .max_by_key(|(_, outcome)| outcome.last_transition_time)?;
+
+    (outcome.reason == RestoreReason::Incomplete).then_some(last)
+}
+
 /// What to restore, and from which copies.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
@@ -164,6 +192,14 @@ pub struct RestoreOptions {
     pub dry_run: bool,
 }
 
+impl RestoreOptions {
+    /// Returns whether objects and images are restored too.
+    #[must_use]
+    pub fn has_objects(&self) -> bool {
+        self.claim_name.is_none() && !self.skip_objects
+    }
+}
+
 /// How far a restore is.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
@@ -188,6 +224,14 @@ pub struct RestoreStatus {
     pub notes: Vec<String>,
     /// Complete: all is restored. Failed: it will not be. Stalled: a step is being repeated.
     pub conditions: Vec<Condition<RestoreReason>>,
+}
+
+impl RestoreStatus {
+    /// Returns the condition [`FAILED`] or [`COMPLETE`], once one of them is true.
+    #[must_use]
+    pub fn outcome(&self) -> Option<&Condition<RestoreReason>> {
+        find_true(&self.conditions, FAILED).or(find_true(&self.conditions, COMPLETE))
+    }
 }
 
 /// The stages of a restore, in their order.

@@ -554,7 +554,7 @@ impl Execution<'_> {
     async fn create_objects(&self) -> anyhow::Result<()> {
         let restore = self.restore;
         let mut outcome = Outcome::default();
-        if restore.has_objects() && restore.status.recovery_point.is_some() {
+        if restore.spec.options.has_objects() && restore.status.recovery_point.is_some() {
             Box::pin(self.restore_objects(&mut outcome)).await?;
         }
 

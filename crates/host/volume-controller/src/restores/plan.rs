@@ -6,6 +6,7 @@ use client::Key;
 use client::local_volumes::annotation;
 use kinds::restore::{
     CopyKind, CopyVerdict, KnownCopy, RestoreOptions, RestoreReason, RestoredVolume,
+    last_incomplete,
 };
 use well_known::annotations::RESTORED_FROM;
 
@@ -98,6 +99,7 @@ impl<'a> Planner<'a> {
         plan.notes = self.notes();
 
         self.check_request(plan)?;
+        self.check_incomplete_restore(eligible.last().copied())?;
         check_newer_copies(&plan.copies)?;
         for (claim, choice) in &self.choices {
             self.check_history(claim, choice)?;
@@ -379,18 +381,46 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// A point from after an incomplete restore lacks what that restore has left out.
+    fn check_incomplete_restore(&self, chosen: Option<&Point>) -> Result<(), Cause> {
+        if self.is_point_chosen_by_user() || !self.options.has_objects() {
+            return Ok(());
+        }
+
+        let incomplete = last_incomplete(&self.survey.restores, &self.restore.spec.namespace);
+        let Some((incomplete, chosen)) = incomplete.zip(chosen) else { return Ok(()) };
+        let mut points = self.tenant.points.iter().map(|found| found.point);
+        let former =
+            points.find(|point| incomplete.status.recovery_point.as_ref() == Some(&point.id));
+
+        match former {
+            Some(former) if former.id != chosen.id => {
+                let message = format!(
+                    "the last restore was incomplete, so the newest point may lack objects. Restore from {} to finish it, or from {} for the newest",
+                    former.name, chosen.name
+                );
+                Err(Cause::new(RestoreReason::Ambiguous, message))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// A rehearsal asks for the newest point, whatever it holds.
+    fn is_point_chosen_by_user(&self) -> bool {
+        self.named_point.is_some() || self.options.time.is_some() || self.restore.spec.rehearsal
+    }
+
     /// The newest backup of a claim that was recreated may be of an empty volume.
     fn check_history(&self, claim: &str, choice: &Choice<'_>) -> Result<(), Cause> {
         let Choice::Restore(chosen) = choice else { return Ok(()) };
         let Some(newest) = chosen.backup() else { return Ok(()) };
 
-        let is_explicit = self.named_point.is_some()
-            || self.options.time.is_some()
-            || self.restore.spec.rehearsal;
         let has_lost_it = self.target_volume(claim).is_some_and(|volume| {
             volume.is_held || (volume.name == newest.volume && !self.has_data(volume))
         });
-        if is_explicit || has_lost_it || annotation(&newest.claim.metadata, RESTORED_FROM).is_some()
+        if self.is_point_chosen_by_user()
+            || has_lost_it
+            || annotation(&newest.claim.metadata, RESTORED_FROM).is_some()
         {
             return Ok(());
         }
@@ -622,4 +652,81 @@ fn check_newer_copies(copies: &[KnownCopy]) -> Result<(), Cause> {
         Vec::from_iter(descriptions).join("; ")
     );
     Err(Cause::new(RestoreReason::NewerCopy, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use jiff::Timestamp;
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+    use kinds::restore::{COMPLETE, FAILED};
+    use kinds::{Condition, NamespaceRestore};
+
+    use super::*;
+    use crate::catalog::Catalog;
+
+    fn request() -> Restore {
+        let mut restore = Restore::default();
+        restore.spec.namespace = "shop".to_owned();
+        restore
+    }
+
+    /// The namespace has the points `before` and `after`. The restores are listed oldest first.
+    fn survey(restores: &[(&str, RestoreReason)]) -> Survey {
+        let namespace = ObjectMeta {
+            name: Some("shop".to_owned()),
+            uid: Some("uid".to_owned()),
+            ..ObjectMeta::default()
+        };
+        let points = ["before", "after"].into_iter().zip(0..).map(|(name, second)| Point {
+            id: format!("id-{name}"),
+            name: name.to_owned(),
+            cluster_id: Some("cluster".to_owned()),
+            created_at: Timestamp::from_second(second).unwrap(),
+            namespace: namespace.clone(),
+            ..Point::default()
+        });
+
+        let restores = restores.iter().zip(0..).map(|((point, reason), second)| {
+            let type_ = if *reason == RestoreReason::Restored { COMPLETE } else { FAILED };
+            let time = Timestamp::from_second(second).unwrap();
+
+            let mut restore = NamespaceRestore::from(request());
+            restore.status.recovery_point = Some(format!("id-{point}"));
+            restore.status.conditions.push(Condition::new(type_, true, *reason, "", time));
+            restore
+        });
+
+        Survey {
+            catalogs: vec![Catalog {
+                points: points.map(Arc::new).collect(),
+                ..Catalog::default()
+            }],
+            restores: restores.collect(),
+            namespace: Some(namespace),
+            ..Survey::default()
+        }
+    }
+
+    #[test]
+    fn restore_asks_before_it_takes_a_point_from_after_an_incomplete_one() {
+        use RestoreReason::{Ambiguous, Incomplete, Restored};
+
+        for (earlier, from, expected) in [
+            (&[("before", Incomplete)][..], None, Some(Ambiguous)),
+            (&[("before", Incomplete), ("after", Ambiguous)], None, Some(Ambiguous)),
+            (&[("before", Incomplete)], Some("before"), None),
+            (&[("before", Incomplete)], Some("after"), None),
+            (&[("before", Incomplete), ("before", Restored)], None, None),
+            (&[("after", Incomplete)], None, None),
+            (&[("of-a-former-tenant", Incomplete)], None, None),
+        ] {
+            let mut restore = request();
+            restore.spec.options.from.extend(from.map(str::to_owned));
+
+            let obstacle = plan(&restore, &survey(earlier)).obstacle;
+            assert_eq!(obstacle.map(|cause| cause.reason), expected, "{earlier:?} {from:?}");
+        }
+    }
 }

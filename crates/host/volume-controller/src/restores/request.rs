@@ -57,6 +57,12 @@ impl From<VolumeRestore> for Restore {
     }
 }
 
+impl From<Restore> for NamespaceRestore {
+    fn from(Restore { metadata, spec, status, .. }: Restore) -> Self {
+        Self { metadata, spec, status }
+    }
+}
+
 impl Restore {
     pub(crate) fn cached(cache: &Cache) -> Vec<Self> {
         let of_tenants =
@@ -138,17 +144,12 @@ impl Restore {
         self.status.phase != RestorePhase::Finished
     }
 
-    /// Returns whether it also restores objects and images.
-    pub(crate) fn has_objects(&self) -> bool {
-        self.spec.options.claim_name.is_none() && !self.spec.options.skip_objects
-    }
-
     /// Returns the namespace that it writes to.
     pub(crate) fn target_namespace(&self) -> String {
-        if self.spec.rehearsal {
-            return format!("rehearsal-{:.13}", self.uid());
+        match self.spec.written_namespace() {
+            Some(namespace) => namespace.to_owned(),
+            None => format!("rehearsal-{:.13}", self.uid()),
         }
-        self.spec.target_namespace.as_ref().unwrap_or(&self.spec.namespace).clone()
     }
 
     /// Returns the claim that gets the data of the claim `source`.

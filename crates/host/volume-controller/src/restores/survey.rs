@@ -9,7 +9,7 @@ use client::local_volumes::{self, claim_names};
 use client::undeleted_claims::NAMESPACE_UID_ANNOTATION;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kinds::RecoveryPoint;
+use kinds::{NamespaceRestore, RecoveryPoint};
 use operations::volumes::copies::{self, NodeCopies};
 use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
@@ -32,6 +32,8 @@ pub(crate) struct Survey {
     pub(crate) unreadable_targets: BTreeMap<String, String>,
     /// Its RecoveryPoints, which may name backups that no catalog has.
     pub(crate) views: Vec<RecoveryPoint>,
+    /// The restores of both kinds, of all namespaces.
+    pub(crate) restores: Vec<NamespaceRestore>,
     pub(crate) nodes: NodeCopies,
     /// The nodes that can take a volume, control-plane hosts first.
     pub(crate) schedulable_nodes: Vec<String>,
@@ -111,6 +113,7 @@ impl Survey {
                 .await?
                 .map(|namespace| namespace.metadata),
             views: cluster.list(source).await?,
+            restores: Restore::list(cluster).await?.into_iter().map(Into::into).collect(),
             pods: cluster.active_pods(&destination).await?.iter().map(PodInfo::from).collect(),
             ..Self::default()
         };

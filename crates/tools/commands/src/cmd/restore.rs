@@ -140,8 +140,7 @@ impl RequestedRestore {
         spec: &NamespaceRestoreSpec,
     ) -> anyhow::Result<Self> {
         let object = json!({"kind": "NamespaceRestore", "spec": spec});
-        let target = spec.target_namespace.as_ref().unwrap_or(&spec.namespace);
-        let target = if spec.rehearsal { None } else { Some(target.clone()) };
+        let target = spec.written_namespace().map(str::to_owned);
         Self::create(client, Kind::of::<NamespaceRestore>(), "", object, target).await
     }
 
@@ -236,9 +235,7 @@ impl RequestedRestore {
         self.await_phase(RestorePhase::Finished).await?;
 
         let status = &self.status;
-        let outcome =
-            find_true(&status.conditions, FAILED).or(find_true(&status.conditions, COMPLETE));
-        let outcome = outcome.context("the restore has ended without a result")?;
+        let outcome = status.outcome().context("the restore has ended without a result")?;
         for note in &status.notes {
             outln!("{}", escape_terminal(note));
         }
