@@ -21,6 +21,7 @@ pub(crate) mod network_policy;
 mod node;
 pub(crate) mod pod;
 mod rbac;
+mod restore;
 pub(crate) mod scan;
 mod selector;
 pub(crate) mod service;
@@ -67,6 +68,7 @@ pub(crate) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
         (kinds::GROUP, "Host") => host::assess,
         (kinds::GROUP, "BackupReport") => backups::assess,
         (kinds::GROUP, "NotificationReport") => host::assess_notifications,
+        (kinds::GROUP, "VolumeRestore" | "NamespaceRestore") => restore::assess,
         ("policy", "PodDisruptionBudget") => disruption::assess,
         ("apiregistration.k8s.io", "APIService") => conditions::assess_api_service,
         (

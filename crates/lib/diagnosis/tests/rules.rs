@@ -82,10 +82,12 @@ impl ClusterReader for FakeCluster {
             ("", "PersistentVolumeClaim"),
             (kinds::GROUP, "Host"),
             (kinds::GROUP, "BackupReport"),
+            (kinds::GROUP, "VolumeRestore"),
+            (kinds::GROUP, "NamespaceRestore"),
         ];
         let served = |(group, kind)| ServedKind {
             kind: GroupKind::new(group, kind),
-            is_namespaced: !["Node", "Host", "BackupReport"].contains(&kind),
+            is_namespaced: !["Node", "Host", "BackupReport", "NamespaceRestore"].contains(&kind),
             is_custom: group == kinds::GROUP,
         };
         kinds.map(served).into()

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 
 use super::template::is_workload;
-use super::traffic;
+use super::{restore, traffic};
 use crate::cluster::{Cluster, Purpose};
 use crate::finding::{Assessment, Finding, Health, merge};
 use crate::object::{GroupKind, Object, ObjectRef};
@@ -35,8 +35,9 @@ const ASSESSED_KINDS: &[&str] = &[
 /// readers of an audit log, and the others are numerous.
 const SKIPPED_KINDS: &[&str] = &["Secret", "Event", "Lease"];
 
-/// The kinds of `ironclad.io` that describe the present. The others keep the results of past operations.
-const OWN_KINDS: &[&str] = &["Host", "BackupReport", "NotificationReport"];
+/// The kinds of `ironclad.io` that can describe the present. The others keep the results of past operations.
+const OWN_KINDS: &[&str] =
+    &["Host", "BackupReport", "NotificationReport", "VolumeRestore", "NamespaceRestore"];
 
 /// Returns the findings that need attention. An empty `namespace` selects the whole cluster or, for
 /// [`Purpose::Record`], only what is in no namespace.
@@ -68,6 +69,14 @@ pub(crate) fn problems(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
             objects.extend(listed.into_iter().filter(|object| object.is_terminating()));
         }
     }
+
+    // The scan of the cluster records these.
+    if cluster.purpose != Purpose::Record && !namespace.is_empty() {
+        objects.extend(restore::of_administrators(cluster, namespace));
+    }
+    objects.retain(|object| {
+        !restore::is_restore(object) || restore::current_finding(cluster, object).is_some()
+    });
 
     let current = objects.iter().filter(|object| !is_covered_by_controller(cluster, object));
     let findings = current.flat_map(|object| cluster.follow(&object.reference));

@@ -460,6 +460,35 @@ situations:
 - quiet: An upgrade whose failure was dismissed
   ask: Node//n1
   objects: {ClusterUpgrade.ironclad.io//cluster: {spec: {abort: true}, status: {phase: Failed}}}
+# Restores
+- alarm: "RestoreIncomplete … of namespace r is incomplete: no bucket … ironclad backup restore -n r --from p1 … ironclad delete"
+  ask: Namespace//r
+  objects:
+    Namespace//r: {}
+    NamespaceRestore.ironclad.io//first: &incomplete {spec: {namespace: r}, status: {phase: Finished, recoveryPoint: p1, conditions: [
+      {type: Failed, status: "True", reason: Incomplete, message: no bucket, lastTransitionTime: "2026-01-01T00:00:00Z"}]}}
+- alarm: RestoreIncomplete
+  ask: Namespace//r
+  objects:
+    Namespace//r: {}
+    VolumeRestore.ironclad.io/r/first: *incomplete
+    VolumeRestore.ironclad.io/r/one-claim: {spec: {claimName: data}, status: &restored {phase: Finished, conditions: [
+      {type: Complete, status: "True", reason: Restored, lastTransitionTime: "2026-01-01T00:01:00Z"}]}}
+    NamespaceRestore.ironclad.io//elsewhere: {spec: {namespace: r, targetNamespace: copy}, status: *restored}
+- quiet: An incomplete restore that a later one has finished
+  ask: Namespace//r
+  objects: {Namespace//r: {}, NamespaceRestore.ironclad.io//first: *incomplete, VolumeRestore.ironclad.io/r/second: {status: *restored}}
+- quiet: A restore that has changed nothing
+  ask: Namespace//r
+  objects: {Namespace//r: {}, VolumeRestore.ironclad.io/r/first: {status: {phase: Finished, conditions: [
+    {type: Failed, status: "True", reason: NoBackup, lastTransitionTime: "2026-01-01T00:00:00Z"}]}}}
+- alarm: "RestoreStalled … of namespace r is stalled: no bucket"
+  ask: Namespace//r
+  objects: {Namespace//r: {}, VolumeRestore.ironclad.io/r/first: {status: {phase: CreatingObjects, conditions: &stalled [
+    {type: Stalled, status: "True", reason: RequestFailed, message: no bucket, lastTransitionTime: "2026-01-01T00:00:00Z"}]}}}
+- note: RestoreStalled
+  ask: VolumeRestore.ironclad.io/r/first
+  objects: {VolumeRestore.ironclad.io/r/first: {status: {phase: Filling, conditions: *stalled}}}
 # WireGuard
 - alarm: "PodEncryption … no WireGuard handshake with gone, so pod traffic is not encrypted … UDP 51871"
   ask: Node//n1

@@ -1,0 +1,88 @@
+//! Reports a `VolumeRestore` or `NamespaceRestore` that is stalled, or has left objects out. See ADR 50.
+
+use std::rc::Rc;
+
+use k8s_openapi::api::core::v1::Namespace;
+use kinds::condition::find_true;
+use kinds::restore::{self, NamespaceRestoreSpec, RestorePhase, RestoreReason, STALLED};
+use kinds::{NamespaceRestore, VolumeRestore};
+use shell::command;
+
+use super::conditions;
+use crate::cluster::Cluster;
+use crate::finding::{Assessment, Finding};
+use crate::object::{GroupKind, Object, ObjectRef};
+use crate::text;
+
+pub(super) fn is_restore(object: &Object) -> bool {
+    object.reference.is::<VolumeRestore>() || object.reference.is::<NamespaceRestore>()
+}
+
+pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
+    match current_finding(cluster, object) {
+        Some(finding) => Assessment::new("has not restored everything", [finding]),
+        None => conditions::assess(cluster, object),
+    }
+}
+
+/// Returns what a restore still means for its namespace. The failure of one that has changed
+/// nothing, or that a later one has made up for, is only history.
+pub(super) fn current_finding(cluster: &Cluster, object: &Object) -> Option<Finding> {
+    let this = &object.reference;
+    let NamespaceRestore { spec, status, .. } = parse(object);
+    let namespace = spec.written_namespace()?;
+
+    if let Some(stalled) = find_true(&status.conditions, STALLED) {
+        let cause = format!(
+            "The restore of namespace {namespace} is stalled: {}.",
+            text::clause(&stalled.message)
+        );
+        let finding = Finding::new("RestoreStalled", this, cause)
+            .degraded()
+            .advice("Remove that cause. The restore then continues by itself");
+        return Some(finding.progressing_if(status.phase < RestorePhase::Switching));
+    }
+
+    let outcome = status.outcome().filter(|outcome| outcome.reason == RestoreReason::Incomplete)?;
+    let mut others = of_administrators(cluster, namespace);
+    others.extend(cluster.list_if_allowed(&GroupKind::of::<VolumeRestore>(), namespace));
+    let others = Vec::from_iter(others.iter().map(|other| parse(other)));
+    if restore::last_incomplete(&others, namespace)?.metadata.name.as_deref() != Some(object.name())
+        || cluster.get(&ObjectRef::new::<Namespace>("", namespace)).is_missing()
+    {
+        return None;
+    }
+
+    let cause = format!(
+        "The last restore of namespace {namespace} is incomplete: {}.",
+        text::clause(&outcome.message)
+    );
+    let mut finding = Finding::new("RestoreIncomplete", this, cause).degraded();
+    if let Some(point) = &status.recovery_point
+        && spec.namespace == namespace
+    {
+        let repeat = command!("ironclad backup restore -n {} --from {}", namespace, point);
+        finding = finding.fix("Remove that cause, and create what is missing", repeat);
+    }
+    Some(finding.fix("If you need nothing more, delete the restore", crate::command::delete(this)))
+}
+
+/// Lists the `NamespaceRestore`s that write to a namespace.
+pub(super) fn of_administrators(cluster: &Cluster, namespace: &str) -> Vec<Rc<Object>> {
+    let mut restores = cluster.list_if_allowed(&GroupKind::of::<NamespaceRestore>(), "");
+    restores.retain(|restore| {
+        restore.spec::<NamespaceRestoreSpec>().written_namespace() == Some(namespace)
+    });
+    restores
+}
+
+/// Reads either kind. A `VolumeRestore` has the same options and status.
+fn parse(object: &Object) -> NamespaceRestore {
+    let mut restore =
+        NamespaceRestore { spec: object.spec(), status: object.status(), ..Default::default() };
+    restore.metadata.name = Some(object.name().to_owned());
+    if !object.namespace().is_empty() {
+        restore.spec.namespace = object.namespace().to_owned();
+    }
+    restore
+}
