@@ -31,6 +31,7 @@ use crate::routing::filter::Filter;
 use crate::routing::header_rules::{HeaderTemplate, ResponseRules};
 use crate::routing::hostname::parent_wildcard;
 use crate::routing::ownership::Claim;
+use crate::routing::pattern::Dialect;
 use crate::routing::route::{Backend, HttpsRedirect, RedirectStyle, Route};
 use crate::routing::template::Variable;
 use crate::routing::tls::{BackendTlsSettings, ClientAuth, ClientAuthMode};
@@ -684,7 +685,8 @@ impl<'a> Compiler<'a> {
         written: &str,
     ) -> Result<PathMatch, RegexError> {
         let pattern = format!("(?i)^(?:{written})");
-        let regex = self.inputs.regex(&ingress.origin.namespace, pattern, written)?;
+        let regex =
+            self.inputs.regex(&ingress.origin.namespace, pattern, written, Dialect::Nginx)?;
         Ok(PathMatch::regex(regex, path::rank_length(written)))
     }
 

@@ -24,7 +24,7 @@ pub(crate) mod topology;
 use crate::config::{DEFAULT_CLUSTER_DOMAIN, Role, RoutingSettings};
 use crate::routing::SocketId;
 use crate::routing::htpasswd::Htpasswd;
-use crate::routing::pattern::Pattern;
+use crate::routing::pattern::{Dialect, Pattern};
 use crate::routing::route::{Backend, Endpoint};
 use crate::routing::tls::{
     BackendTls, BackendTlsSettings, Certificate, ClientAuth, ClientAuthSettings, parse_roots,
@@ -137,7 +137,7 @@ pub(crate) enum DataError {
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum RegexError {
     #[error(
-        "{0:?} is not a regular expression in RE2 syntax, which has no look-around, or is too large"
+        "{0:?} is not a regular expression in RE2 syntax, or is too large. Look-around is not supported, nor is Unicode syntax in an Ingress"
     )]
     Invalid(String),
     #[error("the namespace has more than {NAMESPACE_REGEXES_MAX} regular expressions")]
@@ -422,6 +422,7 @@ impl<'a> Inputs<'a> {
         namespace: &str,
         pattern: String,
         written: &str,
+        dialect: Dialect,
     ) -> Result<Arc<Pattern>, RegexError> {
         let mut usage = self.usage.borrow_mut();
         let usage = usage.entry(namespace.to_owned()).or_default();
@@ -431,7 +432,9 @@ impl<'a> Inputs<'a> {
         }
 
         let regexes = &self.sources.memos.regexes;
-        let compiled = regexes.get_or_create(pattern, |source| Pattern::new(source).map(Arc::new));
+        let compiled = regexes.get_or_create((pattern, dialect), |(source, dialect)| {
+            Pattern::new(source, *dialect).map(Arc::new)
+        });
         compiled.ok_or_else(|| RegexError::Invalid(written.to_owned()))
     }
 }

@@ -305,8 +305,8 @@ impl Port {
         let rule = self.find_by_key(request, &key);
 
         if let Some(PathMatch::Regex { regex, .. }) = rule.map(|rule| &rule.path)
-            && !path::decodes_exactly(&key)
-            && !regex.is_match(&*key)
+            && key.contains('%')
+            && path::exact_reading(regex, &key).is_none()
         {
             return Err(PathError::InexactMatch);
         }
@@ -523,9 +523,7 @@ impl PathMatch {
             Self::TextPrefix(prefix) => key.starts_with(prefix),
             Self::LoosePrefix { prefix, .. } => starts_in_any_case(prefix),
             Self::Regex { regex, prefix, .. } => {
-                starts_in_any_case(prefix)
-                    && (regex.is_match(key)
-                        || path::decoded_keys(key).iter().any(|decoded| regex.is_match(decoded)))
+                starts_in_any_case(prefix) && path::is_match(regex, key)
             }
             Self::Fallback => true,
         }

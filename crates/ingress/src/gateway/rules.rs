@@ -16,7 +16,7 @@ use super::resources::{
 use super::status::{Check, Failure};
 use crate::inputs::{BackendError, PortRef, ServiceBackend};
 use crate::routing::filter::{Cors, Filter, HeaderEdit, PathRewrite, Redirect, editable_header};
-use crate::routing::pattern::Pattern;
+use crate::routing::pattern::{Dialect, Pattern};
 use crate::routing::route::{Backend, Route, TIMEOUT_MAX, Timeouts, WeightedBackend};
 use crate::routing::tls::BackendTlsSettings;
 use crate::routing::{Condition, Origin, PathMatch, ValueMatch};
@@ -104,7 +104,10 @@ impl RuleCompiler<'_> {
 
     fn regex(&self, pattern: &str, written: &str) -> Check<Arc<Pattern>> {
         let anchored = format!("^(?:{pattern})$");
-        self.references.inputs.regex(&self.origin.namespace, anchored, written).map_err(unsupported)
+        self.references
+            .inputs
+            .regex(&self.origin.namespace, anchored, written, Dialect::Envoy)
+            .map_err(unsupported)
     }
 
     fn request_match(&self, wanted: &RouteMatch) -> Check<(PathMatch, Vec<Condition>)> {

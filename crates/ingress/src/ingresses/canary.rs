@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{CanaryPath, Compiler, ParsedIngress, PathKey};
+use crate::routing::pattern::Dialect;
 use crate::routing::route::{Affinity, AffinityCookie, Route, WeightedBackend};
 use crate::routing::{Condition, PathMatch, RuleScope, ValueMatch};
 
@@ -61,7 +62,8 @@ impl<'a> Compiler<'a> {
             match (&canary.header_value, &canary.header_pattern) {
                 (Some(value), _) => overrides.push((header(exact(value)), &always)),
                 (None, Some(pattern)) => {
-                    match self.inputs.regex(&ingress.origin.namespace, pattern.clone(), pattern) {
+                    let namespace = &ingress.origin.namespace;
+                    match self.inputs.regex(namespace, pattern.clone(), pattern, Dialect::Nginx) {
                         Ok(regex) => overrides.push((header(ValueMatch::Regex(regex)), &always)),
                         Err(error) => {
                             let message = format!("canary-by-header-pattern is ignored: {error}.");

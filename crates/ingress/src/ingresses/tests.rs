@@ -468,6 +468,9 @@ fn regular_expression_matches_the_decoded_path() {
         ("/users/[^/]{1,8}/secret", "/users/%25%25%25/secret", 2),
         ("/users/[^/]{1,8}/secret", "/users/%FF%FF%FF/secret", 2),
         ("/u/.{2}/x", "/u/%C3%A9/x", 2),
+        ("/u/.{4,}/x", "/u/%C3%A9/x", 1),
+        ("/u/.{3}/x", "/u/a%2Fb/x", 2),
+        ("/files/[a-z0-9%]+$", "/files/%C3%A9", 1),
         ("/café/.{2}/x", "/caf%C3%A9/%C3%A9/x", 2),
         (r"/\<admin", "/%3Cadmin", 2),
         ("/admin$", "/admin%20", 1),
@@ -525,8 +528,7 @@ fn request_is_rejected_if_a_regular_expression_matches_it_only_inexactly() {
     for (pattern, path) in [
         (r"/api/(\w+)$", "/api/admin%0A"),
         ("/café/(.*)", "/caf%C3%A9/admin%0Ax"),
-        ("/u/.{5}/x", "/u/a%2Fb;c/x"),
-        ("/my files/[^/]+/secret", "/my%20files/a%2Fb/secret"),
+        ("/u/a/.{3}/x", "/u/a%2Fb;c/x"),
     ] {
         let rules = [rule("h", &[("ImplementationSpecific", pattern, "bb")])];
         let cluster =

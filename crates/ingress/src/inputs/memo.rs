@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::DataError;
 use crate::routing::htpasswd::{Htpasswd, HtpasswdError};
-use crate::routing::pattern::Pattern;
+use crate::routing::pattern::{Dialect, Pattern};
 use crate::routing::tls::{
     BackendTls, BackendTlsSettings, Certificate, ClientAuth, ClientAuthSettings,
 };
@@ -25,7 +25,7 @@ pub(crate) struct Memos {
     pub(super) ca_bundles: Memo<String, Result<(), Arc<anyhow::Error>>>,
     pub(super) client_auth: Memo<ClientAuthSettings, Option<Arc<ClientAuth>>>,
     pub(super) backend_tls: Memo<BackendTlsSettings, Option<Arc<BackendTls>>>,
-    pub(super) regexes: Memo<String, Option<Arc<Pattern>>>,
+    pub(super) regexes: Memo<(String, Dialect), Option<Arc<Pattern>>>,
 }
 
 impl Memos {

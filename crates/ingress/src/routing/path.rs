@@ -26,8 +26,8 @@ pub enum PathError {
     /// A backend could read the path as one that belongs to another rule.
     #[error("the path is ambiguous: remove \"%2F\", \"\\\" or \";\" from it")]
     Ambiguous,
-    /// A regular expression matches only the decoded path, whose groups would not be exact.
-    #[error("the path has a newline or \"%2F\"")]
+    /// A regular expression matches only in a way that would give it inexact groups.
+    #[error("the path has a newline, \"%2F\" or an invalid character")]
     InexactMatch,
     /// A rewrite would produce a `..` segment.
     #[error("the rewritten path would leave its directory")]
@@ -90,43 +90,63 @@ pub(crate) fn decoded_length(text: &str) -> usize {
     percent_decode_str(text).count()
 }
 
-/// Returns the other texts that a regular expression is tried on, if a [`match_key`] has escapes.
-///
-/// nginx decodes the whole path first, and its `$` also matches before a final newline. A backend may
-/// keep `%2F` within a segment.
-pub(crate) fn decoded_keys(key: &str) -> Vec<Vec<u8>> {
-    if !key.contains('%') {
-        return Vec::new();
-    }
-
-    let decode = |text: &str| Vec::from_iter(percent_decode_str(text));
-    let mut keys = vec![decode(key)];
-    if key.contains("%2F") {
-        keys.push(decode(&key.replace("%2F", "%252F")));
-    }
-
-    let without_newline = keys.iter().filter_map(|decoded| decoded.strip_suffix(b"\n"));
-    let without_newline = Vec::from_iter(without_newline.map(<[u8]>::to_vec));
-    keys.extend(without_newline);
-    keys
+/// The form of a [`match_key`] that a regular expression matches.
+pub(crate) enum Reading {
+    /// The key itself.
+    Escaped,
+    /// See [`decode_within_segments`].
+    Decoded(Vec<u8>),
 }
 
-/// Returns whether the groups that match in [`decoded_keys`] have all the bytes of the request. A
-/// group ends at a newline, so a rewrite would turn `/admin%0A` into a path that another rule protects.
-pub(crate) fn decodes_exactly(key: &str) -> bool {
-    !key.contains("%2F") && !key.contains("%0A")
+/// Decodes a [`match_key`]. `%2F` separates no segments, so it becomes NUL, which no path can have.
+fn decode_within_segments(key: &str) -> Vec<u8> {
+    percent_decode_str(&key.replace("%2F", "%00")).collect()
+}
+
+/// Returns the form of a [`match_key`] that `pattern` matches with groups that have all bytes of the
+/// request. A group ends at a newline, so a rewrite would turn `/admin%0A` into a path that another
+/// rule protects.
+pub(crate) fn exact_reading(pattern: &Pattern, key: &str) -> Option<Reading> {
+    if !key.contains('%') {
+        return pattern.is_match(key).then_some(Reading::Escaped);
+    }
+
+    let decoded = decode_within_segments(key);
+    if !decoded.contains(&b'\n') && pattern.is_match(&decoded) {
+        return Some(Reading::Decoded(decoded));
+    }
+    (pattern.matches_escapes && pattern.is_match(key)).then_some(Reading::Escaped)
+}
+
+/// Returns whether `pattern` matches a [`match_key`], even without an [`exact_reading`].
+///
+/// nginx decodes `%2F` too, and its `$` also matches before a final newline. A pattern of characters
+/// matches invalid UTF-8 only once that is replaced.
+pub(crate) fn is_match(pattern: &Pattern, key: &str) -> bool {
+    if !key.contains('%') {
+        return pattern.is_match(key);
+    }
+
+    let matches_inexactly = |decoded: Vec<u8>| {
+        let line = decoded.strip_suffix(b"\n").unwrap_or(&decoded);
+        pattern.is_match(&decoded)
+            || pattern.is_match(line)
+            || pattern.is_match(&*String::from_utf8_lossy(line))
+    };
+    exact_reading(pattern, key).is_some()
+        || matches_inexactly(decode_within_segments(key))
+        || (key.contains("%2F") && matches_inexactly(percent_decode_str(key).collect()))
 }
 
 /// Returns what a group of `pattern` matches in a [`match_key`], as a part of such a key.
 pub(crate) fn capture(pattern: &Pattern, key: &str, group: usize) -> Option<String> {
-    if pattern.is_match(key) {
-        let captured = pattern.group(key.as_bytes(), group)?;
-        return Some(String::from_utf8_lossy(captured).into_owned());
-    }
-
-    let decoded = decoded_keys(key).into_iter().find(|decoded| pattern.is_match(decoded))?;
-    let escaped = percent_encode(pattern.group(&decoded, group)?, ESCAPED_IN_PATH).to_string();
-    Some(match_key(&escaped).into_owned())
+    Some(match exact_reading(pattern, key)? {
+        Reading::Escaped => String::from_utf8_lossy(pattern.group(key.as_bytes(), group)?).into(),
+        Reading::Decoded(decoded) => {
+            let escaped = percent_encode(pattern.group(&decoded, group)?, ESCAPED_IN_PATH);
+            match_key(&escaped.to_string()).replace("%00", "%2F")
+        }
+    })
 }
 
 /// Returns a [`match_key`] as the most lenient backend reads it: `%2F` and `\` separate segments,
@@ -224,6 +244,7 @@ fn resolve_segments(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::routing::pattern::Dialect;
 
     #[test]
     fn paths_are_normalized() {
@@ -276,12 +297,20 @@ mod tests {
 
     #[test]
     fn capture_of_a_decoded_path_is_escaped_again() {
-        let pattern = Pattern::new("^/café/(.*)").unwrap();
+        let pattern = Pattern::new("^/café/(.*)", Dialect::Nginx).unwrap();
 
-        for rest in ["a%20b", "%C3%A9", "%252e%252e", "a%0D", "a/%FF"] {
+        for rest in ["a%20b", "%C3%A9", "%252e%252e", "a%0D", "a/%FF", "a%2Fb", "%252F", "%2500"] {
             let key = format!("/caf%C3%A9/{rest}");
             assert_eq!(capture(&pattern, &key, 1).as_deref(), Some(rest));
         }
+    }
+
+    #[test]
+    fn groups_do_not_split_an_escape() {
+        let pattern = Pattern::new("^/(.)(.*)", Dialect::Nginx).unwrap();
+
+        let groups = [1, 2].map(|group| capture(&pattern, "/%20a", group).unwrap());
+        assert_eq!(groups, ["%20", "a"]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Regular expressions that match bytes, as those of nginx do: it runs PCRE without UTF-8 mode.
+//! The regular expressions of paths, headers and query parameters.
 
 use std::fmt::Write as _;
 
@@ -7,22 +7,41 @@ use regex::bytes::{Regex, RegexBuilder};
 /// Maximum memory of one regular expression, and of the cache of its matcher.
 const REGEX_BYTES_MAX: usize = 64 << 10;
 
-/// A compiled regular expression. A dot matches one byte, and classes and case folding are ASCII.
+/// The proxy whose reading of a regular expression its author expects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Dialect {
+    /// For Ingresses. nginx runs PCRE without UTF-8 mode, so a dot matches one byte of the decoded path.
+    Nginx,
+    /// For the Gateway API. Envoy runs RE2, which matches characters, on the escaped path.
+    Envoy,
+}
+
+/// A compiled regular expression.
 pub(crate) struct Pattern {
     source: String,
     regex: Regex,
+    /// Whether it is also tried on a path that still has its escapes.
+    pub(crate) matches_escapes: bool,
 }
 
 impl Pattern {
     /// Returns `None` if `source` is invalid or too large.
-    pub(crate) fn new(source: &str) -> Option<Self> {
-        let regex = RegexBuilder::new(&byte_syntax(source))
-            .unicode(false)
+    pub(crate) fn new(source: &str, dialect: Dialect) -> Option<Self> {
+        if dialect == Dialect::Nginx && has_unicode_flag(source) {
+            return None;
+        }
+
+        let regex = RegexBuilder::new(&translate(source, dialect))
+            .unicode(dialect == Dialect::Envoy)
             .size_limit(REGEX_BYTES_MAX)
             .dfa_size_limit(REGEX_BYTES_MAX)
             .build()
             .ok()?;
-        Some(Self { source: source.to_owned(), regex })
+
+        // A path such as `/my%20files` must keep matching when its host gets `use-regex`.
+        let has_escape = percent_encoding::percent_decode_str(source).count() < source.len();
+        let matches_escapes = has_escape || dialect == Dialect::Envoy;
+        Some(Self { source: source.to_owned(), regex, matches_escapes })
     }
 
     /// Returns the text that the pattern was compiled from.
@@ -40,22 +59,34 @@ impl Pattern {
     }
 }
 
-/// Rewrites what the `regex` crate would read differently from PCRE.
-fn byte_syntax(source: &str) -> String {
-    let mut rewritten = String::with_capacity(source.len());
-    let mut is_escaped = false;
+/// PCRE has no flag `u`, and the bytes that [`translate`] writes would become characters under it.
+fn has_unicode_flag(source: &str) -> bool {
+    let mut groups = source.split("(?").skip(1);
+    groups.any(|group| group.chars().take_while(char::is_ascii_alphabetic).any(|flag| flag == 'u'))
+}
 
-    for byte in source.bytes() {
-        // `\<` and `\>` would be word boundaries, and a class cannot have a multibyte character.
-        if !byte.is_ascii() || (is_escaped && b"<>".contains(&byte)) {
-            let backslash = if is_escaped { "" } else { "\\" };
-            let _infallible = write!(rewritten, "{backslash}x{byte:02X}");
-        } else {
-            rewritten.push(char::from(byte));
+/// Rewrites what the `regex` crate would read differently.
+fn translate(source: &str, dialect: Dialect) -> String {
+    let mut translated = String::with_capacity(source.len());
+    let mut characters = source.chars();
+
+    while let Some(first) = characters.next() {
+        let escaped = if first == '\\' { characters.next() } else { None };
+        match escaped.unwrap_or(first) {
+            // Unicode classes would not fit, and those of PCRE and RE2 are ASCII too.
+            'w' if escaped.is_some() => translated.push_str("[[:word:]]"),
+            'd' if escaped.is_some() => translated.push_str("[[:digit:]]"),
+            // With a backslash, these would be word boundaries.
+            literal @ ('<' | '>') => translated.push(literal),
+            literal if !literal.is_ascii() && dialect == Dialect::Nginx => {
+                for byte in literal.encode_utf8(&mut [0; 4]).bytes() {
+                    let _infallible = write!(translated, r"\x{byte:02X}");
+                }
+            }
+            _ => translated.extend(std::iter::once(first).chain(escaped)),
         }
-        is_escaped = byte == b'\\' && !is_escaped;
     }
-    rewritten
+    translated
 }
 
 #[cfg(test)]
@@ -63,20 +94,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_match_as_in_pcre_without_utf8_mode() {
-        for (source, text, is_match) in [
-            ("^.$", "é", false),
-            ("^.{2}$", "é", true),
-            ("^é.{2}$", "éü", true),
-            (r"^\é$", "é", true),
-            ("^[а-я]+$", "да", true),
-            (r"^\w+$", "é", false),
-            (r"^\\w$", r"\w", true),
-            (r"^\<a\>$", "<a>", true),
-            (r"^\\<$", r"\<", true),
-            ("(?i)^s$", "\u{17f}", false),
+    fn nginx_matches_bytes_and_envoy_matches_characters() {
+        for (source, text, nginx, envoy) in [
+            ("^.$", "é", Some(false), Some(true)),
+            ("^é.{2}$", "éü", Some(true), Some(false)),
+            ("^caf[éè]$", "café", Some(false), Some(true)),
+            ("^café?$", "caf", Some(false), Some(true)),
+            ("(?i)^é$", "É", Some(false), Some(true)),
+            ("(?iu)^é$", "é", None, Some(true)),
+            (r"^\é$", "é", Some(true), None),
+            ("^[а-я]+$", "да", Some(true), Some(true)),
+            (r"^[\w-]+$", "é", Some(false), Some(false)),
+            (r"^\\w\d$", r"\w1", Some(true), Some(true)),
+            (r"^\<a\>$", "<a>", Some(true), Some(true)),
+            (r"^\\<$", r"\<", Some(true), Some(true)),
         ] {
-            assert_eq!(Pattern::new(source).unwrap().is_match(text), is_match, "{source} {text}");
+            let matches = [Dialect::Nginx, Dialect::Envoy]
+                .map(|dialect| Pattern::new(source, dialect).map(|pattern| pattern.is_match(text)));
+            assert_eq!(matches, [nginx, envoy], "{source} {text}");
         }
     }
 }
