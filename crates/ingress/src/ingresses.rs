@@ -151,6 +151,8 @@ struct Compiler<'a> {
     host_policies: HashMap<(&'a str, &'a str), HostPolicy>,
     /// The Ingresses that deny [`AccessScope::MatchingHosts`], by namespace and host.
     pattern_denials: HashMap<(&'a str, &'a str), &'a Arc<Origin>>,
+    /// The namespace and name of each host with `ssl-passthrough`.
+    passthrough_hosts: HashSet<(&'a str, &'a str)>,
     /// By namespace and path. An entry is removed when its main Ingress is found.
     canaries: BTreeMap<(&'a str, PathKey<'a>), CanaryPath<'a>>,
     /// The oldest Ingress of each namespace with a host and path. The table settles conflicts
@@ -176,6 +178,7 @@ pub(crate) fn compile(ingresses: &[Arc<Ingress>], inputs: &Inputs<'_>, table: &m
         written_paths: HashSet::new(),
         host_policies: HashMap::new(),
         pattern_denials: HashMap::new(),
+        passthrough_hosts: HashSet::new(),
         canaries: BTreeMap::new(),
         path_owners: BTreeMap::new(),
     };
@@ -339,6 +342,11 @@ impl<'a> ParsedIngress<'a> {
         })
     }
 
+    /// Returns whether it denies all requests, or some.
+    fn restricts_access(&self) -> bool {
+        self.route.as_ref().is_none_or(|route| route.filters.iter().any(Filter::restricts_access))
+    }
+
     fn rewrites(&self, path: &str) -> bool {
         self.annotations.rewrite.as_ref().is_some_and(|rewrite| rewrite.target != path)
     }
@@ -472,6 +480,9 @@ impl<'a> Compiler<'a> {
             if ingress.access_scope == AccessScope::MatchingHosts {
                 self.pattern_denials.entry((namespace, host)).or_insert(&ingress.origin);
             }
+            if ingress.annotations.is_passthrough {
+                self.passthrough_hosts.insert((namespace, host));
+            }
 
             if let Some(canary) = &ingress.annotations.canary {
                 for entry in paths {
@@ -594,12 +605,7 @@ impl<'a> Compiler<'a> {
                 match route.zip(path_match.clone()) {
                     Some((route, path)) => self.add_path(ingress, key, path, &scope, route),
                     // A less specific rule must not get the requests that this one would check.
-                    None if ingress
-                        .route
-                        .as_ref()
-                        .is_none_or(|route| route.filters.iter().any(Filter::restricts_access))
-                        || !is_served =>
-                    {
+                    None if ingress.restricts_access() || !is_served => {
                         for path in self.denied_paths(ingress, entry, &policy, path_match) {
                             self.add_rule(host, path, Vec::new(), &scope, denied());
                         }

@@ -15,8 +15,8 @@ use crate::config::Config;
 use crate::controller::compiler::{self, ClusterView, Compilation};
 use crate::gateway::resources::CustomResourceDefinition;
 use crate::inputs::SERVICE_INDEX;
-use crate::routing::RouteQuery;
 use crate::routing::path::PathError;
+use crate::routing::{RouteQuery, TlsMode};
 
 /// What [`Cluster::lookup`] returns for a request that is rejected.
 const DENIED: u16 = 403;
@@ -375,6 +375,28 @@ fn wildcard_passthrough_takes_no_host_of_another_namespace() {
     let cluster = Cluster::new(&[owner, other]);
     let port = &cluster.output.table.ports[&SocketId::Https];
     assert_eq!(["shop.example", "own.example"].map(|host| port.tls_hosts(host).count()), [0, 1]);
+}
+
+#[test]
+fn wildcard_passthrough_takes_no_host_with_access_control() {
+    let rules = [rule("*.example", &[("Prefix", "/", "a")])];
+    let wildcard = json!({"annotations": nginx(&[("ssl-passthrough", "true")]), "rules": rules});
+
+    for (annotations, path, is_passed_through) in [
+        (json!({"haproxy.org/auth-type": "basic-auth"}), "/admin", false),
+        (nginx(&[("auth-type", "basic"), ("auth-secret", "missing")]), "/admin", false),
+        (nginx(&[("whitelist-source-range", "192.0.2.1/32")]), "/admin", false),
+        (nginx(&[("whitelist-source-range", "0.0.0.0/0")]), "/.well-known/acme-challenge/x", true),
+        (json!({}), "/admin", true),
+    ] {
+        let rules = [rule("shop.example", &[("Prefix", path, "bb")])];
+        let cluster =
+            Cluster::new(&[wildcard.clone(), json!({"annotations": annotations, "rules": rules})]);
+
+        let port = &cluster.output.table.ports[&SocketId::Https];
+        let mode = &port.tls_hosts("shop.example").next().unwrap().mode;
+        assert_eq!(matches!(mode, TlsMode::Passthrough(_)), is_passed_through, "{annotations}");
+    }
 }
 
 #[test]

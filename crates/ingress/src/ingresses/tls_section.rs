@@ -7,7 +7,7 @@ use std::sync::Arc;
 use client::Key;
 use k8s_openapi::api::networking::v1::IngressBackend;
 
-use super::{Compiler, ParsedIngress};
+use super::{Compiler, ParsedIngress, is_acme_challenge, written_path};
 use crate::acme::HOSTS_PER_CERTIFICATE_MAX;
 use crate::inputs::DataError;
 use crate::routing::route::{Backend, Route};
@@ -100,11 +100,16 @@ impl<'a> Compiler<'a> {
 
         let www_hosts = self.www_hosts(ingress);
         let mut hosts = section.listed.clone();
-        for (host, _) in
+        for (host, paths) in
             self.aliased_rules(ingress).into_iter().filter(|(host, _)| !host.is_empty())
         {
+            let policy = self.host_policy(ingress, host);
+            let is_checked = policy.denied_by.is_some()
+                || (ingress.restricts_access()
+                    && !paths.iter().all(|entry| is_acme_challenge(written_path(entry))));
             let needs_entry = ingress.annotations.is_passthrough
-                || self.host_policy(ingress, host).client_auth.is_some();
+                || policy.client_auth.is_some()
+                || (is_checked && self.has_wildcard_passthrough(&origin.namespace, host));
             if !section.lists(host) {
                 let certificate = section.valid_for(host).or_else(|| section.unnamed.clone());
                 if certificate.is_some() || is_declared(host) {
@@ -155,6 +160,12 @@ impl<'a> Compiler<'a> {
             };
             self.table.add_tls_host(SocketId::Https, tls);
         }
+    }
+
+    /// Returns whether the connections for a host without an entry of its own would bypass its rules.
+    fn has_wildcard_passthrough(&self, namespace: &str, host: &str) -> bool {
+        hostname::parent_wildcard(host)
+            .is_some_and(|wildcard| self.passthrough_hosts.contains(&(namespace, &wildcard)))
     }
 
     /// Loads the Secret of a `tls` entry for `hosts`, and records its use.
