@@ -183,15 +183,9 @@ async fn repair(
     }
 
     for blob in inventory.needed.clone() {
-        let timeout = inventory.copy_timeout(&blob);
         let source = archive.as_ref().map(|archive| (archive, archived_as(&blob)));
-        let copied =
-            tokio::time::timeout(timeout, replicate(cluster, inventory, source, &blob)).await;
-        outcome = outcome.and(
-            copied
-                .unwrap_or_else(|elapsed| Err(elapsed.into()))
-                .with_context(|| format!("cannot copy {blob}")),
-        );
+        let copied = replicate(cluster, inventory, source, &blob).await;
+        outcome = outcome.and(copied.with_context(|| format!("cannot copy {blob}")));
     }
     outcome
 }
@@ -203,6 +197,7 @@ async fn replicate(
     blob: &BlobId,
 ) -> anyhow::Result<()> {
     let mut outcome = Ok(());
+    let timeout = inventory.copy_timeout(blob);
 
     // A node whose disk is full is passed over.
     for index in 0..inventory.nodes.len() {
@@ -220,9 +215,12 @@ async fn replicate(
             blob.on(cluster, destination).put_copy(&blob.digest, data).await.map_err(node_error)
         };
         let copied = match &archived {
-            Some((archive, name)) if holders.is_empty() => put(archive.read(name).await?).await,
+            Some((archive, name)) if holders.is_empty() => {
+                let data = tokio::time::timeout(timeout, archive.read(name)).await??;
+                within(timeout, put(data)).await
+            }
             _ => {
-                try_holders(&holders, |holder| async move {
+                try_holders(&holders, timeout, |holder| async move {
                     let source = blob.on(cluster, holder);
                     put(source.read(&blob.digest, 0, 0).await.map_err(node_error)?).await
                 })
@@ -242,19 +240,28 @@ async fn replicate(
 }
 
 /// Runs `copy` with each node that has a blob, until it succeeds. A node may have lost the blob since
-/// the inventory, or have a damaged one. The error is that of the last node.
+/// the inventory, have a damaged one, or hang. The error is that of the last node.
 async fn try_holders<'a, F: Future<Output = anyhow::Result<()>>>(
     holders: &'a [String],
+    timeout: Duration,
     copy: impl Fn(&'a str) -> F,
 ) -> anyhow::Result<()> {
     let mut outcome = Err(anyhow::anyhow!("no Ready node has it"));
     for holder in holders {
-        outcome = copy(holder).await.with_context(|| format!("from node {holder}"));
+        outcome =
+            within(timeout, copy(holder)).await.with_context(|| format!("from node {holder}"));
         if outcome.is_ok() {
             break;
         }
     }
     outcome
+}
+
+async fn within(
+    timeout: Duration,
+    copy: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    tokio::time::timeout(timeout, copy).await?
 }
 
 /// Copies the blobs that the backup target lacks, and expires those that nothing names.
@@ -294,14 +301,11 @@ async fn archive_blobs(
     let mut outcome = Ok(());
     for blob in blobs {
         let holders = inventory.holders(blob);
-        let copied = try_holders(&holders, |holder| async move {
-            let copy = async {
-                let source = blob.on(cluster, holder);
-                let data = source.read(&blob.digest, 0, 0).await.map_err(node_error)?;
-                archive.write(blob, data).await?;
-                archive.verify(blob).await
-            };
-            tokio::time::timeout(inventory.copy_timeout(blob), copy).await?
+        let copied = try_holders(&holders, inventory.copy_timeout(blob), |holder| async move {
+            let source = blob.on(cluster, holder);
+            let data = source.read(&blob.digest, 0, 0).await.map_err(node_error)?;
+            archive.write(blob, data).await?;
+            archive.verify(blob).await
         })
         .await;
         outcome = outcome.and(copied.with_context(|| format!("cannot back up {blob}")));
@@ -386,11 +390,15 @@ mod tests {
         for (holders, expected) in [
             (&["lost", "good"][..], Ok(())),
             (&["good", "lost"], Ok(())),
+            (&["hung", "good"], Ok(())),
             (&["lost"], Err("from node lost: not found")),
             (&[], Err("no Ready node has it")),
         ] {
             let holders = Vec::from_iter(holders.iter().copied().map(str::to_owned));
-            let copied = try_holders(&holders, |holder| async move {
+            let copied = try_holders(&holders, Duration::from_millis(1), |holder| async move {
+                if holder == "hung" {
+                    std::future::pending::<()>().await;
+                }
                 ensure!(holder == "good", "not found");
                 Ok(())
             });
