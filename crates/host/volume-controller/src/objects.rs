@@ -11,7 +11,7 @@ use client::{Key, Kind};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
-use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::cluster_config::{PASSWORD_SECRET, SECRET_NAMESPACE, SECRET_PREFIX};
 use oci::registry::{HOST, STORE_ANNOTATION};
@@ -247,13 +247,10 @@ pub async fn create_missing(
             author
         };
         match create(cluster, author, &resources, object).await {
-            Ok(false) => outcome.notes.push(format!("{label} exists, and is unchanged")),
-            // The claim still names its old volume, so it gets no empty one.
-            Ok(true)
-                if kind == "PersistentVolumeClaim" && object["spec"]["volumeName"].is_string() =>
-            {
+            Ok(is_new) if lacks_data(cluster, object, is_new).await? => {
                 outcome.failures.push(format!("{label} has no backup, so its pods wait. For an empty volume, delete it and apply its manifest"));
             }
+            Ok(false) => outcome.notes.push(format!("{label} exists, and is unchanged")),
             Ok(true) => outcome.notes.push(format!("{label} created")),
             Err(error) if matches!(kind, "Namespace" | "PersistentVolumeClaim") => {
                 return Err(error.context(format!("cannot create {label}")));
@@ -262,6 +259,26 @@ pub async fn create_missing(
         }
     }
     Ok(())
+}
+
+/// Returns whether a restored object is a claim that still names its old volume, and so gets no empty one.
+async fn lacks_data(cluster: &Cluster, object: &Value, is_new: bool) -> anyhow::Result<bool> {
+    if object["kind"] != "PersistentVolumeClaim" || !object["spec"]["volumeName"].is_string() {
+        return Ok(false);
+    }
+    if is_new {
+        return Ok(true);
+    }
+
+    // An earlier attempt may have created it.
+    let metadata = &object["metadata"];
+    let claim = cluster
+        .find::<PersistentVolumeClaim>(text(&metadata["namespace"]), text(&metadata["name"]))
+        .await?;
+    match claim.and_then(|claim| claim.spec?.volume_name) {
+        Some(volume) => Ok(cluster.find::<PersistentVolume>("", &volume).await?.is_none()),
+        None => Ok(false),
+    }
 }
 
 /// Like [`create_missing`], for the workloads of the namespace that was `saved`. Pod Security rejects only
