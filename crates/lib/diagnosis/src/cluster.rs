@@ -143,6 +143,9 @@ pub(crate) enum Purpose {
 /// The last failure of each Service of a route, newest first.
 type RouteFailures = Rc<BTreeMap<ObjectRef, Vec<RouteFailure>>>;
 
+/// Why the requests for a host name, a wildcard or any host (the empty name) are denied.
+pub(crate) type HostDenials = HashMap<String, Rc<Finding>>;
+
 /// A lazily read view of a cluster, for the duration of one diagnosis.
 pub(crate) struct Cluster<'a> {
     reader: &'a dyn ClusterReader,
@@ -158,6 +161,7 @@ pub(crate) struct Cluster<'a> {
     logs: RefCell<HashMap<LogKey, Rc<str>>>,
     interpretations: RefCell<HashMap<LogKey, Option<Finding>>>,
     sockets: RefCell<HashMap<ObjectRef, Option<Vec<SocketAddr>>>>,
+    host_denials: RefCell<HashMap<String, Rc<HostDenials>>>,
     assessments: RefCell<HashMap<ObjectRef, Assessment>>,
     /// The objects that are being assessed, outermost first.
     stack: RefCell<Vec<ObjectRef>>,
@@ -181,6 +185,7 @@ impl<'a> Cluster<'a> {
             logs: RefCell::default(),
             interpretations: RefCell::default(),
             sockets: RefCell::default(),
+            host_denials: RefCell::default(),
             assessments: RefCell::default(),
             stack: RefCell::default(),
             memory_bytes: Cell::default(),
@@ -335,6 +340,18 @@ impl<'a> Cluster<'a> {
         objects: impl IntoIterator<Item = &'o Rc<Object>>,
     ) -> Vec<Finding> {
         crate::finding::merge(objects.into_iter().flat_map(|object| self.follow(&object.reference)))
+    }
+
+    /// Returns the result of `find`, which runs once for each namespace.
+    pub(crate) fn host_denials(
+        &self,
+        namespace: &str,
+        find: impl FnOnce() -> HostDenials,
+    ) -> Rc<HostDenials> {
+        let known = self.host_denials.borrow().get(namespace).cloned();
+        let denials = known.unwrap_or_else(|| Rc::new(find()));
+        self.host_denials.borrow_mut().insert(namespace.to_owned(), denials.clone());
+        denials
     }
 
     /// Lets rules treat a deleted pod, which was rebuilt from its template, like any other.

@@ -1,8 +1,9 @@
 //! Assesses Ingresses: their class, annotations, ports, backends and TLS Secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
-use component_helpers::ingress_annotations::UnsupportedAnnotations;
+use component_helpers::ingress_annotations::{AccessScope, UnsupportedAnnotations};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Node, Secret, Service, ServiceSpec, ServiceStatus};
 use k8s_openapi::api::networking::v1::{
@@ -17,7 +18,7 @@ use x509_parser::extensions::GeneralName;
 
 use super::sockets::{self, PortState};
 use super::{missing, network_policy, service};
-use crate::cluster::{Cluster, Lookup};
+use crate::cluster::{Cluster, HostDenials, Lookup};
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Health};
 use crate::object::{GroupKind, Object, ObjectRef};
@@ -73,6 +74,11 @@ pub(super) fn assess(cluster: &Cluster, ingress: &Object) -> Assessment {
         findings = crate::finding::merge(findings.into_iter().chain(backend.findings));
     }
 
+    if let Some(denial) = denial_by_another(cluster, ingress, &spec) {
+        findings.push(denial);
+        return Assessment::new("is not served", findings);
+    }
+
     // The user need not create a Secret that ACME is going to write.
     let warnings = controller_warnings(cluster, ingress);
     if !warnings.iter().any(|finding| finding.reason == "CertificateNotIssued") {
@@ -109,7 +115,7 @@ pub(super) fn assess(cluster: &Cluster, ingress: &Object) -> Assessment {
         findings.extend(literal_path(&ingress.reference, &spec, &annotations));
         findings.extend(ignored_annotations(&ingress.reference, &unsupported.ignored));
 
-        let denied = access_control(&ingress.reference, &unsupported.access_control);
+        let denied = access_control(&ingress.reference, &unsupported);
         if let Some(unserved) = denied.or_else(|| taken_port(cluster, ingress)) {
             findings.push(unserved);
             return Assessment::new("is not served", findings);
@@ -279,11 +285,57 @@ fn literal_path(
 }
 
 /// Offers no command that removes the annotations, because that would publish the site.
-fn access_control(ingress: &ObjectRef, keys: &[&str]) -> Option<Finding> {
+/// Finds another Ingress of the namespace whose access control may cover one of this one's hosts.
+fn denial_by_another(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> Option<Finding> {
+    let namespace = ingress.namespace();
+    let denials = cluster.host_denials(namespace, || host_denials(cluster, ingress));
+
+    let denial = rule_hosts(spec).find_map(|host| {
+        let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
+        [host, wildcard.as_deref().unwrap_or(host), ""]
+            .into_iter()
+            .find_map(|name| denials.get(name))
+    })?;
+
+    let annotations = ingress.field(&["metadata", "annotations"]);
+    let has_own_denial =
+        !UnsupportedAnnotations::find(Some(&annotations)).access_control.is_empty();
+    (!has_own_denial && is_built_in(cluster, ingress, spec)).then(|| Finding::clone(denial))
+}
+
+/// Returns the denials of whole hosts by the Ingresses that share a namespace with `ingress`.
+fn host_denials(cluster: &Cluster, ingress: &Object) -> HostDenials {
+    let mut denials = HostDenials::new();
+    for other in cluster.list_if_allowed(&ingress.reference.kind, ingress.namespace()) {
+        let annotations = other.field(&["metadata", "annotations"]);
+        let unsupported = UnsupportedAnnotations::find(Some(&annotations));
+        if unsupported.scope != AccessScope::MatchingHosts {
+            continue;
+        }
+
+        let spec = other.spec();
+        if is_built_in(cluster, &other, &spec)
+            && let Some(finding) = access_control(&other.reference, &unsupported).map(Rc::new)
+        {
+            denials.extend(rule_hosts(&spec).map(|host| (host.to_owned(), finding.clone())));
+        }
+    }
+    denials
+}
+
+/// Iterates over the host of each rule, which is empty for any host.
+fn rule_hosts(spec: &IngressSpec) -> impl Iterator<Item = &str> {
+    spec.rules.iter().flatten().map(|rule| rule.host.as_deref().unwrap_or_default())
+}
+
+fn access_control(ingress: &ObjectRef, unsupported: &UnsupportedAnnotations) -> Option<Finding> {
+    let keys = &unsupported.access_control;
+    let hosts = if unsupported.scope == AccessScope::Paths { "" } else { " and for its hosts" };
+
     (!keys.is_empty()).then(|| {
         let cause = format!(
-            "The built-in ingress controller denies all requests for {ingress}, because it does \
-             not implement the access control in {}.",
+            "The built-in ingress controller denies all requests for {ingress}{hosts}, because it \
+             does not implement the access control in {}.",
             text::list(keys)
         );
         Finding::new("AccessControlUnsupported", ingress, cause)
