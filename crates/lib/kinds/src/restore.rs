@@ -129,24 +129,14 @@ impl NamespaceRestoreSpec {
     }
 }
 
-/// Returns the last restore that has created objects in `namespace`, if it has left something out.
+/// Returns whether a restore of objects has left something out, and no later one has taken its place.
 /// The recovery points that were taken since then lack that too.
 #[must_use]
-pub fn last_incomplete<'a>(
-    restores: &'a [NamespaceRestore],
-    namespace: &str,
-) -> Option<&'a NamespaceRestore> {
-    let of_objects = restores.iter().filter(|restore| {
-        restore.spec.written_namespace() == Some(namespace) && restore.spec.options.has_objects()
-    });
-    let (last, outcome) = of_objects
-        .filter_map(|restore| Some((restore, restore.status.outcome()?)))
-        .filter(|(_, outcome)| {
-            matches!(outcome.reason, RestoreReason::Restored | RestoreReason::Incomplete)
-        })
-        .max_by_key(|(_, outcome)| outcome.last_transition_time)?;
-
-    (outcome.reason == RestoreReason::Incomplete).then_some(last)
+pub fn is_left_incomplete(spec: &NamespaceRestoreSpec, status: &RestoreStatus) -> bool {
+    !spec.rehearsal
+        && spec.options.has_objects()
+        && status.superseded_by.is_none()
+        && status.outcome().is_some_and(|outcome| outcome.reason == RestoreReason::Incomplete)
 }
 
 /// What to restore, and from which copies.
@@ -222,6 +212,9 @@ pub struct RestoreStatus {
     pub volumes: Vec<RestoredVolume>,
     /// What was created, kept or left out.
     pub notes: Vec<String>,
+    /// If it was incomplete, the name of the next restore of the namespace's objects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub superseded_by: Option<String>,
     /// Complete: all is restored. Failed: it will not be. Stalled: a step is being repeated.
     pub conditions: Vec<Condition<RestoreReason>>,
 }

@@ -44,6 +44,9 @@ pub(super) fn find_step(
     let restores = Restore::cached(&backups.requests);
     let is_read =
         restores.iter().any(|restore| restore.is_running() && restore.spec.namespace == namespace);
+    let incomplete = restores.iter().filter(|restore| restore.is_left_incomplete());
+    let unfinished_points =
+        Vec::from_iter(incomplete.filter_map(|restore| restore.status.recovery_point.as_deref()));
 
     let upkeep = Upkeep {
         namespace,
@@ -53,6 +56,7 @@ pub(super) fn find_step(
             .map(|volume| (volume.name().to_owned(), volume.claim.name.clone()))
             .collect(),
         is_restoring: is_read || volumes.iter().any(|volume| crate::hold::is_held(volume)),
+        unfinished_points: &unfinished_points,
         cluster_id: &backups.cluster_id()?,
         key_id: &password.id(),
         config: &backups.config.backup,

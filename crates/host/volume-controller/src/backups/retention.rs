@@ -23,6 +23,8 @@ pub(crate) struct Upkeep<'a> {
     pub(crate) volumes: &'a BTreeMap<String, String>,
     /// Whether a restore or a recovery may still need any backup.
     pub(crate) is_restoring: bool,
+    /// The IDs of the points with objects that a restore has left out.
+    pub(crate) unfinished_points: &'a [&'a str],
     pub(crate) cluster_id: &'a str,
     pub(crate) key_id: &'a str,
     pub(crate) config: &'a BackupConfig,
@@ -127,7 +129,7 @@ impl Upkeep<'_> {
 
     fn expire(&self, series: &BTreeMap<&str, Series<'_>>) -> Option<Step> {
         let expired_volumes = self.expired_volumes(series);
-        let mut kept = BTreeSet::new();
+        let mut kept = BTreeSet::from_iter(self.unfinished_points.iter().copied());
         for (_, backups) in series.iter().filter(|(volume, _)| !expired_volumes.contains(**volume))
         {
             kept.extend(self.kept_points(backups));
@@ -260,5 +262,38 @@ impl Upkeep<'_> {
             (may_prune && !snapshots.is_empty())
                 .then(|| Step::Forget { repository: name.clone(), snapshots })
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn point_of_an_incomplete_restore_does_not_expire() {
+        let mut point = Point {
+            id: "old".to_owned(),
+            cluster_id: Some("cluster".to_owned()),
+            key_id: Some("key".to_owned()),
+            trigger: Trigger::Scheduled,
+            ..Point::default()
+        };
+        point.namespace.name = Some("shop".to_owned());
+
+        let mut upkeep = Upkeep {
+            namespace: "shop",
+            catalog: &Catalog { points: vec![Arc::new(point)], ..Catalog::default() },
+            volumes: &BTreeMap::new(),
+            is_restoring: false,
+            unfinished_points: &[],
+            cluster_id: "cluster",
+            key_id: "key",
+            config: &BackupConfig::default(),
+            now: Timestamp::MAX,
+        };
+        assert!(matches!(upkeep.next_step(), Some(Step::ExpirePoint(_))));
+
+        upkeep.unfinished_points = &["old"];
+        assert!(upkeep.next_step().is_none());
     }
 }

@@ -14,6 +14,9 @@ use crate::cluster::Cluster;
 /// How long the object of a finished operation stays.
 const RETENTION: SignedDuration = SignedDuration::from_hours(24);
 
+/// The same for a restore that `status` still reports as incomplete.
+const INCOMPLETE_RETENTION: SignedDuration = SignedDuration::from_hours(30 * 24);
+
 /// `restores` must have been listed after `copies`, oldest first.
 pub(crate) async fn run(
     cluster: &Cluster,
@@ -45,11 +48,12 @@ pub(crate) async fn run(
     let mut rehearsed = BTreeSet::new();
     for restore in restores.iter().rev().filter(|restore| !restore.is_running()) {
         let is_last_rehearsal = restore.spec.rehearsal && rehearsed.insert(&restore.spec.namespace);
+        let retention = if restore.is_left_incomplete() { INCOMPLETE_RETENTION } else { RETENTION };
 
         // A GitOps tool would create an object with a fixed name again, and so repeat the restore.
         if !is_last_rehearsal
             && restore.metadata.generate_name.is_some()
-            && now > restore.phase_time() + RETENTION
+            && now > restore.phase_time() + retention
         {
             restore.delete(cluster).await?;
         }

@@ -630,6 +630,13 @@ impl Execution<'_> {
         if restore.spec.rehearsal {
             rehearsal::remove(cluster, restore).await?;
         }
+
+        // The mark outlasts this object, which may be deleted first.
+        let name = &restore.metadata.name;
+        for other in Restore::list(cluster).await?.iter().filter(|other| restore.supersedes(other))
+        {
+            other.update_status(cluster, |status| status.superseded_by.clone_from(name)).await?;
+        }
         self.enter(RestorePhase::Finished).await
     }
 }

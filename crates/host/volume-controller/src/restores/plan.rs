@@ -6,7 +6,6 @@ use client::Key;
 use client::local_volumes::annotation;
 use kinds::restore::{
     CopyKind, CopyVerdict, KnownCopy, RestoreOptions, RestoreReason, RestoredVolume,
-    last_incomplete,
 };
 use well_known::annotations::RESTORED_FROM;
 
@@ -387,22 +386,29 @@ impl<'a> Planner<'a> {
             return Ok(());
         }
 
-        let incomplete = last_incomplete(&self.survey.restores, &self.restore.spec.namespace);
-        let Some((incomplete, chosen)) = incomplete.zip(chosen) else { return Ok(()) };
-        let mut points = self.tenant.points.iter().map(|found| found.point);
-        let former =
-            points.find(|point| incomplete.status.recovery_point.as_ref() == Some(&point.id));
-
-        match former {
-            Some(former) if former.id != chosen.id => {
-                let message = format!(
-                    "the last restore was incomplete, so the newest point may lack objects. Restore from {} to finish it, or from {} for the newest",
-                    former.name, chosen.name
-                );
-                Err(Cause::new(RestoreReason::Ambiguous, message))
-            }
-            _ => Ok(()),
+        let Some(chosen) = chosen else { return Ok(()) };
+        let incomplete = self.survey.restores.iter().rfind(|other| {
+            other.is_left_incomplete()
+                && other.target_namespace() == self.restore.spec.namespace
+                && other.created_at() <= chosen.created_at
+        });
+        let Some(id) = incomplete.and_then(|other| other.status.recovery_point.as_ref()) else {
+            return Ok(());
+        };
+        if *id == chosen.id || self.tenant.foreign_points.iter().any(|found| found.point.id == *id)
+        {
+            return Ok(());
         }
+
+        let choices = match self.tenant.points.iter().find(|found| found.point.id == *id) {
+            Some(former) => format!("from {} to finish it", former.point.name),
+            None => "from an older point".to_owned(),
+        };
+        let message = format!(
+            "the last restore was incomplete, so the newest point may lack objects. Restore {choices}, or from {} for the newest",
+            chosen.name
+        );
+        Err(Cause::new(RestoreReason::Ambiguous, message))
     }
 
     /// A rehearsal asks for the newest point, whatever it holds.
@@ -660,51 +666,35 @@ mod tests {
 
     use jiff::Timestamp;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-    use kinds::restore::{COMPLETE, FAILED};
-    use kinds::{Condition, NamespaceRestore};
 
     use super::*;
     use crate::catalog::Catalog;
+    use crate::restores::request::tests::finished;
 
-    fn request() -> Restore {
-        let mut restore = Restore::default();
-        restore.spec.namespace = "shop".to_owned();
-        restore
+    fn namespace(uid: &str) -> ObjectMeta {
+        ObjectMeta {
+            name: Some("shop".to_owned()),
+            uid: Some(uid.to_owned()),
+            ..Default::default()
+        }
     }
 
-    /// The namespace has the points `before` and `after`. The restores are listed oldest first.
-    fn survey(restores: &[(&str, RestoreReason)]) -> Survey {
-        let namespace = ObjectMeta {
-            name: Some("shop".to_owned()),
-            uid: Some("uid".to_owned()),
-            ..ObjectMeta::default()
-        };
-        let points = ["before", "after"].into_iter().zip(0..).map(|(name, second)| Point {
-            id: format!("id-{name}"),
+    /// The points are named for whether they were taken before or after the restore `earlier`.
+    fn survey(earlier: Restore) -> Survey {
+        let points = [("foreign", "former", -2), ("before", "own", -1), ("after", "own", 1)];
+        let points = points.map(|(name, tenant, second)| Point {
+            id: name.to_owned(),
             name: name.to_owned(),
             cluster_id: Some("cluster".to_owned()),
             created_at: Timestamp::from_second(second).unwrap(),
-            namespace: namespace.clone(),
+            namespace: namespace(tenant),
             ..Point::default()
         });
 
-        let restores = restores.iter().zip(0..).map(|((point, reason), second)| {
-            let type_ = if *reason == RestoreReason::Restored { COMPLETE } else { FAILED };
-            let time = Timestamp::from_second(second).unwrap();
-
-            let mut restore = NamespaceRestore::from(request());
-            restore.status.recovery_point = Some(format!("id-{point}"));
-            restore.status.conditions.push(Condition::new(type_, true, *reason, "", time));
-            restore
-        });
-
         Survey {
-            catalogs: vec![Catalog {
-                points: points.map(Arc::new).collect(),
-                ..Catalog::default()
-            }],
-            restores: restores.collect(),
-            namespace: Some(namespace),
+            namespace: Some(namespace("own")),
+            catalogs: vec![Catalog { points: points.map(Arc::new).into(), ..Catalog::default() }],
+            restores: vec![earlier],
             ..Survey::default()
         }
     }
@@ -713,20 +703,21 @@ mod tests {
     fn restore_asks_before_it_takes_a_point_from_after_an_incomplete_one() {
         use RestoreReason::{Ambiguous, Incomplete, Restored};
 
-        for (earlier, from, expected) in [
-            (&[("before", Incomplete)][..], None, Some(Ambiguous)),
-            (&[("before", Incomplete), ("after", Ambiguous)], None, Some(Ambiguous)),
-            (&[("before", Incomplete)], Some("before"), None),
-            (&[("before", Incomplete)], Some("after"), None),
-            (&[("before", Incomplete), ("before", Restored)], None, None),
-            (&[("after", Incomplete)], None, None),
-            (&[("of-a-former-tenant", Incomplete)], None, None),
+        for (reason, point, from, expected) in [
+            (Incomplete, "before", None, Some(Ambiguous)),
+            (Incomplete, "lost", None, Some(Ambiguous)),
+            (Incomplete, "before", Some("before"), None),
+            (Incomplete, "before", Some("after"), None),
+            (Incomplete, "foreign", None, None),
+            (Restored, "before", None, None),
         ] {
-            let mut restore = request();
+            let mut earlier = finished("earlier", reason);
+            earlier.status.recovery_point = Some(point.to_owned());
+            let mut restore = Restore { spec: earlier.spec.clone(), ..Restore::default() };
             restore.spec.options.from.extend(from.map(str::to_owned));
 
             let obstacle = plan(&restore, &survey(earlier)).obstacle;
-            assert_eq!(obstacle.map(|cause| cause.reason), expected, "{earlier:?} {from:?}");
+            assert_eq!(obstacle.map(|cause| cause.reason), expected, "{point} {from:?}");
         }
     }
 }

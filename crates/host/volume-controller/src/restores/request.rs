@@ -57,12 +57,6 @@ impl From<VolumeRestore> for Restore {
     }
 }
 
-impl From<Restore> for NamespaceRestore {
-    fn from(Restore { metadata, spec, status, .. }: Restore) -> Self {
-        Self { metadata, spec, status }
-    }
-}
-
 impl Restore {
     pub(crate) fn cached(cache: &Cache) -> Vec<Self> {
         let of_tenants =
@@ -144,6 +138,25 @@ impl Restore {
         self.status.phase != RestorePhase::Finished
     }
 
+    /// See [`kinds::restore::is_left_incomplete`].
+    pub(crate) fn is_left_incomplete(&self) -> bool {
+        kinds::restore::is_left_incomplete(&self.spec, &self.status)
+    }
+
+    /// Returns whether its result replaces that of an incomplete restore.
+    pub(crate) fn supersedes(&self, other: &Self) -> bool {
+        let has_created_objects = self.spec.options.has_objects()
+            && self.status.outcome().is_some_and(|outcome| {
+                matches!(outcome.reason, RestoreReason::Restored | RestoreReason::Incomplete)
+            });
+
+        has_created_objects
+            && other.is_left_incomplete()
+            && !other.is_running()
+            && other.uid() != self.uid()
+            && other.target_namespace() == self.target_namespace()
+    }
+
     /// Returns the namespace that it writes to.
     pub(crate) fn target_namespace(&self) -> String {
         match self.spec.written_namespace() {
@@ -158,5 +171,48 @@ impl Restore {
             self.target_namespace(),
             self.spec.options.target_claim_name.as_deref().unwrap_or(source),
         )
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use kinds::Condition;
+    use kinds::restore::{COMPLETE, FAILED};
+
+    use super::*;
+
+    /// Returns a restore of the namespace `shop` that has finished at the start of the epoch.
+    pub(crate) fn finished(uid: &str, reason: RestoreReason) -> Restore {
+        let mut restore = Restore::default();
+        restore.metadata.uid = Some(uid.to_owned());
+        restore.spec.namespace = "shop".to_owned();
+        restore.status.phase = RestorePhase::Finished;
+
+        let type_ = if reason == RestoreReason::Restored { COMPLETE } else { FAILED };
+        let outcome = Condition::new(type_, true, reason, "", Timestamp::UNIX_EPOCH);
+        restore.status.conditions.push(outcome);
+        restore
+    }
+
+    #[test]
+    fn only_a_restore_of_the_same_objects_supersedes_an_incomplete_one() {
+        let incomplete = finished("first", RestoreReason::Incomplete);
+        assert!(!incomplete.supersedes(&incomplete));
+
+        for (reason, spec, supersedes) in [
+            (RestoreReason::Restored, json!({}), true),
+            (RestoreReason::Incomplete, json!({}), true),
+            (RestoreReason::Ambiguous, json!({}), false),
+            (RestoreReason::Restored, json!({"claimName": "data"}), false),
+            (RestoreReason::Restored, json!({"targetNamespace": "copy"}), false),
+            (RestoreReason::Incomplete, json!({"rehearsal": true}), false),
+        ] {
+            let mut next = finished("next", reason);
+            next.spec = NamespaceRestoreSpec {
+                namespace: "shop".to_owned(),
+                ..serde_json::from_value(spec.clone()).unwrap()
+            };
+            assert_eq!(next.supersedes(&incomplete), supersedes, "{reason:?} {spec}");
+        }
     }
 }

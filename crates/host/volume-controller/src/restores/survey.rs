@@ -9,7 +9,7 @@ use client::local_volumes::{self, claim_names};
 use client::undeleted_claims::NAMESPACE_UID_ANNOTATION;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kinds::{NamespaceRestore, RecoveryPoint};
+use kinds::RecoveryPoint;
 use operations::volumes::copies::{self, NodeCopies};
 use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
@@ -33,7 +33,7 @@ pub(crate) struct Survey {
     /// Its RecoveryPoints, which may name backups that no catalog has.
     pub(crate) views: Vec<RecoveryPoint>,
     /// The restores of both kinds, of all namespaces.
-    pub(crate) restores: Vec<NamespaceRestore>,
+    pub(crate) restores: Vec<Restore>,
     pub(crate) nodes: NodeCopies,
     /// The nodes that can take a volume, control-plane hosts first.
     pub(crate) schedulable_nodes: Vec<String>,
@@ -113,7 +113,7 @@ impl Survey {
                 .await?
                 .map(|namespace| namespace.metadata),
             views: cluster.list(source).await?,
-            restores: Restore::list(cluster).await?.into_iter().map(Into::into).collect(),
+            restores: Restore::list(cluster).await?,
             pods: cluster.active_pods(&destination).await?.iter().map(PodInfo::from).collect(),
             ..Self::default()
         };

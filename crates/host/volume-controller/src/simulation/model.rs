@@ -587,6 +587,7 @@ impl World {
                 catalog: &self.targets[0],
                 volumes: &volumes,
                 is_restoring: self.volumes.iter().any(|volume| volume.is_held),
+                unfinished_points: &[],
                 cluster_id: CLUSTER,
                 key_id: CLUSTER,
                 config: &config(),

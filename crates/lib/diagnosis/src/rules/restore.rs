@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use k8s_openapi::api::core::v1::Namespace;
 use kinds::condition::find_true;
-use kinds::restore::{self, NamespaceRestoreSpec, RestorePhase, RestoreReason, STALLED};
+use kinds::restore::{NamespaceRestoreSpec, RestorePhase, STALLED, is_left_incomplete};
 use kinds::{NamespaceRestore, VolumeRestore};
 use shell::command;
 
@@ -43,11 +43,8 @@ pub(super) fn current_finding(cluster: &Cluster, object: &Object) -> Option<Find
         return Some(finding.progressing_if(status.phase < RestorePhase::Switching));
     }
 
-    let outcome = status.outcome().filter(|outcome| outcome.reason == RestoreReason::Incomplete)?;
-    let mut others = of_administrators(cluster, namespace);
-    others.extend(cluster.list_if_allowed(&GroupKind::of::<VolumeRestore>(), namespace));
-    let others = Vec::from_iter(others.iter().map(|other| parse(other)));
-    if restore::last_incomplete(&others, namespace)?.metadata.name.as_deref() != Some(object.name())
+    let outcome = status.outcome()?;
+    if !is_left_incomplete(&spec, &status)
         || cluster.get(&ObjectRef::new::<Namespace>("", namespace)).is_missing()
     {
         return None;
@@ -80,7 +77,6 @@ pub(super) fn of_administrators(cluster: &Cluster, namespace: &str) -> Vec<Rc<Ob
 fn parse(object: &Object) -> NamespaceRestore {
     let mut restore =
         NamespaceRestore { spec: object.spec(), status: object.status(), ..Default::default() };
-    restore.metadata.name = Some(object.name().to_owned());
     if !object.namespace().is_empty() {
         restore.spec.namespace = object.namespace().to_owned();
     }

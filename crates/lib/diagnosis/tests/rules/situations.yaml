@@ -460,6 +460,19 @@ situations:
 - quiet: An upgrade whose failure was dismissed
   ask: Node//n1
   objects: {ClusterUpgrade.ironclad.io//cluster: {spec: {abort: true}, status: {phase: Failed}}}
+# Ingresses that another one denies, without the controller's event
+- alarm: "AccessControlUnsupported … admin … and for its hosts … haproxy.org/auth-type"
+  ask: Ingress.networking.k8s.io/a/site
+  objects:
+    Ingress.networking.k8s.io/a/site: &site {spec: {rules: [{host: shop.example}]}, status: {loadBalancer: {ingress: [{ip: 192.0.2.1}]}}}
+    Ingress.networking.k8s.io/a/admin: {metadata: &foreign {annotations: {haproxy.org/auth-type: basic}}, spec: {rules: [{host: "*.example"}]}}
+- quiet: Protected Ingresses of another host, class or namespace
+  ask: Ingress.networking.k8s.io/a/site
+  objects:
+    Ingress.networking.k8s.io/a/site: *site
+    Ingress.networking.k8s.io/a/host: {metadata: *foreign, spec: {rules: [{host: admin.example}]}}
+    Ingress.networking.k8s.io/a/class: {metadata: *foreign, spec: {ingressClassName: haproxy, rules: [{}]}}
+    Ingress.networking.k8s.io/b/namespace: {metadata: *foreign, spec: {rules: [{}]}}
 # Restores
 - alarm: "RestoreIncomplete … of namespace r is incomplete: no bucket … ironclad backup restore -n r --from p1 … ironclad delete"
   ask: Namespace//r
@@ -469,15 +482,11 @@ situations:
       {type: Failed, status: "True", reason: Incomplete, message: no bucket, lastTransitionTime: "2026-01-01T00:00:00Z"}]}}
 - alarm: RestoreIncomplete
   ask: Namespace//r
-  objects:
-    Namespace//r: {}
-    VolumeRestore.ironclad.io/r/first: *incomplete
-    VolumeRestore.ironclad.io/r/one-claim: {spec: {claimName: data}, status: &restored {phase: Finished, conditions: [
-      {type: Complete, status: "True", reason: Restored, lastTransitionTime: "2026-01-01T00:01:00Z"}]}}
-    NamespaceRestore.ironclad.io//elsewhere: {spec: {namespace: r, targetNamespace: copy}, status: *restored}
+  objects: {Namespace//r: {}, VolumeRestore.ironclad.io/r/first: *incomplete}
 - quiet: An incomplete restore that a later one has finished
   ask: Namespace//r
-  objects: {Namespace//r: {}, NamespaceRestore.ironclad.io//first: *incomplete, VolumeRestore.ironclad.io/r/second: {status: *restored}}
+  objects: {Namespace//r: {}, VolumeRestore.ironclad.io/r/first: {status: {phase: Finished, supersededBy: second, conditions: [
+    {type: Failed, status: "True", reason: Incomplete, lastTransitionTime: "2026-01-01T00:00:00Z"}]}}}
 - quiet: A restore that has changed nothing
   ask: Namespace//r
   objects: {Namespace//r: {}, VolumeRestore.ironclad.io/r/first: {status: {phase: Finished, conditions: [
