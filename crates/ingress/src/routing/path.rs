@@ -103,16 +103,14 @@ fn decode_within_segments(key: &str) -> Vec<u8> {
     percent_decode_str(&key.replace("%2F", "%00")).collect()
 }
 
-/// Returns the form of a [`match_key`] that `pattern` matches with groups that have all bytes of the
-/// request. A group ends at a newline, so a rewrite would turn `/admin%0A` into a path that another
-/// rule protects.
+/// Returns the form of a [`match_key`] that `pattern` matches without losing a byte of the request.
 pub(crate) fn exact_reading(pattern: &Pattern, key: &str) -> Option<Reading> {
     if !key.contains('%') {
         return pattern.is_match(key).then_some(Reading::Escaped);
     }
 
     let decoded = decode_within_segments(key);
-    if !decoded.contains(&b'\n') && pattern.is_match(&decoded) {
+    if pattern.is_match(&decoded) {
         return Some(Reading::Decoded(decoded));
     }
     (pattern.matches_escapes && pattern.is_match(key)).then_some(Reading::Escaped)
@@ -299,7 +297,9 @@ mod tests {
     fn capture_of_a_decoded_path_is_escaped_again() {
         let pattern = Pattern::new("^/café/(.*)", Dialect::Nginx).unwrap();
 
-        for rest in ["a%20b", "%C3%A9", "%252e%252e", "a%0D", "a/%FF", "a%2Fb", "%252F", "%2500"] {
+        for rest in
+            ["a%20b", "%C3%A9", "%252e%252e", "a%0D", "a/%FF", "a%2Fb", "%252F", "%2500", "a%0Ab"]
+        {
             let key = format!("/caf%C3%A9/{rest}");
             assert_eq!(capture(&pattern, &key, 1).as_deref(), Some(rest));
         }

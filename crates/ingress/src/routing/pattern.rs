@@ -33,6 +33,8 @@ impl Pattern {
 
         let regex = RegexBuilder::new(&translate(source, dialect))
             .unicode(dialect == Dialect::Envoy)
+            // Otherwise a rewrite would turn `/admin%0A` into a path that another rule protects.
+            .dot_matches_new_line(dialect == Dialect::Nginx)
             .size_limit(REGEX_BYTES_MAX)
             .dfa_size_limit(REGEX_BYTES_MAX)
             .build()
