@@ -44,9 +44,17 @@ pub(super) fn current_finding(cluster: &Cluster, object: &Object) -> Option<Find
     }
 
     let outcome = status.outcome()?;
-    if !is_left_incomplete(&spec, &status)
-        || cluster.get(&ObjectRef::new::<Namespace>("", namespace)).is_missing()
-    {
+    if !is_left_incomplete(&spec, &status) {
+        return None;
+    }
+
+    // A repeat would put the old Secrets into the namespace of the next tenant with that name.
+    let current = cluster.get(&ObjectRef::new::<Namespace>("", namespace));
+    let is_gone = current.is_missing();
+    let is_recreated = current.found().is_some_and(|current| {
+        current.metadata.creation_timestamp > outcome.last_transition_time.0
+    });
+    if is_gone || is_recreated {
         return None;
     }
 
@@ -59,7 +67,8 @@ pub(super) fn current_finding(cluster: &Cluster, object: &Object) -> Option<Find
         && spec.namespace == namespace
     {
         let repeat = command!("ironclad backup restore -n {} --from {}", namespace, point);
-        finding = finding.fix("Remove that cause, and create what is missing", repeat);
+        finding = finding
+            .fix("Remove that cause, and create what is missing from the same point", repeat);
     }
     Some(finding.fix("If you need nothing more, delete the restore", crate::command::delete(this)))
 }

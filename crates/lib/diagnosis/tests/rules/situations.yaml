@@ -487,6 +487,9 @@ situations:
   ask: Namespace//r
   objects: {Namespace//r: {}, VolumeRestore.ironclad.io/r/first: {status: {phase: Finished, supersededBy: second, conditions: [
     {type: Failed, status: "True", reason: Incomplete, lastTransitionTime: "2026-01-01T00:00:00Z"}]}}}
+- quiet: An incomplete restore of a former namespace of that name
+  ask: Namespace//r
+  objects: {Namespace//r: {metadata: {creationTimestamp: "2026-01-02T00:00:00Z"}}, NamespaceRestore.ironclad.io//first: *incomplete}
 - quiet: A restore that has changed nothing
   ask: Namespace//r
   objects: {Namespace//r: {}, VolumeRestore.ironclad.io/r/first: {status: {phase: Finished, conditions: [
