@@ -32,6 +32,12 @@ pub(crate) fn trials() -> Vec<Trial> {
         host::trial("backup_schedule_uploads_to_s3_and_reports_failures", schedule_uploads)
             .requires("rclone", rclone().exists()),
         host::trial("drill_backup_restore_and_reset_survive_being_killed", survives_kills),
+        // The volume controller runs only in a cluster with a node.
+        host::trial_unless_missing(
+            &host::missing_prerequisites(),
+            "root_node_reports_an_incomplete_restore",
+            reports_incomplete_restore,
+        ),
     ]
 }
 
@@ -115,6 +121,56 @@ fn restores_unless_damaged() -> anyhow::Result<()> {
     let stranger = start_cluster(&[])?;
     stranger.run_cli(&["down"])?;
     expect_error(stranger.run_cli(&["restore", &file]), "belongs to another cluster")
+}
+
+/// Only local volumes are backed up.
+const VOLUME_WITHOUT_BACKUP: &str = "{apiVersion: v1, kind: PersistentVolume, metadata: {name: share},
+  spec: {nfs: {server: 192.0.2.1, path: /}, accessModes: [ReadWriteMany], capacity: {storage: 1Gi}}}";
+const CLAIM_WITHOUT_BACKUP: &str = "{apiVersion: v1, kind: PersistentVolumeClaim,
+  metadata: {namespace: default, name: files},
+  spec: {volumeName: share, storageClassName: '', accessModes: [ReadWriteMany], resources: {requests: {storage: 1Gi}}}}";
+
+fn reports_incomplete_restore() -> anyhow::Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let manifest = path_in(&scratch, "manifest.yaml");
+    let cluster = Cluster::with_node()?;
+    cluster.up()?;
+
+    let run = |line: &str| cluster.run_cli(&Vec::from_iter(line.split(' ')));
+    let apply = |text: &str| {
+        fs::write(&manifest, text)?;
+        cluster.run_cli(&["apply", "-f", &manifest])
+    };
+    let why = || {
+        let mut command = Command::new(binary_path("ironclad")?);
+        command.args(["why", "-n", "default", "--data-dir"]).arg(cluster.dir());
+        anyhow::Ok(String::from_utf8(command.output()?.stdout)?)
+    };
+
+    apply(VOLUME_WITHOUT_BACKUP)?;
+    apply(CLAIM_WITHOUT_BACKUP)?;
+    run("wait pvc/files --for jsonpath={.status.phase}=Bound")?;
+    let created = run("backup create -n default")?;
+    let point = created.split(['/', ' ']).nth(1).context("no recovery point is named")?;
+
+    run("delete pvc/files")?;
+    run("wait pv/share --for jsonpath={.status.phase}=Released")?;
+    expect_error(run("backup restore -n default"), "files has no backup")?;
+
+    // These find the claim that the first attempt has created.
+    expect_error(run("backup restore -n default"), "files has no backup")?;
+    run("delete pv/share")?;
+    expect_error(run("backup restore -n default"), "files has no backup")?;
+    ensure!(why()?.contains("The last restore of namespace default is incomplete"));
+
+    run("backup create -n default")?;
+    expect_error(run("backup restore -n default"), "an earlier restore was incomplete")?;
+
+    apply(VOLUME_WITHOUT_BACKUP)?;
+    run(&format!("backup restore -n default --from {point}"))?;
+    run("backup restore -n default")?;
+    ensure!(!why()?.contains("is incomplete"));
+    Ok(())
 }
 
 fn revives_no_grant() -> anyhow::Result<()> {

@@ -275,10 +275,9 @@ async fn lacks_data(cluster: &Cluster, object: &Value, is_new: bool) -> anyhow::
     let claim = cluster
         .find::<PersistentVolumeClaim>(text(&metadata["namespace"]), text(&metadata["name"]))
         .await?;
-    match claim.and_then(|claim| claim.spec?.volume_name) {
-        Some(volume) => Ok(cluster.find::<PersistentVolume>("", &volume).await?.is_none()),
-        None => Ok(false),
-    }
+    let Some(name) = claim.and_then(|claim| claim.spec?.volume_name) else { return Ok(false) };
+    let Some(volume) = cluster.find::<PersistentVolume>("", &name).await? else { return Ok(true) };
+    Ok(volume.status.and_then(|status| status.phase).as_deref() == Some("Released"))
 }
 
 /// Like [`create_missing`], for the workloads of the namespace that was `saved`. Pod Security rejects only
