@@ -129,7 +129,7 @@ impl NamespaceRestoreSpec {
     }
 }
 
-/// Returns whether a restore of objects has left something out, and no later one has taken its place.
+/// Returns whether a restore of objects has left something out, and has not been repeated.
 /// The recovery points that were taken since then lack that too.
 #[must_use]
 pub fn is_left_incomplete(spec: &NamespaceRestoreSpec, status: &RestoreStatus) -> bool {
@@ -212,7 +212,7 @@ pub struct RestoreStatus {
     pub volumes: Vec<RestoredVolume>,
     /// What was created, kept or left out.
     pub notes: Vec<String>,
-    /// If it was incomplete, the name of the next restore of the namespace's objects.
+    /// If it was incomplete, the name of the restore that has repeated it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub superseded_by: Option<String>,
     /// Complete: all is restored. Failed: it will not be. Stalled: a step is being repeated.

@@ -16,6 +16,9 @@ use crate::passwords::{self, Password};
 use crate::repository::Repository;
 use crate::restores::request::Restore;
 
+/// How many points of a namespace its incomplete restores can keep from expiring.
+const MAX_UNFINISHED_POINTS: usize = 3;
+
 /// A prune is expensive to repeat.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(30);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
@@ -41,12 +44,15 @@ pub(super) fn find_step(
 ) -> anyhow::Result<Option<Step>> {
     let volumes =
         Vec::from_iter(volumes.iter().filter(|volume| volume.claim.namespace == namespace));
-    let restores = Restore::cached(&backups.requests);
+    let mut restores = Restore::cached(&backups.requests);
+    restores.sort_by_key(Restore::created_at);
     let is_read =
         restores.iter().any(|restore| restore.is_running() && restore.spec.namespace == namespace);
-    let incomplete = restores.iter().filter(|restore| restore.is_left_incomplete());
-    let unfinished_points =
-        Vec::from_iter(incomplete.filter_map(|restore| restore.status.recovery_point.as_deref()));
+    let unfinished_points = restores
+        .iter()
+        .filter(|restore| restore.spec.namespace == namespace && restore.is_left_incomplete())
+        .filter_map(|restore| restore.status.recovery_point.as_deref());
+    let unfinished_points = Vec::from_iter(unfinished_points.take(MAX_UNFINISHED_POINTS));
 
     let upkeep = Upkeep {
         namespace,

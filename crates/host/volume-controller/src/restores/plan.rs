@@ -98,7 +98,6 @@ impl<'a> Planner<'a> {
         plan.notes = self.notes();
 
         self.check_request(plan)?;
-        self.check_incomplete_restore(eligible.last().copied())?;
         check_newer_copies(&plan.copies)?;
         for (claim, choice) in &self.choices {
             self.check_history(claim, choice)?;
@@ -106,6 +105,14 @@ impl<'a> Planner<'a> {
         }
         for (claim, choice) in &self.choices {
             plan.volumes.extend(self.place(claim, choice)?);
+        }
+
+        // Volumes must get their newest data, so the older point can only come afterwards.
+        match eligible.last().and_then(|chosen| self.left_out_objects(chosen)) {
+            Some(warning) if plan.volumes.is_empty() => {
+                return Err(Cause::new(RestoreReason::Ambiguous, warning));
+            }
+            warning => plan.notes.extend(warning),
         }
         Ok(())
     }
@@ -380,35 +387,30 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// A point from after an incomplete restore lacks what that restore has left out.
-    fn check_incomplete_restore(&self, chosen: Option<&Point>) -> Result<(), Cause> {
+    /// Warns that a point from after an incomplete restore lacks what that restore has left out.
+    fn left_out_objects(&self, chosen: &Point) -> Option<String> {
         if self.is_point_chosen_by_user() || !self.options.has_objects() {
-            return Ok(());
+            return None;
         }
 
-        let Some(chosen) = chosen else { return Ok(()) };
-        let incomplete = self.survey.restores.iter().rfind(|other| {
+        let namespace = &self.restore.spec.namespace;
+        let incomplete = self.survey.restores.iter().filter(|other| {
             other.is_left_incomplete()
-                && other.target_namespace() == self.restore.spec.namespace
-                && other.created_at() <= chosen.created_at
+                && other.spec.namespace == *namespace
+                && other.target_namespace() == *namespace
         });
-        let Some(id) = incomplete.and_then(|other| other.status.recovery_point.as_ref()) else {
-            return Ok(());
-        };
-        if *id == chosen.id || self.tenant.foreign_points.iter().any(|found| found.point.id == *id)
-        {
-            return Ok(());
-        }
+        let is_foreign =
+            |id: &str| self.tenant.foreign_points.iter().any(|found| found.point.id == id);
+        let id = incomplete
+            .filter_map(|other| other.status.recovery_point.as_deref())
+            .find(|id| *id != chosen.id && !is_foreign(id))?;
 
-        let choices = match self.tenant.points.iter().find(|found| found.point.id == *id) {
-            Some(former) => format!("from {} to finish it", former.point.name),
-            None => "from an older point".to_owned(),
-        };
-        let message = format!(
-            "the last restore was incomplete, so the newest point may lack objects. Restore {choices}, or from {} for the newest",
+        let former = self.tenant.points.iter().find(|found| found.point.id == id);
+        let former = former.map_or("an older point", |found| &found.point.name);
+        Some(format!(
+            "an earlier restore was incomplete, so the point {} may lack objects. Once the claims have their data, restore from {former} without replacing it",
             chosen.name
-        );
-        Err(Cause::new(RestoreReason::Ambiguous, message))
+        ))
     }
 
     /// A rehearsal asks for the newest point, whatever it holds.
@@ -668,7 +670,7 @@ mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
     use super::*;
-    use crate::catalog::Catalog;
+    use crate::catalog::{Catalog, FileInfo, RepositoryState, VolumeBackup};
     use crate::restores::request::tests::finished;
 
     fn namespace(uid: &str) -> ObjectMeta {
@@ -679,9 +681,9 @@ mod tests {
         }
     }
 
-    /// The points are named for whether they were taken before or after the restore `earlier`.
+    /// The namespace has the points `before` and `after`, and a former tenant has `foreign`.
     fn survey(earlier: Restore) -> Survey {
-        let points = [("foreign", "former", -2), ("before", "own", -1), ("after", "own", 1)];
+        let points = [("foreign", "former", -3), ("before", "own", -2), ("after", "own", -1)];
         let points = points.map(|(name, tenant, second)| Point {
             id: name.to_owned(),
             name: name.to_owned(),
@@ -708,6 +710,7 @@ mod tests {
             (Incomplete, "lost", None, Some(Ambiguous)),
             (Incomplete, "before", Some("before"), None),
             (Incomplete, "before", Some("after"), None),
+            (Incomplete, "after", None, None),
             (Incomplete, "foreign", None, None),
             (Restored, "before", None, None),
         ] {
@@ -719,5 +722,28 @@ mod tests {
             let obstacle = plan(&restore, &survey(earlier)).obstacle;
             assert_eq!(obstacle.map(|cause| cause.reason), expected, "{point} {from:?}");
         }
+    }
+
+    #[test]
+    fn volumes_get_their_newest_data_despite_an_incomplete_restore() {
+        let mut earlier = finished("earlier", RestoreReason::Incomplete);
+        earlier.status.recovery_point = Some("before".to_owned());
+        let restore = Restore { spec: earlier.spec.clone(), ..Restore::default() };
+
+        let mut survey = survey(earlier);
+        survey.schedulable_nodes.push("n1".to_owned());
+        survey.nodes.by_node.insert("n1".to_owned(), Vec::new());
+
+        let mut backup = VolumeBackup { node: "n1".to_owned(), ..VolumeBackup::default() };
+        backup.claim.metadata.name = Some("data".to_owned());
+        Arc::make_mut(&mut survey.catalogs[0].points[2]).volumes.push(backup.clone());
+        let mut repository = RepositoryState::default();
+        repository.files.insert(format!("snapshots/{}", backup.snapshot), FileInfo::default());
+        survey.catalogs[0].repositories.insert(backup.repository, repository);
+
+        let plan = plan(&restore, &survey);
+        assert_eq!(plan.obstacle, None);
+        assert_eq!(plan.volumes[0].recovery_point.as_deref(), Some("after"));
+        assert!(plan.notes.last().unwrap().contains("restore from before"), "{:?}", plan.notes);
     }
 }

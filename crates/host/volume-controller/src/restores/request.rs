@@ -143,18 +143,22 @@ impl Restore {
         kinds::restore::is_left_incomplete(&self.spec, &self.status)
     }
 
-    /// Returns whether its result replaces that of an incomplete restore.
+    /// Returns whether it has repeated an incomplete restore, so that only its own result matters.
     pub(crate) fn supersedes(&self, other: &Self) -> bool {
-        let has_created_objects = self.spec.options.has_objects()
-            && self.status.outcome().is_some_and(|outcome| {
-                matches!(outcome.reason, RestoreReason::Restored | RestoreReason::Incomplete)
-            });
-
-        has_created_objects
-            && other.is_left_incomplete()
-            && !other.is_running()
+        let takes_over = match self.status.outcome().map(|outcome| outcome.reason) {
+            Some(RestoreReason::Restored) => true,
+            // A tenant could delete its restore, and with it the report of an administrator's.
+            Some(RestoreReason::Incomplete) => {
+                self.requester.is_none() || other.requester.is_some()
+            }
+            _ => false,
+        };
+        let is_repeat = self.spec.options.has_objects()
             && other.uid() != self.uid()
-            && other.target_namespace() == self.target_namespace()
+            && other.status.recovery_point == self.status.recovery_point
+            && other.target_namespace() == self.target_namespace();
+
+        takes_over && is_repeat && other.is_left_incomplete() && !other.is_running()
     }
 
     /// Returns the namespace that it writes to.
@@ -195,7 +199,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_a_restore_of_the_same_objects_supersedes_an_incomplete_one() {
+    fn only_a_repeat_supersedes_an_incomplete_restore() {
         let incomplete = finished("first", RestoreReason::Incomplete);
         assert!(!incomplete.supersedes(&incomplete));
 
@@ -214,5 +218,13 @@ pub(super) mod tests {
             };
             assert_eq!(next.supersedes(&incomplete), supersedes, "{reason:?} {spec}");
         }
+
+        let mut of_another_point = finished("next", RestoreReason::Restored);
+        of_another_point.status.recovery_point = Some("newer".to_owned());
+        assert!(!of_another_point.supersedes(&incomplete));
+
+        let mut of_a_tenant = finished("next", RestoreReason::Incomplete);
+        of_a_tenant.requester = Some(Requester::default());
+        assert!(!of_a_tenant.supersedes(&incomplete));
     }
 }
