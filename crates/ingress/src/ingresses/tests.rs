@@ -493,7 +493,7 @@ fn regular_expression_matches_the_decoded_path() {
         ("/u/.{4,}/x", "/u/%C3%A9/x", 1),
         ("/u/.{3}/x", "/u/a%2Fb/x", 2),
         ("/notes", "/notes/a%0Ab", 2),
-        ("/files/[a-z0-9%]+$", "/files/%C3%A9", 1),
+        ("/files/[a-z0-9%20]+$", "/files/%C3%A9", 1),
         ("/café/.{2}/x", "/caf%C3%A9/%C3%A9/x", 2),
         (r"/\<admin", "/%3Cadmin", 2),
         ("/admin$", "/admin%20", 1),

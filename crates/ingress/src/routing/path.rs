@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 
-use super::pattern::Pattern;
+use super::pattern::{Dialect, Pattern};
 
 /// With the bytes that are not ASCII, those that [`match_key`] cannot take as they are.
 const ESCAPED_IN_PATH: &AsciiSet = &CONTROLS.add(b'%');
@@ -113,7 +113,7 @@ pub(crate) fn exact_reading(pattern: &Pattern, key: &str) -> Option<Reading> {
     if pattern.is_match(&decoded) {
         return Some(Reading::Decoded(decoded));
     }
-    (pattern.matches_escapes && pattern.is_match(key)).then_some(Reading::Escaped)
+    (pattern.dialect == Dialect::Envoy && pattern.is_match(key)).then_some(Reading::Escaped)
 }
 
 /// Returns whether `pattern` matches a [`match_key`], even without an [`exact_reading`].
@@ -242,7 +242,6 @@ fn resolve_segments(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::routing::pattern::Dialect;
 
     #[test]
     fn paths_are_normalized() {

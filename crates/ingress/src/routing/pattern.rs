@@ -20,8 +20,7 @@ pub(crate) enum Dialect {
 pub(crate) struct Pattern {
     source: String,
     regex: Regex,
-    /// Whether it is also tried on a path that still has its escapes.
-    pub(crate) matches_escapes: bool,
+    pub(crate) dialect: Dialect,
 }
 
 impl Pattern {
@@ -31,7 +30,7 @@ impl Pattern {
             return None;
         }
 
-        let regex = RegexBuilder::new(&translate(source, dialect))
+        let regex = RegexBuilder::new(&translate(source, dialect)?)
             .unicode(dialect == Dialect::Envoy)
             // Otherwise a rewrite would turn `/admin%0A` into a path that another rule protects.
             .dot_matches_new_line(dialect == Dialect::Nginx)
@@ -40,10 +39,7 @@ impl Pattern {
             .build()
             .ok()?;
 
-        // A path such as `/my%20files` must keep matching when its host gets `use-regex`.
-        let has_escape = percent_encoding::percent_decode_str(source).count() < source.len();
-        let matches_escapes = has_escape || dialect == Dialect::Envoy;
-        Some(Self { source: source.to_owned(), regex, matches_escapes })
+        Some(Self { source: source.to_owned(), regex, dialect })
     }
 
     /// Returns the text that the pattern was compiled from.
@@ -67,28 +63,74 @@ fn has_unicode_flag(source: &str) -> bool {
     groups.any(|group| group.chars().take_while(char::is_ascii_alphabetic).any(|flag| flag == 'u'))
 }
 
-/// Rewrites what the `regex` crate would read differently.
-fn translate(source: &str, dialect: Dialect) -> String {
+/// Rewrites what the `regex` crate would read differently. Returns `None` if that is not possible.
+fn translate(source: &str, dialect: Dialect) -> Option<String> {
+    let is_nginx = dialect == Dialect::Nginx;
     let mut translated = String::with_capacity(source.len());
-    let mut characters = source.chars();
+    let mut is_in_class = false;
+    let mut rest = source;
 
-    while let Some(first) = characters.next() {
-        let escaped = if first == '\\' { characters.next() } else { None };
-        match escaped.unwrap_or(first) {
+    while let Some((token, after)) = split_token(rest, is_in_class) {
+        rest = after;
+        let unescaped = token.strip_prefix('\\').unwrap_or(token);
+
+        match token {
             // Unicode classes would not fit, and those of PCRE and RE2 are ASCII too.
-            'w' if escaped.is_some() => translated.push_str("[[:word:]]"),
-            'd' if escaped.is_some() => translated.push_str("[[:digit:]]"),
-            // With a backslash, these would be word boundaries.
-            literal @ ('<' | '>') => translated.push(literal),
-            literal if !literal.is_ascii() && dialect == Dialect::Nginx => {
-                for byte in literal.encode_utf8(&mut [0; 4]).bytes() {
+            r"\w" => translated.push_str("[[:word:]]"),
+            r"\d" => translated.push_str("[[:digit:]]"),
+            r"\v" if is_nginx => translated.push_str(r"[\n-\r\x85]"),
+            // These would be word boundaries.
+            r"\<" | r"\>" => translated.push_str(unescaped),
+            // These would be nested classes and set operations.
+            "[" | "&" | "~" if is_in_class => translated.extend(["\\", token]),
+            "-" if is_in_class && rest.starts_with('-') => return None,
+            "[" | "[^" | "[]" | "[^]" | "]" => {
+                is_in_class = token != "]";
+                translated.push_str(token);
+            }
+            _ if is_nginx && !token.is_ascii() => {
+                for byte in unescaped.bytes() {
                     let _infallible = write!(translated, r"\x{byte:02X}");
                 }
             }
-            _ => translated.extend(std::iter::once(first).chain(escaped)),
+            // A path such as `/my%20files` must keep matching when its host gets `use-regex`.
+            _ if is_nginx && unescaped.len() > 1 && unescaped.starts_with('%') => {
+                // See `path::decode_within_segments`.
+                let is_slash = unescaped.eq_ignore_ascii_case("%2F");
+                let byte = if is_slash { "00" } else { &unescaped[1..] };
+                let _infallible = write!(translated, r"(?:\x{byte}|{unescaped})");
+            }
+            _ => translated.push_str(token),
         }
     }
-    translated
+    Some(translated)
+}
+
+/// Splits off a character with its backslash, or one of the longer units that [`translate`] needs:
+/// `[:alpha:]` within a class, and `%20` or the start of a class elsewhere.
+fn split_token(source: &str, is_in_class: bool) -> Option<(&str, &str)> {
+    let unescaped = source.strip_prefix('\\').filter(|rest| !rest.is_empty()).unwrap_or(source);
+    let first = unescaped.chars().next()?;
+    let backslash_bytes = source.len() - unescaped.len();
+
+    let length = match unescaped.as_bytes() {
+        [b'%', high, low, ..]
+            if !is_in_class && high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
+        {
+            3
+        }
+        _ if backslash_bytes > 0 => first.len_utf8(),
+        [b'[', b':', name @ ..] if is_in_class => {
+            let name_bytes =
+                name.iter().take_while(|byte| byte.is_ascii_lowercase() || **byte == b'^').count();
+            if name[name_bytes..].starts_with(b":]") { name_bytes + "[::]".len() } else { 1 }
+        }
+        // A bracket at the start of a class does not close it.
+        [b'[', b'^', b']', ..] if !is_in_class => 3,
+        [b'[', b'^' | b']', ..] if !is_in_class => 2,
+        _ => first.len_utf8(),
+    };
+    Some(source.split_at(backslash_bytes + length))
 }
 
 #[cfg(test)]
@@ -110,6 +152,19 @@ mod tests {
             (r"^\\w\d$", r"\w1", Some(true), Some(true)),
             (r"^\<a\>$", "<a>", Some(true), Some(true)),
             (r"^\\<$", r"\<", Some(true), Some(true)),
+            ("^[a-z&&0-9]+$", "a&1", Some(true), Some(true)),
+            ("^[a~~]+$", "~a", Some(true), Some(true)),
+            ("^[+--]$", "-", None, None),
+            ("^[a-z-]+--$", "a-b--", Some(true), Some(true)),
+            ("^[[:alpha:][0-9]]$", "a]", Some(true), Some(true)),
+            ("^[^]&&]&&$", "a&&", Some(true), Some(true)),
+            (r"^\[[a]$", "[a", Some(true), Some(true)),
+            (r"^\v$", "\n", Some(true), Some(false)),
+            (r"^a%20b\%C3%a9$", "a bé", Some(true), Some(false)),
+            ("^a%20b$", "a%20b", Some(true), Some(true)),
+            ("^[a%20]+$", "a a", Some(false), Some(false)),
+            ("^a%2fb$", "a\0b", Some(true), Some(false)),
+            ("a\\", "a", None, None),
         ] {
             let matches = [Dialect::Nginx, Dialect::Envoy]
                 .map(|dialect| Pattern::new(source, dialect).map(|pattern| pattern.is_match(text)));
