@@ -4,8 +4,11 @@ use std::rc::Rc;
 
 use k8s_openapi::api::core::v1::Namespace;
 use kinds::condition::find_true;
-use kinds::restore::{NamespaceRestoreSpec, RestorePhase, STALLED, is_left_incomplete};
-use kinds::{NamespaceRestore, VolumeRestore};
+use kinds::recovery_point::RecoveryPointSpec;
+use kinds::restore::{
+    NamespaceRestoreSpec, RestorePhase, RestoreStatus, STALLED, is_left_incomplete,
+};
+use kinds::{NamespaceRestore, RecoveryPoint, VolumeRestore};
 use shell::command;
 
 use super::conditions;
@@ -54,7 +57,7 @@ pub(super) fn current_finding(cluster: &Cluster, object: &Object) -> Option<Find
     let is_recreated = current.found().is_some_and(|current| {
         current.metadata.creation_timestamp > outcome.last_transition_time.0
     });
-    if is_gone || is_recreated {
+    if is_gone || (is_recreated && !has_point(cluster, namespace, &status)) {
         return None;
     }
 
@@ -71,6 +74,14 @@ pub(super) fn current_finding(cluster: &Cluster, object: &Object) -> Option<Find
             .fix("Remove that cause, and create what is missing from the same point", repeat);
     }
     Some(finding.fix("If you need nothing more, delete the restore", crate::command::delete(this)))
+}
+
+/// Returns whether a recreated namespace lists the point of a restore, which it does if it continues
+/// the one that was backed up.
+fn has_point(cluster: &Cluster, namespace: &str, status: &RestoreStatus) -> bool {
+    let points = cluster.list_if_allowed(&GroupKind::of::<RecoveryPoint>(), namespace);
+    let mut ids = points.iter().filter_map(|point| point.spec::<RecoveryPointSpec>().existing);
+    ids.any(|id| status.recovery_point.as_ref() == Some(&id))
 }
 
 /// Lists the `NamespaceRestore`s that write to a namespace.

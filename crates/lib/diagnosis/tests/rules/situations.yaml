@@ -490,6 +490,12 @@ situations:
 - quiet: An incomplete restore of a former namespace of that name
   ask: Namespace//r
   objects: {Namespace//r: {metadata: {creationTimestamp: "2026-01-02T00:00:00Z"}}, NamespaceRestore.ironclad.io//first: *incomplete}
+- alarm: RestoreIncomplete
+  ask: Namespace//r
+  objects:
+    Namespace//r: {metadata: {creationTimestamp: "2026-01-02T00:00:00Z"}}
+    NamespaceRestore.ironclad.io//first: *incomplete
+    RecoveryPoint.ironclad.io/r/restored-with-it: {spec: {existing: p1}}
 - quiet: A restore that has changed nothing
   ask: Namespace//r
   objects: {Namespace//r: {}, VolumeRestore.ironclad.io/r/first: {status: {phase: Finished, conditions: [
