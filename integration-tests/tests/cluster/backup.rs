@@ -164,7 +164,7 @@ fn reports_incomplete_restore() -> anyhow::Result<()> {
     ensure!(why()?.contains("The last restore of namespace default is incomplete"));
 
     run("backup create -n default")?;
-    expect_error(run("backup restore -n default"), "an earlier restore was incomplete")?;
+    expect_error(run("backup restore -n default"), "may lack objects")?;
 
     apply(VOLUME_WITHOUT_BACKUP)?;
     run(&format!("backup restore -n default --from {point}"))?;

@@ -14,10 +14,7 @@ use super::retention::{Step, Upkeep};
 use crate::catalog::{Catalog, CheckRecord, Point};
 use crate::passwords::{self, Password};
 use crate::repository::Repository;
-use crate::restores::request::Restore;
-
-/// How many points of a namespace its incomplete restores can keep from expiring.
-const MAX_UNFINISHED_POINTS: usize = 3;
+use crate::restores::request::{Restore, unfinished_points};
 
 /// A prune is expensive to repeat.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -44,15 +41,9 @@ pub(super) fn find_step(
 ) -> anyhow::Result<Option<Step>> {
     let volumes =
         Vec::from_iter(volumes.iter().filter(|volume| volume.claim.namespace == namespace));
-    let mut restores = Restore::cached(&backups.requests);
-    restores.sort_by_key(Restore::created_at);
+    let restores = Restore::cached(&backups.requests);
     let is_read =
         restores.iter().any(|restore| restore.is_running() && restore.spec.namespace == namespace);
-    let unfinished_points = restores
-        .iter()
-        .filter(|restore| restore.spec.namespace == namespace && restore.is_left_incomplete())
-        .filter_map(|restore| restore.status.recovery_point.as_deref());
-    let unfinished_points = Vec::from_iter(unfinished_points.take(MAX_UNFINISHED_POINTS));
 
     let upkeep = Upkeep {
         namespace,
@@ -62,7 +53,7 @@ pub(super) fn find_step(
             .map(|volume| (volume.name().to_owned(), volume.claim.name.clone()))
             .collect(),
         is_restoring: is_read || volumes.iter().any(|volume| crate::hold::is_held(volume)),
-        unfinished_points: &unfinished_points,
+        unfinished_points: &unfinished_points(&restores, namespace),
         cluster_id: &backups.cluster_id()?,
         key_id: &password.id(),
         config: &backups.config.backup,

@@ -401,14 +401,15 @@ impl<'a> Planner<'a> {
         });
         let is_foreign =
             |id: &str| self.tenant.foreign_points.iter().any(|found| found.point.id == id);
-        let id = incomplete
-            .filter_map(|other| other.status.recovery_point.as_deref())
-            .find(|id| *id != chosen.id && !is_foreign(id))?;
+        let (other, id) = incomplete
+            .filter_map(|other| Some((other, other.status.recovery_point.as_deref()?)))
+            .find(|(_, id)| *id != chosen.id && !is_foreign(id))?;
 
         let former = self.tenant.points.iter().find(|found| found.point.id == id);
         let former = former.map_or("an older point", |found| &found.point.name);
         Some(format!(
-            "an earlier restore was incomplete, so the point {} may lack objects. Once the claims have their data, restore from {former} without replacing it",
+            "the restore {} was incomplete, so the point {} may lack objects. Once the claims have their data, restore from {former}, and replace nothing. If you need nothing of it, delete that restore",
+            other.metadata.name.as_deref().unwrap_or_default(),
             chosen.name
         ))
     }

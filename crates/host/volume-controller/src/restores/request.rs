@@ -13,6 +13,9 @@ use crate::cluster::Cluster;
 /// How the ID starts under which a node keeps restored data until the switch. The UID follows.
 pub(super) const STAGING_PREFIX: &str = "pvc-restore-";
 
+/// How many points of a namespace its incomplete restores can keep from expiring.
+const MAX_UNFINISHED_POINTS: usize = 3;
+
 /// Why a restore has ended, or cannot start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Cause {
@@ -178,6 +181,25 @@ impl Restore {
     }
 }
 
+/// Returns the IDs of the points that the latest incomplete restores of a namespace still need.
+pub(crate) fn unfinished_points<'a>(restores: &'a [Restore], namespace: &str) -> Vec<&'a str> {
+    let mut incomplete = Vec::from_iter(
+        restores
+            .iter()
+            .filter(|restore| restore.spec.namespace == namespace && restore.is_left_incomplete()),
+    );
+    incomplete.sort_by_key(|restore| restore.created_at());
+
+    let mut points = Vec::new();
+    for id in incomplete.iter().rev().filter_map(|restore| restore.status.recovery_point.as_deref())
+    {
+        if points.len() < MAX_UNFINISHED_POINTS && !points.contains(&id) {
+            points.push(id);
+        }
+    }
+    points
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use kinds::Condition;
@@ -196,6 +218,18 @@ pub(super) mod tests {
         let outcome = Condition::new(type_, true, reason, "", Timestamp::UNIX_EPOCH);
         restore.status.conditions.push(outcome);
         restore
+    }
+
+    #[test]
+    fn only_the_points_of_the_latest_incomplete_restores_are_kept() {
+        let restores = ["a", "b", "c", "d", "d"].map(|point| {
+            let mut restore = finished(point, RestoreReason::Incomplete);
+            restore.status.recovery_point = Some(point.to_owned());
+            restore
+        });
+
+        assert_eq!(unfinished_points(&restores, "shop"), ["d", "c", "b"]);
+        assert!(unfinished_points(&restores, "other").is_empty());
     }
 
     #[test]
