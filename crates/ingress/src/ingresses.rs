@@ -690,7 +690,12 @@ impl<'a> Compiler<'a> {
         ingress: &ParsedIngress<'_>,
         written: &str,
     ) -> Result<PathMatch, RegexError> {
-        let pattern = format!("(?i)^(?:{written})");
+        // ingress-nginx anchors only the first alternative. The group is part of saved claims.
+        let pattern = if has_top_level_alternation(written) {
+            format!("(?i)^{written}")
+        } else {
+            format!("(?i)^(?:{written})")
+        };
         let regex =
             self.inputs.regex(&ingress.origin.namespace, pattern, written, Dialect::Nginx)?;
         Ok(PathMatch::regex(regex, path::rank_length(written)))

@@ -498,7 +498,8 @@ impl PathMatch {
                 length: path::rank_length(prefix),
             }),
             Self::Regex { regex, .. } => {
-                let written = regex.as_str().split_once("^(?:")?.1;
+                let anchored = regex.as_str().split_once('^')?.1;
+                let written = anchored.strip_prefix("(?:").unwrap_or(anchored);
                 let (literal, rest) =
                     written.split_at(written.find(|c| r"\.^$|()[?*+{".contains(c))?);
                 let is_optional = rest.starts_with(['?', '*', '{']);

@@ -352,9 +352,12 @@ fn host_name_stays_with_the_namespace_that_had_it_first() {
 #[test]
 fn regular_expression_takes_no_more_from_another_namespace_than_a_prefix() {
     let owner = json!({"rules": [rule("h", &[("Prefix", "/", "a"), ("Prefix", "/login", "bb")])]});
-    for (pattern, api_port) in
-        [("/api(/|$)(.*)", 4), ("/.*|aaaaaaaaaaaa", 1), ("/aaaaaaaaaaaa(x)|/.*", 1)]
-    {
+    for (pattern, api_port) in [
+        ("/api(/|$)(.*)", 4),
+        ("/.*|aaaaaaaaaaaa", 1),
+        ("/aaaaaaaaaaaa(x)|/.*", 1),
+        ("/api|login", 4),
+    ] {
         let rules = [rule("h", &[("ImplementationSpecific", pattern, "dddd")])];
         let other = json!({"namespace": "other", "annotations": nginx(&[("use-regex", "true")]), "rules": rules});
         let cluster = Cluster::new(&[owner.clone(), other]);
@@ -493,6 +496,8 @@ fn regular_expression_matches_the_decoded_path() {
         ("/u/.{4,}/x", "/u/%C3%A9/x", 1),
         ("/u/.{3}/x", "/u/a%2Fb/x", 2),
         ("/notes", "/notes/a%0Ab", 2),
+        (r"/admin|\.env$", "/app/.env", 2),
+        (r"/admin|\.env$", "/app/admin", 1),
         ("/files/[a-z0-9%20]+$", "/files/%C3%A9", 1),
         ("/café/.{2}/x", "/caf%C3%A9/%C3%A9/x", 2),
         (r"/\<admin", "/%3Cadmin", 2),

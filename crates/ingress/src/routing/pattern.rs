@@ -81,12 +81,16 @@ fn translate(source: &str, dialect: Dialect) -> Option<String> {
             r"\v" if is_nginx => translated.push_str(r"[\n-\r\x85]"),
             // These would be word boundaries.
             r"\<" | r"\>" => translated.push_str(unescaped),
+            // These are PCRE's word boundaries.
+            "[" if rest.starts_with(":<:]") || rest.starts_with(":>:]") => return None,
             // These would be nested classes and set operations.
             "[" | "&" | "~" if is_in_class => translated.extend(["\\", token]),
             "-" if is_in_class && rest.starts_with('-') => return None,
             "[" | "[^" | "[]" | "[^]" | "]" => {
                 is_in_class = token != "]";
-                translated.push_str(token);
+                // Without the backslash, a range could not start at a leading bracket.
+                let bracket = if is_in_class { r"\]" } else { "]" };
+                translated.push_str(&token.replace(']', bracket));
             }
             _ if is_nginx && !token.is_ascii() => {
                 for byte in unescaped.bytes() {
@@ -95,6 +99,11 @@ fn translate(source: &str, dialect: Dialect) -> Option<String> {
             }
             // A path such as `/my%20files` must keep matching when its host gets `use-regex`.
             _ if is_nginx && unescaped.len() > 1 && unescaped.starts_with('%') => {
+                // nginx would repeat only the last digit.
+                if rest.starts_with(['?', '*', '+', '{']) {
+                    return None;
+                }
+
                 // See `path::decode_within_segments`.
                 let is_slash = unescaped.eq_ignore_ascii_case("%2F");
                 let byte = if is_slash { "00" } else { &unescaped[1..] };
@@ -161,6 +170,9 @@ mod tests {
             (r"^\[[a]$", "[a", Some(true), Some(true)),
             (r"^\v$", "\n", Some(true), Some(false)),
             (r"^a%20b\%C3%a9$", "a bé", Some(true), Some(false)),
+            ("^a[[:>:]]", "a", None, None),
+            ("^[]-a]$", "_", Some(true), Some(true)),
+            ("^a%20?$", "a%2", None, Some(true)),
             ("^a%20b$", "a%20b", Some(true), Some(true)),
             ("^[a%20]+$", "a a", Some(false), Some(false)),
             ("^a%2fb$", "a\0b", Some(true), Some(false)),
