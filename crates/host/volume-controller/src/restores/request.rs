@@ -188,7 +188,9 @@ pub(crate) fn unfinished_points<'a>(restores: &'a [Restore], namespace: &str) ->
             .iter()
             .filter(|restore| restore.spec.namespace == namespace && restore.is_left_incomplete()),
     );
-    incomplete.sort_by_key(|restore| restore.created_at());
+    // A copy under another name must not displace what the namespace itself lacks.
+    incomplete
+        .sort_by_key(|restore| (restore.target_namespace() == namespace, restore.created_at()));
 
     let mut points = Vec::new();
     for id in incomplete.iter().rev().filter_map(|restore| restore.status.recovery_point.as_deref())
@@ -222,7 +224,7 @@ pub(super) mod tests {
 
     #[test]
     fn only_the_points_of_the_latest_incomplete_restores_are_kept() {
-        let restores = ["a", "b", "c", "d", "d"].map(|point| {
+        let mut restores = ["a", "b", "c", "d", "d"].map(|point| {
             let mut restore = finished(point, RestoreReason::Incomplete);
             restore.status.recovery_point = Some(point.to_owned());
             restore
@@ -230,6 +232,9 @@ pub(super) mod tests {
 
         assert_eq!(unfinished_points(&restores, "shop"), ["d", "c", "b"]);
         assert!(unfinished_points(&restores, "other").is_empty());
+
+        restores[1].spec.target_namespace = Some("copy".to_owned());
+        assert_eq!(unfinished_points(&restores, "shop"), ["d", "c", "a"]);
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub(super) fn current_finding(cluster: &Cluster, object: &Object) -> Option<Find
     let is_recreated = current.found().is_some_and(|current| {
         current.metadata.creation_timestamp > outcome.last_transition_time.0
     });
-    if is_gone || (is_recreated && !has_point(cluster, namespace, &status)) {
+    if is_gone || (is_recreated && !is_continued(cluster, namespace, &spec, &status)) {
         return None;
     }
 
@@ -76,12 +76,19 @@ pub(super) fn current_finding(cluster: &Cluster, object: &Object) -> Option<Find
     Some(finding.fix("If you need nothing more, delete the restore", crate::command::delete(this)))
 }
 
-/// Returns whether a recreated namespace lists the point of a restore, which it does if it continues
-/// the one that was backed up.
-fn has_point(cluster: &Cluster, namespace: &str, status: &RestoreStatus) -> bool {
+/// Returns whether a recreated namespace continues the one that a restore wrote to. It then lists
+/// the points of that one.
+fn is_continued(
+    cluster: &Cluster,
+    namespace: &str,
+    spec: &NamespaceRestoreSpec,
+    status: &RestoreStatus,
+) -> bool {
     let points = cluster.list_if_allowed(&GroupKind::of::<RecoveryPoint>(), namespace);
     let mut ids = points.iter().filter_map(|point| point.spec::<RecoveryPointSpec>().existing);
-    ids.any(|id| status.recovery_point.as_ref() == Some(&id))
+
+    // The point of a copy under another name is never listed there.
+    ids.any(|id| spec.namespace != namespace || status.recovery_point.as_ref() == Some(&id))
 }
 
 /// Lists the `NamespaceRestore`s that write to a namespace.

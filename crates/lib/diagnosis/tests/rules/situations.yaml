@@ -496,6 +496,14 @@ situations:
     Namespace//r: {metadata: {creationTimestamp: "2026-01-02T00:00:00Z"}}
     NamespaceRestore.ironclad.io//first: *incomplete
     RecoveryPoint.ironclad.io/r/restored-with-it: {spec: {existing: p1}}
+- alarm: RestoreIncomplete
+  never: --from
+  ask: Namespace//r
+  objects:
+    Namespace//r: {metadata: {creationTimestamp: "2026-01-02T00:00:00Z"}}
+    NamespaceRestore.ironclad.io//copy: {spec: {namespace: original, targetNamespace: r}, status: {recoveryPoint: p1, conditions: [
+      {type: Failed, status: "True", reason: Incomplete, lastTransitionTime: "2026-01-01T00:00:00Z"}]}}
+    RecoveryPoint.ironclad.io/r/restored-with-it: {spec: {existing: p2}}
 - quiet: A restore that has changed nothing
   ask: Namespace//r
   objects: {Namespace//r: {}, VolumeRestore.ironclad.io/r/first: {status: {phase: Finished, conditions: [
