@@ -10,6 +10,12 @@ newest_backup() { on "$1" ironclad backup list | grep -o 's3://.*tar.gz' | tail 
 bucket_kib() { du -sk "$SCRATCH/s3/bucket/lab/volumes" | cut -f1; }
 count_scheduled() { on n1 ironclad backup list | grep -c 'shop  *db  *scheduled'; }
 
+# has_expired ID: a listing that fails does not count. rclone fails to serve a file that is being replaced.
+has_expired() {
+    local listing
+    listing=$(on n1 ironclad backup list) && [[ $listing != *"$1"* ]]
+}
+
 # plain_restic ARGUMENT...: runs restic on the repository of the claim db, without Ironclad.
 plain_restic() {
     on n2 env AWS_ACCESS_KEY_ID=drill-id AWS_SECRET_ACCESS_KEY=drill-secret RESTIC_PASSWORD="$password" \
@@ -52,7 +58,7 @@ run on n1 ironclad config set backup.s3.url=s3://bucket/lab backup.s3.endpoint=h
 eventually prints 1 count_scheduled
 run on n1 ironclad backup list
 first_id=$(on n1 ironclad backup list | awk '$3 == "db" {print $5; exit}')
-eventually fails prints "$first_id" on n1 ironclad backup list
+eventually has_expired "$first_id"
 run on n1 ironclad config unset backup.interval_s backup.keep
 prints '^[23]$' count_scheduled
 size=$(bucket_kib)
