@@ -877,6 +877,16 @@ fn has_top_level_alternation(pattern: &str) -> bool {
     false
 }
 
+/// Removes what a quantifier after `literal` may apply to: an escape such as `%20`, or a character.
+fn before_quantified(literal: &str) -> &str {
+    match literal.as_bytes() {
+        [.., b'%', high, low] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
+            &literal[..literal.len() - "%20".len()]
+        }
+        _ => literal.strip_suffix(|_: char| true).unwrap_or_default(),
+    }
+}
+
 /// Matches the paths that ingress-nginx could match with `path`. It matches `ImplementationSpecific`
 /// paths as text, and accepts regular expressions.
 fn loose_match(path: &str, syntax: PathSyntax) -> PathMatch {
@@ -885,9 +895,8 @@ fn loose_match(path: &str, syntax: PathSyntax) -> PathMatch {
         None if syntax == PathSyntax::Prefix => return PathMatch::prefix(path),
         None => path,
         Some(_) if has_top_level_alternation(path) => "",
-        // A quantifier applies to the character before it.
         Some(end) if path[end..].starts_with(['*', '+', '?', '{']) => {
-            path[..end].strip_suffix(|_: char| true).unwrap_or_default()
+            before_quantified(&path[..end])
         }
         Some(end) => &path[..end],
     };

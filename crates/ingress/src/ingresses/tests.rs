@@ -448,6 +448,12 @@ fn regular_expression_without_its_access_control_denies_all_that_it_matches() {
         (r"/admin\Q(\E|/internal", "/internal", DENIED),
         ("/admin(?#(a)|/internal", "/internal", DENIED),
         ("/admin(?!s|x)", "/shop", 1),
+        ("/my%20?files", "/my%20files", DENIED),
+        ("/my%20?files", "/myfiles", DENIED),
+        ("/caf%C3%A9?/x", "/caf%C3%A9/x", DENIED),
+        ("/a(?x)[ b]", "/a%20", DENIED),
+        ("/a{ 2}", "/a{%202}", DENIED),
+        (r"/a\b{start}", "/a{start}", DENIED),
     ] {
         let rules = [rule("h", &[("ImplementationSpecific", pattern, "bb")])];
         let cluster =
@@ -553,7 +559,13 @@ fn request_is_rejected_if_a_regular_expression_matches_it_only_inexactly() {
     let open = json!({"rules": [rule("h", &[("Prefix", "/", "a")])]});
     let annotations = nginx(&[("rewrite-target", "/$1")]);
 
-    for (pattern, path) in [(r"/api/(\w+)$", "/api/admin%0A"), ("/u/a/.{3}/x", "/u/a%2Fb;c/x")] {
+    for (pattern, path) in [
+        (r"/api/(\w+)$", "/api/admin%0A"),
+        ("/u/a/.{3}/x", "/u/a%2Fb;c/x"),
+        // nginx gives these to the next rule, which may be protected.
+        (r"/docs/(.*)\.css", "/docs/a/private%0A.css"),
+        (r"/docs/(.*)\.css$", "/docs/a.css%0A/private/b.css"),
+    ] {
         let rules = [rule("h", &[("ImplementationSpecific", pattern, "bb")])];
         let cluster =
             Cluster::new(&[open.clone(), json!({"annotations": annotations, "rules": rules})]);

@@ -110,7 +110,7 @@ pub(crate) fn exact_reading(pattern: &Pattern, key: &str) -> Option<Reading> {
     }
 
     let decoded = decode_within_segments(key);
-    if pattern.is_match(&decoded) {
+    if pattern.is_exact_match(&decoded) {
         return Some(Reading::Decoded(decoded));
     }
     (pattern.dialect == Dialect::Envoy && pattern.is_match(key)).then_some(Reading::Escaped)

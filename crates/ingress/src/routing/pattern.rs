@@ -1,6 +1,7 @@
 //! The regular expressions of paths, headers and query parameters.
 
 use std::fmt::Write as _;
+use std::sync::OnceLock;
 
 use regex::bytes::{Regex, RegexBuilder};
 
@@ -20,26 +21,25 @@ pub(crate) enum Dialect {
 pub(crate) struct Pattern {
     source: String,
     regex: Regex,
+    /// The same with a dot that matches no newline. Few requests have one, so it is compiled late.
+    single_line: OnceLock<Option<Regex>>,
     pub(crate) dialect: Dialect,
 }
 
 impl Pattern {
     /// Returns `None` if `source` is invalid or too large.
     pub(crate) fn new(source: &str, dialect: Dialect) -> Option<Self> {
-        if dialect == Dialect::Nginx && has_unicode_flag(source) {
+        if dialect == Dialect::Nginx && has_incompatible_flag(source) {
             return None;
         }
 
-        let regex = RegexBuilder::new(&translate(source, dialect)?)
-            .unicode(dialect == Dialect::Envoy)
+        let regex = builder(&translate(source, dialect)?, dialect)
             // Otherwise a rewrite would turn `/admin%0A` into a path that another rule protects.
             .dot_matches_new_line(dialect == Dialect::Nginx)
-            .size_limit(REGEX_BYTES_MAX)
-            .dfa_size_limit(REGEX_BYTES_MAX)
             .build()
             .ok()?;
 
-        Some(Self { source: source.to_owned(), regex, dialect })
+        Some(Self { source: source.to_owned(), regex, single_line: OnceLock::new(), dialect })
     }
 
     /// Returns the text that the pattern was compiled from.
@@ -51,16 +51,38 @@ impl Pattern {
         self.regex.is_match(text.as_ref())
     }
 
+    /// Returns whether `text` matches without a dot that matches a newline, as nginx demands.
+    pub(crate) fn is_exact_match(&self, text: &[u8]) -> bool {
+        if !text.contains(&b'\n') {
+            return self.is_match(text);
+        }
+
+        let compile = || builder(self.regex.as_str(), self.dialect).build().ok();
+        self.single_line.get_or_init(compile).as_ref().is_some_and(|regex| regex.is_match(text))
+    }
+
     /// Returns what a group matches in `text`. It is `None` if either of them does not match.
     pub(crate) fn group<'a>(&self, text: &'a [u8], group: usize) -> Option<&'a [u8]> {
         Some(self.regex.captures(text)?.get(group)?.as_bytes())
     }
 }
 
+fn builder(translated: &str, dialect: Dialect) -> RegexBuilder {
+    let mut builder = RegexBuilder::new(translated);
+    builder
+        .unicode(dialect == Dialect::Envoy)
+        .size_limit(REGEX_BYTES_MAX)
+        .dfa_size_limit(REGEX_BYTES_MAX);
+    builder
+}
+
 /// PCRE has no flag `u`, and the bytes that [`translate`] writes would become characters under it.
-fn has_unicode_flag(source: &str) -> bool {
+/// Under `x`, the `regex` crate ignores spaces within classes too.
+fn has_incompatible_flag(source: &str) -> bool {
     let mut groups = source.split("(?").skip(1);
-    groups.any(|group| group.chars().take_while(char::is_ascii_alphabetic).any(|flag| flag == 'u'))
+    groups.any(|group| {
+        group.chars().take_while(char::is_ascii_alphabetic).any(|flag| matches!(flag, 'u' | 'x'))
+    })
 }
 
 /// Rewrites what the `regex` crate would read differently. Returns `None` if that is not possible.
@@ -83,6 +105,13 @@ fn translate(source: &str, dialect: Dialect) -> Option<String> {
             r"\<" | r"\>" => translated.push_str(unescaped),
             // These are PCRE's word boundaries.
             "[" if rest.starts_with(":<:]") || rest.starts_with(":>:]") => return None,
+            // PCRE reads the braces of `\b{start}` and `a{ 2}` as text.
+            r"\b" if rest.starts_with('{') => return None,
+            "{" if !is_in_class
+                && rest.chars().take_while(|next| *next != '}').any(char::is_whitespace) =>
+            {
+                return None;
+            }
             // These would be nested classes and set operations.
             "[" | "&" | "~" if is_in_class => translated.extend(["\\", token]),
             "-" if is_in_class && rest.starts_with('-') => return None,
