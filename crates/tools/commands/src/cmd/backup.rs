@@ -118,10 +118,14 @@ pub async fn create(args: &CreateArgs) -> anyhow::Result<()> {
 
     let name = Key::from_meta(&point.metadata).name;
     outln!("recoverypoint/{name} created");
+
+    let clock = Clock::system();
+    let started = clock.monotonic();
     let mut progress = PointProgress::default();
     while point.is_outstanding() {
         point = poll(async || client.get(namespace, &name).await).await?;
         progress.show(&point);
+        progress.explain_delay(&point, clock.monotonic() - started);
     }
     ensure!(point.status.phase == PointPhase::Complete, "{namespace} is not backed up completely");
     Ok(())
@@ -183,6 +187,14 @@ impl PointProgress {
         if !text.is_empty() && self.0.get(namespace) != Some(&text) {
             outln!("{text}");
             self.0.insert(namespace.to_owned(), text);
+        }
+    }
+
+    /// A point has no time limit, because it may be queued behind long backups.
+    fn explain_delay(&mut self, point: &RecoveryPoint, waited: Duration) {
+        if point.status.phase == PointPhase::Pending && waited > START_PATIENCE {
+            let text = "waiting for other backups or the volume controller. See 'ironclad status'";
+            self.print_once("", text.to_owned());
         }
     }
 
@@ -273,4 +285,25 @@ pub async fn rehearse(args: &RehearseArgs) -> anyhow::Result<()> {
         ..NamespaceRestoreSpec::default()
     };
     RequestedRestore::as_administrator(&session.client, &spec).await?.follow().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_says_when_it_has_not_started() {
+        for (phase, waited, is_reported) in [
+            (PointPhase::Pending, START_PATIENCE / 2, false),
+            (PointPhase::Pending, START_PATIENCE * 2, true),
+            (PointPhase::Running, START_PATIENCE * 2, false),
+        ] {
+            let mut point = RecoveryPoint::default();
+            point.status.phase = phase;
+
+            let mut progress = PointProgress::default();
+            progress.explain_delay(&point, waited);
+            assert_eq!(!progress.0.is_empty(), is_reported, "{phase:?} {waited:?}");
+        }
+    }
 }
