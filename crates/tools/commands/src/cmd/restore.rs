@@ -256,7 +256,9 @@ impl RequestedRestore {
                 bail!("{message}. With --replace, that data goes to the trash")
             }
             RestoreReason::Ambiguous => {
-                bail!("{message}. See --from, --replace and --skip-companions. Nothing was changed")
+                bail!(
+                    "{message}. --from names a point, and --help lists the other choices. Nothing was changed"
+                )
             }
             _ => ensure!(outcome.type_ == COMPLETE, "{message}"),
         }
