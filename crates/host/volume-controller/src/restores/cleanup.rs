@@ -44,6 +44,24 @@ pub(crate) async fn run(
         let _repeated_by_the_next_pass = cluster.nodes().discard(request).await;
     }
 
+    for restore in expired(restores, now) {
+        restore.delete(cluster).await?;
+    }
+
+    for ClusterRecoveryPoint { metadata, status, .. } in cluster.list("").await? {
+        let is_old =
+            metadata.creation_timestamp.as_ref().is_some_and(|time| now > time.0 + RETENTION * 7);
+        if is_old && status.phase.is_finished() && metadata.generate_name.is_some() {
+            cluster.delete::<ClusterRecoveryPoint>(&metadata).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns those of `restores`, which are oldest first, whose objects are no longer needed.
+fn expired(restores: &[Restore], now: Timestamp) -> Vec<&Restore> {
+    let mut expired = Vec::new();
+
     // `status` shows the last rehearsal of each namespace.
     let mut rehearsed = BTreeSet::new();
     for restore in restores.iter().rev().filter(|restore| !restore.is_running()) {
@@ -55,16 +73,44 @@ pub(crate) async fn run(
             && restore.metadata.generate_name.is_some()
             && now > restore.phase_time() + retention
         {
-            restore.delete(cluster).await?;
+            expired.push(restore);
         }
     }
+    expired
+}
 
-    for ClusterRecoveryPoint { metadata, status, .. } in cluster.list("").await? {
-        let is_old =
-            metadata.creation_timestamp.as_ref().is_some_and(|time| now > time.0 + RETENTION * 7);
-        if is_old && status.phase.is_finished() && metadata.generate_name.is_some() {
-            cluster.delete::<ClusterRecoveryPoint>(&metadata).await?;
+#[cfg(test)]
+mod tests {
+    use kinds::restore::RestoreReason::{Incomplete, Restored};
+
+    use super::super::request::tests::finished;
+    use super::*;
+
+    #[test]
+    fn incomplete_restore_stays_for_a_month_and_others_for_a_day() {
+        let mut restores = [
+            finished("restored", Restored),
+            finished("incomplete", Incomplete),
+            finished("old-rehearsal", Restored),
+            finished("last-rehearsal", Restored),
+            finished("fixed-name", Restored),
+        ];
+        for restore in &mut restores {
+            restore.spec.rehearsal = restore.uid().ends_with("rehearsal");
+            if restore.uid() != "fixed-name" {
+                restore.metadata.generate_name = Some("restore-".to_owned());
+            }
+        }
+
+        for (hours, expected) in [
+            (23, &[][..]),
+            (25, &["old-rehearsal", "restored"]),
+            (29 * 24, &["old-rehearsal", "restored"]),
+            (31 * 24, &["old-rehearsal", "incomplete", "restored"]),
+        ] {
+            let now = Timestamp::UNIX_EPOCH + SignedDuration::from_hours(hours);
+            let uids = Vec::from_iter(expired(&restores, now).into_iter().map(Restore::uid));
+            assert_eq!(uids, expected, "after {hours} hours");
         }
     }
-    Ok(())
 }
