@@ -877,14 +877,9 @@ fn has_top_level_alternation(pattern: &str) -> bool {
     false
 }
 
-/// Removes what a quantifier after `literal` may apply to: an escape such as `%20`, or a character.
-fn before_quantified(literal: &str) -> &str {
-    match literal.as_bytes() {
-        [.., b'%', high, low] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
-            &literal[..literal.len() - "%20".len()]
-        }
-        _ => literal.strip_suffix(|_: char| true).unwrap_or_default(),
-    }
+/// In a pattern, `%20` matches a space or those three characters, so no one prefix covers it.
+fn before_escapes(literal: &str) -> &str {
+    literal.split_once('%').map_or(literal, |(before, _)| before)
 }
 
 /// Matches the paths that ingress-nginx could match with `path`. It matches `ImplementationSpecific`
@@ -895,10 +890,13 @@ fn loose_match(path: &str, syntax: PathSyntax) -> PathMatch {
         None if syntax == PathSyntax::Prefix => return PathMatch::prefix(path),
         None => path,
         Some(_) if has_top_level_alternation(path) => "",
-        Some(end) if path[end..].starts_with(['*', '+', '?', '{']) => {
-            before_quantified(&path[..end])
+        // A quantifier applies to the character before it, also across a comment.
+        Some(end)
+            if path[end..].starts_with(['*', '+', '?', '{']) || path[end..].starts_with("(?#") =>
+        {
+            before_escapes(path[..end].strip_suffix(|_: char| true).unwrap_or_default())
         }
-        Some(end) => &path[..end],
+        Some(end) => before_escapes(&path[..end]),
     };
 
     let length = path::rank_length(path);

@@ -304,15 +304,19 @@ impl Port {
         let key = path::match_key(request.path);
         let rule = self.find_by_key(request, &key);
 
-        if let Some(PathMatch::Regex { regex, .. }) = rule.map(|rule| &rule.path)
-            && key.contains('%')
-            && path::exact_reading(regex, &key).is_none()
-        {
+        let is_inexact = |key: &str| match rule.map(|rule| &rule.path) {
+            Some(PathMatch::Regex { regex, .. }) => {
+                key.contains('%') && path::exact_reading(regex, key).is_none()
+            }
+            _ => false,
+        };
+        if is_inexact(&key) {
             return Err(PathError::InexactMatch);
         }
 
         match path::lenient_key(&key)? {
             Some(lenient) if !self.leads_to(request, &lenient, rule) => Err(PathError::Ambiguous),
+            Some(lenient) if is_inexact(&lenient) => Err(PathError::InexactMatch),
             _ => Ok(rule),
         }
     }

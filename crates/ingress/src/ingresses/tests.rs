@@ -451,6 +451,8 @@ fn regular_expression_without_its_access_control_denies_all_that_it_matches() {
         ("/my%20?files", "/my%20files", DENIED),
         ("/my%20?files", "/myfiles", DENIED),
         ("/caf%C3%A9?/x", "/caf%C3%A9/x", DENIED),
+        ("/admins(?#c)?/a", "/admin/a", DENIED),
+        ("/a%20b/(?!x)", "/a%2520b/y", DENIED),
         ("/a(?x)[ b]", "/a%20", DENIED),
         ("/a{ 2}", "/a{%202}", DENIED),
         (r"/a\b{start}", "/a{start}", DENIED),
@@ -565,6 +567,7 @@ fn request_is_rejected_if_a_regular_expression_matches_it_only_inexactly() {
         // nginx gives these to the next rule, which may be protected.
         (r"/docs/(.*)\.css", "/docs/a/private%0A.css"),
         (r"/docs/(.*)\.css$", "/docs/a.css%0A/private/b.css"),
+        (r"/docs/[^/]+/.*\.css", "/docs/a%2Fb%0A/c.css"),
     ] {
         let rules = [rule("h", &[("ImplementationSpecific", pattern, "bb")])];
         let cluster =

@@ -29,10 +29,6 @@ pub(crate) struct Pattern {
 impl Pattern {
     /// Returns `None` if `source` is invalid or too large.
     pub(crate) fn new(source: &str, dialect: Dialect) -> Option<Self> {
-        if dialect == Dialect::Nginx && has_incompatible_flag(source) {
-            return None;
-        }
-
         let regex = builder(&translate(source, dialect)?, dialect)
             // Otherwise a rewrite would turn `/admin%0A` into a path that another rule protects.
             .dot_matches_new_line(dialect == Dialect::Nginx)
@@ -78,11 +74,9 @@ fn builder(translated: &str, dialect: Dialect) -> RegexBuilder {
 
 /// PCRE has no flag `u`, and the bytes that [`translate`] writes would become characters under it.
 /// Under `x`, the `regex` crate ignores spaces within classes too.
-fn has_incompatible_flag(source: &str) -> bool {
-    let mut groups = source.split("(?").skip(1);
-    groups.any(|group| {
-        group.chars().take_while(char::is_ascii_alphabetic).any(|flag| matches!(flag, 'u' | 'x'))
-    })
+fn starts_with_incompatible_flag(group: &str) -> bool {
+    let Some(flags) = group.strip_prefix('?') else { return false };
+    flags.chars().take_while(char::is_ascii_alphabetic).any(|flag| matches!(flag, 'u' | 'x'))
 }
 
 /// Rewrites what the `regex` crate would read differently. Returns `None` if that is not possible.
@@ -101,6 +95,7 @@ fn translate(source: &str, dialect: Dialect) -> Option<String> {
             r"\w" => translated.push_str("[[:word:]]"),
             r"\d" => translated.push_str("[[:digit:]]"),
             r"\v" if is_nginx => translated.push_str(r"[\n-\r\x85]"),
+            "(" if is_nginx && !is_in_class && starts_with_incompatible_flag(rest) => return None,
             // These would be word boundaries.
             r"\<" | r"\>" => translated.push_str(unescaped),
             // These are PCRE's word boundaries.
@@ -184,6 +179,7 @@ mod tests {
             ("^café?$", "caf", Some(false), Some(true)),
             ("(?i)^é$", "É", Some(false), Some(true)),
             ("(?iu)^é$", "é", None, Some(true)),
+            (r"^f\(?index$", "findex", Some(true), Some(true)),
             (r"^\é$", "é", Some(true), None),
             ("^[а-я]+$", "да", Some(true), Some(true)),
             (r"^[\w-]+$", "é", Some(false), Some(false)),
