@@ -498,12 +498,10 @@ fn conflict_over_an_ingress_port_is_reported_while_it_lasts() {
 }
 
 #[test]
-fn tenant_with_backups_is_told_that_restores_were_not_checked() {
-    let mut cluster =
+fn tenant_is_told_that_restores_were_not_checked() {
+    let cluster =
         FakeCluster { forbidden_kinds: vec!["NamespaceRestore"], ..FakeCluster::default() };
-    assert!(diagnosis::list_problems(&cluster, "shop", NOW).unchecked.is_empty());
 
-    cluster.add("RecoveryPoint.ironclad.io/shop/scheduled", json!({}));
     let report = diagnosis::list_problems(&cluster, "shop", NOW);
     assert_eq!(report.unchecked, ["NamespaceRestores: forbidden"]);
 }

@@ -93,15 +93,8 @@ fn is_continued(
 
 /// Lists the `NamespaceRestore`s that write to a namespace.
 pub(super) fn of_administrators(cluster: &Cluster, namespace: &str) -> Vec<Rc<Object>> {
-    // Tenants may not list them. Those with backups are told that this was not checked.
-    let kind = GroupKind::of::<NamespaceRestore>();
-    let points = cluster.list_if_allowed(&GroupKind::of::<RecoveryPoint>(), namespace);
-    let mut restores = if points.is_empty() {
-        cluster.list_if_allowed(&kind, "")
-    } else {
-        cluster.list_kind(&kind, "").unwrap_or_default()
-    };
-
+    // Tenants may not list them, and are told that this was not checked.
+    let mut restores = cluster.list::<NamespaceRestore>("").unwrap_or_default();
     restores.retain(|restore| {
         restore.spec::<NamespaceRestoreSpec>().written_namespace() == Some(namespace)
     });
