@@ -120,6 +120,8 @@ impl Drop for SystemdHost {
     fn drop(&mut self) {
         let _already_exited = self.unshare.kill().and_then(|()| self.unshare.wait());
 
+        self.cgroups.iter().for_each(|cgroup| thaw(cgroup));
+
         // A cgroup is busy until the kernel has killed its last process.
         for cgroup in &self.cgroups {
             let arguments = [&cgroup.to_string_lossy(), "-depth", "-type", "d", "-delete"];
@@ -128,6 +130,14 @@ impl Drop for SystemdHost {
                 eprintln!("{error:#}");
             }
         }
+    }
+}
+
+/// In cgroup v1, a frozen process cannot be killed. A backup may just have paused a pod.
+fn thaw(cgroup: &Path) {
+    let states = host::output("find", &[&cgroup.to_string_lossy(), "-name", "freezer.state"]);
+    for state in states.unwrap_or_default().lines() {
+        let _removed_meanwhile = std::fs::write(state, "THAWED");
     }
 }
 
