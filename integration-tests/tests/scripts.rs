@@ -1,5 +1,5 @@
-//! Tests the decisions of `deploy/quickstart.sh` and `deploy/test.sh`. Each test is the function
-//! of the same name in `scripts/check.sh`.
+//! Tests the decisions of `deploy/quickstart.sh` and `deploy/test.sh`, and the drills' helpers.
+//! Each test is the function of the same name in `scripts/check.sh`.
 
 use std::process::Command;
 
@@ -43,4 +43,5 @@ shell_tests! {
     gate_summary_says_why_a_test_failed,
     full_tier_builds_the_old_release_for_each_test_that_needs_it,
     fetch_repeats_only_when_the_pin_changes,
+    drill_checks_of_output_reject_a_failed_command,
 }

@@ -62,7 +62,7 @@ eventually prints 'permission to delete' kubectl get volumerestore denied
 prints 'moves to the trash' kubectl get volumerestore denied -o 'jsonpath={.status.notes}'
 
 follow n1 "Nothing is lost yet"
-fails prints rehears kubectl get namespaces --field-selector status.phase=Active >/dev/null
+omits rehears kubectl get namespaces --field-selector status.phase=Active
 
 good=$(date --utc +%FT%TZ)
 sql 'drop table pgbench_history'

@@ -28,6 +28,13 @@ prints() {
     echo "expected /$1/ from '${*:2}', got: $output" && return 1
 }
 
+# omits REGEX COMMAND...: checks that a command succeeds, and that no line of its output matches.
+omits() {
+    local output
+    output=$("${@:2}") && ! grep -Eq -- "$1" <<<"$output" && return 0
+    echo "expected '${*:2}' to succeed without /$1/, got: $output" && return 1
+}
+
 # field RESOURCE JSONPATH: prints a field of an object.
 field() {
     ironclad get "$1" -o "jsonpath={$2}"

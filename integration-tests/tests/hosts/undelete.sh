@@ -72,12 +72,12 @@ create_claim first small 200Mi && start_database first && connect first
 kubectl delete statefulset/first pvc/first
 eventually prints 'shop +first' trash
 create_claim second small 200Mi && start_database second && connect second
-fails prints 'shop +first' trash
+omits 'shop +first' trash
 prints 'shop +db +n1' trash
 
 echo "# the trash is emptied on request, and with the other volumes by a purge"
 prints 'shop/db: deleted' on n1 ironclad volume empty-trash -n shop db
-fails prints 'shop +db +n1' trash
+omits 'shop +db +n1' trash
 prints 'trash-pvc-' on n1 ls /var/lib/ironclad/local-path
 run on n1 check_no_problem_is_open
 run on n1 ironclad uninstall --purge --delete-volumes

@@ -156,7 +156,7 @@ check_reboot() {
     local boot_id
     boot_id=$(field node/vm .status.nodeInfo.bootID)
     on_vm systemd-run --quiet --on-active=1 systemctl reboot
-    eventually fails prints "$boot_id" field node/vm .status.nodeInfo.bootID
+    eventually omits "$boot_id" field node/vm .status.nodeInfo.bootID
 
     eventually prints 1 field pod/web '.status.containerStatuses[0].restartCount'
     eventually prints 'pod: web' fetch 10.83.0.1:30001

@@ -108,7 +108,7 @@ rotate_keys() {
 
     key=$(field node/n1 .metadata.annotations | sed 's/.*"key\\":\\"\([^\\]*\).*/\1/; s/+/./g')
     kubectl annotate node n1 ironclad.io/rotate-wireguard-key=1
-    eventually fails prints "$key|nextKey" field node/n1 .metadata.annotations
+    eventually omits "$key|nextKey" field node/n1 .metadata.annotations
 }
 
 check_capture() {

@@ -275,7 +275,7 @@ YAML
     kubectl delete networkpolicy web
 }
 
-has_rotated() { [ "$(key_of "$1")" != "$2" ] && fails prints nextKey state_of "$1"; }
+has_rotated() { [ "$(key_of "$1")" != "$2" ] && omits nextKey state_of "$1"; }
 
 rotate_keys() {
     local -A old

@@ -245,5 +245,13 @@ fetch_repeats_only_when_the_pin_changes() {
   [ "$(grep -c ^download calls)" -eq 2 ]
 }
 
+drill_checks_of_output_reject_a_failed_command() {
+  local steps="source $repo/integration-tests/tests/hosts/steps.sh"
+  run 0 bash -c "$steps; prints one echo one; omits two echo one"
+  run 1 bash -c "$steps; omits one echo one"
+  run 1 bash -c "$steps; omits two false"
+  run 1 bash -c "$steps; prints one sh -c 'echo one; false'"
+}
+
 create_host
 "$1"
