@@ -27,6 +27,14 @@ const VM_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Indexes the kernel modules, which are copied in just before the VM boots, and starts systemd.
 const VM_INIT: &str = "#!/bin/sh\nmount -t proc proc /proc; /sbin/depmod; exec /sbin/init\n";
 
+/// Starts a process, and freezes it in cgroup v1 or v2.
+const FREEZE_A_PROCESS: &str = "
+    systemd-run --quiet --unit=paused --service-type=exec sleep infinity
+    [ -d /sys/fs/cgroup/freezer ] || exec systemctl freeze paused
+    mkdir /sys/fs/cgroup/freezer/paused && cd /sys/fs/cgroup/freezer/paused
+    systemctl show --value --property=MainPID paused >cgroup.procs
+    echo FROZEN >freezer.state";
+
 /// The scenarios that every layout must pass, after the step that installs it.
 const UPGRADE: &str = "serve_page start_probes upgrade restart stop_probes uninstall";
 const CHANGES: &str = "serve_page start_probes reject_bad_file revert_failed_change survive_crash \
@@ -66,6 +74,7 @@ pub(crate) fn trials() -> Vec<Trial> {
                 run_in_namespaces(&format!("install_one_process {KEYS}"))
             }),
             ("root_services_on_several_hosts_fail_over", several_hosts::fail_over),
+            ("root_test_host_with_a_frozen_cgroup_is_removed", removes_frozen_cgroup),
         ],
     );
 
@@ -96,6 +105,23 @@ fn run_in_namespaces(steps: &str) -> anyhow::Result<()> {
     add_test_files(root.path())?;
 
     run_steps(&SystemdHost::boot(root, None)?, steps)
+}
+
+/// A drill may end while a backup has paused a pod.
+fn removes_frozen_cgroup() -> anyhow::Result<()> {
+    let root = systemd::debian_root()?;
+    let cgroup_name = format!("*{}", root.path().file_name().unwrap_or_default().display());
+    let cgroups =
+        || host::output("find", &["/sys/fs/cgroup", "-ignore_readdir_race", "-name", &cgroup_name]);
+
+    let booted = SystemdHost::boot(root, None)?;
+    ensure!(booted.command("sh")?.args(["-ec", FREEZE_A_PROCESS]).status()?.success());
+    ensure!(!cgroups()?.trim().is_empty(), "the host has no cgroups");
+
+    drop(booted);
+    let left = cgroups()?;
+    ensure!(left.trim().is_empty(), "these cgroups are left: {left}");
+    Ok(())
 }
 
 /// Runs functions of `check.sh`, separated by spaces.
