@@ -164,7 +164,9 @@ fn reports_incomplete_restore() -> anyhow::Result<()> {
     ensure!(why()?.contains("The last restore of namespace default is incomplete"));
 
     run("backup create -n default")?;
-    expect_error(run("backup restore -n default"), "may lack objects")?;
+    let ambiguous = run("backup restore -n default");
+    ensure!(!format!("{ambiguous:?}").contains("--replace"), "{ambiguous:?}");
+    expect_error(ambiguous, "may lack objects")?;
 
     apply(VOLUME_WITHOUT_BACKUP)?;
     run(&format!("backup restore -n default --from {point}"))?;
