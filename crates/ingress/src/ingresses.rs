@@ -596,7 +596,12 @@ impl<'a> Compiler<'a> {
             };
             for entry in paths {
                 let key = PathKey::new(host, entry);
-                self.claim_path(key, origin, entry);
+                if ingress.path_syntax(entry, &policy) == PathSyntax::Regex {
+                    // `/admin/` and `/admin` are two patterns.
+                    self.claim_path(PathKey { path: written_path(entry), ..key }, origin, entry);
+                } else {
+                    self.claim_path(key, origin, entry);
+                }
 
                 let route =
                     self.route(ingress, &entry.backend, variant(written_path(entry)), &mut routes);
@@ -698,7 +703,12 @@ impl<'a> Compiler<'a> {
         };
         let regex =
             self.inputs.regex(&ingress.origin.namespace, pattern, written, Dialect::Nginx)?;
-        Ok(PathMatch::regex(regex, path::rank_length(written)))
+        Ok(PathMatch::Regex {
+            regex,
+            prefix: String::new(),
+            length: path::rank_length(written),
+            location: Some(written.into()),
+        })
     }
 
     /// Returns what to deny in place of a path that cannot be served. `own` is what this controller
@@ -899,6 +909,9 @@ fn loose_match(path: &str, syntax: PathSyntax) -> PathMatch {
         Some(end) => before_escapes(&path[..end]),
     };
 
-    let length = path::rank_length(path);
-    PathMatch::LoosePrefix { prefix: path::match_key(literal).into_owned(), length }
+    PathMatch::LoosePrefix {
+        prefix: path::match_key(literal).into_owned(),
+        length: path::rank_length(path),
+        location: (syntax == PathSyntax::Regex).then(|| path.into()),
+    }
 }

@@ -135,8 +135,8 @@ pub(crate) struct Port {
 struct VirtualHost {
     /// Best match first.
     rules: Vec<Arc<Rule>>,
-    /// For each namespace with a [confined](PathMatch::confined) pattern, all its rules as they were
-    /// written, best match first.
+    /// For each namespace with a [confined](PathMatch::confined) pattern or a
+    /// [location](PathMatch::location), all its rules as they were written, best match first.
     written_rules: BTreeMap<Arc<str>, Vec<Arc<Rule>>>,
     /// The namespace that owns the host name, on the ports that all namespaces share.
     owner: Option<Arc<str>>,
@@ -212,12 +212,14 @@ pub(crate) enum PathMatch {
     LoosePrefix {
         prefix: String,
         length: usize,
+        location: Option<Arc<str>>,
     },
     /// It ranks like a path of `length`, and matches only paths that start with `prefix`, in any case.
     Regex {
         regex: Arc<Pattern>,
         prefix: String,
         length: usize,
+        location: Option<Arc<str>>,
     },
     /// Matches any path that no other rule of the host does.
     Fallback,
@@ -335,8 +337,8 @@ impl Port {
             return Some(found);
         }
 
-        // Confinement only decides which namespace gets a request. Among that namespace's own rules,
-        // a pattern keeps its rank, or an open prefix would get the requests that it protects.
+        // That only decides which namespace gets a request. Among that namespace's own rules, a
+        // pattern ranks as in ingress-nginx, or an open rule would get the requests that it protects.
         let request = RouteQuery { only_namespace: Some(namespace), ..request };
         self.first_match(request, key, |host| {
             host.written_rules.get(namespace).unwrap_or(&host.rules)
@@ -490,7 +492,7 @@ impl PathMatch {
     }
 
     pub(crate) fn regex(regex: Arc<Pattern>, length: usize) -> Self {
-        Self::Regex { regex, prefix: String::new(), length }
+        Self::Regex { regex, prefix: String::new(), length, location: None }
     }
 
     /// Returns a pattern for a host of another namespace. It takes no more from that namespace than a
@@ -500,6 +502,7 @@ impl PathMatch {
             Self::LoosePrefix { prefix, .. } => Some(Self::LoosePrefix {
                 prefix: prefix.clone(),
                 length: path::rank_length(prefix),
+                location: None,
             }),
             Self::Regex { regex, .. } => {
                 let anchored = regex.as_str().split_once('^')?.1;
@@ -510,9 +513,30 @@ impl PathMatch {
                 let prefix = literal.strip_suffix(|_: char| is_optional).unwrap_or(literal);
                 let prefix = path::match_key(prefix).into_owned();
                 let length = path::rank_length(&prefix);
-                Some(Self::Regex { regex: regex.clone(), prefix, length })
+                Some(Self::Regex { regex: regex.clone(), prefix, length, location: None })
             }
             _ => None,
+        }
+    }
+
+    /// Returns the path as it was written, if ingress-nginx would turn it into a `location ~*`.
+    fn location(&self) -> Option<&str> {
+        match self {
+            Self::LoosePrefix { location, .. } | Self::Regex { location, .. } => {
+                location.as_deref()
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the length in bytes that it ranks by, or `None` if it ranks last.
+    fn rank_length(&self) -> Option<usize> {
+        match self {
+            Self::Exact(key) | Self::Prefix(key) | Self::TextPrefix(key) => {
+                Some(path::rank_length(key))
+            }
+            Self::LoosePrefix { length, .. } | Self::Regex { length, .. } => Some(*length),
+            Self::Fallback => None,
         }
     }
 
@@ -558,19 +582,33 @@ impl Rule {
             || self.route.filters.iter().any(filter::Filter::restricts_access)
     }
 
+    /// Returns a key by which the best match among the rules of one namespace sorts first.
+    ///
+    /// ingress-nginx writes the longest location first, trailing slashes included. Of two with the
+    /// same length, it writes the later in the alphabet first, so `/logs` beats `/(.*)`.
+    fn rank_within_namespace(&self) -> impl Ord + use<> {
+        let text = match (self.path.location(), &self.path) {
+            // Like the prefix `/`, it has the length zero.
+            (Some("/"), _) => "",
+            (Some(location), _) => location,
+            (
+                None,
+                PathMatch::Prefix(prefix)
+                | PathMatch::TextPrefix(prefix)
+                | PathMatch::LoosePrefix { prefix, .. },
+            ) => prefix.trim_end_matches('/'),
+            (None, _) => "",
+        };
+        let trailing_slashes = text.len() - text.trim_end_matches('/').len();
+        let length = self.path.rank_length().map(|length| length + trailing_slashes);
+
+        let is_exact = matches!(self.path, PathMatch::Exact(_));
+        (Reverse((is_exact, length, text.to_owned())), self.rank(Standing::Holder))
+    }
+
     /// Returns a key by which the best match sorts first.
     fn rank(&self, standing: Standing) -> impl Ord + use<> {
-        let length = match &self.path {
-            PathMatch::Exact(key) | PathMatch::Prefix(key) | PathMatch::TextPrefix(key) => {
-                Some(path::rank_length(key))
-            }
-            PathMatch::LoosePrefix { length, .. } | PathMatch::Regex { length, .. } => {
-                Some(*length)
-            }
-            PathMatch::Fallback => None,
-        };
-
-        let path = (matches!(self.path, PathMatch::Exact(_)), length);
+        let path = (matches!(self.path, PathMatch::Exact(_)), self.path.rank_length());
 
         // The conditions of a canary must not take a path from an older Ingress.
         let ranked = if self.route.origin.is_ingress() { &[][..] } else { &self.conditions[..] };

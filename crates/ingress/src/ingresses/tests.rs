@@ -604,3 +604,35 @@ fn paths_with_escapes_rank_by_their_decoded_length() {
         assert_eq!(cluster.lookup("h", &format!("{DOCUMENTS}/c")), Some(4), "{path}");
     }
 }
+
+#[test]
+fn patterns_rank_as_in_ingress_nginx_whichever_is_older() {
+    let served = nginx(&[("use-regex", "true")]);
+    let broken = nginx(&[("auth-type", "basic"), ("auth-secret", "missing")]);
+    let ingress = |annotations: &Value, path, service| json!({"annotations": annotations, "rules": [rule("h", &[("Prefix", path, service)])]});
+
+    for (loser, winner, path) in [
+        // A trailing slash counts.
+        ("/api/(.*)", "/api/user/", "/api/user/x"),
+        ("/.*", "/db/", "/db/x"),
+        ("/admin", "/admin/", "/admin/x"),
+        // Of the same length, the later in the alphabet wins.
+        ("/(.*)", "/logs", "/logs"),
+        ("/api/(.*)", "/api/keys", "/api/keys"),
+        ("/ADMIN", "/[a-z]", "/admin"),
+    ] {
+        for (annotations, expected) in [(&served, 2), (&json!({}), 2), (&broken, DENIED)] {
+            let mut ingresses = [ingress(&served, loser, "a"), ingress(annotations, winner, "bb")];
+            for _ in 0..2 {
+                let cluster = Cluster::new(&ingresses);
+                assert_eq!(cluster.lookup("h", path), Some(expected), "{ingresses:?}");
+                assert!(!cluster.reasons("ns", 1).contains(&"PathConflict"), "{ingresses:?}");
+                ingresses.reverse();
+            }
+        }
+    }
+
+    let cluster = Cluster::new(&[ingress(&served, "/a/", "a"), ingress(&served, "/a/", "bb")]);
+    assert_eq!(cluster.lookup("h", "/a/"), Some(1));
+    assert_eq!(cluster.reasons("ns", 1), ["PathConflict"]);
+}

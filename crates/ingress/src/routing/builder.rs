@@ -365,7 +365,7 @@ impl TableBuilder {
                 VirtualHost { owner, is_reserved, is_for_ingress, ..VirtualHost::default() }
             });
             let confined = rule.path.confined().filter(|_| !host.is_owned_by(&rule.scope.origin));
-            if confined.is_some() {
+            if confined.is_some() || rule.path.location().is_some() {
                 host.written_rules.entry(rule.route.origin.namespace.clone()).or_default();
             }
 
@@ -395,7 +395,7 @@ impl TableBuilder {
     /// Fills [`VirtualHost::written_rules`]. `written` has each admitted rule before its confinement.
     fn rank_written_rules(&mut self, admitted: &[(Claim, PendingRule)], written: Vec<Arc<Rule>>) {
         let mut ranked = Vec::from_iter(admitted.iter().map(|(_, pending)| pending).zip(written));
-        ranked.sort_by_cached_key(|(_, rule)| rule.rank(Standing::Holder));
+        ranked.sort_by_cached_key(|(_, rule)| rule.rank_within_namespace());
 
         for (PendingRule { socket, hostname, .. }, rule) in ranked {
             let Some(port) = self.ports.get_mut(socket) else { continue };

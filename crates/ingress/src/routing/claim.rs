@@ -44,7 +44,8 @@ impl Claim {
             PathMatch::Exact(path) => format!("exact {path}"),
             PathMatch::Prefix(prefix) | PathMatch::TextPrefix(prefix) => start(prefix),
             // A confined pattern competes with the plain prefix.
-            PathMatch::LoosePrefix { prefix, length } | PathMatch::Regex { prefix, length, .. }
+            PathMatch::LoosePrefix { prefix, length, .. }
+            | PathMatch::Regex { prefix, length, .. }
                 if *length == super::path::rank_length(prefix) =>
             {
                 start(prefix)
