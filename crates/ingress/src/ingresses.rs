@@ -863,7 +863,8 @@ fn service_port(backend: &IngressBackend) -> Option<(&str, PortRef<'_>)> {
 /// Returns whether a regular expression may have a `|` outside all groups. It may be in PCRE's syntax.
 fn has_top_level_alternation(pattern: &str) -> bool {
     // After each of these, a parenthesis or a bracket can be a literal.
-    const QUOTING_SYNTAX: [&str; 9] = [r"\Q", r"\E", r"\c", "#", "(*", "(?C", "[]", "[^]", "[:"];
+    const QUOTING_SYNTAX: [&str; 10] =
+        [r"\\", r"\Q", r"\E", r"\c", "#", "(*", "(?C", "[]", "[^]", "[:"];
     if QUOTING_SYNTAX.iter().any(|syntax| pattern.contains(syntax)) {
         return pattern.contains('|');
     }
@@ -892,6 +893,13 @@ fn before_escapes(literal: &str) -> &str {
     literal.split_once('%').map_or(literal, |(before, _)| before)
 }
 
+/// A quantifier applies to the character before it, also across a comment or an empty quotation.
+fn may_start_with_quantifier(rest: &str) -> bool {
+    rest.starts_with(['*', '+', '?', '{'])
+        || rest.starts_with("(?#")
+        || rest.trim_start_matches('\\').starts_with(['E', 'Q'])
+}
+
 /// Matches the paths that ingress-nginx could match with `path`. It matches `ImplementationSpecific`
 /// paths as text, and accepts regular expressions.
 fn loose_match(path: &str, syntax: PathSyntax) -> PathMatch {
@@ -900,10 +908,7 @@ fn loose_match(path: &str, syntax: PathSyntax) -> PathMatch {
         None if syntax == PathSyntax::Prefix => return PathMatch::prefix(path),
         None => path,
         Some(_) if has_top_level_alternation(path) => "",
-        // A quantifier applies to the character before it, also across a comment.
-        Some(end)
-            if path[end..].starts_with(['*', '+', '?', '{']) || path[end..].starts_with("(?#") =>
-        {
+        Some(end) if may_start_with_quantifier(&path[end..]) => {
             before_escapes(path[..end].strip_suffix(|_: char| true).unwrap_or_default())
         }
         Some(end) => before_escapes(&path[..end]),

@@ -137,7 +137,7 @@ pub(crate) enum DataError {
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum RegexError {
     #[error(
-        "{0:?} is not a regular expression in RE2 syntax, or is too large. Look-around, spaces in braces and -- in a class are not supported. In an Ingress, nor are Unicode syntax, the flag x and a quantifier after %XX"
+        "{0:?} is not a regular expression in RE2 syntax, or is too large. Look-around, spaces in braces and -- in a class are not supported. In an Ingress, nor are Unicode syntax, the flag x, possessive quantifiers, two backslashes in a row and a quantifier after %XX"
     )]
     Invalid(String),
     #[error("the namespace has more than {NAMESPACE_REGEXES_MAX} regular expressions")]

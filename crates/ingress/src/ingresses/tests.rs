@@ -452,6 +452,10 @@ fn regular_expression_without_its_access_control_denies_all_that_it_matches() {
         ("/my%20?files", "/myfiles", DENIED),
         ("/caf%C3%A9?/x", "/caf%C3%A9/x", DENIED),
         ("/admins(?#c)?/a", "/admin/a", DENIED),
+        (r"/ab\E?c", "/ac", DENIED),
+        (r"/ab\Q\E?c", "/ac", DENIED),
+        (r"/a\\.b", "/a.b", DENIED),
+        (r"/a\\(|/internal", "/internal", DENIED),
         ("/a%20b/(?!x)", "/a%2520b/y", DENIED),
         ("/a(?x)[ b]", "/a%20", DENIED),
         ("/a{ 2}", "/a{%202}", DENIED),
@@ -564,6 +568,8 @@ fn request_is_rejected_if_a_regular_expression_matches_it_only_inexactly() {
     for (pattern, path) in [
         (r"/api/(\w+)$", "/api/admin%0A"),
         ("/u/a/.{3}/x", "/u/a%2Fb;c/x"),
+        ("/a/b;c$", "/a%2F%2Fb;c"),
+        ("/a/b;c$", "/a%2F.%2Fb;c"),
         // nginx gives these to the next rule, which may be protected.
         (r"/docs/(.*)\.css", "/docs/a/private%0A.css"),
         (r"/docs/(.*)\.css$", "/docs/a.css%0A/private/b.css"),

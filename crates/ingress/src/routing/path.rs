@@ -118,8 +118,8 @@ pub(crate) fn exact_reading(pattern: &Pattern, key: &str) -> Option<Reading> {
 
 /// Returns whether `pattern` matches a [`match_key`], even without an [`exact_reading`].
 ///
-/// nginx decodes `%2F` too, and its `$` also matches before a final newline. A pattern of characters
-/// matches invalid UTF-8 only once that is replaced.
+/// nginx decodes `%2F` too before it merges slashes, and its `$` also matches before a final newline.
+/// A pattern of characters matches invalid UTF-8 only once that is replaced.
 pub(crate) fn is_match(pattern: &Pattern, key: &str) -> bool {
     if !key.contains('%') {
         return pattern.is_match(key);
@@ -131,9 +131,11 @@ pub(crate) fn is_match(pattern: &Pattern, key: &str) -> bool {
             || pattern.is_match(line)
             || pattern.is_match(&*String::from_utf8_lossy(line))
     };
+    let as_in_nginx = || percent_decode_str(&resolve_segments(&key.replace("%2F", "/"))).collect();
+
     exact_reading(pattern, key).is_some()
         || matches_inexactly(decode_within_segments(key))
-        || (key.contains("%2F") && matches_inexactly(percent_decode_str(key).collect()))
+        || (key.contains("%2F") && matches_inexactly(as_in_nginx()))
 }
 
 /// Returns what a group of `pattern` matches in a [`match_key`], as a part of such a key.

@@ -96,6 +96,17 @@ fn translate(source: &str, dialect: Dialect) -> Option<String> {
             r"\d" => translated.push_str("[[:digit:]]"),
             r"\v" if is_nginx => translated.push_str(r"[\n-\r\x85]"),
             "(" if is_nginx && !is_in_class && starts_with_incompatible_flag(rest) => return None,
+            // nginx's configuration parser halves these, unless ingress-nginx has doubled them.
+            r"\\" if is_nginx => return None,
+            // A possessive quantifier would be a repeated one.
+            "?" | "*" | "+" if is_nginx && !is_in_class && rest.starts_with('+') => return None,
+            "{" if is_nginx
+                && !is_in_class
+                && !translated.ends_with(r"\x")
+                && rest.split_once('}').is_some_and(|(_, after)| after.starts_with('+')) =>
+            {
+                return None;
+            }
             // These would be word boundaries.
             r"\<" | r"\>" => translated.push_str(unescaped),
             // These are PCRE's word boundaries.
@@ -183,9 +194,12 @@ mod tests {
             (r"^\é$", "é", Some(true), None),
             ("^[а-я]+$", "да", Some(true), Some(true)),
             (r"^[\w-]+$", "é", Some(false), Some(false)),
-            (r"^\\w\d$", r"\w1", Some(true), Some(true)),
+            (r"^\\w\d$", r"\w1", None, Some(true)),
+            ("^a++a$", "aaa", None, Some(true)),
+            ("^a{1,2}+a$", "aa", None, Some(true)),
+            (r"^\++[*+]\x{61}+$", "++*aa", Some(true), Some(true)),
             (r"^\<a\>$", "<a>", Some(true), Some(true)),
-            (r"^\\<$", r"\<", Some(true), Some(true)),
+            (r"^\\<$", r"\<", None, Some(true)),
             ("^[a-z&&0-9]+$", "a&1", Some(true), Some(true)),
             ("^[a~~]+$", "~a", Some(true), Some(true)),
             ("^[+--]$", "-", None, None),
