@@ -153,6 +153,12 @@ fn reports_incomplete_restore() -> anyhow::Result<()> {
     let created = run("backup create -n default")?;
     let point = created.split(['/', ' ']).nth(1).context("no recovery point is named")?;
 
+    // The claim of a copy waits for the volume of its original.
+    for _ in 0..2 {
+        expect_error(run("backup restore -n default --to copy"), "files has no backup")?;
+    }
+    run("delete -n copy pvc/files")?;
+
     run("delete pvc/files")?;
     run("wait pv/share --for jsonpath={.status.phase}=Released")?;
     expect_error(run("backup restore -n default"), "files has no backup")?;

@@ -277,7 +277,20 @@ async fn lacks_data(cluster: &Cluster, object: &Value, is_new: bool) -> anyhow::
         .await?;
     let Some(name) = claim.and_then(|claim| claim.spec?.volume_name) else { return Ok(false) };
     let Some(volume) = cluster.find::<PersistentVolume>("", &name).await? else { return Ok(true) };
-    Ok(volume.status.and_then(|status| status.phase).as_deref() == Some("Released"))
+    Ok(!can_bind(&volume, text(&metadata["namespace"]), text(&metadata["name"])))
+}
+
+/// Returns whether a claim has `volume`, or may still get it. The claim of a copy under another
+/// name waits for the volume of its original.
+fn can_bind(volume: &PersistentVolume, namespace: &str, claim_name: &str) -> bool {
+    let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
+    let holder = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+
+    phase != Some("Released")
+        && holder.is_none_or(|holder| {
+            holder.namespace.as_deref() == Some(namespace)
+                && holder.name.as_deref() == Some(claim_name)
+        })
 }
 
 /// Like [`create_missing`], for the workloads of the namespace that was `saved`. Pod Security rejects only
@@ -467,5 +480,20 @@ mod tests {
         ];
         let copy = json!(prepare(stored, "shop", "copy")).to_string();
         assert!(!copy.contains("shop") && copy.contains("internal/copy/web"), "{copy}");
+    }
+
+    #[test]
+    fn claim_cannot_bind_the_volume_of_another_claim() {
+        for (phase, holder, expected) in [
+            ("Bound", json!({"namespace": "copy", "name": "db"}), true),
+            ("Available", json!(null), true),
+            ("Released", json!({"namespace": "copy", "name": "db"}), false),
+            ("Bound", json!({"namespace": "shop", "name": "db"}), false),
+            ("Bound", json!({"namespace": "copy", "name": "other"}), false),
+        ] {
+            let volume = json!({"spec": {"claimRef": holder}, "status": {"phase": phase}});
+            let volume = serde_json::from_value(volume).unwrap();
+            assert_eq!(can_bind(&volume, "copy", "db"), expected, "{phase} {holder}");
+        }
     }
 }
