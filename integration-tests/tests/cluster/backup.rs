@@ -17,6 +17,14 @@ use testkit::wait::eventually;
 /// At how many evenly spaced moments each command is killed.
 const KILL_POINTS: u32 = 12;
 
+const SERVICE_ACCOUNT_BINDING: &str = "
+{apiVersion: v1, kind: Namespace, metadata: {name: shop}}
+---
+{apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {namespace: shop, name: ci},
+ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: admin},
+ subjects: [{kind: ServiceAccount, namespace: shop, name: ci}]}
+";
+
 const S3_KEY_ID: &str = "backups";
 const S3_SECRET: &str = "s3-secret-of-the-test";
 
@@ -37,6 +45,11 @@ pub(crate) fn trials() -> Vec<Trial> {
             &host::missing_prerequisites(),
             "root_node_reports_an_incomplete_restore",
             reports_incomplete_restore,
+        ),
+        host::trial_unless_missing(
+            &host::missing_prerequisites(),
+            "root_node_restore_gives_a_deployer_no_former_binding",
+            revives_no_binding_for_a_deployer,
         ),
     ]
 }
@@ -179,6 +192,25 @@ fn reports_incomplete_restore() -> anyhow::Result<()> {
     run("backup restore -n default")?;
     ensure!(!why()?.contains("is incomplete"));
     Ok(())
+}
+
+fn revives_no_binding_for_a_deployer() -> anyhow::Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let manifest = path_in(&scratch, "binding.yaml");
+    fs::write(&manifest, SERVICE_ACCOUNT_BINDING)?;
+    let cluster = Cluster::with_node()?;
+    cluster.up()?;
+    let run = |line: &str| cluster.run_cli(&Vec::from_iter(line.split(' ')));
+
+    cluster.run_cli(&["apply", "-f", &manifest])?;
+    run("backup create -n shop")?;
+    run("delete -n shop rolebinding/ci")?;
+    ensure!(run("backup restore -n shop")?.contains("rolebinding/ci created"));
+
+    run("delete -n shop rolebinding/ci")?;
+    run(&format!("access grant ann --role deployer -n shop --server {}", cluster.address()))?;
+    ensure!(run("backup restore -n shop")?.contains("rolebinding/ci is left out"));
+    expect_error(run("get -n shop rolebinding/ci"), "not found")
 }
 
 fn revives_no_grant() -> anyhow::Result<()> {

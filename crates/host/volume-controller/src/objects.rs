@@ -214,8 +214,8 @@ pub struct Outcome {
     pub failures: Vec<String>,
 }
 
-/// Creates those `objects` that are missing, with the rights of `author`. It changes nothing that
-/// exists, so it can be repeated.
+/// Creates those `objects` of the namespace that was `saved` that are missing, with the rights of
+/// `author`. It changes nothing that exists, so it can be repeated.
 ///
 /// # Errors
 /// If the namespace or a claim cannot be created. A StatefulSet would replace the claim with an
@@ -223,6 +223,7 @@ pub struct Outcome {
 pub async fn create_missing(
     cluster: &Cluster,
     author: &Cluster,
+    saved: &ObjectMeta,
     objects: &[Value],
     outcome: &mut Outcome,
 ) -> anyhow::Result<()> {
@@ -238,6 +239,19 @@ pub async fn create_missing(
                 "{label} is left out. If it is missing, repeat 'ironclad access grant'"
             ));
             continue;
+        }
+
+        // A deployer can act as any ServiceAccount of its namespace, so `access grant` has demanded
+        // that such bindings be deleted.
+        if binds_service_account(object) && !has_deployer(saved) {
+            let name = text(&object["metadata"]["namespace"]);
+            let live: Namespace = cluster.client.get("", name).await?;
+            if has_deployer(&live.metadata) {
+                outcome.notes.push(format!(
+                    "{label} is left out, because the namespace has got a deployer since the backup, who would gain its rights"
+                ));
+                continue;
+            }
         }
 
         // Only the registry writes Images. Their blobs are the namespace's own.
@@ -259,6 +273,29 @@ pub async fn create_missing(
         }
     }
     Ok(())
+}
+
+fn has_deployer(namespace: &ObjectMeta) -> bool {
+    namespace
+        .labels
+        .as_ref()
+        .is_some_and(|labels| labels.contains_key(well_known::labels::CONFINED))
+}
+
+/// Returns whether `object` is a RoleBinding for a ServiceAccount of its own namespace.
+fn binds_service_account(object: &Value) -> bool {
+    let namespace = text(&object["metadata"]["namespace"]);
+    let is_own_account = |subject: &Value| {
+        let name = text(&subject["name"]);
+        match text(&subject["kind"]) {
+            "ServiceAccount" => ["", namespace].contains(&text(&subject["namespace"])),
+            "User" => name.starts_with(&format!("system:serviceaccount:{namespace}:")),
+            _ => name == format!("system:serviceaccounts:{namespace}"),
+        }
+    };
+
+    object["kind"] == "RoleBinding"
+        && object["subjects"].as_array().into_iter().flatten().any(is_own_account)
 }
 
 /// Returns whether a restored object is a claim that still names its old volume, and so gets no empty one.
@@ -293,8 +330,8 @@ fn can_bind(volume: &PersistentVolume, namespace: &str, claim_name: &str) -> boo
         })
 }
 
-/// Like [`create_missing`], for the workloads of the namespace that was `saved`. Pod Security rejects only
-/// pods, so a deployer may have left a privileged template among them.
+/// Like [`create_missing`], for workloads. Pod Security rejects only pods, so a deployer may have left
+/// a privileged template among them.
 ///
 /// # Errors
 /// If the namespace cannot be read.
@@ -309,19 +346,15 @@ pub async fn create_workloads(
     let name = text(&first["metadata"]["namespace"]);
     let live: Namespace = cluster.client.get("", name).await?;
 
-    let had_deployer = saved
-        .labels
-        .as_ref()
-        .is_some_and(|labels| labels.contains_key(well_known::labels::CONFINED));
     let level = live.metadata.labels.as_ref().and_then(|labels| labels.get(ENFORCE_LABEL));
-    if had_deployer && level.is_none() {
+    if has_deployer(saved) && level.is_none() {
         outcome.failures.push(format!(
             "the workloads are left out, because a deployer could write them. Give namespace {name} the label \
              {ENFORCE_LABEL}=baseline, and repeat the restore"
         ));
         return Ok(());
     }
-    create_missing(cluster, author, workloads, outcome).await
+    create_missing(cluster, author, saved, workloads, outcome).await
 }
 
 /// Returns `false` if the object exists already.
@@ -494,6 +527,21 @@ mod tests {
             let volume = json!({"spec": {"claimRef": holder}, "status": {"phase": phase}});
             let volume = serde_json::from_value(volume).unwrap();
             assert_eq!(can_bind(&volume, "copy", "db"), expected, "{phase} {holder}");
+        }
+    }
+
+    #[test]
+    fn bindings_for_the_service_accounts_of_the_namespace_are_recognized() {
+        for (subject, expected) in [
+            (json!({"kind": "ServiceAccount", "name": "ci", "namespace": "shop"}), true),
+            (json!({"kind": "ServiceAccount", "name": "ci"}), true),
+            (json!({"kind": "User", "name": "system:serviceaccount:shop:ci"}), true),
+            (json!({"kind": "Group", "name": "system:serviceaccounts:shop"}), true),
+            (json!({"kind": "ServiceAccount", "name": "ci", "namespace": "tools"}), false),
+            (json!({"kind": "User", "name": "ann"}), false),
+        ] {
+            let binding = json!({"kind": "RoleBinding", "metadata": {"namespace": "shop"}, "subjects": [subject]});
+            assert_eq!(binds_service_account(&binding), expected, "{subject}");
         }
     }
 }
