@@ -475,7 +475,9 @@ impl Wiring<'_> {
         service.volumes = Some(self.volumes);
 
         let registry_dir = self.config.data_dir.join("registry");
-        service.blobs = Some(BlobService::new(registry_dir, self.puller, self.ctx));
+        let blobs = BlobService::new(registry_dir, self.puller, self.ctx);
+        self.ctx.tasks.spawn_loop("blob scrubber", blobs.registry.clone().scrub());
+        service.blobs = Some(blobs);
 
         self.ctx.tasks.spawn_loop("usage history", service.clone().record_usage());
 

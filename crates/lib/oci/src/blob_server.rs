@@ -2,6 +2,7 @@
 //! one, and an API server the files of a cluster upgrade.
 
 mod files;
+mod scrub;
 
 use std::io::{self, ErrorKind, Write as _};
 use std::path::PathBuf;
