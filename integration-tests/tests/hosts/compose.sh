@@ -82,6 +82,14 @@ run_on_n2() {
     kubectl wait -n shop --for condition=Ready --timeout 120s "pod/$1"
 }
 
+truncate_idle_images() { truncate --no-create --size 0 /var/lib/ironclad/node/registry/idle_*/sha256:*; }
+
+idle_images_are_whole() {
+    omits . on n1 sh -c 'find /var/lib/ironclad/node/registry/idle_* -name "sha256:*" -empty' &&
+        omits . on n2 sh -c 'find /var/lib/ironclad/node/registry/idle_* -name "sha256:*" -empty' &&
+        prints '^images +ok .* on 2 nodes, backed up' on n1 ironclad status
+}
+
 push_with_docker() {
     mkdir -p /etc/docker/certs.d/10.83.0.1:6443
     field configmap/kube-root-ca.crt '.data.ca\.crt' >/etc/docker/certs.d/10.83.0.1:6443/ca.crt
@@ -127,4 +135,20 @@ on n1 sh -c 'rm -r /var/lib/ironclad/node/registry/shop_*'
 run run_on_n2 docker ironclad.internal/shop/docker:1 Always
 eventually prints '^images .* on 2 nodes' on n1 ironclad status
 prints '^Hello: 1 orders$' visit
+
+echo "# a restore takes a layer from the backup if the last copy on a node is damaged"
+kubectl create namespace idle
+on n1 docker tag ironclad.internal/shop/web web:1
+run on n1 ironclad image push -n idle web:1
+eventually idle_images_are_whole
+on n1 ironclad backup create -n idle
+on n1 truncate_idle_images
+on n2 sh -c 'rm -r /var/lib/ironclad/node/registry/idle_*'
+run on n1 ironclad backup restore -n idle
+eventually idle_images_are_whole
+
+echo "# damaged layers are replaced although nothing pulls them"
+for host in n1 n2; do on $host truncate_idle_images; done
+# The scrubber and the image controller each look once a minute.
+WAIT_SECONDS=180 POLL_SECONDS=2 run eventually idle_images_are_whole
 run on n1 check_no_problem_is_open

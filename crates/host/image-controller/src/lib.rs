@@ -92,22 +92,26 @@ impl BackupTargetUser for ImageController {
         former: &ObjectMeta,
         namespace: &str,
     ) -> anyhow::Result<()> {
-        let mut inventory = Inventory::read(cluster).await?;
-        inventory.needed.retain(|blob| blob.namespace() == namespace);
-        ensure!(
-            inventory.needed.is_empty() || !inventory.nodes.is_empty(),
-            "no node can take the images yet"
-        );
-
         let archived_as =
             |blob: &BlobId| BlobId { store: oci::registry::store_name(former), ..blob.clone() };
-        repair(
-            cluster,
-            &mut inventory,
-            async { Archive::new(target.clone(), password) },
-            archived_as,
-        )
-        .await
+        let attempt = || async {
+            let mut inventory = Inventory::read(cluster).await?;
+            inventory.needed.retain(|blob| blob.namespace() == namespace);
+            ensure!(
+                inventory.needed.is_empty() || !inventory.nodes.is_empty(),
+                "no node can take the images yet"
+            );
+
+            let open = async { Archive::new(target.clone(), password) };
+            repair(cluster, &mut inventory, open, archived_as).await
+        };
+
+        // A node deletes a damaged blob once it has read it. Only the next inventory shows that the
+        // blob is lost, and must come from the archive.
+        if attempt().await.is_ok() {
+            return Ok(());
+        }
+        attempt().await
     }
 }
 
@@ -361,9 +365,12 @@ pub async fn status(
     let backup = if is_backed_up { "backed up" } else { "not backed up yet" };
 
     let (state, detail) = match inventory.lost().next() {
-        Some(blob) if is_backed_up => {
-            (State::Degraded, format!("no Ready node has {blob}; restoring it from the backup"))
-        }
+        Some(blob) if is_backed_up => (
+            State::Degraded,
+            format!(
+                "no Ready node has {blob}; trying the backup. If this lasts, push the images again"
+            ),
+        ),
         Some(blob) => (
             State::Degraded,
             format!("no Ready node has {blob}. Push the namespace's images again"),
