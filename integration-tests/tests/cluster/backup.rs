@@ -17,12 +17,16 @@ use testkit::wait::eventually;
 /// At how many evenly spaced moments each command is killed.
 const KILL_POINTS: u32 = 12;
 
-const SERVICE_ACCOUNT_BINDING: &str = "
+const SERVICE_ACCOUNT_BINDINGS: &str = "
 {apiVersion: v1, kind: Namespace, metadata: {name: shop}}
 ---
 {apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {namespace: shop, name: ci},
  roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: admin},
  subjects: [{kind: ServiceAccount, namespace: shop, name: ci}]}
+---
+{apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {namespace: default, name: ci},
+ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: admin},
+ subjects: [{kind: Group, name: 'system:serviceaccounts'}]}
 ";
 
 const S3_KEY_ID: &str = "backups";
@@ -197,20 +201,43 @@ fn reports_incomplete_restore() -> anyhow::Result<()> {
 fn revives_no_binding_for_a_deployer() -> anyhow::Result<()> {
     let scratch = tempfile::tempdir()?;
     let manifest = path_in(&scratch, "binding.yaml");
-    fs::write(&manifest, SERVICE_ACCOUNT_BINDING)?;
+    fs::write(&manifest, SERVICE_ACCOUNT_BINDINGS)?;
     let cluster = Cluster::with_node()?;
     cluster.up()?;
     let run = |line: &str| cluster.run_cli(&Vec::from_iter(line.split(' ')));
 
+    let namespaces = ["shop", "default"];
+    let expect_restore = |namespace: &str, outcome: &str| {
+        let output = run(&format!("backup restore -n {namespace}"))?;
+        ensure!(output.contains(&format!("rolebinding/ci {outcome}")), "{output}");
+        Ok(())
+    };
+    let delete = |namespace: &str| run(&format!("delete -n {namespace} rolebinding/ci"));
+
+    cluster.run_cli(&["apply", "-f", &manifest])?;
+    for namespace in namespaces {
+        run(&format!("backup create -n {namespace}"))?;
+        delete(namespace)?;
+        expect_restore(namespace, "created")?;
+        delete(namespace)?;
+    }
+
+    run(&format!("access grant ann --role deployer -n shop --server {}", cluster.address()))?;
+    for namespace in namespaces {
+        expect_restore(namespace, "is left out")?;
+        expect_error(run(&format!("get -n {namespace} rolebinding/ci")), "not found")?;
+    }
+
+    // The same holds for a point that is newer than the grant.
     cluster.run_cli(&["apply", "-f", &manifest])?;
     run("backup create -n shop")?;
-    run("delete -n shop rolebinding/ci")?;
-    ensure!(run("backup restore -n shop")?.contains("rolebinding/ci created"));
+    expect_restore("shop", "exists")?;
+    delete("shop")?;
+    expect_restore("shop", "is left out")?;
 
-    run("delete -n shop rolebinding/ci")?;
-    run(&format!("access grant ann --role deployer -n shop --server {}", cluster.address()))?;
-    ensure!(run("backup restore -n shop")?.contains("rolebinding/ci is left out"));
-    expect_error(run("get -n shop rolebinding/ci"), "not found")
+    // A copy has no deployer yet.
+    ensure!(run("backup restore -n shop --to copy")?.contains("rolebinding/ci created"));
+    Ok(())
 }
 
 fn revives_no_grant() -> anyhow::Result<()> {

@@ -12,9 +12,11 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::rbac::v1::RoleBinding;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::cluster_config::{PASSWORD_SECRET, SECRET_NAMESPACE, SECRET_PREFIX};
 use oci::registry::{HOST, STORE_ANNOTATION};
+use operations::rbac::BindingView;
 use serde_json::{Value, json};
 use wire::apiserver::ResourceKind;
 
@@ -214,8 +216,8 @@ pub struct Outcome {
     pub failures: Vec<String>,
 }
 
-/// Creates those `objects` of the namespace that was `saved` that are missing, with the rights of
-/// `author`. It changes nothing that exists, so it can be repeated.
+/// Creates those `objects` that are missing, with the rights of `author`. It changes nothing that
+/// exists, so it can be repeated.
 ///
 /// # Errors
 /// If the namespace or a claim cannot be created. A StatefulSet would replace the claim with an
@@ -223,11 +225,14 @@ pub struct Outcome {
 pub async fn create_missing(
     cluster: &Cluster,
     author: &Cluster,
-    saved: &ObjectMeta,
     objects: &[Value],
     outcome: &mut Outcome,
 ) -> anyhow::Result<()> {
     let resources = cluster.client.resources().await?;
+
+    // A namespace that this restore creates has no deployer yet.
+    let mut confined = cluster.list::<Namespace>("").await?;
+    confined.retain(|namespace| has_deployer(&namespace.metadata));
 
     for object in objects {
         let kind = text(&object["kind"]);
@@ -241,17 +246,11 @@ pub async fn create_missing(
             continue;
         }
 
-        // A deployer can act as any ServiceAccount of its namespace, so `access grant` has demanded
-        // that such bindings be deleted.
-        if binds_service_account(object) && !has_deployer(saved) {
-            let name = text(&object["metadata"]["namespace"]);
-            let live: Namespace = cluster.client.get("", name).await?;
-            if has_deployer(&live.metadata) {
-                outcome.notes.push(format!(
-                    "{label} is left out, because the namespace has got a deployer since the backup, who would gain its rights"
-                ));
-                continue;
-            }
+        if kind == "RoleBinding" && would_empower_deployer(cluster, object, &confined).await? {
+            outcome.notes.push(format!(
+                "{label} is left out for all its subjects, because a deployer can act as one of them"
+            ));
+            continue;
         }
 
         // Only the registry writes Images. Their blobs are the namespace's own.
@@ -282,20 +281,26 @@ fn has_deployer(namespace: &ObjectMeta) -> bool {
         .is_some_and(|labels| labels.contains_key(well_known::labels::CONFINED))
 }
 
-/// Returns whether `object` is a RoleBinding for a ServiceAccount of its own namespace.
-fn binds_service_account(object: &Value) -> bool {
-    let namespace = text(&object["metadata"]["namespace"]);
-    let is_own_account = |subject: &Value| {
-        let name = text(&subject["name"]);
-        match text(&subject["kind"]) {
-            "ServiceAccount" => ["", namespace].contains(&text(&subject["namespace"])),
-            "User" => name.starts_with(&format!("system:serviceaccount:{namespace}:")),
-            _ => name == format!("system:serviceaccounts:{namespace}"),
-        }
+/// Returns whether a RoleBinding is missing, and `access grant` would demand its deletion for one of
+/// the `confined` namespaces. A deployer can act as any ServiceAccount of its namespace.
+async fn would_empower_deployer(
+    cluster: &Cluster,
+    object: &Value,
+    confined: &[Namespace],
+) -> anyhow::Result<bool> {
+    let binding: RoleBinding = serde_json::from_value(object.clone())?;
+    let key = Key::from_meta(&binding.metadata);
+    let view = BindingView {
+        namespace: Some(&key.namespace),
+        role_ref: &binding.role_ref,
+        subjects: binding.subjects.as_deref().unwrap_or_default(),
     };
 
-    object["kind"] == "RoleBinding"
-        && object["subjects"].as_array().into_iter().flatten().any(is_own_account)
+    let mut names = confined.iter().filter_map(|namespace| namespace.metadata.name.as_deref());
+    if !names.any(|name| view.empowers_pods_of(name)) {
+        return Ok(false);
+    }
+    Ok(cluster.find::<RoleBinding>(&key.namespace, &key.name).await?.is_none())
 }
 
 /// Returns whether a restored object is a claim that still names its old volume, and so gets no empty one.
@@ -330,8 +335,8 @@ fn can_bind(volume: &PersistentVolume, namespace: &str, claim_name: &str) -> boo
         })
 }
 
-/// Like [`create_missing`], for workloads. Pod Security rejects only pods, so a deployer may have left
-/// a privileged template among them.
+/// Like [`create_missing`], for the workloads of the namespace that was `saved`. Pod Security rejects only
+/// pods, so a deployer may have left a privileged template among them.
 ///
 /// # Errors
 /// If the namespace cannot be read.
@@ -354,7 +359,7 @@ pub async fn create_workloads(
         ));
         return Ok(());
     }
-    create_missing(cluster, author, saved, workloads, outcome).await
+    create_missing(cluster, author, workloads, outcome).await
 }
 
 /// Returns `false` if the object exists already.
@@ -527,21 +532,6 @@ mod tests {
             let volume = json!({"spec": {"claimRef": holder}, "status": {"phase": phase}});
             let volume = serde_json::from_value(volume).unwrap();
             assert_eq!(can_bind(&volume, "copy", "db"), expected, "{phase} {holder}");
-        }
-    }
-
-    #[test]
-    fn bindings_for_the_service_accounts_of_the_namespace_are_recognized() {
-        for (subject, expected) in [
-            (json!({"kind": "ServiceAccount", "name": "ci", "namespace": "shop"}), true),
-            (json!({"kind": "ServiceAccount", "name": "ci"}), true),
-            (json!({"kind": "User", "name": "system:serviceaccount:shop:ci"}), true),
-            (json!({"kind": "Group", "name": "system:serviceaccounts:shop"}), true),
-            (json!({"kind": "ServiceAccount", "name": "ci", "namespace": "tools"}), false),
-            (json!({"kind": "User", "name": "ann"}), false),
-        ] {
-            let binding = json!({"kind": "RoleBinding", "metadata": {"namespace": "shop"}, "subjects": [subject]});
-            assert_eq!(binds_service_account(&binding), expected, "{subject}");
         }
     }
 }

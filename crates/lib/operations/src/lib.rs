@@ -6,6 +6,7 @@
 pub mod drain;
 pub mod drain_plan;
 pub mod history;
+pub mod rbac;
 pub mod rollout;
 pub mod scale;
 pub mod summary;

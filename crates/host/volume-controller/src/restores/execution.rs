@@ -606,7 +606,7 @@ impl Execution<'_> {
 
         let (others, workloads) =
             objects.split_at(objects.partition_point(|object| !objects::is_workload(object)));
-        objects::create_missing(cluster, author, &point.namespace, others, outcome).await?;
+        objects::create_missing(cluster, author, others, outcome).await?;
         if let Err(error) =
             config.images.restore(cluster, target, &password, &point.namespace, &namespace).await
         {

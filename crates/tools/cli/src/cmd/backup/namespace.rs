@@ -60,7 +60,7 @@ pub(super) async fn restore(
     let mut outcome = Outcome::default();
     let (others, workloads) =
         objects.split_at(objects.partition_point(|object| !objects::is_workload(object)));
-    objects::create_missing(&cluster, &cluster, &former, others, &mut outcome).await?;
+    objects::create_missing(&cluster, &cluster, others, &mut outcome).await?;
     if has_kind("Image") {
         let images = ImageController(data_dir.clone());
         let restored =

@@ -16,6 +16,7 @@ use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, RoleBinding, RoleRef, Subject};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use operations::rbac::BindingView;
 use serde_json::json;
 use shell::command;
 
@@ -32,14 +33,6 @@ const EXPIRES_ANNOTATION: &str = "access.ironclad.io/expires";
 /// A copy of the UID in the token. An undeleted ServiceAccount has another. On the binding, it keeps the
 /// API server from applying that to a later grant of the same name.
 const UID_ANNOTATION: &str = "access.ironclad.io/uid";
-
-/// The roles that every cluster binds to all users or all ServiceAccounts.
-const PUBLIC_ROLES: [&str; 4] = [
-    "system:basic-user",
-    "system:discovery",
-    "system:public-info-viewer",
-    "system:service-account-issuer-discovery",
-];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Role {
@@ -115,37 +108,17 @@ pub(super) struct Binding {
 }
 
 impl Binding {
-    /// Returns the users and ServiceAccounts among the subjects, as user names.
-    fn users(&self) -> impl Iterator<Item = String> {
-        self.subjects.iter().flatten().filter_map(|subject| match subject.kind.as_str() {
-            "User" => Some(subject.name.clone()),
-            "ServiceAccount" => {
-                let named = subject.namespace.as_ref().filter(|name| !name.is_empty());
-                let namespace = named.or(self.metadata.namespace.as_ref())?;
-                Some(format!("system:serviceaccount:{namespace}:{}", subject.name))
-            }
-            _ => None,
-        })
+    fn view(&self) -> BindingView<'_> {
+        BindingView {
+            namespace: self.metadata.namespace.as_deref(),
+            role_ref: &self.role_ref,
+            subjects: self.subjects.as_deref().unwrap_or_default(),
+        }
     }
 
-    /// Returns whether it gives a ServiceAccount of `namespace` more than every user has by default.
+    /// See [`BindingView::empowers_pods_of`].
     pub(super) fn empowers_pods_of(&self, namespace: &str) -> bool {
-        if self.role_ref.kind == "ClusterRole"
-            && PUBLIC_ROLES.contains(&self.role_ref.name.as_str())
-        {
-            return false;
-        }
-
-        let own_group = format!("system:serviceaccounts:{namespace}");
-        let is_public = self.metadata.namespace.as_deref() == Some("kube-public");
-        let mut groups = self.subjects.iter().flatten().filter(|subject| subject.kind == "Group");
-        let names_a_group = groups.any(|group| match group.name.as_str() {
-            "system:authenticated" | "system:serviceaccounts" => !is_public,
-            name => name == own_group,
-        });
-
-        let prefix = format!("system:serviceaccount:{namespace}:");
-        names_a_group || self.users().any(|user| user.starts_with(&prefix))
+        self.view().empowers_pods_of(namespace)
     }
 
     /// Returns the name of the grant for which this command created it.
@@ -228,7 +201,9 @@ impl Grants {
         let (bindings, foreign_bindings) = self
             .bindings
             .iter()
-            .filter(|binding| is_own(binding) || binding.users().any(|subject| subject == user))
+            .filter(|binding| {
+                is_own(binding) || binding.view().users().any(|subject| subject == user)
+            })
             .partition(is_own);
         Grant { name, account, bindings, foreign_bindings }
     }
