@@ -115,8 +115,9 @@ impl Blobs for BlobServer {
 
         let chunks =
             futures::stream::try_unfold((self.clone(), reader), async |(service, mut reader)| {
-                let (chunk, reader) =
-                    service.blocking(move |_, _| Ok((reader.next_chunk()?, reader))).await?;
+                let (chunk, reader) = service
+                    .blocking(move |stores, _| Ok((reader.next_chunk(stores)?, reader)))
+                    .await?;
                 Ok(chunk.map(|data| (pb::BlobChunk { data: data.into() }, (service, reader))))
             });
         Ok(Response::new(chunks.boxed()))

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read as _, Seek as _, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -227,7 +228,7 @@ pub(crate) struct BlobReader {
 
 impl BlobReader {
     /// Returns the next part, or `None` at the end.
-    pub(crate) fn next_chunk(&mut self) -> Result<Option<Vec<u8>>> {
+    pub(crate) fn next_chunk(&mut self, stores: &BlobStores) -> Result<Option<Vec<u8>>> {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         (&mut self.file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
         self.digester.iter_mut().for_each(|digester| digester.update(&chunk));
@@ -241,11 +242,20 @@ impl BlobReader {
             .take_if(|_| is_last)
             .is_some_and(|digester| digester.finish() != self.digest)
         {
-            tracing::warn!(path = %self.path.display(), "deleting a damaged blob");
-            fs::remove_file(&self.path)?;
+            self.delete_unless_replaced(stores)?;
             return Err(BlobError::Damaged);
         }
         Ok((!chunk.is_empty()).then_some(chunk))
+    }
+
+    /// A push may have put a good file in its place while it was read.
+    fn delete_unless_replaced(&self, stores: &BlobStores) -> io::Result<()> {
+        let _guard = stores.usage.lock();
+        if self.path.metadata()?.ino() == self.file.get_ref().metadata()?.ino() {
+            tracing::warn!(path = %self.path.display(), "deleting a damaged blob");
+            fs::remove_file(&self.path)?;
+        }
+        Ok(())
     }
 }
 
@@ -365,8 +375,21 @@ mod tests {
         let key = store(&stores, b"layer");
         fs::write(stores.path(&key).unwrap(), "other").unwrap();
 
-        let chunk = stores.read(&key, 0, 0).unwrap().next_chunk();
+        let chunk = stores.read(&key, 0, 0).unwrap().next_chunk(&stores);
         assert!(matches!(chunk, Err(BlobError::Damaged)));
         assert_eq!(stores.list(START).unwrap(), []);
+    }
+
+    #[test]
+    fn reader_of_a_damaged_blob_keeps_its_replacement() {
+        let dir = tempfile::tempdir().unwrap();
+        let stores = BlobStores::new(dir.path().to_owned(), |_, _| Ok(()));
+        let key = store(&stores, b"layer");
+        fs::write(stores.path(&key).unwrap(), "other").unwrap();
+
+        let mut reader = stores.read(&key, 0, 0).unwrap();
+        store(&stores, b"layer");
+        assert!(matches!(reader.next_chunk(&stores), Err(BlobError::Damaged)));
+        assert_eq!(fs::read(stores.path(&key).unwrap()).unwrap(), b"layer");
     }
 }
