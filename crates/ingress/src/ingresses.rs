@@ -103,10 +103,13 @@ impl<'a> PathKey<'a> {
         Self { host, path: "a default backend", is_exact: false }
     }
 
-    fn new(host: &'a str, entry: &'a HTTPIngressPath) -> Self {
-        let is_exact = entry.path_type == "Exact";
-        let path = written_path(entry);
-        Self { host, path: if is_exact { path } else { path.trim_end_matches('/') }, is_exact }
+    fn written(host: &'a str, entry: &'a HTTPIngressPath) -> Self {
+        Self { host, path: written_path(entry), is_exact: entry.path_type == "Exact" }
+    }
+
+    /// The prefixes `/admin/` and `/admin` are the same, but not the patterns.
+    fn without_trailing_slashes(self) -> Self {
+        if self.is_exact { self } else { Self { path: self.path.trim_end_matches('/'), ..self } }
     }
 }
 
@@ -487,7 +490,7 @@ impl<'a> Compiler<'a> {
             if let Some(canary) = &ingress.annotations.canary {
                 for entry in paths {
                     let path = CanaryPath { ingress, canary, backend: &entry.backend };
-                    self.canaries.entry((namespace, PathKey::new(host, entry))).or_insert(path);
+                    self.canaries.entry((namespace, PathKey::written(host, entry))).or_insert(path);
                 }
                 continue;
             }
@@ -595,12 +598,11 @@ impl<'a> Compiler<'a> {
                 snippet_host: policy.response_rules.is_some().then_some(host),
             };
             for entry in paths {
-                let key = PathKey::new(host, entry);
+                let key = PathKey::written(host, entry);
                 if ingress.path_syntax(entry, &policy) == PathSyntax::Regex {
-                    // `/admin/` and `/admin` are two patterns.
-                    self.claim_path(PathKey { path: written_path(entry), ..key }, origin, entry);
-                } else {
                     self.claim_path(key, origin, entry);
+                } else {
+                    self.claim_path(key.without_trailing_slashes(), origin, entry);
                 }
 
                 let route =

@@ -8,6 +8,29 @@ use crate::routing::route::{Affinity, AffinityCookie, Route, WeightedBackend};
 use crate::routing::{Condition, PathMatch, RuleScope, ValueMatch};
 
 impl<'a> Compiler<'a> {
+    /// Removes the canary of a path. The two may differ by a trailing slash, unless another path of
+    /// the host is written like the canary's.
+    fn take_canary(&mut self, namespace: &'a str, key: PathKey<'a>) -> Option<CanaryPath<'a>> {
+        if let Some(canary) = self.canaries.remove(&(namespace, key)) {
+            return Some(canary);
+        }
+
+        let bare = key.without_trailing_slashes();
+        let is_variant = |other: &PathKey<'a>| {
+            other.without_trailing_slashes() == bare
+                && !self.written_paths.contains(&(namespace, other.host, other.path))
+        };
+        let candidates = self.canaries.range((namespace, bare)..).map(|(candidate, _)| *candidate);
+        let variant = candidates
+            .take_while(|(other_namespace, other)| {
+                *other_namespace == namespace
+                    && other.host == bare.host
+                    && other.path.starts_with(bare.path)
+            })
+            .find(|(_, other)| is_variant(other))?;
+        self.canaries.remove(&variant)
+    }
+
     /// Adds the rule of a path, after the rules that send some of its requests to a canary.
     pub(super) fn add_path(
         &mut self,
@@ -17,7 +40,7 @@ impl<'a> Compiler<'a> {
         scope: &Arc<RuleScope>,
         main: Arc<Route>,
     ) {
-        let canary = self.canaries.remove(&(&*owner.origin.namespace, key));
+        let canary = self.take_canary(&owner.origin.namespace, key);
         let Some(CanaryPath { ingress, canary, backend }) =
             canary.filter(|canary| canary.ingress.route.is_some())
         else {

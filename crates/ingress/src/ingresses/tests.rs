@@ -642,3 +642,19 @@ fn patterns_rank_as_in_ingress_nginx_whichever_is_older() {
     assert_eq!(cluster.lookup("h", "/a/"), Some(1));
     assert_eq!(cluster.reasons("ns", 1), ["PathConflict"]);
 }
+
+#[test]
+fn canary_joins_the_path_that_is_written_like_its_own() {
+    let ingress = |annotations: &[(&str, &str)], path, service| json!({"annotations": nginx(annotations), "rules": [rule("h", &[("Prefix", path, service)])]});
+    let canary = |path| ingress(&[("canary", "true"), ("canary-weight", "100")], path, "ccc");
+    let main = |path, service| ingress(&[("use-regex", "true")], path, service);
+
+    let cluster = Cluster::new(&[main("/admin", "a"), main("/admin/", "bb"), canary("/admin/")]);
+    assert_eq!(cluster.lookup("h", "/admins"), Some(1));
+    assert_eq!(cluster.lookup("h", "/admin/x"), Some(3));
+
+    for (main_path, canary_path) in [("/admin", "/admin/"), ("/admin/", "/admin")] {
+        let cluster = Cluster::new(&[main(main_path, "a"), canary(canary_path)]);
+        assert_eq!(cluster.lookup("h", "/admin/x"), Some(3), "{main_path}");
+    }
+}
