@@ -237,6 +237,10 @@ fn revives_no_binding_for_a_deployer() -> anyhow::Result<()> {
 
     // A copy has no deployer yet.
     ensure!(run("backup restore -n shop --to copy")?.contains("rolebinding/ci created"));
+
+    delete("copy")?;
+    run(&format!("access grant bob --role deployer -n copy --server {}", cluster.address()))?;
+    ensure!(run("backup restore -n shop --to copy")?.contains("rolebinding/ci is left out"));
     Ok(())
 }
 

@@ -18,6 +18,7 @@ use kinds::cluster_config::{PASSWORD_SECRET, SECRET_NAMESPACE, SECRET_PREFIX};
 use oci::registry::{HOST, STORE_ANNOTATION};
 use operations::rbac::BindingView;
 use serde_json::{Value, json};
+use well_known::labels::CONFINED;
 use wire::apiserver::ResourceKind;
 
 use crate::catalog::{Point, sha256};
@@ -31,6 +32,10 @@ const KEY_PURPOSE: &str = "objects";
 const MANAGER_LABEL: &str = "app.kubernetes.io/managed-by";
 const GRANT_MANAGER: &str = "ironclad-access";
 const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
+
+/// The value of [`CONFINED`] on a namespace that a restore has created. It has no deployer until
+/// `access grant` has repeated its checks, and set `true`.
+pub(crate) const CONFINED_BY_RESTORE: &str = "restored";
 
 /// The most JSON in one point. A restore holds it in memory.
 const MAX_BYTES: usize = 128 << 20;
@@ -230,9 +235,10 @@ pub async fn create_missing(
 ) -> anyhow::Result<()> {
     let resources = cluster.client.resources().await?;
 
-    // A namespace that this restore creates has no deployer yet.
     let mut confined = cluster.list::<Namespace>("").await?;
-    confined.retain(|namespace| has_deployer(&namespace.metadata));
+    confined.retain(|namespace| {
+        confined_label(&namespace.metadata).is_some_and(|value| value != CONFINED_BY_RESTORE)
+    });
 
     for object in objects {
         let kind = text(&object["kind"]);
@@ -274,11 +280,8 @@ pub async fn create_missing(
     Ok(())
 }
 
-fn has_deployer(namespace: &ObjectMeta) -> bool {
-    namespace
-        .labels
-        .as_ref()
-        .is_some_and(|labels| labels.contains_key(well_known::labels::CONFINED))
+fn confined_label(namespace: &ObjectMeta) -> Option<&str> {
+    namespace.labels.as_ref()?.get(CONFINED).map(String::as_str)
 }
 
 /// Returns whether a RoleBinding is missing, and `access grant` would demand its deletion for one of
@@ -352,7 +355,7 @@ pub async fn create_workloads(
     let live: Namespace = cluster.client.get("", name).await?;
 
     let level = live.metadata.labels.as_ref().and_then(|labels| labels.get(ENFORCE_LABEL));
-    if has_deployer(saved) && level.is_none() {
+    if confined_label(saved).is_some() && level.is_none() {
         outcome.failures.push(format!(
             "the workloads are left out, because a deployer could write them. Give namespace {name} the label \
              {ENFORCE_LABEL}=baseline, and repeat the restore"
@@ -451,6 +454,10 @@ pub(crate) fn prepare_object(mut object: Value) -> Option<Value> {
         object["metadata"]["annotations"][STORE_ANNOTATION] = metadata["uid"].clone();
     }
 
+    if kind == "Namespace" && object["metadata"]["labels"][CONFINED].is_string() {
+        object["metadata"]["labels"][CONFINED] = CONFINED_BY_RESTORE.into();
+    }
+
     remove_keys(&mut object, &["status"]);
     let kept = ["name", "namespace", "labels", "annotations", "managedFields"];
     object["metadata"].as_object_mut()?.retain(|key, _| kept.contains(&key.as_str()));
@@ -533,5 +540,12 @@ mod tests {
             let volume = serde_json::from_value(volume).unwrap();
             assert_eq!(can_bind(&volume, "copy", "db"), expected, "{phase} {holder}");
         }
+    }
+
+    #[test]
+    fn restored_namespace_stays_confined_but_has_no_deployer() {
+        let namespace = json!({"kind": "Namespace", "metadata": {"labels": {CONFINED: "true"}}});
+        let restored = prepare_object(namespace).unwrap();
+        assert_eq!(restored["metadata"]["labels"], json!({CONFINED: CONFINED_BY_RESTORE}));
     }
 }

@@ -353,9 +353,14 @@ impl Execution<'_> {
             annotations.remove(UNDELETED_FROM_ANNOTATION);
         }
 
+        let mut labels = former.labels.clone().unwrap_or_default();
+        if let Some(confined) = labels.get_mut(well_known::labels::CONFINED) {
+            objects::CONFINED_BY_RESTORE.clone_into(confined);
+        }
+
         let mut namespace = Namespace::default();
         namespace.metadata.name = Some(restore.target_namespace());
-        namespace.metadata.labels.clone_from(&former.labels);
+        namespace.metadata.labels = Some(labels);
         namespace.metadata.annotations = Some(annotations);
         namespace
     }
