@@ -8,11 +8,17 @@ use crate::routing::route::{Affinity, AffinityCookie, Route, WeightedBackend};
 use crate::routing::{Condition, PathMatch, RuleScope, ValueMatch};
 
 impl<'a> Compiler<'a> {
-    /// Removes the canary of a path. The two may differ by a trailing slash, unless another path of
-    /// the host is written like the canary's.
-    fn take_canary(&mut self, namespace: &'a str, key: PathKey<'a>) -> Option<CanaryPath<'a>> {
-        if let Some(canary) = self.canaries.remove(&(namespace, key)) {
-            return Some(canary);
+    /// Removes the canary of a path. That of a prefix may differ by a trailing slash, unless another
+    /// path of the host is written like the canary's.
+    fn take_canary(
+        &mut self,
+        namespace: &'a str,
+        key: PathKey<'a>,
+        path: &PathMatch,
+    ) -> Option<CanaryPath<'a>> {
+        let canary = self.canaries.remove(&(namespace, key));
+        if canary.is_some() || !matches!(path, PathMatch::Prefix(_)) {
+            return canary;
         }
 
         let bare = key.without_trailing_slashes();
@@ -40,7 +46,7 @@ impl<'a> Compiler<'a> {
         scope: &Arc<RuleScope>,
         main: Arc<Route>,
     ) {
-        let canary = self.take_canary(&owner.origin.namespace, key);
+        let canary = self.take_canary(&owner.origin.namespace, key, &path);
         let Some(CanaryPath { ingress, canary, backend }) =
             canary.filter(|canary| canary.ingress.route.is_some())
         else {

@@ -654,7 +654,11 @@ fn canary_joins_the_path_that_is_written_like_its_own() {
     assert_eq!(cluster.lookup("h", "/admin/x"), Some(3));
 
     for (main_path, canary_path) in [("/admin", "/admin/"), ("/admin/", "/admin")] {
-        let cluster = Cluster::new(&[main(main_path, "a"), canary(canary_path)]);
+        let cluster = Cluster::new(&[ingress(&[], main_path, "a"), canary(canary_path)]);
         assert_eq!(cluster.lookup("h", "/admin/x"), Some(3), "{main_path}");
+
+        // These are two patterns, and the canary's own may have been protected.
+        let cluster = Cluster::new(&[main(main_path, "a"), canary(canary_path)]);
+        assert_eq!(cluster.lookup("h", "/admin/x"), Some(1), "{main_path}");
     }
 }
