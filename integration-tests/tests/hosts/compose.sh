@@ -149,6 +149,6 @@ eventually idle_images_are_whole
 
 echo "# damaged layers are replaced although nothing pulls them"
 for host in n1 n2; do on $host truncate_idle_images; done
-# The scrubber and the image controller each look once a minute.
-WAIT_SECONDS=180 POLL_SECONDS=2 run eventually idle_images_are_whole
+# The scrubber and the image controller each look once a minute, before the layers are copied.
+WAIT_SECONDS=240 POLL_SECONDS=2 run eventually idle_images_are_whole
 run on n1 check_no_problem_is_open
