@@ -3,6 +3,7 @@
 //! An exec is an additional process in the container's task, with FIFOs for its standard streams.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use containerd_client::services::v1::{
     GetContainerRequest, GetRequest, KillRequest, ListContainersRequest, ResizePtyRequest,
     StartRequest, UpdateContainerRequest, WaitRequest,
 };
+use nix::errno::Errno;
 use nix::sys::stat::Mode;
 use serde_json::Value;
 use tokio::net::unix::pipe;
@@ -24,6 +26,9 @@ use crate::runtime::containerd::with_namespace;
 /// Generous, because an exec starts under its container's CPU limit, which may be 10 millicores.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const SIGKILL: u32 = 9;
+
+/// How often [`StdinFifo::connect`] looks for the reader.
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A command to run in a container.
 #[derive(Clone, Debug)]
@@ -61,6 +66,39 @@ pub struct ExecUser {
     pub gid: u32,
     /// The supplementary group IDs.
     pub additional_gids: BTreeSet<u32>,
+}
+
+/// The FIFO of an exec's stdin, until the shim has opened it.
+///
+/// The shim opens it in the background, perhaps after the command has started. If the input were
+/// closed before that, the kernel would discard it, and the command would never see its end.
+#[derive(Debug)]
+struct StdinFifo {
+    path: PathBuf,
+    /// Keeps the shim from blocking in its open, and from reading an early end of file.
+    _writer: pipe::Sender,
+}
+
+impl StdinFifo {
+    fn open(path: &Path) -> io::Result<Self> {
+        // A write-only open fails while the FIFO has no reader.
+        let _reader = pipe::OpenOptions::new().open_receiver(path)?;
+        let writer = pipe::OpenOptions::new().open_sender(path)?;
+
+        Ok(Self { path: path.to_owned(), _writer: writer })
+    }
+
+    /// Waits until the FIFO has a reader, and returns the end to write to.
+    async fn connect(self) -> io::Result<pipe::Sender> {
+        loop {
+            match pipe::OpenOptions::new().open_sender(&self.path) {
+                Err(error) if error.raw_os_error() == Some(Errno::ENXIO as i32) => {
+                    tokio::time::sleep(READER_POLL_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    }
 }
 
 /// A running exec process. End it with `ExecProcess::finish` or `ExecProcess::abandon`.
@@ -123,11 +161,8 @@ impl ExecProcess {
             process.stderr = Some(reader(&stderr).context("cannot open error output")?);
         }
 
-        if command.stdin {
-            // Open read-write, because a write-only open fails while the FIFO has no reader.
-            let open = pipe::OpenOptions::new().read_write(true).open_sender(&stdin);
-            process.stdin = Some(open.context("cannot open input")?);
-        }
+        let stdin_fifo = command.stdin.then(|| StdinFifo::open(Path::new(&stdin)));
+        let stdin_fifo = stdin_fifo.transpose().context("cannot open input")?;
 
         let request = ExecProcessRequest {
             container_id: command.container.clone(),
@@ -139,7 +174,7 @@ impl ExecProcess {
             exec_id: id.to_owned(),
         };
 
-        match process.launch(request).await {
+        match process.launch(request, stdin_fifo).await {
             Ok(()) => Ok(process),
             Err(error) => {
                 process.finish().await;
@@ -148,7 +183,11 @@ impl ExecProcess {
         }
     }
 
-    async fn launch(&mut self, request: ExecProcessRequest) -> anyhow::Result<()> {
+    async fn launch(
+        &mut self,
+        request: ExecProcessRequest,
+        stdin_fifo: Option<StdinFifo>,
+    ) -> anyhow::Result<()> {
         let mut tasks = TasksClient::new(self.channel.clone());
         let call = tasks.exec(with_namespace(request, None));
         tokio::time::timeout(CALL_TIMEOUT, call)
@@ -161,7 +200,23 @@ impl ExecProcess {
         tokio::time::timeout(CALL_TIMEOUT, call)
             .await
             .context("containerd request timed out")??;
+
+        if let Some(fifo) = stdin_fifo {
+            self.stdin = self.connect_stdin(fifo).await?;
+        }
         Ok(())
+    }
+
+    /// Returns `None` if the process exits first, after which the shim need not open its stdin.
+    async fn connect_stdin(&self, fifo: StdinFifo) -> anyhow::Result<Option<pipe::Sender>> {
+        tokio::select! {
+            biased;
+            connected = tokio::time::timeout(CALL_TIMEOUT, fifo.connect()) => {
+                let connected = connected.context("containerd has not opened the command's input")?;
+                connected.map(Some).context("cannot open input")
+            }
+            exit_code = self.wait() => exit_code.map(|_| None),
+        }
     }
 
     /// Waits for the process to exit and returns its exit code.
@@ -416,4 +471,30 @@ async fn exec_spec(channel: &Channel, command: &ExecCommand) -> anyhow::Result<p
         type_url: "types.containerd.io/opencontainers/runtime-spec/1/Process".to_owned(),
         value: process.to_string().into_bytes(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn stdin_reaches_a_shim_that_opens_it_late() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("in");
+        nix::unistd::mkfifo(&path, Mode::S_IRWXU).unwrap();
+
+        let mut connecting = Box::pin(StdinFifo::open(&path).unwrap().connect());
+        assert!(futures::poll!(&mut connecting).is_pending(), "the input has no reader yet");
+
+        let mut shim = pipe::OpenOptions::new().open_receiver(&path).unwrap();
+        let early = nix::unistd::read(&shim, &mut [0]);
+        assert_eq!(early, Err(Errno::EAGAIN), "the input has not ended");
+
+        connecting.await.unwrap().write_all(b"input").await.unwrap();
+        let mut received = String::new();
+        shim.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, "input");
+    }
 }
