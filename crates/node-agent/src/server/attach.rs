@@ -6,6 +6,8 @@
 //! also requests stdin and leaves it empty, because containerd would otherwise treat stdin as
 //! closed.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, ensure};
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt, TryStreamExt as _};
@@ -37,6 +39,9 @@ const STDERR_CHANNEL: u8 = 2;
 const ERROR_CHANNEL: u8 = 3;
 const RESIZE_CHANNEL: u8 = 4;
 
+/// How long the runtime may take to attach a session that it has accepted.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
+
 type Socket = WebSocketStream<TcpStream>;
 type Sink = SplitSink<Socket, Message>;
 
@@ -49,6 +54,8 @@ pub(crate) struct StreamSession {
 
 #[derive(Debug)]
 struct Outputs {
+    /// A message that [`wait_until_attached`] has taken from `output`.
+    unread: Option<Message>,
     output: SplitStream<Socket>,
     is_exec: bool,
 }
@@ -85,16 +92,21 @@ impl StreamSession {
     ) -> anyhow::Result<Self> {
         let [has_stdin, tty, stdin_once] =
             [spec.stdin, spec.tty, spec.stdin_once].map(|flag| flag == Some(true));
-        let output =
-            connect(&runtime.attach(id, tty, AttachStreams::StdinAndOutput).await?).await?.socket;
+        let kind = SessionKind::Attach { stdin_once: stdin_once && !tty };
 
-        let input = match stdin && has_stdin {
-            true => {
-                Some(connect(&runtime.attach(id, tty, AttachStreams::Stdin).await?).await?.socket)
-            }
-            false => None,
-        };
-        Ok(Self::new(output, input, SessionKind::Attach { stdin_once: stdin_once && !tty }))
+        let mut output =
+            connect(&runtime.attach(id, tty, AttachStreams::StdinAndOutput).await?).await?.socket;
+        if !(stdin && has_stdin) {
+            return Ok(Self::new(output, None, kind));
+        }
+
+        let attached = tokio::time::timeout(ATTACH_TIMEOUT, wait_until_attached(&mut output)).await;
+        let unread = attached.context("the runtime has not attached to the container")??;
+        let input = connect(&runtime.attach(id, tty, AttachStreams::Stdin).await?).await?.socket;
+
+        let mut session = Self::new(output, Some(input), kind);
+        session.outputs.unread = unread;
+        Ok(session)
     }
 
     /// Runs a command through CRI `Exec`. Used for runtimes other than containerd.
@@ -114,7 +126,7 @@ impl StreamSession {
         };
 
         let (sink, output) = output.split();
-        let outputs = Outputs { output, is_exec: exec_is_v5.is_some() };
+        let outputs = Outputs { unread: None, output, is_exec: exec_is_v5.is_some() };
         Self { outputs, inputs: Inputs { output: sink, input, stdin_once, exec_is_v5 } }
     }
 }
@@ -123,7 +135,11 @@ impl Outputs {
     /// Returns the next output message, or `None` when the session has ended.
     async fn next(&mut self) -> anyhow::Result<Option<Output>> {
         loop {
-            let data = match self.output.next().await {
+            let received = match self.unread.take() {
+                Some(message) => Some(Ok(message)),
+                None => self.output.next().await,
+            };
+            let data = match received {
                 None | Some(Ok(Message::Close(_))) => return Ok(None),
                 Some(Ok(Message::Binary(data))) => data,
                 Some(Ok(_)) => continue,
@@ -192,6 +208,29 @@ impl Inputs {
         input.close(None).await.context("cannot close stdin")?;
         while let Some(Ok(_)) = input.next().await {}
         Ok(())
+    }
+}
+
+/// Waits until the runtime has attached the output session. Returns the message that showed it, if
+/// that is for the client.
+///
+/// The runtime accepts and greets a session before it attaches it. The input session could overtake
+/// it, and the client would miss the container's reply to its first input. The streaming server
+/// (`k8s.io/apimachinery/pkg/util/httpstream/wsstream`) reads the ping only after the runtime has
+/// consumed the empty stdin message.
+async fn wait_until_attached(output: &mut Socket) -> anyhow::Result<Option<Message>> {
+    const CONTEXT: &str = "cannot attach to the container";
+
+    output.feed(Message::binary(vec![STDIN_CHANNEL])).await.context(CONTEXT)?;
+    output.send(Message::Ping(Vec::new().into())).await.context(CONTEXT)?;
+
+    loop {
+        match output.try_next().await.context(CONTEXT)? {
+            Some(Message::Binary(greeting)) if greeting.len() <= 1 => {}
+            Some(Message::Ping(_)) => {}
+            Some(Message::Pong(_)) | None => return Ok(None),
+            Some(message) => return Ok(Some(message)),
+        }
     }
 }
 
@@ -287,4 +326,51 @@ async fn connect(url: &str) -> anyhow::Result<Connection> {
 
     let protocol = response.headers().get(SEC_WEBSOCKET_PROTOCOL);
     Ok(Connection { socket, is_v5: protocol.is_some_and(|chosen| chosen == PROTOCOL_V5) })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Returns the node agent's end of a session and the runtime's, which has sent its greeting.
+    async fn greeted_session() -> (Socket, Socket) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let stream = TcpStream::connect(address).await.unwrap();
+        let (accepted, _) = listener.accept().await.unwrap();
+
+        let (agent, runtime) = tokio::join!(
+            tokio_tungstenite::client_async(format!("ws://{address}"), stream),
+            tokio_tungstenite::accept_async(accepted),
+        );
+        let mut runtime = runtime.unwrap();
+        runtime.send(Message::binary(vec![STDOUT_CHANNEL])).await.unwrap();
+        (agent.unwrap().0, runtime)
+    }
+
+    #[tokio::test]
+    async fn session_is_attached_once_the_runtime_has_read_its_stdin() {
+        let (mut agent, mut runtime) = greeted_session().await;
+        let consume_stdin = async {
+            assert_eq!(runtime.next().await.unwrap().unwrap(), Message::binary([0].as_slice()));
+            assert!(runtime.next().await.unwrap().unwrap().is_ping());
+            runtime.flush().await.unwrap();
+        };
+
+        let (unread, ()) = tokio::join!(wait_until_attached(&mut agent), consume_stdin);
+        assert_eq!(unread.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn output_shows_that_a_session_is_attached_but_the_greeting_does_not() {
+        let (mut agent, mut runtime) = greeted_session().await;
+        runtime.send(Message::binary(b"\x01prompt".as_slice())).await.unwrap();
+        runtime.close(None).await.unwrap();
+
+        let unread = wait_until_attached(&mut agent).await.unwrap();
+        let mut outputs = Outputs { unread, output: agent.split().1, is_exec: false };
+        assert_eq!(outputs.next().await.unwrap(), Some(Output::Stdout("prompt".into())));
+    }
 }
