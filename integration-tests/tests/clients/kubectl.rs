@@ -171,6 +171,9 @@ fn run(command: &mut Command, input: &str) -> anyhow::Result<CommandOutput> {
 }
 
 fn start(command: &mut Command) -> anyhow::Result<Child> {
+    // The log of a test that is killed then shows which command hung.
+    eprintln!("{command:?}");
+
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     piped.spawn().with_context(|| format!("{command:?}"))
 }
