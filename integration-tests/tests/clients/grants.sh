@@ -113,6 +113,21 @@ life_cycle() {
     [ "$(ironclad access list | grep --count '^ci ')" = 1 ]
     ironclad access revoke ci
 
+    echo "# an undeleted namespace gives no rights that a grant could not check"
+    kubectl create namespace blog
+    kubectl create rolebinding -n blog for-wiki --clusterrole edit --serviceaccount wiki:default
+    kubectl create rolebinding -n blog for-bob --clusterrole edit --user bob
+    grant dev --role deployer -n blog
+    kubectl create rolebinding -n blog for-dev --clusterrole edit --serviceaccount ironclad-access:dev
+    kubectl delete namespace blog
+    grant editor --role deployer -n wiki
+    eventually prints 'for-wiki names a ServiceAccount' ironclad undelete namespace blog --yes
+    [ "$(kubectl get rolebindings -n blog -o 'jsonpath={.items[*].metadata.name}')" = for-bob ]
+    fails forbidden as dev kubectl get secrets
+    prints '^dev .*incomplete' ironclad access list
+    grant dev --role deployer -n blog
+    as dev kubectl get secrets
+
     echo "# a name inherits nothing, and what others created stays"
     grant ann --role admin
     fails 'cannot replace itself' as ann grant ann --role admin

@@ -16,7 +16,7 @@ use k8s_openapi::api::rbac::v1::RoleBinding;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::cluster_config::{PASSWORD_SECRET, SECRET_NAMESPACE, SECRET_PREFIX};
 use oci::registry::{HOST, STORE_ANNOTATION};
-use operations::rbac::BindingView;
+use operations::rbac::{CONFINED_BY_RESTORE, RevivalRisk};
 use serde_json::{Value, json};
 use well_known::labels::CONFINED;
 use wire::apiserver::ResourceKind;
@@ -29,13 +29,7 @@ use crate::repository::check_free_space;
 
 const KEY_PURPOSE: &str = "objects";
 
-const MANAGER_LABEL: &str = "app.kubernetes.io/managed-by";
-const GRANT_MANAGER: &str = "ironclad-access";
 const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
-
-/// The value of [`CONFINED`] on a namespace that a restore has created. It has no deployer until
-/// `access grant` has repeated its checks, and set `true`.
-pub(crate) const CONFINED_BY_RESTORE: &str = "restored";
 
 /// The most JSON in one point. A restore holds it in memory.
 const MAX_BYTES: usize = 128 << 20;
@@ -234,28 +228,16 @@ pub async fn create_missing(
     outcome: &mut Outcome,
 ) -> anyhow::Result<()> {
     let resources = cluster.client.resources().await?;
-
-    let mut confined = cluster.list::<Namespace>("").await?;
-    confined.retain(|namespace| {
-        confined_label(&namespace.metadata).is_some_and(|value| value != CONFINED_BY_RESTORE)
-    });
+    let namespaces = cluster.list::<Namespace>("").await?;
 
     for object in objects {
         let kind = text(&object["kind"]);
         let label = format!("{}/{}", kind.to_lowercase(), text(&object["metadata"]["name"]));
 
-        // Only `access grant` checks whether today's namespace keeps a deployer from the host.
-        if kind == "RoleBinding" && object["metadata"]["labels"][MANAGER_LABEL] == GRANT_MANAGER {
-            outcome.notes.push(format!(
-                "{label} is left out. If it is missing, repeat 'ironclad access grant'"
-            ));
-            continue;
-        }
-
-        if kind == "RoleBinding" && would_empower_deployer(cluster, object, &confined).await? {
-            outcome.notes.push(format!(
-                "{label} is left out for all its subjects, because a deployer can act as one of them"
-            ));
+        if let Some(risk) = revival_risk(cluster, object, &namespaces).await? {
+            outcome
+                .notes
+                .push(format!("{label} is left out for all its subjects, because it {risk}"));
             continue;
         }
 
@@ -284,26 +266,22 @@ fn confined_label(namespace: &ObjectMeta) -> Option<&str> {
     namespace.labels.as_ref()?.get(CONFINED).map(String::as_str)
 }
 
-/// Returns whether a RoleBinding is missing, and `access grant` would demand its deletion for one of
-/// the `confined` namespaces. A deployer can act as any ServiceAccount of its namespace.
-async fn would_empower_deployer(
+/// Returns why `object` must stay missing, if it is a RoleBinding that does not exist.
+async fn revival_risk(
     cluster: &Cluster,
     object: &Value,
-    confined: &[Namespace],
-) -> anyhow::Result<bool> {
-    let binding: RoleBinding = serde_json::from_value(object.clone())?;
-    let key = Key::from_meta(&binding.metadata);
-    let view = BindingView {
-        namespace: Some(&key.namespace),
-        role_ref: &binding.role_ref,
-        subjects: binding.subjects.as_deref().unwrap_or_default(),
-    };
-
-    let mut names = confined.iter().filter_map(|namespace| namespace.metadata.name.as_deref());
-    if !names.any(|name| view.empowers_pods_of(name)) {
-        return Ok(false);
+    namespaces: &[Namespace],
+) -> anyhow::Result<Option<RevivalRisk>> {
+    if object["kind"] != "RoleBinding" || object["apiVersion"] != "rbac.authorization.k8s.io/v1" {
+        return Ok(None);
     }
-    Ok(cluster.find::<RoleBinding>(&key.namespace, &key.name).await?.is_none())
+
+    let binding: RoleBinding = serde_json::from_value(object.clone())?;
+    let Some(risk) = RevivalRisk::of(&binding, namespaces) else { return Ok(None) };
+
+    let key = Key::from_meta(&binding.metadata);
+    let existing = cluster.find::<RoleBinding>(&key.namespace, &key.name).await?;
+    Ok(existing.is_none().then_some(risk))
 }
 
 /// Returns whether a restored object is a claim that still names its old volume, and so gets no empty one.

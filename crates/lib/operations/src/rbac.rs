@@ -1,7 +1,17 @@
 //! Finds the bindings that give rights to a namespace's pods, and so to its deployers. `access grant`
-//! rejects those, and a restore does not bring them back.
+//! rejects those, and neither a restore nor an undelete of a namespace brings them back.
 
-use k8s_openapi::api::rbac::v1::{RoleRef, Subject};
+use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::rbac::v1::{RoleBinding, RoleRef, Subject};
+use well_known::labels::CONFINED;
+
+/// The namespace of the ServiceAccounts that `access grant` creates. The API server closes their
+/// streams when they are revoked.
+pub const GRANTS_NAMESPACE: &str = "ironclad-access";
+
+/// The value of [`CONFINED`] on a namespace that a restore has created. It has no deployer until
+/// `access grant` has repeated its checks, and set `true`.
+pub const CONFINED_BY_RESTORE: &str = "restored";
 
 /// The roles that every cluster binds to all users or all ServiceAccounts.
 const PUBLIC_ROLES: [&str; 4] = [
@@ -55,5 +65,82 @@ impl BindingView<'_> {
 
         let prefix = format!("system:serviceaccount:{namespace}:");
         names_a_group || self.users().any(|user| user.starts_with(&prefix))
+    }
+}
+
+/// Why a deleted RoleBinding must not come back with its namespace. It reads as the predicate of a
+/// sentence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RevivalRisk {
+    /// The name of a grant may have passed to someone else, and only `access grant` checks whether
+    /// today's cluster keeps a deployer from the host.
+    #[error("names a grant. To give it access again, repeat 'ironclad access grant'")]
+    NamesGrant,
+    /// A deployer can act as any ServiceAccount of its namespace.
+    #[error("names a ServiceAccount that a deployer can act as")]
+    EmpowersDeployer,
+}
+
+impl RevivalRisk {
+    /// Returns the risk of creating `binding` again in a cluster that has `namespaces`.
+    #[must_use]
+    pub fn of(binding: &RoleBinding, namespaces: &[Namespace]) -> Option<Self> {
+        let view = BindingView {
+            namespace: binding.metadata.namespace.as_deref(),
+            role_ref: &binding.role_ref,
+            subjects: binding.subjects.as_deref().unwrap_or_default(),
+        };
+
+        let grant_prefix = format!("system:serviceaccount:{GRANTS_NAMESPACE}:");
+        if view.users().any(|user| user.starts_with(&grant_prefix)) {
+            return Some(Self::NamesGrant);
+        }
+
+        namespaces
+            .iter()
+            .filter(|namespace| may_have_deployer(namespace))
+            .filter_map(|namespace| namespace.metadata.name.as_deref())
+            .any(|name| view.empowers_pods_of(name))
+            .then_some(Self::EmpowersDeployer)
+    }
+}
+
+fn may_have_deployer(namespace: &Namespace) -> bool {
+    let label = namespace.metadata.labels.as_ref().and_then(|labels| labels.get(CONFINED));
+    label.is_some_and(|value| value != CONFINED_BY_RESTORE)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::RevivalRisk::{EmpowersDeployer, NamesGrant};
+    use super::*;
+
+    #[test]
+    fn binding_for_a_grant_or_for_a_deployers_pods_is_not_revived() {
+        let namespaces = [
+            json!({"name": "shop", "labels": {CONFINED: "true"}}),
+            json!({"name": "copy", "labels": {CONFINED: CONFINED_BY_RESTORE}}),
+            json!({"name": "blog"}),
+        ]
+        .map(|metadata| from_value(json!({"metadata": metadata})).unwrap());
+
+        for (kind, namespace, name, expected) in [
+            ("ServiceAccount", GRANTS_NAMESPACE, "ci", Some(NamesGrant)),
+            ("User", "", "system:serviceaccount:ironclad-access:ci", Some(NamesGrant)),
+            ("ServiceAccount", "shop", "default", Some(EmpowersDeployer)),
+            ("Group", "", "system:serviceaccounts", Some(EmpowersDeployer)),
+            ("ServiceAccount", "copy", "default", None),
+            ("ServiceAccount", "", "default", None),
+            ("User", "", "ann", None),
+        ] {
+            let binding = json!({
+                "metadata": {"namespace": "blog"}, "roleRef": {"kind": "ClusterRole", "name": "edit"},
+                "subjects": [{"kind": kind, "namespace": namespace, "name": name}],
+            });
+            let binding = from_value(binding).unwrap();
+            assert_eq!(RevivalRisk::of(&binding, &namespaces), expected, "{binding:?}");
+        }
     }
 }

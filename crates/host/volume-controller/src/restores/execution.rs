@@ -355,7 +355,7 @@ impl Execution<'_> {
 
         let mut labels = former.labels.clone().unwrap_or_default();
         if let Some(confined) = labels.get_mut(well_known::labels::CONFINED) {
-            objects::CONFINED_BY_RESTORE.clone_into(confined);
+            operations::rbac::CONFINED_BY_RESTORE.clone_into(confined);
         }
 
         let mut namespace = Namespace::default();

@@ -12,8 +12,9 @@ use apimachinery::history::{
 };
 use apimachinery::meta;
 use apimachinery::value::Value;
+use client::client::Scope;
 use client::{Client, Key, Kind, Patch};
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim};
 use serde_json::json;
 use shell::command;
 use wire::apiserver::change::Operation;
@@ -23,6 +24,7 @@ use super::{
     Diff, History, HistoryError, OnConflict, display_name, irreversible, key_of, kind_of,
     object_of, parse,
 };
+use crate::rbac::RevivalRisk;
 
 /// The annotations in which controllers record the binding of a claim.
 const BINDING_ANNOTATION_PREFIXES: [&str; 3] =
@@ -170,6 +172,10 @@ impl Undelete {
             }
         }
 
+        if is_namespace_deletion(root) {
+            plan.skip_risky_bindings(&history.client).await?;
+        }
+
         if on_conflict == OnConflict::Fail {
             let is_planned = |key: &Key| {
                 let mut planned = plan.objects.iter();
@@ -182,6 +188,22 @@ impl Undelete {
 
         plan.objects.sort_by(|a, b| (a.stage, &a.name).cmp(&(b.stage, &b.name)));
         Ok(plan)
+    }
+
+    /// Leaves out the RoleBindings that `access grant` could not see while they were deleted.
+    async fn skip_risky_bindings(&mut self, client: &Client) -> Result<(), client::Error> {
+        if !self.objects.iter().any(Restoration::is_role_binding) {
+            return Ok(());
+        }
+
+        let (namespaces, _) = client.list::<Namespace>(&Scope::default()).await?;
+        for object in std::mem::take(&mut self.objects) {
+            match object.revival_risk(client, &namespaces).await? {
+                Some(risk) => self.skipped.push(format!("{} {risk}", object.name)),
+                None => self.objects.push(object),
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn apply(
@@ -377,6 +399,29 @@ impl Restoration {
 
     fn resource(&self) -> (&str, &str) {
         (&self.kind.group, &self.kind.resource)
+    }
+
+    fn is_role_binding(&self) -> bool {
+        self.resource() == ("rbac.authorization.k8s.io", "rolebindings")
+    }
+
+    /// Returns why the object must stay deleted, if it is a RoleBinding that does not exist.
+    async fn revival_risk(
+        &self,
+        client: &Client,
+        namespaces: &[Namespace],
+    ) -> Result<Option<RevivalRisk>, client::Error> {
+        if !self.is_role_binding() {
+            return Ok(None);
+        }
+
+        let binding = serde_json::from_slice(&self.deleted.to_bytes())
+            .map_err(|error| client::Error::Codec(error.to_string()))?;
+        let Some(risk) = RevivalRisk::of(&binding, namespaces) else { return Ok(None) };
+        match self.get(client).await {
+            Err(error) if error.is_not_found() => Ok(Some(risk)),
+            existing => existing.map(|_| None),
+        }
     }
 
     fn has_finished(&self) -> bool {

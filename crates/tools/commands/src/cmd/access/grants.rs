@@ -16,14 +16,12 @@ use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, RoleBinding, RoleRef, Subject};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use operations::rbac::BindingView;
+use operations::rbac::{BindingView, GRANTS_NAMESPACE as NAMESPACE};
 use serde_json::json;
 use shell::command;
 
 use crate::printers::escape_terminal;
 
-/// The API server closes the streams of this namespace's ServiceAccounts when they are revoked.
-const NAMESPACE: &str = "ironclad-access";
 const MANAGER: &str = "ironclad-access";
 const BINDING_PREFIX: &str = "ironclad-access:";
 
