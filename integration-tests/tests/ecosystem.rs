@@ -54,6 +54,7 @@ const SOFTWARE: &[(&str, &[&str])] = &[
         "nginx-annotations",
         &["ironclad-ecosystem-conda/bin/traefik", "/usr/lib/python3/dist-packages/yaml"],
     ),
+    ("nginx-locations", &["ironclad-nginx/usr/sbin/nginx"]),
     ("opentofu", &["ironclad-ecosystem-conda/bin/tofu"]),
     ("operator", &[OPERATOR]),
     ("patroni", &["ironclad-patroni/patroni", "/usr/share/postgresql"]),
