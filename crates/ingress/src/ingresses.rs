@@ -150,6 +150,8 @@ struct Compiler<'a> {
     aliases: HashMap<(&'a str, &'a str), Vec<&'a str>>,
     /// The namespace, host and text of each path.
     written_paths: HashSet<(&'a str, &'a str, &'a str)>,
+    /// Those of the type `Exact` that have access control.
+    protected_exact_paths: HashSet<(&'a str, &'a str, &'a str)>,
     /// By namespace and host.
     host_policies: HashMap<(&'a str, &'a str), HostPolicy>,
     /// The Ingresses that deny [`AccessScope::MatchingHosts`], by namespace and host.
@@ -179,6 +181,7 @@ pub(crate) fn compile(ingresses: &[Arc<Ingress>], inputs: &Inputs<'_>, table: &m
         hosts: HashSet::new(),
         aliases: HashMap::new(),
         written_paths: HashSet::new(),
+        protected_exact_paths: HashSet::new(),
         host_policies: HashMap::new(),
         pattern_denials: HashMap::new(),
         passthrough_hosts: HashSet::new(),
@@ -372,6 +375,15 @@ impl<'a> ParsedIngress<'a> {
         }
     }
 
+    /// Returns whether ingress-nginx gives a path requests that its own rule does not get. On a host
+    /// with regular expressions, it ignores the type `Exact`, and reads an escape as three characters.
+    fn differs_from_location(&self, entry: &HTTPIngressPath, policy: &HostPolicy) -> bool {
+        let written = written_path(entry);
+        policy.uses_regex
+            && !is_acme_challenge(written)
+            && (self.path_syntax(entry, policy) == PathSyntax::Exact || written.contains('%'))
+    }
+
     fn hosts(&self) -> BTreeSet<&'a str> {
         self.rules().map(|(host, _)| host).filter(|host| !host.is_empty()).collect()
     }
@@ -497,6 +509,11 @@ impl<'a> Compiler<'a> {
 
             self.written_paths
                 .extend(paths.iter().map(|entry| (namespace, host, written_path(entry))));
+            if ingress.restricts_access() {
+                let exact = paths.iter().filter(|entry| entry.path_type == "Exact");
+                self.protected_exact_paths
+                    .extend(exact.map(|entry| (namespace, host, written_path(entry))));
+            }
 
             let own = &ingress.host_policy;
             let uses_regex = paths.iter().any(|entry| ingress.is_regex(entry));
@@ -608,8 +625,8 @@ impl<'a> Compiler<'a> {
                 let route =
                     self.route(ingress, &entry.backend, variant(written_path(entry)), &mut routes);
                 let route = if is_served { route } else { None };
-                let path_match = self.path_match(ingress, entry, &policy);
-                match route.zip(path_match.clone()) {
+                let path_match = self.path_match(ingress, host, entry, &policy);
+                match route.clone().zip(path_match.clone()) {
                     Some((route, path)) => self.add_path(ingress, key, path, &scope, route),
                     // A less specific rule must not get the requests that this one would check.
                     None if ingress.restricts_access() || !is_served => {
@@ -618,6 +635,17 @@ impl<'a> Compiler<'a> {
                         }
                     }
                     None => {}
+                }
+
+                if ingress.restricts_access() && ingress.differs_from_location(entry, &policy) {
+                    let (path, route) = match self.nginx_location(ingress, written_path(entry)) {
+                        Ok(location) => (location, route.unwrap_or_else(denied)),
+                        Err(error) => {
+                            self.report_invalid_path(ingress, &error);
+                            (loose_match(written_path(entry), PathSyntax::Regex), denied())
+                        }
+                    };
+                    self.add_rule(host, path, Vec::new(), &scope, route);
                 }
             }
 
@@ -668,6 +696,7 @@ impl<'a> Compiler<'a> {
     fn path_match(
         &mut self,
         ingress: &ParsedIngress<'_>,
+        host: &str,
         entry: &HTTPIngressPath,
         policy: &HostPolicy,
     ) -> Option<PathMatch> {
@@ -675,15 +704,19 @@ impl<'a> Compiler<'a> {
         match ingress.path_syntax(entry, policy) {
             PathSyntax::Exact => Some(PathMatch::exact(written)),
             PathSyntax::Regex => {
-                let regex = self.path_regex(ingress, written);
-                let report = |error| {
-                    self.table.problems.add(
-                        &ingress.origin,
-                        "InvalidPath",
-                        format!("A path is not served: {error}."),
-                    )
-                };
-                regex.map_err(report).ok()
+                // ingress-nginx leaves `/admins` to the exact `/admin`, and not to the prefix `/admin`.
+                let has_exact_twin = entry.path_type == "Prefix"
+                    && !ingress.is_regex(entry)
+                    && self.protected_exact_paths.contains(&(
+                        &ingress.origin.namespace,
+                        host,
+                        written,
+                    ));
+                let slash = if has_exact_twin && !written.ends_with('/') { "/" } else { "" };
+
+                let source = format!("{written}{slash}");
+                let regex = self.location(ingress, written, &source, path::rank_length(written));
+                regex.inspect_err(|error| self.report_invalid_path(ingress, error)).ok()
             }
             PathSyntax::ImplementationSpecific if ingress.is_nginx => {
                 Some(PathMatch::TextPrefix(path::match_key(written).into_owned()))
@@ -692,23 +725,41 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    fn path_regex(
+    fn report_invalid_path(&mut self, ingress: &ParsedIngress<'_>, error: &RegexError) {
+        let message = format!("A path is not served: {error}.");
+        self.table.problems.add(&ingress.origin, "InvalidPath", message);
+    }
+
+    /// Matches and ranks exactly like the `location` that ingress-nginx writes for a path.
+    fn nginx_location(
         &self,
         ingress: &ParsedIngress<'_>,
         written: &str,
     ) -> Result<PathMatch, RegexError> {
+        let source = written.replace(r"\%", "%").replace('%', r"\x25");
+        self.location(ingress, written, &source, written.trim_end_matches('/').len())
+    }
+
+    /// Compiles the regular expression `source` for the path `written`. It ranks by `length` bytes.
+    fn location(
+        &self,
+        ingress: &ParsedIngress<'_>,
+        written: &str,
+        source: &str,
+        length: usize,
+    ) -> Result<PathMatch, RegexError> {
         // ingress-nginx anchors only the first alternative. The group is part of saved claims.
-        let pattern = if has_top_level_alternation(written) {
-            format!("(?i)^{written}")
+        let pattern = if has_top_level_alternation(source) {
+            format!("(?i)^{source}")
         } else {
-            format!("(?i)^(?:{written})")
+            format!("(?i)^(?:{source})")
         };
         let regex =
             self.inputs.regex(&ingress.origin.namespace, pattern, written, Dialect::Nginx)?;
         Ok(PathMatch::Regex {
             regex,
             prefix: String::new(),
-            length: path::rank_length(written),
+            length,
             location: Some(written.into()),
         })
     }
@@ -729,7 +780,9 @@ impl<'a> Compiler<'a> {
         let PathMatch::LoosePrefix { prefix, .. } = &mut loose else { return vec![loose] };
         let regex = match own {
             Some(regex @ PathMatch::Regex { .. }) => Some(regex),
-            Some(_) if prefix.contains('.') => self.path_regex(ingress, written).ok(),
+            Some(_) if prefix.contains('.') => {
+                self.location(ingress, written, written, path::rank_length(written)).ok()
+            }
             _ => None,
         };
 

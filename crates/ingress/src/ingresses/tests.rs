@@ -567,6 +567,7 @@ fn request_is_rejected_if_a_regular_expression_matches_it_only_inexactly() {
 
     for (pattern, path) in [
         (r"/api/(\w+)$", "/api/admin%0A"),
+        (r"/a$\s", "/a%0A"),
         ("/u/a/.{3}/x", "/u/a%2Fb;c/x"),
         ("/a/b;c$", "/a%2F%2Fb;c"),
         ("/a/b;c$", "/a%2F.%2Fb;c"),
@@ -660,5 +661,32 @@ fn canary_joins_the_path_that_is_written_like_its_own() {
         // These are two patterns, and the canary's own may have been protected.
         let cluster = Cluster::new(&[main(main_path, "a"), canary(canary_path)]);
         assert_eq!(cluster.lookup("h", "/admin/x"), Some(1), "{main_path}");
+    }
+}
+
+#[test]
+fn protected_path_gets_all_that_ingress_nginx_gives_it() {
+    let ingress = |annotations: &Value, paths: &[(&str, &str, &str)]| json!({"annotations": annotations, "rules": [rule("h", paths)]});
+    let patterns = [("Prefix", "/", "a"), ("Prefix", r"/.*\.css", "a")];
+    let patterns = ingress(&nginx(&[("use-regex", "true")]), &patterns);
+    let prefix = ingress(&json!({}), &[("Prefix", "/logs", "ccc")]);
+
+    let allowed = nginx(&[("whitelist-source-range", "192.0.2.0/24")]);
+    let broken = nginx(&[("auth-type", "basic"), ("auth-secret", "missing")]);
+
+    for (path_type, path, request, otherwise) in [
+        ("Exact", "/admin", "/admin/x", 1),
+        ("Exact", "/admin", "/ADMIN", 1),
+        ("Exact", "/logs", "/logs.txt", 3),
+        ("Prefix", "/a%20b/c", "/a%2520b/c.css", 1),
+    ] {
+        for (annotations, expected) in [(&allowed, 2), (&broken, DENIED), (&json!({}), otherwise)] {
+            let own = ingress(annotations, &[(path_type, path, "bb")]);
+            let cluster = Cluster::new(&[patterns.clone(), prefix.clone(), own]);
+
+            assert_eq!(cluster.lookup("h", request), Some(expected), "{annotations} {request}");
+            assert_eq!(cluster.lookup("h", "/logs/x"), Some(3), "{annotations} {path}");
+            assert_eq!(cluster.lookup("h", "/shop"), Some(1), "{annotations} {path}");
+        }
     }
 }

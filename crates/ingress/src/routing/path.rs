@@ -128,7 +128,7 @@ pub(crate) fn is_match(pattern: &Pattern, key: &str) -> bool {
     let matches_inexactly = |decoded: Vec<u8>| {
         let line = decoded.strip_suffix(b"\n").unwrap_or(&decoded);
         pattern.is_match(&decoded)
-            || pattern.is_match(line)
+            || pattern.may_match_before_final_newline(&decoded)
             || pattern.is_match(&*String::from_utf8_lossy(line))
     };
     let as_in_nginx = || percent_decode_str(&resolve_segments(&key.replace("%2F", "/"))).collect();

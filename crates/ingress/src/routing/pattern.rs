@@ -23,6 +23,8 @@ pub(crate) struct Pattern {
     regex: Regex,
     /// The same with a dot that matches no newline. Few requests have one, so it is compiled late.
     single_line: OnceLock<Option<Regex>>,
+    /// The same with a `$` that matches before any newline. It is compiled late too.
+    multi_line: OnceLock<Option<Regex>>,
     pub(crate) dialect: Dialect,
 }
 
@@ -35,7 +37,13 @@ impl Pattern {
             .build()
             .ok()?;
 
-        Some(Self { source: source.to_owned(), regex, single_line: OnceLock::new(), dialect })
+        Some(Self {
+            source: source.to_owned(),
+            regex,
+            single_line: OnceLock::new(),
+            multi_line: OnceLock::new(),
+            dialect,
+        })
     }
 
     /// Returns the text that the pattern was compiled from.
@@ -55,6 +63,18 @@ impl Pattern {
 
         let compile = || builder(self.regex.as_str(), self.dialect).build().ok();
         self.single_line.get_or_init(compile).as_ref().is_some_and(|regex| regex.is_match(text))
+    }
+
+    /// Returns whether `text` may match in PCRE, whose `$` also matches before a final newline.
+    pub(crate) fn may_match_before_final_newline(&self, text: &[u8]) -> bool {
+        let Some(line) = text.strip_suffix(b"\n") else { return false };
+        if self.is_match(line) {
+            return true;
+        }
+
+        // The pattern may go on to match that newline.
+        let compile = || builder(self.regex.as_str(), self.dialect).multi_line(true).build().ok();
+        self.multi_line.get_or_init(compile).as_ref().is_none_or(|regex| regex.is_match(text))
     }
 
     /// Returns what a group matches in `text`. It is `None` if either of them does not match.
