@@ -121,12 +121,16 @@ life_cycle() {
     kubectl create rolebinding -n blog for-dev --clusterrole edit --serviceaccount ironclad-access:dev
     kubectl delete namespace blog
     grant editor --role deployer -n wiki
-    eventually prints 'for-wiki names a ServiceAccount' ironclad undelete namespace blog --yes
+    kubectl create rolebinding for-blog --clusterrole edit --serviceaccount blog:default
+    eventually fails 'rights of the RoleBinding "default/for-blog"' ironclad undelete namespace blog --yes
+    kubectl delete rolebinding for-blog
+    prints 'for-wiki names a ServiceAccount' ironclad undelete namespace blog --yes
     [ "$(kubectl get rolebindings -n blog -o 'jsonpath={.items[*].metadata.name}')" = for-bob ]
     fails forbidden as dev kubectl get secrets
     prints '^dev .*incomplete' ironclad access list
     grant dev --role deployer -n blog
     as dev kubectl get secrets
+    ironclad undelete -n blog rolebinding/for-dev --yes
 
     echo "# a name inherits nothing, and what others created stays"
     grant ann --role admin
@@ -242,6 +246,14 @@ roles() {
     kubectl label namespace shop pod-security.kubernetes.io/enforce-
     fails 'workloads are left out' ironclad backup restore -n shop
     grant ci --role deployer -n shop
+
+    echo "# a deployer's workloads come back with no rights that a grant could not check"
+    kubectl create rolebinding -n default for-copy --clusterrole view --serviceaccount copy:default
+    fails 'rights of the RoleBinding "default/for-copy"' ironclad backup restore -n shop --to copy
+    prints 'No resources' kubectl get statefulsets -n copy
+    kubectl label namespace copy --overwrite access.ironclad.io/confined=true
+    prints 'statefulset/web created' ironclad backup restore -n shop --to copy
+    kubectl delete namespace copy
 
     echo "# the node does not write to the folder for a pod either"
     as ci kubectl create -f - <<END

@@ -16,7 +16,7 @@ use k8s_openapi::api::rbac::v1::RoleBinding;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::cluster_config::{PASSWORD_SECRET, SECRET_NAMESPACE, SECRET_PREFIX};
 use oci::registry::{HOST, STORE_ANNOTATION};
-use operations::rbac::{CONFINED_BY_RESTORE, RevivalRisk};
+use operations::rbac::{CONFINED_BY_RESTORE, RevivalRisk, outside_binding_for_pods};
 use serde_json::{Value, json};
 use well_known::labels::CONFINED;
 use wire::apiserver::ResourceKind;
@@ -337,6 +337,17 @@ pub async fn create_workloads(
         outcome.failures.push(format!(
             "the workloads are left out, because a deployer could write them. Give namespace {name} the label \
              {ENFORCE_LABEL}=baseline, and repeat the restore"
+        ));
+        return Ok(());
+    }
+
+    if confined_label(&live.metadata) == Some(CONFINED_BY_RESTORE)
+        && let Some(binding) = outside_binding_for_pods(&cluster.client, name).await?
+    {
+        outcome.failures.push(format!(
+            "the workloads are left out, because a deployer could write them, and they would have the rights of \
+             {binding}. Delete that, or accept it with the label {CONFINED}=true on namespace {name}, and repeat \
+             the restore"
         ));
         return Ok(());
     }

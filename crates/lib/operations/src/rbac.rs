@@ -1,13 +1,18 @@
 //! Finds the bindings that give rights to a namespace's pods, and so to its deployers. `access grant`
 //! rejects those, and neither a restore nor an undelete of a namespace brings them back.
 
+use client::Client;
+use client::client::Scope;
 use k8s_openapi::api::core::v1::Namespace;
-use k8s_openapi::api::rbac::v1::{RoleBinding, RoleRef, Subject};
+use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding, RoleRef, Subject};
 use well_known::labels::CONFINED;
 
 /// The namespace of the ServiceAccounts that `access grant` creates. The API server closes their
 /// streams when they are revoked.
 pub const GRANTS_NAMESPACE: &str = "ironclad-access";
+
+/// What the name of a grant's own binding starts with.
+pub const GRANT_BINDING_PREFIX: &str = "ironclad-access:";
 
 /// The value of [`CONFINED`] on a namespace that a restore has created. It has no deployer until
 /// `access grant` has repeated its checks, and set `true`.
@@ -68,13 +73,53 @@ impl BindingView<'_> {
     }
 }
 
+impl<'a> From<&'a RoleBinding> for BindingView<'a> {
+    fn from(binding: &'a RoleBinding) -> Self {
+        Self {
+            namespace: binding.metadata.namespace.as_deref(),
+            role_ref: &binding.role_ref,
+            subjects: binding.subjects.as_deref().unwrap_or_default(),
+        }
+    }
+}
+
+/// Names a binding outside `namespace` that gives rights to its pods, if there is one. It may have
+/// been created while the namespace was deleted, and a deployer may have written those pods.
+///
+/// # Errors
+/// If the bindings of the cluster cannot be listed.
+pub async fn outside_binding_for_pods(
+    client: &Client,
+    namespace: &str,
+) -> Result<Option<String>, client::Error> {
+    for binding in client.list::<ClusterRoleBinding>(&Scope::default()).await?.0 {
+        let subjects = binding.subjects.as_deref().unwrap_or_default();
+        let view = BindingView { namespace: None, role_ref: &binding.role_ref, subjects };
+        if view.empowers_pods_of(namespace) {
+            let name = binding.metadata.name.unwrap_or_default();
+            return Ok(Some(format!("the ClusterRoleBinding {name:?}")));
+        }
+    }
+
+    for binding in client.list::<RoleBinding>(&Scope::default()).await?.0 {
+        let view = BindingView::from(&binding);
+        if view.namespace != Some(namespace) && view.empowers_pods_of(namespace) {
+            let key = client::Key::from_meta(&binding.metadata).to_string();
+            return Ok(Some(format!("the RoleBinding {key:?}")));
+        }
+    }
+    Ok(None)
+}
+
 /// Why a deleted RoleBinding must not come back with its namespace. It reads as the predicate of a
 /// sentence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RevivalRisk {
-    /// The name of a grant may have passed to someone else, and only `access grant` checks whether
-    /// today's cluster keeps a deployer from the host.
-    #[error("names a grant. To give it access again, repeat 'ironclad access grant'")]
+    /// Only `access grant` checks whether today's cluster keeps a deployer from the host.
+    #[error("belongs to a grant. To renew that, repeat 'ironclad access grant'")]
+    IsGrant,
+    /// It was written by hand for a grant.
+    #[error("names a grant, whose name may have passed to someone else")]
     NamesGrant,
     /// A deployer can act as any ServiceAccount of its namespace.
     #[error("names a ServiceAccount that a deployer can act as")]
@@ -85,15 +130,16 @@ impl RevivalRisk {
     /// Returns the risk of creating `binding` again in a cluster that has `namespaces`.
     #[must_use]
     pub fn of(binding: &RoleBinding, namespaces: &[Namespace]) -> Option<Self> {
-        let view = BindingView {
-            namespace: binding.metadata.namespace.as_deref(),
-            role_ref: &binding.role_ref,
-            subjects: binding.subjects.as_deref().unwrap_or_default(),
-        };
+        let view = BindingView::from(binding);
 
         let grant_prefix = format!("system:serviceaccount:{GRANTS_NAMESPACE}:");
         if view.users().any(|user| user.starts_with(&grant_prefix)) {
-            return Some(Self::NamesGrant);
+            let name = binding.metadata.name.as_deref().unwrap_or_default();
+            return Some(if name.starts_with(GRANT_BINDING_PREFIX) {
+                Self::IsGrant
+            } else {
+                Self::NamesGrant
+            });
         }
 
         namespaces

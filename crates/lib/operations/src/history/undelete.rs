@@ -17,6 +17,7 @@ use client::{Client, Key, Kind, Patch};
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim};
 use serde_json::json;
 use shell::command;
+use well_known::labels::CONFINED;
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, ListChangesRequest, ObjectKey, gap};
 
@@ -24,7 +25,7 @@ use super::{
     Diff, History, HistoryError, OnConflict, display_name, irreversible, key_of, kind_of,
     object_of, parse,
 };
-use crate::rbac::RevivalRisk;
+use crate::rbac::{RevivalRisk, outside_binding_for_pods};
 
 /// The annotations in which controllers record the binding of a claim.
 const BINDING_ANNOTATION_PREFIXES: [&str; 3] =
@@ -184,6 +185,7 @@ impl Undelete {
                 })
             };
             check_claims(history, root, &plan.objects[0].deleted, is_planned).await?;
+            check_pod_rights(&history.client, root, &plan.objects[0].deleted).await?;
         }
 
         plan.objects.sort_by(|a, b| (a.stage, &a.name).cmp(&(b.stage, &b.name)));
@@ -199,7 +201,19 @@ impl Undelete {
         let (namespaces, _) = client.list::<Namespace>(&Scope::default()).await?;
         for object in std::mem::take(&mut self.objects) {
             match object.revival_risk(client, &namespaces).await? {
-                Some(risk) => self.skipped.push(format!("{} {risk}", object.name)),
+                Some(risk @ RevivalRisk::IsGrant) => {
+                    self.skipped.push(format!("{} {risk}", object.name))
+                }
+                Some(risk) => {
+                    let Key { namespace, name } = &object.key;
+                    let undelete =
+                        command!("ironclad undelete -n {} rolebinding/{}", namespace, name);
+                    self.skipped.push(format!(
+                        "{} {risk}. Its subjects get it back only if you then run {}",
+                        object.name,
+                        undelete.in_sentence()
+                    ));
+                }
                 None => self.objects.push(object),
             }
         }
@@ -334,6 +348,28 @@ pub(super) async fn check_claims(
         }
     }
     Ok(())
+}
+
+/// Fails if `object` is a namespace whose pods a deployer could write, and they would have rights
+/// outside it.
+async fn check_pod_rights(
+    client: &Client,
+    change: &Change,
+    object: &Value,
+) -> Result<(), HistoryError> {
+    let had_deployer = !object["metadata"]["labels"][CONFINED].text().is_empty();
+    if !is_namespace_deletion(change) || !had_deployer {
+        return Ok(());
+    }
+
+    let Some(binding) = outside_binding_for_pods(client, meta::name(object)).await? else {
+        return Ok(());
+    };
+    let reason = format!(
+        "its pods, which a deployer could write, would have the rights of {binding}. Delete that, \
+         or add --force"
+    );
+    Err(irreversible(change, reason))
 }
 
 /// Returns whether one of a StatefulSet's replicas has the claim `name`.

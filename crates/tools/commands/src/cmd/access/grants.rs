@@ -16,14 +16,13 @@ use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, RoleBinding, RoleRef, Subject};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use operations::rbac::{BindingView, GRANTS_NAMESPACE as NAMESPACE};
+use operations::rbac::{BindingView, GRANT_BINDING_PREFIX, GRANTS_NAMESPACE as NAMESPACE};
 use serde_json::json;
 use shell::command;
 
 use crate::printers::escape_terminal;
 
 const MANAGER: &str = "ironclad-access";
-const BINDING_PREFIX: &str = "ironclad-access:";
 
 /// A copy of the token's expiry time, for `access list`. It is written last.
 const EXPIRES_ANNOTATION: &str = "access.ironclad.io/expires";
@@ -121,7 +120,7 @@ impl Binding {
 
     /// Returns the name of the grant for which this command created it.
     fn grant_name(&self) -> Option<&str> {
-        let name = self.metadata.name.as_ref()?.strip_prefix(BINDING_PREFIX)?;
+        let name = self.metadata.name.as_ref()?.strip_prefix(GRANT_BINDING_PREFIX)?;
         is_managed(&self.metadata).then_some(name)
     }
 
@@ -360,7 +359,7 @@ pub(super) async fn issue(
 
     let namespace = access.namespace.as_deref();
     let uid = account.metadata.uid.clone().unwrap_or_default();
-    let mut metadata = managed_metadata(namespace, &format!("{BINDING_PREFIX}{name}"));
+    let mut metadata = managed_metadata(namespace, &format!("{GRANT_BINDING_PREFIX}{name}"));
     metadata.annotations = Some([(UID_ANNOTATION.to_owned(), uid.clone())].into());
 
     let body = json!({
