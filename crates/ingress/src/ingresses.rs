@@ -23,6 +23,7 @@ mod snippet;
 #[cfg(test)]
 mod tests;
 mod tls_section;
+mod widening;
 
 use crate::inputs::secrets::DataRef;
 use crate::inputs::{BackendError, DataError, Inputs, PortRef, RegexError, ServiceBackend};
@@ -42,6 +43,7 @@ use crate::routing::{
 };
 use access::AccessError;
 use annotations::{Annotations, BackendProtocol, Canary, Consequence};
+use widening::ProtectedPath;
 
 /// Maximum number of annotations that an event names.
 const LISTED_ANNOTATIONS_MAX: usize = 10;
@@ -150,8 +152,6 @@ struct Compiler<'a> {
     aliases: HashMap<(&'a str, &'a str), Vec<&'a str>>,
     /// The namespace, host and text of each path.
     written_paths: HashSet<(&'a str, &'a str, &'a str)>,
-    /// Those of the type `Exact` that have access control.
-    protected_exact_paths: HashSet<(&'a str, &'a str, &'a str)>,
     /// By namespace and host.
     host_policies: HashMap<(&'a str, &'a str), HostPolicy>,
     /// The Ingresses that deny [`AccessScope::MatchingHosts`], by namespace and host.
@@ -163,6 +163,8 @@ struct Compiler<'a> {
     /// The oldest Ingress of each namespace with a host and path. The table settles conflicts
     /// between namespaces.
     path_owners: BTreeMap<(&'a str, PathKey<'a>), &'a Arc<Origin>>,
+    /// The paths of hosts with regular expressions that still need a widened rule.
+    paths_to_widen: Vec<ProtectedPath<'a>>,
 }
 
 /// Adds this controller's Ingresses to `table`. They must be sorted oldest first.
@@ -181,12 +183,12 @@ pub(crate) fn compile(ingresses: &[Arc<Ingress>], inputs: &Inputs<'_>, table: &m
         hosts: HashSet::new(),
         aliases: HashMap::new(),
         written_paths: HashSet::new(),
-        protected_exact_paths: HashSet::new(),
         host_policies: HashMap::new(),
         pattern_denials: HashMap::new(),
         passthrough_hosts: HashSet::new(),
         canaries: BTreeMap::new(),
         path_owners: BTreeMap::new(),
+        paths_to_widen: Vec::new(),
     };
     compiler.collect_hosts(&parsed);
     parsed.iter().for_each(|ingress| compiler.collect_host_wide(ingress));
@@ -194,6 +196,7 @@ pub(crate) fn compile(ingresses: &[Arc<Ingress>], inputs: &Inputs<'_>, table: &m
         compiler.add_rules(ingress);
         compiler.add_tls(ingress);
     }
+    compiler.add_widened_rules();
 
     for ((_, PathKey { host, path, .. }), orphan) in std::mem::take(&mut compiler.canaries) {
         let message = format!(
@@ -375,15 +378,6 @@ impl<'a> ParsedIngress<'a> {
         }
     }
 
-    /// Returns whether ingress-nginx gives a path requests that its own rule does not get. On a host
-    /// with regular expressions, it ignores the type `Exact`, and reads an escape as three characters.
-    fn differs_from_location(&self, entry: &HTTPIngressPath, policy: &HostPolicy) -> bool {
-        let written = written_path(entry);
-        policy.uses_regex
-            && !is_acme_challenge(written)
-            && (self.path_syntax(entry, policy) == PathSyntax::Exact || written.contains('%'))
-    }
-
     fn hosts(&self) -> BTreeSet<&'a str> {
         self.rules().map(|(host, _)| host).filter(|host| !host.is_empty()).collect()
     }
@@ -509,11 +503,6 @@ impl<'a> Compiler<'a> {
 
             self.written_paths
                 .extend(paths.iter().map(|entry| (namespace, host, written_path(entry))));
-            if ingress.restricts_access() {
-                let exact = paths.iter().filter(|entry| entry.path_type == "Exact");
-                self.protected_exact_paths
-                    .extend(exact.map(|entry| (namespace, host, written_path(entry))));
-            }
 
             let own = &ingress.host_policy;
             let uses_regex = paths.iter().any(|entry| ingress.is_regex(entry));
@@ -625,8 +614,19 @@ impl<'a> Compiler<'a> {
                 let route =
                     self.route(ingress, &entry.backend, variant(written_path(entry)), &mut routes);
                 let route = if is_served { route } else { None };
-                let path_match = self.path_match(ingress, host, entry, &policy);
-                match route.clone().zip(path_match.clone()) {
+                if policy.uses_regex && ingress.restricts_access() {
+                    let route = route.clone().unwrap_or_else(denied);
+                    self.plan_widening(
+                        ingress,
+                        key,
+                        ingress.path_syntax(entry, &policy),
+                        &scope,
+                        route,
+                    );
+                }
+
+                let path_match = self.path_match(ingress, entry, &policy);
+                match route.zip(path_match.clone()) {
                     Some((route, path)) => self.add_path(ingress, key, path, &scope, route),
                     // A less specific rule must not get the requests that this one would check.
                     None if ingress.restricts_access() || !is_served => {
@@ -635,17 +635,6 @@ impl<'a> Compiler<'a> {
                         }
                     }
                     None => {}
-                }
-
-                if ingress.restricts_access() && ingress.differs_from_location(entry, &policy) {
-                    let (path, route) = match self.nginx_location(ingress, written_path(entry)) {
-                        Ok(location) => (location, route.unwrap_or_else(denied)),
-                        Err(error) => {
-                            self.report_invalid_path(ingress, &error);
-                            (loose_match(written_path(entry), PathSyntax::Regex), denied())
-                        }
-                    };
-                    self.add_rule(host, path, Vec::new(), &scope, route);
                 }
             }
 
@@ -678,7 +667,14 @@ impl<'a> Compiler<'a> {
         scope: &Arc<RuleScope>,
         route: Arc<Route>,
     ) {
-        let rule = Arc::new(Rule { path, conditions, scope: scope.clone(), route });
+        self.add_to_web_ports(
+            host,
+            Rule { path, conditions, scope: scope.clone(), route, is_widened: false },
+        );
+    }
+
+    fn add_to_web_ports(&mut self, host: &str, rule: Rule) {
+        let rule = Arc::new(rule);
         self.table.add_rule(SocketId::Http, host, rule.clone());
         self.table.add_rule(SocketId::Https, host, rule);
     }
@@ -696,7 +692,6 @@ impl<'a> Compiler<'a> {
     fn path_match(
         &mut self,
         ingress: &ParsedIngress<'_>,
-        host: &str,
         entry: &HTTPIngressPath,
         policy: &HostPolicy,
     ) -> Option<PathMatch> {
@@ -704,19 +699,15 @@ impl<'a> Compiler<'a> {
         match ingress.path_syntax(entry, policy) {
             PathSyntax::Exact => Some(PathMatch::exact(written)),
             PathSyntax::Regex => {
-                // ingress-nginx leaves `/admins` to the exact `/admin`, and not to the prefix `/admin`.
-                let has_exact_twin = entry.path_type == "Prefix"
-                    && !ingress.is_regex(entry)
-                    && self.protected_exact_paths.contains(&(
-                        &ingress.origin.namespace,
-                        host,
-                        written,
-                    ));
-                let slash = if has_exact_twin && !written.ends_with('/') { "/" } else { "" };
-
-                let source = format!("{written}{slash}");
-                let regex = self.location(ingress, written, &source, path::rank_length(written));
-                regex.inspect_err(|error| self.report_invalid_path(ingress, error)).ok()
+                let regex = self.path_regex(ingress, written);
+                let report = |error| {
+                    self.table.problems.add(
+                        &ingress.origin,
+                        "InvalidPath",
+                        format!("A path is not served: {error}."),
+                    )
+                };
+                regex.map_err(report).ok()
             }
             PathSyntax::ImplementationSpecific if ingress.is_nginx => {
                 Some(PathMatch::TextPrefix(path::match_key(written).into_owned()))
@@ -725,41 +716,18 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    fn report_invalid_path(&mut self, ingress: &ParsedIngress<'_>, error: &RegexError) {
-        let message = format!("A path is not served: {error}.");
-        self.table.problems.add(&ingress.origin, "InvalidPath", message);
-    }
-
-    /// Matches and ranks exactly like the `location` that ingress-nginx writes for a path.
-    fn nginx_location(
+    fn path_regex(
         &self,
         ingress: &ParsedIngress<'_>,
         written: &str,
     ) -> Result<PathMatch, RegexError> {
-        let source = written.replace(r"\%", "%").replace('%', r"\x25");
-        self.location(ingress, written, &source, written.trim_end_matches('/').len())
-    }
-
-    /// Compiles the regular expression `source` for the path `written`. It ranks by `length` bytes.
-    fn location(
-        &self,
-        ingress: &ParsedIngress<'_>,
-        written: &str,
-        source: &str,
-        length: usize,
-    ) -> Result<PathMatch, RegexError> {
-        // ingress-nginx anchors only the first alternative. The group is part of saved claims.
-        let pattern = if has_top_level_alternation(source) {
-            format!("(?i)^{source}")
-        } else {
-            format!("(?i)^(?:{source})")
-        };
+        let pattern = anchored(written);
         let regex =
             self.inputs.regex(&ingress.origin.namespace, pattern, written, Dialect::Nginx)?;
         Ok(PathMatch::Regex {
             regex,
             prefix: String::new(),
-            length,
+            length: path::rank_length(written),
             location: Some(written.into()),
         })
     }
@@ -780,9 +748,7 @@ impl<'a> Compiler<'a> {
         let PathMatch::LoosePrefix { prefix, .. } = &mut loose else { return vec![loose] };
         let regex = match own {
             Some(regex @ PathMatch::Regex { .. }) => Some(regex),
-            Some(_) if prefix.contains('.') => {
-                self.location(ingress, written, written, path::rank_length(written)).ok()
-            }
+            Some(_) if prefix.contains('.') => self.path_regex(ingress, written).ok(),
             _ => None,
         };
 
@@ -913,6 +879,16 @@ fn service_port(backend: &IngressBackend) -> Option<(&str, PortRef<'_>)> {
         &service.name,
         port.name.as_deref().map(PortRef::Name).or(port.number.map(PortRef::Tcp))?,
     ))
+}
+
+/// Returns the regular expression of a `location ~*`.
+fn anchored(pattern: &str) -> String {
+    // ingress-nginx anchors only the first alternative. The group is part of saved claims.
+    if has_top_level_alternation(pattern) {
+        format!("(?i)^{pattern}")
+    } else {
+        format!("(?i)^(?:{pattern})")
+    }
 }
 
 /// Returns whether a regular expression may have a `|` outside all groups. It may be in PCRE's syntax.

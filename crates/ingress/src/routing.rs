@@ -198,6 +198,9 @@ pub(crate) struct Rule {
     pub(crate) conditions: Vec<Condition>,
     pub(crate) scope: Arc<RuleScope>,
     pub(crate) route: Arc<Route>,
+    /// Whether it stands for the further requests that ingress-nginx gives to a protected path. It
+    /// takes them only from a route of its own namespace that has no access control.
+    pub(crate) is_widened: bool,
 }
 
 /// A test of a request's [`path::match_key`].
@@ -328,8 +331,8 @@ impl Port {
         self.find_by_key(request, key).map(Arc::as_ptr) == rule.map(Arc::as_ptr)
     }
 
-    fn find_by_key(&self, request: RouteQuery<'_>, key: &str) -> Option<&Arc<Rule>> {
-        let found = self.first_match(request, key, |host| &host.rules)?;
+    fn find_by_key<'a>(&'a self, request: RouteQuery<'_>, key: &str) -> Option<&'a Arc<Rule>> {
+        let found = self.first_match(request, key, |host| host.rules.iter())?;
 
         let namespace = &*found.route.origin.namespace;
         let mut hosts = self.hosts.matches(request.host);
@@ -340,16 +343,24 @@ impl Port {
         // That only decides which namespace gets a request. Among that namespace's own rules, a
         // pattern ranks as in ingress-nginx, or an open rule would get the requests that it protects.
         let request = RouteQuery { only_namespace: Some(namespace), ..request };
-        self.first_match(request, key, |host| {
-            host.written_rules.get(namespace).unwrap_or(&host.rules)
-        })
+        let written =
+            |host: &'a VirtualHost| host.written_rules.get(namespace).unwrap_or(&host.rules).iter();
+        let best = self.first_match(request, key, written)?;
+        if !best.is_widened {
+            return Some(best);
+        }
+
+        // Its access control may be weaker than that of the rule that names the request.
+        let named =
+            self.first_match(request, key, |host| written(host).filter(|rule| !rule.is_widened));
+        named.filter(|rule| rule.has_access_filter()).or(Some(best))
     }
 
-    fn first_match<'a>(
+    fn first_match<'a, Rules: Iterator<Item = &'a Arc<Rule>>>(
         &'a self,
         request: RouteQuery<'_>,
         key: &str,
-        rules_of: impl Fn(&'a VirtualHost) -> &'a Vec<Arc<Rule>>,
+        rules_of: impl Fn(&'a VirtualHost) -> Rules,
     ) -> Option<&'a Arc<Rule>> {
         let mut only_namespace = None::<&str>;
         let mut only_own_routes = false;
@@ -359,7 +370,7 @@ impl Port {
                     && only_namespace.is_none_or(|namespace| *origin.namespace == *namespace)
                     && !shadowed_by.iter().any(|other| hostname::covers(other, request.host))
             };
-            let found = rules_of(host).iter().find(|rule| {
+            let found = rules_of(host).find(|rule| {
                 rule.path.matches(key)
                     && applies(&rule.scope)
                     && !self.violates_confinement(rule, host, request.host)
@@ -578,8 +589,11 @@ impl Rule {
 
     /// Returns whether the rule admits only some clients, by their address or their identity.
     pub(crate) fn restricts_access(&self) -> bool {
-        self.scope.client_auth.is_some()
-            || self.route.filters.iter().any(filter::Filter::restricts_access)
+        self.scope.client_auth.is_some() || self.has_access_filter()
+    }
+
+    fn has_access_filter(&self) -> bool {
+        self.route.filters.iter().any(filter::Filter::restricts_access)
     }
 
     /// Returns a key by which the best match among the rules of one namespace sorts first.
@@ -603,7 +617,7 @@ impl Rule {
         let length = self.path.rank_length().map(|length| length + trailing_slashes);
 
         let is_exact = matches!(self.path, PathMatch::Exact(_));
-        (Reverse((is_exact, length, text.to_owned())), self.rank(Standing::Holder))
+        (Reverse((is_exact, length, text.to_owned(), self.is_widened)), self.rank(Standing::Holder))
     }
 
     /// Returns a key by which the best match sorts first.

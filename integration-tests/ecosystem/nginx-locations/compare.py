@@ -1,4 +1,4 @@
-"""Checks that the built-in Ingress controller denies every request that nginx denies.
+"""Checks that the built-in Ingress controller applies access control to every request that nginx denies.
 
 Usage: compare.py NODE_ADDRESS NGINX SCRATCH_DIRECTORY SEED
 
@@ -42,6 +42,8 @@ class Rule:
     path_type: str
     uses_regex: bool
     is_protected: bool
+    # Whether it has access control that admits the client.
+    admits: bool
     # The number of its Service.
     backend: int
 
@@ -56,6 +58,7 @@ def random_rules(generator):
             path_type="ImplementationSpecific" if is_pattern else generator.choice(["Prefix", "Prefix", "Exact"]),
             uses_regex=is_pattern or generator.random() < 0.2,
             is_protected=generator.random() < 0.4,
+            admits=generator.random() < 0.2,
             backend=len(rules),
         )
         if all((other.path, other.path_type) != (rule.path, rule.path_type) for other in rules):
@@ -120,6 +123,8 @@ def ingress(name, host, rule):
     annotations = {"nginx.ingress.kubernetes.io/use-regex": json.dumps(rule.uses_regex)}
     if rule.is_protected:
         annotations["nginx.ingress.kubernetes.io/allowlist-source-range"] = "198.51.100.0/24"
+    if rule.admits:
+        annotations["nginx.ingress.kubernetes.io/denylist-source-range"] = "203.0.113.0/24"
 
     backend = {"service": {"name": f"backend-{rule.backend}", "port": {"number": 80}}}
     paths = [{"path": rule.path, "pathType": rule.path_type, "backend": backend}]
@@ -170,16 +175,17 @@ def verdict(rules, path, expected, actual):
     if expected == actual:
         return "same"
 
+    has_special_path = any(rule.path_type == "Exact" or "%" in rule.path for rule in rules)
     status, backend = actual
     if status == 400 and "%" in path:
         return "accepted"
 
     if expected[0] == 403 and backend is not None:
-        is_named = any(rule.backend == backend and (rule.path_type, rule.path) == ("Exact", path) for rule in rules)
-        return "accepted" if is_named else "open"
+        rule = next(rule for rule in rules if rule.backend == backend)
+        is_named = (rule.path_type, rule.path) == ("Exact", path)
+        return "accepted" if is_named or (rule.admits and has_special_path) else "open"
 
-    may_differ = "%2F" in path or any(rule.path_type == "Exact" or "%" in rule.path for rule in rules)
-    return "accepted" if may_differ else "different"
+    return "accepted" if has_special_path or "%2F" in path else "different"
 
 
 def compare(hosts):
@@ -200,7 +206,7 @@ def main():
     print(f"SEED={SEED}", flush=True)
     generator = random.Random(SEED)
     hosts = {f"h{number}.test": random_rules(generator) for number in range(HOSTS)}
-    last = {"last.test": [Rule("/", "Prefix", uses_regex=True, is_protected=False, backend=0)]}
+    last = {"last.test": [Rule("/", "Prefix", uses_regex=True, is_protected=False, admits=False, backend=0)]}
 
     nginx = start_nginx(hosts | last)
     try:

@@ -200,8 +200,13 @@ fn program(
             Protocol::Http | Protocol::Https => {
                 for CompiledRule { matches, route } in rules {
                     for (path, conditions) in matches.iter().cloned() {
-                        let rule =
-                            Rule { path, conditions, scope: scope.clone(), route: route.clone() };
+                        let rule = Rule {
+                            path,
+                            conditions,
+                            scope: scope.clone(),
+                            route: route.clone(),
+                            is_widened: false,
+                        };
                         if !table.add_rule(socket, hostname, Arc::new(rule)) {
                             return;
                         }

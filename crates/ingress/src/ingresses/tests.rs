@@ -689,4 +689,37 @@ fn protected_path_gets_all_that_ingress_nginx_gives_it() {
             assert_eq!(cluster.lookup("h", "/shop"), Some(1), "{annotations} {path}");
         }
     }
+
+    // An exact path that is no valid pattern covers what starts with its text.
+    let cluster = Cluster::new(&[patterns, ingress(&allowed, &[("Exact", "/c++", "bb")])]);
+    assert_eq!(["/c++/x", "/cart"].map(|path| cluster.lookup("h", path)), [2, 1].map(Some));
+}
+
+#[test]
+fn widened_path_takes_nothing_from_a_protected_route_or_another_namespace() {
+    let ingress = |annotations: &Value, path_type, path, service| json!({"annotations": annotations, "rules": [rule("h", &[(path_type, path, service)])]});
+    let regex = ingress(&nginx(&[("use-regex", "true")]), "Prefix", "/zz/(.*)", "a");
+    let weak = nginx(&[("denylist-source-range", "203.0.113.0/24")]);
+    let strong = nginx(&[("allowlist-source-range", "192.0.2.0/24")]);
+
+    for (exact, prefix, request) in [
+        ("/api/auth", "/api", "/api/authors"),
+        ("/", "/", "/secret"),
+        ("/admin", "/admin", "/admin/users"),
+        ("/admin", "/admin", "/ADMIN"),
+        ("/my%20files", "/my%20files", "/MY%20FILES"),
+    ] {
+        let mut paths =
+            [ingress(&weak, "Exact", exact, "bb"), ingress(&strong, "Prefix", prefix, "ccc")];
+        for _ in 0..2 {
+            let cluster = Cluster::new(&[regex.clone(), paths[0].clone(), paths[1].clone()]);
+            assert_eq!(cluster.lookup("h", request), Some(3), "{paths:?}");
+            assert_eq!(cluster.lookup("h", exact), Some(2), "{paths:?}");
+            paths.reverse();
+        }
+    }
+
+    let other = json!({"namespace": "other", "rules": [rule("h", &[("Prefix", "/app", "dddd")])]});
+    let cluster = Cluster::new(&[regex, ingress(&weak, "Exact", "/app/", "bb"), other]);
+    assert_eq!(cluster.lookup("h", "/app/x"), Some(4));
 }

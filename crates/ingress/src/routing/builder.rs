@@ -369,7 +369,14 @@ impl TableBuilder {
                 host.written_rules.entry(rule.route.origin.namespace.clone()).or_default();
             }
 
-            let written_rule = rule.clone();
+            // A widened rule competes with no other namespace.
+            let written_rule =
+                PendingRule { socket, hostname: hostname.clone(), rule: rule.clone() };
+            if rule.is_widened {
+                written.push(written_rule);
+                continue;
+            }
+
             let rule = confined
                 .map_or_else(|| rule.clone(), |path| Arc::new(Rule { path, ..Rule::clone(&rule) }));
 
@@ -389,17 +396,16 @@ impl TableBuilder {
         }
 
         self.rank_rules(&admitted);
-        self.rank_written_rules(&admitted, written);
+        self.rank_written_rules(written);
     }
 
     /// Fills [`VirtualHost::written_rules`]. `written` has each admitted rule before its confinement.
-    fn rank_written_rules(&mut self, admitted: &[(Claim, PendingRule)], written: Vec<Arc<Rule>>) {
-        let mut ranked = Vec::from_iter(admitted.iter().map(|(_, pending)| pending).zip(written));
-        ranked.sort_by_cached_key(|(_, rule)| rule.rank_within_namespace());
+    fn rank_written_rules(&mut self, mut written: Vec<PendingRule>) {
+        written.sort_by_cached_key(|pending| pending.rule.rank_within_namespace());
 
-        for (PendingRule { socket, hostname, .. }, rule) in ranked {
-            let Some(port) = self.ports.get_mut(socket) else { continue };
-            let host = port.hosts.get_or_insert_with(hostname, VirtualHost::default);
+        for PendingRule { socket, hostname, rule } in written {
+            let Some(port) = self.ports.get_mut(&socket) else { continue };
+            let host = port.hosts.get_or_insert_with(&hostname, VirtualHost::default);
             if let Some(rules) = host.written_rules.get_mut(&rule.route.origin.namespace) {
                 rules.push(rule);
             }

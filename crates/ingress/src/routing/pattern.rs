@@ -94,9 +94,14 @@ fn builder(translated: &str, dialect: Dialect) -> RegexBuilder {
 
 /// PCRE has no flag `u`, and the bytes that [`translate`] writes would become characters under it.
 /// Under `x`, the `regex` crate ignores spaces within classes too.
+/// Turning `m` off would defeat [`Pattern::may_match_before_final_newline`].
 fn starts_with_incompatible_flag(group: &str) -> bool {
-    let Some(flags) = group.strip_prefix('?') else { return false };
-    flags.chars().take_while(char::is_ascii_alphabetic).any(|flag| matches!(flag, 'u' | 'x'))
+    let Some(rest) = group.strip_prefix('?') else { return false };
+    let flags = rest.split(|next: char| !next.is_ascii_alphabetic() && next != '-').next();
+    let flags = flags.unwrap_or_default();
+
+    let (enabled, disabled) = flags.split_once('-').unwrap_or((flags, ""));
+    enabled.contains(['u', 'x']) || disabled.contains('m')
 }
 
 /// Rewrites what the `regex` crate would read differently. Returns `None` if that is not possible.
@@ -210,6 +215,7 @@ mod tests {
             ("^café?$", "caf", Some(false), Some(true)),
             ("(?i)^é$", "É", Some(false), Some(true)),
             ("(?iu)^é$", "é", None, Some(true)),
+            ("(?i-m)^a$", "a", None, Some(true)),
             (r"^f\(?index$", "findex", Some(true), Some(true)),
             (r"^\é$", "é", Some(true), None),
             ("^[а-я]+$", "да", Some(true), Some(true)),

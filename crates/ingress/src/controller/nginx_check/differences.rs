@@ -78,8 +78,8 @@ impl<'a> Finder<'a> {
         if path.path_type == "Exact" && self.regex_hosts.contains(host) && !is_regex(ingress, path)
         {
             messages.push(format!(
-                "The Exact paths of {host} beat its regular expressions, and stay exact unless they \
-                 have access control."
+                "The Exact paths of {host} beat its regular expressions, and stay exact except to \
+                 protect more."
             ));
         }
 
