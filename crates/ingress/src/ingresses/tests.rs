@@ -723,3 +723,19 @@ fn widened_path_takes_nothing_from_a_protected_route_or_another_namespace() {
     let cluster = Cluster::new(&[regex, ingress(&weak, "Exact", "/app/", "bb"), other]);
     assert_eq!(cluster.lookup("h", "/app/x"), Some(4));
 }
+
+#[test]
+fn protected_pattern_is_served_on_a_host_with_too_many_patterns() {
+    let patterns = Vec::from_iter((0..500).map(|number| format!("/{number}")));
+    let mut paths = Vec::from_iter(patterns.iter().map(|path| ("Prefix", path.as_str(), "a")));
+    let open = |paths: &[_]| json!({"annotations": nginx(&[("use-regex", "true")]), "rules": [rule("h", paths)]});
+    let annotations = nginx(&[("allowlist-source-range", "192.0.2.0/24")]);
+    let protected =
+        json!({"annotations": annotations, "rules": [rule("h", &[("Prefix", "/1/admin", "bb")])]});
+
+    let cluster = Cluster::new(&[open(&paths), protected]);
+    assert_eq!(cluster.lookup("h", "/1/admin"), Some(2));
+
+    paths.push(("Prefix", "/extra", "a"));
+    assert_eq!(Cluster::new(&[open(&paths)]).reasons("ns", 0), ["TooManyRules"]);
+}

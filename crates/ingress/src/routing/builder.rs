@@ -214,7 +214,12 @@ impl TableBuilder {
                 .entry((origin.namespace.clone(), socket, hostname.to_owned()))
                 .or_default();
             *count += 1;
-            if *count > HOST_PATTERNS_MAX {
+
+            // An open rule would get the requests of a protected path. The namespace's limit on
+            // regular expressions bounds those.
+            let is_protected_path =
+                origin.is_ingress() && rule.conditions.is_empty() && rule.has_access_filter();
+            if *count > HOST_PATTERNS_MAX && !is_protected_path {
                 let message = format!(
                     "The namespace has more than {HOST_PATTERNS_MAX} rules with conditions or regular \
                      expressions for {hostname}, so some of this object's are not served."
