@@ -124,6 +124,10 @@ life_cycle() {
     kubectl create rolebinding for-blog --clusterrole edit --serviceaccount blog:default
     eventually fails 'rights of the RoleBinding "default/for-blog"' ironclad undelete namespace blog --yes
     kubectl delete rolebinding for-blog
+    grant ops --role viewer -n shop
+    kubectl create clusterrole undeleter --verb '*' --resource namespaces,rolebindings,serviceaccounts,configmaps
+    kubectl create clusterrolebinding undeleter --clusterrole undeleter --serviceaccount ironclad-access:ops
+    eventually fails 'cannot check whether a deployer' as ops ironclad undelete namespace blog --yes
     prints 'for-wiki names a ServiceAccount' ironclad undelete namespace blog --yes
     [ "$(kubectl get rolebindings -n blog -o 'jsonpath={.items[*].metadata.name}')" = for-bob ]
     fails forbidden as dev kubectl get secrets
@@ -250,6 +254,8 @@ roles() {
     echo "# a deployer's workloads come back with no rights that a grant could not check"
     kubectl create rolebinding -n default for-copy --clusterrole view --serviceaccount copy:default
     fails 'rights of the RoleBinding "default/for-copy"' ironclad backup restore -n shop --to copy
+    kubectl label namespace copy access.ironclad.io/confined-
+    fails 'rights of the RoleBinding' ironclad backup restore -n shop --to copy
     prints 'No resources' kubectl get statefulsets -n copy
     kubectl label namespace copy --overwrite access.ironclad.io/confined=true
     prints 'statefulset/web created' ironclad backup restore -n shop --to copy

@@ -341,13 +341,17 @@ pub async fn create_workloads(
         return Ok(());
     }
 
-    if confined_label(&live.metadata) == Some(CONFINED_BY_RESTORE)
+    // With any other value, `access grant` or an administrator has accepted the bindings.
+    let is_unchecked =
+        confined_label(&live.metadata).is_none_or(|value| value == CONFINED_BY_RESTORE);
+    if confined_label(saved).is_some()
+        && is_unchecked
         && let Some(binding) = outside_binding_for_pods(&cluster.client, name).await?
     {
         outcome.failures.push(format!(
             "the workloads are left out, because a deployer could write them, and they would have the rights of \
-             {binding}. Delete that, or accept it with the label {CONFINED}=true on namespace {name}, and repeat \
-             the restore"
+             {binding}. Delete that, or accept it by overwriting the label {CONFINED} of namespace {name} with true. \
+             Then repeat the restore"
         ));
         return Ok(());
     }

@@ -122,7 +122,7 @@ pub enum RevivalRisk {
     #[error("names a grant, whose name may have passed to someone else")]
     NamesGrant,
     /// A deployer can act as any ServiceAccount of its namespace.
-    #[error("names a ServiceAccount that a deployer can act as")]
+    #[error("names a ServiceAccount that a deployer or its pods can act as")]
     EmpowersDeployer,
 }
 
@@ -144,16 +144,19 @@ impl RevivalRisk {
 
         namespaces
             .iter()
-            .filter(|namespace| may_have_deployer(namespace))
+            .filter(|namespace| must_not_gain_rights(namespace, view))
             .filter_map(|namespace| namespace.metadata.name.as_deref())
             .any(|name| view.empowers_pods_of(name))
             .then_some(Self::EmpowersDeployer)
     }
 }
 
-fn may_have_deployer(namespace: &Namespace) -> bool {
+/// A restored namespace has no deployer, and gets its own bindings back. But it runs the pods of its
+/// former deployer, so it gets no others.
+fn must_not_gain_rights(namespace: &Namespace, binding: BindingView<'_>) -> bool {
     let label = namespace.metadata.labels.as_ref().and_then(|labels| labels.get(CONFINED));
-    label.is_some_and(|value| value != CONFINED_BY_RESTORE)
+    let is_own = binding.namespace == namespace.metadata.name.as_deref();
+    label.is_some_and(|value| !(value == CONFINED_BY_RESTORE && is_own))
 }
 
 #[cfg(test)]
@@ -168,7 +171,8 @@ mod tests {
         let namespaces = [
             json!({"name": "shop", "labels": {CONFINED: "true"}}),
             json!({"name": "copy", "labels": {CONFINED: CONFINED_BY_RESTORE}}),
-            json!({"name": "blog"}),
+            json!({"name": "blog", "labels": {CONFINED: CONFINED_BY_RESTORE}}),
+            json!({"name": "wiki"}),
         ]
         .map(|metadata| from_value(json!({"metadata": metadata})).unwrap());
 
@@ -177,7 +181,8 @@ mod tests {
             ("User", "", "system:serviceaccount:ironclad-access:ci", Some(NamesGrant)),
             ("ServiceAccount", "shop", "default", Some(EmpowersDeployer)),
             ("Group", "", "system:serviceaccounts", Some(EmpowersDeployer)),
-            ("ServiceAccount", "copy", "default", None),
+            ("ServiceAccount", "copy", "default", Some(EmpowersDeployer)),
+            ("ServiceAccount", "wiki", "default", None),
             ("ServiceAccount", "", "default", None),
             ("User", "", "ann", None),
         ] {

@@ -174,7 +174,8 @@ impl Undelete {
         }
 
         if is_namespace_deletion(root) {
-            plan.skip_risky_bindings(&history.client).await?;
+            let checked = plan.skip_risky_bindings(&history.client).await;
+            checked.map_err(|error| unchecked(root, error, "Ask an administrator"))?;
         }
 
         if on_conflict == OnConflict::Fail {
@@ -362,14 +363,27 @@ async fn check_pod_rights(
         return Ok(());
     }
 
-    let Some(binding) = outside_binding_for_pods(client, meta::name(object)).await? else {
-        return Ok(());
-    };
+    let found = outside_binding_for_pods(client, meta::name(object)).await;
+    let found =
+        found.map_err(|error| unchecked(change, error, "Ask an administrator, or add --force"))?;
+    let Some(binding) = found else { return Ok(()) };
+
     let reason = format!(
         "its pods, which a deployer could write, would have the rights of {binding}. Delete that, \
          or add --force"
     );
     Err(irreversible(change, reason))
+}
+
+/// Explains why the user needs a permission that the writes themselves do not.
+fn unchecked(change: &Change, error: client::Error, advice: &str) -> HistoryError {
+    if !error.is_forbidden() {
+        return error.into();
+    }
+    irreversible(
+        change,
+        format!("cannot check whether a deployer would gain rights: {error}. {advice}"),
+    )
 }
 
 /// Returns whether one of a StatefulSet's replicas has the claim `name`.
