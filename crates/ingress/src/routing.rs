@@ -353,7 +353,9 @@ impl Port {
         // Its access control may be weaker than that of the rule that names the request.
         let named =
             self.first_match(request, key, |host| written(host).filter(|rule| !rule.is_widened));
-        named.filter(|rule| rule.has_access_filter()).or(Some(best))
+        named
+            .filter(|rule| rule.has_access_filter() || rule.needs_other_certificate_than(best))
+            .or(Some(best))
     }
 
     fn first_match<'a, Rules: Iterator<Item = &'a Arc<Rule>>>(
@@ -590,6 +592,13 @@ impl Rule {
     /// Returns whether the rule admits only some clients, by their address or their identity.
     pub(crate) fn restricts_access(&self) -> bool {
         self.scope.client_auth.is_some() || self.has_access_filter()
+    }
+
+    /// Returns whether it has a check of client certificates that `other` does not have.
+    fn needs_other_certificate_than(&self, other: &Self) -> bool {
+        let [own, others] =
+            [self, other].map(|rule| rule.scope.client_auth.as_ref().map(Arc::as_ptr));
+        own.is_some() && own != others
     }
 
     fn has_access_filter(&self) -> bool {

@@ -46,7 +46,7 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Adds the widened rules. They come last, so that they use up no limit that another rule needs.
+    /// Adds the widened rules. They come last, so that no path loses its regular expression to them.
     pub(super) fn add_widened_rules(&mut self) {
         for protected in std::mem::take(&mut self.paths_to_widen) {
             let path = self.nginx_location(&protected);

@@ -208,7 +208,8 @@ impl TableBuilder {
         }
 
         self.claim_for_route(hostname, &rule.scope.origin, origin);
-        if !rule.conditions.is_empty() || matches!(rule.path, PathMatch::Regex { .. }) {
+        let is_pattern = matches!(rule.path, PathMatch::Regex { .. }) && !rule.is_widened;
+        if !rule.conditions.is_empty() || is_pattern {
             let count = self
                 .pattern_counts
                 .entry((origin.namespace.clone(), socket, hostname.to_owned()))

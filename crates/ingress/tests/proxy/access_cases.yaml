@@ -40,3 +40,11 @@ trailing-slash-is-longer:
   checks:
     GET http://HOST/admins: [status 200]
     GET http://HOST/admin/users: [status 403]
+widened-path-keeps-client-certificates:
+  ingresses:
+    - {set: {auth-tls-secret: site, ssl-redirect: "false"}, hosts: ["*.HOST"]}
+    - {set: {use-regex: "true"}, hosts: [a.HOST], paths: [Prefix /static main]}
+    - {set: {denylist-source-range: 203.0.113.0/24, ssl-redirect: "false"}, hosts: [a.HOST], paths: [Exact /api main]}
+  checks:
+    GET http://a.HOST/api: [status 200]
+    GET http://a.HOST/api/users: [status 403]

@@ -111,7 +111,7 @@ fn put_fixtures(api: &FakeApi) -> CertificateDer<'static> {
     )
     .unwrap();
     let bytes = |text: String| ByteString(text.into());
-    let data = json!({"tls.crt": bytes(site.cert.pem()), "tls.key": bytes(site.signing_key.serialize_pem())});
+    let data = json!({"ca.crt": bytes(site.cert.pem()), "tls.crt": bytes(site.cert.pem()), "tls.key": bytes(site.signing_key.serialize_pem())});
     api.put("", "secrets", json!({"metadata": metadata("site"), "data": data}));
 
     let users = bytes(format!("ann:{}", bcrypt::hash("secret", 4).unwrap()));
