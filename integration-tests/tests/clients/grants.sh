@@ -259,7 +259,12 @@ roles() {
     prints 'No resources' kubectl get statefulsets -n copy
     kubectl label namespace copy --overwrite access.ironclad.io/confined=true
     prints 'statefulset/web created' ironclad backup restore -n shop --to copy
+    kubectl label namespace copy --overwrite access.ironclad.io/confined=restored
+    prints 'statefulset/web exists' ironclad backup restore -n shop --to copy
     kubectl delete namespace copy
+    kubectl create rolebinding -n default for-all --clusterrole view --group system:serviceaccounts
+    ironclad backup rehearse -n shop
+    kubectl delete rolebinding -n default for-all
 
     echo "# the node does not write to the folder for a pod either"
     as ci kubectl create -f - <<END

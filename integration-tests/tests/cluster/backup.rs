@@ -241,7 +241,9 @@ fn revives_no_binding_for_a_deployer() -> anyhow::Result<()> {
     delete("copy")?;
     delete("default")?;
     run(&format!("access grant bob --role deployer -n copy --server {}", cluster.address()))?;
-    ensure!(run("backup restore -n shop --to copy")?.contains("rolebinding/ci is left out"));
+    let output = run("backup restore -n shop --to copy")?;
+    ensure!(output.contains("rolebinding/ci is left out"), "{output}");
+    ensure!(output.contains(r#"ClusterRole "admin" to ServiceAccount "copy:ci""#), "{output}");
     Ok(())
 }
 

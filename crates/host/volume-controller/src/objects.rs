@@ -234,10 +234,8 @@ pub async fn create_missing(
         let kind = text(&object["kind"]);
         let label = format!("{}/{}", kind.to_lowercase(), text(&object["metadata"]["name"]));
 
-        if let Some(risk) = revival_risk(cluster, object, &namespaces).await? {
-            outcome
-                .notes
-                .push(format!("{label} is left out for all its subjects, because it {risk}"));
+        if let Some(reason) = reason_to_leave_out(cluster, object, &namespaces).await? {
+            outcome.notes.push(format!("{label} is left out, because it {reason}"));
             continue;
         }
 
@@ -267,11 +265,11 @@ fn confined_label(namespace: &ObjectMeta) -> Option<&str> {
 }
 
 /// Returns why `object` must stay missing, if it is a RoleBinding that does not exist.
-async fn revival_risk(
+async fn reason_to_leave_out(
     cluster: &Cluster,
     object: &Value,
     namespaces: &[Namespace],
-) -> anyhow::Result<Option<RevivalRisk>> {
+) -> anyhow::Result<Option<String>> {
     if object["kind"] != "RoleBinding" || object["apiVersion"] != "rbac.authorization.k8s.io/v1" {
         return Ok(None);
     }
@@ -280,8 +278,26 @@ async fn revival_risk(
     let Some(risk) = RevivalRisk::of(&binding, namespaces) else { return Ok(None) };
 
     let key = Key::from_meta(&binding.metadata);
-    let existing = cluster.find::<RoleBinding>(&key.namespace, &key.name).await?;
-    Ok(existing.is_none().then_some(risk))
+    if cluster.find::<RoleBinding>(&key.namespace, &key.name).await?.is_some() {
+        return Ok(None);
+    }
+    if risk == RevivalRisk::IsGrant {
+        return Ok(Some(risk.to_string()));
+    }
+
+    let subjects = Vec::from_iter(binding.subjects.iter().flatten().map(|subject| {
+        let name = match &subject.namespace {
+            Some(namespace) if !namespace.is_empty() => format!("{namespace}:{}", subject.name),
+            _ => subject.name.clone(),
+        };
+        format!("{} {name:?}", subject.kind)
+    }));
+    Ok(Some(format!(
+        "{risk}. If you accept that, bind the {} {:?} to {} yourself",
+        binding.role_ref.kind,
+        binding.role_ref.name,
+        subjects.join(", ")
+    )))
 }
 
 /// Returns whether a restored object is a claim that still names its old volume, and so gets no empty one.
@@ -340,22 +356,62 @@ pub async fn create_workloads(
         ));
         return Ok(());
     }
+    create_missing(cluster, author, workloads, outcome).await
+}
+
+/// Returns why the missing `workloads` of the namespace that was `saved` must stay missing: a deployer
+/// could write them, and a binding that no grant has checked would give them rights.
+///
+/// # Errors
+/// If the namespace or the bindings cannot be read.
+pub async fn unchecked_workload_rights(
+    cluster: &Cluster,
+    saved: &ObjectMeta,
+    workloads: &[Value],
+) -> anyhow::Result<Option<String>> {
+    let Some(first) = workloads.first() else { return Ok(None) };
+    let name = text(&first["metadata"]["namespace"]);
+    let live: Namespace = cluster.client.get("", name).await?;
 
     // With any other value, `access grant` or an administrator has accepted the bindings.
     let is_unchecked =
         confined_label(&live.metadata).is_none_or(|value| value == CONFINED_BY_RESTORE);
-    if confined_label(saved).is_some()
-        && is_unchecked
-        && let Some(binding) = outside_binding_for_pods(&cluster.client, name).await?
-    {
-        outcome.failures.push(format!(
-            "the workloads are left out, because a deployer could write them, and they would have the rights of \
-             {binding}. Delete that, or accept it by overwriting the label {CONFINED} of namespace {name} with true. \
-             Then repeat the restore"
-        ));
-        return Ok(());
+    if confined_label(saved).is_none() || !is_unchecked {
+        return Ok(None);
     }
-    create_missing(cluster, author, workloads, outcome).await
+    let Some(binding) = outside_binding_for_pods(&cluster.client, name).await? else {
+        return Ok(None);
+    };
+
+    let resources = cluster.client.resources().await?;
+    for workload in workloads {
+        let kind = served_kind(&resources, workload)?;
+        if cluster.client.get_raw(&kind, name, text(&workload["metadata"]["name"])).await.is_err() {
+            return Ok(Some(format!(
+                "the workloads are left out, because a deployer could write them, and they would have the rights \
+                 of {binding}. Delete that, or accept it by overwriting the label {CONFINED} of namespace {name} \
+                 with true. Then repeat the restore"
+            )));
+        }
+    }
+    Ok(None)
+}
+
+fn served_kind(resources: &[ResourceKind], object: &Value) -> anyhow::Result<Kind> {
+    let (group, version) = text(&object["apiVersion"]).rsplit_once('/').unwrap_or(("", "v1"));
+
+    let mut served = resources
+        .iter()
+        .filter(|served| object["kind"] == served.kind)
+        .filter_map(|served| served.resource.as_ref());
+    let served = served
+        .find(|served| served.group == group)
+        .context("the cluster does not serve this kind. Install its CRD")?;
+    Ok(Kind {
+        group: group.to_owned(),
+        version: version.to_owned(),
+        resource: served.resource.clone(),
+    })
 }
 
 /// Returns `false` if the object exists already.
@@ -366,20 +422,7 @@ async fn create(
     object: &Value,
 ) -> anyhow::Result<bool> {
     let key = Key::new(text(&object["metadata"]["namespace"]), text(&object["metadata"]["name"]));
-    let (group, version) = text(&object["apiVersion"]).rsplit_once('/').unwrap_or(("", "v1"));
-
-    let mut served = resources
-        .iter()
-        .filter(|served| object["kind"] == served.kind)
-        .filter_map(|served| served.resource.as_ref());
-    let served = served
-        .find(|served| served.group == group)
-        .context("the cluster does not serve this kind. Install its CRD")?;
-    let kind = Kind {
-        group: group.to_owned(),
-        version: version.to_owned(),
-        resource: served.resource.clone(),
-    };
+    let kind = served_kind(resources, object)?;
 
     // A permission or a Service's node port would be checked before the name.
     if cluster.client.get_raw(&kind, &key.namespace, &key.name).await.is_ok() {

@@ -617,6 +617,15 @@ impl Execution<'_> {
         {
             outcome.failures.push(format!("cannot restore the pushed images: {error:#}"));
         }
+
+        // The namespace of a rehearsal has a new name, so it has only the rights that all pods have.
+        if !restore.spec.rehearsal
+            && let Some(reason) =
+                objects::unchecked_workload_rights(cluster, &point.namespace, workloads).await?
+        {
+            outcome.failures.push(reason);
+            return Ok(());
+        }
         objects::create_workloads(cluster, author, &point.namespace, workloads, outcome).await
     }
 
