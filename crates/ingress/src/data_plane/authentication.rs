@@ -162,6 +162,7 @@ impl Exchange<'_> {
             method: &auth.method,
             headers: &self.head.headers,
             only_namespace: Some(&rule.route.origin.namespace),
+            allows_widened: false,
         };
 
         let mut headers = self.backend_headers(None);

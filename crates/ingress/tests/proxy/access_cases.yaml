@@ -48,3 +48,11 @@ widened-path-keeps-client-certificates:
   checks:
     GET http://a.HOST/api: [status 200]
     GET http://a.HOST/api/users: [status 403]
+widened-path-answers-no-auth-url:
+  ingresses:
+    - {set: {use-regex: "true", auth-url: "http://HOST/authz/verify"}, paths: [Prefix /private main]}
+    - {set: {denylist-source-range: 203.0.113.0/24}, paths: [Exact /auth other]}
+    - {paths: [Prefix / auth]}
+  checks:
+    GET http://HOST/private: [service main]
+    "GET http://HOST/private | auth-status: 401": [status 401]
