@@ -48,6 +48,9 @@ const CRD_RESOURCE: &str = "customresourcedefinitions";
 /// Number of deleted UIDs to remember.
 const MAX_DELETED_UIDS: usize = 20_000;
 
+/// Maximum number of objects that the search for one ownership cycle visits.
+const MAX_CYCLE_SEARCH_OBJECTS: usize = 100;
+
 /// Maximum number of objects processed concurrently.
 const MAX_CONCURRENT_ACTIONS: usize = 64;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -376,7 +379,39 @@ impl DependencyGraph {
         let blocking = self
             .dependents_of(uid)
             .any(|(_, child)| child.owners.iter().any(|o| o.uid == uid && o.block_owner_deletion));
-        if blocking { Vec::new() } else { vec![remove_finalizer(uid, node, FOREGROUND_FINALIZER)] }
+        if !blocking {
+            return vec![remove_finalizer(uid, node, FOREGROUND_FINALIZER)];
+        }
+
+        // The cycle was not broken before the deletion, for example because that write conflicted.
+        if self.waits_for_itself(uid) {
+            let GraphNode { kind, key, .. } = node.clone();
+            return vec![GcAction::Unblock { kind, key, uid: uid.to_owned() }];
+        }
+        Vec::new()
+    }
+
+    /// Returns whether an object is in a cycle of foreground deletions that block each other.
+    fn waits_for_itself(&self, uid: &str) -> bool {
+        let mut visited = HashSet::new();
+        let mut pending = vec![uid];
+
+        while let Some(next) = pending.pop()
+            && visited.len() < MAX_CYCLE_SEARCH_OBJECTS
+        {
+            let waiting = self.nodes.get(next).filter(|node| node.waits_for(FOREGROUND_FINALIZER));
+            let owners = waiting.into_iter().flat_map(|node| &node.owners);
+
+            for owner in owners.filter(|owner| owner.block_owner_deletion) {
+                if owner.uid == uid {
+                    return true;
+                }
+                if visited.insert(&owner.uid) {
+                    pending.push(&owner.uid);
+                }
+            }
+        }
+        false
     }
 }
 
@@ -1014,6 +1049,24 @@ mod tests {
         assert_eq!(actions(&graph, "b"), ["unfinalize b"]);
         graph.remove("b");
         assert_eq!(actions(&graph, "a"), ["unfinalize a"]);
+    }
+
+    #[test]
+    fn cycle_is_broken_after_all_of_its_objects_were_deleted() {
+        let deleting = |name, owner| node(name, &[(owner, true)], Some(FOREGROUND_FINALIZER));
+        let mut graph = DependencyGraph::default();
+        graph.upsert("a", deleting("a", "c"));
+        graph.upsert("b", deleting("b", "a"));
+        assert!(actions(&graph, "a").is_empty(), "a chain is no cycle");
+
+        graph.upsert("c", deleting("c", "b"));
+        graph.upsert("child", deleting("child", "c"));
+        graph.upsert("grandchild", deleting("grandchild", "child"));
+        assert_eq!(actions(&graph, "c"), ["unblock c"]);
+        assert!(actions(&graph, "child").is_empty(), "it is not part of the cycle");
+
+        graph.upsert("c", node("c", &[("b", false)], Some(FOREGROUND_FINALIZER)));
+        assert_eq!(actions(&graph, "b"), ["unfinalize b"]);
     }
 
     #[test]
