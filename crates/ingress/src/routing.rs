@@ -285,9 +285,6 @@ pub(crate) struct RouteQuery<'a> {
     pub(crate) headers: &'a HeaderMap,
     /// Skip the Ingresses and routes of all other namespaces.
     pub(crate) only_namespace: Option<&'a str>,
-    /// Whether a [widened](Rule::is_widened) rule can get it. Such a rule must not take the request
-    /// for an `auth-url`, which its backend might answer with 200.
-    pub(crate) allows_widened: bool,
 }
 
 impl Port {
@@ -335,7 +332,7 @@ impl Port {
     }
 
     fn find_by_key<'a>(&'a self, request: RouteQuery<'_>, key: &str) -> Option<&'a Arc<Rule>> {
-        let found = self.first_match(request, key, |host| &host.rules)?;
+        let found = self.first_match(request, key, |host| host.rules.iter())?;
 
         let namespace = &*found.route.origin.namespace;
         let mut hosts = self.hosts.matches(request.host);
@@ -347,24 +344,25 @@ impl Port {
         // pattern ranks as in ingress-nginx, or an open rule would get the requests that it protects.
         let request = RouteQuery { only_namespace: Some(namespace), ..request };
         let written =
-            |host: &'a VirtualHost| host.written_rules.get(namespace).unwrap_or(&host.rules);
+            |host: &'a VirtualHost| host.written_rules.get(namespace).unwrap_or(&host.rules).iter();
         let best = self.first_match(request, key, written)?;
         if !best.is_widened {
             return Some(best);
         }
 
         // Its access control may be weaker than that of the rule that names the request.
-        let named = self.first_match(RouteQuery { allows_widened: false, ..request }, key, written);
+        let named =
+            self.first_match(request, key, |host| written(host).filter(|rule| !rule.is_widened));
         named
             .filter(|rule| rule.has_access_filter() || rule.needs_other_certificate_than(best))
             .or(Some(best))
     }
 
-    fn first_match<'a>(
+    fn first_match<'a, Rules: Iterator<Item = &'a Arc<Rule>>>(
         &'a self,
         request: RouteQuery<'_>,
         key: &str,
-        rules_of: impl Fn(&'a VirtualHost) -> &'a Vec<Arc<Rule>>,
+        rules_of: impl Fn(&'a VirtualHost) -> Rules,
     ) -> Option<&'a Arc<Rule>> {
         let mut only_namespace = None::<&str>;
         let mut only_own_routes = false;
@@ -374,9 +372,8 @@ impl Port {
                     && only_namespace.is_none_or(|namespace| *origin.namespace == *namespace)
                     && !shadowed_by.iter().any(|other| hostname::covers(other, request.host))
             };
-            let found = rules_of(host).iter().find(|rule| {
+            let found = rules_of(host).find(|rule| {
                 rule.path.matches(key)
-                    && (request.allows_widened || !rule.is_widened)
                     && applies(&rule.scope)
                     && !self.violates_confinement(rule, host, request.host)
                     && request

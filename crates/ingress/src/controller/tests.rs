@@ -244,7 +244,6 @@ fn find_serving(table: &RoutingTable) -> Option<String> {
         method: &Method::GET,
         headers: &headers,
         only_namespace: None,
-        allows_widened: true,
     };
     let rule = table.ports.get(&SocketId::Http)?.find(query).unwrap()?;
     Some(rule.route.origin.namespace.to_string())
@@ -542,7 +541,6 @@ fn pattern_takes_no_prefix_that_has_capital_letters() {
         method: &Method::GET,
         headers: &HeaderMap::new(),
         only_namespace: None,
-        allows_widened: true,
     };
     let rule = table.ports[&SocketId::Http].find(query).unwrap().unwrap();
     assert_eq!(&*rule.route.origin.namespace, "victim");

@@ -162,7 +162,6 @@ impl Exchange<'_> {
             method: &auth.method,
             headers: &self.head.headers,
             only_namespace: Some(&rule.route.origin.namespace),
-            allows_widened: false,
         };
 
         let mut headers = self.backend_headers(None);
@@ -265,6 +264,11 @@ impl Exchange<'_> {
         }
 
         let rule = table.ports.get(&SocketId::Https)?.find(query).ok()??;
+        // Two backends have a claim to this path, and the wrong one might answer with 200.
+        if rule.is_widened {
+            return None;
+        }
+
         let chosen = rule.route.choose_backend()?;
         let is_passed_on = |filter: &Filter| match filter {
             Filter::BasicAuth { .. } | Filter::ExternalAuth(_) | Filter::AnyOf(_) => false,

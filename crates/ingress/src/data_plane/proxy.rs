@@ -288,7 +288,6 @@ impl Exchange<'_> {
             method: &self.head.method,
             headers: &self.head.headers,
             only_namespace: None,
-            allows_widened: true,
         };
         let Some(rule) = port.find(query)? else {
             return Err(if table.is_partial { ROUTE_UNKNOWN } else { NOT_FOUND });

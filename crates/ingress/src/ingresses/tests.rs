@@ -102,7 +102,6 @@ impl Cluster {
             method: &Method::GET,
             headers,
             only_namespace: None,
-            allows_widened: true,
         };
         Ok(self.output.table.ports[&SocketId::Http].find(query)?.map(|rule| rule.route.clone()))
     }

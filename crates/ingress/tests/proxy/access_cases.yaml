@@ -54,5 +54,19 @@ widened-path-answers-no-auth-url:
     - {set: {denylist-source-range: 203.0.113.0/24}, paths: [Exact /auth other]}
     - {paths: [Prefix / auth]}
   checks:
+    GET http://HOST/private: [status 500]
+open-path-answers-no-auth-url-of-a-widened-path:
+  ingresses:
+    - {set: {use-regex: "true", auth-url: "http://HOST/auth/verify"}, paths: [Prefix /private main]}
+    - {set: {denylist-source-range: 203.0.113.0/24}, paths: [Exact /auth auth]}
+    - {paths: [Prefix / other]}
+  checks:
+    "GET http://HOST/private | auth-status: 401": [status 500]
+protected-exact-path-answers-its-auth-url:
+  ingresses:
+    - {set: {use-regex: "true", auth-url: "http://HOST/auth"}, paths: [Prefix /private main]}
+    - {set: {denylist-source-range: 203.0.113.0/24}, paths: [Exact /auth auth]}
+    - {paths: [Prefix / other]}
+  checks:
     GET http://HOST/private: [service main]
     "GET http://HOST/private | auth-status: 401": [status 401]
