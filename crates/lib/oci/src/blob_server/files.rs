@@ -3,7 +3,7 @@
 //! A file gets a digest as its name only after it was verified and synced. Its modification time
 //! says when it was last used. All calls block.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read as _, Seek as _, Write};
 use std::os::unix::fs::MetadataExt as _;
@@ -55,6 +55,9 @@ pub(crate) struct BlobStores {
     /// The bytes used by each store that has open uploads. The lock also orders changes of names
     /// and times, so that a blob is not deleted just as it is used again.
     usage: Mutex<HashMap<String, Weak<AtomicU64>>>,
+    /// The blobs whose last read failed, for example at a bad sector. They count as missing, so that
+    /// they are replaced. Their files are kept, because the error may be transient.
+    unreadable: Mutex<HashSet<PathBuf>>,
 }
 
 fn is_upload_id(name: &str) -> bool {
@@ -83,7 +86,7 @@ fn scan(store: &Path, now: SystemTime) -> io::Result<Vec<(String, u64)>> {
 
 impl BlobStores {
     pub(crate) fn new(dir: PathBuf, check_space: SpaceCheck) -> Self {
-        Self { dir, check_space, usage: Mutex::default() }
+        Self { dir, check_space, usage: Mutex::default(), unreadable: Mutex::default() }
     }
 
     fn path(&self, key: &BlobKey) -> Result<PathBuf> {
@@ -96,8 +99,17 @@ impl BlobStores {
             .ok_or(BlobError::InvalidKey)
     }
 
-    /// Marks a blob as used, and returns its size.
+    /// Returns whether the last read of a blob failed with an I/O error.
+    pub(crate) fn is_unreadable(&self, store: &str, digest: &str) -> bool {
+        self.unreadable.lock().contains(&self.dir.join(store).join(digest))
+    }
+
+    /// Marks a blob as used, and returns its size. An unreadable blob is not found.
     pub(crate) fn touch(&self, key: &BlobKey, now: SystemTime) -> Result<u64> {
+        if self.is_unreadable(&key.store, &key.name) {
+            return Err(io::Error::from(ErrorKind::NotFound).into());
+        }
+
         let _guard = self.usage.lock();
         let file = File::open(self.path(key)?)?;
         file.set_modified(now)?;
@@ -117,13 +129,21 @@ impl BlobStores {
             return Ok(false);
         }
 
-        fs::remove_file(path)?;
+        fs::remove_file(&path)?;
+        self.unreadable.lock().remove(&path);
         let _unless_it_has_files = fs::remove_dir(self.dir.join(&key.store));
         Ok(true)
     }
 
-    /// Lists the blobs of all stores.
+    /// Lists the blobs of all stores, without the unreadable ones.
     pub(crate) fn list(&self, now: SystemTime) -> Result<Vec<BlobInfo>> {
+        let mut blobs = self.list_files(now)?;
+        blobs.retain(|blob| !self.is_unreadable(&blob.store, &blob.digest));
+        Ok(blobs)
+    }
+
+    /// Lists the blobs of all stores, with the unreadable ones.
+    pub(crate) fn list_files(&self, now: SystemTime) -> Result<Vec<BlobInfo>> {
         let mut blobs = Vec::new();
         for dir in SystemDisk.list(&self.dir)?.into_iter().filter(|path| path.is_dir()) {
             let _guard = self.usage.lock();
@@ -211,8 +231,10 @@ impl BlobStores {
 
         file.set_modified(now)?;
         file.sync_all()?;
+        let path = upload.quota.dir.join(digest.as_str());
         let guard = self.usage.lock();
-        fs::rename(&upload.path, upload.quota.dir.join(digest.as_str()))?;
+        fs::rename(&upload.path, &path)?;
+        self.unreadable.lock().remove(&path);
         drop(guard);
         Ok(SystemDisk.sync_dir(&upload.quota.dir)?)
     }
@@ -230,20 +252,22 @@ impl BlobReader {
     /// Returns the next part, or `None` at the end.
     pub(crate) fn next_chunk(&mut self, stores: &BlobStores) -> Result<Option<Vec<u8>>> {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-        (&mut self.file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+        if let Err(error) = (&mut self.file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk) {
+            stores.unreadable.lock().insert(self.path.clone());
+            return Err(error.into());
+        }
         self.digester.iter_mut().for_each(|digester| digester.update(&chunk));
 
         // Verify before the last part, because a client may not read further. The volume controller
         // restores the blob from another copy.
         let is_last =
             self.file.get_mut().stream_position()? >= self.file.get_ref().metadata()?.len();
-        if self
-            .digester
-            .take_if(|_| is_last)
-            .is_some_and(|digester| digester.finish() != self.digest)
-        {
-            self.delete_unless_replaced(stores)?;
-            return Err(BlobError::Damaged);
+        if is_last && let Some(digester) = self.digester.take() {
+            stores.unreadable.lock().remove(&self.path);
+            if digester.finish() != self.digest {
+                self.delete_unless_replaced(stores)?;
+                return Err(BlobError::Damaged);
+            }
         }
         Ok((!chunk.is_empty()).then_some(chunk))
     }
@@ -378,6 +402,26 @@ mod tests {
         let chunk = stores.read(&key, 0, 0).unwrap().next_chunk(&stores);
         assert!(matches!(chunk, Err(BlobError::Damaged)));
         assert_eq!(stores.list(START).unwrap(), []);
+    }
+
+    #[test]
+    fn unreadable_blob_is_missing_until_it_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let stores = BlobStores::new(dir.path().to_owned(), |_, _| Ok(()));
+        let key = store(&stores, b"layer");
+
+        // A directory can be opened, but not read.
+        let path = stores.path(&key).unwrap();
+        fs::remove_file(&path).unwrap();
+        std::os::unix::fs::symlink(dir.path(), &path).unwrap();
+
+        stores.read(&key, 0, 0).unwrap().next_chunk(&stores).unwrap_err();
+        assert_eq!(stores.list(START).unwrap(), []);
+        stores.touch(&key, START).unwrap_err();
+
+        store(&stores, b"layer");
+        assert_eq!(stores.list(START).unwrap().len(), 1);
+        assert_eq!(stores.touch(&key, START).unwrap(), 5);
     }
 
     #[test]

@@ -29,8 +29,8 @@ struct BlobFile {
 type ReadTimes = HashMap<BlobFile, Duration>;
 
 impl BlobServer {
-    /// Verifies each blob once a day, and within about a minute if it is new or its size has changed.
-    /// Runs until it is dropped.
+    /// Verifies each blob once a day, and within about a minute if it is new, was unreadable or has
+    /// changed its size. Runs until it is dropped.
     pub async fn scrub(self) {
         let mut read_times = ReadTimes::new();
         loop {
@@ -44,10 +44,11 @@ impl BlobServer {
 
     async fn scrub_once(&self, earlier: &ReadTimes, now: Duration) -> Result<ReadTimes, Status> {
         let mut read_times = ReadTimes::new();
-        for blob in self.blocking(BlobStores::list).await? {
+        for blob in self.blocking(BlobStores::list_files).await? {
             let file = BlobFile { store: blob.store, digest: blob.digest, bytes: blob.bytes };
             if let Some(&time) = earlier.get(&file)
                 && now < time + READ_INTERVAL
+                && !self.stores.is_unreadable(&file.store, &file.digest)
             {
                 read_times.insert(file, time);
                 continue;
@@ -108,5 +109,28 @@ mod tests {
 
         server.scrub_once(&read_times, READ_INTERVAL).await.unwrap();
         assert_eq!(existing(), [true, false, false]);
+    }
+
+    #[tokio::test]
+    async fn blob_is_listed_again_after_a_transient_read_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let ctx = Context::new(Default::default());
+        let server = BlobServer::new(dir.path().to_owned(), |_, _| Ok(()), &ctx);
+        let count_listed = async || server.blocking(BlobStores::list).await.unwrap().len();
+
+        // A directory can be opened, but not read. The content has its size, which hides the repair.
+        let store = dir.path().join("shop_1");
+        fs::create_dir(&store).unwrap();
+        let content = vec![1; usize::try_from(dir.path().metadata().unwrap().len()).unwrap()];
+        let path = store.join(Digest::of(&content).as_str());
+        std::os::unix::fs::symlink(dir.path(), &path).unwrap();
+
+        let read_times = server.scrub_once(&ReadTimes::new(), Duration::ZERO).await.unwrap();
+        assert_eq!(count_listed().await, 0);
+
+        fs::remove_file(&path).unwrap();
+        fs::write(&path, content).unwrap();
+        server.scrub_once(&read_times, PASS_INTERVAL).await.unwrap();
+        assert_eq!(count_listed().await, 1);
     }
 }
