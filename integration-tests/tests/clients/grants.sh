@@ -256,6 +256,8 @@ roles() {
     fails 'rights of the RoleBinding "default/for-copy"' ironclad backup restore -n shop --to copy
     kubectl label namespace copy access.ironclad.io/confined-
     fails 'rights of the RoleBinding' ironclad backup restore -n shop --to copy
+    ironclad backup create --output cluster.tar.gz --data-dir "${KUBECONFIG%/*}"
+    fails 'rights of the RoleBinding' ironclad backup restore cluster.tar.gz -n shop --to copy --data-dir "${KUBECONFIG%/*}"
     prints 'No resources' kubectl get statefulsets -n copy
     kubectl label namespace copy --overwrite access.ironclad.io/confined=true
     prints 'statefulset/web created' ironclad backup restore -n shop --to copy

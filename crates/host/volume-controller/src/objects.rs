@@ -211,8 +211,26 @@ fn rename_images(value: &mut Value, old_prefix: &str, new_prefix: &str) {
 pub struct Outcome {
     /// A line for each object that exists now.
     pub notes: Vec<String>,
-    /// A line for each that does not, or that lacks its data.
+    /// A line for each RoleBinding that is left out on purpose.
+    pub omissions: Vec<String>,
+    /// A line for each other object that does not exist, or that lacks its data.
     pub failures: Vec<String>,
+}
+
+impl Outcome {
+    /// Returns all lines, starting with those that the user must act on.
+    pub(crate) fn lines_by_urgency(&self) -> impl Iterator<Item = &String> {
+        self.failures.iter().chain(&self.omissions).chain(&self.notes)
+    }
+}
+
+/// The kind of namespace that a restore fills.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Destination {
+    /// One that a user has named. Bindings elsewhere may name its ServiceAccounts.
+    Named,
+    /// That of a rehearsal. Its name is new, so it has only the rights that all pods have.
+    Rehearsal,
 }
 
 /// Creates those `objects` that are missing, with the rights of `author`. It changes nothing that
@@ -235,7 +253,7 @@ pub async fn create_missing(
         let label = format!("{}/{}", kind.to_lowercase(), text(&object["metadata"]["name"]));
 
         if let Some(reason) = reason_to_leave_out(cluster, object, &namespaces).await? {
-            outcome.notes.push(format!("{label} is left out, because it {reason}"));
+            outcome.omissions.push(format!("{label} is left out, because it {reason}"));
             continue;
         }
 
@@ -336,17 +354,25 @@ fn can_bind(volume: &PersistentVolume, namespace: &str, claim_name: &str) -> boo
 /// pods, so a deployer may have left a privileged template among them.
 ///
 /// # Errors
-/// If the namespace cannot be read.
+/// If the namespace or the bindings cannot be read.
 pub async fn create_workloads(
     cluster: &Cluster,
     author: &Cluster,
     saved: &ObjectMeta,
+    destination: Destination,
     workloads: &[Value],
     outcome: &mut Outcome,
 ) -> anyhow::Result<()> {
     let Some(first) = workloads.first() else { return Ok(()) };
     let name = text(&first["metadata"]["namespace"]);
     let live: Namespace = cluster.client.get("", name).await?;
+
+    if destination == Destination::Named
+        && let Some(reason) = unchecked_workload_rights(cluster, saved, &live, workloads).await?
+    {
+        outcome.failures.push(reason);
+        return Ok(());
+    }
 
     let level = live.metadata.labels.as_ref().and_then(|labels| labels.get(ENFORCE_LABEL));
     if confined_label(saved).is_some() && level.is_none() {
@@ -361,17 +387,13 @@ pub async fn create_workloads(
 
 /// Returns why the missing `workloads` of the namespace that was `saved` must stay missing: a deployer
 /// could write them, and a binding that no grant has checked would give them rights.
-///
-/// # Errors
-/// If the namespace or the bindings cannot be read.
-pub async fn unchecked_workload_rights(
+async fn unchecked_workload_rights(
     cluster: &Cluster,
     saved: &ObjectMeta,
+    live: &Namespace,
     workloads: &[Value],
 ) -> anyhow::Result<Option<String>> {
-    let Some(first) = workloads.first() else { return Ok(None) };
-    let name = text(&first["metadata"]["namespace"]);
-    let live: Namespace = cluster.client.get("", name).await?;
+    let name = live.metadata.name.as_deref().unwrap_or_default();
 
     // With any other value, `access grant` or an administrator has accepted the bindings.
     let is_unchecked =

@@ -34,7 +34,7 @@ use crate::claims::actual_bytes;
 use crate::cluster::{CHUNK_BYTES, Cluster, node_error, report_progress, transfer_start};
 use crate::config::Config;
 use crate::hold;
-use crate::objects::{self, BINDING_ANNOTATIONS, Outcome};
+use crate::objects::{self, BINDING_ANNOTATIONS, Destination, Outcome};
 use crate::passwords::{self, Password};
 use crate::repository::Repository;
 use crate::repository::rest_server::{self, Access};
@@ -138,7 +138,7 @@ impl Execution<'_> {
         status.progress.clear();
         status.conditions.retain(|condition| condition.type_ != STALLED);
         status.copies.truncate(MAX_LISTED);
-        status.notes.truncate(MAX_LISTED);
+        truncate_notes(&mut status.notes);
     }
 
     fn conclude(&self, status: &mut RestoreStatus, Cause { reason, message }: &Cause) {
@@ -568,9 +568,7 @@ impl Execution<'_> {
         }
 
         let record = |status: &mut RestoreStatus| {
-            status
-                .notes
-                .extend(outcome.failures.iter().chain(&outcome.notes).map(|note| printable(note)));
+            status.notes.extend(outcome.lines_by_urgency().map(|note| printable(note)));
             match outcome.failures.first() {
                 Some(failure) => {
                     self.conclude(status, &Cause::new(RestoreReason::Incomplete, failure))
@@ -618,15 +616,17 @@ impl Execution<'_> {
             outcome.failures.push(format!("cannot restore the pushed images: {error:#}"));
         }
 
-        // The namespace of a rehearsal has a new name, so it has only the rights that all pods have.
-        if !restore.spec.rehearsal
-            && let Some(reason) =
-                objects::unchecked_workload_rights(cluster, &point.namespace, workloads).await?
-        {
-            outcome.failures.push(reason);
-            return Ok(());
-        }
-        objects::create_workloads(cluster, author, &point.namespace, workloads, outcome).await
+        let destination =
+            if restore.spec.rehearsal { Destination::Rehearsal } else { Destination::Named };
+        objects::create_workloads(
+            cluster,
+            author,
+            &point.namespace,
+            destination,
+            workloads,
+            outcome,
+        )
+        .await
     }
 
     async fn clean_up(&self) -> anyhow::Result<()> {
@@ -657,4 +657,34 @@ impl Execution<'_> {
 
 fn backup_for<'a>(planned: &RestoredVolume, point: &'a Point) -> anyhow::Result<&'a VolumeBackup> {
     point.backup_of(&planned.source_claim_name).context("the backup has expired")
+}
+
+/// Keeps at most [`MAX_LISTED`] lines. The last one then says how many are missing.
+fn truncate_notes(notes: &mut Vec<String>) {
+    if notes.len() > MAX_LISTED {
+        let dropped = notes.drain(MAX_LISTED - 1..).count();
+        notes.push(format!("{dropped} more lines are not shown"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notes_of_a_large_restore_keep_what_is_left_out_and_count_the_rest() {
+        let outcome = Outcome {
+            notes: vec!["created".to_owned(); MAX_LISTED],
+            omissions: vec!["left out".to_owned()],
+            failures: vec!["failed".to_owned()],
+        };
+        let mut notes = Vec::from_iter(outcome.lines_by_urgency().cloned());
+
+        // Each later phase truncates them again.
+        for _ in 0..2 {
+            truncate_notes(&mut notes);
+            assert_eq!(notes[..3], ["failed", "left out", "created"]);
+            assert_eq!(notes[MAX_LISTED - 1..], ["3 more lines are not shown"]);
+        }
+    }
 }

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::restore::{NamespaceRestoreSpec, RestoreReason};
 use serde_json::{Value, json};
-use volume_controller::objects::{self, Outcome};
+use volume_controller::objects::{self, Destination, Outcome};
 use volume_controller::{BackupTargetUser as _, Cluster, passwords};
 
 /// Recreates what is missing of one namespace in the running cluster.
@@ -69,9 +69,17 @@ pub(super) async fn restore(
             restored.err().map(|error| format!("cannot restore the pushed images: {error:#}")),
         );
     }
-    objects::create_workloads(&cluster, &cluster, &former, workloads, &mut outcome).await?;
+    objects::create_workloads(
+        &cluster,
+        &cluster,
+        &former,
+        Destination::Named,
+        workloads,
+        &mut outcome,
+    )
+    .await?;
 
-    for line in outcome.notes.iter().chain(&outcome.failures) {
+    for line in outcome.notes.iter().chain(&outcome.omissions).chain(&outcome.failures) {
         outln!("{}", escape_terminal(line));
     }
     ensure!(
