@@ -326,6 +326,34 @@ impl Port {
         }
     }
 
+    /// Like [`Port::find`], but returns no rule if the request may be meant for another one. That is
+    /// for an `auth-url`, which a catch-all might answer with 200.
+    pub(crate) fn find_uncontested(&self, request: RouteQuery<'_>) -> Option<&Arc<Rule>> {
+        let rule = self.find(request).ok()??;
+        let namespace = &rule.route.origin.namespace;
+
+        let for_clients = self.find(RouteQuery { only_namespace: None, ..request }).ok()??;
+        if rule.is_widened || for_clients.route.origin.namespace != *namespace {
+            return None;
+        }
+
+        // On a host with regular expressions, ingress-nginx would give the request to such a rule.
+        let key = path::match_key(request.path);
+        let matches_in_nginx = |other: &Rule| match &other.path {
+            PathMatch::Exact(path) => starts_in_any_case(&key, path),
+            path => other.is_widened && path.matches(&key),
+        };
+
+        let hosts = self.hosts.matches(request.host);
+        let mut others = hosts.filter_map(|(host, _)| host.written_rules.get(namespace)).flatten();
+        let is_contested = others.any(|other| {
+            !Arc::ptr_eq(&other.route, &rule.route)
+                && other.path.rank_length() > rule.path.rank_length()
+                && matches_in_nginx(other)
+        });
+        (!is_contested).then_some(rule)
+    }
+
     /// Returns whether `rule` is also the one for a request with the path `key`.
     fn leads_to(&self, request: RouteQuery<'_>, key: &str, rule: Option<&Arc<Rule>>) -> bool {
         self.find_by_key(request, key).map(Arc::as_ptr) == rule.map(Arc::as_ptr)
@@ -495,6 +523,10 @@ impl VirtualHost {
     }
 }
 
+fn starts_in_any_case(key: &str, prefix: &str) -> bool {
+    key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+}
+
 impl PathMatch {
     pub(crate) fn exact(path: &str) -> Self {
         Self::Exact(path::match_key(path).into_owned())
@@ -554,18 +586,15 @@ impl PathMatch {
     }
 
     fn matches(&self, key: &str) -> bool {
-        let starts_in_any_case = |prefix: &str| {
-            key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
-        };
         match self {
             Self::Exact(path) => key == path,
             Self::Prefix(prefix) => key
                 .strip_prefix(prefix)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
             Self::TextPrefix(prefix) => key.starts_with(prefix),
-            Self::LoosePrefix { prefix, .. } => starts_in_any_case(prefix),
+            Self::LoosePrefix { prefix, .. } => starts_in_any_case(key, prefix),
             Self::Regex { regex, prefix, .. } => {
-                starts_in_any_case(prefix) && path::is_match(regex, key)
+                starts_in_any_case(key, prefix) && path::is_match(regex, key)
             }
             Self::Fallback => true,
         }

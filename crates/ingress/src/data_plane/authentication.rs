@@ -37,7 +37,10 @@ const UNAUTHORIZED: Reply = Reply::new(StatusCode::UNAUTHORIZED, "authentication
 enum AuthError {
     #[error("its path is invalid")]
     InvalidTarget,
-    #[error("no rule of the host's namespace serves it without access control and rewrites")]
+    #[error(
+        "no rule of the host's namespace serves it alone, without access control and rewrites. \
+         Name a Service instead"
+    )]
     NoRoute,
     #[error(
         "its name has no public address outside the cluster. Name a Service instead, or add the \
@@ -263,12 +266,7 @@ impl Exchange<'_> {
             return None;
         }
 
-        let rule = table.ports.get(&SocketId::Https)?.find(query).ok()??;
-        // Two backends have a claim to this path, and the wrong one might answer with 200.
-        if rule.is_widened {
-            return None;
-        }
-
+        let rule = table.ports.get(&SocketId::Https)?.find_uncontested(query)?;
         let chosen = rule.route.choose_backend()?;
         let is_passed_on = |filter: &Filter| match filter {
             Filter::BasicAuth { .. } | Filter::ExternalAuth(_) | Filter::AnyOf(_) => false,

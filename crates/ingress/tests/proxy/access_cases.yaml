@@ -62,6 +62,25 @@ open-path-answers-no-auth-url-of-a-widened-path:
     - {paths: [Prefix / other]}
   checks:
     "GET http://HOST/private | auth-status: 401": [status 500]
+protected-catch-all-answers-no-auth-url-of-a-widened-path:
+  ingresses:
+    - {set: {use-regex: "true", auth-url: "http://HOST/auth/verify"}, paths: [Prefix /private main]}
+    - {set: {denylist-source-range: 203.0.113.0/24}, paths: [Exact /auth auth, Prefix / other]}
+  checks:
+    GET http://HOST/private: [status 500]
+catch-all-answers-no-auth-url-below-an-open-exact-path:
+  ingresses:
+    - {set: {use-regex: "true", auth-url: "http://HOST/auth/verify"}, paths: [Prefix /private main]}
+    - {paths: [Exact /auth auth, Prefix / other]}
+  checks:
+    GET http://HOST/private: [status 500]
+prefix-answers-its-auth-url-below-an-exact-path:
+  ingresses:
+    - {set: {use-regex: "true", auth-url: "http://HOST/auth/verify"}, paths: [Prefix /private main]}
+    - {paths: [Prefix /auth auth, Exact /a other, Exact / other, Prefix / other]}
+  checks:
+    GET http://HOST/private: [service main]
+    "GET http://HOST/private | auth-status: 401": [status 401]
 protected-exact-path-answers-its-auth-url:
   ingresses:
     - {set: {use-regex: "true", auth-url: "http://HOST/auth"}, paths: [Prefix /private main]}
