@@ -8,7 +8,7 @@ attribute cpus 0.5 "$(cgroup cpu.cfs_quota_us cpu.max)"
 attribute cpu_shares 256 "$(cgroup cpu.shares cpu.weight)"
 attribute cpuset '"0"' 'grep Cpus_allowed_list /proc/1/status'
 attribute mem_limit 64m "$(cgroup memory.limit_in_bytes memory.max)"
-attribute mem_reservation 32m "$(cgroup memory.soft_limit_in_bytes memory.low)"
+attribute mem_reservation 32m
 attribute mem_swappiness 7 'cat /sys/fs/cgroup/memory/memory.swappiness'
 attribute memswap_limit 96m "$(cgroup memory.memsw.limit_in_bytes memory.swap.max)"
 attribute oom_kill_disable true 'head -n 1 /sys/fs/cgroup/memory/memory.oom_control'
@@ -28,3 +28,6 @@ attribute deploy '{resources: {limits: {cpus: "0.75", memory: 48M}}}' \
   "$(cgroup cpu.cfs_quota_us cpu.max); $(cgroup memory.limit_in_bytes memory.max)"
 
 observe_attributes
+
+# Docker sets memory.soft_limit_in_bytes, which some kernels ignore.
+must_be_reported mem_reservation 32m
