@@ -31,8 +31,12 @@ const HANDOVER_MAX: Duration = Duration::from_secs(10);
 const SLOW_POLLING: &[&str] = &["leader_elect=true", "leader_elect_lease_duration_s=300"];
 
 /// Warnings that are expected while another daemon is down.
-const EXPECTED_WARNINGS: &[&str] =
-    &["store request failed", "store is not available", "tcp connect error"];
+const EXPECTED_WARNINGS: &[&str] = &[
+    "store request failed",
+    "store is not available",
+    "tcp connect error",
+    "the watch cache cannot follow the store",
+];
 
 pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![
