@@ -634,7 +634,7 @@ impl<'a> Compiler<'a> {
                             self.add_rule(host, path, Vec::new(), &scope, denied());
                         }
                     }
-                    None => {}
+                    None => self.table.add_invalid_path(host, origin),
                 }
             }
 
@@ -768,14 +768,14 @@ impl<'a> Compiler<'a> {
     ) -> Option<Arc<Route>> {
         let template = ingress.route.as_ref()?;
         let route = known.entry((service_port(backend), variant)).or_insert_with(|| {
-            let mut backend = self.backend(ingress, backend);
-            if backend.is_empty()
-                && let Some(standby) = self.standby_backend(ingress)
-            {
-                backend = standby;
-            }
+            let backend = self.backend(ingress, backend);
+            let standby = if backend.is_empty() { self.standby_backend(ingress) } else { None };
 
-            let mut route = Route { backends: vec![backend.into()], ..template.clone() };
+            let mut route = Route {
+                is_on_standby: standby.is_some(),
+                backends: vec![standby.unwrap_or(backend).into()],
+                ..template.clone()
+            };
             if variant.is_rewritten {
                 route.filters = ingress.rewriting_filters.clone();
             }

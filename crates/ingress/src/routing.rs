@@ -14,6 +14,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ObjectReference;
 use well_known::annotations::SHARE_HOSTS;
 
+mod auth_url;
 pub(crate) mod builder;
 mod claim;
 pub(crate) mod filter;
@@ -81,18 +82,6 @@ pub(crate) struct RoutingTable {
 }
 
 impl RoutingTable {
-    /// Returns the namespace whose routes answer `request`, which is for an `auth-url` of the
-    /// namespace `asking`. Any tenant can claim a host name, so that alone is not enough.
-    pub(crate) fn auth_namespace(&self, request: RouteQuery<'_>, asking: &str) -> Option<&str> {
-        let port = self.ports.get(&SocketId::Https)?;
-        let trusted = &self.settings.auth_namespaces;
-
-        let candidates = [port.serving_namespace(request), port.owner_of(request.host)];
-        candidates.into_iter().flatten().find(|namespace| {
-            *namespace == asking || trusted.iter().any(|trusted| trusted == namespace)
-        })
-    }
-
     /// Returns whether a tenant may be able to answer a connection to `address`.
     pub(crate) fn is_cluster_address(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
@@ -138,6 +127,8 @@ struct VirtualHost {
     /// For each namespace with a [confined](PathMatch::confined) pattern or a
     /// [location](PathMatch::location), all its rules as they were written, best match first.
     written_rules: BTreeMap<Arc<str>, Vec<Arc<Rule>>>,
+    /// The namespaces with a path for the name that cannot be served.
+    with_invalid_paths: BTreeSet<Arc<str>>,
     /// The namespace that owns the host name, on the ports that all namespaces share.
     owner: Option<Arc<str>>,
     /// Whether the less specific rules of other namespaces are skipped too.
@@ -326,34 +317,6 @@ impl Port {
         }
     }
 
-    /// Like [`Port::find`], but returns no rule if the request may be meant for another one. That is
-    /// for an `auth-url`, which a catch-all might answer with 200.
-    pub(crate) fn find_uncontested(&self, request: RouteQuery<'_>) -> Option<&Arc<Rule>> {
-        let rule = self.find(request).ok()??;
-        let namespace = &rule.route.origin.namespace;
-
-        let for_clients = self.find(RouteQuery { only_namespace: None, ..request }).ok()??;
-        if rule.is_widened || for_clients.route.origin.namespace != *namespace {
-            return None;
-        }
-
-        // On a host with regular expressions, ingress-nginx would give the request to such a rule.
-        let key = path::match_key(request.path);
-        let matches_in_nginx = |other: &Rule| match &other.path {
-            PathMatch::Exact(path) => starts_in_any_case(&key, path),
-            path => other.is_widened && path.matches(&key),
-        };
-
-        let hosts = self.hosts.matches(request.host);
-        let mut others = hosts.filter_map(|(host, _)| host.written_rules.get(namespace)).flatten();
-        let is_contested = others.any(|other| {
-            !Arc::ptr_eq(&other.route, &rule.route)
-                && other.path.rank_length() > rule.path.rank_length()
-                && matches_in_nginx(other)
-        });
-        (!is_contested).then_some(rule)
-    }
-
     /// Returns whether `rule` is also the one for a request with the path `key`.
     fn leads_to(&self, request: RouteQuery<'_>, key: &str, rule: Option<&Arc<Rule>>) -> bool {
         self.find_by_key(request, key).map(Arc::as_ptr) == rule.map(Arc::as_ptr)
@@ -438,19 +401,6 @@ impl Port {
 
         let user = rule.host_user(owned.is_some_and(|owned| owned.is_for_ingress));
         !is_checked && self.owners.is_foreign(host, &user.namespace)
-    }
-
-    /// Returns the namespace of the Ingress or route that gets a request, unless its rule is for any
-    /// host.
-    fn serving_namespace(&self, request: RouteQuery<'_>) -> Option<&str> {
-        let found = self.find(request).ok()??;
-        let named = self
-            .hosts
-            .matches(request.host)
-            .filter(|(host, is_nested)| host.owner.is_some() && !is_nested);
-        let mut rules = named
-            .flat_map(|(host, _)| host.rules.iter().chain(host.written_rules.values().flatten()));
-        rules.any(|rule| Arc::ptr_eq(rule, found)).then_some(&*found.route.origin.namespace)
     }
 
     /// Iterates over the Ingress or route of each rule.

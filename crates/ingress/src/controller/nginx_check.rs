@@ -3,6 +3,7 @@
 use client::client::{Object, Scope};
 use client::informer::service_key_index;
 use client::{Cache, Client, InformerSpec, Key};
+use http::HeaderMap;
 use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
@@ -19,7 +20,7 @@ use crate::ingresses::annotations::Annotations;
 use crate::ingresses::class::{RequestedController, is_for_nginx};
 use crate::inputs::SERVICE_INDEX;
 use crate::routing::builder::Problem;
-use crate::routing::{RoutingTable, SocketId};
+use crate::routing::{RouteQuery, RoutingTable, SocketId};
 
 /// The problems that ingress-nginx has too, or that depend on settings which the check cannot see.
 /// [`differences`] names those of the ignored annotations that ingress-nginx follows.
@@ -87,6 +88,7 @@ pub async fn check_nginx(
         }
         found.extend(differences.of(ingress));
         found.extend(private_auth_server(ingress, &output.table).await);
+        found.extend(unanswered_auth_url(ingress, &output.table));
         checked.push((key, found));
     }
     Ok(checked)
@@ -116,5 +118,38 @@ async fn private_auth_server(ingress: &Ingress, table: &RoutingTable) -> Option<
     Some(Problem {
         reason: "AccessControlInvalid",
         message: format!("{host} in auth-url {cause}. Name a Service as NAME.NAMESPACE.svc."),
+    })
+}
+
+/// Reports an `auth-url` on a host of the Ingress's namespace that no rule may answer.
+pub(super) fn unanswered_auth_url(ingress: &Ingress, table: &RoutingTable) -> Option<Problem> {
+    let auth = Annotations::parse(ingress.metadata.annotations.as_ref()?, "").external_auth?;
+    let key = Key::from_meta(&ingress.metadata);
+    let port = table.ports.get(&SocketId::Https)?;
+    let name = key.to_string();
+    let asking = port.route_origins().find(|origin| origin.is_ingress() && *origin.key == name)?;
+
+    let own_hosts = ingress.spec.as_ref()?.rules.iter().flatten();
+    let hosts = match &auth.url.authority {
+        None => Vec::from_iter(own_hosts.map(|rule| rule.host.as_deref().unwrap_or_default())),
+        Some(named) if port.owner_of(named.host()) == Some(&key.namespace) => vec![named.host()],
+        Some(_) => return None,
+    };
+
+    let target = auth.url.target.render(|_, _| ());
+    let (path, query) = target.split_once('?').unwrap_or((&target, ""));
+    let headers = HeaderMap::new();
+    let only_namespace = Some(&*key.namespace);
+    let host = hosts.into_iter().find(|host| {
+        let method = &auth.method;
+        let request = RouteQuery { host, path, query, method, headers: &headers, only_namespace };
+        table.auth_rule(request, asking).is_none()
+    })?;
+
+    Some(Problem {
+        reason: "AccessControlInvalid",
+        message: format!(
+            "No rule names {host}{path} in auth-url alone, so its requests would fail. Name a Service as NAME.NAMESPACE.svc."
+        ),
     })
 }

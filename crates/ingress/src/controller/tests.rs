@@ -26,6 +26,7 @@ use crate::inputs::SERVICE_INDEX;
 use crate::routing::{RouteQuery, RoutingTable, SocketId, TlsMode};
 use crate::writes::Change;
 
+mod auth_url;
 mod gateway;
 mod oversized;
 mod reservations;

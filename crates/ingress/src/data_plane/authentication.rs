@@ -20,7 +20,7 @@ use crate::routing::filter::{AuthServer, ExternalAuth, Filter, HeaderEdit};
 use crate::routing::htpasswd::Htpasswd;
 use crate::routing::route::Backend;
 use crate::routing::transport::Transport;
-use crate::routing::{RouteQuery, RoutingTable, Rule, SocketId, path};
+use crate::routing::{RouteQuery, RoutingTable, Rule, path};
 
 /// Limits the CPU time of password hashes, and shares it fairly between namespaces.
 pub(super) const PASSWORD_CHECK_LIMITS: Limits =
@@ -38,8 +38,8 @@ enum AuthError {
     #[error("its path is invalid")]
     InvalidTarget,
     #[error(
-        "no rule of the host's namespace serves it alone, without access control and rewrites. \
-         Name a Service instead"
+        "no rule of the host's namespace names its path alone, without access control and \
+         rewrites. Name a Service instead"
     )]
     NoRoute,
     #[error(
@@ -266,7 +266,7 @@ impl Exchange<'_> {
             return None;
         }
 
-        let rule = table.ports.get(&SocketId::Https)?.find_uncontested(query)?;
+        let rule = table.auth_rule(query, &asking.scope.origin)?;
         let chosen = rule.route.choose_backend()?;
         let is_passed_on = |filter: &Filter| match filter {
             Filter::BasicAuth { .. } | Filter::ExternalAuth(_) | Filter::AnyOf(_) => false,

@@ -99,6 +99,8 @@ pub(crate) struct TableBuilder {
     pub(crate) reservations: Reservations,
     ports: BTreeMap<SocketId, Port>,
     rules: Vec<PendingRule>,
+    /// The namespace and host name of each path that cannot be served.
+    invalid_paths: HashSet<(Arc<str>, String)>,
     rule_counts: HashMap<Arc<str>, usize>,
     pattern_counts: HashMap<(Arc<str>, SocketId, String), usize>,
     tls_hosts: Vec<(SocketId, TlsHost)>,
@@ -234,6 +236,11 @@ impl TableBuilder {
         true
     }
 
+    /// Records that a path of `origin` for `hostname` has no rule, so that others get its requests.
+    pub(crate) fn add_invalid_path(&mut self, hostname: &str, origin: &Origin) {
+        self.invalid_paths.insert((origin.namespace.clone(), hostname.to_owned()));
+    }
+
     /// Adds the TLS settings of a server name to an open port.
     pub(crate) fn add_tls_host(&mut self, socket: SocketId, host: TlsHost) {
         self.claim_for_route(&host.hostname, &host.origin, host.claimant());
@@ -288,6 +295,7 @@ impl TableBuilder {
         ));
         self.reject_unowned_hosts(&owners);
         self.place_rules(&owners, table.settings.reserve_hosts);
+        self.place_invalid_paths();
         self.place_tls_hosts(&owners, table.settings.reserve_hosts);
         self.place_port_defaults();
         table.ports = std::mem::take(&mut self.ports);
@@ -403,6 +411,15 @@ impl TableBuilder {
 
         self.rank_rules(&admitted);
         self.rank_written_rules(written);
+    }
+
+    fn place_invalid_paths(&mut self) {
+        let Some(port) = self.ports.get_mut(&SocketId::Https) else { return };
+        for (namespace, hostname) in self.invalid_paths.drain() {
+            if let Some(host) = port.hosts.get_exact_mut(&hostname) {
+                host.with_invalid_paths.insert(namespace);
+            }
+        }
     }
 
     /// Fills [`VirtualHost::written_rules`]. `written` has each admitted rule before its confinement.

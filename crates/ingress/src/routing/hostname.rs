@@ -41,6 +41,10 @@ impl<T> HostMap<T> {
         self.0.get(name)
     }
 
+    pub(crate) fn get_exact_mut(&mut self, name: &str) -> Option<&mut T> {
+        self.0.get_mut(name)
+    }
+
     /// Removes all patterns but these exact `names`.
     pub(crate) fn retain_exact(&mut self, names: &BTreeSet<String>) {
         self.0.retain(|key, _| names.contains(key));

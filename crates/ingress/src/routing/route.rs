@@ -29,6 +29,8 @@ pub(crate) struct Route {
     /// Applied in order, before a backend is chosen.
     pub(crate) filters: Arc<[Filter]>,
     pub(crate) backends: Vec<WeightedBackend>,
+    /// Whether its `default-backend` stands in for a Service without endpoints.
+    pub(crate) is_on_standby: bool,
     pub(crate) timeouts: Timeouts,
     pub(crate) transport: Transport,
     pub(crate) affinity: Option<Arc<Affinity>>,
@@ -149,6 +151,7 @@ impl Route {
             redirect_style: RedirectStyle::default(),
             filters: Arc::default(),
             backends: Vec::new(),
+            is_on_standby: false,
             timeouts: Timeouts::default(),
             transport: Transport::default(),
             affinity: None,

@@ -89,3 +89,63 @@ protected-exact-path-answers-its-auth-url:
   checks:
     GET http://HOST/private: [service main]
     "GET http://HOST/private | auth-status: 401": [status 401]
+catch-all-answers-no-auth-url-of-its-own-host:
+  ingresses:
+    - {set: {auth-url: "http://$host/oauth2/auth"}, paths: [Prefix /private main]}
+    - {paths: [Prefix / other]}
+  checks:
+    GET http://HOST/private: [status 500]
+catch-all-answers-no-auth-url-of-its-alias:
+  ingresses:
+    - {set: {auth-url: "http://HOST/oauth2/auth", server-alias: www.HOST}, paths: [Prefix /private main]}
+    - {paths: [Prefix / other]}
+  checks:
+    GET http://HOST/private: [status 500]
+    GET http://www.HOST/private: [status 500]
+wildcard-catch-all-answers-no-auth-url:
+  ingresses:
+    - {set: {auth-url: "http://$host/oauth2/auth"}, hosts: [a.HOST], paths: [Prefix /private main]}
+    - {hosts: ["*.HOST"], paths: [Prefix / other]}
+  checks:
+    GET http://a.HOST/private: [status 500]
+catch-all-of-a-login-host-answers-an-auth-url:
+  ingresses:
+    - {set: {auth-url: "http://sso.HOST/verify"}, hosts: ["*.HOST"]}
+    - {hosts: [sso.HOST], paths: [Prefix / auth, Prefix /static other]}
+  checks:
+    GET http://a.HOST/: [service main]
+    "GET http://a.HOST/ | auth-status: 401": [status 401]
+pattern-answers-an-auth-url-that-it-names:
+  ingresses:
+    - {set: {auth-url: "http://$host/oauth2/auth"}, paths: [Prefix /private main]}
+    - {set: {use-regex: "true"}, paths: [Prefix /(oauth2|login)/.* auth, Prefix /(.*) other]}
+  checks:
+    GET http://HOST/private: [service main]
+    "GET http://HOST/private | auth-status: 401": [status 401]
+long-catch-all-answers-no-auth-url-below-an-exact-path:
+  ingresses:
+    - {set: {auth-url: "http://sso.HOST/auth/verify"}}
+    - {hosts: [sso.HOST], paths: [Exact /auth auth]}
+    - {set: {use-regex: "true"}, hosts: [sso.HOST], paths: [Prefix /(.*) other]}
+  checks:
+    GET http://HOST/: [status 500]
+catch-all-answers-no-auth-url-for-an-invalid-pattern:
+  ingresses:
+    - {set: {auth-url: "http://sso.HOST/oauth2/auth"}}
+    - {set: {use-regex: "true"}, hosts: [sso.HOST], paths: ["Prefix /oauth2/(?!metrics).* auth", Prefix / other]}
+  checks:
+    GET http://HOST/: [status 500]
+catch-all-answers-no-auth-url-for-a-wildcard:
+  ingresses:
+    - {set: {auth-url: "http://sso.HOST/oauth2/auth"}}
+    - {hosts: ["*.HOST"], paths: [Prefix /oauth2 auth]}
+    - {hosts: [sso.HOST], paths: [Prefix / other]}
+  checks:
+    GET http://HOST/: [status 500]
+standby-answers-no-auth-url:
+  ingresses:
+    - {set: {auth-url: "http://$host/oauth2/auth"}, paths: [Prefix /private main]}
+    - {set: {default-backend: other}, paths: [Prefix /oauth2 idle]}
+  checks:
+    GET http://HOST/oauth2/auth: [service other]
+    GET http://HOST/private: [status 500]

@@ -1,0 +1,150 @@
+//! Finds the rule that answers an `auth-url` which names a host of this controller.
+//!
+//! Many sites respond to any path with 200, which would let everyone in. So, unlike in ingress-nginx,
+//! an `auth-url` gets no rule if it may be meant for another one, or for one that is missing.
+
+use std::sync::Arc;
+
+use super::{
+    Origin, PathMatch, Port, RouteQuery, RoutingTable, Rule, SocketId, VirtualHost, path,
+    starts_in_any_case,
+};
+
+/// A first path segment that no rule is expected to name.
+const UNNAMED_SEGMENT: &str = "unnamed";
+
+/// How closely a path matches a request. The closest sorts last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Specificity {
+    /// It would match with another first segment too, as `/` and `/(.*)` do.
+    CatchAll,
+    /// The length that it ranks by, in bytes.
+    Prefix(usize),
+    Exact,
+}
+
+/// Whether paths are compared as ingress-nginx does on a host with regular expressions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Comparison {
+    AsWritten,
+    /// Each path matches all that start with it, in any case.
+    Loose,
+}
+
+impl Specificity {
+    /// Returns `None` if `path` does not match the [`path::match_key`] `key`.
+    fn of(path: &PathMatch, key: &str, comparison: Comparison) -> Option<Self> {
+        let matches = |key: &str| match path {
+            PathMatch::Exact(text) | PathMatch::Prefix(text) | PathMatch::TextPrefix(text)
+                if comparison == Comparison::Loose =>
+            {
+                starts_in_any_case(key, text)
+            }
+            _ => path.matches(key),
+        };
+        let after_first_segment = key.match_indices('/').nth(1).map_or("", |(at, _)| &key[at..]);
+
+        if !matches(key) {
+            None
+        } else if matches!(path, PathMatch::Exact(text) if text == key) {
+            Some(Self::Exact)
+        } else if matches(&format!("/{UNNAMED_SEGMENT}{after_first_segment}")) {
+            Some(Self::CatchAll)
+        } else {
+            path.rank_length().map(Self::Prefix)
+        }
+    }
+}
+
+impl RoutingTable {
+    /// Returns the namespace whose routes answer `request`, which is for an `auth-url` of the
+    /// namespace `asking`. Any tenant can claim a host name, so that alone is not enough.
+    pub(crate) fn auth_namespace(&self, request: RouteQuery<'_>, asking: &str) -> Option<&str> {
+        let port = self.ports.get(&SocketId::Https)?;
+        let trusted = &self.settings.auth_namespaces;
+
+        let candidates = [port.serving_namespace(request), port.owner_of(request.host)];
+        candidates.into_iter().flatten().find(|namespace| {
+            *namespace == asking || trusted.iter().any(|trusted| trusted == namespace)
+        })
+    }
+
+    /// Returns the rule for `request`, which is for an `auth-url` of the Ingress `asking`.
+    pub(crate) fn auth_rule(&self, request: RouteQuery<'_>, asking: &Origin) -> Option<&Arc<Rule>> {
+        let port = self.ports.get(&SocketId::Https)?;
+        let rule = port.find(request).ok()??;
+        let namespace = &rule.route.origin.namespace;
+
+        let for_clients = port.find(RouteQuery { only_namespace: None, ..request }).ok()??;
+        if rule.is_widened
+            || rule.route.is_on_standby
+            || for_clients.route.origin.namespace != *namespace
+        {
+            return None;
+        }
+
+        let key = path::match_key(request.path);
+        let specificity = Specificity::of(&rule.path, &key, Comparison::AsWritten)?;
+        if specificity == Specificity::CatchAll && !port.is_login_host(request.host, rule, asking) {
+            return None;
+        }
+
+        // A Gateway may have the login server's route on its HTTP listener only.
+        let mut web_ports = self.ports.iter().filter(|(socket, _)| socket.is_shared());
+        let is_contested = web_ports.any(|(_, port)| {
+            port.closest_rival(request.host, &key, rule).is_some_and(|rival| rival > specificity)
+        });
+        (!is_contested).then_some(rule)
+    }
+}
+
+impl Port {
+    /// Returns whether `catch_all` is written for `host` itself, whose rules are all served and do
+    /// not belong to the protected site `asking`.
+    fn is_login_host(&self, host: &str, catch_all: &Arc<Rule>, asking: &Origin) -> bool {
+        self.hosts.get_exact(host).is_some_and(|entry| {
+            entry.all_rules().any(|rule| Arc::ptr_eq(rule, catch_all))
+                && entry.all_rules().all(|rule| !std::ptr::eq(&*rule.scope.origin, asking))
+                && !entry.with_invalid_paths.contains(&catch_all.route.origin.namespace)
+        })
+    }
+
+    /// Returns the closest match among the other routes that a request for `rule` may be meant for.
+    /// The wildcards of other namespaces do not count, or a tenant could block every login.
+    fn closest_rival(&self, host: &str, key: &str, rule: &Rule) -> Option<Specificity> {
+        let exact = self.hosts.get_exact(host);
+        let mut closest = None;
+
+        for (entry, _) in self.hosts.matches(host) {
+            let is_exact = exact.is_some_and(|exact| std::ptr::eq(exact, entry));
+            let has_patterns = !entry.written_rules.is_empty();
+            let comparison = if has_patterns { Comparison::Loose } else { Comparison::AsWritten };
+
+            let rivals = entry.all_rules().filter(|other| {
+                !Arc::ptr_eq(&other.route, &rule.route)
+                    && (is_exact || other.route.origin.namespace == rule.route.origin.namespace)
+            });
+            let matches = rivals.filter_map(|other| Specificity::of(&other.path, key, comparison));
+            closest = closest.max(matches.max());
+        }
+        closest
+    }
+
+    /// Returns the namespace of the Ingress or route that gets a request, unless its rule is for any
+    /// host.
+    fn serving_namespace(&self, request: RouteQuery<'_>) -> Option<&str> {
+        let found = self.find(request).ok()??;
+        let named = self
+            .hosts
+            .matches(request.host)
+            .filter(|(host, is_nested)| host.owner.is_some() && !is_nested);
+        let mut rules = named.flat_map(|(host, _)| host.all_rules());
+        rules.any(|rule| Arc::ptr_eq(rule, found)).then_some(&*found.route.origin.namespace)
+    }
+}
+
+impl VirtualHost {
+    fn all_rules(&self) -> impl Iterator<Item = &Arc<Rule>> {
+        self.rules.iter().chain(self.written_rules.values().flatten())
+    }
+}
