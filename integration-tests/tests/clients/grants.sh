@@ -254,8 +254,6 @@ roles() {
     echo "# a deployer's workloads come back with no rights that a grant could not check"
     kubectl create rolebinding -n default for-copy --clusterrole view --serviceaccount copy:default
     fails 'rights of the RoleBinding "default/for-copy"' ironclad backup restore -n shop --to copy
-    kubectl label namespace copy access.ironclad.io/confined-
-    fails 'rights of the RoleBinding' ironclad backup restore -n shop --to copy
     ironclad backup create --output cluster.tar.gz --data-dir "${KUBECONFIG%/*}"
     fails 'rights of the RoleBinding' ironclad backup restore cluster.tar.gz -n shop --to copy --data-dir "${KUBECONFIG%/*}"
     prints 'No resources' kubectl get statefulsets -n copy
@@ -264,6 +262,22 @@ roles() {
     kubectl label namespace copy --overwrite access.ironclad.io/confined=restored
     prints 'statefulset/web exists' ironclad backup restore -n shop --to copy
     kubectl delete namespace copy
+
+    echo "# nor do they escape through a namespace that exists"
+    kubectl create namespace open
+    kubectl create rolebinding -n open own --clusterrole cluster-admin --serviceaccount open:default
+    fails 'objects are left out' ironclad backup restore -n shop --to open
+    fails 'objects are left out' ironclad backup restore cluster.tar.gz -n shop --to open --data-dir "${KUBECONFIG%/*}"
+    prints 'No resources' kubectl get services -n open
+    kubectl label namespace open access.ironclad.io/confined=restored pod-security.kubernetes.io/enforce=privileged
+    fails 'rights of the RoleBinding "open/own"' ironclad backup restore -n shop --to open
+    kubectl delete rolebinding -n open own
+    fails 'enforce=baseline' ironclad backup restore -n shop --to open
+    kubectl label namespace open --overwrite pod-security.kubernetes.io/enforce=baseline
+    prints 'statefulset/web created' ironclad backup restore -n shop --to open
+    kubectl delete namespace open --wait=false
+
+    echo "# a rehearsal has only the rights that all pods have"
     kubectl create rolebinding -n default for-all --clusterrole view --group system:serviceaccounts
     ironclad backup rehearse -n shop
     kubectl delete rolebinding -n default for-all

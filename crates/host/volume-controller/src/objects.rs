@@ -16,7 +16,8 @@ use k8s_openapi::api::rbac::v1::RoleBinding;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::cluster_config::{PASSWORD_SECRET, SECRET_NAMESPACE, SECRET_PREFIX};
 use oci::registry::{HOST, STORE_ANNOTATION};
-use operations::rbac::{CONFINED_BY_RESTORE, RevivalRisk, outside_binding_for_pods};
+use operations::rbac::{BindingView, CONFINED_BY_RESTORE, RevivalRisk, outside_binding_for_pods};
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 use well_known::labels::CONFINED;
 use wire::apiserver::ResourceKind;
@@ -282,6 +283,42 @@ fn confined_label(namespace: &ObjectMeta) -> Option<&str> {
     namespace.labels.as_ref()?.get(CONFINED).map(String::as_str)
 }
 
+/// Returns whether Pod Security keeps the pods of a namespace from the host.
+fn enforces_baseline(namespace: &ObjectMeta) -> bool {
+    matches!(enforced_level(namespace), Some("baseline" | "restricted"))
+}
+
+fn enforced_level(namespace: &ObjectMeta) -> Option<&str> {
+    namespace.labels.as_ref()?.get(ENFORCE_LABEL).map(String::as_str)
+}
+
+/// Returns why no object of the namespace that was `saved` may be created in the namespace `name`:
+/// a deployer could write them, and that exists without confinement. An Ingress could then take
+/// the paths of other namespaces.
+///
+/// # Errors
+/// If the namespace cannot be read.
+pub async fn missing_confinement(
+    cluster: &Cluster,
+    saved: &ObjectMeta,
+    name: &str,
+) -> anyhow::Result<Option<String>> {
+    let Some(live) = cluster.find::<Namespace>("", name).await? else { return Ok(None) };
+    if confined_label(saved).is_none() || confined_label(&live.metadata).is_some() {
+        return Ok(None);
+    }
+
+    let level = if enforces_baseline(&live.metadata) {
+        String::new()
+    } else {
+        format!(" {ENFORCE_LABEL}=baseline")
+    };
+    Ok(Some(format!(
+        "the objects are left out, because a deployer could write them. Restore to a new namespace, or run \
+         'kubectl label namespace {name} --overwrite {CONFINED}={CONFINED_BY_RESTORE}{level}' and repeat the restore"
+    )))
+}
+
 /// Returns why `object` must stay missing, if it is a RoleBinding that does not exist.
 async fn reason_to_leave_out(
     cluster: &Cluster,
@@ -351,7 +388,7 @@ fn can_bind(volume: &PersistentVolume, namespace: &str, claim_name: &str) -> boo
 }
 
 /// Like [`create_missing`], for the workloads of the namespace that was `saved`. Pod Security rejects only
-/// pods, so a deployer may have left a privileged template among them.
+/// pods, so a deployer may have left a privileged template among them. `others` has its other objects.
 ///
 /// # Errors
 /// If the namespace or the bindings cannot be read.
@@ -360,6 +397,7 @@ pub async fn create_workloads(
     author: &Cluster,
     saved: &ObjectMeta,
     destination: Destination,
+    others: &[Value],
     workloads: &[Value],
     outcome: &mut Outcome,
 ) -> anyhow::Result<()> {
@@ -368,14 +406,14 @@ pub async fn create_workloads(
     let live: Namespace = cluster.client.get("", name).await?;
 
     if destination == Destination::Named
-        && let Some(reason) = unchecked_workload_rights(cluster, saved, &live, workloads).await?
+        && let Some(reason) =
+            unchecked_workload_rights(cluster, saved, &live, others, workloads).await?
     {
         outcome.failures.push(reason);
         return Ok(());
     }
 
-    let level = live.metadata.labels.as_ref().and_then(|labels| labels.get(ENFORCE_LABEL));
-    if confined_label(saved).is_some() && level.is_none() {
+    if lacks_pod_security(saved, &live.metadata) {
         outcome.failures.push(format!(
             "the workloads are left out, because a deployer could write them. Give namespace {name} the label \
              {ENFORCE_LABEL}=baseline, and repeat the restore"
@@ -385,12 +423,41 @@ pub async fn create_workloads(
     create_missing(cluster, author, workloads, outcome).await
 }
 
+/// Returns whether a deployer's privileged template would run in `live`, although it did not in `saved`.
+fn lacks_pod_security(saved: &ObjectMeta, live: &ObjectMeta) -> bool {
+    let stays_privileged =
+        [saved, live].into_iter().all(|namespace| enforced_level(namespace) == Some("privileged"));
+    confined_label(saved).is_some() && !enforces_baseline(live) && !stays_privileged
+}
+
+/// Names a binding in `namespace` that gives rights to its pods, and is not among the `restored` objects.
+async fn added_binding_for_pods(
+    cluster: &Cluster,
+    namespace: &str,
+    restored: &[Value],
+) -> anyhow::Result<Option<String>> {
+    let known = restored.iter().filter(|object| object["kind"] == "RoleBinding");
+    let known = Vec::from_iter(known.filter_map(|object| RoleBinding::deserialize(object).ok()));
+
+    let live = cluster.list::<RoleBinding>(namespace).await?;
+    let added = live.iter().find(|binding| {
+        let is_same = |other: &RoleBinding| {
+            other.role_ref == binding.role_ref && other.subjects == binding.subjects
+        };
+        BindingView::from(*binding).empowers_pods_of(namespace) && !known.iter().any(is_same)
+    });
+    Ok(added.map(|binding| {
+        format!("the RoleBinding {:?}", Key::from_meta(&binding.metadata).to_string())
+    }))
+}
+
 /// Returns why the missing `workloads` of the namespace that was `saved` must stay missing: a deployer
 /// could write them, and a binding that no grant has checked would give them rights.
 async fn unchecked_workload_rights(
     cluster: &Cluster,
     saved: &ObjectMeta,
     live: &Namespace,
+    others: &[Value],
     workloads: &[Value],
 ) -> anyhow::Result<Option<String>> {
     let name = live.metadata.name.as_deref().unwrap_or_default();
@@ -401,9 +468,11 @@ async fn unchecked_workload_rights(
     if confined_label(saved).is_none() || !is_unchecked {
         return Ok(None);
     }
-    let Some(binding) = outside_binding_for_pods(&cluster.client, name).await? else {
-        return Ok(None);
+    let binding = match outside_binding_for_pods(&cluster.client, name).await? {
+        None => added_binding_for_pods(cluster, name, others).await?,
+        outside => outside,
     };
+    let Some(binding) = binding else { return Ok(None) };
 
     let resources = cluster.client.resources().await?;
     for workload in workloads {
@@ -543,6 +612,29 @@ pub(crate) fn prepare_object(mut object: Value) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn deployers_workloads_get_no_more_privileges_than_they_had() {
+        let namespace = |level: Option<&str>| {
+            let labels =
+                [(CONFINED, "true")].into_iter().chain(level.map(|level| (ENFORCE_LABEL, level)));
+            let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
+            ObjectMeta { labels: Some(labels.collect()), ..ObjectMeta::default() }
+        };
+
+        for (saved, live, is_left_out) in [
+            (Some("baseline"), Some("baseline"), false),
+            (Some("baseline"), Some("restricted"), false),
+            (Some("baseline"), Some("privileged"), true),
+            (Some("baseline"), None, true),
+            (None, Some("privileged"), true),
+            (Some("privileged"), Some("privileged"), false),
+        ] {
+            let is_lacking = lacks_pod_security(&namespace(saved), &namespace(live));
+            assert_eq!(is_lacking, is_left_out, "{saved:?} to {live:?}");
+        }
+        assert!(!lacks_pod_security(&ObjectMeta::default(), &namespace(Some("privileged"))));
+    }
 
     #[test]
     fn only_objects_that_nothing_recreates_are_restored() {

@@ -597,6 +597,15 @@ impl Execution<'_> {
             return Ok(());
         }
 
+        // A rehearsal has no objects that route traffic.
+        if !restore.spec.rehearsal
+            && let Some(reason) =
+                objects::missing_confinement(cluster, &point.namespace, &namespace).await?
+        {
+            outcome.failures.push(reason);
+            return Ok(());
+        }
+
         let password = self.password(&located).await?;
         let mut objects = objects::prepare(
             objects::read(target, &password, point).await?,
@@ -623,6 +632,7 @@ impl Execution<'_> {
             author,
             &point.namespace,
             destination,
+            others,
             workloads,
             outcome,
         )

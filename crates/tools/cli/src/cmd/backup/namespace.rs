@@ -1,7 +1,7 @@
 //! `ironclad backup restore FILE --namespace`. The file has the objects, and the password of the
 //! volumes' backups, so it may be from another cluster or from 0.2.0.
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use backup::archive::Backup;
 use backup::target::Target;
 use client::Patch;
@@ -52,6 +52,9 @@ pub(super) async fn restore(
         spec.options.skip_objects = true;
         restore_claims(&cluster, &spec, &objects[0]).await?;
     }
+    if let Some(reason) = objects::missing_confinement(&cluster, &former, &name).await? {
+        bail!(reason);
+    }
     if spec.options.dry_run {
         outln!("The backup has {} objects of the namespace.", objects.len());
         return Ok(());
@@ -74,6 +77,7 @@ pub(super) async fn restore(
         &cluster,
         &former,
         Destination::Named,
+        others,
         workloads,
         &mut outcome,
     )
