@@ -634,7 +634,11 @@ impl<'a> Compiler<'a> {
                             self.add_rule(host, path, Vec::new(), &scope, denied());
                         }
                     }
-                    None => self.table.add_invalid_path(host, origin),
+                    None => {
+                        for path in self.denied_paths(ingress, entry, &policy, None) {
+                            self.table.add_invalid_path(host, origin, path);
+                        }
+                    }
                 }
             }
 

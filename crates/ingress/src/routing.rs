@@ -127,8 +127,8 @@ struct VirtualHost {
     /// For each namespace with a [confined](PathMatch::confined) pattern or a
     /// [location](PathMatch::location), all its rules as they were written, best match first.
     written_rules: BTreeMap<Arc<str>, Vec<Arc<Rule>>>,
-    /// The namespaces with a path for the name that cannot be served.
-    with_invalid_paths: BTreeSet<Arc<str>>,
+    /// What the paths that cannot be served may be meant to match, with their namespaces.
+    invalid_paths: Vec<(Arc<str>, PathMatch)>,
     /// The namespace that owns the host name, on the ports that all namespaces share.
     owner: Option<Arc<str>>,
     /// Whether the less specific rules of other namespaces are skipped too.

@@ -149,7 +149,7 @@ pub(super) fn unanswered_auth_url(ingress: &Ingress, table: &RoutingTable) -> Op
     Some(Problem {
         reason: "AccessControlInvalid",
         message: format!(
-            "No rule names {host}{path} in auth-url alone, so its requests would fail. Name a Service as NAME.NAMESPACE.svc."
+            "No rule names {host}{path} in auth-url alone, without a login or a rewrite, so its requests would fail. Name a Service as NAME.NAMESPACE.svc."
         ),
     })
 }

@@ -268,14 +268,7 @@ impl Exchange<'_> {
 
         let rule = table.auth_rule(query, &asking.scope.origin)?;
         let chosen = rule.route.choose_backend()?;
-        let is_passed_on = |filter: &Filter| match filter {
-            Filter::BasicAuth { .. } | Filter::ExternalAuth(_) | Filter::AnyOf(_) => false,
-            Filter::Redirect(_)
-            | Filter::RedirectTo(..)
-            | Filter::RedirectWithQuery(..)
-            | Filter::RewritePath(_) => false,
-            _ => admits_source(filter, self.origin.client),
-        };
+        let is_passed_on = |filter: &Filter| admits_source(filter, self.origin.client);
 
         let passed = asking.scope.client_auth.as_ref().map(Arc::as_ptr);
         let is_open = rule

@@ -5,13 +5,15 @@
 
 use std::sync::Arc;
 
+use super::filter::Filter;
+use super::route::Route;
 use super::{
     Origin, PathMatch, Port, RouteQuery, RoutingTable, Rule, SocketId, VirtualHost, path,
     starts_in_any_case,
 };
 
-/// A first path segment that no rule is expected to name.
-const UNNAMED_SEGMENT: &str = "unnamed";
+/// A first path segment that consists of this letter is one that no rule is expected to name.
+const UNNAMED_LETTER: &str = "q";
 
 /// How closely a path matches a request. The closest sorts last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,18 +44,41 @@ impl Specificity {
             }
             _ => path.matches(key),
         };
-        let after_first_segment = key.match_indices('/').nth(1).map_or("", |(at, _)| &key[at..]);
 
         if !matches(key) {
             None
         } else if matches!(path, PathMatch::Exact(text) if text == key) {
             Some(Self::Exact)
-        } else if matches(&format!("/{UNNAMED_SEGMENT}{after_first_segment}")) {
+        } else if matches(&with_unnamed_segment(key)) {
             Some(Self::CatchAll)
         } else {
             path.rank_length().map(Self::Prefix)
         }
     }
+}
+
+/// Replaces the first segment of `key` with another of the same length.
+fn with_unnamed_segment(key: &str) -> String {
+    let end = key.match_indices('/').nth(1).map_or(key.len(), |(at, _)| at);
+    let length = end.saturating_sub(1).max(1);
+    format!("/{}{}", UNNAMED_LETTER.repeat(length), &key[end..])
+}
+
+/// Returns whether a route passes on requests without a login, a redirect or a rewrite.
+fn is_plain(route: &Route) -> bool {
+    let of_backends = route.backends.iter().flat_map(|backend| &backend.filters);
+    !route.filters.iter().chain(of_backends).any(|filter| {
+        matches!(
+            filter,
+            Filter::BasicAuth { .. }
+                | Filter::ExternalAuth(_)
+                | Filter::AnyOf(_)
+                | Filter::Redirect(_)
+                | Filter::RedirectTo(..)
+                | Filter::RedirectWithQuery(..)
+                | Filter::RewritePath(_)
+        )
+    })
 }
 
 impl RoutingTable {
@@ -78,6 +103,7 @@ impl RoutingTable {
         let for_clients = port.find(RouteQuery { only_namespace: None, ..request }).ok()??;
         if rule.is_widened
             || rule.route.is_on_standby
+            || !is_plain(&rule.route)
             || for_clients.route.origin.namespace != *namespace
         {
             return None;
@@ -99,13 +125,12 @@ impl RoutingTable {
 }
 
 impl Port {
-    /// Returns whether `catch_all` is written for `host` itself, whose rules are all served and do
-    /// not belong to the protected site `asking`.
+    /// Returns whether `catch_all` is written for `host` itself, which is no host of the
+    /// protected site `asking`.
     fn is_login_host(&self, host: &str, catch_all: &Arc<Rule>, asking: &Origin) -> bool {
         self.hosts.get_exact(host).is_some_and(|entry| {
             entry.all_rules().any(|rule| Arc::ptr_eq(rule, catch_all))
                 && entry.all_rules().all(|rule| !std::ptr::eq(&*rule.scope.origin, asking))
-                && !entry.with_invalid_paths.contains(&catch_all.route.origin.namespace)
         })
     }
 
@@ -120,12 +145,21 @@ impl Port {
             let has_patterns = !entry.written_rules.is_empty();
             let comparison = if has_patterns { Comparison::Loose } else { Comparison::AsWritten };
 
+            let counts = |namespace: &str| is_exact || *namespace == *rule.route.origin.namespace;
+
             let rivals = entry.all_rules().filter(|other| {
-                !Arc::ptr_eq(&other.route, &rule.route)
-                    && (is_exact || other.route.origin.namespace == rule.route.origin.namespace)
+                !Arc::ptr_eq(&other.route, &rule.route) && counts(&other.route.origin.namespace)
             });
             let matches = rivals.filter_map(|other| Specificity::of(&other.path, key, comparison));
-            closest = closest.max(matches.max());
+
+            // Only the start of an invalid pattern is known, so it is never taken for a catch-all.
+            let invalid = entry.invalid_paths.iter();
+            let invalid =
+                invalid.filter(|(namespace, path)| counts(namespace) && path.matches(key));
+            let guesses =
+                invalid.filter_map(|(_, path)| path.rank_length().map(Specificity::Prefix));
+
+            closest = closest.max(matches.chain(guesses).max());
         }
         closest
     }

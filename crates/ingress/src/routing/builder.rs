@@ -87,6 +87,14 @@ struct PendingRule {
     rule: Arc<Rule>,
 }
 
+/// A path of an Ingress that cannot be served.
+struct InvalidPath {
+    origin: Arc<Origin>,
+    hostname: String,
+    /// What it may be meant to match.
+    path: PathMatch,
+}
+
 #[derive(Default)]
 pub(crate) struct TableBuilder {
     pub(crate) problems: Problems,
@@ -99,8 +107,7 @@ pub(crate) struct TableBuilder {
     pub(crate) reservations: Reservations,
     ports: BTreeMap<SocketId, Port>,
     rules: Vec<PendingRule>,
-    /// The namespace and host name of each path that cannot be served.
-    invalid_paths: HashSet<(Arc<str>, String)>,
+    invalid_paths: Vec<InvalidPath>,
     rule_counts: HashMap<Arc<str>, usize>,
     pattern_counts: HashMap<(Arc<str>, SocketId, String), usize>,
     tls_hosts: Vec<(SocketId, TlsHost)>,
@@ -236,9 +243,19 @@ impl TableBuilder {
         true
     }
 
-    /// Records that a path of `origin` for `hostname` has no rule, so that others get its requests.
-    pub(crate) fn add_invalid_path(&mut self, hostname: &str, origin: &Origin) {
-        self.invalid_paths.insert((origin.namespace.clone(), hostname.to_owned()));
+    /// Records that other rules get the requests of a `path` that cannot be served. It counts as a rule.
+    pub(crate) fn add_invalid_path(
+        &mut self,
+        hostname: &str,
+        origin: &Arc<Origin>,
+        path: PathMatch,
+    ) {
+        let count = self.rule_counts.entry(origin.namespace.clone()).or_default();
+        *count += 1;
+        if *count <= NAMESPACE_RULES_MAX {
+            let hostname = hostname.to_owned();
+            self.invalid_paths.push(InvalidPath { origin: origin.clone(), hostname, path });
+        }
     }
 
     /// Adds the TLS settings of a server name to an open port.
@@ -295,7 +312,7 @@ impl TableBuilder {
         ));
         self.reject_unowned_hosts(&owners);
         self.place_rules(&owners, table.settings.reserve_hosts);
-        self.place_invalid_paths();
+        self.place_invalid_paths(&owners, table.settings.reserve_hosts);
         self.place_tls_hosts(&owners, table.settings.reserve_hosts);
         self.place_port_defaults();
         table.ports = std::mem::take(&mut self.ports);
@@ -413,11 +430,18 @@ impl TableBuilder {
         self.rank_written_rules(written);
     }
 
-    fn place_invalid_paths(&mut self) {
-        let Some(port) = self.ports.get_mut(&SocketId::Https) else { return };
-        for (namespace, hostname) in self.invalid_paths.drain() {
-            if let Some(host) = port.hosts.get_exact_mut(&hostname) {
-                host.with_invalid_paths.insert(namespace);
+    /// Leaves out those that would be rejected anyway, or a deployer could block another's logins.
+    fn place_invalid_paths(&mut self, owners: &HostOwners, reserves_hosts: bool) {
+        for InvalidPath { origin, hostname, path } in std::mem::take(&mut self.invalid_paths) {
+            let is_own = owners.of_name_or_wildcard(&hostname) == Some(&*origin.namespace);
+            let is_reserved = reserves_hosts && owners.is_foreign(&hostname, &origin.namespace);
+            if is_reserved || (!is_own && self.is_denied_sharing(&hostname, &origin)) {
+                continue;
+            }
+
+            let port = self.ports.get_mut(&SocketId::Https);
+            if let Some(host) = port.and_then(|port| port.hosts.get_mut(&hostname)) {
+                host.invalid_paths.push((origin.namespace.clone(), path));
             }
         }
     }

@@ -41,8 +41,8 @@ impl<T> HostMap<T> {
         self.0.get(name)
     }
 
-    pub(crate) fn get_exact_mut(&mut self, name: &str) -> Option<&mut T> {
-        self.0.get_mut(name)
+    pub(crate) fn get_mut(&mut self, pattern: &str) -> Option<&mut T> {
+        self.0.get_mut(pattern.trim_start_matches('*'))
     }
 
     /// Removes all patterns but these exact `names`.

@@ -149,3 +149,15 @@ standby-answers-no-auth-url:
   checks:
     GET http://HOST/oauth2/auth: [service other]
     GET http://HOST/private: [status 500]
+prefix-answers-no-auth-url-for-an-invalid-pattern:
+  ingresses:
+    - {set: {auth-url: "http://$host/app/oauth2/auth"}, paths: [Prefix /private main]}
+    - {set: {use-regex: "true"}, paths: ["Prefix /app/oauth2/(?!metrics).* auth", Prefix /app other]}
+  checks:
+    GET http://HOST/private: [status 500]
+catch-all-of-short-segments-answers-no-auth-url:
+  ingresses:
+    - {set: {auth-url: "http://$host/oauth2/auth"}, paths: [Prefix /private main]}
+    - {set: {use-regex: "true"}, paths: ["Prefix /([a-z0-9]{2,6})(/.*)?$ other"]}
+  checks:
+    GET http://HOST/private: [status 500]

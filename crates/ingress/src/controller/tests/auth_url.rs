@@ -41,6 +41,8 @@ fn catch_all_answers_no_auth_url_that_another_namespace_names() {
         (LOGIN_HOST, "Exact", "/auth", false),
         (LOGIN_HOST, "Prefix", "/AUTH", false),
         (LOGIN_HOST, "Prefix", "/(auth|login)/.*", false),
+        (LOGIN_HOST, "Prefix", "/auth/(?!metrics).*", false),
+        (LOGIN_HOST, "Prefix", "/blog/(?!drafts).*", true),
         (LOGIN_HOST, "Prefix", "/blog", true),
         (LOGIN_HOST, "Prefix", "/(.*)", true),
         ("*.victim.test", "Prefix", "/auth", true),
@@ -58,6 +60,23 @@ fn catch_all_answers_no_auth_url_that_another_namespace_names() {
         );
 
         assert_eq!(is_answered(&mut api, "/auth/verify"), is_expected, "{host}{path}");
+    }
+}
+
+#[test]
+fn deployer_cannot_block_the_logins_of_another_namespace() {
+    for path in ["/auth", "/auth/(?!metrics).*"] {
+        let mut api = with_catch_all(json!({}));
+        api.confine("shop");
+        let metadata = json!({"annotations": {USE_REGEX: "true"}});
+        api.put(
+            "Ingress",
+            "shop",
+            "web",
+            json!({"metadata": metadata, "spec": ingress(LOGIN_HOST, path)}),
+        );
+
+        assert!(is_answered(&mut api, "/auth/verify"), "{path}");
     }
 }
 
@@ -90,11 +109,12 @@ fn rule_for_any_host_answers_no_auth_url() {
 }
 
 #[test]
-fn nginx_check_reports_an_auth_url_that_only_the_sites_catch_all_matches() {
+fn nginx_check_reports_an_auth_url_that_no_rule_answers() {
     for (url_host, other_host, other_path, is_reported) in [
         ("$host", HOST, "/", true),
         (HOST, HOST, "/", true),
         ("$host", HOST, "/auth", false),
+        ("$host", HOST, "/auth(/|$)(.*)", true),
         (LOGIN_HOST, LOGIN_HOST, "/", false),
         ("example.com", HOST, "/", false),
     ] {
@@ -103,7 +123,12 @@ fn nginx_check_reports_an_auth_url_that_only_the_sites_catch_all_matches() {
         let metadata = json!({"annotations": {"nginx.ingress.kubernetes.io/auth-url": url}});
         let private = json!({"metadata": metadata, "spec": ingress(HOST, "/private")});
         api.put("Ingress", "victim", "private", private);
-        api.put_spec("Ingress", "victim", ingress(other_host, other_path));
+        let mut other = json!({"spec": ingress(other_host, other_path)});
+        if other_path.contains('(') {
+            other["metadata"]["annotations"] =
+                json!({"nginx.ingress.kubernetes.io/rewrite-target": "/$2"});
+        }
+        api.put("Ingress", "victim", "other", other);
 
         let table = api.restart();
         let private = api.0[&("Ingress".to_owned(), Key::new("victim", "private"))].clone();
