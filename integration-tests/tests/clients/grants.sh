@@ -265,10 +265,12 @@ roles() {
 
     echo "# nor do they escape through a namespace that exists"
     kubectl create namespace open
+    for option in --dry-run --replace; do
+        fails 'not confined' ironclad backup restore -n shop --to open $option
+        fails 'not confined' ironclad backup restore cluster.tar.gz -n shop --to open $option --data-dir "${KUBECONFIG%/*}"
+    done
+    prints 'No resources' kubectl get services,persistentvolumeclaims -n open
     kubectl create rolebinding -n open own --clusterrole cluster-admin --serviceaccount open:default
-    fails 'objects are left out' ironclad backup restore -n shop --to open
-    fails 'objects are left out' ironclad backup restore cluster.tar.gz -n shop --to open --data-dir "${KUBECONFIG%/*}"
-    prints 'No resources' kubectl get services -n open
     kubectl label namespace open access.ironclad.io/confined=restored pod-security.kubernetes.io/enforce=privileged
     fails 'rights of the RoleBinding "open/own"' ironclad backup restore -n shop --to open
     kubectl delete rolebinding -n open own
@@ -276,6 +278,15 @@ roles() {
     kubectl label namespace open --overwrite pod-security.kubernetes.io/enforce=baseline
     prints 'statefulset/web created' ironclad backup restore -n shop --to open
     kubectl delete namespace open --wait=false
+
+    echo "# a restore from a file gives its labels to no other namespace"
+    kubectl label namespace shop access.ironclad.io/confined-
+    ironclad backup create --output unconfined.tar.gz --data-dir "${KUBECONFIG%/*}"
+    kubectl label namespace shop access.ironclad.io/confined=true
+    kubectl create namespace plain
+    ironclad backup restore unconfined.tar.gz -n shop --to plain --data-dir "${KUBECONFIG%/*}"
+    prints 'No resources' kubectl get namespaces --field-selector metadata.name=plain -l pod-security.kubernetes.io/enforce
+    kubectl delete namespace plain --wait=false
 
     echo "# a rehearsal has only the rights that all pods have"
     kubectl create rolebinding -n default for-all --clusterrole view --group system:serviceaccounts

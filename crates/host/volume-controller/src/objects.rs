@@ -12,12 +12,12 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::rbac::v1::RoleBinding;
+use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::cluster_config::{PASSWORD_SECRET, SECRET_NAMESPACE, SECRET_PREFIX};
 use oci::registry::{HOST, STORE_ANNOTATION};
 use operations::rbac::{BindingView, CONFINED_BY_RESTORE, RevivalRisk, outside_binding_for_pods};
-use serde::Deserialize as _;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use well_known::labels::CONFINED;
 use wire::apiserver::ResourceKind;
@@ -292,31 +292,24 @@ fn enforced_level(namespace: &ObjectMeta) -> Option<&str> {
     namespace.labels.as_ref()?.get(ENFORCE_LABEL).map(String::as_str)
 }
 
-/// Returns why no object of the namespace that was `saved` may be created in the namespace `name`:
-/// a deployer could write them, and that exists without confinement. An Ingress could then take
-/// the paths of other namespaces.
+/// Checks that the objects of the namespace that was `saved` can be restored to the namespace `name`.
 ///
 /// # Errors
-/// If the namespace cannot be read.
-pub async fn missing_confinement(
+/// If a deployer could write them, and `name` exists without confinement. They could then mount its
+/// host volumes, or take the paths of other namespaces. Also if the namespace cannot be read.
+pub async fn check_confinement(
     cluster: &Cluster,
     saved: &ObjectMeta,
     name: &str,
-) -> anyhow::Result<Option<String>> {
-    let Some(live) = cluster.find::<Namespace>("", name).await? else { return Ok(None) };
-    if confined_label(saved).is_none() || confined_label(&live.metadata).is_some() {
-        return Ok(None);
-    }
-
-    let level = if enforces_baseline(&live.metadata) {
-        String::new()
-    } else {
-        format!(" {ENFORCE_LABEL}=baseline")
-    };
-    Ok(Some(format!(
-        "the objects are left out, because a deployer could write them. Restore to a new namespace, or run \
-         'kubectl label namespace {name} --overwrite {CONFINED}={CONFINED_BY_RESTORE}{level}' and repeat the restore"
-    )))
+) -> anyhow::Result<()> {
+    let Some(live) = cluster.find::<Namespace>("", name).await? else { return Ok(()) };
+    ensure!(
+        confined_label(saved).is_none() || confined_label(&live.metadata).is_some(),
+        "a deployer could write the objects of this backup, and namespace {name} is not confined. \
+         Restore to a new namespace, or check and confine this one first with \
+         'ironclad access grant NAME --role deployer -n {name}'"
+    );
+    Ok(())
 }
 
 /// Returns why `object` must stay missing, if it is a RoleBinding that does not exist.
@@ -430,25 +423,56 @@ fn lacks_pod_security(saved: &ObjectMeta, live: &ObjectMeta) -> bool {
     confined_label(saved).is_some() && !enforces_baseline(live) && !stays_privileged
 }
 
-/// Names a binding in `namespace` that gives rights to its pods, and is not among the `restored` objects.
+/// Names a binding in `namespace` that gives its pods rights which the `restored` objects do not.
 async fn added_binding_for_pods(
     cluster: &Cluster,
     namespace: &str,
     restored: &[Value],
 ) -> anyhow::Result<Option<String>> {
-    let known = restored.iter().filter(|object| object["kind"] == "RoleBinding");
-    let known = Vec::from_iter(known.filter_map(|object| RoleBinding::deserialize(object).ok()));
+    let saved = NamespaceRbac { roles: of_kind(restored), bindings: of_kind(restored) };
+    let live = NamespaceRbac {
+        roles: cluster.list(namespace).await?,
+        bindings: cluster.list(namespace).await?,
+    };
 
-    let live = cluster.list::<RoleBinding>(namespace).await?;
-    let added = live.iter().find(|binding| {
-        let is_same = |other: &RoleBinding| {
-            other.role_ref == binding.role_ref && other.subjects == binding.subjects
-        };
-        BindingView::from(*binding).empowers_pods_of(namespace) && !known.iter().any(is_same)
+    let added = live.bindings.iter().find(|binding| {
+        BindingView::from(*binding).empowers_pods_of(namespace)
+            && !saved.grants_like(&live, binding)
     });
     Ok(added.map(|binding| {
         format!("the RoleBinding {:?}", Key::from_meta(&binding.metadata).to_string())
     }))
+}
+
+fn of_kind<T: k8s_openapi::Resource + DeserializeOwned>(objects: &[Value]) -> Vec<T> {
+    let matching = objects.iter().filter(|object| object["kind"] == T::KIND);
+    matching.filter_map(|object| T::deserialize(object).ok()).collect()
+}
+
+/// The Roles and RoleBindings of one namespace.
+struct NamespaceRbac {
+    roles: Vec<Role>,
+    bindings: Vec<RoleBinding>,
+}
+
+impl NamespaceRbac {
+    /// Returns whether it gives the same subjects the same rules as `binding` of `other` does.
+    fn grants_like(&self, other: &Self, binding: &RoleBinding) -> bool {
+        let is_same = |own: &RoleBinding| {
+            own.role_ref == binding.role_ref && own.subjects == binding.subjects
+        };
+        self.bindings.iter().any(is_same) && self.rules_of(binding) == other.rules_of(binding)
+    }
+
+    /// Returns `None` for a ClusterRole, or a Role that is missing.
+    fn rules_of(&self, binding: &RoleBinding) -> Option<&[PolicyRule]> {
+        let RoleRef { kind, name, .. } = &binding.role_ref;
+        let mut roles = self.roles.iter();
+        roles
+            .find(|role| kind == "Role" && role.metadata.name.as_ref() == Some(name))?
+            .rules
+            .as_deref()
+    }
 }
 
 /// Returns why the missing `workloads` of the namespace that was `saved` must stay missing: a deployer
@@ -612,6 +636,33 @@ pub(crate) fn prepare_object(mut object: Value) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn binding_is_known_only_with_the_same_subjects_and_rules() {
+        let rbac = |user: &str, verb: &str| {
+            let api_version = "rbac.authorization.k8s.io/v1";
+            let objects = [
+                json!({
+                    "apiVersion": api_version, "kind": "Role", "metadata": {"name": "app"},
+                    "rules": [{"verbs": [verb]}],
+                }),
+                json!({
+                    "apiVersion": api_version, "kind": "RoleBinding", "metadata": {"name": "app"},
+                    "roleRef": {"kind": "Role", "name": "app"},
+                    "subjects": [{"kind": "ServiceAccount", "name": user}],
+                }),
+            ];
+            NamespaceRbac { roles: of_kind(&objects), bindings: of_kind(&objects) }
+        };
+
+        let saved = rbac("default", "get");
+        for (user, verb, is_known) in
+            [("default", "get", true), ("default", "*", false), ("other", "get", false)]
+        {
+            let live = rbac(user, verb);
+            assert_eq!(saved.grants_like(&live, &live.bindings[0]), is_known, "{user} {verb}");
+        }
+    }
 
     #[test]
     fn deployers_workloads_get_no_more_privileges_than_they_had() {

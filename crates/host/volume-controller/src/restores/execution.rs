@@ -168,7 +168,11 @@ impl Execution<'_> {
             plan.obstacle = Some(Cause::new(RestoreReason::Unsuitable, message));
         }
         if plan.obstacle.is_none() {
-            let checked = Box::pin(self.check_sources(&plan.volumes)).await;
+            let checked = Box::pin(async {
+                self.check_destination(plan.point.as_deref()).await?;
+                self.check_sources(&plan.volumes).await
+            })
+            .await;
             plan.obstacle = checked
                 .err()
                 .map(|error| Cause::new(RestoreReason::Unsuitable, format!("{error:#}")));
@@ -214,6 +218,18 @@ impl Execution<'_> {
             );
         }
         Ok(())
+    }
+
+    /// Checks that the objects of `point` may be created, before any volume is changed. A rehearsal
+    /// has a new namespace.
+    async fn check_destination(&self, point: Option<&str>) -> anyhow::Result<()> {
+        let Self { cluster, restore, .. } = self;
+        if point.is_none() || restore.spec.rehearsal || !restore.spec.options.has_objects() {
+            return Ok(());
+        }
+
+        let saved = self.locate(point).await?.point;
+        objects::check_confinement(cluster, &saved.namespace, &restore.target_namespace()).await
     }
 
     /// Checks the rights, passwords and StorageClasses before anything is created.
@@ -594,15 +610,6 @@ impl Execution<'_> {
                 "the point has no objects. Restore them from a backup file of the cluster"
                     .to_owned(),
             );
-            return Ok(());
-        }
-
-        // A rehearsal has no objects that route traffic.
-        if !restore.spec.rehearsal
-            && let Some(reason) =
-                objects::missing_confinement(cluster, &point.namespace, &namespace).await?
-        {
-            outcome.failures.push(reason);
             return Ok(());
         }
 

@@ -1,7 +1,7 @@
 //! `ironclad backup restore FILE --namespace`. The file has the objects, and the password of the
 //! volumes' backups, so it may be from another cluster or from 0.2.0.
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use backup::archive::Backup;
 use backup::target::Target;
 use client::Patch;
@@ -39,6 +39,8 @@ pub(super) async fn restore(
     );
 
     let name = spec.target_namespace.clone().unwrap_or(spec.namespace.clone());
+    objects::check_confinement(&cluster, &former, &name).await?;
+
     let objects = objects::prepare(stored, &spec.namespace, &name);
     let has_kind = |kind: &str| objects.iter().any(|object| object["kind"] == kind);
     let password = passwords::in_archive(archive).await;
@@ -51,9 +53,9 @@ pub(super) async fn restore(
         spec.directory = target.dir.as_ref().map(|dir| dir.display().to_string());
         spec.options.skip_objects = true;
         restore_claims(&cluster, &spec, &objects[0]).await?;
-    }
-    if let Some(reason) = objects::missing_confinement(&cluster, &former, &name).await? {
-        bail!(reason);
+
+        // That may have created the namespace from a point that is older than the first grant.
+        objects::check_confinement(&cluster, &former, &name).await?;
     }
     if spec.options.dry_run {
         outln!("The backup has {} objects of the namespace.", objects.len());
@@ -101,6 +103,8 @@ async fn restore_claims(
 ) -> anyhow::Result<()> {
     let client = cluster.client();
     let name = spec.target_namespace.as_ref().unwrap_or(&spec.namespace);
+    let is_other_namespace =
+        *name != spec.namespace && client.get::<Namespace>("", name).await.is_ok();
     let restore = RequestedRestore::as_administrator(client, spec).await?;
 
     // The claims may have opted out, or belong to another driver. Each is reported when it is created.
@@ -113,7 +117,7 @@ async fn restore_claims(
         return Ok(());
     }
     restore.follow().await?;
-    if spec.options.dry_run {
+    if spec.options.dry_run || is_other_namespace {
         return Ok(());
     }
 
