@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ObjectReference;
 use well_known::annotations::SHARE_HOSTS;
 
-mod auth_url;
+pub(crate) mod auth_url;
 pub(crate) mod builder;
 mod claim;
 pub(crate) mod filter;

@@ -4,6 +4,7 @@ use client::client::{Object, Scope};
 use client::informer::service_key_index;
 use client::{Cache, Client, InformerSpec, Key};
 use http::HeaderMap;
+use http::uri::Authority;
 use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
@@ -19,6 +20,7 @@ use crate::gateway::resources::CustomResourceDefinition;
 use crate::ingresses::annotations::Annotations;
 use crate::ingresses::class::{RequestedController, is_for_nginx};
 use crate::inputs::SERVICE_INDEX;
+use crate::routing::auth_url::ProtectedRequest;
 use crate::routing::builder::Problem;
 use crate::routing::{RouteQuery, RoutingTable, SocketId};
 
@@ -48,8 +50,9 @@ pub async fn check_nginx(
         Ok(client.list(&scope).await?.0)
     }
 
+    // Other namespaces can take the path of an `auth-url`.
     let base = Cache::fake()
-        .with_objects::<Ingress>(InformerSpec::all(), list(client, namespace).await?)
+        .with_objects::<Ingress>(InformerSpec::all(), list(client, "").await?)
         .with_objects::<IngressClass>(InformerSpec::all(), list(client, "").await?)
         .with_objects::<CustomResourceDefinition>(InformerSpec::all(), Vec::new());
     let slices = InformerSpec::all().index(SERVICE_INDEX, service_key_index);
@@ -73,6 +76,9 @@ pub async fn check_nginx(
     let classes = view.base.list::<IngressClass>();
     let mut ingresses = view.base.list::<Ingress>();
     ingresses.retain(|ingress| is_for_nginx(ingress, &classes));
+    if !namespace.is_empty() {
+        ingresses.retain(|ingress| ingress.metadata.namespace.as_deref() == Some(namespace));
+    }
     let differences = differences::Finder::new(&ingresses);
 
     let mut checked = Vec::new();
@@ -129,21 +135,29 @@ pub(super) fn unanswered_auth_url(ingress: &Ingress, table: &RoutingTable) -> Op
     let name = key.to_string();
     let asking = port.route_origins().find(|origin| origin.is_ingress() && *origin.key == name)?;
 
-    let own_hosts = ingress.spec.as_ref()?.rules.iter().flatten();
-    let hosts = match &auth.url.authority {
-        None => Vec::from_iter(own_hosts.map(|rule| rule.host.as_deref().unwrap_or_default())),
-        Some(named) if port.owner_of(named.host()) == Some(&key.namespace) => vec![named.host()],
-        Some(_) => return None,
-    };
+    let named_host = auth.url.authority.as_ref().map(Authority::host);
+    if named_host.is_some_and(|host| port.owner_of(host) != Some(&key.namespace)) {
+        return None;
+    }
+
+    let mut protected = Vec::new();
+    for rule in ingress.spec.as_ref()?.rules.iter().flatten() {
+        let host = rule.host.as_deref().unwrap_or_default();
+        for entry in rule.http.iter().flat_map(|http| &http.paths) {
+            let path = entry.path.as_deref().unwrap_or("/");
+            protected.push(ProtectedRequest { ingress: asking, host, path });
+        }
+    }
 
     let target = auth.url.target.render(|_, _| ());
     let (path, query) = target.split_once('?').unwrap_or((&target, ""));
     let headers = HeaderMap::new();
     let only_namespace = Some(&*key.namespace);
-    let host = hosts.into_iter().find(|host| {
+    let host = protected.into_iter().find_map(|protected| {
+        let host = named_host.unwrap_or(protected.host);
         let method = &auth.method;
         let request = RouteQuery { host, path, query, method, headers: &headers, only_namespace };
-        table.auth_rule(request, asking).is_none()
+        table.auth_rule(request, protected).is_none().then_some(host)
     })?;
 
     Some(Problem {

@@ -16,6 +16,7 @@ use super::headers;
 use super::pool::{BackendRequest, PooledBody};
 use super::proxy::{Exchange, Reply};
 use super::request_body::RequestBody;
+use crate::routing::auth_url::ProtectedRequest;
 use crate::routing::filter::{AuthServer, ExternalAuth, Filter, HeaderEdit};
 use crate::routing::htpasswd::Htpasswd;
 use crate::routing::route::Backend;
@@ -266,7 +267,12 @@ impl Exchange<'_> {
             return None;
         }
 
-        let rule = table.auth_rule(query, &asking.scope.origin)?;
+        let protected = ProtectedRequest {
+            ingress: &asking.scope.origin,
+            host: self.host,
+            path: self.target.path(),
+        };
+        let rule = table.auth_rule(query, protected)?;
         let chosen = rule.route.choose_backend()?;
         let is_passed_on = |filter: &Filter| admits_source(filter, self.origin.client);
 

@@ -1,7 +1,8 @@
 //! Finds the rule that answers an `auth-url` which names a host of this controller.
 //!
 //! Many sites respond to any path with 200, which would let everyone in. So, unlike in ingress-nginx,
-//! an `auth-url` gets no rule if it may be meant for another one, or for one that is missing.
+//! an `auth-url` gets no rule if it may be meant for another one, or if only the protected site's
+//! own rule matches.
 
 use std::sync::Arc;
 
@@ -14,6 +15,15 @@ use super::{
 
 /// A first path segment that consists of this letter is one that no rule is expected to name.
 const UNNAMED_LETTER: &str = "q";
+
+/// The request that an `auth-url` decides about.
+#[derive(Clone, Copy)]
+pub(crate) struct ProtectedRequest<'a> {
+    /// The Ingress with the `auth-url`.
+    pub(crate) ingress: &'a Origin,
+    pub(crate) host: &'a str,
+    pub(crate) path: &'a str,
+}
 
 /// How closely a path matches a request. The closest sorts last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,8 +104,12 @@ impl RoutingTable {
         })
     }
 
-    /// Returns the rule for `request`, which is for an `auth-url` of the Ingress `asking`.
-    pub(crate) fn auth_rule(&self, request: RouteQuery<'_>, asking: &Origin) -> Option<&Arc<Rule>> {
+    /// Returns the rule for `request`, which is for the `auth-url` of `protected`.
+    pub(crate) fn auth_rule(
+        &self,
+        request: RouteQuery<'_>,
+        protected: ProtectedRequest<'_>,
+    ) -> Option<&Arc<Rule>> {
         let port = self.ports.get(&SocketId::Https)?;
         let rule = port.find(request).ok()??;
         let namespace = &rule.route.origin.namespace;
@@ -111,7 +125,13 @@ impl RoutingTable {
 
         let key = path::match_key(request.path);
         let specificity = Specificity::of(&rule.path, &key, Comparison::AsWritten)?;
-        if specificity == Specificity::CatchAll && !port.is_login_host(request.host, rule, asking) {
+        let is_catch_all = specificity == Specificity::CatchAll;
+        let may_be_a_site = if port.is_host_of(request.host, protected) {
+            is_catch_all || rule.path.matches(&path::match_key(protected.path))
+        } else {
+            is_catch_all && !port.names_host(rule, request.host)
+        };
+        if may_be_a_site {
             return None;
         }
 
@@ -125,13 +145,17 @@ impl RoutingTable {
 }
 
 impl Port {
-    /// Returns whether `catch_all` is written for `host` itself, which is no host of the
-    /// protected site `asking`.
-    fn is_login_host(&self, host: &str, catch_all: &Arc<Rule>, asking: &Origin) -> bool {
-        self.hosts.get_exact(host).is_some_and(|entry| {
-            entry.all_rules().any(|rule| Arc::ptr_eq(rule, catch_all))
-                && entry.all_rules().all(|rule| !std::ptr::eq(&*rule.scope.origin, asking))
-        })
+    /// Returns whether `host` is the one of `protected`, or another of its Ingress.
+    fn is_host_of(&self, host: &str, protected: ProtectedRequest<'_>) -> bool {
+        let mut rules = self.hosts.get_exact(host).into_iter().flat_map(VirtualHost::all_rules);
+        host == protected.host
+            || rules.any(|rule| std::ptr::eq(&*rule.scope.origin, protected.ingress))
+    }
+
+    /// Returns whether `rule` is written for `host` itself, and not for a wildcard or any host.
+    fn names_host(&self, rule: &Arc<Rule>, host: &str) -> bool {
+        let mut rules = self.hosts.get_exact(host).into_iter().flat_map(VirtualHost::all_rules);
+        rules.any(|other| Arc::ptr_eq(other, rule))
     }
 
     /// Returns the closest match among the other routes that a request for `rule` may be meant for.
@@ -160,6 +184,11 @@ impl Port {
                 invalid.filter_map(|(_, path)| path.rank_length().map(Specificity::Prefix));
 
             closest = closest.max(matches.chain(guesses).max());
+
+            // A less specific host name never gets the request.
+            if entry.all_rules().any(|other| Arc::ptr_eq(&other.route, &rule.route)) {
+                break;
+            }
         }
         closest
     }

@@ -135,13 +135,6 @@ catch-all-answers-no-auth-url-for-an-invalid-pattern:
     - {set: {use-regex: "true"}, hosts: [sso.HOST], paths: ["Prefix /oauth2/(?!metrics).* auth", Prefix / other]}
   checks:
     GET http://HOST/: [status 500]
-catch-all-answers-no-auth-url-for-a-wildcard:
-  ingresses:
-    - {set: {auth-url: "http://sso.HOST/oauth2/auth"}}
-    - {hosts: ["*.HOST"], paths: [Prefix /oauth2 auth]}
-    - {hosts: [sso.HOST], paths: [Prefix / other]}
-  checks:
-    GET http://HOST/: [status 500]
 standby-answers-no-auth-url:
   ingresses:
     - {set: {auth-url: "http://$host/oauth2/auth"}, paths: [Prefix /private main]}
@@ -161,3 +154,23 @@ catch-all-of-short-segments-answers-no-auth-url:
     - {set: {use-regex: "true"}, paths: ["Prefix /([a-z0-9]{2,6})(/.*)?$ other"]}
   checks:
     GET http://HOST/private: [status 500]
+login-host-answers-an-auth-url-beside-a-wildcard:
+  ingresses:
+    - {set: {auth-url: "http://sso.HOST/api/verify"}}
+    - {hosts: ["*.HOST"], paths: [Prefix /api other]}
+    - {hosts: [sso.HOST], paths: [Prefix / auth]}
+  checks:
+    GET http://HOST/: [service main]
+    "GET http://HOST/ | auth-status: 401": [status 401]
+prefix-of-the-protected-path-answers-no-auth-url:
+  ingresses:
+    - {set: {auth-url: "http://$host/app/oauth2/auth"}, paths: [Prefix /app/admin main]}
+    - {paths: [Prefix /app other]}
+  checks:
+    GET http://HOST/app/admin: [status 500]
+catch-all-answers-no-auth-url-of-a-protected-wildcard:
+  ingresses:
+    - {set: {auth-url: "http://$host/oauth2/auth"}, hosts: ["*.HOST"], paths: [Prefix /admin main]}
+    - {set: {use-regex: "true"}, hosts: [a.HOST], paths: [Prefix /(.+/.+) other]}
+  checks:
+    GET http://a.HOST/admin: [status 500]

@@ -117,5 +117,25 @@ pub(super) async fn worker_serves_while_it_is_selected() -> anyhow::Result<()> {
     let error =
         cluster.run_cli(&["ingress", "check-nginx"]).err().context("no difference is reported")?;
     ensure!(format!("{error:#}").contains("1 of 2 Ingresses"), "{error:#}");
+
+    // Another namespace takes the path of an auth-url.
+    let with_path = |namespace: &str, name: &str, path: &str| {
+        let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+        let paths = json!([{"pathType": "Prefix", "path": path, "backend": backend}]);
+        json!({
+            "metadata": {"namespace": namespace, "name": name},
+            "spec": {"ingressClassName": "nginx", "rules": [{"host": "app", "http": {"paths": paths}}]},
+        })
+    };
+    let mut private = with_path("kube-public", "private", "/");
+    private["metadata"]["annotations"] =
+        json!({"nginx.ingress.kubernetes.io/auth-url": "https://$host/oauth2/auth"});
+    watcher.create::<Ingress>(private).await?;
+    watcher.create::<Ingress>(with_path("kube-public", "login", "/oauth2")).await?;
+    let check = || cluster.run_cli(&["ingress", "check-nginx", "-n", "kube-public"]);
+    check()?;
+    watcher.create::<Ingress>(with_path("default", "rival", "/oauth2/auth")).await?;
+    let error = check().err().context("the rival is not noticed")?;
+    ensure!(format!("{error:#}").contains("1 of 2 Ingresses"), "{error:#}");
     Ok(())
 }

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::{Api, HOST, backend, ingress, parent};
 use crate::controller::nginx_check::unanswered_auth_url;
+use crate::routing::auth_url::ProtectedRequest;
 use crate::routing::{Origin, RouteQuery};
 
 const LOGIN_HOST: &str = "sso.victim.test";
@@ -31,8 +32,9 @@ fn is_answered(api: &mut Api, path: &str) -> bool {
         headers: &HeaderMap::new(),
         only_namespace: Some("victim"),
     };
-    let asking = Origin::of(&Ingress::default());
-    api.restart().auth_rule(request, &asking).is_some()
+    let ingress = Origin::of(&Ingress::default());
+    let protected = ProtectedRequest { ingress: &ingress, host: HOST, path: "/" };
+    api.restart().auth_rule(request, protected).is_some()
 }
 
 #[test]
