@@ -282,11 +282,17 @@ roles() {
     echo "# a restore from a file gives its labels to no other namespace"
     kubectl label namespace shop access.ironclad.io/confined-
     ironclad backup create --output unconfined.tar.gz --data-dir "${KUBECONFIG%/*}"
+    ironclad backup create -n shop
     kubectl label namespace shop access.ironclad.io/confined=true
     kubectl create namespace plain
     ironclad backup restore unconfined.tar.gz -n shop --to plain --data-dir "${KUBECONFIG%/*}"
     prints 'No resources' kubectl get namespaces --field-selector metadata.name=plain -l pod-security.kubernetes.io/enforce
     kubectl delete namespace plain --wait=false
+
+    echo "# but it confines one that it has created from an older point"
+    ironclad backup restore cluster.tar.gz -n shop --to older --data-dir "${KUBECONFIG%/*}"
+    prints older kubectl get namespaces -l access.ironclad.io/confined=restored
+    kubectl delete namespace older --wait=false
 
     echo "# a rehearsal has only the rights that all pods have"
     kubectl create rolebinding -n default for-all --clusterrole view --group system:serviceaccounts

@@ -16,6 +16,7 @@ use kinds::restore::{NamespaceRestoreSpec, RestoreReason};
 use serde_json::{Value, json};
 use volume_controller::objects::{self, Destination, Outcome};
 use volume_controller::{BackupTargetUser as _, Cluster, passwords};
+use well_known::labels::CONFINED;
 
 /// Recreates what is missing of one namespace in the running cluster.
 pub(super) async fn restore(
@@ -53,9 +54,6 @@ pub(super) async fn restore(
         spec.directory = target.dir.as_ref().map(|dir| dir.display().to_string());
         spec.options.skip_objects = true;
         restore_claims(&cluster, &spec, &objects[0]).await?;
-
-        // That may have created the namespace from a point that is older than the first grant.
-        objects::check_confinement(&cluster, &former, &name).await?;
     }
     if spec.options.dry_run {
         outln!("The backup has {} objects of the namespace.", objects.len());
@@ -103,8 +101,10 @@ async fn restore_claims(
 ) -> anyhow::Result<()> {
     let client = cluster.client();
     let name = spec.target_namespace.as_ref().unwrap_or(&spec.namespace);
-    let is_other_namespace =
-        *name != spec.namespace && client.get::<Namespace>("", name).await.is_ok();
+    let has_existed = match client.get::<Namespace>("", name).await {
+        Err(error) if error.is_not_found() => false,
+        found => found.map(|_| true)?,
+    };
     let restore = RequestedRestore::as_administrator(client, spec).await?;
 
     // The claims may have opted out, or belong to another driver. Each is reported when it is created.
@@ -117,13 +117,16 @@ async fn restore_claims(
         return Ok(());
     }
     restore.follow().await?;
-    if spec.options.dry_run || is_other_namespace {
+    if spec.options.dry_run || (has_existed && *name != spec.namespace) {
         return Ok(());
     }
 
-    // A backup of 0.2.0 lacks the labels of its namespace, such as those of Pod Security.
+    // A backup of 0.2.0 lacks the labels of its namespace, such as those of Pod Security. A
+    // point from before the first grant lacks those that confine a deployer's objects.
     let labels = client.get::<Namespace>("", name).await?.metadata.labels.unwrap_or_default();
-    if labels.keys().all(|key| key == "kubernetes.io/metadata.name") {
+    let lacks_confinement =
+        namespace["metadata"]["labels"][CONFINED].is_string() && !labels.contains_key(CONFINED);
+    if lacks_confinement || labels.keys().all(|key| key == "kubernetes.io/metadata.name") {
         let patch = json!({"metadata": {"labels": namespace["metadata"]["labels"]}});
         client.patch::<Namespace>("", name, Patch::Merge(patch)).await?;
     }
