@@ -306,8 +306,8 @@ pub async fn check_confinement(
     ensure!(
         confined_label(saved).is_none() || confined_label(&live.metadata).is_some(),
         "a deployer could write the objects of this backup, and namespace {name} is not confined. \
-         Restore to a new namespace, or check and confine this one first with \
-         'ironclad access grant NAME --role deployer -n {name}'"
+         Restore to a new namespace, or check and confine this one first with {}",
+        shell::command!("ironclad access grant NAME --role deployer -n {}", name).in_sentence()
     );
     Ok(())
 }
