@@ -141,7 +141,7 @@ impl StaticPods {
     /// toleration.
     fn parse_manifest(&self, path: &Path) -> anyhow::Result<Pod> {
         anyhow::ensure!(fs::metadata(path)?.len() <= MAX_MANIFEST_BYTES, "the file is too large");
-        let bytes = fs::read(path)?;
+        let bytes = apimachinery::text::read_file(path)?.into_bytes();
 
         // The YAML parser also accepts JSON.
         let pod_type = schema::find_type("io.k8s.api.core.v1.Pod").expect("Pod is a built-in type");

@@ -189,7 +189,7 @@ struct Kubeconfig {
 impl Kubeconfig {
     fn load(path: &Path) -> anyhow::Result<Self> {
         let dir = path.parent().unwrap_or(path);
-        Ok(Self::parse(&std::fs::read(path)?)?.with_absolute_paths(dir))
+        Ok(Self::parse(apimachinery::text::read_file(path)?.as_bytes())?.with_absolute_paths(dir))
     }
 
     /// Parses YAML or JSON. An empty file is a kubeconfig without entries.

@@ -120,7 +120,7 @@ impl Listing {
 impl ListedFile {
     fn read(&self) -> anyhow::Result<Vec<Value>> {
         ensure!(self.bytes <= MAX_FILE_BYTES, "the file exceeds {} MiB", MAX_FILE_BYTES >> 20);
-        let objects = parse_objects(&std::fs::read_to_string(&self.path)?)?;
+        let objects = parse_objects(&apimachinery::text::read_file(&self.path)?)?;
 
         // A command that writes the file may have failed, or still be running.
         ensure!(!objects.is_empty(), "the file has no objects. Delete it to prune its objects");

@@ -32,6 +32,7 @@ pub mod schema;
 pub mod selector;
 pub mod strfmt;
 mod subresource;
+pub mod text;
 pub mod time;
 pub mod url;
 pub mod value;

@@ -446,7 +446,7 @@ impl Loader<'_> {
     fn parse(&self, path: &Path, base_dir: &Path, variables: &Variables) -> Vec<Node> {
         let file =
             Arc::new(SourceFile { name: self.display_name(path), base_dir: base_dir.to_owned() });
-        let text = std::fs::read_to_string(path).unwrap_or_else(|error| {
+        let text = apimachinery::text::read_file(path).unwrap_or_else(|error| {
             self.problems.error(&self.whole_file(path), format!("cannot read it: {error}"));
             String::new()
         });

@@ -1,11 +1,11 @@
 //! `ironclad apply` and `ironclad delete`.
 
 use daemon::outln;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use apimachinery::text;
 use apimachinery::value::Value;
 use client::client::DeleteOptions as How;
 use client::{Client, Key, Kind, Patch};
@@ -153,14 +153,10 @@ impl ManifestFiles {
 
 /// Reads a file, or standard input if `path` is `-`.
 fn read(path: &Path) -> anyhow::Result<String> {
-    if path.as_os_str() != "-" {
-        return std::fs::read_to_string(path)
-            .with_context(|| format!("cannot read {}", path.display()));
+    if path.as_os_str() == "-" {
+        return text::read(&mut std::io::stdin()).context("cannot read standard input");
     }
-
-    let mut text = String::new();
-    std::io::stdin().read_to_string(&mut text).context("cannot read standard input")?;
-    Ok(text)
+    text::read_file(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Returns the key of a manifest's object, defaulting its namespace.
@@ -180,10 +176,16 @@ pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<()> {
         bail!("no manifests given. Pass a file or directory with -f");
     }
 
+    // The command that was to print them may have failed.
+    let objects = args.files.objects()?;
+    if objects.is_empty() {
+        bail!("no objects passed to apply");
+    }
+
     block_on(async {
         let session = Session::open(&args.target).await?;
         let mut last_error = None;
-        for (file, object) in args.files.objects()? {
+        for (file, object) in objects {
             // Continue after a failure. The last error becomes the command's result.
             if let Err(error) = apply_one(&session, &object, !args.no_force).await {
                 let error = error.context(format!("error when applying {file:?}"));

@@ -57,7 +57,7 @@ fn read_env_file(entry: &Item<'_>, project: &Project, earlier: &Variables) -> Op
     let known =
         Variables(earlier.0.clone().into_iter().chain(project.variables.0.clone()).collect());
     let read = if is_raw {
-        std::fs::read_to_string(file).map(|text| {
+        apimachinery::text::read_file(&file).map(|text| {
             let entries = text
                 .lines()
                 .filter(|line| !line.starts_with('#'))

@@ -133,8 +133,7 @@ impl Variables {
         name: String,
         problems: &Problems,
     ) -> std::io::Result<Self> {
-        let text =
-            std::fs::read_to_string(path)?.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+        let text = apimachinery::text::read_file(path)?.replace("\r\n", "\n");
         let file = Arc::new(SourceFile { name, base_dir: path.to_owned() });
         let mut known = self.clone();
         let mut read = Self::default();
