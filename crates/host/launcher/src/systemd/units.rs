@@ -99,8 +99,8 @@ fn settings_lines(plan: &HostPlan, daemon: Daemon) -> String {
     let defaults = ["store", "audit", "history"].map(|name| plan.data_dir().dir().join(name));
     let is_elsewhere = |dir: &&Path| !defaults.iter().any(|default| dir.starts_with(default));
     for dir in written_dirs(plan, daemon).into_iter().filter(is_elsewhere) {
-        let path = dir.display().to_string().replace('%', "%%");
-        let _infallible = writeln!(lines, "ReadWritePaths=\"-{path}\"");
+        let path = quote(&format!("-{}", dir.display()));
+        let _infallible = writeln!(lines, "ReadWritePaths={path}");
     }
 
     if daemon == Daemon::ApiServer && plan.settings.cluster.api_vip.is_some() {
@@ -113,6 +113,20 @@ fn settings_lines(plan: &HostPlan, daemon: Daemon) -> String {
                   RestrictNamespaces=net\n";
     }
     lines
+}
+
+/// Returns `text` as one word of a unit's setting, without specifiers. See systemd.syntax(7).
+fn quote(text: &str) -> String {
+    let mut quoted = String::from('"');
+    for character in text.chars() {
+        match character {
+            '%' => quoted.push('%'),
+            '"' | '\\' | '\n' | '\r' => quoted.push('\\'),
+            _ => {}
+        }
+        quoted.push(character);
+    }
+    quoted + "\""
 }
 
 /// Returns the directories, named by its settings, that `daemon` writes to.
@@ -139,6 +153,11 @@ pub(super) fn runs_as_root(plan: &HostPlan, daemon: Daemon) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn path_stays_one_word_of_its_setting() {
+        assert_eq!(quote(r#"/srv/ข้อ 100% "a" \b"#), r#""/srv/ข้อ 100%% \"a\" \\b""#);
+    }
 
     #[test]
     fn traffic_has_more_cpu_weight_than_the_control_plane() {

@@ -4,8 +4,9 @@
 //! through its socket. Containers therefore keep running if the agent is killed, and are adopted when
 //! it restarts.
 
+mod config;
+
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt;
@@ -17,19 +18,16 @@ use daemon::{Backoff, Context};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
-use sha2::{Digest as _, Sha256};
 use tonic::transport::Channel;
 
 use super::registries::{self, Registry};
-use super::{cgroup_driver, snapshotter, unit};
+use super::{snapshotter, unit};
 use crate::host::cni;
 use crate::host::mounts::{unmount_below, unmount_inside};
 use crate::host::priority;
 
 const CONFIG_FILE: &str = "config.toml";
 
-/// The shim for all runtimes with a runc-compatible command line.
-const RUNC_SHIM: &str = "io.containerd.runc.v2";
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a containerd that is already running may take to respond before it is replaced.
@@ -118,98 +116,6 @@ impl EmbeddedContainerd {
         (!self.registries.is_empty()).then(|| self.dir.join("certs.d"))
     }
 
-    fn render_config(&self) -> String {
-        let path = |p: PathBuf| format!("{:?}", p.display().to_string());
-        let mut text = String::new();
-
-        // Writing to a String cannot fail.
-        let _infallible = write!(
-            text,
-            r#"version = 2
-root = {root}
-state = {state}
-disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.tracing", "io.containerd.snapshotter.v1.aufs", "io.containerd.snapshotter.v1.btrfs", "io.containerd.snapshotter.v1.devmapper", "io.containerd.snapshotter.v1.zfs"]
-
-[grpc]
-  address = {socket}
-
-[ttrpc]
-  address = {ttrpc}
-
-[plugins."io.containerd.grpc.v1.cri"]
-  sandbox_image = "{pause}"
-  enable_selinux = {selinux}
-  restrict_oom_score_adj = true
-  disable_hugetlb_controller = false
-  enable_unprivileged_ports = true
-  enable_unprivileged_icmp = true
-  netns_mounts_under_state_dir = true
-  stream_server_address = "127.0.0.1"
-  stream_server_port = "0"
-
-  [plugins."io.containerd.grpc.v1.cri".cni]
-    bin_dir = {bin}
-    conf_dir = {conf}
-    max_conf_num = 1
-
-  [plugins."io.containerd.grpc.v1.cri".containerd]
-    snapshotter = "{snapshotter}"
-    default_runtime_name = "runc"
-
-  [plugins."io.containerd.grpc.v1.cri".registry]
-    config_path = {registries}
-"#,
-            registries = path(
-                self.generated_registries_dir().or(self.registries_dir.clone()).unwrap_or_default()
-            ),
-            snapshotter = snapshotter::in_use(&self.dir),
-            selinux = crate::host::machine_info::has_selinux(),
-            root = path(self.dir.join("root")),
-            state = path(self.dir.join("state")),
-            socket = path(self.socket()),
-            ttrpc = path(self.dir.join("containerd.sock.ttrpc")),
-            pause = crate::runtime::containerd::PAUSE_IMAGE,
-            bin = path(self.cni_bin_dir.clone()),
-            conf = path(self.cni_dir.clone()),
-        );
-
-        // The default is left out, so that an upgrade does not restart containerd.
-        let driver =
-            if cgroup_driver::is_systemd(&self.dir) { "\nSystemdCgroup = true" } else { "" };
-        for (name, runtime) in &self.handlers {
-            let table =
-                format!(r#"plugins."io.containerd.grpc.v1.cri".containerd.runtimes.{name:?}"#);
-            let _infallible = match runtime.starts_with("io.containerd.") {
-                true => writeln!(text, "[{table}]\nruntime_type = {runtime:?}"),
-                false => writeln!(
-                    text,
-                    "[{table}]\nruntime_type = {RUNC_SHIM:?}\n[{table}.options]\nBinaryName = \
-                     {runtime:?}{driver}"
-                ),
-            };
-        }
-
-        // From version 2.1, containerd pulls through its transfer service, which unpacks only for
-        // overlayfs. Older versions ignore this table.
-        if snapshotter::in_use(&self.dir) == snapshotter::Snapshotter::Native {
-            text.push_str("[plugins.\"io.containerd.cri.v1.images\"]\n");
-            text.push_str("snapshotter = \"native\"\nuse_local_image_pull = true\n");
-        }
-
-        text.push_str(&registries::render_credentials(&self.registries));
-
-        // With this comment, a change of the environment is also a change of the file.
-        if !self.environment.is_empty() {
-            let digest = Sha256::digest(format!("{:?}", self.environment));
-            let _infallible = writeln!(text, "# Digest of the environment: {digest:x}");
-        }
-        if let Some(name) = &self.unit {
-            text.push_str(&unit::render_comments(name, &self.binary));
-        }
-
-        text
-    }
-
     /// Adopts a running containerd or starts one, and waits until it responds.
     ///
     /// # Errors
@@ -221,8 +127,9 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
                 .with_context(|| format!("cannot write {}", dir.display()))?;
         }
 
+        let config = config::render(self).context("cannot write containerd's configuration")?;
         if std::fs::read_to_string(self.dir.join(CONFIG_FILE))
-            .is_ok_and(|previous| previous != self.render_config())
+            .is_ok_and(|previous| !config::is_equivalent(&previous, &config))
         {
             // containerd reads its configuration only at startup. Containers survive the restart.
             tracing::info!("containerd's settings changed, restarting it");
@@ -246,7 +153,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
         cni::remove_corrupt_results(Path::new(cni::RESULTS_CACHE_DIR));
         let network_files = self.list_network_files(Duration::ZERO);
         // The file may contain registry passwords.
-        auth::cert_dir::write_file(&self.dir.join(CONFIG_FILE), &self.render_config())
+        auth::cert_dir::write_file(&self.dir.join(CONFIG_FILE), &config)
             .context("cannot write containerd's configuration")?;
 
         match &self.unit {

@@ -5,6 +5,7 @@
 //! `config.toml`, and the proxy goes into its environment.
 
 use std::collections::BTreeMap;
+use std::ops::Not;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
@@ -12,8 +13,7 @@ use anyhow::{Context as _, ensure};
 use daemon::config::value::optional;
 use http::Uri;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::{Deserialize, Serialize};
-use toml::Value;
+use serde::{Deserialize, Serialize, Serializer};
 
 /// The variables that affect containerd's connections to registries.
 pub(super) const ENVIRONMENT_VARIABLES: [&str; 8] = [
@@ -192,70 +192,88 @@ fn request_host(host: &str) -> &str {
     if host == DOCKER_HUB { DOCKER_HUB_HOST } else { host }
 }
 
-/// Renders the tables of containerd's `config.toml` that hold the credentials.
-pub(super) fn render_credentials(registries: &BTreeMap<String, Registry>) -> String {
-    // TOML forbids a second table for the same host.
+/// Returns the credentials of each host, encoded as in Docker's `config.json`.
+pub(super) fn credentials(registries: &BTreeMap<String, Registry>) -> Vec<(&str, String)> {
+    use base64::prelude::{BASE64_STANDARD, Engine as _};
+
     let with_credentials = registries.iter().filter(|(_, registry)| !registry.username.is_empty());
-    let by_host: BTreeMap<_, _> =
-        with_credentials.map(|(host, registry)| (request_host(host), registry)).collect();
-
-    let render = |(host, registry): (&str, &Registry)| {
-        format!(
-            "[plugins.\"io.containerd.grpc.v1.cri\".registry.configs.{host:?}.auth]\n\
-             auth = \"{}\"\n",
-            encode_basic_auth(registry)
-        )
-    };
-    by_host.into_iter().map(render).collect()
+    let encoded = with_credentials.map(|(host, Registry { username, password, .. })| {
+        (request_host(host), BASE64_STANDARD.encode(format!("{username}:{password}")))
+    });
+    encoded.collect()
 }
 
-/// Encodes the credentials as in Docker's `config.json`, so that no character needs escaping.
-fn encode_basic_auth(Registry { username, password, .. }: &Registry) -> String {
-    use base64::Engine as _;
-    base64::engine::general_purpose::STANDARD.encode(format!("{username}:{password}"))
+/// The `hosts.toml` of one registry. See `docs/hosts.md` in containerd.
+#[derive(Serialize)]
+struct HostsFile<'a> {
+    server: String,
+    #[serde(flatten)]
+    tls: HostTls<'a>,
+    /// containerd tries them in order. Version 1.6 rejects a file without this table.
+    #[serde(serialize_with = "serialize_in_order")]
+    host: Vec<(&'a str, Mirror<'a>)>,
 }
 
-/// Renders the `hosts.toml` of the registry `host`. See `docs/hosts.md` in containerd.
-fn render_hosts_file(host: &str, registries: &BTreeMap<String, Registry>) -> String {
-    let Some(registry) = registries.get(host) else { return String::new() };
+#[derive(Serialize)]
+struct Mirror<'a> {
+    capabilities: [&'static str; 2],
+    #[serde(skip_serializing_if = "Not::not")]
+    override_path: bool,
+    #[serde(flatten)]
+    tls: HostTls<'a>,
+}
+
+#[derive(Default, Serialize)]
+struct HostTls<'a> {
+    ca: Option<&'a Path>,
+    /// A certificate and its key.
+    client: Option<[[&'a Path; 2]; 1]>,
+    #[serde(skip_serializing_if = "Not::not")]
+    skip_verify: bool,
+}
+
+impl<'a> From<&'a Registry> for HostTls<'a> {
+    fn from(registry: &'a Registry) -> Self {
+        let pair = registry.cert_file.as_deref().zip(registry.key_file.as_deref());
+        Self {
+            ca: registry.ca_file.as_deref(),
+            client: pair.map(|(cert, key)| [[cert, key]]),
+            skip_verify: registry.insecure_skip_verify,
+        }
+    }
+}
+
+fn serialize_in_order<S: Serializer>(
+    mirrors: &[(&str, Mirror<'_>)],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(mirrors.iter().map(|(url, mirror)| (url, mirror)))
+}
+
+/// Renders the `hosts.toml` of the registry `host`, which is one of `registries`.
+fn render_hosts_file(
+    host: &str,
+    registries: &BTreeMap<String, Registry>,
+) -> Result<String, toml::ser::Error> {
+    let registry = &registries[host];
+    let mirrors = registry.mirrors.iter().map(|address| {
+        let url: Uri = address.parse().unwrap_or_default();
+        let settings = url.authority().and_then(|host| registries.get(host.as_str()));
+        let mirror = Mirror {
+            capabilities: ["pull", "resolve"],
+            // containerd would append `/v2` to the path of a Harbor project, such as `/v2/hub`.
+            override_path: url.path().contains("/v2/"),
+            tls: settings.map(HostTls::from).unwrap_or_default(),
+        };
+        (address.as_str(), mirror)
+    });
+
     let scheme = if registry.plain_http { "http" } else { "https" };
-    let mut text = format!("server = \"{scheme}://{}\"\n", request_host(host));
-    text.push_str(&render_tls(registry));
-
-    // containerd 1.6 rejects a file without this table.
-    text.push_str("[host]\n");
-
-    for mirror in &registry.mirrors {
-        let url: Uri = mirror.parse().unwrap_or_default();
-        text.push_str(&format!("[host.{mirror:?}]\ncapabilities = [\"pull\", \"resolve\"]\n"));
-
-        // containerd would append `/v2` to the path of a Harbor project, such as `/v2/hub`.
-        if url.path().contains("/v2/") {
-            text.push_str("override_path = true\n");
-        }
-        if let Some(settings) = url.authority().and_then(|host| registries.get(host.as_str())) {
-            text.push_str(&render_tls(settings));
-        }
-    }
-
-    text
-}
-
-fn render_tls(registry: &Registry) -> String {
-    let mut text = String::new();
-    let to_value = |path: &Path| Value::from(path.display().to_string());
-    if let Some(ca) = &registry.ca_file {
-        text.push_str(&format!("ca = {}\n", to_value(ca)));
-    }
-    if let (Some(cert), Some(key)) = (&registry.cert_file, &registry.key_file) {
-        let pair = vec![to_value(cert), to_value(key)];
-        text.push_str(&format!("client = {}\n", Value::from(vec![pair])));
-    }
-    if registry.insecure_skip_verify {
-        text.push_str("skip_verify = true\n");
-    }
-
-    text
+    toml::to_string(&HostsFile {
+        server: format!("{scheme}://{}", request_host(host)),
+        tls: registry.into(),
+        host: mirrors.collect(),
+    })
 }
 
 /// Makes `dir` hold a `HOST/hosts.toml` for each registry, and symlinks to the other entries of
@@ -296,7 +314,7 @@ pub(super) fn write_hosts_dir(
 
     for host in registries.keys() {
         let file = dir.join(host).join("hosts.toml");
-        let text = render_hosts_file(host, registries);
+        let text = render_hosts_file(host, registries).map_err(io::Error::other)?;
         if fs::read_to_string(&file).ok().as_ref() != Some(&text) {
             fs::create_dir_all(dir.join(host))?;
             auth::cert_dir::write_file(&file, &text).map_err(io::Error::other)?;
@@ -324,15 +342,17 @@ mod tests {
         );
 
         let expected = r#"server = "https://registry-1.docker.io"
-[host]
+
 [host."https://harbor.example/v2/hub"]
 capabilities = ["pull", "resolve"]
 override_path = true
 ca = "/ca.pem"
+
 [host."http://192.0.2.1:5000"]
 capabilities = ["pull", "resolve"]
 "#;
-        assert_eq!(render_hosts_file("docker.io", &registries), expected);
+        assert_eq!(render_hosts_file("docker.io", &registries).unwrap(), expected);
+        assert!(render_hosts_file("harbor.example", &registries).unwrap().ends_with("[host]\n"));
     }
 
     #[test]
