@@ -21,6 +21,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use daemon::net::tls::Peer;
 use http::request::Parts;
 
+use crate::authorization::removed_nodes::{REVOKED_MESSAGE, is_certificate_revoked};
 use crate::storage::cacher::WatchCache;
 use request_header::CertificateRole;
 
@@ -90,7 +91,8 @@ impl Authenticator {
     ///
     /// # Errors
     ///
-    /// Returns 401 for invalid credentials, and for none if anonymous access is off.
+    /// Returns 401 for invalid credentials, and for none if anonymous access is off. Returns 403 for
+    /// a node's revoked certificate.
     pub(crate) async fn authenticate(&self, parts: &mut Parts) -> Result<Arc<User>, ApiError> {
         // An in-process caller attaches its user directly.
         if let Some(user) = parts.extensions.get::<Arc<User>>() {
@@ -118,6 +120,9 @@ impl Authenticator {
         }
 
         match certificate {
+            Some(CertificateIdentity::User(user)) if is_certificate_revoked(&self.cache, &user) => {
+                Err(ApiError::ForbiddenPath(REVOKED_MESSAGE.to_owned()))
+            }
             Some(CertificateIdentity::User(user)) => Ok(user),
             None if self.external.allows_anonymous(parts.uri.path()) => {
                 Ok(Arc::new(User::anonymous()))

@@ -22,7 +22,7 @@ pub(crate) fn own_host(config: &Config) -> Host {
             role: HostRole::ControlPlane,
             has_node: facts.has_node,
             member_address: facts.member_address,
-            removed: false,
+            ..HostSpec::default()
         },
     };
     Host::new(&facts.node_name, spec)
@@ -70,7 +70,8 @@ impl Registration {
         };
         for former in former_members(&others, self.own.spec.member_address, members.as_ref()) {
             tracing::info!(host = former.name(), "a host is no longer in the control plane");
-            let spec = HostSpec { removed: former.spec.removed, ..HostSpec::default() };
+            let spec =
+                HostSpec { role: HostRole::Worker, member_address: None, ..former.spec.clone() };
             client.update(&Host { spec, ..former.clone() }).await?;
         }
         Ok(())
@@ -95,6 +96,11 @@ impl Registration {
                 }
                 Err(error) => return Err(error),
             }
+        }
+
+        // A worker may have the name of a control-plane host only if that runs no node.
+        if !spec.has_node {
+            spec.credential_id.clone_from(&stored.spec.credential_id);
         }
 
         if spec != stored.spec {

@@ -1,9 +1,11 @@
-//! Which nodes an administrator has removed: those whose Host has `spec.removed`.
+//! Which nodes an administrator has removed, and which of their certificates are revoked. Their Hosts
+//! say both.
 //!
-//! Release 0.2.0 kept them in a ConfigMap, which counts for as long as it exists. The host agent
+//! Release 0.2.0 kept the removed nodes in a ConfigMap, which counts for as long as it exists. The host agent
 //! copies it to the Hosts, but only after the API server has begun to serve.
 
-use auth::node_component::REMOVED_NODES;
+use auth::User;
+use auth::node_component::{REMOVED_NODES, bound_node, credential_id};
 
 use crate::storage::cacher::WatchCache;
 use crate::storage::cacher::watcher_index::WatchScope;
@@ -13,6 +15,33 @@ const HOSTS: &str = "ironclad.io/hosts";
 /// Why a removed node's request is rejected.
 pub(crate) const REMOVED_MESSAGE: &str = "this node was removed from the cluster. To add it again, \
      run the command that 'ironclad token create' prints";
+
+/// Why a request with a revoked certificate is rejected.
+pub(crate) const REVOKED_MESSAGE: &str = "this node's certificate is revoked: the node was removed, \
+     another host has joined under its name, or the cluster was restored. To join again, run the \
+     command that 'ironclad token create' prints";
+
+/// Returns whether `holder` is the user of a node's certificate whose credential ID is not the one
+/// that its Host records. The authorizer answers a removed node, which may see that its Node is gone.
+pub(crate) fn is_certificate_revoked(cache: &WatchCache, holder: &User) -> bool {
+    let Some(node) = holder.node().or_else(|| bound_node(holder)) else { return false };
+    let presented = credential_id(&holder.groups).unwrap_or_default();
+
+    let is_valid = match cache.resource(HOSTS).get(node) {
+        None => presented.is_empty(),
+        Some(entry) => {
+            let host = entry.parsed();
+            let spec = &host["spec"];
+
+            // A control-plane host issues its own certificates, without an ID.
+            let runs_on_control_plane =
+                spec["role"].text() == "ControlPlane" && spec["hasNode"].as_bool() == Some(true);
+            presented == spec["credentialID"].text()
+                || (presented.is_empty() && runs_on_control_plane)
+        }
+    };
+    !is_valid && !is_removed(cache, node)
+}
 
 fn legacy_key() -> String {
     format!("kube-system/{REMOVED_NODES}")

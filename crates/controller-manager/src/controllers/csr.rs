@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use auth::csr::CertificateRequest;
-use auth::node_component::{REMOVED_NODES, is_node_component, node_group};
+use auth::node_component::{
+    REMOVED_NODES, credential_group, credential_id, is_node_component, node_group,
+};
 use auth::pki::CertificateAuthority;
 use client::workqueue::Queue;
 use client::{
@@ -25,6 +27,7 @@ use k8s_openapi::api::certificates::v1::{
 };
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kinds::host::{Host, HostSpec};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -35,6 +38,9 @@ const APISERVER_CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
 const NODE_USER_PREFIX: &str = "system:node:";
+
+/// The reason of the approver's own approvals.
+const AUTO_APPROVED: &str = "AutoApproved";
 
 /// Default and maximum validity of an issued certificate.
 const MAX_CERT_DURATION: Duration = Duration::from_secs(365 * 86_400);
@@ -178,11 +184,36 @@ fn sign(
     {
         csr.groups = vec![node_group(node)];
     }
+    if spec.signer_name == KUBELET_CLIENT || is_node_component(&csr.name) {
+        let id = issued_credential_id(request, &csr);
+        csr.groups.extend(id.map(credential_group));
+    }
 
     let seconds = spec.expiration_seconds.and_then(|s| u64::try_from(s).ok());
     let duration = seconds.map_or(MAX_CERT_DURATION, Duration::from_secs).min(MAX_CERT_DURATION);
     ca.sign(&csr, &usages, now.as_second(), duration)
         .map_err(|error| SigningError::Issue(error.to_string()))
+}
+
+/// Returns the credential ID of a node's new client certificate. A join has the UID of its request,
+/// which the approver has recorded, and a node passes its own ID on.
+fn issued_credential_id<'a>(
+    request: &'a CertificateSigningRequest,
+    csr: &CertificateRequest,
+) -> Option<&'a str> {
+    let reason = condition(request, "Approved").and_then(|approval| approval.reason.as_deref());
+    if is_join(request, csr) && reason == Some(AUTO_APPROVED) {
+        return request.metadata.uid.as_deref();
+    }
+    credential_id(request.spec.groups.as_deref().unwrap_or_default())
+}
+
+/// Returns whether another user than the node requests its client certificate. An administrator can
+/// issue any certificate anyway.
+fn is_join(request: &CertificateSigningRequest, csr: &CertificateRequest) -> bool {
+    let spec = &request.spec;
+    let is_admin = spec.groups.iter().flatten().any(|group| group == auth::identity::MASTERS);
+    spec.signer_name == KUBELET_CLIENT && spec.username.as_ref() != Some(&csr.name) && !is_admin
 }
 
 /// Checks the subject, SANs and usages against the signer's rules.
@@ -325,11 +356,9 @@ fn approval_rule(request: &CertificateSigningRequest) -> Option<ApprovalRule> {
         _ => return None,
     };
 
-    // An administrator can issue any certificate anyway.
-    let is_admin = request.spec.groups.iter().flatten().any(|g| g == auth::identity::MASTERS);
     let check = match signer {
         KUBELET_SERVING => Check::Serving { node, hosts: csr.hosts },
-        KUBELET_CLIENT if !is_self_request && !is_admin => Check::Join { node },
+        _ if is_join(request, &csr) => Check::Join { node },
         _ => Check::None,
     };
     Some(ApprovalRule { subresource, message, check })
@@ -355,7 +384,7 @@ async fn approve_one(
         }
     };
     if let (Check::Join { node }, Verdict::Approve) = (&rule.check, &verdict) {
-        forget_removal(client, node).await?;
+        record_join(client, node, request.metadata.uid.as_deref().unwrap_or_default()).await?;
     }
 
     let patch = match verdict {
@@ -376,17 +405,24 @@ async fn approve_one(
     Ok(true)
 }
 
-/// Lets a node register although an administrator once removed one with its name.
-async fn forget_removal(client: &Client, node: &str) -> Result<(), Error> {
-    let ignore_missing = |error: Error| if error.is_not_found() { Ok(()) } else { Err(error) };
-
+/// Makes `credential_id` the only one that is valid for `node`, and lets the node register although
+/// an administrator once removed one with its name.
+async fn record_join(client: &Client, node: &str, credential_id: &str) -> Result<(), Error> {
     // This is the list of release 0.2.0.
     let patch = Patch::Merge(json!({"data": {node: null}}));
-    let legacy = client.patch::<ConfigMap>("kube-system", REMOVED_NODES, patch).await;
-    legacy.map(drop).or_else(ignore_missing)?;
+    match client.patch::<ConfigMap>("kube-system", REMOVED_NODES, patch).await {
+        Err(error) if !error.is_not_found() => return Err(error),
+        _ => {}
+    }
 
-    let patch = Patch::Merge(json!({"spec": {"removed": false}}));
-    client.patch::<kinds::Host>("", node, patch).await.map(drop).or_else(ignore_missing)
+    let patch = Patch::Merge(json!({"spec": {"removed": false, "credentialID": credential_id}}));
+    match client.patch::<Host>("", node, patch).await {
+        Err(error) if error.is_not_found() => {
+            let spec = HostSpec { credential_id: credential_id.to_owned(), ..HostSpec::default() };
+            client.create(&Host::new(node, spec)).await.map(drop)
+        }
+        patched => patched.map(drop),
+    }
 }
 
 /// Asks the API server whether the requester may create this subresource of CSRs.
@@ -426,7 +462,7 @@ fn approval_patch(
     rule: &ApprovalRule,
     now: Timestamp,
 ) -> Value {
-    condition_patch(request, "Approved", "AutoApproved", rule.message, now)
+    condition_patch(request, "Approved", AUTO_APPROVED, rule.message, now)
 }
 
 /// Returns the patch that adds a condition, unless the request has changed meanwhile.
@@ -480,6 +516,29 @@ mod tests {
             planned(request(KUBELET_CLIENT, &NODE_USAGES, approved()), "2026-01-01T00:01:00Z");
         let action = format!("{:?}", plan.actions[0]);
         assert!(action.contains("certificate\"") && !action.contains("Failed"), "{action}");
+    }
+
+    #[test]
+    fn join_gets_a_new_credential_id_and_renewal_keeps_it() {
+        let ca = CertificateAuthority::generate("ca", 1_767_225_600).unwrap();
+        let own = credential_group("own");
+
+        for (requester, group, reason, expected) in [
+            ("system:bootstrap:abc", "system:bootstrappers", AUTO_APPROVED, Some("u")),
+            ("system:bootstrap:abc", "system:bootstrappers", "KubectlApprove", None),
+            ("system:node:node1", own.as_str(), AUTO_APPROVED, Some("own")),
+            ("system:node:node1", "system:nodes", AUTO_APPROVED, None),
+        ] {
+            let approval = json!([{"type": "Approved", "status": "True", "reason": reason}]);
+            let mut request = Arc::unwrap_or_clone(request(KUBELET_CLIENT, &NODE_USAGES, approval));
+            request.spec.username = Some(requester.to_owned());
+            request.spec.groups = Some(vec![group.to_owned()]);
+
+            let pem = sign(&request, &ca, Timestamp::from_second(1_767_225_600).unwrap()).unwrap();
+            let holder = auth::User::from_certificate(&auth::pki::der(&pem).unwrap()).unwrap();
+            assert_eq!(holder.node(), Some("node1"));
+            assert_eq!(credential_id(&holder.groups), expected, "{requester} {reason}");
+        }
     }
 
     #[test]

@@ -11,7 +11,9 @@ use client::{Cache, Client, InformerSpec, Patch};
 use daemon::Context;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
-use kinds::host::{DISK_SPACE_AVAILABLE, DaemonState, GRACE_PERIOD, Host, HostSpec};
+use kinds::host::{
+    DISK_SPACE_AVAILABLE, DaemonState, GRACE_PERIOD, Host, HostSpec, REVOKED_CREDENTIAL_ID,
+};
 use kinds::{Condition, ConditionStatus, Time, condition};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -29,6 +31,7 @@ const MAX_SYNC_GAP: Duration = Duration::from_secs(20);
 #[derive(Debug, PartialEq)]
 enum Action {
     Create(String),
+    Update(Box<Host>),
     Delete(Arc<Host>),
     /// Apply this merge patch to the status.
     MarkUnknown(String, Value),
@@ -121,10 +124,9 @@ fn plan(
     let mut actions = Vec::new();
 
     for host in hosts {
-        // The Host of a removed node is what keeps it out.
         let has_node = without_host.remove(host.name());
-        if !has_node && !host.is_control_plane() && !host.spec.removed {
-            actions.push(Action::Delete(host.clone()));
+        if let Some(action) = follow_node(host, has_node) {
+            actions.push(action);
         } else if silent.contains(host.name()) && host.ready() != ConditionStatus::Unknown {
             actions.push(Action::MarkUnknown(host.name().to_owned(), unknown_status(host, now)));
         }
@@ -132,6 +134,25 @@ fn plan(
 
     actions.extend(without_host.into_iter().map(|name| Action::Create(name.to_owned())));
     actions
+}
+
+/// Returns the write that makes a worker's Host match its Node. Without a Node, the Host stays for as
+/// long as it decides which certificates are valid.
+fn follow_node(host: &Arc<Host>, has_node: bool) -> Option<Action> {
+    if host.is_control_plane() {
+        return None;
+    }
+
+    let mut spec = HostSpec { has_node, ..host.spec.clone() };
+    if !has_node && spec.removed {
+        // Otherwise a Node that an administrator brings back would readmit the host.
+        REVOKED_CREDENTIAL_ID.clone_into(&mut spec.credential_id);
+    }
+
+    if !has_node && spec.credential_id.is_empty() {
+        return Some(Action::Delete(host.clone()));
+    }
+    (spec != host.spec).then(|| Action::Update(Box::new(Host { spec, ..Host::clone(host) })))
 }
 
 /// Returns the patch that withdraws all that `host` has observed, unless it has just reported again.
@@ -177,6 +198,7 @@ async fn perform(client: &Client, action: Action) -> Result<(), client::Error> {
         Action::Create(name) => {
             client.create(&Host::new(&name, HostSpec::default())).await.map(drop)
         }
+        Action::Update(host) => client.update(&*host).await.map(drop),
         Action::Delete(host) => {
             // It may just have been marked as removed.
             let resource_version = host.metadata.resource_version.clone().unwrap_or_default();
@@ -215,12 +237,25 @@ mod tests {
         let hosts = [
             host("worker", json!({})),
             host("deleted", json!({})),
-            host("removed", json!({"removed": true})),
+            host("removed", json!({"removed": true, "credentialID": "a"})),
+            host("joined", json!({"credentialID": "b"})),
+            host("returned", json!({"credentialID": "c", "hasNode": false})),
             host("no-node", json!({"role": "ControlPlane"})),
         ];
-        let nodes = [node("worker", "a"), node("new", "a"), node("fake", FLEET)];
+        let nodes =
+            [node("worker", "a"), node("returned", "a"), node("new", "a"), node("fake", FLEET)];
 
-        let expected = [Action::Delete(hosts[1].clone()), Action::Create("new".to_owned())];
+        let update = |name, spec| Action::Update(Box::new(Host::clone(&host(name, spec))));
+        let expected = [
+            Action::Delete(hosts[1].clone()),
+            update(
+                "removed",
+                json!({"removed": true, "credentialID": "revoked", "hasNode": false}),
+            ),
+            update("joined", json!({"credentialID": "b", "hasNode": false})),
+            update("returned", json!({"credentialID": "c"})),
+            Action::Create("new".to_owned()),
+        ];
         assert_eq!(plan(&hosts, &nodes, &BTreeSet::new(), NOW), expected);
     }
 

@@ -153,19 +153,21 @@ impl NodeCredentials {
             request_certificate(&client, signer, &node_subject(name), previous.as_ref(), ctx)
                 .await?;
 
-        write_file(&credentials.pki.join("ca.crt"), ca)?;
-        write_pair(&credentials.pki, NODE_CERT, &pair)?;
-
-        // The server may have issued the other certificates while its clock was ahead.
+        // The join has revoked the other client certificates. The server may have issued the serving
+        // certificate while its clock was ahead.
+        let is_premature = |pair: &CertKeyPair| {
+            let validity = auth::pki::validity_period(&pair.cert);
+            validity.is_ok_and(|validity| validity.not_before > ctx.clock.now().as_second())
+        };
         for file in [PROXY.file, DNS.file, SERVING_CERT] {
-            let is_premature = |pair: CertKeyPair| {
-                let validity = auth::pki::validity_period(&pair.cert);
-                validity.is_ok_and(|validity| validity.not_before > ctx.clock.now().as_second())
-            };
-            if read_pair(&credentials.pki, file)?.is_some_and(is_premature) {
-                std::fs::remove_file(credentials.pki.join(format!("{file}.crt")))?;
+            let stored = read_pair(&credentials.pki, file)?;
+            if stored.is_some_and(|pair| file != SERVING_CERT || is_premature(&pair)) {
+                std::fs::remove_file(credentials.certificate_path(file))?;
             }
         }
+
+        write_file(&credentials.pki.join("ca.crt"), ca)?;
+        write_pair(&credentials.pki, NODE_CERT, &pair)?;
 
         credentials.renew_client_certificates(ctx).await?;
         credentials.config.write(data_dir)

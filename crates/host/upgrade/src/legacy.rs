@@ -250,7 +250,8 @@ fn parse_report(name: &str, role: HostRole, json: &str) -> Option<ReportedHost> 
     }
 
     let Report { current, has_node, member_address, progress } = serde_json::from_str(json).ok()?;
-    let mut host = Host::new(name, HostSpec { role, has_node, member_address, removed: false });
+    let mut host =
+        Host::new(name, HostSpec { role, has_node, member_address, ..HostSpec::default() });
     host.status.upgrade = progress.map(|progress| UpgradeProgress {
         message: printable(&progress.message),
         ..progress.into()

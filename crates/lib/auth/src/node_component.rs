@@ -1,8 +1,11 @@
-//! Identities of the proxy and the DNS server, which run on every node.
+//! The identities on a node: its own, and those of the proxy and the DNS server.
 //!
-//! All nodes share the two user names. A certificate that a node requests for one of them also
-//! carries a group that names the node, and the API server honours it only while that Node exists.
-//! A control-plane host issues its own certificates, which name no node.
+//! The certificates of a node that has joined with a token carry the ID of that join, which its Host
+//! records.
+//!
+//! All nodes share the user names of the proxy and the DNS server. A certificate that a node
+//! requests for one of them also carries a group that names the node, and the API server honours it
+//! only while that Node exists. A control-plane host issues its own, which name no node.
 
 use crate::User;
 
@@ -17,6 +20,7 @@ pub const DNS_USER: &str = "system:serviceaccount:kube-system:dns";
 pub const REMOVED_NODES: &str = "ironclad-removed-nodes";
 
 const NODE_GROUP_PREFIX: &str = "ironclad:node-components:";
+const CREDENTIAL_GROUP_PREFIX: &str = "ironclad:node-credential:";
 
 /// Returns whether `user_name` is the proxy or the DNS server.
 #[must_use]
@@ -34,4 +38,16 @@ pub fn node_group(node: &str) -> String {
 #[must_use]
 pub fn bound_node(user: &User) -> Option<&str> {
     user.groups.iter().find_map(|group| group.strip_prefix(NODE_GROUP_PREFIX))
+}
+
+/// Returns the group that gives a certificate the credential ID `id`.
+#[must_use]
+pub fn credential_group(id: &str) -> String {
+    format!("{CREDENTIAL_GROUP_PREFIX}{id}")
+}
+
+/// Returns the credential ID among the `groups` of a certificate.
+#[must_use]
+pub fn credential_id(groups: &[String]) -> Option<&str> {
+    groups.iter().find_map(|group| group.strip_prefix(CREDENTIAL_GROUP_PREFIX))
 }

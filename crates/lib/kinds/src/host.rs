@@ -55,6 +55,9 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
 /// The time without a report after which a host's status becomes `Unknown`.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(50);
 
+/// The [`HostSpec::credential_id`] that no certificate has.
+pub const REVOKED_CREDENTIAL_ID: &str = "revoked";
+
 /// The most release keys that a host can report.
 pub const MAX_TRUSTED_KEYS: usize = 16;
 
@@ -89,11 +92,22 @@ pub struct HostSpec {
     /// Whether an administrator has removed the host. Once its Node is deleted, its certificates
     /// grant nothing until it joins with a token. 'ironclad node delete' sets this.
     pub removed: bool,
+    /// The ID in the client certificates that are valid for the node. Each join with a token replaces
+    /// it, and so revokes all earlier certificates of that name. Empty admits those without an ID.
+    #[serde(rename = "credentialID")]
+    #[schemars(length(max = MAX_WORD_CHARS))]
+    pub credential_id: String,
 }
 
 impl Default for HostSpec {
     fn default() -> Self {
-        Self { role: HostRole::Worker, has_node: true, member_address: None, removed: false }
+        Self {
+            role: HostRole::Worker,
+            has_node: true,
+            member_address: None,
+            removed: false,
+            credential_id: String::new(),
+        }
     }
 }
 
@@ -288,10 +302,10 @@ impl Host {
         self.spec.role == HostRole::ControlPlane
     }
 
-    /// Returns whether this is only the record of a removed host.
+    /// Returns whether this is only the record of a worker that was removed, or whose Node is gone.
     #[must_use]
     pub fn has_left(&self) -> bool {
-        self.spec.removed && !self.is_control_plane()
+        (self.spec.removed || !self.spec.has_node) && !self.is_control_plane()
     }
 
     /// Returns the last probe of a daemon, such as `ingress`. `None` means that the host does not

@@ -80,7 +80,8 @@ fn expect_error(result: anyhow::Result<String>, advice: &str) -> anyhow::Result<
     Ok(())
 }
 
-/// The store is replaced by a file copy from before the worker joined. The worker keeps running.
+/// The store is replaced by a file copy from before the worker joined. The worker keeps running, and
+/// registers again once its Host is back.
 pub(super) async fn worker_newer_than_a_restored_store() -> anyhow::Result<()> {
     let network = add_host(NEAR)?;
     let cluster = Cluster::with_node()?.with_args(&["--node-ip", "10.78.0.1"]);
@@ -92,11 +93,13 @@ pub(super) async fn worker_newer_than_a_restored_store() -> anyhow::Result<()> {
     host::output("cp", &["-a", &store.to_string_lossy(), &copy.path().to_string_lossy()])?;
     cluster.up()?;
     let _worker = JoinedHost::new("near", network, &join_command(&cluster)?)?;
+    let joined = cluster.client()?.get::<kinds::Host>("", "near").await?.spec;
 
     cluster.run_cli(&["down"])?;
     std::fs::remove_dir_all(&store)?;
     std::fs::rename(copy.path().join("store"), &store)?;
     cluster.up()?;
+    cluster.client()?.create(&kinds::Host::new("near", joined)).await?;
 
     super::wait_for_ready_nodes(&cluster.watcher().await?, &["n1", "near"]).await
 }

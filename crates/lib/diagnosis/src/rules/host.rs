@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::core::v1::Node;
 use kinds::backup_report::{self, BackupReport};
-use kinds::host::{self, DaemonState, Host, StoreRole};
+use kinds::host::{self, DaemonState, Host, REVOKED_CREDENTIAL_ID, StoreRole};
 use kinds::notification_report::NotificationReportStatus;
 use kinds::{ClusterConfig, ConditionStatus, cluster_config};
 use shell::command;
@@ -171,6 +171,24 @@ pub(super) fn quorum_margin(cluster: &Cluster, name: &str) -> String {
             format!("{members}, and the quorum survives {}.", text::count(margin, "more failure"))
         }
     }
+}
+
+/// Returns the finding for a node that is silent because none of its certificates is valid.
+pub(super) fn revoked_certificates(cluster: &Cluster, node: &ObjectRef) -> Option<Finding> {
+    if find(cluster, &node.name)?.spec.credential_id != REVOKED_CREDENTIAL_ID {
+        return None;
+    }
+
+    let cause = format!(
+        "{node} cannot connect: a restore of the cluster, or its removal, has revoked its certificates."
+    );
+    let finding = Finding::new("NodeNotReady", node, cause)
+        .fix(
+            "If you still trust the host, run the join command there. Its pods keep running",
+            command!("sudo ironclad token create"),
+        )
+        .fix("Otherwise remove the node", command!("sudo ironclad node delete {}", node.name));
+    Some(finding)
 }
 
 pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {

@@ -113,8 +113,11 @@ fn encryption_problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
 
 fn not_ready(cluster: &Cluster, node: &Object) -> Finding {
     let this = &node.reference;
-    let ready = node.condition("Ready");
+    if let Some(finding) = host::revoked_certificates(cluster, this) {
+        return finding;
+    }
 
+    let ready = node.condition("Ready");
     let cause = match &ready {
         Some(ready) if ready.status == "False" => {
             let detail = if ready.message.is_empty() { &ready.reason } else { &ready.message };
