@@ -116,7 +116,10 @@ fn lost_store_never_bootstraps() -> anyhow::Result<()> {
 fn replacement_inherits_target() -> anyhow::Result<()> {
     host::output("ip", &["link", "add", "switch", "up", "type", "bridge"])?;
     let [first, second, third] = [Host::new(1)?, Host::new(2)?, Host::new(3)?];
-    let file = "[backup.s3]\nurl = 's3://bucket/lab'\nsecret_access_key = 'hunter2'";
+    let recipient = ::host::settings::RecoveryKey::generate().recipient;
+    let file = format!(
+        "[backup]\nrecipients = ['{recipient}']\ns3 = {{ url = 's3://bucket/lab', secret_access_key = 'hunter2' }}"
+    );
     fs::write(first.dir.path().join("ironclad.toml"), file)?;
     first.ironclad(&["up", "--detach", "--node-name", "n1"])?;
     second.join_control_plane(&first)?;

@@ -213,6 +213,7 @@ fn cluster_config_changes() -> anyhow::Result<()> {
     ensure!(shown(&cluster, "backup.keep")? == "cluster 3");
     let ignored = kubectl("get hosts -o jsonpath={.items[0].status.config.ignoredKeys}")?;
     ensure!(ignored.contains("backup.keep"), "{ignored}");
+    expect_error(cluster.run_cli(&["restart", "--set", "backup.keep=4"]), "is cluster-wide")?;
 
     patch(r#"{"recovery":"fast"}"#)?;
     wait_until("kubectl's change is rolled out", || {
@@ -230,6 +231,9 @@ fn cluster_config_changes() -> anyhow::Result<()> {
         "-n kube-system create secret generic ironclad-backup --from-literal=access_key_id=a --from-literal=secret_access_key=b",
     )?;
     let set = config(&format!("{unreachable} backup.secret_name=ironclad-backup"));
+    expect_error(set, "was reverted: backups in s3://bucket need a recovery key")?;
+    let set =
+        config(&format!("{unreachable} backup.secret_name=ironclad-backup --new-recovery-key"));
     expect_error(set, "was reverted: cannot list s3://bucket")?;
     wait_until("the spec is reverted", || {
         ensure!(!kubectl("get clusterconfig cluster -o jsonpath={.spec}")?.contains("s3://bucket"));

@@ -51,7 +51,7 @@ run on n1 ironclad backup verify "$(on n1 ironclad backup list | grep -o '/mnt/.
 
 echo "# scheduled backups go to the bucket, are incremental, and expire"
 start_s3
-on n1 rm /etc/ironclad/ironclad.toml
+on n1 sh -c 'echo "backup.allow_unencrypted = true" >/etc/ironclad/ironclad.toml'
 kubectl -n kube-system create secret generic ironclad-backup --from-literal access_key_id=drill-id --from-literal secret_access_key=drill-secret
 run on n1 ironclad config set backup.s3.url=s3://bucket/lab backup.s3.endpoint=http://10.83.0.254:9000 \
     backup.secret_name=ironclad-backup backup.interval_s=10 backup.keep=2 backup.keep_{hourly,daily,weekly,monthly}=0

@@ -98,7 +98,7 @@ start_cluster() {
 # use_bucket BACKUP_INTERVAL_S
 use_bucket() {
     kubectl -n kube-system create secret generic ironclad-backup --from-literal access_key_id=drill-id --from-literal secret_access_key=drill-secret
-    run on n1 ironclad config set backup.s3.url=s3://bucket/lab backup.s3.endpoint=http://$OUTSIDE:9000 \
+    run on n1 ironclad config set --new-recovery-key backup.s3.url=s3://bucket/lab backup.s3.endpoint=http://$OUTSIDE:9000 \
         backup.secret_name=ironclad-backup backup.interval_s="$1"
 }
 

@@ -82,14 +82,17 @@ on n1 ironclad volume empty-trash --all
 follow n1 "A namespace or claim is no longer in the trash"
 check_database db
 
+echo "# the recovery key is all that a new host needs besides the bucket"
+on n1 ironclad config set --new-recovery-key >"$SCRATCH/recovery-key.txt"
+on n2 sh -c 'cat >/tmp/recovery-key.txt' <"$SCRATCH/recovery-key.txt"
 start_load && mark_recovery_point
 run on n1 ironclad backup create
 power_off n1
 stop_load
 hosts=(n2)
 on n2 configure_s3
-newest=$(on n2 /release/ironclad backup list | grep -o 's3://.*tar.gz' | tail -n 1)
-follow n2 "The only control-plane host is lost" "s|FILE|$newest|; s/ironclad install/& ${1:-}/"
+newest=$(on n2 /release/ironclad backup list | grep -o 's3://.*tar.gz.age' | tail -n 1)
+follow n2 "The only control-plane host is lost" "s|FILE|$newest|; s|recovery-key.txt|/tmp/&|; s/ironclad install/& ${1:-}/"
 use_cluster n2
 kubectl config set-context --current --namespace shop
 run load_postgresql n2

@@ -228,9 +228,9 @@ start_s3() {
     eventually curl --silent 10.83.0.254:9000
 }
 
-# Gives a new cluster its bucket, or tells a new host where to restore from.
+# Gives a new cluster its bucket, or tells a new host where to restore from. It declines a recovery key.
 configure_s3() {
-    printf '%s\n' '[backup.s3]' 'url = "s3://bucket/lab"' 'endpoint = "http://10.83.0.254:9000"' \
+    printf '%s\n' '[backup]' 'allow_unencrypted = true' '[backup.s3]' 'url = "s3://bucket/lab"' 'endpoint = "http://10.83.0.254:9000"' \
         'access_key_id = "drill-id"' 'secret_access_key = "drill-secret"' >/etc/ironclad/ironclad.toml
     chmod 600 /etc/ironclad/ironclad.toml
 }

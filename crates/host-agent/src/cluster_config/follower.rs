@@ -304,7 +304,7 @@ impl Follower {
     }
 
     /// Checks what can be known about `values` without a restart.
-    async fn check(&self, values: &SharedValues) -> anyhow::Result<()> {
+    async fn check(&self, values: &SharedValues, record: &SharedRecord) -> anyhow::Result<()> {
         values.write_files(&self.data_dir)?;
         let check = self.uses.check;
         let data_dir = self.data_dir.clone();
@@ -313,6 +313,11 @@ impl Follower {
             self.ctx.tasks.spawn_blocking(move || check(&data_dir, &candidate)).await??;
 
         let is_new_target = values.changed_keys(&self.running).iter().any(|key| is_target_key(key));
+
+        // A restored host takes the settings of its backup, whatever they lack. Its backups then fail.
+        if is_new_target && record.accepted.is_some() {
+            backup::recovery_key::check_settings(&settings)?;
+        }
         if is_new_target && !settings.backup.s3.url.is_empty() {
             backup::s3::check(&settings.backup.s3).await?;
         }
@@ -321,7 +326,7 @@ impl Follower {
 
     async fn attempt(&self, observed: &Observed, values: SharedValues) -> anyhow::Result<()> {
         // This is not recorded, so the host checks again: a bucket may be down only for a while.
-        if let Err(error) = self.check(&values).await {
+        if let Err(error) = self.check(&values, &observed.record).await {
             self.report(&observed.rejection(&values.revision.id, &format!("{error:#}"))).await?;
             return Err(error);
         }

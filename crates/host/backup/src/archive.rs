@@ -46,6 +46,9 @@ pub struct Manifest {
     pub release: String,
     /// The cluster's ID. Empty if the cluster has never started, as after a migration.
     pub cluster_id: String,
+    /// Tells a restored copy of the cluster from its original, which has none.
+    #[serde(default)]
+    pub restore_id: Option<String>,
     /// The name of the node that was backed up.
     pub node: String,
     /// The address of that host's store member, if other hosts could reach it.
@@ -70,6 +73,20 @@ pub struct Backup {
 }
 
 impl Backup {
+    /// Returns whether the cluster had local volumes or pushed images. An encrypted PersistentVolume
+    /// counts as a local one.
+    #[must_use]
+    pub fn has_volumes(&self) -> bool {
+        self.state.entries().any(|(key, value)| {
+            let may_be_local = || {
+                value.starts_with(b"k8s:enc:")
+                    || String::from_utf8_lossy(value).contains(well_known::labels::VOLUME_NODE)
+            };
+            key.starts_with(b"/registry/ironclad.io/images/")
+                || (key.starts_with(b"/registry/persistentvolumes/") && may_be_local())
+        })
+    }
+
     /// Returns the approximate size before compression, in bytes.
     pub(super) fn size_bytes(&self) -> u64 {
         self.state.size_bytes() + self.files.values().map(|file| file.len() as u64).sum::<u64>()

@@ -12,6 +12,7 @@ use host::settings::Settings;
 use store::offline::StoreState;
 
 use super::archive::{Backup, FORMAT, MAX_FILES_BYTES, Manifest};
+use super::writer::Identity;
 
 /// The directory of the archive with the CAs, the ServiceAccount key and the cluster ID.
 pub(crate) const PKI_DIR: &str = "pki";
@@ -27,7 +28,7 @@ pub(crate) const FILES_DIR: &str = "files";
 pub(crate) const SETTINGS_FILE: &str = "settings.toml";
 
 /// The files without which a restored cluster would reject all existing credentials.
-const REQUIRED_FILES: [&str; 3] = ["pki/ca.crt", "pki/ca.key", "pki/sa.key"];
+pub(crate) const REQUIRED_FILES: [&str; 3] = ["pki/ca.crt", "pki/ca.key", "pki/sa.key"];
 
 /// The files of the PKI that name this host, without their extensions. Each start issues them.
 const HOST_CERTIFICATES: [&str; 5] =
@@ -78,6 +79,7 @@ pub(super) fn collect(
         created_at: daemon::Clock::system().now(),
         release: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: cluster_id.trim().to_owned(),
+        restore_id: Identity::read(data_dir)?.restore.map(|restore| restore.id),
         node: settings.cluster.node_name.clone().unwrap_or_else(address::default_node_name),
         address: recorded_members::own_address(data_dir),
         revision: state.revision(),

@@ -99,9 +99,11 @@ impl Decryption {
             vec![Box::new(identity)]
         } else {
             let path = self.identity_file.as_deref();
-            let path = path.context("it is encrypted to an age key. Pass --identity")?;
+            let path =
+                path.context("it is encrypted. Pass the file of the recovery key with --identity")?;
 
-            let file = IdentityFile::from_file(path.display().to_string());
+            let file = apimachinery::text::read_file(path)
+                .and_then(|text| IdentityFile::from_buffer(text.trim().as_bytes()));
             file.with_context(|| format!("cannot read {}", path.display()))?.into_identities()?
         };
 

@@ -14,6 +14,7 @@ pub mod name;
 pub mod namespace;
 pub mod publish;
 pub mod recovery;
+pub mod recovery_key;
 pub mod retention;
 pub mod s3;
 pub mod schedule;
@@ -67,6 +68,10 @@ pub struct CreatedBackup {
     /// Whether it is known to include every write that was acknowledged before it began. That is
     /// not so on one of several control-plane hosts without a quorum.
     pub is_up_to_date: bool,
+    /// Whether the cluster may have local volumes or pushed images, which the file lacks.
+    pub has_volumes: bool,
+    /// An encryption key that some of its values need, and that it lacks.
+    pub missing_key: Option<String>,
 }
 
 /// Writes a backup, and deletes the older ones that retention no longer covers.
@@ -104,6 +109,11 @@ pub fn create(settings: &Settings, options: &CreateOptions) -> anyhow::Result<Cr
         Some(_) => settings.backup.clone(),
         None => with_own_directory(settings, options.trigger)?,
     };
+    if options.output.is_none() && !options.encryption.is_enabled() {
+        recovery_key::allow_unencrypted_file(&config, data_dir)?;
+    }
+
+    let has_volumes = backup.has_volumes();
     let name = BackupName::new(&backup.manifest, options.trigger, &options.encryption);
     let path = match &options.output {
         Some(output) => std::path::absolute(output)?,
@@ -133,9 +143,9 @@ pub fn create(settings: &Settings, options: &CreateOptions) -> anyhow::Result<Cr
 
     History::update(data_dir, |history| {
         history.last_success = Some(manifest.created_at);
-        history.missing_key = missing_key;
+        history.missing_key.clone_from(&missing_key);
     });
-    Ok(CreatedBackup { path, manifest, is_up_to_date })
+    Ok(CreatedBackup { path, manifest, is_up_to_date, has_volumes, missing_key })
 }
 
 /// Returns the settings, with a backup directory that no other cluster writes to.
@@ -243,21 +253,16 @@ fn find_missing_encryption_key(
     let config = std::fs::read(&path).unwrap_or_default();
 
     let missing_key = find_missing_key(&config, backup.state.values());
-    match &missing_key {
-        None => {}
-        Some(key) if config.is_empty() => bail!(
+    if let Some(key) = &missing_key
+        && config.is_empty()
+    {
+        bail!(
             "the store has values that are encrypted with {key}, but {} is missing, so a backup \
              could not be restored. Copy the file from another control-plane host or an earlier \
              backup.",
             path.display()
-        ),
-        Some(key) => host::warning!(
-            "{} lacks the key {key}, so the values that need it cannot be read from this \
-             backup. See 'ironclad secrets-encrypt status'.",
-            path.display()
-        ),
+        );
     }
-
     Ok(missing_key)
 }
 

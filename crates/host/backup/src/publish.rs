@@ -13,8 +13,10 @@ use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{Semaphore, oneshot};
 
+use crate::encryption::Encryption;
 use crate::history::{History, Observation, VerifiedBackup};
 use crate::name::{self, BackupName};
+use crate::recovery_key;
 use crate::target::Target;
 use crate::writer::{self, Permission};
 
@@ -26,10 +28,14 @@ const OBSERVE_TIMEOUT: Duration = Duration::from_secs(8);
 /// with it. Only then does retention apply to the bucket. Returns the location of that copy.
 ///
 /// # Errors
-/// If the target fails, returns other data, or belongs to another cluster.
+/// If the target fails, returns other data, or belongs to another cluster, or if the file may not
+/// leave the host.
 pub fn publish(file: &Path, config: &BackupConfig, data_dir: &DataDir) -> anyhow::Result<String> {
     let name = file.file_name().and_then(|name| BackupName::parse(name.to_str()?));
     let name = name.with_context(|| format!("{} is not a backup", file.display()))?;
+    if !name.is_encrypted {
+        recovery_key::allow_unencrypted_upload(config)?;
+    }
 
     daemon::block_on(async {
         let target = Target::open(config)?;
@@ -93,6 +99,8 @@ async fn find_last_backup(
     config: &BackupConfig,
     data_dir: &DataDir,
 ) -> anyhow::Result<Observation> {
+    recovery_key::check(config, &Encryption::from_config(config), data_dir)?;
+
     let target = Target::open(config)?;
     let permission = writer::permission(&target, data_dir).await?;
     ensure!(permission != Permission::Read, writer::read_only_message(&target));
@@ -153,7 +161,7 @@ mod tests {
         let data_dir = DataDir::new(Some(scratch.path()));
         let in_directory = |dir| BackupConfig { dir, ..BackupConfig::default() };
 
-        let mut unreachable = BackupConfig::default();
+        let mut unreachable = BackupConfig { allow_unencrypted: true, ..BackupConfig::default() };
         unreachable.s3.url = "s3://bucket".into();
         unreachable.s3.endpoint = "http://127.0.0.1:1".into();
         unreachable.s3.access_key_id = "id".into();

@@ -62,9 +62,17 @@ pub fn start(data_dir: &DataDir, config: &BackupConfig, ctx: &Context) {
 /// which would displace an older one.
 pub fn run_once(data_dir: &DataDir, settings: &Settings) -> anyhow::Result<()> {
     let config = &settings.backup;
+    let encryption = Encryption::from_config(config);
+    let history = History::read(data_dir);
 
-    if History::read(data_dir).is_due(config.interval_s, daemon::Clock::system().now()) {
-        let encryption = Encryption::from_config(config);
+    // A file from before the cluster had a recovery key must not leave the host.
+    let lacks_encryption = encryption.is_enabled()
+        && history
+            .pending_upload
+            .as_ref()
+            .is_some_and(|file| file.extension() != Some("age".as_ref()));
+
+    if lacks_encryption || history.is_due(config.interval_s, daemon::Clock::system().now()) {
         let options = CreateOptions { trigger: Trigger::Scheduled, output: None, encryption };
         let backup = super::create(settings, &options)?;
 

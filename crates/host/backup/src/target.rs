@@ -57,9 +57,7 @@ impl Target {
     /// Returns whether the backups survive the loss of this host.
     #[must_use]
     pub fn is_off_host(&self) -> bool {
-        let is_remote =
-            |disk: statfs::Statfs| REMOTE_FILE_SYSTEMS.contains(&(disk.filesystem_type().0 as u32));
-        self.dir.as_ref().is_none_or(|dir| statfs::statfs(dir).is_ok_and(is_remote))
+        self.dir.as_deref().is_none_or(is_remote)
     }
 
     /// Describes a failure of the target in one line.
@@ -144,6 +142,12 @@ impl Target {
             result => result.map(Some).map_err(|error| self.explain(&error.into())),
         }
     }
+}
+
+/// Returns whether `dir`, which need not exist yet, is on a network file system.
+pub(crate) fn is_remote(dir: &Path) -> bool {
+    let disk = dir.ancestors().find_map(|path| statfs::statfs(path).ok());
+    disk.is_some_and(|disk| REMOTE_FILE_SYSTEMS.contains(&(disk.filesystem_type().0 as u32)))
 }
 
 /// Resolves each `..`, which `object_store` rejects.

@@ -13,7 +13,8 @@ use super::name::Trigger;
 /// Takes a backup if the store was last run by a different build, and records this build.
 ///
 /// # Errors
-/// Returns a [`PermanentError`] if the backup cannot be written.
+/// Returns a [`PermanentError`] if the backup cannot be written, or if backups would leave the host
+/// without a recovery key.
 pub fn back_up_if_upgrading(settings: &Settings) -> anyhow::Result<()> {
     let data_dir = &settings.data_dir;
     let build = build_id()?;
@@ -21,6 +22,7 @@ pub fn back_up_if_upgrading(settings: &Settings) -> anyhow::Result<()> {
         return Ok(());
     }
 
+    crate::recovery_key::check_settings(settings)?;
     let has_store = settings.store_dir().is_some_and(|dir| store::has_data(&dir))
         && data_dir.kubeconfig().exists();
 
@@ -37,8 +39,8 @@ pub fn back_up_if_upgrading(settings: &Settings) -> anyhow::Result<()> {
                 host::warning!("no backup was taken before the upgrade: {error:#}");
             }
             Err(error) => anyhow::bail!(PermanentError(format!(
-                "cannot take a backup before the upgrade: {error:#}. To upgrade without one, pass \
-                 --set backup.before_upgrade=false."
+                "cannot take a backup before the upgrade: {error:#}. To upgrade without one, run \
+                 'ironclad config set backup.before_upgrade=false' while the earlier release runs."
             ))),
         }
     }

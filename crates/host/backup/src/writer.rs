@@ -207,7 +207,7 @@ pub fn read_only_message(target: &Target) -> String {
 
 /// Returns whether `dir` is the default directory on this host's own disk. A cluster that was purged
 /// may have left backups there, but no other one that runs.
-fn is_private(dir: &Path, data_dir: &DataDir) -> bool {
+pub(crate) fn is_private(dir: &Path, data_dir: &DataDir) -> bool {
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
     dir == data_dir.dir().join(BACKUP_DIRECTORY)
         && (!dir.exists() || device(dir) == device(data_dir.dir()))

@@ -35,7 +35,7 @@ use daemon::telemetry::LogConfig;
 
 use crate::compatibility;
 use crate::data_dir::DataDir;
-pub use backup_config::{BackupConfig, S3Config, parse_recipient};
+pub use backup_config::{BackupConfig, RecoveryKey, S3Config, parse_recipient};
 pub use cluster_config::{ClusterSection, Component, Mode, PodEncryption, Recovery};
 use recorded::Recorded;
 use release_0_2::OldSettings;
@@ -126,7 +126,8 @@ impl Settings {
 
         let recorded = Recorded::read(data_dir)?;
         let followed = OldSettings::read(data_dir)?.entries(data_dir)?;
-        let mut flags = SavedFlags::read(data_dir)?;
+        let saved_flags = SavedFlags::read(data_dir)?;
+        let mut flags = saved_flags.clone();
         flags.apply(overrides, &known_keys)?;
         let environment = [service_environment(data_dir), environment].concat();
 
@@ -147,6 +148,7 @@ impl Settings {
         let mut ignored_keys = Vec::new();
         if let Some(shared) = cluster_layer(data_dir, &overrides.cluster_layer)? {
             let overridden = shared::overridden(&entries, &shared)?;
+            check_new_flags(&overridden, overrides, &saved_flags)?;
             warnings.extend(cluster_warnings(&overridden, &shared));
             ignored_keys.extend(overridden.iter().map(Entry::key));
             entries.extend(shared.entries(&entries, data_dir)?);
@@ -236,7 +238,16 @@ impl Settings {
         config_files(&self.data_dir, self.flags.config.as_deref())
     }
 
-    /// Returns a warning for each variable in this process's environment that systemd's services
+    /// Returns the keys that another process's `environment` sets, and that these settings do not.
+    #[must_use]
+    pub fn keys_only_in(&self, environment: &[Variable]) -> Vec<String> {
+        let mut keys = Vec::from_iter(environment_entries(environment).iter().map(Entry::key));
+        keys.retain(|key| self.entries.iter().all(|entry| entry.key() != *key));
+        keys.sort();
+        keys
+    }
+
+    /// Returns a message for each variable in this process's environment that systemd's services
     /// will not have.
     #[must_use]
     pub fn variables_without_effect_on_services(&self) -> Vec<String> {
@@ -296,6 +307,25 @@ fn cluster_layer(data_dir: &DataDir, layer: &ClusterLayer) -> anyhow::Result<Opt
         ClusterLayer::Candidate(values) => Some((**values).clone()),
         ClusterLayer::Omitted => None,
     })
+}
+
+/// Fails if the command line has a new flag for one of the `overridden` settings. A saved one may be
+/// repeated by a boot script.
+fn check_new_flags(
+    overridden: &[Entry],
+    overrides: &Overrides,
+    saved: &SavedFlags,
+) -> anyhow::Result<()> {
+    for flag in overrides.set.iter().filter(|flag| !saved.contains(flag)) {
+        anyhow::ensure!(
+            overridden.iter().all(|entry| entry.key() != flag.key),
+            "{}: {} is cluster-wide, and the cluster has another value. Leave it out, and change it \
+             with 'ironclad config set'",
+            flag.flag,
+            flag.key
+        );
+    }
+    Ok(())
 }
 
 /// Returns a warning for each difference between this host's own values and the cluster's.

@@ -174,7 +174,7 @@ pub(crate) fn report_missing_setup(data_dir: &DataDir) {
             .is_off_host()
         {
             missing
-                .push("Backups off this host:  ironclad config set backup.s3.url=s3://BUCKET ...");
+                .push("Backups off this host:  ironclad config set --new-recovery-key backup.s3.url=s3://BUCKET ...");
         }
         let settings = client.get::<Secret>(SECRET_NAMESPACE, SECRET_NAME);
         if tokio::time::timeout(TIMEOUT, settings).await?.is_err_and(|error| error.is_not_found()) {

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use host::data_dir::DataDir;
 use host::layout::{self, Layout};
-use host::settings::Overrides;
+use host::settings::{Overrides, Settings};
 use nix::sys::signal::kill;
 use nix::unistd::Pid;
 
@@ -41,9 +41,10 @@ pub fn run(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<()> {
     let config = HostConfig::load(data_dir, flags)?;
     config.report_notices();
     startup::check_settings(&config)?;
+    backup::recovery_key::check_settings(&config.settings)?;
     preflight::check_moved_listeners(&config)?;
     if let Some(pid) = data_dir.watchdog_pid() {
-        warn_of_lost_variables(pid);
+        check_no_variable_is_lost(pid, &config.settings)?;
     }
     if let Some(pid) = foreground_pid(data_dir) {
         ensure!(
@@ -64,21 +65,22 @@ pub fn run(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<()> {
     Err(explain_revert(&cause, reverted))
 }
 
-/// Names the settings that the process `pid` has from its environment, and its successor will lack.
-fn warn_of_lost_variables(pid: Pid) {
+/// Fails if the process `pid` has a setting from its environment that its successor would lack.
+fn check_no_variable_is_lost(pid: Pid, settings: &Settings) -> anyhow::Result<()> {
     let process = procfs::process::Process::new(pid.as_raw());
     let environment = process.and_then(|process| process.environ()).unwrap_or_default();
-    let mut names: Vec<&str> = environment.keys().filter_map(|name| name.to_str()).collect();
-    names.sort_unstable();
+    let variables = environment
+        .into_iter()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
 
-    for name in names {
-        if name.starts_with("IRONCLAD_") && name.contains("__") && std::env::var_os(name).is_none()
-        {
-            host::warning!(
-                "{name} no longer applies. To keep the setting, put it in ironclad.toml"
-            );
-        }
-    }
+    let lost = settings.keys_only_in(&Vec::from_iter(variables));
+    ensure!(
+        lost.is_empty(),
+        "the daemons have {} from their environment, and would lose that. Put it in ironclad.toml, \
+         or stop and start the cluster to do without.",
+        lost.join(", ")
+    );
+    Ok(())
 }
 
 /// Returns the process if it runs in a terminal or under another process's supervision.

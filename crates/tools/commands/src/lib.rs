@@ -13,6 +13,7 @@ pub mod help;
 mod host_support;
 pub mod leading_flags;
 pub mod printers;
+mod secret_output;
 pub mod standalone;
 mod subcommand;
 

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use age::secrecy::{ExposeSecret as _, SecretString};
 use anyhow::{Context as _, bail, ensure};
 use daemon::ListenAddress;
 use daemon::config::value::optional;
@@ -9,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::data_dir::{BACKUP_DIRECTORY, DataDir};
 
-/// The `[backup]` section of `ironclad.toml`. It applies to control-plane hosts. All keys but `dir`
-/// and `metrics_listen` are cluster-wide.
+/// The `[backup]` section of `ironclad.toml`. It applies to control-plane hosts. All keys but `dir`,
+/// `allow_unencrypted` and `metrics_listen` are cluster-wide.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupConfig {
@@ -44,6 +45,8 @@ pub struct BackupConfig {
     pub passphrase_file: Option<PathBuf>,
     /// Encrypt backups to these age public keys (`age1…`).
     pub recipients: Vec<String>,
+    /// Let backups leave this host without encryption. They contain the CA's key and all Secrets.
+    pub allow_unencrypted: bool,
     /// With one service per daemon, the address on which the host agent serves its metrics, without
     /// TLS or authentication. Empty disables it. In a single process, the API server serves them.
     pub metrics_listen: ListenAddress,
@@ -87,6 +90,7 @@ impl Default for BackupConfig {
             before_upgrade: true,
             passphrase_file: None,
             recipients: Vec::new(),
+            allow_unencrypted: false,
             metrics_listen: ListenAddress::loopback(2382),
             s3: S3Config::default(),
         }
@@ -121,6 +125,30 @@ impl BackupConfig {
             "s3.url must have the form s3://BUCKET/PREFIX"
         );
         Ok(())
+    }
+}
+
+/// A new key pair for the backups.
+#[derive(Debug)]
+pub struct RecoveryKey {
+    /// The public key, for `backup.recipients`.
+    pub recipient: String,
+    identity: SecretString,
+}
+
+impl RecoveryKey {
+    /// Generates an X25519 key, which is short enough to write down, and which every `age` reads.
+    #[must_use]
+    #[allow(deprecated)]
+    pub fn generate() -> Self {
+        let identity = age::x25519::Identity::generate();
+        Self { recipient: identity.to_public().to_string(), identity: identity.to_string() }
+    }
+
+    /// Returns the private key, in the format of `age-keygen`.
+    #[must_use]
+    pub fn identity_file(&self) -> String {
+        format!("# public key: {}\n{}\n", self.recipient, self.identity.expose_secret())
     }
 }
 

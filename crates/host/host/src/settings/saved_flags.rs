@@ -75,6 +75,10 @@ impl SavedFlags {
         crate::data_dir::write_if_changed(&file, &serde_json::to_string_pretty(self)?)
     }
 
+    pub(super) fn contains(&self, setting: &FlagSetting) -> bool {
+        self.settings.contains(setting)
+    }
+
     /// Returns whether both hold the same flags, in any order.
     pub(super) fn is_equivalent(&self, other: &Self) -> bool {
         self.config == other.config

@@ -110,6 +110,7 @@ fn apply(options: &InstallOptions, restart: Restart) -> anyhow::Result<()> {
 
     // A first installation has nothing to back up, but records its release.
     if target.is_live() {
+        backup::recovery_key::check_settings(&config.settings)?;
         backup::upgrade::back_up_if_upgrading(&config.settings)?;
     }
 
@@ -163,9 +164,8 @@ fn check(options: &InstallOptions) -> anyhow::Result<HostConfig> {
     }
 
     let config = HostConfig::load(&data_dir, flags)?;
-    for warning in config.settings.variables_without_effect_on_services() {
-        host::warning!("{warning}");
-    }
+    let ignored = config.settings.variables_without_effect_on_services();
+    ensure!(ignored.is_empty(), "{}, and unset the variable", ignored.join("; "));
 
     startup::check_settings(&config)?;
     if target.is_live() {

@@ -74,6 +74,9 @@ pub struct GrantArgs {
     /// Add a deployer although the namespace lets it reach the host, or gain further rights
     #[arg(long)]
     allow_host_access: bool,
+    /// Grant a new name although bindings of your own name it already
+    #[arg(long)]
+    keep_bindings: bool,
     #[command(flatten)]
     target: ClusterFlags,
 }
@@ -128,6 +131,14 @@ async fn grant(args: &GrantArgs) -> anyhow::Result<()> {
         own_user_name(client).await? != grants::user_name(name),
         "a kubeconfig cannot replace itself. Use another administrator's, or another name"
     );
+    if let Some(binding) = earlier.foreign_bindings.first() {
+        ensure!(
+            earlier.exists() || args.keep_bindings,
+            "{binding} names {name}, perhaps for an earlier holder of that name. Delete it, choose \
+             another name, or pass --keep-bindings to give this holder its rights too"
+        );
+    }
+    crate::secret_output::prepare()?;
 
     match &access.namespace {
         Some(namespace) if args.role == Role::Deployer => {
@@ -143,7 +154,6 @@ async fn grant(args: &GrantArgs) -> anyhow::Result<()> {
     }
     let issued = grants::issue(client, name, &access, args.expires).await?;
 
-    make_stdout_private();
     daemon::print_stdout(&export.to_yaml(name, &issued.token, access.namespace.as_deref()));
     eprintln!("{name} is {access} until {}.", issued.expires.strftime(TIME_FORMAT));
     eprintln!("The kubeconfig connects to {}. Treat it like a password.", export.server());
@@ -230,19 +240,6 @@ async fn default_server(client: &Client, cluster: &SelectedCluster) -> anyhow::R
     Ok(virtual_ip.map_or(server, |address| format!("{}:{port}", host::address::url_host(address))))
 }
 
-/// The shell creates the file of a redirection with the user's umask, which usually lets others read it.
-fn make_stdout_private() {
-    use rustix::fs::{FileType, Mode, fchmod, fstat};
-
-    let stdout = std::io::stdout();
-    if fstat(&stdout)
-        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile)
-        && let Err(error) = fchmod(&stdout, Mode::RUSR | Mode::WUSR)
-    {
-        eprintln!("warning: cannot make the file private: {error}");
-    }
-}
-
 fn warn_of_foreign_bindings(grant: &Grant<'_>) {
     for binding in &grant.foreign_bindings {
         eprintln!("warning: {binding} also names {}. This command does not manage it.", grant.name);
@@ -318,6 +315,7 @@ async fn revoke(name: &str, target: &ClusterFlags) -> anyhow::Result<()> {
     outln!("Revoked the access of {name}.");
 
     warn_of_foreign_bindings(&grant);
+    let mut remaining = Vec::new();
     for access in grant.accesses().filter(|access| access.role != Role::Viewer) {
         eprintln!(
             "note: as {access}, {name} could read Secrets and leave workloads or tokens behind. See \
@@ -326,11 +324,13 @@ async fn revoke(name: &str, target: &ClusterFlags) -> anyhow::Result<()> {
         let Some(namespace) = &access.namespace else { continue };
         for binding in grants.bindings.iter().filter(|binding| binding.empowers_pods_of(namespace))
         {
-            eprintln!(
-                "warning: {name} may still have the rights of {binding}, with a token of a ServiceAccount \
-                 in {namespace}. Delete and recreate that ServiceAccount."
-            );
+            remaining.push(format!(
+                "{name} may still have the rights of {binding}, with a token of a ServiceAccount in \
+                 {namespace}. Delete and recreate that ServiceAccount."
+            ));
         }
     }
+
+    ensure!(remaining.is_empty(), "{}", remaining.join("\n"));
     Ok(())
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use client::{Client, Patch};
 use daemon::outln;
+use host::settings::RecoveryKey;
 use kinds::cluster_config::{
     ACCEPTED, ClusterSettings, ConfigReason, KEYS, NAME, ROLLED_OUT, SECRET_KEYS, SECRET_NAME_KEY,
     SECRET_NAMESPACE, SECRET_PREFIX, Values,
@@ -19,15 +20,17 @@ use crate::printers::Table;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+const RECIPIENTS_KEY: &str = "backup.recipients";
+
 /// The subcommands of `config` that need only a kubeconfig.
 #[derive(Debug, clap::Subcommand)]
 pub enum ClusterConfigCommand {
     /// Print the cluster-wide settings
     Get(ClusterFlags),
     /// Change cluster-wide settings, and wait until all hosts follow
-    #[command(
-        after_help = "Example: ironclad config set cluster.disable=ingress,dns backup.keep=10"
-    )]
+    #[command(after_help = "Examples:
+  ironclad config set cluster.disable=ingress,dns backup.keep=10
+  ironclad config set --new-recovery-key >> recovery-key.txt")]
     Set(SetArgs),
     /// Return cluster-wide settings to their defaults, and wait until all hosts follow
     Unset(UnsetArgs),
@@ -37,8 +40,11 @@ pub enum ClusterConfigCommand {
 #[derive(Debug, clap::Args)]
 pub struct SetArgs {
     /// The settings. Separate the items of a list with commas
-    #[arg(value_name = "KEY=VALUE", required = true)]
+    #[arg(value_name = "KEY=VALUE", required_unless_present = "new_recovery_key")]
     assignments: Vec<String>,
+    /// Generate a key that encrypts the backups, and print it this once. The cluster keeps no copy
+    #[arg(long)]
+    new_recovery_key: bool,
     #[command(flatten)]
     change: ChangeFlags,
 }
@@ -69,12 +75,10 @@ struct ChangeFlags {
 pub fn main(command: &ClusterConfigCommand) -> anyhow::Result<()> {
     match command {
         ClusterConfigCommand::Get(cluster) => daemon::block_on(get(cluster)),
-        ClusterConfigCommand::Set(SetArgs { assignments, change: flags }) => {
-            daemon::block_on(change(&parse_assignments(assignments)?, flags))
-        }
+        ClusterConfigCommand::Set(args) => daemon::block_on(set(args)),
         ClusterConfigCommand::Unset(UnsetArgs { keys, change: flags }) => {
             let defaults = keys.iter().map(|key| Ok((key.clone(), default_of(key)?)));
-            daemon::block_on(change(&defaults.collect::<anyhow::Result<_>>()?, flags))
+            daemon::block_on(change(&defaults.collect::<anyhow::Result<_>>()?, flags, print_line))
         }
     }
 }
@@ -148,33 +152,74 @@ async fn get(cluster: &ClusterFlags) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn change(values: &Values, flags: &ChangeFlags) -> anyhow::Result<()> {
+async fn set(args: &SetArgs) -> anyhow::Result<()> {
+    let mut values = parse_assignments(&args.assignments)?;
+    if !args.new_recovery_key {
+        return change(&values, &args.change, print_line).await;
+    }
+
+    // A script that runs again must not replace the key that its user has put away.
+    let client = Session::open(&args.change.cluster).await?.client;
+    let stored: ClusterConfig = client.get("", NAME).await.map_err(explain)?;
+    ensure!(
+        stored.spec.backup.recipients.is_empty() || values.contains_key(RECIPIENTS_KEY),
+        "the cluster has a recovery key already. To replace it, also pass {RECIPIENTS_KEY}="
+    );
+
+    // The key is printed first, so that the cluster never uses one that the user lacks.
+    let key = RecoveryKey::generate();
+    crate::secret_output::ensure_is_kept()?;
+    crate::secret_output::prepare()?;
+    outln!(
+        "# The recovery key of the backups. It is not shown again, and no backup can be restored without\n\
+         # it. Save it in a file away from the cluster, for 'ironclad backup restore --identity FILE'.\n{}",
+        key.identity_file()
+    );
+
+    let recipients = values.entry(RECIPIENTS_KEY.to_owned()).or_insert_with(|| json!([]));
+    recipients.as_array_mut().context("backup.recipients is a list")?.push(key.recipient.into());
+
+    // Standard output can then be saved as the key's file.
+    let changed = change(&values, &args.change, |line| eprintln!("{line}")).await;
+    changed.context("the cluster may not use the new key")
+}
+
+fn print_line(line: &str) {
+    outln!("{line}");
+}
+
+async fn change(values: &Values, flags: &ChangeFlags, report: fn(&str)) -> anyhow::Result<()> {
     let client = Session::open(&flags.cluster).await?.client;
     let patch = Patch::Merge(json!({"spec": ClusterSettings::merge_patch(values)}));
     let stored: ClusterConfig = client.patch("", NAME, patch).await.map_err(explain)?;
     if flags.no_wait {
-        outln!("Stored the change. Follow it with 'kubectl get clusterconfig --watch'.");
+        report("Stored the change. Follow it with 'kubectl get clusterconfig --watch'.");
         return Ok(());
     }
 
-    let following = follow(&client, stored.metadata.generation, values);
+    let following = follow(&client, stored.metadata.generation, values, report);
     tokio::time::timeout(Duration::from_secs(flags.timeout), following)
         .await
         .context("the change has not finished, and goes on. See 'kubectl describe clusterconfig'")?
 }
 
-async fn follow(client: &Client, generation: Option<i64>, values: &Values) -> anyhow::Result<()> {
+async fn follow(
+    client: &Client,
+    generation: Option<i64>,
+    values: &Values,
+    report: fn(&str),
+) -> anyhow::Result<()> {
     let mut printed = String::new();
     loop {
         if let Ok(Ok(object)) = tokio::time::timeout(REQUEST_TIMEOUT, client.get("", NAME)).await {
             match progress(&object, generation, values)? {
                 Progress::Waiting(message) if message == printed => {}
                 Progress::Waiting(message) => {
-                    outln!("{message}");
+                    report(&message);
                     printed = message;
                 }
                 Progress::Done(message) => {
-                    outln!("{message}");
+                    report(&message);
                     return Ok(());
                 }
             }
