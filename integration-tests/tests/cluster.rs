@@ -18,6 +18,7 @@ pub(crate) mod packaging;
 pub(crate) mod problems;
 pub(crate) mod purge;
 pub(crate) mod recovery_drills;
+pub(crate) mod revocations;
 pub(crate) mod rolling_upgrade;
 pub(crate) mod secrets_encrypt;
 pub(crate) mod settings;
@@ -45,6 +46,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         problems::trials(),
         purge::trials(),
         recovery_drills::trials(),
+        revocations::trials(),
         rolling_upgrade::trials(),
         secrets_encrypt::trials(),
         settings::trials(),

@@ -27,6 +27,10 @@ const SERVICE_ACCOUNT_BINDINGS: &str = "
 {apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {namespace: default, name: ci},
  roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: admin},
  subjects: [{kind: Group, name: 'system:serviceaccounts'}]}
+---
+{apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {namespace: shop, name: eve},
+ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: view},
+ subjects: [{kind: User, name: eve}]}
 ";
 
 const S3_KEY_ID: &str = "backups";
@@ -40,6 +44,8 @@ pub(crate) fn trials() -> Vec<Trial> {
         host::trial("backup_restore_revives_no_revoked_grant", revives_no_grant),
         host::trial("backup_is_encrypted_in_the_age_format", encrypts).requires("age", has_age),
         host::trial("backup_target_has_one_writer_and_status_looks_at_it", has_one_writer),
+        host::trial("backup_leaves_the_host_only_with_a_recovery_key", needs_a_recovery_key),
+        host::trial("backup_fails_without_the_volumes_unless_offline", needs_its_volumes),
         host::trial("backup_is_taken_before_an_upgrade", backs_up_before_upgrade),
         host::trial("backup_schedule_uploads_to_s3_and_reports_failures", schedule_uploads)
             .requires("rclone", rclone().exists()),
@@ -208,7 +214,12 @@ fn revives_no_binding_for_a_deployer() -> anyhow::Result<()> {
 
     let namespaces = ["shop", "default"];
     let expect_restore = |namespace: &str, outcome: &str| {
-        let output = run(&format!("backup restore -n {namespace}"))?;
+        let restore = format!("backup restore -n {namespace}");
+        if outcome == "is left out" {
+            expect_error(run(&restore), "--skip-bindings")?;
+        }
+
+        let output = run(&format!("{restore} --skip-bindings"))?;
         ensure!(output.contains(&format!("rolebinding/ci {outcome}")), "{output}");
         Ok(())
     };
@@ -219,6 +230,14 @@ fn revives_no_binding_for_a_deployer() -> anyhow::Result<()> {
         run(&format!("backup create -n {namespace}"))?;
         delete(namespace)?;
         expect_restore(namespace, "created")?;
+        delete(namespace)?;
+    }
+
+    // A user's revoked right stays revoked.
+    run("delete -n shop rolebinding/eve")?;
+    expect_error(run("backup restore -n shop"), "has lost it since the backup")?;
+    cluster.run_cli(&["apply", "-f", &manifest])?;
+    for namespace in namespaces {
         delete(namespace)?;
     }
 
@@ -241,7 +260,7 @@ fn revives_no_binding_for_a_deployer() -> anyhow::Result<()> {
     delete("copy")?;
     delete("default")?;
     run(&format!("access grant bob --role deployer -n copy --server {}", cluster.address()))?;
-    let output = run("backup restore -n shop --to copy")?;
+    let output = run("backup restore -n shop --to copy --skip-bindings")?;
     ensure!(output.contains("rolebinding/ci is left out"), "{output}");
     ensure!(output.contains(r#"ClusterRole "admin" to ServiceAccount "copy:ci""#), "{output}");
     Ok(())
@@ -340,6 +359,64 @@ fn encrypts() -> anyhow::Result<()> {
     expect_error(verify(&[&file, "--identity", &key]), "damaged")
 }
 
+fn needs_a_recovery_key() -> anyhow::Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let cluster = Cluster::new()?;
+    let bucket = "[backup.s3]\nurl = 's3://bucket'\nendpoint = 'http://127.0.0.1:1'\n\
+        access_key_id = 'a'\nsecret_access_key = 'b'";
+    fs::write(cluster.dir().join("ironclad.toml"), bucket)?;
+    expect_error(cluster.up(), "need a recovery key")?;
+
+    // This is the state of a cluster of 0.3.0, which did not ask.
+    let cluster = cluster.with_args(&["--set", "backup.allow_unencrypted=true"]);
+    cluster.up()?;
+    let pid = || host::read_pid(&cluster.dir().join("ironclad.pid"));
+    let running = pid()?;
+    let without_waiver = ["restart", "--unset", "backup.allow_unencrypted"];
+    expect_error(cluster.run_cli(&without_waiver), "need a recovery key")?;
+    ensure!(pid()? == running, "the daemons were stopped");
+
+    let key = path_in(&scratch, "key");
+    let set = ["config", "set", "--new-recovery-key", "backup.s3.url="];
+    host::block_on(eventually("the ClusterConfig exists", async || {
+        cluster.run_cli(&["config", "get"]).map(drop)
+    }))?;
+    fs::write(&key, cluster.run_cli(&set)?)?;
+    expect_error(cluster.run_cli(&set), "has a recovery key already")?;
+
+    // Only the printed key opens a backup.
+    let file = path_in(&scratch, "backup");
+    cluster.run_cli(&["backup", "create", "--output", &file])?;
+    expect_error(cluster.run_cli(&["backup", "verify", &file]), "--identity")?;
+    cluster.run_cli(&["backup", "verify", &file, "--identity", &key])?;
+    let dir = cluster.dir().to_string_lossy();
+    ensure!(
+        host::output("grep", &["-rq", "AGE-SECRET-KEY", &dir]).is_err(),
+        "the host has the key"
+    );
+    Ok(())
+}
+
+fn needs_its_volumes() -> anyhow::Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let manifest = path_in(&scratch, "volume.yaml");
+    let local = VOLUME_WITHOUT_BACKUP.replace("share}", "share, labels: {ironclad.io/node: n1}}");
+    fs::write(&manifest, local)?;
+
+    let cluster = start_cluster(&[])?;
+    cluster.run_cli(&["down"])?;
+    cluster.run_cli(&["backup", "create"])?;
+
+    cluster.up()?;
+    cluster.run_cli(&["apply", "-f", &manifest])?;
+    cluster.run_cli(&["down"])?;
+    expect_error(
+        cluster.run_cli(&["backup", "create"]),
+        "no volume or pushed image was backed up",
+    )?;
+    cluster.run_cli(&["backup", "create", "--offline"]).map(drop)
+}
+
 fn backs_up_before_upgrade() -> anyhow::Result<()> {
     let cluster = start_cluster(&[])?;
     let upgrade_backups =
@@ -391,9 +468,14 @@ fn schedule_uploads() -> anyhow::Result<()> {
          access_key_id = '{S3_KEY_ID}'\nsecret_access_key = '{S3_SECRET}'\n"
     );
 
+    let key = ::host::settings::RecoveryKey::generate();
+    let recipient = &key.recipient;
+    let identity = path_in(&buckets, "identity");
+    fs::write(&identity, key.identity_file())?;
+
     let cluster = Cluster::new()?;
     let settings = format!(
-        "[backup]\ninterval_s = 2\nkeep = 2\nkeep_hourly = 0\nkeep_daily = 0\nkeep_weekly = 0\nkeep_monthly = 0\n{s3_settings}"
+        "[backup]\nrecipients = ['{recipient}']\ninterval_s = 2\nkeep = 2\nkeep_hourly = 0\nkeep_daily = 0\nkeep_weekly = 0\nkeep_monthly = 0\n{s3_settings}"
     );
     fs::write(cluster.dir().join("ironclad.toml"), settings)?;
     cluster.up()?;
@@ -427,7 +509,8 @@ fn schedule_uploads() -> anyhow::Result<()> {
 
     // Plain HTTP needs no CA certificates.
     let mut restore = Command::new(binary_path("ironclad")?);
-    restore.args(["restore", url, "--data-dir"]).arg(replacement.dir());
+    restore.args(["restore", url, "--allow-older", "--identity", &identity]);
+    restore.arg("--data-dir").arg(replacement.dir());
     let output = restore.env("SSL_CERT_FILE", "/dev/null").env_remove("SSL_CERT_DIR").output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 

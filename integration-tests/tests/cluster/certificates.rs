@@ -320,7 +320,7 @@ fn restore_reverts_the_ca() -> anyhow::Result<()> {
 
     second.ironclad(&["down"])?;
     on_first("down")?;
-    expect_output(on_first, &format!("restore {backup}"), "the backup has another CA")?;
+    on_first(&format!("restore {backup} --allow-older --keep-credentials"))?;
     on_first("up --detach")?;
 
     // An unknown CA alone does not make a cluster this worker's own.

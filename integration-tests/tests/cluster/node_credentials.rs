@@ -28,7 +28,7 @@ use wire::apiserver::image_sources_client::ImageSourcesClient;
 use crate::chaos::disk_full;
 
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
-const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
+pub(super) const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 const SECRET: &str = "hunter2";
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,14 +57,17 @@ pub(crate) fn trials() -> Vec<Trial> {
 }
 
 /// A control plane without nodes.
-struct Fixture {
-    cluster: Cluster,
-    admin: Client,
+pub(super) struct Fixture {
+    pub(super) cluster: Cluster,
+    pub(super) admin: Client,
 }
 
 impl Fixture {
-    fn start() -> anyhow::Result<Self> {
-        let cluster = Cluster::new()?;
+    pub(super) fn start() -> anyhow::Result<Self> {
+        Self::start_with(Cluster::new()?)
+    }
+
+    pub(super) fn start_with(cluster: Cluster) -> anyhow::Result<Self> {
         cluster.up()?;
         Ok(Self { admin: cluster.client()?, cluster })
     }
@@ -80,17 +83,18 @@ impl Fixture {
         daemon::net::channel::connect(&format!("https://{}", self.cluster.address()), Some(&tls))
     }
 
-    fn client(&self, identity: &CertKeyPair) -> anyhow::Result<Client> {
+    pub(super) fn client(&self, identity: &CertKeyPair) -> anyhow::Result<Client> {
         Ok(Client::new(self.channel(Some(identity))?, "test"))
     }
 
-    fn join_token_client(&self) -> anyhow::Result<Client> {
+    pub(super) fn join_token_client(&self) -> anyhow::Result<Client> {
         let command = self.cluster.run_cli(&["token", "create"])?;
         let token = command.split(' ').skip_while(|word| *word != "--token").nth(1);
-        let channel = daemon::net::channel::with_bearer_token(
-            self.channel(None)?,
-            token.context("no token")?,
-        )?;
+        self.token_client(token.context("no token")?)
+    }
+
+    pub(super) fn token_client(&self, token: &str) -> anyhow::Result<Client> {
+        let channel = daemon::net::channel::with_bearer_token(self.channel(None)?, token)?;
         Ok(Client::new(channel, "test"))
     }
 
@@ -145,11 +149,14 @@ impl Fixture {
     }
 }
 
-fn node_subject(name: &str) -> Subject {
+pub(super) fn node_subject(name: &str) -> Subject {
     Subject::client(&format!("system:node:{name}"), Some("system:nodes"))
 }
 
-async fn create<T: Resource>(client: &Client, object: Value) -> Result<(), client::Error> {
+pub(super) async fn create<T: Resource>(
+    client: &Client,
+    object: Value,
+) -> Result<(), client::Error> {
     let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default();
     client.create_raw(&Kind::of::<T>(), namespace, object.to_string().into()).await.map(drop)
 }
@@ -163,7 +170,7 @@ fn is_denied<T>(result: tonic::Result<T>) -> bool {
 }
 
 /// Submits a CSR and waits for the decision. Returns `None` if it is denied.
-async fn request_certificate(
+pub(super) async fn request_certificate(
     client: &Client,
     signer: &str,
     subject: &Subject,
@@ -189,7 +196,10 @@ async fn request_certificate(
     Ok(certificate.map(|cert| CertKeyPair { cert, key }))
 }
 
-async fn component_certificate(node: &Client, user: &str) -> anyhow::Result<CertKeyPair> {
+pub(super) async fn component_certificate(
+    node: &Client,
+    user: &str,
+) -> anyhow::Result<CertKeyPair> {
     let subject = Subject::client(user, None);
     request_certificate(node, CLIENT_SIGNER, &subject, None).await?.context("the CSR was denied")
 }
@@ -249,11 +259,12 @@ async fn join_token_cannot_take_over_a_ready_node(fixture: Fixture) -> anyhow::R
     ensure!(!is_issued("victim", Some(&without_key)).await?, "issued without the key");
     ensure!(!is_issued("VICTIM", None).await?, "issued for an invalid name");
     ensure!(is_issued("victim", Some(&expired)).await?, "denied despite the expired certificate");
+    ensure!(is_forbidden(victim.get::<Node>("", "victim").await), "the earlier certificate works");
     ensure!(is_issued("new", None).await?, "denied for an unused name");
 
     // Once the node is not Ready, the token alone is enough.
     let not_ready = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
-    victim.patch_status::<Node>("", "victim", Patch::Merge(not_ready)).await?;
+    fixture.admin.patch_status::<Node>("", "victim", Patch::Merge(not_ready)).await?;
     ensure!(is_issued("victim", None).await?, "denied although the node is NotReady");
     Ok(())
 }

@@ -115,18 +115,18 @@ fn only_host_is_lost() -> anyhow::Result<()> {
     expect_error(worker.ironclad(&["backup", "create"]), "this host is a worker")?;
     server.write_objects("after")?;
 
-    // A new host with the same address: the worker follows by itself.
+    // A new host with the same address, which is told to trust the worker: that follows by itself.
     server.destroy()?;
     drop(server);
     let replacement = Host::new(1)?;
-    replacement.ironclad(&["restore", &backup])?;
+    replacement.ironclad(&["restore", &backup, "--keep-credentials"])?;
     replacement.ironclad(&["up", "--detach"])?;
     ensure!(replacement.count_objects("before")? == 20 && replacement.count_objects("after")? == 0);
     replacement.expect_rollout_reaches(&worker, "same address")?;
 
     // The same backup again, on a host with another address: the worker needs a join command.
     replacement.destroy()?;
-    spare.ironclad(&["restore", &backup])?;
+    ensure!(spare.ironclad(&["restore", &backup])?.contains("must join again"));
     spare.ironclad(&["up", "--detach"])?;
     worker.join_as_worker(&spare)?;
     ensure!(spare.count_objects("before")? == 20);
@@ -223,7 +223,8 @@ fn two_of_three_are_lost() -> anyhow::Result<()> {
     })?;
     let scratch = tempfile::tempdir()?;
     let backup = scratch.path().join("backup").display().to_string();
-    survivor.ironclad(&["backup", "create", "--output", &backup])?;
+    expect_error(survivor.ironclad(&["backup", "create"]), "cannot reach a quorum")?;
+    survivor.ironclad(&["backup", "create", "--offline", "--output", &backup])?;
     survivor.ironclad(&["backup", "verify", &backup])?;
 
     survivor.ironclad(&["down"])?;

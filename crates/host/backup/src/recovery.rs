@@ -12,6 +12,7 @@ mod notifications;
 pub mod rejoin;
 pub mod reset;
 pub mod restore;
+pub mod revocations;
 mod stored_object;
 mod survivors;
 mod transaction;
@@ -43,6 +44,8 @@ pub struct Recovered {
     pub encryption_config: Option<PathBuf>,
     /// The names of the grants of `ironclad access` that a restore has revoked.
     pub revoked_grants: Vec<String>,
+    /// What a restore has done about other credentials, unless it was told to keep them.
+    pub revocations: Option<revocations::Revocations>,
     /// Whether the cluster has notifications, and now sends them as a copy.
     pub notifies_as_copy: bool,
 }

@@ -28,7 +28,7 @@ pub const BINDING: &str = "ironclad:cluster-admins";
 
 /// The prefix of the group in that binding. A random suffix follows, so that no user can obtain a
 /// certificate for a future group.
-const GROUP_PREFIX: &str = "ironclad:cluster-admins:";
+pub const GROUP_PREFIX: &str = "ironclad:cluster-admins:";
 
 /// The FlowSchema that exempts that group from API Priority and Fairness.
 const FLOW_SCHEMA: &str = "ironclad-cluster-admins";
@@ -203,9 +203,15 @@ fn new_admin_group() -> rbac::Subject {
     rbac::Subject {
         api_group: Some(RBAC_GROUP.to_owned()),
         kind: "Group".to_owned(),
-        name: format!("{GROUP_PREFIX}{:016x}", rand::random::<u64>()),
+        name: new_group_name(),
         namespace: None,
     }
+}
+
+/// Returns a group for [`BINDING`] that no certificate is in.
+#[must_use]
+pub fn new_group_name() -> String {
+    format!("{GROUP_PREFIX}{:016x}", rand::random::<u64>())
 }
 
 fn is_admin_group(subject: &rbac::Subject) -> bool {
@@ -223,7 +229,7 @@ fn write_kubeconfigs(
     let existing_groups = existing.as_ref().map(groups).unwrap_or_default();
     let group = bound_group.or(existing_groups.first().map(String::as_str));
 
-    let group = group.map_or_else(|| new_admin_group().name, str::to_owned);
+    let group = group.map_or_else(new_group_name, str::to_owned);
     let admin = keep_or_issue(existing, pki, ADMIN_USER, &group)?;
     kubeconfig::write(&data_dir.kubeconfig(), server, pki.ca(), &admin)?;
 

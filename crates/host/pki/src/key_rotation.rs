@@ -29,10 +29,14 @@ use crate::credentials::trust::report_bundle;
 pub(crate) const NAMESPACE: &str = "kube-system";
 
 /// The name of the ConfigMap. It exists only during a rotation.
-pub(crate) const RECORD: &str = "ironclad-key-rotation";
+pub const RECORD: &str = "ironclad-key-rotation";
 
 /// The file in the PKI with the serial number of the last step that this host applied.
 pub const SERIAL_FILE: &str = "rotation-serial";
+
+/// The files in the PKI that a rotation replaces.
+pub const ROTATED_FILES: [&str; 5] =
+    ["ca.crt", "ca.key", CROSS_SIGNED_CA_FILE, "sa.key", SERIAL_FILE];
 
 /// The key of the ConfigMap with the sealed copies of the [`Rotation`], one per line.
 const SEALED_KEY: &str = "sealed";

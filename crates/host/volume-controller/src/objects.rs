@@ -212,7 +212,7 @@ fn rename_images(value: &mut Value, old_prefix: &str, new_prefix: &str) {
 pub struct Outcome {
     /// A line for each object that exists now.
     pub notes: Vec<String>,
-    /// A line for each RoleBinding that is left out on purpose.
+    /// A line for each RoleBinding that is left out on purpose, and that the user need not decide on.
     pub omissions: Vec<String>,
     /// A line for each other object that does not exist, or that lacks its data.
     pub failures: Vec<String>,
@@ -234,6 +234,15 @@ pub enum Destination {
     Rehearsal,
 }
 
+/// Where the objects of a restore come from, and what the user has accepted.
+#[derive(Debug, Clone, Copy)]
+pub struct Origin<'a> {
+    /// The namespace that was backed up.
+    pub saved: &'a ObjectMeta,
+    /// Whether RoleBindings that could give a revoked right back may stay missing.
+    pub skip_bindings: bool,
+}
+
 /// Creates those `objects` that are missing, with the rights of `author`. It changes nothing that
 /// exists, so it can be repeated.
 ///
@@ -243,6 +252,7 @@ pub enum Destination {
 pub async fn create_missing(
     cluster: &Cluster,
     author: &Cluster,
+    origin: Origin<'_>,
     objects: &[Value],
     outcome: &mut Outcome,
 ) -> anyhow::Result<()> {
@@ -253,8 +263,13 @@ pub async fn create_missing(
         let kind = text(&object["kind"]);
         let label = format!("{}/{}", kind.to_lowercase(), text(&object["metadata"]["name"]));
 
-        if let Some(reason) = reason_to_leave_out(cluster, object, &namespaces).await? {
-            outcome.omissions.push(format!("{label} is left out, because it {reason}"));
+        if let Some(omission) = reason_to_leave_out(cluster, object, origin, &namespaces).await? {
+            let line = format!("{label} is left out, because it {}", omission.reason);
+            if omission.is_grant || origin.skip_bindings {
+                outcome.omissions.push(line);
+            } else {
+                outcome.failures.push(format!("{line}, or else pass --skip-bindings"));
+            }
             continue;
         }
 
@@ -312,26 +327,41 @@ pub async fn check_confinement(
     Ok(())
 }
 
+/// Why a RoleBinding stays missing.
+struct Omission {
+    /// The predicate of a sentence.
+    reason: String,
+    /// No restore brings a grant back.
+    is_grant: bool,
+}
+
 /// Returns why `object` must stay missing, if it is a RoleBinding that does not exist.
 async fn reason_to_leave_out(
     cluster: &Cluster,
     object: &Value,
+    origin: Origin<'_>,
     namespaces: &[Namespace],
-) -> anyhow::Result<Option<String>> {
+) -> anyhow::Result<Option<Omission>> {
     if object["kind"] != "RoleBinding" || object["apiVersion"] != "rbac.authorization.k8s.io/v1" {
         return Ok(None);
     }
 
     let binding: RoleBinding = serde_json::from_value(object.clone())?;
-    let Some(risk) = RevivalRisk::of(&binding, namespaces) else { return Ok(None) };
-
     let key = Key::from_meta(&binding.metadata);
     if cluster.find::<RoleBinding>(&key.namespace, &key.name).await?.is_some() {
         return Ok(None);
     }
-    if risk == RevivalRisk::IsGrant {
-        return Ok(Some(risk.to_string()));
-    }
+
+    let risk = match RevivalRisk::of(&binding, namespaces) {
+        Some(risk @ RevivalRisk::IsGrant) => {
+            return Ok(Some(Omission { reason: risk.to_string(), is_grant: true }));
+        }
+        Some(risk) => risk.to_string(),
+        None if was_revoked(cluster, &binding, origin.saved, namespaces).await? => {
+            "names a user or a group that has lost it since the backup".to_owned()
+        }
+        None => return Ok(None),
+    };
 
     let subjects = Vec::from_iter(binding.subjects.iter().flatten().map(|subject| {
         let name = match &subject.namespace {
@@ -340,12 +370,39 @@ async fn reason_to_leave_out(
         };
         format!("{} {name:?}", subject.kind)
     }));
-    Ok(Some(format!(
+    let reason = format!(
         "{risk}. If you accept that, bind the {} {:?} to {} yourself",
         binding.role_ref.kind,
         binding.role_ref.name,
         subjects.join(", ")
-    )))
+    );
+    Ok(Some(Omission { reason, is_grant: false }))
+}
+
+/// Returns whether the namespace that was `saved` still exists, and no longer gives a user or a group
+/// what `binding` did.
+async fn was_revoked(
+    cluster: &Cluster,
+    binding: &RoleBinding,
+    saved: &ObjectMeta,
+    namespaces: &[Namespace],
+) -> anyhow::Result<bool> {
+    if !namespaces.iter().any(|namespace| namespace.metadata.uid == saved.uid) {
+        return Ok(false);
+    }
+
+    let namespace = saved.name.as_deref().unwrap_or_default();
+    let name = binding.metadata.name.as_deref().unwrap_or_default();
+    let current = cluster.find::<RoleBinding>(namespace, name).await?;
+    let current = current.filter(|current| current.role_ref == binding.role_ref);
+    let remaining = current.and_then(|current| current.subjects).unwrap_or_default();
+
+    let mut subjects = binding.subjects.iter().flatten();
+    Ok(subjects.any(|subject| {
+        subject.kind != "ServiceAccount"
+            && !subject.name.starts_with("system:serviceaccount")
+            && !remaining.contains(subject)
+    }))
 }
 
 /// Returns whether a restored object is a claim that still names its old volume, and so gets no empty one.
@@ -380,15 +437,15 @@ fn can_bind(volume: &PersistentVolume, namespace: &str, claim_name: &str) -> boo
         })
 }
 
-/// Like [`create_missing`], for the workloads of the namespace that was `saved`. Pod Security rejects only
-/// pods, so a deployer may have left a privileged template among them. `others` has its other objects.
+/// Like [`create_missing`], for workloads. Pod Security rejects only pods,
+/// so a deployer may have left a privileged template among them. `others` has its other objects.
 ///
 /// # Errors
 /// If the namespace or the bindings cannot be read.
 pub async fn create_workloads(
     cluster: &Cluster,
     author: &Cluster,
-    saved: &ObjectMeta,
+    origin: Origin<'_>,
     destination: Destination,
     others: &[Value],
     workloads: &[Value],
@@ -397,6 +454,7 @@ pub async fn create_workloads(
     let Some(first) = workloads.first() else { return Ok(()) };
     let name = text(&first["metadata"]["namespace"]);
     let live: Namespace = cluster.client.get("", name).await?;
+    let saved = origin.saved;
 
     if destination == Destination::Named
         && let Some(reason) =
@@ -413,7 +471,7 @@ pub async fn create_workloads(
         ));
         return Ok(());
     }
-    create_missing(cluster, author, workloads, outcome).await
+    create_missing(cluster, author, origin, workloads, outcome).await
 }
 
 /// Returns whether a deployer's privileged template would run in `live`, although it did not in `saved`.
@@ -593,7 +651,11 @@ pub(crate) fn prepare_object(mut object: Value) -> Option<Value> {
         }),
         _ => false,
     };
+
+    // A missing one was revoked, or has expired.
+    let is_join_token = object["type"] == "bootstrap.kubernetes.io/token";
     if is_generated
+        || is_join_token
         || has_finished
         || (kind != "Namespace" && metadata["deletionTimestamp"].is_string())
     {
@@ -695,6 +757,10 @@ mod tests {
             (json!({"kind": "ReplicaSet", "metadata": owned("Deployment")}), false),
             (json!({"kind": "VolumeMove", "metadata": {"name": "a"}}), false),
             (json!({"kind": "Secret", "metadata": owned("Cluster")}), true),
+            (
+                json!({"kind": "Secret", "metadata": {}, "type": "bootstrap.kubernetes.io/token"}),
+                false,
+            ),
             (json!({"kind": "PersistentVolumeClaim", "metadata": owned("StatefulSet")}), true),
             (json!({"kind": "PersistentVolumeClaim", "metadata": owned("Pod")}), false),
             (

@@ -155,6 +155,8 @@ pub struct RestoreOptions {
     pub skip_companions: bool,
     /// Restore only claims.
     pub skip_objects: bool,
+    /// Accept that the RoleBindings which could give a revoked right back stay missing.
+    pub skip_bindings: bool,
     /// The name of a RecoveryPoint, or IDs from status.copies. The default is the newest backup.
     #[schemars(length(max = 256), inner(length(min = 1, max = 512)))]
     pub from: Vec<String>,

@@ -80,7 +80,7 @@ enum Command {
     Backup(cmd::backup::BackupCommand),
     /// Restore the cluster from a backup; the same as 'backup restore'
     #[command(hide = true)]
-    Restore(cmd::backup::RestoreArgs),
+    Restore(cmd::backup::restore::RestoreArgs),
     /// List, renew, rotate or revoke certificates and keys
     #[command(subcommand)]
     Certificate(cmd::certificate::CertificateCommand),
@@ -187,7 +187,7 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::SecretsEncrypt(command) => exit_success(cmd::secrets_encrypt::main(&command)),
         Command::Cluster(command) => exit_success(cmd::cluster::main(&command)),
         Command::Backup(command) => exit_success(cmd::backup::main(command)),
-        Command::Restore(args) => exit_success(cmd::backup::restore(&args)),
+        Command::Restore(args) => exit_success(cmd::backup::restore::main(&args)),
         Command::Token(command) => exit_success(cmd::token::main(&command)),
         Command::Certificate(command) => exit_success(cmd::certificate::main(&command)),
         Command::Down(args) => exit_success(cmd::down::main(&args)),

@@ -60,6 +60,7 @@ pub fn run(data_dir: &DataDir, options: ResetOptions) -> anyhow::Result<Recovere
         former_members: others.addresses(),
         encryption_config: None,
         revoked_grants: Vec::new(),
+        revocations: None,
         notifies_as_copy: false,
     })
 }

@@ -15,6 +15,7 @@ use host::layout::Layout;
 use pki::control_plane_keys::RESTORE_FILE;
 use pki::key_rotation::SERIAL_FILE;
 
+use super::revocations::{self, Revocations};
 use super::survivors::OtherMembers;
 use super::transaction::Transaction;
 use super::volumes::{self, RecoveryOptions};
@@ -30,12 +31,18 @@ const RESTORED_FILES_DIR: &str = "restored";
 type Files = BTreeMap<String, Vec<u8>>;
 
 /// The flags of `ironclad backup restore`.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Default)]
 pub struct RestoreOptions {
     /// Continue although other control-plane hosts are running.
     pub force: bool,
     /// Become the writer of the backup target.
     pub take_over: bool,
+    /// Let every credential work that did at the time of the backup, except for the grants.
+    pub keep_credentials: bool,
+    /// Accept that the bindings which users have lost since the backup stay as they are now.
+    pub skip_bindings: bool,
+    /// A later backup, which was taken after a rotation. The cluster gets its keys.
+    pub rotated: Option<Backup>,
     /// Which data the local volumes get.
     pub volumes: RecoveryOptions,
 }
@@ -49,34 +56,11 @@ pub fn check_host(data_dir: &DataDir) -> anyhow::Result<()> {
     check_stopped(data_dir)
 }
 
-/// Returns a warning for each key that this host has rotated since `backup` was taken.
-#[must_use]
-pub fn rotation_warnings(data_dir: &DataDir, backup: &Backup) -> Vec<&'static str> {
-    let warnings = [
-        (
-            "ca.key",
-            "the backup has another CA than this host had, so a retired CA may be trusted again. \
-             Export kubeconfigs again, and run the command from 'ironclad token create' on each \
-             worker, which keeps its pods. Then repeat 'ironclad certificate rotate-ca'.",
-        ),
-        (
-            "sa.key",
-            "the backup has another service account key than this host had. Restart the pods that \
-             call the API, and repeat 'ironclad certificate rotate-service-account-key'.",
-        ),
-    ];
-
-    let differs = |file: &str| {
-        let local = std::fs::read(data_dir.pki().join(file)).ok();
-        local.is_some_and(|key| backup.files.get(&format!("{PKI_DIR}/{file}")) != Some(&key))
-    };
-    warnings.into_iter().filter(|(file, _)| differs(file)).map(|(_, warning)| warning).collect()
-}
-
 /// Restores a verified backup. The host becomes the only control-plane member.
 ///
 /// # Errors
-/// If the host is running or belongs to another cluster, or without `force` if other members run.
+/// If the host is running or belongs to another cluster, without `force` if other members run, and
+/// without `skip_bindings` if a user would get a right back.
 pub fn run(
     data_dir: &DataDir,
     mut backup: Backup,
@@ -105,6 +89,10 @@ pub fn run(
     options.volumes.replaced_node = (!is_configured).then(|| backup.manifest.node.clone());
     daemon::block_on(volumes::hold(&mut backup, &options.volumes))?;
     let revoked_grants = grants::revoke_all(&mut backup.state)?;
+    let revocations = match options.keep_credentials {
+        true => None,
+        false => Some(keep_revocations(data_dir, &host.store_dir, &mut backup, &options)?),
+    };
     daemon::block_on(notifications::withdraw_all(&mut backup))?;
     let notifies_as_copy = if is_configured || options.take_over {
         false
@@ -168,8 +156,32 @@ pub fn run(
         former_members: others.addresses(),
         encryption_config,
         revoked_grants,
+        revocations,
         notifies_as_copy,
     })
+}
+
+/// Changes `backup`, so that it undoes no revocation.
+fn keep_revocations(
+    data_dir: &DataDir,
+    store_dir: &Path,
+    backup: &mut Backup,
+    options: &RestoreOptions,
+) -> anyhow::Result<Revocations> {
+    let current = revocations::read_current(data_dir, store_dir, backup);
+    let has_later_keys = revocations::keep_rotated_keys(backup, data_dir, options.rotated.as_ref());
+    let outcome = daemon::block_on(revocations::apply(backup, current.as_ref(), has_later_keys))?;
+
+    if let Revocations::CarriedOver { lost_bindings } = &outcome {
+        ensure!(
+            lost_bindings.is_empty() || options.skip_bindings,
+            "users or groups have lost these bindings since the backup:\n  {}\nPass --skip-bindings \
+             to leave them as they are now, or --keep-credentials to undo every revocation since \
+             the backup. Nothing was changed",
+            lost_bindings.join("\n  ")
+        );
+    }
+    Ok(outcome)
 }
 
 /// Rejects a directory with another cluster, whose containers and addresses would remain.

@@ -34,7 +34,7 @@ use crate::claims::actual_bytes;
 use crate::cluster::{CHUNK_BYTES, Cluster, node_error, report_progress, transfer_start};
 use crate::config::Config;
 use crate::hold;
-use crate::objects::{self, BINDING_ANNOTATIONS, Destination, Outcome};
+use crate::objects::{self, BINDING_ANNOTATIONS, Destination, Origin, Outcome};
 use crate::passwords::{self, Password};
 use crate::repository::Repository;
 use crate::repository::rest_server::{self, Access};
@@ -625,7 +625,11 @@ impl Execution<'_> {
 
         let (others, workloads) =
             objects.split_at(objects.partition_point(|object| !objects::is_workload(object)));
-        objects::create_missing(cluster, author, others, outcome).await?;
+        let origin = Origin {
+            saved: &point.namespace,
+            skip_bindings: restore.spec.options.skip_bindings || restore.spec.rehearsal,
+        };
+        objects::create_missing(cluster, author, origin, others, outcome).await?;
         if let Err(error) =
             config.images.restore(cluster, target, &password, &point.namespace, &namespace).await
         {
@@ -634,16 +638,8 @@ impl Execution<'_> {
 
         let destination =
             if restore.spec.rehearsal { Destination::Rehearsal } else { Destination::Named };
-        objects::create_workloads(
-            cluster,
-            author,
-            &point.namespace,
-            destination,
-            others,
-            workloads,
-            outcome,
-        )
-        .await
+        objects::create_workloads(cluster, author, origin, destination, others, workloads, outcome)
+            .await
     }
 
     async fn clean_up(&self) -> anyhow::Result<()> {

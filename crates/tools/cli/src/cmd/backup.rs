@@ -1,22 +1,20 @@
 //! `ironclad backup`: creates, lists, verifies and restores backups.
 
 mod namespace;
+pub(crate) mod restore;
 pub(crate) mod volumes;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use backup::archive::{self, Backup, Manifest};
 use backup::encryption::{Decryption, Encryption};
 use backup::name::{StoredBackup, Trigger};
-use backup::recovery::Recovered;
-use backup::recovery::restore::{self, RestoreOptions};
-use backup::recovery::volumes::RecoveryOptions;
 use backup::target::Target;
 use backup::{self, CreateOptions, s3, schedule};
 use commands::cmd::backup as remote;
-use commands::cmd::restore::{RestoreFlags, age};
+use commands::cmd::restore::age;
 use commands::context::ClusterFlags;
 use commands::printers::Table;
 use daemon::{block_on, outln};
@@ -34,17 +32,14 @@ pub(crate) enum BackupCommand {
     /// Check that a backup is intact, and read the backups of all volumes
     Verify(VerifyArgs),
     /// Restore the cluster on this or a new host, or with -n what a namespace has lost
-    Restore(Box<RestoreArgs>),
+    Restore(Box<restore::RestoreArgs>),
     /// Restore a namespace into an isolated scratch one, start it, and delete it
     Rehearse(remote::RehearseArgs),
 }
 
 /// Arguments of `backup create`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "A backup works while the cluster runs, is stopped, or has no quorum. Volumes need a running cluster.\n\
-    It contains the cluster's CA key and all Secrets."
-)]
+#[command(after_help = "A backup contains the cluster's CA key and all Secrets.")]
 pub(crate) struct CreateArgs {
     #[command(flatten)]
     shared: remote::CreateArgs,
@@ -57,6 +52,9 @@ pub(crate) struct CreateArgs {
     /// Encrypt to this age public key (repeatable)
     #[arg(long, value_name = "KEY", conflicts_with = "passphrase_file")]
     recipient: Vec<String>,
+    /// Save only what this host's files have, as while the cluster is stopped or has no quorum
+    #[arg(long)]
+    offline: bool,
     /// Take the scheduled backup, if it is due. The host agent runs this.
     #[arg(long, hide = true, conflicts_with_all = ["output", "passphrase_file", "recipient"])]
     scheduled: bool,
@@ -87,25 +85,6 @@ pub(crate) struct VerifyArgs {
     data_dir: Option<PathBuf>,
     #[command(flatten)]
     keys: KeyFlags,
-}
-
-/// Arguments of `backup restore`.
-#[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Without -n, stop Ironclad on all control-plane hosts first. The old data is kept \
-    aside.\nEach volume then gets its newest surviving data, or with --at its backup from that time."
-)]
-pub(crate) struct RestoreArgs {
-    /// A file, a name from 'ironclad backup list', or an s3:// URL
-    #[arg(value_name = "FILE", required_unless_present_any = ["namespace", "at"])]
-    source: Option<String>,
-    #[command(flatten)]
-    keys: KeyFlags,
-    #[command(flatten)]
-    shared: remote::NamespaceArgs,
-    /// Go on backing up to the same target, because the original cluster is gone for good
-    #[arg(long, conflicts_with = "namespace")]
-    take_over: bool,
 }
 
 /// Returns the directory of a backup file, if that also has backups of volumes or images.
@@ -171,7 +150,7 @@ pub(crate) fn main(command: BackupCommand) -> anyhow::Result<()> {
     match command {
         BackupCommand::Create(args) => create(args),
         BackupCommand::List(target) => list(&target),
-        BackupCommand::Restore(args) => restore(&args),
+        BackupCommand::Restore(args) => restore::main(&args),
         BackupCommand::Rehearse(args) => block_on(remote::rehearse(&args)),
         BackupCommand::Verify(args) => {
             let data_dir = DataDir::new(args.data_dir.as_deref());
@@ -179,13 +158,14 @@ pub(crate) fn main(command: BackupCommand) -> anyhow::Result<()> {
             outln!("{} is intact.", args.source);
             print_manifest(&backup.manifest);
 
-            let Ok(settings) = Settings::load(&data_dir) else {
-                outln!("The volumes were not checked, because the host's settings cannot be read.");
-                return Ok(());
+            // A user who may not read the host's settings can check a file and what is beside it.
+            let target = match (Settings::load(&data_dir), volumes_beside(&args.source)) {
+                (Ok(settings), _) => target_of(&args.source, &settings.backup)?,
+                (Err(_), Some(dir)) => Target::in_directory(&dir)?,
+                (Err(_), None) if !backup.has_volumes() => return Ok(()),
+                (Err(error), None) => return Err(error.context("cannot check the volumes")),
             };
-            block_on(async {
-                volumes::verify(&backup, &target_of(&args.source, &settings.backup)?).await
-            })
+            block_on(volumes::verify(&backup, &target))
         }
     }
 }
@@ -214,8 +194,8 @@ fn create(args: CreateArgs) -> anyhow::Result<()> {
     }
 
     // The state comes last, so that it has the points and their password. It is saved even if they fail.
-    let has_volumes = args.output.is_none() && !args.state_only;
-    let points = if has_volumes { block_on(volumes::create(&data_dir)) } else { Ok(None) };
+    let wants_volumes = args.output.is_none() && !args.state_only && !args.offline;
+    let points = if wants_volumes { block_on(volumes::create(&data_dir)) } else { Ok(None) };
 
     let encryption = match args.passphrase_file {
         Some(file) => Encryption::PassphraseFile(file),
@@ -230,26 +210,39 @@ fn create(args: CreateArgs) -> anyhow::Result<()> {
     if !options.encryption.is_enabled() {
         outln!("The file is not encrypted, and contains the cluster's CA key and all Secrets.");
     }
-    if !created.is_up_to_date {
-        eprintln!(
-            "warning: this host cannot reach a quorum, so other control-plane hosts may have \
-             later writes."
-        );
-    }
 
     if options.output.is_some() {
         outln!("The contents of volumes are not included.");
-        return Ok(());
+    } else {
+        if !settings.backup.s3.url.is_empty() {
+            outln!("Uploading to {}", settings.backup.s3.url);
+        }
+        let location = backup::publish::publish(&created.path, &settings.backup, &data_dir)?;
+        if s3::is_url(&location) {
+            outln!("Uploaded {location}");
+        }
     }
 
-    if !settings.backup.s3.url.is_empty() {
-        outln!("Uploading to {}", settings.backup.s3.url);
+    match points? {
+        Some(points) => remote::report(&points)?,
+        None => ensure!(
+            !wants_volumes || !created.has_volumes,
+            "no volume or pushed image was backed up, because the API server does not respond. \
+             Start the cluster, or pass --offline to do without them"
+        ),
     }
-    let location = backup::publish::publish(&created.path, &settings.backup, &data_dir)?;
-    if s3::is_url(&location) {
-        outln!("Uploaded {location}");
+    ensure!(
+        created.is_up_to_date || args.offline,
+        "the backup may lack writes that other control-plane hosts have, because this host cannot \
+         reach a quorum. Pass --offline to accept that"
+    );
+    if let Some(key) = &created.missing_key {
+        bail!(
+            "the backup lacks the key {key}, so the values that need it cannot be read. See \
+             'ironclad secrets-encrypt status'"
+        );
     }
-    points?.iter().try_for_each(remote::report)
+    Ok(())
 }
 
 fn list(target: &ClusterFlags) -> anyhow::Result<()> {
@@ -287,19 +280,6 @@ fn print_archives(backups: &[StoredBackup]) {
     let heading = ["AGE", "NODE", "TRIGGER", "SIZE", "LOCATION"].map(str::to_owned).to_vec();
     let rows: Vec<Vec<String>> = std::iter::once(heading).chain(backups.iter().map(row)).collect();
     daemon::print_stdout(&Table::default().format_rows(&rows));
-}
-
-/// Returns the location of the last backup of the cluster's state that is not after `time`.
-fn archive_at(backups: &[StoredBackup], time: jiff::Timestamp) -> anyhow::Result<&str> {
-    let last = backups.iter().rfind(|backup| backup.name.created_at <= time);
-    let last = last.with_context(|| {
-        format!("no backup is from before {time:.0}. See 'ironclad backup list'")
-    })?;
-    ensure!(
-        backups.iter().all(|backup| backup.name.cluster == last.name.cluster),
-        "the backups are of several clusters. Name one from 'ironclad backup list'"
-    );
-    Ok(&last.location)
 }
 
 fn row(backup: &StoredBackup) -> Vec<String> {
@@ -346,160 +326,4 @@ fn print_manifest(manifest: &Manifest) {
     outln!("  node      {}{}", manifest.node, address.unwrap_or_default());
     outln!("  release   {}", manifest.release);
     outln!("  contents  {} keys at revision {}", manifest.keys, manifest.revision);
-}
-
-/// Runs `backup restore`.
-pub(crate) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
-    let remote::NamespaceArgs { target, flags, .. } = &args.shared;
-    if target.namespace.is_some() && args.source.is_none() {
-        return block_on(remote::restore_namespace(&args.shared));
-    }
-
-    let selection = target.selection();
-    ensure!(
-        selection.kubeconfig.is_none() && selection.context.is_none(),
-        "a backup file is restored on a control-plane host. Leave out --kubeconfig and --context"
-    );
-    let data_dir = DataDir::new(selection.data_dir.as_deref());
-
-    if let (Some(_), Some(source)) = (&target.namespace, &args.source) {
-        let config = recovery_settings(&data_dir)?.backup;
-        let archive = read(source, &args.keys, &data_dir)?;
-        return block_on(async {
-            namespace::restore(
-                &data_dir,
-                &target_of(source, &config)?,
-                &archive,
-                args.shared.spec()?,
-            )
-            .await
-        });
-    }
-
-    ensure!(
-        *flags
-            == RestoreFlags {
-                at: flags.at,
-                decline_newer: flags.decline_newer,
-                ..RestoreFlags::default()
-            },
-        "only --at and --decline-newer choose the data of a whole cluster. The other flags need --namespace"
-    );
-    restore::check_host(&data_dir)?;
-
-    let mut known = Vec::new();
-    let listed = recovery_settings(&data_dir)
-        .and_then(|settings| find_archives(&settings.backup, &mut known));
-    let source = match (args.source.as_deref(), listed) {
-        (Some(source), Ok(())) => source,
-        (Some(source), Err(error)) => {
-            outln!("Warning: cannot look for newer backups: {error:#}");
-            source
-        }
-        (None, listed) => listed.and_then(|()| archive_at(&known, flags.at.unwrap_or_default()))?,
-    };
-    let source = source.to_owned();
-    restore_cluster(args, &data_dir, &source, known)
-}
-
-/// Replaces the state of the cluster. `known` are all backups of it.
-fn restore_cluster(
-    args: &RestoreArgs,
-    data_dir: &DataDir,
-    source: &str,
-    mut known: Vec<StoredBackup>,
-) -> anyhow::Result<()> {
-    let backup = read(source, &args.keys, data_dir)?;
-    let manifest = backup.manifest.clone();
-    let is_new_host = !data_dir.has_cluster();
-    outln!("Restoring {source}");
-    print_manifest(&manifest);
-
-    known.retain(|other| {
-        manifest.cluster_id.starts_with(&other.name.cluster)
-            && other.name.created_at > manifest.created_at
-    });
-    if !known.is_empty() {
-        outln!("Warning: you have passed over these newer backups:");
-        print_archives(&known);
-    }
-
-    let warnings = restore::rotation_warnings(data_dir, &backup);
-    let volumes = RecoveryOptions {
-        directory: volumes_beside(source),
-        time: args.shared.flags.at,
-        decline_newer: args.shared.flags.decline_newer,
-        replaced_node: None,
-    };
-    let options = RestoreOptions { force: args.shared.force, take_over: args.take_over, volumes };
-    let recovered = restore::run(data_dir, backup, options)?;
-
-    outln!("Restored {} keys.", recovered.keys);
-    outln!(
-        "Once the cluster runs, it looks for all copies of each volume. Where the choice is in doubt, \
-         the pods wait for you. Follow that with 'ironclad volume list'."
-    );
-    if !is_new_host {
-        outln!("This host keeps its own settings and manifests directory.");
-    } else if let Some(dir) = volumes_beside(source) {
-        outln!(
-            "Keep {} until then. To get pushed images back, and to go on using the backups there, make it backup.dir.",
-            dir.display()
-        );
-    }
-    if let Some(path) = &recovered.encryption_config {
-        outln!(
-            "The backup's EncryptionConfiguration is in {}. If you have removed keys since, add them \
-             to your own file again.",
-            path.display()
-        );
-    }
-    if is_new_host && !args.take_over {
-        outln!(
-            "Warning: this is a copy, which does NOT back up to the target of the original cluster. If \
-             that is gone for good, run 'ironclad backup create --take-over' once this one runs."
-        );
-    }
-    if recovered.notifies_as_copy {
-        outln!(
-            "Warning: this copy pings no heartbeat URL, and does not notify under the original's name. If it \
-             replaces the original, repeat 'ironclad notify set' with the URL, --name and --heartbeat."
-        );
-    }
-    if !recovered.revoked_grants.is_empty() {
-        outln!(
-            "Warning: the access of {} is revoked, because a backup does not know of later revocations. \
-             'ironclad access list' shows their roles. Run 'ironclad access grant' for those who still need it.",
-            recovered.revoked_grants.join(", ")
-        );
-    }
-    for warning in warnings {
-        outln!("Warning: {warning}");
-    }
-    print_next_steps(data_dir, &recovered);
-
-    if let Some(address) = manifest.address.filter(|_| is_new_host) {
-        outln!(
-            "Workers reconnect by themselves if this host has the address {address}, or the DNS name \
-             or virtual IP that they joined.\nOtherwise, or if the CA was rotated after this backup, \
-             run the command from 'ironclad token create' on each worker. Their pods keep running."
-        );
-    }
-    Ok(())
-}
-
-/// Says how to go on after a restore or reset.
-pub(crate) fn print_next_steps(data_dir: &DataDir, recovered: &Recovered) {
-    for dir in &recovered.old_data {
-        outln!("The old data is in {}. Delete it once the cluster works.", dir.display());
-    }
-
-    outln!("\nStart the cluster with '{}'.", host::layout::start_command(data_dir));
-    if !recovered.former_members.is_empty() {
-        outln!(
-            "Do not start the former members ({}) as they are. To add one again, run the command \
-             from 'ironclad token create --control-plane' on it.",
-            recovered.former_members.join(", ")
-        );
-    }
 }

@@ -133,7 +133,9 @@ fn rotate(args: &RotateArgs, kind: KeyKind) -> anyhow::Result<()> {
     )?;
     match backup {
         Some(backup) => outln!("Took a backup with the new key: {}", backup.path.display()),
-        None => outln!("Take a backup now. Restoring an earlier one would bring back the old key."),
+        None => {
+            outln!("Take a backup now. On a new host, an earlier one would bring back the old key.")
+        }
     }
     Ok(())
 }

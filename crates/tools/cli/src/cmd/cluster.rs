@@ -7,7 +7,7 @@ use commands::cmd::cluster_upgrade;
 use daemon::outln;
 use host::data_dir::DataDir;
 
-use super::backup::print_next_steps;
+use super::backup::restore::print_next_steps;
 use super::cluster_status;
 
 /// The `cluster` commands.

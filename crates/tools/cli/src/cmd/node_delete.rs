@@ -249,6 +249,12 @@ async fn remove(session: &Session, removal: &Removal<'_>, args: &DeleteArgs) -> 
         session.client.patch::<Host>("", name, patch).await?;
     }
     outln!("node/{name} removed");
+    if removal.is_control_plane {
+        outln!(
+            "That host had the cluster's keys. Unless you trust it, run 'ironclad certificate \
+             rotate-ca' and 'rotate-service-account-key'."
+        );
+    }
 
     // The pod garbage collector would do this after a minute.
     if let Err(error) = drain::delete_remaining_pods(&session.client, name).await {

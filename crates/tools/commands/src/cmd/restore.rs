@@ -43,6 +43,9 @@ pub struct RestoreFlags {
     /// Allow the volumes of one pod to have data from different times
     #[arg(long)]
     pub skip_companions: bool,
+    /// Accept that bindings which could give a revoked right back are left out
+    #[arg(long)]
+    pub skip_bindings: bool,
     /// Node for volumes without data [default: the one that had them]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
@@ -65,6 +68,7 @@ impl RestoreFlags {
             decline: self.decline.clone(),
             decline_all: self.decline_newer,
             skip_companions: self.skip_companions,
+            skip_bindings: self.skip_bindings,
             node: self.node.clone(),
             storage_class_name: self.storage_class.clone(),
             dry_run: self.dry_run,

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::restore::{NamespaceRestoreSpec, RestoreReason};
 use serde_json::{Value, json};
-use volume_controller::objects::{self, Destination, Outcome};
+use volume_controller::objects::{self, Destination, Origin, Outcome};
 use volume_controller::{BackupTargetUser as _, Cluster, passwords};
 use well_known::labels::CONFINED;
 
@@ -63,7 +63,8 @@ pub(super) async fn restore(
     let mut outcome = Outcome::default();
     let (others, workloads) =
         objects.split_at(objects.partition_point(|object| !objects::is_workload(object)));
-    objects::create_missing(&cluster, &cluster, others, &mut outcome).await?;
+    let origin = Origin { saved: &former, skip_bindings: spec.options.skip_bindings };
+    objects::create_missing(&cluster, &cluster, origin, others, &mut outcome).await?;
     if has_kind("Image") {
         let images = ImageController(data_dir.clone());
         let restored =
@@ -75,7 +76,7 @@ pub(super) async fn restore(
     objects::create_workloads(
         &cluster,
         &cluster,
-        &former,
+        origin,
         Destination::Named,
         others,
         workloads,

@@ -51,12 +51,8 @@ pub(super) async fn create(
                 .await
                 .map(Some)
         }
-        Ok(Ok(false)) => Ok(None),
         Ok(Err(error)) if !is_down(&error) => Err(error.context("cannot list the volumes")),
-        _ => {
-            eprintln!("warning: the API server does not respond, so no volume was backed up.");
-            Ok(None)
-        }
+        _ => Ok(None),
     }
 }
 

@@ -1,0 +1,373 @@
+//! Decides how the objects of a backup change, so that no revoked credential works again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use auth::node_component::REMOVED_NODES;
+use kinds::cluster_config::SECRET_PREFIX as BACKUP_SECRET_PREFIX;
+use kinds::host::{HostSpec, REVOKED_CREDENTIAL_ID};
+use pki::admin_credentials::{BINDING as ADMIN_BINDING, GROUP_PREFIX, new_group_name};
+use pki::key_rotation::RECORD as ROTATION_RECORD;
+use serde_json::{Value, json};
+use well_known::annotations::WIREGUARD;
+use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
+
+const ACCOUNTS: &str = "/registry/serviceaccounts/";
+const CLUSTER_CONFIGS: &str = "/registry/ironclad.io/clusterconfigs/";
+const CLUSTER_ROLE_BINDINGS: &str = "/registry/clusterrolebindings/";
+const HOSTS: &str = "/registry/ironclad.io/hosts/";
+const NAMESPACES: &str = "/registry/namespaces/";
+const NODES: &str = "/registry/minions/";
+const PODS: &str = "/registry/pods/";
+const ROLE_BINDINGS: &str = "/registry/rolebindings/";
+const SECRETS: &str = "/registry/secrets/";
+const SYSTEM_CONFIG_MAPS: &str = "/registry/configmaps/kube-system/";
+const SYSTEM_SECRETS: &str = "/registry/secrets/kube-system/";
+
+const TOKEN_SECRET_TYPE: &str = "kubernetes.io/service-account-token";
+const ACCOUNT_UID_ANNOTATION: &str = "kubernetes.io/service-account.uid";
+
+/// What a restore has done about credentials.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Revocations {
+    /// The replaced store was read, and its revocations still hold.
+    CarriedOver {
+        /// The bindings that users or groups have lost since the backup, as kubectl names them. The
+        /// restored state has their current versions.
+        lost_bindings: Vec<String>,
+    },
+    /// They are unknown, so the admin kubeconfigs, join tokens and long-lived tokens are revoked.
+    Unknown {
+        /// The workers that must join again.
+        workers: Vec<String>,
+    },
+}
+
+/// Objects by their storage keys. One that cannot be read is `Null`.
+#[derive(Debug, Default)]
+pub(super) struct Objects(BTreeMap<String, Value>);
+
+impl Objects {
+    /// Returns whether the object with this key may decide about a credential.
+    pub(super) fn is_relevant(key: &str) -> bool {
+        let prefixes = [
+            ACCOUNTS,
+            CLUSTER_CONFIGS,
+            CLUSTER_ROLE_BINDINGS,
+            HOSTS,
+            NAMESPACES,
+            NODES,
+            PODS,
+            ROLE_BINDINGS,
+            SECRETS,
+            SYSTEM_CONFIG_MAPS,
+        ];
+        prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+
+    /// Keeps what the plan reads of an object. There may be very many pods and Secrets.
+    pub(super) fn insert(&mut self, key: &str, object: Option<Value>) {
+        let mut object = object.unwrap_or_default();
+        if key.starts_with(PODS) && !object.is_null() {
+            object = json!({
+                "metadata": {"namespace": object["metadata"]["namespace"], "uid": uid(&object)},
+                "spec": {"serviceAccountName": object["spec"]["serviceAccountName"]},
+            });
+        }
+
+        let is_other_secret = key.starts_with(SECRETS)
+            && !key.starts_with(SYSTEM_SECRETS)
+            && object["type"] != TOKEN_SECRET_TYPE;
+        if !is_other_secret {
+            self.0.insert(key.to_owned(), object);
+        }
+    }
+
+    /// Returns the objects whose keys start with `prefix`.
+    fn under<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a Value)> {
+        let from_prefix = self.0.range(prefix.to_owned()..);
+        from_prefix
+            .map(|(key, object)| (key.as_str(), object))
+            .take_while(move |(key, _)| key.starts_with(prefix))
+    }
+
+    fn get(&self, key: &str) -> Option<&Value> {
+        self.0.get(key).filter(|object| !object.is_null())
+    }
+
+    /// Returns the current version of `saved`, unless it was deleted or recreated.
+    fn get_same(&self, key: &str, saved: &Value) -> Option<&Value> {
+        self.get(key).filter(|object| uid(object) == uid(saved))
+    }
+}
+
+/// One change of an object in the backup.
+#[derive(Debug, PartialEq)]
+pub(super) enum Change {
+    Delete,
+    Replace(Value),
+    /// Set this field of the metadata.
+    Metadata(&'static str, Value),
+}
+
+impl Change {
+    fn to_version(object: Option<&Value>) -> Self {
+        object.cloned().map_or(Self::Delete, Self::Replace)
+    }
+}
+
+type Changes = BTreeMap<String, Change>;
+
+pub(super) struct Plan {
+    pub(super) changes: Changes,
+    pub(super) revocations: Revocations,
+}
+
+/// Plans the changes of the `saved` objects. `has_later_keys` means that the restore keeps the keys of
+/// a later rotation than the backup's.
+pub(super) fn plan(saved: &Objects, current: Option<&Objects>, has_later_keys: bool) -> Plan {
+    let mut changes = Changes::new();
+    revoke_token_secrets(saved, current, &mut changes);
+    if has_later_keys {
+        let key = format!("{SYSTEM_CONFIG_MAPS}{ROTATION_RECORD}");
+        let record = current.and_then(|current| current.get(&key));
+        changes.insert(key, Change::to_version(record));
+    }
+
+    let revocations = match current {
+        Some(current) => {
+            carry_over_settings(saved, current, &mut changes);
+            carry_over_nodes(saved, current, &mut changes);
+            carry_over_uids(saved, current, &mut changes);
+            let lost_bindings = carry_over_bindings(saved, current, &mut changes);
+            Revocations::CarriedOver { lost_bindings }
+        }
+        None => {
+            revoke_admin_kubeconfigs(saved, &mut changes);
+            revoke_unused_accounts(saved, &mut changes);
+            Revocations::Unknown { workers: revoke_workers(saved, &mut changes) }
+        }
+    };
+    Plan { changes, revocations }
+}
+
+fn uid(object: &Value) -> &Value {
+    &object["metadata"]["uid"]
+}
+
+fn new_uid() -> Value {
+    uuid::Uuid::new_v4().to_string().into()
+}
+
+/// Keeps only those join tokens and long-lived ServiceAccount tokens that still exist. The token
+/// controller fills an emptied Secret again.
+fn revoke_token_secrets(saved: &Objects, current: Option<&Objects>, changes: &mut Changes) {
+    let join_tokens = format!("{SYSTEM_SECRETS}{}", auth::bootstrap::SECRET_PREFIX);
+
+    for (key, secret) in saved.under(SECRETS) {
+        let is_join_token = key.starts_with(&join_tokens);
+        if !is_join_token && secret["type"] != TOKEN_SECRET_TYPE {
+            continue;
+        }
+
+        let existing = current.and_then(|current| current.get_same(key, secret));
+        let change = if existing.is_some() || is_join_token {
+            Change::to_version(existing)
+        } else {
+            let mut emptied = secret.clone();
+            emptied["metadata"]["uid"] = new_uid();
+            remove(&mut emptied, "/data", "token");
+            remove(&mut emptied, "/metadata/annotations", ACCOUNT_UID_ANNOTATION);
+            Change::Replace(emptied)
+        };
+        changes.insert(key.to_owned(), change);
+    }
+}
+
+fn remove(object: &mut Value, pointer: &str, key: &str) {
+    if let Some(map) = object.pointer_mut(pointer).and_then(Value::as_object_mut) {
+        map.remove(key);
+    }
+}
+
+/// Keeps the admin kubeconfig's group, and the cluster-wide settings with the recovery key and the
+/// bucket's credentials.
+fn carry_over_settings(saved: &Objects, current: &Objects, changes: &mut Changes) {
+    let admin_binding = format!("{CLUSTER_ROLE_BINDINGS}{ADMIN_BINDING}");
+    let removed_nodes = format!("{SYSTEM_CONFIG_MAPS}{REMOVED_NODES}");
+    for key in [admin_binding, removed_nodes] {
+        if saved.0.contains_key(&key) || current.0.contains_key(&key) {
+            let change = Change::to_version(current.get(&key));
+            changes.insert(key, change);
+        }
+    }
+
+    let backup_secrets = format!("{SYSTEM_SECRETS}{BACKUP_SECRET_PREFIX}");
+    for (key, object) in current.under(CLUSTER_CONFIGS).chain(current.under(&backup_secrets)) {
+        if !object.is_null() {
+            changes.insert(key.to_owned(), Change::Replace(object.clone()));
+        }
+    }
+}
+
+/// Keeps the Hosts, which say whose certificates are valid, and the nodes' WireGuard keys.
+fn carry_over_nodes(saved: &Objects, current: &Objects, changes: &mut Changes) {
+    for (key, _) in saved.under(HOSTS).chain(current.under(HOSTS)) {
+        changes.insert(key.to_owned(), Change::to_version(current.get(key)));
+    }
+
+    for (key, node) in saved.under(NODES) {
+        let host = current.get(&key.replacen(NODES, HOSTS, 1));
+        let was_removed = host.is_some_and(|host| host["spec"]["removed"] == true);
+        let change = match current.get(key) {
+            None if was_removed => Some(Change::Delete),
+            existing => with_wireguard_key_of(node, existing),
+        };
+        changes.extend(change.map(|change| (key.to_owned(), change)));
+    }
+}
+
+/// Returns the change that gives a `saved` Node the WireGuard key that it has now, or none.
+fn with_wireguard_key_of(saved: &Value, current: Option<&Value>) -> Option<Change> {
+    let mut annotations = saved["metadata"]["annotations"].as_object()?.clone();
+    annotations.remove(WIREGUARD)?;
+
+    let state = current.and_then(|node| node["metadata"]["annotations"].get(WIREGUARD));
+    annotations.extend(state.map(|state| (WIREGUARD.to_owned(), state.clone())));
+    Some(Change::Metadata("annotations", annotations.into()))
+}
+
+/// A token names the UIDs of its ServiceAccount and its pod, so a deleted one returns with another.
+fn carry_over_uids(saved: &Objects, current: &Objects, changes: &mut Changes) {
+    for (key, object) in saved.under(ACCOUNTS).chain(saved.under(PODS)) {
+        if object.is_null() || current.get_same(key, object).is_some() {
+            continue;
+        }
+
+        // The tokens of a recreated account stay valid. A node must not take two pods for one.
+        let recreated = current.get(key).filter(|_| key.starts_with(ACCOUNTS));
+        let uid = recreated.map_or_else(new_uid, |account| uid(account).clone());
+        changes.insert(key.to_owned(), Change::Metadata("uid", uid));
+    }
+}
+
+/// Keeps the current version of each binding that a user or a group has lost, and names those.
+fn carry_over_bindings(saved: &Objects, current: &Objects, changes: &mut Changes) -> Vec<String> {
+    let mut lost = Vec::new();
+
+    for (key, binding) in saved.under(CLUSTER_ROLE_BINDINGS).chain(saved.under(ROLE_BINDINGS)) {
+        let metadata = &binding["metadata"];
+        let name = metadata["name"].as_str().unwrap_or_default();
+        let namespace = metadata["namespace"].as_str();
+
+        // Deleting a whole namespace is not meant as a revocation.
+        let went_with_namespace = namespace.is_some_and(|namespace| {
+            let key = format!("{NAMESPACES}{namespace}");
+            let existing = saved.get(&key).and_then(|saved| current.get_same(&key, saved));
+            existing.is_none_or(|existing| existing["metadata"]["deletionTimestamp"].is_string())
+        });
+
+        let existing = current.get(key);
+        let same_role = existing.filter(|existing| existing["roleRef"] == binding["roleRef"]);
+        let remaining = same_role.map(people).unwrap_or_default();
+        if went_with_namespace || changes.contains_key(key) || people(binding).is_subset(&remaining)
+        {
+            continue;
+        }
+
+        changes.insert(key.to_owned(), Change::to_version(existing));
+        lost.push(match namespace {
+            Some(namespace) => format!("rolebinding/{name} in {namespace}"),
+            None => format!("clusterrolebinding/{name}"),
+        });
+    }
+    lost
+}
+
+/// Returns the kinds and names of a binding's users and groups, except for those that stand for
+/// ServiceAccounts or join tokens.
+fn people(binding: &Value) -> BTreeSet<(&str, &str)> {
+    let subjects = binding["subjects"].as_array().into_iter().flatten();
+    let subjects =
+        subjects.filter_map(|subject| Some((subject["kind"].as_str()?, subject["name"].as_str()?)));
+
+    let is_person = |(kind, name): &(&str, &str)| {
+        *kind != "ServiceAccount"
+            && !name.starts_with("system:serviceaccount")
+            && !name.starts_with("system:bootstrap:")
+    };
+    subjects.filter(is_person).collect()
+}
+
+fn revoke_admin_kubeconfigs(saved: &Objects, changes: &mut Changes) {
+    let key = format!("{CLUSTER_ROLE_BINDINGS}{ADMIN_BINDING}");
+    let mut binding = saved.get(&key).cloned();
+
+    let subjects = binding.as_mut().and_then(|binding| binding["subjects"].as_array_mut());
+    for subject in subjects.into_iter().flatten() {
+        if subject["name"].as_str().is_some_and(|name| name.starts_with(GROUP_PREFIX)) {
+            subject["name"] = new_group_name().into();
+        }
+    }
+    changes.insert(key, Change::to_version(binding.as_ref()));
+}
+
+/// Revokes the tokens of the ServiceAccounts that no pod uses. Pods may still run with theirs.
+fn revoke_unused_accounts(saved: &Objects, changes: &mut Changes) {
+    let account_of = |(_, pod): (&str, &Value)| {
+        let namespace = pod["metadata"]["namespace"].as_str()?;
+        Some(format!("{ACCOUNTS}{namespace}/{}", pod["spec"]["serviceAccountName"].as_str()?))
+    };
+    let used = BTreeSet::from_iter(saved.under(PODS).filter_map(account_of));
+
+    for (key, account) in saved.under(ACCOUNTS) {
+        if !account.is_null() && !used.contains(key) {
+            changes.insert(key.to_owned(), Change::Metadata("uid", new_uid()));
+        }
+    }
+}
+
+/// Revokes the certificates and the WireGuard keys of all workers, and names those that have a Node.
+fn revoke_workers(saved: &Objects, changes: &mut Changes) -> Vec<String> {
+    let mut hosts = BTreeMap::new();
+    for (key, host) in saved.under(HOSTS) {
+        if host["spec"]["role"] == "Worker" {
+            hosts.insert(key.to_owned(), host.clone());
+        }
+    }
+
+    let mut workers = Vec::new();
+    for (key, node) in saved.under(NODES) {
+        let labels = &node["metadata"]["labels"];
+        if labels.get(CONTROL_PLANE_LABEL).is_some()
+            || labels.get(well_known::labels::FLEET).is_some()
+        {
+            continue;
+        }
+
+        // A backup of 0.2.0 has no Hosts.
+        let name = &key[NODES.len()..];
+        hosts.entry(format!("{HOSTS}{name}")).or_insert_with(|| new_host(name, node));
+        changes.extend(with_wireguard_key_of(node, None).map(|change| (key.to_owned(), change)));
+        workers.push(name.to_owned());
+    }
+
+    for (key, mut host) in hosts {
+        host["spec"]["credentialID"] = REVOKED_CREDENTIAL_ID.into();
+        changes.insert(key, Change::Replace(host));
+    }
+    workers
+}
+
+fn new_host(name: &str, node: &Value) -> Value {
+    json!({
+        "apiVersion": format!("{}/{}", kinds::GROUP, kinds::VERSION),
+        "kind": "Host",
+        "metadata": {
+            "name": name,
+            "uid": new_uid(),
+            "generation": 1,
+            "creationTimestamp": node["metadata"]["creationTimestamp"],
+        },
+        "spec": HostSpec::default(),
+    })
+}

@@ -1,0 +1,178 @@
+//! Checks the plan for each kind of credential, with and without the replaced store.
+
+use serde_json::{Value, json};
+
+use super::plan::{Change, Objects, Plan, Revocations, plan};
+
+const ADMIN_BINDING: &str = "clusterrolebindings/ironclad:cluster-admins";
+const JOIN_TOKEN: &str = "secrets/kube-system/bootstrap-token-abcdef";
+
+fn objects(entries: &[(&str, Value)]) -> Objects {
+    let mut objects = Objects::default();
+    for (path, object) in entries {
+        objects.insert(&format!("/registry/{path}"), Some(object.clone()));
+    }
+    objects
+}
+
+fn change<'a>(plan: &'a Plan, path: &str) -> Option<&'a Change> {
+    plan.changes.get(&format!("/registry/{path}"))
+}
+
+fn replacement<'a>(plan: &'a Plan, path: &str) -> &'a Value {
+    let Some(Change::Replace(object)) = change(plan, path) else { panic!("{path} stays") };
+    object
+}
+
+fn with_uid(uid: &str) -> Value {
+    json!({"metadata": {"uid": uid}})
+}
+
+fn binding(namespace: Option<&str>, role: &str, users: &[&str]) -> Value {
+    let subjects = Vec::from_iter(users.iter().map(|name| json!({"kind": "User", "name": name})));
+    json!({
+        "metadata": {"name": "team", "namespace": namespace},
+        "roleRef": {"name": role},
+        "subjects": subjects,
+    })
+}
+
+#[test]
+fn restore_in_place_keeps_the_current_admin_group_hosts_and_backup_settings() {
+    for path in [
+        ADMIN_BINDING,
+        "ironclad.io/hosts/n2",
+        "ironclad.io/clusterconfigs/cluster",
+        "secrets/kube-system/ironclad-backup",
+        "configmaps/kube-system/ironclad-removed-nodes",
+    ] {
+        let current = objects(&[(path, with_uid("current"))]);
+        for saved in [objects(&[(path, with_uid("saved"))]), objects(&[])] {
+            let plan = plan(&saved, Some(&current), false);
+            assert_eq!(replacement(&plan, path), &with_uid("current"), "{path}");
+        }
+    }
+}
+
+#[test]
+fn restore_in_place_brings_back_no_removed_node_and_no_old_wireguard_key() {
+    let node = |key: &str| json!({"metadata": {"annotations": {"ironclad.io/wireguard": key}}});
+    let saved = objects(&[("minions/removed", node("old")), ("minions/rotated", node("old"))]);
+    let current = objects(&[
+        ("ironclad.io/hosts/removed", json!({"spec": {"removed": true}})),
+        ("minions/rotated", node("new")),
+    ]);
+
+    let plan = plan(&saved, Some(&current), false);
+    assert_eq!(change(&plan, "minions/removed"), Some(&Change::Delete));
+    assert_eq!(
+        change(&plan, "minions/rotated"),
+        Some(&Change::Metadata("annotations", node("new")["metadata"]["annotations"].clone()))
+    );
+}
+
+#[test]
+fn token_secret_survives_only_if_it_still_exists() {
+    let token = json!({
+        "metadata": {"uid": "a"},
+        "type": "kubernetes.io/service-account-token",
+        "data": {"token": "eA=="},
+    });
+    let saved = objects(&[(JOIN_TOKEN, with_uid("a")), ("secrets/ci/token", token.clone())]);
+
+    let kept = plan(&saved, Some(&saved), false);
+    assert_eq!(replacement(&kept, JOIN_TOKEN), &with_uid("a"));
+    assert_eq!(replacement(&kept, "secrets/ci/token"), &token);
+
+    let recreated = objects(&[(JOIN_TOKEN, with_uid("b"))]);
+    for current in [Some(&recreated), None] {
+        let plan = plan(&saved, current, false);
+        assert_eq!(change(&plan, JOIN_TOKEN), Some(&Change::Delete));
+
+        let emptied = replacement(&plan, "secrets/ci/token");
+        assert_eq!(emptied["data"], json!({}));
+        assert_ne!(emptied["metadata"]["uid"], "a");
+    }
+}
+
+#[test]
+fn deleted_account_or_pod_returns_with_another_uid() {
+    for (path, current_uid, is_kept, has_current_uid) in [
+        ("serviceaccounts/ci/bot", Some("saved"), true, false),
+        ("serviceaccounts/ci/bot", Some("recreated"), false, true),
+        ("serviceaccounts/ci/bot", None, false, false),
+        ("pods/ci/job", Some("saved"), true, false),
+        ("pods/ci/job", Some("recreated"), false, false),
+        ("pods/ci/job", None, false, false),
+    ] {
+        let current = objects(current_uid.map(|uid| (path, with_uid(uid))).as_slice());
+        let plan = plan(&objects(&[(path, with_uid("saved"))]), Some(&current), false);
+
+        match change(&plan, path) {
+            None => assert!(is_kept, "{path} {current_uid:?}"),
+            Some(Change::Metadata("uid", uid)) => {
+                assert!(!is_kept && uid != "saved", "{path} {current_uid:?}");
+                assert_eq!(uid == "recreated", has_current_uid, "{path} {current_uid:?}");
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn binding_that_a_user_has_lost_is_named_unless_its_namespace_was_deleted() {
+    let path = "rolebindings/shop/team";
+    let team = |role, users| Some(binding(Some("shop"), role, users));
+    let saved = objects(&[
+        ("namespaces/shop", with_uid("shop")),
+        (path, binding(Some("shop"), "edit", &["ann", "bob"])),
+    ]);
+
+    for (namespace_uid, binding, is_lost) in [
+        ("shop", team("edit", &["bob", "ann", "eve"]), false),
+        ("shop", team("edit", &["ann"]), true),
+        ("shop", team("view", &["ann", "bob"]), true),
+        ("shop", None, true),
+        ("recreated", None, false),
+    ] {
+        let mut current = vec![("namespaces/shop", with_uid(namespace_uid))];
+        current.extend(binding.clone().map(|binding| (path, binding)));
+
+        let plan = plan(&saved, Some(&objects(&current)), false);
+        let lost_bindings = Vec::from_iter(is_lost.then(|| "rolebinding/team in shop".to_owned()));
+        assert_eq!(plan.revocations, Revocations::CarriedOver { lost_bindings }, "{binding:?}");
+        assert_eq!(change(&plan, path).is_some(), is_lost, "{binding:?}");
+    }
+}
+
+#[test]
+fn restore_on_a_new_host_revokes_what_can_be_issued_again() {
+    let control_plane =
+        json!({"metadata": {"labels": {"node-role.kubernetes.io/control-plane": ""}}});
+    let pod = json!({"metadata": {"namespace": "shop"}, "spec": {"serviceAccountName": "web"}});
+    let saved = objects(&[
+        (ADMIN_BINDING, binding(None, "cluster-admin", &["ironclad:cluster-admins:1", "ann"])),
+        ("minions/n1", control_plane),
+        ("minions/n2", with_uid("n2")),
+        ("minions/of-0-2-0", with_uid("n3")),
+        ("ironclad.io/hosts/n2", json!({"spec": {"role": "Worker", "credentialID": "a"}})),
+        ("pods/shop/web", pod),
+        ("serviceaccounts/shop/web", with_uid("web")),
+        ("serviceaccounts/shop/ci", with_uid("ci")),
+    ]);
+
+    let plan = plan(&saved, None, false);
+    let workers = vec!["n2".to_owned(), "of-0-2-0".to_owned()];
+    for worker in &workers {
+        let host = replacement(&plan, &format!("ironclad.io/hosts/{worker}"));
+        assert_eq!(host["spec"]["credentialID"], "revoked");
+    }
+    assert_eq!(plan.revocations, Revocations::Unknown { workers });
+
+    let subjects = &replacement(&plan, ADMIN_BINDING)["subjects"];
+    assert_ne!(subjects[0]["name"], "ironclad:cluster-admins:1");
+    assert_eq!(subjects[1]["name"], "ann");
+
+    assert_eq!(change(&plan, "serviceaccounts/shop/web"), None);
+    assert!(change(&plan, "serviceaccounts/shop/ci").is_some());
+}
