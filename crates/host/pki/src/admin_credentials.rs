@@ -1,7 +1,7 @@
 //! The two administrator kubeconfigs of a control-plane host, as kubeadm has them since 1.29.
 //!
 //! - `admin.kubeconfig` is for everyday use. Its certificate has rights only because the
-//!   ClusterRoleBinding [`BINDING`] names its group, so replacing that group revokes every copy.
+//!   ClusterRoleBinding [`ADMIN_BINDING`] names its group, so replacing that group revokes every copy.
 //! - `super-admin.kubeconfig` is the break-glass credential. It is in `system:masters`, which
 //!   bypasses authorization and cannot be revoked without rotating the CA.
 
@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use auth::User;
 use auth::cert_dir::{CertDir, read_pair};
-use auth::identity::MASTERS;
+use auth::identity::{ADMIN_BINDING, MASTERS};
 use auth::pki::{CertKeyPair, Subject, validity_period};
 use client::{Cache, Client, InformerSpec, Key, Kind, Patch};
 use daemon::{Backoff, Channel, Context};
@@ -23,11 +23,8 @@ use k8s_openapi::api::rbac::v1::{self as rbac, ClusterRoleBinding};
 use membership::identity;
 use serde_json::json;
 
-/// The ClusterRoleBinding that gives `admin.kubeconfig` the role `cluster-admin`.
-pub const BINDING: &str = "ironclad:cluster-admins";
-
-/// The prefix of the group in that binding. A random suffix follows, so that no user can obtain a
-/// certificate for a future group.
+/// The prefix of the group in [`ADMIN_BINDING`]. A random suffix follows, so that no user can obtain
+/// a certificate for a future group.
 pub const GROUP_PREFIX: &str = "ironclad:cluster-admins:";
 
 /// The FlowSchema that exempts that group from API Priority and Fairness.
@@ -134,7 +131,7 @@ async fn ensure_flow_schema(client: &Client, group: &str) -> anyhow::Result<()> 
 /// expire.
 pub async fn run(data_dir: DataDir, server: String, channel: Channel, ctx: Context) {
     let client = Client::new(channel, "ironclad");
-    let selection = InformerSpec::all().fields(&format!("metadata.name={BINDING}"));
+    let selection = InformerSpec::all().fields(&format!("metadata.name={ADMIN_BINDING}"));
     let cache = Cache::builder(client.clone()).kind::<ClusterRoleBinding>(selection).start(&ctx);
     let mut changes = cache.changes();
     let mut backoff = Backoff::new(INITIAL_BACKOFF, RESYNC_INTERVAL);
@@ -181,11 +178,11 @@ pub async fn revoke(data_dir: &DataDir) -> anyhow::Result<()> {
 
 /// Returns the binding. A missing one is created for a new group, so deleting it also revokes.
 async fn ensure_binding(client: &Client) -> anyhow::Result<ClusterRoleBinding> {
-    let mut result = client.get::<ClusterRoleBinding>("", BINDING).await;
+    let mut result = client.get::<ClusterRoleBinding>("", ADMIN_BINDING).await;
 
     if result.as_ref().is_err_and(client::Error::is_not_found) {
         let binding = client::json::from_value(json!({
-            "metadata": {"name": BINDING},
+            "metadata": {"name": ADMIN_BINDING},
             "roleRef": {"apiGroup": RBAC_GROUP, "kind": "ClusterRole", "name": "cluster-admin"},
             "subjects": [new_admin_group()],
         }))?;
@@ -194,9 +191,9 @@ async fn ensure_binding(client: &Client) -> anyhow::Result<ClusterRoleBinding> {
 
     // Another control-plane host was first.
     if result.as_ref().is_err_and(client::Error::is_already_exists) {
-        result = client.get("", BINDING).await;
+        result = client.get("", ADMIN_BINDING).await;
     }
-    result.with_context(|| format!("cannot read or create the ClusterRoleBinding {BINDING}"))
+    result.with_context(|| format!("cannot read or create the ClusterRoleBinding {ADMIN_BINDING}"))
 }
 
 fn new_admin_group() -> rbac::Subject {
@@ -208,7 +205,7 @@ fn new_admin_group() -> rbac::Subject {
     }
 }
 
-/// Returns a group for [`BINDING`] that no certificate is in.
+/// Returns a group for [`ADMIN_BINDING`] that no certificate is in.
 #[must_use]
 pub fn new_group_name() -> String {
     format!("{GROUP_PREFIX}{:016x}", rand::random::<u64>())

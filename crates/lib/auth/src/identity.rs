@@ -14,6 +14,9 @@ pub const UNAUTHENTICATED: &str = "system:unauthenticated";
 /// The superuser group.
 pub const MASTERS: &str = "system:masters";
 
+/// The ClusterRoleBinding that gives `admin.kubeconfig` the role `cluster-admin`.
+pub const ADMIN_BINDING: &str = "ironclad:cluster-admins";
+
 /// The user name of the Ingress controller on a control-plane host.
 pub const INGRESS_USER: &str = "system:serviceaccount:kube-system:ingress";
 

@@ -9,6 +9,7 @@ mod undelete;
 use apimachinery::history::tracked;
 use apimachinery::meta;
 use apimachinery::value::Value;
+use auth::identity::ADMIN_BINDING;
 use client::client::DeleteOptions;
 use client::{Client, Key, Kind, Patch};
 use daemon::Channel;
@@ -229,6 +230,11 @@ impl History {
             return Err(irreversible(change, reason));
         }
 
+        if let Some(remedy) = credential_remedy(change) {
+            let reason = format!("that could make a revoked credential valid again. {remedy}");
+            return Err(irreversible(change, reason));
+        }
+
         match change.operation() {
             Operation::Create => self.plan_deletion(change).await,
             Operation::Update => self.plan_revert(change, on_conflict).await,
@@ -334,6 +340,23 @@ impl History {
             UndoPlan::Undelete(undelete) => undelete.apply(&self.client, report).await?,
         }
         Ok(())
+    }
+}
+
+/// Returns what to do instead, if the changed object records which credentials are valid.
+fn credential_remedy(change: &Change) -> Option<&'static str> {
+    let ObjectKey { group, resource, namespace, name } = object_of(change);
+    let is_token = namespace == "kube-system" && name.starts_with(auth::bootstrap::SECRET_PREFIX);
+
+    match (group.as_str(), resource.as_str()) {
+        ("", "secrets") if is_token && change.operation() != Operation::Create => {
+            Some("For a new join token, run 'ironclad token create'")
+        }
+        ("ironclad.io", "hosts") => Some("A worker that was removed must join again"),
+        ("rbac.authorization.k8s.io", "clusterrolebindings") if name == ADMIN_BINDING => {
+            Some("For a new kubeconfig, run 'ironclad kubeconfig'")
+        }
+        _ => None,
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use auth::identity::ADMIN_BINDING;
 use auth::node_component::REMOVED_NODES;
 use kinds::cluster_config::SECRET_PREFIX as BACKUP_SECRET_PREFIX;
 use kinds::host::{HostSpec, REVOKED_CREDENTIAL_ID};
-use pki::admin_credentials::{BINDING as ADMIN_BINDING, GROUP_PREFIX, new_group_name};
+use pki::admin_credentials::{GROUP_PREFIX, new_group_name};
 use pki::key_rotation::RECORD as ROTATION_RECORD;
 use serde_json::{Value, json};
 use well_known::annotations::WIREGUARD;
