@@ -1,6 +1,8 @@
 //! Structural checks of the source tree: allowed crate dependencies, module headers and names.
 #![allow(clippy::unwrap_used)] // Test code.
 
+mod warnings;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use integration_tests::imports;

@@ -224,12 +224,12 @@ pub(super) async fn link(
         .flat_map(|service| &service.binds)
         .filter(|bind| matches!(bind.source.try_exists(), Ok(false)))
     {
-        if earlier.iter().any(|entry| dir.join(entry) == bind.source) {
-            eprintln!(
-                "warning: {} has disappeared, and starts empty. 'ironclad volume restore' can bring it back",
-                bind.source.display()
-            );
-        }
+        ensure!(
+            earlier.iter().all(|entry| dir.join(entry) != bind.source),
+            "{} has disappeared. 'ironclad volume restore' can bring it back. To start with an empty \
+             folder, create it",
+            bind.source.display()
+        );
         std::fs::create_dir_all(&bind.source)
             .with_context(|| format!("cannot create {}", bind.source.display()))?;
     }

@@ -11,35 +11,18 @@ use tokio::time::Instant;
 
 use super::deployed::Deployed;
 use crate::cmd::restore::poll;
-use crate::printers::escape_terminal;
 
 /// How long a release waits for the volume controller to begin.
 const START_PATIENCE: Duration = Duration::from_secs(120);
 
-/// Saves the namespace's volumes, and returns the name of the RecoveryPoint. A release goes on without
-/// one, for example on a full disk.
+/// Saves the namespace's volumes, and returns the name of the RecoveryPoint.
 pub(super) async fn take(
     deployed: &Deployed,
     release: u32,
     trigger: Trigger,
     claims: &BTreeSet<String>,
-) -> Option<String> {
-    deployed.say("Taking a snapshot of the volumes. --no-snapshot skips that");
-    let taken = request(deployed, release, trigger, claims).await.inspect_err(|error| {
-        eprintln!(
-            "warning: there is no snapshot, so 'rollback --with-data' cannot undo this release: {}",
-            escape_terminal(&crate::describe_error(error))
-        );
-    });
-    taken.ok()
-}
-
-async fn request(
-    deployed: &Deployed,
-    release: u32,
-    trigger: Trigger,
-    claims: &BTreeSet<String>,
 ) -> anyhow::Result<String> {
+    deployed.say("Taking a snapshot of the volumes. --no-snapshot skips that");
     let client = deployed.client();
     let mut point = RecoveryPoint::default();
     point.metadata.generate_name = Some(format!("before-{}-{release}-", deployed.project));

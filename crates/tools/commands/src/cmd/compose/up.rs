@@ -499,7 +499,14 @@ impl Deployment<'_> {
                 !claims.is_empty() && !self.flags.no_snapshot && self.adoption.is_none();
             let trigger = releases::snapshot_trigger(&releases.all);
             let point = if is_wanted {
-                snapshot::take(self.deployed, number, trigger, &claims).await
+                let taken = snapshot::take(self.deployed, number, trigger, &claims).await;
+                if let Err(error) = &taken {
+                    let cause = format!("no snapshot: {}", crate::describe_error(error));
+                    releases.finish(ReleasePhase::RolledBack, &cause).await?;
+                }
+                Some(taken.context(
+                    "the release has not begun, because its snapshot failed. To deploy without one, pass --no-snapshot",
+                )?)
             } else {
                 None
             };
