@@ -145,7 +145,7 @@ fn follow_node(host: &Arc<Host>, has_node: bool) -> Option<Action> {
 
     let mut spec = HostSpec { has_node, ..host.spec.clone() };
     if !has_node && spec.removed {
-        // Otherwise a Node that an administrator brings back would readmit the host.
+        // Otherwise clearing `removed` would readmit the host.
         REVOKED_CREDENTIAL_ID.clone_into(&mut spec.credential_id);
     }
 

@@ -77,11 +77,13 @@ impl ValidatingPlugin for NodeRestriction {
     }
 }
 
-/// A removed node's certificate is still valid, but must not bring the node back.
+/// Only a join brings a removed node back. A Node of its name, whoever creates it, would give its
+/// certificate the rights that it had during the drain.
 async fn validate_registration(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    let Some(node) = attrs.request.user.node().filter(|_| attrs.is_create_of("", "nodes")) else {
+    if !attrs.is_create_of("", "nodes") {
         return Ok(());
-    };
+    }
+    let node = apimachinery::meta::name(attrs.object);
 
     // Unlike the cache alone, these reads are current, and fail if a record is undecodable.
     let storage = attrs.storage;
