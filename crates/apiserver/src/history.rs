@@ -44,6 +44,10 @@ use recorder::{Command, MARKER_KEY, PURGED_PREFIX, Recorder, State};
 /// The verb on namespaces that undeleting one needs, and reading the history of a deleted one.
 pub(crate) const UNDELETE_VERB: &str = "undelete";
 
+/// The verb that a user needs for what Kubernetes would no longer show: the earlier versions of an
+/// object, the logs of a deleted pod, and the data of a deleted claim. Only `cluster-admin` has it.
+pub(crate) const HISTORY_VERB: &str = "history";
+
 /// The number of changes in a page, by default and at most.
 const DEFAULT_PAGE_CHANGES: usize = 100;
 const MAX_PAGE_CHANGES: usize = 5000;

@@ -128,7 +128,7 @@ life_cycle() {
     kubectl create clusterrole undeleter --verb '*' --resource namespaces,rolebindings,serviceaccounts,configmaps
     kubectl create clusterrolebinding undeleter --clusterrole undeleter --serviceaccount ironclad-access:ops
     eventually fails 'cannot check whether a deployer' as ops ironclad undelete namespace blog --yes
-    prints 'for-wiki names a ServiceAccount' ironclad undelete namespace blog --yes
+    fails 'for-wiki names a ServiceAccount' ironclad undelete namespace blog --yes
     [ "$(kubectl get rolebindings -n blog -o 'jsonpath={.items[*].metadata.name}')" = for-bob ]
     fails forbidden as dev kubectl get secrets
     prints '^dev .*incomplete' ironclad access list

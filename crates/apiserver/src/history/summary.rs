@@ -32,10 +32,17 @@ pub(crate) struct ChangedField {
     description: String,
 }
 
-/// Returns the fields in which two versions differ. The values of a Secret are left out.
-pub(crate) fn changed_fields(before: &Value, after: &Value) -> Vec<ChangedField> {
-    let mut walk =
-        Walk { fields: Vec::new(), shows_values: meta::type_meta(after) != ("v1", "Secret") };
+/// Whether a reader gets the values that an object has had.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Values {
+    Shown,
+    Withheld,
+}
+
+/// Returns the fields in which two versions differ. The values of a Secret are always left out.
+pub(crate) fn changed_fields(before: &Value, after: &Value, values: Values) -> Vec<ChangedField> {
+    let shows_values = values == Values::Shown && meta::type_meta(after) != ("v1", "Secret");
+    let mut walk = Walk { fields: Vec::new(), shows_values };
     walk.compare("", "", Some(&tracked(before)), Some(&tracked(after)));
     walk.fields
 }
@@ -145,7 +152,7 @@ mod tests {
             apimachinery::json!({"a": long_key, "b": leaves})
         };
 
-        let fields = changed_fields(&object(1), &object(2));
+        let fields = changed_fields(&object(1), &object(2), Values::Shown);
 
         assert!(format!("{fields:?}").len() < 10_000);
         assert!(summarize(&fields).ends_with("and many more"));
@@ -177,7 +184,7 @@ mod tests {
         ] {
             let [before, after] = [before, after]
                 .map(|yaml| apimachinery::codec::yaml::parse(yaml.as_bytes()).unwrap().value);
-            assert_eq!(summarize(&changed_fields(&before, &after)), expected);
+            assert_eq!(summarize(&changed_fields(&before, &after, Values::Shown)), expected);
         }
     }
 }

@@ -63,6 +63,12 @@ pub enum HistoryError {
          --force to go on without them"
     )]
     Incomplete(usize),
+    /// RoleBindings were left out, because they could give a deployer rights. Holds their number.
+    #[error(
+        "{0} RoleBinding(s) stay deleted, and the rest is back. Undelete each of them as shown, or \
+         add --force to go without them"
+    )]
+    BindingsLeftOut(usize),
 }
 
 impl From<tonic::Status> for HistoryError {

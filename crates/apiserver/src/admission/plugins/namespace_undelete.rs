@@ -1,5 +1,6 @@
 //! Lets only administrators mark a Namespace as undeleted or restored, because that gives it the
-//! history, logs, volumes or images of a deleted one. Kubernetes has no such plugin.
+//! history, logs, volumes or images of a deleted one. An undeleted claim gets the data of a deleted
+//! one, so it needs the permission for earlier versions. Kubernetes has no such plugin.
 
 use apimachinery::error::ApiError;
 use apimachinery::history::{UNDELETED_FROM_ANNOTATION, former_uids};
@@ -11,7 +12,7 @@ use tonic::async_trait;
 use super::ValidatingPlugin;
 use crate::admission::AdmissionAttributes;
 use crate::authorization::rbac::Attributes;
-use crate::history::UNDELETE_VERB;
+use crate::history::{HISTORY_VERB, UNDELETE_VERB};
 
 #[derive(Debug)]
 pub(super) struct NamespaceUndelete;
@@ -27,20 +28,44 @@ fn claimed_uids<'a>(namespace: &'a Value, annotation: &str) -> Vec<&'a str> {
     }
 }
 
+fn has_new_uid(attrs: &AdmissionAttributes<'_>, annotation: &str) -> bool {
+    let known = attrs.old.map(|old| claimed_uids(old, annotation)).unwrap_or_default();
+    claimed_uids(attrs.object, annotation).iter().any(|uid| !known.contains(uid))
+}
+
+async fn validate_claim(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    if !has_new_uid(attrs, UNDELETED_FROM_ANNOTATION) {
+        return Ok(());
+    }
+
+    let recall = Attributes {
+        verb: HISTORY_VERB,
+        subresource: "",
+        name: meta::name(attrs.object),
+        ..attrs.request.attributes()
+    };
+    if attrs.authorizer.allows(&attrs.request.user, &recall).await {
+        return Ok(());
+    }
+
+    Err(attrs.forbidden(format!(
+        "{UNDELETED_FROM_ANNOTATION} gives it the data of a deleted claim, so it needs the verb \
+         {HISTORY_VERB:?} on persistentvolumeclaims"
+    )))
+}
+
 #[async_trait]
 impl ValidatingPlugin for NamespaceUndelete {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
         // The subresources `status` and `finalize` can change annotations too.
-        let is_namespace = attrs.resource.group.is_empty() && attrs.resource.plural == "namespaces";
-        if !is_namespace {
-            return Ok(());
+        match (&*attrs.resource.group, &*attrs.resource.plural) {
+            ("", "namespaces") => {}
+            ("", "persistentvolumeclaims") => return validate_claim(attrs).await,
+            _ => return Ok(()),
         }
 
-        let has_new_claim = |annotation: &&str| {
-            let known = attrs.old.map(|old| claimed_uids(old, annotation)).unwrap_or_default();
-            claimed_uids(attrs.object, annotation).iter().any(|uid| !known.contains(uid))
-        };
-        let Some(annotation) = ANNOTATIONS.into_iter().find(has_new_claim) else { return Ok(()) };
+        let changed = ANNOTATIONS.into_iter().find(|annotation| has_new_uid(attrs, annotation));
+        let Some(annotation) = changed else { return Ok(()) };
 
         let undelete = Attributes {
             verb: UNDELETE_VERB,

@@ -21,6 +21,7 @@ use crate::authorization::Authorizer;
 use crate::authorization::rbac::Attributes;
 use crate::endpoints::audit_details;
 use crate::endpoints::request_info::{RestRequestInfo, StreamingSubresource, Verb};
+use crate::history::HISTORY_VERB;
 use crate::metrics::Metrics;
 use crate::registry::Outcome;
 use crate::request::{Action, Request};
@@ -222,6 +223,12 @@ impl CallAuthorizer {
     ) -> Result<Request, ApiError> {
         let verb = if subresource.is_interactive() { Verb::Create } else { Verb::Get };
         self.authorize_pod(user, verb, subresource.subresource(), namespace, name, options).await
+    }
+
+    /// Authorizes reading the logs of a pod after its deletion, which Kubernetes allows nobody.
+    pub(super) async fn authorize_deleted_pod(&self, logs: &Request) -> Result<(), ApiError> {
+        let attributes = Attributes { verb: HISTORY_VERB, subresource: "", ..logs.attributes() };
+        self.authorizer.check(&logs.user, &attributes).await
     }
 
     /// Authorizes an exec to act as another user than the container's. That is for those who could

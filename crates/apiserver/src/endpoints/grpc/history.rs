@@ -1,4 +1,5 @@
 //! The `History` gRPC service, which shows each caller the changes of the objects that it may read.
+//! Only a caller with [`HISTORY_VERB`] gets the values.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use crate::audit;
 use crate::authorization::backup_secrets;
 use crate::authorization::rbac::Attributes;
 use crate::endpoints::audit_details;
-use crate::history::summary::{ChangedField, changed_fields, summarize};
-use crate::history::{History, HistoryError, Record, UNDELETE_VERB, scope_of};
+use crate::history::summary::{ChangedField, Values, changed_fields, summarize};
+use crate::history::{HISTORY_VERB, History, HistoryError, Record, UNDELETE_VERB, scope_of};
 
 const PURGE_VERB: &str = "purge";
 
@@ -42,6 +43,15 @@ fn attributes<'a>(verb: &'a str, object: &'a ObjectKey) -> Attributes<'a> {
         name: &object.name,
         ..Attributes::default()
     }
+}
+
+fn withheld_reason(object: &ObjectKey) -> String {
+    let ObjectKey { group, resource, .. } = object;
+    let resource = format!("{resource}.{group}");
+    format!(
+        "earlier versions need the verb {HISTORY_VERB:?} on {}, which you lack. Ask an administrator",
+        resource.trim_end_matches('.')
+    )
 }
 
 fn history_status(error: HistoryError) -> Status {
@@ -115,7 +125,7 @@ impl GrpcService {
         let mut visibility = Visibility {
             history: history.clone(),
             authorizer: self.authorizer.clone(),
-            user,
+            user: user.clone(),
             runtime: Handle::current(),
             is_named,
             decisions: HashMap::new(),
@@ -126,9 +136,20 @@ impl GrpcService {
         let mut changes = Vec::new();
         let mut page_bytes = 0;
         for record in page.records {
-            let mut visible = self.read_change(record, wants_versions).await?;
+            let recall = attributes(HISTORY_VERB, record.object());
+            let is_allowed = self.authorizer.allows(&user, &recall).await;
+            let values = if is_allowed { Values::Shown } else { Values::Withheld };
+            let sends_versions = wants_versions && is_allowed;
+
+            let mut visible = self.read_change(&record, sends_versions, values).await?;
             page_bytes += visible.change.before.len() + visible.change.after.len();
-            if !wants_versions {
+
+            let has_versions =
+                matches!(visible.change.operation(), Operation::Update | Operation::Delete);
+            if has_versions && !is_allowed {
+                visible.change.unreadable = withheld_reason(record.object());
+            }
+            if !sends_versions {
                 visible.change.before = bytes::Bytes::new();
                 visible.change.after = bytes::Bytes::new();
             }
@@ -145,11 +166,12 @@ impl GrpcService {
     /// Adds to a record its summary, and the versions that were read for it.
     async fn read_change(
         &self,
-        record: Record,
+        record: &Record,
         wants_versions: bool,
+        values: Values,
     ) -> Result<VisibleChange, Status> {
         let history = &self.registry.history;
-        let former_namespace = history.is_in_former_namespace(&record);
+        let former_namespace = history.is_in_former_namespace(record);
         let mut change = pb::Change { former_namespace, ..record.change.clone() };
         let mut fields = Vec::new();
 
@@ -169,12 +191,12 @@ impl GrpcService {
             audit_details::record_nested_call(audit::current().as_deref(), read).await?;
         }
 
-        match history.versions(&record).await {
+        match history.versions(record).await {
             Ok(versions) => (change.before, change.after) = (versions.before, versions.after),
             Err(error) => change.unreadable = format!("{error:#}"),
         }
         if let (Ok(before), Ok(after)) = (json::parse(&change.before), json::parse(&change.after)) {
-            fields = changed_fields(&before, &after);
+            fields = changed_fields(&before, &after, values);
             change.summary = summarize(&fields);
         }
         Ok(VisibleChange { change, fields })

@@ -99,6 +99,7 @@ impl GrpcService {
         if namespace.is_empty() || name.is_empty() {
             return Err(ApiError::bad_request("the pod's namespace and name are required"));
         }
+        self.authorizer.authorize_deleted_pod(request).await?;
 
         let pod =
             self.registry.history.last_deleted(request, super::non_empty(logs.uid.clone())).await?;

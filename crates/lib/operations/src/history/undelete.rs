@@ -57,6 +57,8 @@ pub struct Undelete {
     /// Adds every line of the object whose deletion is undone.
     pub diff: Diff,
     on_conflict: OnConflict,
+    /// How many of the skipped objects are RoleBindings on which the user must decide.
+    undecided_bindings: usize,
 }
 
 /// One object to recreate.
@@ -146,7 +148,13 @@ impl Undelete {
         first.check_name_is_free(&history.client, root).await?;
 
         let diff = Diff::between(&Value::Null, &first.manifest());
-        let mut plan = Self { objects: vec![first], skipped: Vec::new(), diff, on_conflict };
+        let mut plan = Self {
+            objects: vec![first],
+            skipped: Vec::new(),
+            diff,
+            on_conflict,
+            undecided_bindings: 0,
+        };
         for change in deleted_with(history, root, on_conflict).await? {
             let change = history.get(change.id, change.object).await?;
             if !change.unreadable.is_empty() {
@@ -206,6 +214,7 @@ impl Undelete {
                     self.skipped.push(format!("{} {risk}", object.name))
                 }
                 Some(risk) => {
+                    self.undecided_bindings += 1;
                     let Key { namespace, name } = &object.key;
                     let undelete =
                         command!("ironclad undelete -n {} rolebinding/{}", namespace, name);
@@ -250,7 +259,11 @@ impl Undelete {
             }
         }
 
-        Ok(restore_owners(client, &present).await?)
+        restore_owners(client, &present).await?;
+        if self.undecided_bindings > 0 && self.on_conflict == OnConflict::Fail {
+            return Err(HistoryError::BindingsLeftOut(self.undecided_bindings));
+        }
+        Ok(())
     }
 }
 

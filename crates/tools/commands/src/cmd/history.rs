@@ -26,7 +26,8 @@ use crate::printers::{Table, escape_terminal};
   ironclad history 4711                  Show one change
   ironclad history secret/db --purge     Erase the earlier values of a Secret
 
-Shows the objects that you may read. Diffs hide the values of Secrets.")]
+Shows the objects that you may read. Values and diffs need the verb 'history'.
+Diffs hide the values of Secrets.")]
 pub struct HistoryArgs {
     #[command(flatten)]
     target: ClusterFlags,
@@ -157,10 +158,12 @@ pub(crate) fn history(args: &HistoryArgs) -> anyhow::Result<()> {
         if args.purge {
             let object = resolve_object(&session, &args.objects).await?;
             let count = history.purge(object).await.map_err(for_user)?;
+            anyhow::ensure!(
+                count > 0,
+                "this API server has no change of that object to purge. Check the name and the \
+                 namespace"
+            );
             outln!("Purged {count} change(s).");
-            if count == 0 {
-                eprintln!("warning: this API server had none. Check the name and the namespace");
-            }
             return Ok(());
         }
 
@@ -196,8 +199,18 @@ pub(crate) fn history(args: &HistoryArgs) -> anyhow::Result<()> {
                 .map(|change| Changes { changes: vec![change], gaps: Vec::new() }),
             None => history.list(request).await,
         };
-        print_changes(args, &object, listed.map_err(for_user)?, shows_diffs);
-        Ok(())
+        let listed = listed.map_err(for_user)?;
+
+        let mut reasons = listed.changes.iter().map(|change| &change.unreadable);
+        let missing_diff = reasons.find(|reason| !reason.is_empty()).cloned();
+        print_changes(args, &object, listed, shows_diffs);
+        match missing_diff {
+            Some(reason) if shows_diffs => bail!(
+                "cannot show all diffs: {}. For only the list, pass '-o table'",
+                escape_terminal(&reason)
+            ),
+            _ => Ok(()),
+        }
     })
 }
 
@@ -301,9 +314,10 @@ fn headline(change: &Change) -> String {
 }
 
 fn format_with_diff(change: &Change) -> String {
-    match change.unreadable.as_str() {
-        "" => headline(change) + &format_diff(&diff_of(change)),
-        reason => format!("{}  No diff: {reason}.\n", headline(change)),
+    match (change.unreadable.as_str(), change.summary.as_str()) {
+        ("", _) => headline(change) + &format_diff(&diff_of(change)),
+        (reason, "") => format!("{}  No diff: {reason}.\n", headline(change)),
+        (_, summary) => format!("{}  {summary}\n", headline(change)),
     }
 }
 
