@@ -5,12 +5,13 @@
 
 mod formats;
 mod ledger;
+mod outbox;
 mod settings;
 
 use std::time::Duration;
 
 use client::{Cache, Client, Patch};
-use daemon::{Backoff, Clock};
+use daemon::Clock;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Secret;
 use kinds::notification_report::{NAME, NotificationReportStatus, SECRET_NAME, SECRET_NAMESPACE};
@@ -20,20 +21,11 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use crate::tracker::{Problems, key_of};
-use formats::Format;
-use ledger::{Ledger, Message};
+use ledger::Message;
+use outbox::Outbox;
 use settings::{NotifyError, Settings};
 
 const TICK: Duration = Duration::from_secs(2);
-
-/// The shortest time between two messages. What happens meanwhile goes into one.
-const GROUP_INTERVAL: Duration = Duration::from_secs(10);
-
-/// How often Alertmanager gets the open problems again, because it forgets them.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-
-const RETRY_INITIAL: Duration = Duration::from_secs(5);
-const RETRY_MAX: Duration = Duration::from_secs(60);
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -47,76 +39,6 @@ pub(crate) struct Notifier {
     /// Has the Secret and the report. It keeps them while the API is down.
     pub(crate) cache: Cache,
     pub(crate) clock: Clock,
-}
-
-/// The messages to one webhook. Durations are on the monotonic clock.
-struct Outbox {
-    ledger: Ledger,
-    receiver: String,
-    backoff: Backoff,
-    next_attempt: Duration,
-    next_refresh: Duration,
-    delivery_time: Option<Time>,
-    error: Option<String>,
-}
-
-impl Outbox {
-    fn new(status: &NotificationReportStatus) -> Self {
-        Self {
-            ledger: Ledger(status.problems.clone()),
-            receiver: status.receiver.clone(),
-            backoff: Backoff::new(RETRY_INITIAL, RETRY_MAX),
-            next_attempt: Duration::ZERO,
-            next_refresh: Duration::ZERO,
-            delivery_time: status.delivery_time,
-            error: None,
-        }
-    }
-
-    /// Sends what the webhook does not know of `open`, if a message is due.
-    async fn deliver(&mut self, settings: &Settings, open: &Problems, clock: &Clock) {
-        if self.receiver != settings.receiver() {
-            *self = Self {
-                receiver: settings.receiver(),
-                ..Self::new(&NotificationReportStatus::default())
-            };
-        }
-        if !settings.has_webhook() {
-            return;
-        }
-
-        let time = clock.now();
-        self.ledger.update(open, time);
-        let news = self.ledger.next_message(time);
-
-        let mut message = news.clone();
-        let is_refresh =
-            settings.format == Format::Alertmanager && clock.monotonic() >= self.next_refresh;
-        if is_refresh {
-            message.opened.extend(self.ledger.still_firing(time));
-        }
-        if message.is_empty() || clock.monotonic() < self.next_attempt {
-            return;
-        }
-
-        if let Err(error) = settings.post(&message, time).await {
-            tracing::warn!(%error, "failed to send a notification, will retry");
-            self.error = Some(error.to_string());
-            self.next_attempt = clock.monotonic() + self.backoff.delay();
-            return;
-        }
-
-        self.error = None;
-        self.backoff.reset();
-        if is_refresh {
-            self.next_refresh = clock.monotonic() + REFRESH_INTERVAL;
-        }
-        if !news.is_empty() {
-            self.ledger.mark_delivered(time);
-            self.delivery_time = Some(time.into());
-            self.next_attempt = clock.monotonic() + GROUP_INTERVAL;
-        }
-    }
 }
 
 impl Notifier {
@@ -205,7 +127,7 @@ impl Notifier {
     async fn test(&self) -> Result<(), NotifyError> {
         let settings = self.settings().ok_or(NotifyError::NoUrl)??;
         settings.post(&test_message(self.clock.now()), self.clock.now()).await?;
-        settings.ping().await
+        settings.ping(self.clock.now()).await
     }
 
     async fn keep_pinging(
@@ -219,7 +141,9 @@ impl Notifier {
                 .is_some_and(|time| self.clock.now().duration_since(time.0).abs() <= MAX_CHECK_AGE);
 
             if is_current && let Some(Ok(settings)) = self.settings() {
-                error.send_replace(settings.ping().await.err().map(|error| error.to_string()));
+                error.send_replace(
+                    settings.ping(self.clock.now()).await.err().map(|error| error.to_string()),
+                );
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             } else {
                 tokio::time::sleep(TICK).await;
@@ -259,5 +183,5 @@ fn test_message(now: Timestamp) -> Message {
         },
         ..ProblemSpec::default()
     };
-    Message { opened: vec![ledger::entry(&key_of("", &spec), &spec, now)], closed: Vec::new() }
+    Message { opened: vec![ledger::entry(&key_of("", &spec), &spec, now)], ..Message::default() }
 }

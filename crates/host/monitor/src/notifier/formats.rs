@@ -5,10 +5,14 @@ use kinds::notification_report::NotifiedProblem;
 use kinds::problem::Severity;
 use serde_json::{Value, json};
 
-use super::ledger::Message;
+use super::ledger::{Detail, Message};
 
 /// ntfy turns a message of more than 4,096 bytes into an attachment.
-const MAX_TEXT_BYTES: usize = 3800;
+const FULL_TEXT_BYTES: usize = 3800;
+
+/// Discord rejects more than 2,000 characters.
+const SHORT_TEXT_BYTES: usize = 1700;
+const BRIEF_TEXT_BYTES: usize = 600;
 
 /// How long Alertmanager keeps an alert that is not sent again. A cluster that has lost its quorum
 /// must not seem to have recovered at once.
@@ -40,26 +44,47 @@ impl Format {
         }
     }
 
+    /// Returns what to send in place of a rejected message, or nothing if it cannot be smaller.
+    pub(super) fn smaller_messages(self, mut message: Message) -> Vec<Message> {
+        // A program must get every entry. People can do with a count.
+        let count = message.opened.len() + message.closed.len();
+        if matches!(self, Self::Json | Self::Alertmanager) && count > 1 {
+            let kept_opened = message.opened.len().min(count / 2);
+            let opened = message.opened.split_off(kept_opened);
+            let closed = message.closed.split_off(count / 2 - kept_opened);
+
+            message.detail = Detail::Short;
+            return vec![message, Message { opened, closed, detail: Detail::Short }];
+        }
+
+        message.detail = match message.detail {
+            Detail::Full => Detail::Short,
+            Detail::Short => Detail::Brief,
+            Detail::Brief => Detail::Bare,
+            Detail::Bare => return Vec::new(),
+        };
+        if message.detail == Detail::Bare {
+            for problem in message.opened.iter_mut().chain(&mut message.closed) {
+                "The webhook has rejected the description.".clone_into(&mut problem.cause);
+                "ironclad why".clone_into(&mut problem.command);
+                problem.root.name.clone_from(&problem.name);
+                problem.change = None;
+            }
+        }
+        vec![message]
+    }
+
     pub(super) fn render(self, cluster: &str, message: &Message, now: Timestamp) -> Payload {
         let title = title(cluster, message);
         let body = match self {
             Self::Json => json!({
                 "cluster": cluster,
-                "text": format!("{title}\n\n{}", text(message)),
+                "text": chat_text(&title, message),
                 "opened": Value::from_iter(message.opened.iter().map(plain)),
                 "closed": Value::from_iter(message.closed.iter().map(plain)),
             }),
 
-            // In a code block, what a tenant has written cannot mention users or disguise a link.
-            Self::Slack => {
-                let escape = |text: &str| {
-                    text.replace('&', "&amp;")
-                        .replace('<', "&lt;")
-                        .replace('>', "&gt;")
-                        .replace('`', "'")
-                };
-                json!({"text": format!("*{}*\n```\n{}\n```", escape(&title), escape(&text(message)))})
-            }
+            Self::Slack => json!({"text": chat_text(&title, message)}),
 
             Self::Alertmanager => {
                 let firing = message
@@ -84,7 +109,7 @@ impl Format {
                             .to_owned(),
                     ),
                 ];
-                return Payload { headers, body: text(message) };
+                return Payload { headers, body: defuse(&text(message)) };
             }
         };
 
@@ -105,7 +130,27 @@ fn title(cluster: &str, message: &Message) -> String {
     }
 }
 
+/// In a code block, what a tenant has written cannot mention users or disguise a link.
+fn chat_text(title: &str, message: &Message) -> String {
+    let escape = |text: &str| {
+        text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('`', "'")
+    };
+    format!("*{}*\n```\n{}\n```", escape(title), escape(&text(message)))
+}
+
+/// Makes tags and links harmless in a text that has no escapes, and may be passed on to a chat.
+fn defuse(text: &str) -> String {
+    text.replace('<', "‹").replace('>', "›").replace('`', "'").replace("](", "] (")
+}
+
 fn text(message: &Message) -> String {
+    let max_bytes = match message.detail {
+        Detail::Full => FULL_TEXT_BYTES,
+        Detail::Short => SHORT_TEXT_BYTES,
+        Detail::Brief => BRIEF_TEXT_BYTES,
+        Detail::Bare => return "Run 'ironclad why'.".to_owned(),
+    };
+
     let opened = message.opened.iter().map(|problem| {
         let NotifiedProblem { severity, root, cause, command, .. } = problem;
         let change = problem
@@ -123,8 +168,8 @@ fn text(message: &Message) -> String {
 
     let mut bytes = 0;
     for (index, paragraph) in paragraphs.iter().enumerate() {
-        bytes += paragraph.len() + 2;
-        if bytes > MAX_TEXT_BYTES {
+        bytes += defuse(paragraph).len() + 2;
+        if bytes > max_bytes {
             let rest = paragraphs.split_off(index);
             paragraphs.push(format!("And {} more. Run 'ironclad why'.", rest.len()));
             break;
@@ -155,16 +200,16 @@ fn plain(problem: &NotifiedProblem) -> Value {
 fn alert(cluster: &str, problem: &NotifiedProblem, ends_at: Timestamp) -> Value {
     json!({
         "labels": {
-            "alertname": problem.reason,
+            "alertname": defuse(&problem.reason),
             "severity": if problem.severity == Severity::Failing { "critical" } else { "warning" },
             "cluster": cluster,
             "namespace": problem.namespace,
             "problem": problem.name,
         },
         "annotations": {
-            "summary": problem.cause,
-            "description": format!("{}. Next: {}", problem.root, problem.command),
-            "change": problem.change.as_deref().unwrap_or_default(),
+            "summary": defuse(&problem.cause),
+            "description": defuse(&format!("{}. Next: {}", problem.root, problem.command)),
+            "change": defuse(problem.change.as_deref().unwrap_or_default()),
         },
         // Alertmanager rejects an alert that ends before it starts, and clocks may differ.
         "startsAt": problem.since.0.min(ends_at),
@@ -195,7 +240,7 @@ mod tests {
             ..ProblemSpec::default()
         };
         let opened = vec![entry(&Key::new("shop", "p"), &spec, Timestamp::UNIX_EPOCH); count];
-        format.render("prod", &Message { opened, closed: Vec::new() }, Timestamp::UNIX_EPOCH).body
+        format.render("prod", &Message { opened, ..Message::default() }, Timestamp::UNIX_EPOCH).body
     }
 
     #[test]
@@ -211,9 +256,17 @@ mod tests {
     }
 
     #[test]
-    fn tenant_text_cannot_use_slack_markup() {
-        let body = render(Format::Slack, "``` <!channel> <https://evil.example|Log in>", 1);
-        assert!(!body.contains('<') && body.matches("```").count() == 2, "{body}");
+    fn tenant_text_cannot_use_markup() {
+        let cause = "``` <!channel> <https://evil.example|Log in> [Log in](https://evil.example)";
+        for format in [Format::Slack, Format::Json] {
+            let body: Value = serde_json::from_str(&render(format, cause, 1)).unwrap();
+            let text = body["text"].as_str().unwrap();
+            assert!(!text.contains('<') && text.matches("```").count() == 2, "{text}");
+        }
+        for format in [Format::Ntfy, Format::Alertmanager] {
+            let body = render(format, cause, 1);
+            assert!(!body.contains(['<', '`']) && !body.contains("]("), "{body}");
+        }
     }
 
     #[test]

@@ -31,15 +31,31 @@ const MAX_ENTRIES: usize = 100;
 
 const MAX_TEXT_CHARS: usize = 400;
 
+/// How much a message says, from most to least.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Detail {
+    #[default]
+    Full,
+    Short,
+    Brief,
+    /// It has no text that a tenant can choose, other than names.
+    Bare,
+}
+
 #[derive(Debug, Clone, Default)]
 pub(super) struct Message {
     pub(super) opened: Vec<NotifiedProblem>,
     pub(super) closed: Vec<NotifiedProblem>,
+    pub(super) detail: Detail,
 }
 
 impl Message {
     pub(super) fn is_empty(&self) -> bool {
         self.opened.is_empty() && self.closed.is_empty()
+    }
+
+    pub(super) fn is_shortened(&self) -> bool {
+        self.detail != Detail::Full
     }
 }
 
@@ -197,7 +213,7 @@ impl Ledger {
             Vec::from_iter(self.0.iter().filter(|entry| waited(entry, now).is_some()).cloned());
         ready.sort_by_key(|entry| (std::cmp::Reverse(entry.severity), !entry.namespace.is_empty()));
         let (opened, closed) = ready.into_iter().partition(|entry| entry.phase == Pending);
-        Message { opened, closed }
+        Message { opened, closed, detail: Detail::Full }
     }
 
     /// Returns the problems that the webhook takes for open, and that no message is about.
@@ -209,12 +225,25 @@ impl Ledger {
             .collect()
     }
 
-    /// Notes that the webhook has accepted the [`Self::next_message`] of the same time.
-    pub(super) fn mark_delivered(&mut self, now: Timestamp) {
+    /// Notes that the webhook has accepted a message, and returns whether that had news.
+    pub(super) fn mark_delivered(&mut self, message: &Message, now: Timestamp) -> bool {
+        let mut has_news = false;
         for entry in self.0.iter_mut().filter(|entry| waited(entry, now).is_some()) {
-            let phase = if entry.phase == Pending { Firing } else { Resolved };
-            set_phase(entry, phase, now);
+            let (listed, phase) = match entry.phase {
+                Pending => (&message.opened, Firing),
+                _ => (&message.closed, Resolved),
+            };
+
+            // An entry can have changed since an earlier part of the message was sent.
+            let is_same = |sent: &NotifiedProblem| {
+                sent.phase_time == entry.phase_time && key(sent) == key(entry)
+            };
+            if listed.iter().any(is_same) {
+                set_phase(entry, phase, now);
+                has_news = true;
+            }
         }
+        has_news
     }
 }
 
@@ -247,7 +276,7 @@ mod tests {
             let message = ledger.next_message(now);
             if !message.is_empty() && second >= webhook_up_at {
                 sent.push(format!("{second} +{} -{}", message.opened.len(), message.closed.len()));
-                ledger.mark_delivered(now);
+                ledger.mark_delivered(&message, now);
             }
             stored = ledger.0;
         }

@@ -34,7 +34,7 @@ pub(super) enum NotifyError {
     #[error("cannot reach the {target}: {cause}")]
     Unreachable { target: &'static str, cause: String },
     #[error("the {target} responds with {status}")]
-    Rejected { target: &'static str, status: StatusCode },
+    Rejected { target: &'static str, status: StatusCode, retry_after: Option<Duration> },
 }
 
 pub(super) struct Settings {
@@ -99,13 +99,13 @@ impl Settings {
         for (name, value) in payload.headers {
             request = request.header(name, value);
         }
-        send("webhook", request).await
+        send("webhook", request, now).await
     }
 
     /// Requests the heartbeat URL, if there is one.
-    pub(super) async fn ping(&self) -> Result<(), NotifyError> {
+    pub(super) async fn ping(&self, now: Timestamp) -> Result<(), NotifyError> {
         let Some(url) = &self.heartbeat else { return Ok(()) };
-        send("heartbeat URL", self.client(url)?.get(url.clone())).await
+        send("heartbeat URL", self.client(url)?.get(url.clone()), now).await
     }
 
     /// It follows no redirect, which would turn a POST into a GET that seems to succeed.
@@ -129,7 +129,20 @@ impl Settings {
     }
 }
 
-async fn send(target: &'static str, request: RequestBuilder) -> Result<(), NotifyError> {
+/// Parses `Retry-After`, which has seconds or a date (RFC 9110, section 10.2.3).
+fn parse_retry_after(value: &str, now: Timestamp) -> Option<Duration> {
+    if let Ok(seconds) = value.trim().parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    let time = jiff::fmt::rfc2822::parse(value).ok()?.timestamp();
+    time.duration_since(now).try_into().ok()
+}
+
+async fn send(
+    target: &'static str,
+    request: RequestBuilder,
+    now: Timestamp,
+) -> Result<(), NotifyError> {
     let response = request.send().await.map_err(|error| {
         let error = error.without_url();
         let mut cause: &dyn Error = &error;
@@ -139,10 +152,14 @@ async fn send(target: &'static str, request: RequestBuilder) -> Result<(), Notif
         NotifyError::Unreachable { target, cause: printable(&cause.to_string()) }
     })?;
 
-    match response.status() {
-        status if status.is_success() => Ok(()),
-        status => Err(NotifyError::Rejected { target, status }),
+    let status = response.status();
+    if status.is_success() {
+        return Ok(());
     }
+
+    let header = response.headers().get(reqwest::header::RETRY_AFTER);
+    let retry_after = header.and_then(|value| parse_retry_after(value.to_str().ok()?, now));
+    Err(NotifyError::Rejected { target, status, retry_after })
 }
 
 #[cfg(test)]
@@ -183,6 +200,16 @@ mod tests {
                 ),
                 expected
             );
+        }
+    }
+
+    #[test]
+    fn retry_after_has_seconds_or_a_date() {
+        for (value, expected) in
+            [("90", Some(90)), ("Thu, 01 Jan 1970 00:02:00 GMT", Some(120)), ("soon", None)]
+        {
+            let parsed = parse_retry_after(value, Timestamp::UNIX_EPOCH);
+            assert_eq!(parsed, expected.map(Duration::from_secs), "{value}");
         }
     }
 }
