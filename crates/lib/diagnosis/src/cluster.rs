@@ -528,6 +528,11 @@ impl<'a> Cluster<'a> {
         logs.entry(key).or_insert_with(|| read(self, log).into()).clone()
     }
 
+    /// Returns all logs that the rules have read.
+    pub(crate) fn read_logs(&self) -> Vec<Rc<str>> {
+        self.logs.borrow().values().cloned().collect()
+    }
+
     /// Interprets a log once for all replicas.
     pub(crate) fn interpretation(
         &self,

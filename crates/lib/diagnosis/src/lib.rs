@@ -10,6 +10,7 @@
 //! | `finding` | The outputs: causes, evidence and fixes |
 //! | `cluster` | Reads on demand, caches, and follows references between objects |
 //! | `problems` | Which findings the cluster records, and for whom |
+//! | `redaction` | Keeps the words of logs out of what is recorded |
 //! | `rules` | What can be wrong with each kind, and with a connection from a pod to a Service |
 //!
 //! A rule assesses one object. If the object fails because of another one, the rule returns that
@@ -21,6 +22,7 @@ mod finding;
 mod object;
 mod problems;
 mod reader;
+mod redaction;
 mod rules;
 mod text;
 

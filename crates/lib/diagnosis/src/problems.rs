@@ -17,7 +17,7 @@ use crate::cluster::{Cluster, Purpose};
 use crate::finding::{Finding, Health};
 use crate::object::ObjectRef;
 use crate::reader::ClusterReader;
-use crate::rules;
+use crate::{redaction, rules};
 
 /// The most Problems of one namespace, and the most ClusterProblems that it can cause.
 const MAX_PROBLEMS: usize = 50;
@@ -134,8 +134,10 @@ fn limit(problems: &mut Vec<ProblemSpec>, max: usize, namespace: &str) {
     problems.push(ProblemSpec { severity, ..to_spec(&finding) });
 }
 
+/// Returns the findings that may be recorded. There is no other source of them.
 fn findings(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
     let mut findings = rules::scan::problems(cluster, namespace);
+    redaction::redact(cluster, &mut findings);
     rules::change::attribute(cluster, &mut findings);
     findings
 }
