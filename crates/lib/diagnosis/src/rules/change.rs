@@ -53,7 +53,10 @@ pub(crate) fn attribute(cluster: &Cluster, findings: &mut [Finding]) {
             Fix::new(format!("{effect}{condition}"), command!("ironclad undo {}", change.id))
         };
 
-        if follows(cluster, finding, &object, &change) {
+        if is_terminating(cluster, &object) {
+            // It cannot be brought back before it is gone.
+            finding.add_change(format!("At {when}, {what}"));
+        } else if follows(cluster, finding, &object, &change) {
             finding.add_change(format!("Failing since {when}, when {what}"));
 
             // Deleting a policy lifts all of its restrictions, so a narrower fix comes first.
@@ -94,6 +97,9 @@ fn likeliest_change(cluster: &Cluster, finding: &Finding) -> Option<(Change, Obj
 /// Returns the objects that users maintain and whose change can cause a finding.
 fn suspects(cluster: &Cluster, finding: &Finding) -> Vec<ObjectRef> {
     let mut suspects = vec![finding.root.clone()];
+    if is_terminating(cluster, &finding.root) {
+        return suspects;
+    }
     let on_path = finding.path.iter().filter_map(|object| cluster.get(object).found());
 
     // The end of the path refers to the root, and a change of that reference is a cause too.
@@ -111,6 +117,10 @@ fn suspects(cluster: &Cluster, finding: &Finding) -> Vec<ObjectRef> {
     suspects
 }
 
+fn is_terminating(cluster: &Cluster, object: &ObjectRef) -> bool {
+    cluster.get(object).found().is_some_and(|object| object.is_terminating())
+}
+
 fn top_owner(cluster: &Cluster, object: &Object) -> ObjectRef {
     if object.reference.is::<Pod>() {
         return template::TemplateOwner::of(cluster, object).reference;
@@ -122,6 +132,9 @@ fn is_relevant(cluster: &Cluster, finding: &Finding, object: &ObjectRef, change:
     let is_missing = || cluster.get(object).is_missing();
 
     match change.kind {
+        kind if is_terminating(cluster, object) => {
+            kind == ChangeKind::Deleted && *object == finding.root
+        }
         ChangeKind::Deleted => is_missing(),
         // Only these kinds break other objects by existing. Deleting anything else is no fix.
         ChangeKind::Created => {

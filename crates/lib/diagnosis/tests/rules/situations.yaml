@@ -304,6 +304,14 @@ situations:
 - note: ContainerCompleted
   state: ready
   status: {restartCount: 5, lastState: {terminated: {exitCode: 0, startedAt: "2027-01-15T07:50:00Z", finishedAt: "2027-01-15T07:55:00Z"}}}
+- note: ContainerCompleted
+  status: {state: {terminated: {exitCode: 0, startedAt: "2027-01-15T07:50:00Z", finishedAt: "2027-01-15T07:55:00Z"}}}
+- alarm: ContainerCompleted
+  container: {ports: [{containerPort: 80}]}
+  status: {state: {terminated: {exitCode: 0, startedAt: "2027-01-15T07:50:00Z", finishedAt: "2027-01-15T07:55:00Z"}}}
+- note: ContainerCompleted
+  pod: {metadata: {annotations: {ironclad.io/image-id: a}}}
+  status: {state: {terminated: {exitCode: 0}}}
 
 # Images, scheduling and storage
 - alarm: imagePullPolicy is Always

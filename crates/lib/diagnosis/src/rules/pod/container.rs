@@ -3,7 +3,7 @@
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::ContainerStateTerminated;
 use serde_json::json;
-use well_known::annotations::RESTART;
+use well_known::annotations::{IMAGE_ID, RESTART};
 
 use super::context::{ContainerContext, PodContext, Role, Run, explains_exit, logs_command};
 use super::{crash, image, log, mistakes, probe};
@@ -230,8 +230,20 @@ fn early_completion(container: &ContainerContext, exit: &ContainerStateTerminate
         .fixes([pod.owner.edit("Run a command that stays in the foreground, and not as a daemon")])
         .advice("If the task is meant to finish, run it as a Job");
 
-    let is_worker = container.status.ready && run_seconds(exit) >= WORKER_RUN_SECONDS;
-    if is_worker { finding.intended() } else { finding }
+    if is_worker(container, exit) { finding.intended() } else { finding }
+}
+
+/// Returns whether a container exits in order to be restarted.
+fn is_worker(container: &ContainerContext, exit: &ContainerStateTerminated) -> bool {
+    let has_worked = run_seconds(exit) >= WORKER_RUN_SECONDS;
+    let is_server = container.spec.ports.iter().flatten().next().is_some()
+        || container.spec.readiness_probe.as_ref().is_some_and(|probe| probe.exec.is_none());
+    if is_server {
+        return has_worked && container.status.ready;
+    }
+
+    // A Compose service is restarted after a success only if its file asks for that.
+    has_worked || container.pod.object.annotation(IMAGE_ID).is_some()
 }
 
 fn unknown_crash(
