@@ -30,7 +30,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, Gap, ListChangesRequest, ObjectKey};
 
-pub(crate) use record::{Mutation, Record, scope_of};
+pub(crate) use record::{Mutation, Record, field_manager, is_automatic, scope_of};
 pub(crate) use versions::Versions;
 
 use crate::config::HistoryConfig;

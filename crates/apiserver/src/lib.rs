@@ -50,6 +50,7 @@ mod image_registry;
 mod ironclad_group;
 mod metrics;
 mod registry;
+mod rejected_writes;
 mod request;
 mod storage;
 mod virtual_ip;
@@ -286,8 +287,13 @@ async fn build_server(
 
     // The gRPC front end.
     let clock = ctx.clock.clone();
-    let call_authorizer =
-        CallAuthorizer::new(authorizer.clone(), storage.clone(), metrics.clone(), clock.clone());
+    let call_authorizer = CallAuthorizer::new(
+        authorizer.clone(),
+        storage.clone(),
+        metrics.clone(),
+        rejected_writes::RejectedWrites::start(registry.clone(), ctx),
+        clock.clone(),
+    );
     let service = GrpcService {
         registry,
         aggregator: aggregator.clone(),

@@ -139,7 +139,7 @@ pub(super) fn bounded(name: &str) -> String {
     name.chars().take(MAX_NAME_CHARS).collect()
 }
 
-fn field_manager(request: &Request) -> &str {
+pub(crate) fn field_manager(request: &Request) -> &str {
     match &request.action {
         Action::Create { options, .. }
         | Action::Update { options, .. }
@@ -149,7 +149,7 @@ fn field_manager(request: &Request) -> &str {
 }
 
 /// Returns whether a component of the cluster makes the request on its own.
-fn is_automatic(request: &Request) -> bool {
+pub(crate) fn is_automatic(request: &Request) -> bool {
     let mut components = auth::cert_dir::COMPONENTS.iter().filter(|(_, _, group)| group.is_none());
     request.is_internal()
         || request.user.node().is_some()

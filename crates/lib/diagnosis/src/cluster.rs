@@ -19,7 +19,8 @@ use kinds::route_traffic::RouteFailure;
 use crate::finding::{Assessment, Finding, MAX_FINDINGS};
 use crate::object::{GroupKind, Object, ObjectRef};
 use crate::reader::{
-    Change, ClusterReader, ContainerLog, ReadError, SchedulingExplanation, ServedKind,
+    Change, ClusterReader, ContainerLog, REJECTED_WRITE_REASON, ReadError, SchedulingExplanation,
+    ServedKind,
 };
 use crate::text;
 
@@ -267,6 +268,16 @@ impl<'a> Cluster<'a> {
         })
     }
 
+    /// Returns the Events of [`ClusterReader::rejected_writes`].
+    pub(crate) fn rejected_writes(&self, namespace: &str) -> Vec<Rc<Object>> {
+        let kind = GroupKind::of::<core::Event>();
+        let events = self.reader.rejected_writes(namespace).unwrap_or_else(|error| {
+            self.record_failed_read(&kind, namespace, &error);
+            Vec::new()
+        });
+        events.into_iter().filter_map(|json| self.parse(&kind, json).ok()).collect()
+    }
+
     pub(crate) fn kinds(&self) -> Vec<ServedKind> {
         self.reader.kinds()
     }
@@ -431,7 +442,7 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// Returns an object's Events, most recent first.
+    /// Returns an object's Events, most recent first. Those of rejected writes have their own rule.
     pub(crate) fn events(&self, object: &Object) -> Vec<Event> {
         let convert = |object: Rc<Object>| {
             let event: core::Event = object.field(&[]);
@@ -454,6 +465,7 @@ impl<'a> Cluster<'a> {
         // Names end with the creation time, which orders the Events of one second.
         let events = self.owned::<core::Event>(object).unwrap_or_default();
         let mut events: Vec<Event> = events.into_iter().rev().map(convert).collect();
+        events.retain(|event| event.reason != REJECTED_WRITE_REASON);
         events.sort_by_key(|event| Reverse(event.last_seen));
         events
     }
@@ -654,7 +666,8 @@ impl<'a> Cluster<'a> {
         });
     }
 
-    fn record(&self, description: String) {
+    /// Reports something as not checked.
+    pub(crate) fn record(&self, description: String) {
         let mut unchecked = self.unchecked.borrow_mut();
         if unchecked.len() < MAX_UNCHECKED {
             unchecked.insert(text::truncate(description));

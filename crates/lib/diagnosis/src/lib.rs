@@ -32,10 +32,11 @@ pub use finding::{Assessment, Evidence, EvidenceSource, Finding, Fix, Health};
 pub use object::{GroupKind, ObjectRef};
 pub use problems::{Scan, scan};
 pub use reader::{
-    Change, ChangeKind, ClusterReader, ContainerLog, ReadError, SchedulingExplanation,
-    SchedulingHint, ServedKind,
+    Change, ChangeKind, ClusterReader, ContainerLog, REJECTED_WRITE_REASON, ReadError,
+    SchedulingExplanation, SchedulingHint, ServedKind,
 };
 pub use rules::connection::{Connection, Step, Trace};
+pub use rules::rejected_write::{CLUSTER_EVENT_NAMESPACE, MAX_RETRY_SECONDS};
 
 use cluster::Cluster;
 
@@ -59,6 +60,7 @@ pub fn diagnose(
 
     if let Some(object) = cluster.get(object).found() {
         assessment = rules::look_closer(&cluster, &object, assessment);
+        rules::published::note_object(&cluster, &object);
     }
 
     cluster.complete(&mut assessment.findings);
@@ -75,6 +77,7 @@ pub fn list_problems(
 ) -> Report<Vec<Finding>> {
     let cluster = Cluster::new(reader, rules::assess, now);
     let mut findings = rules::scan::problems(&cluster, namespace);
+    rules::published::note_namespace(&cluster, namespace);
 
     cluster.complete(&mut findings);
     Report { result: findings, unchecked: cluster.into_unchecked() }

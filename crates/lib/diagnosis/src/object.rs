@@ -193,6 +193,11 @@ impl Object {
         parsed.unwrap_or_default()
     }
 
+    /// Returns whether the object's JSON has a text, which is much cheaper than parsing it.
+    pub(crate) fn mentions(&self, text: &str) -> bool {
+        std::str::from_utf8(&self.json).is_ok_and(|json| json.contains(text))
+    }
+
     pub(crate) fn spec<T: DeserializeOwned + Default>(&self) -> T {
         self.field(&["spec"])
     }

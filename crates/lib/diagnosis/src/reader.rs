@@ -8,6 +8,9 @@ use kinds::route_traffic::RouteTraffic;
 
 use crate::object::{GroupKind, ObjectRef};
 
+/// The reason of the Events of [`ClusterReader::rejected_writes`], and of their findings.
+pub const REJECTED_WRITE_REASON: &str = "WriteRejected";
+
 /// Read access to a cluster, with the permissions of the user who asked for the diagnosis.
 ///
 /// Objects are JSON in the preferred version of their kind. Calls may block.
@@ -32,6 +35,10 @@ pub trait ClusterReader {
 
     /// Returns each host's report on each route of a namespace, or of all if that is empty.
     fn traffic(&self, namespace: &str) -> Result<Vec<RouteTraffic>, ReadError>;
+
+    /// Returns the Events in a namespace, or in all if that is empty, with which the API servers
+    /// report the writes that they keep rejecting. Unlike a list of all Events, it is cheap.
+    fn rejected_writes(&self, namespace: &str) -> Result<Vec<Bytes>, ReadError>;
 
     /// Asks the scheduler why a pod is unschedulable.
     fn explain_scheduling(&self, pod: &ObjectRef) -> Result<SchedulingExplanation, ReadError>;

@@ -20,7 +20,9 @@ pub(crate) mod missing;
 pub(crate) mod network_policy;
 mod node;
 pub(crate) mod pod;
+pub(crate) mod published;
 mod rbac;
+pub(crate) mod rejected_write;
 mod restore;
 pub(crate) mod scan;
 mod selector;
@@ -125,7 +127,7 @@ pub(crate) fn look_closer(cluster: &Cluster, object: &Object, known: Assessment)
         }
     }
 
-    let published = service::is_published(object).then(|| vec![object.reference.clone()]);
+    let published = published::is_published(object).then(|| vec![object.reference.clone()]);
     if known.health < Health::Failing
         && let Some(backends) = route_backends(object).or(published)
     {
@@ -142,8 +144,11 @@ pub(crate) fn look_closer(cluster: &Cluster, object: &Object, known: Assessment)
     let findings = findings.into_iter().map(|finding| finding.affecting(&object.reference));
     let added = mute(cluster, object, Assessment::new("", findings));
 
-    let health = known.health.max(added.health.min(Health::Degraded));
+    let rejected = Assessment::new("", rejected_write::of_object(cluster, &object.reference));
+
+    let health = known.health.max(added.health.min(Health::Degraded)).max(rejected.health);
     let findings = known.findings.into_iter().chain(added.findings);
+    let findings = rejected_write::with_symptoms_replaced(rejected.findings, findings);
     Assessment { health, ..Assessment::new(known.summary, findings) }
 }
 

@@ -141,6 +141,12 @@ impl ClusterReader for FakeCluster {
         Ok(self.traffic.clone())
     }
 
+    fn rejected_writes(&self, namespace: &str) -> Result<Vec<Bytes>, ReadError> {
+        let mut events = self.list(&GroupKind::new("", "Event"), namespace)?;
+        events.retain(|json| String::from_utf8_lossy(json).contains("rejected-write."));
+        Ok(events)
+    }
+
     fn explain_scheduling(&self, _pod: &ObjectRef) -> Result<SchedulingExplanation, ReadError> {
         Err(ReadError::Forbidden)
     }

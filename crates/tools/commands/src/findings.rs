@@ -101,7 +101,8 @@ pub(crate) fn format_problems(reply: &pb::ListProblemsReply, namespace: &str) ->
     let scope =
         if namespace.is_empty() { String::new() } else { format!(" in namespace {namespace}") };
     let mut lines = vec![match reply.findings.len() {
-        0 => format!("Nothing needs attention{scope}."),
+        0 if reply.unchecked.is_empty() => format!("Nothing needs attention{scope}."),
+        0 => format!("Nothing needs attention{scope}, as far as it was checked."),
         1 => format!("1 problem needs attention{scope}."),
         count => format!("{count} problems need attention{scope}."),
     }];

@@ -24,6 +24,7 @@ use crate::endpoints::request_info::{RestRequestInfo, StreamingSubresource, Verb
 use crate::history::HISTORY_VERB;
 use crate::metrics::Metrics;
 use crate::registry::Outcome;
+use crate::rejected_writes::RejectedWrites;
 use crate::request::{Action, Request};
 use crate::storage::Storage;
 
@@ -42,6 +43,7 @@ pub(crate) struct CallAuthorizer {
     authorizer: Arc<Authorizer>,
     storage: Arc<Storage>,
     metrics: Metrics,
+    rejected_writes: RejectedWrites,
     clock: Clock,
 }
 
@@ -50,9 +52,10 @@ impl CallAuthorizer {
         authorizer: Arc<Authorizer>,
         storage: Arc<Storage>,
         metrics: Metrics,
+        rejected_writes: RejectedWrites,
         clock: Clock,
     ) -> Self {
-        Self { authorizer, storage, metrics, clock }
+        Self { authorizer, storage, metrics, rejected_writes, clock }
     }
 
     /// Authorizes an operation on objects, and returns the request to run. Pass its result to
@@ -108,6 +111,9 @@ impl CallAuthorizer {
             return request.with_subresource_name(&subresource);
         };
         self.metrics.observe_request(&request.resource, &attributes, 403, Duration::ZERO);
+        if let Ok(request) = request.clone().with_subresource_name(&subresource) {
+            self.rejected_writes.observe(&request, Some(&denied));
+        }
 
         // A cluster-scoped resource drops the namespace. Saying so would reveal that it exists.
         if !key.namespace.is_empty() && !request.resource.namespaced {
@@ -152,6 +158,7 @@ impl CallAuthorizer {
             Err(error) => error.status().0,
         };
         self.metrics.observe_request(&request.resource, &request.attributes(), code, latency);
+        self.rejected_writes.observe(request, result.as_ref().err());
 
         if let (Some(context), Ok(outcome)) = (audit::current(), &result) {
             context.set_status(code, None);

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 
 use super::template::is_workload;
-use super::{restore, traffic};
+use super::{rejected_write, restore, traffic};
 use crate::cluster::{Cluster, Purpose};
 use crate::finding::{Assessment, Finding, Health, merge};
 use crate::object::{GroupKind, Object, ObjectRef};
@@ -80,7 +80,9 @@ pub(crate) fn problems(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
 
     let current = objects.iter().filter(|object| !is_covered_by_controller(cluster, object));
     let findings = current.flat_map(|object| cluster.follow(&object.reference));
-    let findings = merge(findings.filter(Finding::needs_attention));
+    let rejected = rejected_write::in_namespace(cluster, namespace);
+    let findings = rejected_write::with_symptoms_replaced(rejected, findings);
+    let findings = merge(findings.into_iter().filter(Finding::needs_attention));
 
     // A deleted namespace has no scan of its own, so that of the cluster reports its routes.
     let mut deleted_routes = traffic::deleted_routes(cluster, namespace);

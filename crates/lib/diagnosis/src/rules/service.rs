@@ -26,7 +26,7 @@ const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 const EXCLUDE_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// The namespace and name of the Service that reserves a pool address for the built-in controller.
-const INGRESS_RESERVATION: (&str, &str) = ("kube-system", "ironclad-ingress");
+pub(super) const INGRESS_RESERVATION: (&str, &str) = ("kube-system", "ironclad-ingress");
 
 /// The Service of the API servers. It lists those that advertise an address other than loopback.
 const API_SERVICE: (&str, &str) = ("default", "kubernetes");
@@ -129,12 +129,6 @@ pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
         _ => Assessment::new(text::count(ready, "ready endpoint"), findings)
             .at_most(Health::Degraded),
     }
-}
-
-/// Returns whether an object is a Service that visitors reach without a route.
-pub(super) fn is_published(object: &Object) -> bool {
-    object.reference.is::<Service>()
-        && matches!(&*object.field::<String>(&["spec", "type"]), "LoadBalancer" | "NodePort")
 }
 
 /// Returns notes about settings that are valid, and often not understood.

@@ -664,3 +664,114 @@ fn scratch_namespace_of_a_rehearsal_has_no_problems() {
         assert_eq!(scan(build, "shop").problems.len(), expected, "{labels}");
     }
 }
+
+/// Returns a namespace whose pod has crashed with this log, and has these arguments.
+fn with_crash(log: &str, arguments: &[&str]) -> FakeCluster {
+    let mut crashed = crashed_pod();
+    let container = &mut crashed["spec"]["containers"][0];
+    container["args"] = json!(arguments);
+    container["securityContext"] = json!({"readOnlyRootFilesystem": true});
+
+    let log = Some(&*log.to_owned().leak());
+    let mut cluster = FakeCluster { log, ..FakeCluster::with_node() };
+    cluster.add("Pod/shop/web", crashed);
+    cluster
+}
+
+#[test]
+fn word_of_a_log_is_recorded_only_if_the_spec_has_it() {
+    for (word, line) in [
+        ("half81", r#"error: could not translate host name "half81" to address"#),
+        ("zebra.example", "dial tcp: lookup zebra.example: no such host"),
+        ("10.20.30.40", "error: cannot connect to 10.20.30.40:5432: connection refused"),
+        ("AKIA0123", "Error: key AKIA0123 from the environment variable: a region is required"),
+        ("SECRET_KEY", "KeyError: 'SECRET_KEY'"),
+        ("tok_live_51", "Error: open /tmp/tok_live_51/a.json: read-only file system"),
+        ("zebra", "error: /zebra/a: permission denied"),
+    ] {
+        let line_without_spec = || with_crash(line, &[]);
+        let shown = diagnosis::list_problems(&line_without_spec(), "shop", NOW).result;
+        assert!(shown[0].cause.contains(word), "{shown:?}");
+
+        let recorded = format!("{:?}", scan(line_without_spec, "shop"));
+        assert!(recorded.contains("(hidden)") && !recorded.contains(word), "{recorded}");
+
+        let recorded = scan(|| with_crash(line, &[line]), "shop");
+        assert!(recorded.problems[0].cause.contains(word), "{recorded:?}");
+    }
+}
+
+#[test]
+fn termination_message_is_not_recorded() {
+    let build = || {
+        let exit = json!({"exitCode": 128, "reason": "StartError", "message": "invalid A=hunter2"});
+        cluster(&json!({"Pod/shop/web": pod(json!({"state": {"terminated": exit}}))["status"]}))
+    };
+
+    let found = scan(build, "shop");
+    assert!(found.problems.len() == 1 && !format!("{found:?}").contains("hunter2"), "{found:?}");
+}
+
+#[test]
+fn write_that_keeps_being_rejected_is_a_problem_of_its_object() {
+    for (event_namespace, uid, last_seen, expected) in [
+        ("shop", "web", 10, 1),
+        ("shop", "web", 500, 0),
+        ("shop", "old", 10, 0),
+        ("a", "web", 10, 0),
+    ] {
+        let build = || {
+            let mut cluster = cluster(&json!({}));
+            let object = json!({"apiVersion": "v1", "kind": "Pod", "namespace": "shop", "name": "web", "uid": uid});
+            let event = json!({
+                "involvedObject": object, "action": "update pods/status", "message": "detail",
+                "firstTimestamp": ago(600), "lastTimestamp": ago(last_seen),
+            });
+            cluster.add(&format!("Event/{event_namespace}/rejected-write.1"), event);
+            cluster
+        };
+
+        let pod = GroupKind::new("", "Pod").named("shop", "web");
+        assert_eq!(diagnosis::diagnose(&build(), &pod, NOW).result.findings.len(), expected);
+        assert_eq!(diagnosis::list_problems(&build(), "", NOW).result.len(), expected);
+        assert_eq!(scan(build, "shop").problems.len(), expected);
+    }
+}
+
+#[test]
+fn published_port_is_reported_as_not_checked() {
+    for (type_, expected) in [("ClusterIP", false), ("LoadBalancer", true), ("NodePort", true)] {
+        let mut cluster = cluster(&json!({}));
+        let spec = json!({"type": type_, "selector": {"app": "web"}, "ports": [{"port": 8080}]});
+        let service = cluster.add("Service/shop/public", json!({"spec": spec}));
+        let pod = GroupKind::new("", "Pod").named("shop", "web");
+
+        for unchecked in [
+            diagnosis::list_problems(&cluster, "", NOW).unchecked,
+            diagnosis::diagnose(&cluster, &service, NOW).unchecked,
+            diagnosis::diagnose(&cluster, &pod, NOW).unchecked,
+        ] {
+            let is_named =
+                unchecked.iter().any(|line| line.contains("8080 of Service shop/public"));
+            assert_eq!(is_named, expected, "{type_}: {unchecked:?}");
+        }
+    }
+}
+
+#[test]
+fn deleted_claim_is_not_blamed_on_another_change() {
+    let mut cluster = FakeCluster::with_node();
+    let mut user = pod(json!({"ready": true}));
+    user["spec"]["volumes"] =
+        json!([{"name": "a", "persistentVolumeClaim": {"claimName": "data"}}]);
+    cluster.add("Pod/shop/db", user);
+
+    let metadata =
+        json!({"deletionTimestamp": ago(30), "finalizers": ["kubernetes.io/pvc-protection"]});
+    let claim = cluster.add("PersistentVolumeClaim/shop/data", json!({"metadata": metadata}));
+    cluster.updated = Some(claim.clone());
+
+    let findings = diagnosis::diagnose(&cluster, &claim, NOW).result.findings;
+    assert_eq!(findings[0].reason, "StillInUse");
+    assert!(!format!("{findings:?}").contains("ironclad undo"), "{findings:?}");
+}

@@ -24,12 +24,13 @@ use wire::apiserver::placement_server::Placement as _;
 
 use super::convert;
 use crate::audit::AuditContext;
+use crate::authorization::rbac::Attributes;
 use crate::endpoints::audit_details;
 use crate::endpoints::grpc::GrpcService;
 use crate::endpoints::grpc::explain::ExplainService;
 use crate::registry::Outcome;
 use crate::request::{Action, ListOptions};
-use crate::{history, host_reports};
+use crate::{history, host_reports, rejected_writes};
 
 /// After this long, a diagnosis reports what it has found so far.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(30);
@@ -262,6 +263,24 @@ impl ClusterReader for CallerReader {
         // A user who may list the Ingresses may see their traffic.
         self.list(&GroupKind::new("networking.k8s.io", "Ingress"), namespace)?;
         Ok(host_reports::traffic(&self.api.registry.storage, namespace, self.api.ctx.clock.now()))
+    }
+
+    fn rejected_writes(&self, namespace: &str) -> Result<Vec<Bytes>, ReadError> {
+        self.check_namespace(namespace)?;
+        let list = Attributes { verb: "list", resource: "events", namespace, ..Default::default() };
+        if !self.runtime.block_on(self.api.authorizer.allows(&self.user, &list)) {
+            return Err(ReadError::Forbidden);
+        }
+
+        let storage = &self.api.registry.storage;
+        let events = if namespace.is_empty() {
+            let all = storage.cache.resource("namespaces").list("", "");
+            all.iter().flat_map(|(name, _)| rejected_writes::events_in(storage, name)).collect()
+        } else {
+            rejected_writes::events_in(storage, namespace)
+        };
+        self.reserve(events.iter().map(Bytes::len).sum())?;
+        Ok(events)
     }
 
     fn explain_scheduling(&self, pod: &ObjectRef) -> Result<SchedulingExplanation, ReadError> {
