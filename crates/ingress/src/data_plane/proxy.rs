@@ -202,6 +202,7 @@ impl ClientConnection {
         let waiting = plane.metrics.traffic.wait(
             route.map(Arc::as_ref),
             service,
+            &exchange.head.uri,
             exchange.body.clone(),
             started,
         );

@@ -27,6 +27,9 @@ pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// A client that leaves sooner has changed its mind, and not lost its patience.
 const ABANDONED_AFTER: Duration = Duration::from_millis(900);
 
+/// A client has waited in vain once it has waited this many times as long as a response usually takes.
+const PATIENCE_FACTOR: u32 = 2;
+
 /// The most Services of one route that are also judged alone.
 const MAX_SERVICES: usize = 16;
 
@@ -76,6 +79,11 @@ struct ServiceState {
     window: Window,
     /// The ID of a URL.
     last_missing_item: Option<u64>,
+    /// The latencies in `counters` that are not those of successes.
+    other_latency_micros: u64,
+    /// All successes of the earlier samples, and the sum of their latencies.
+    successes: u64,
+    success_latency_micros: u64,
 }
 
 /// What a response says about its route.
@@ -115,6 +123,7 @@ pub(super) struct Waiting<'a> {
     traffic: &'a Traffic,
     origin: Option<&'a Origin>,
     service: Option<&'a Arc<str>>,
+    is_front_page: bool,
     body: RequestBody,
     started: Instant,
 }
@@ -192,12 +201,29 @@ impl State {
 impl ServiceState {
     fn count(&mut self, verdict: Verdict, status: u16, latency: Duration) -> Arc<Counters> {
         self.counters.add(latency);
+        if !matches!(verdict, Verdict::Success) {
+            self.other_latency_micros += u64::try_from(latency.as_micros()).unwrap_or(0);
+        }
+
         match verdict {
             Verdict::Success => {}
             Verdict::Inconclusive => self.inconclusive += 1,
             Verdict::Failure(kind) => *self.failures.entry((kind, status)).or_default() += 1,
         }
         self.counters.clone()
+    }
+
+    /// Counts a request whose client has left. That is how a long poll ends, so it is a failure only
+    /// if the Service is known to respond sooner.
+    fn count_abandoned(&mut self, waited: Duration, is_front_page: bool) {
+        let is_overdue = match self.success_latency_micros.checked_div(self.successes) {
+            Some(usual) => waited >= Duration::from_micros(usual) * PATIENCE_FACTOR,
+            None => is_front_page,
+        };
+
+        let verdict =
+            if is_overdue { Verdict::Failure(FailureKind::Timeout) } else { Verdict::Inconclusive };
+        self.count(verdict, CLIENT_CLOSED_REQUEST, waited);
     }
 
     fn take_sample(&mut self, now: Timestamp) -> Sample {
@@ -207,14 +233,19 @@ impl ServiceState {
                 .insert((FailureKind::Truncated, http::StatusCode::OK.as_u16()), truncated);
         }
 
-        Sample {
+        let sample = Sample {
             time: now,
             // A slow response is cut off in a later sample than it began.
             requests: self.counters.requests.swap(0, Ordering::Relaxed).max(truncated),
             inconclusive: std::mem::take(&mut self.inconclusive),
             latency_micros: self.counters.latency_micros.swap(0, Ordering::Relaxed),
             failures: std::mem::take(&mut self.failures),
-        }
+        };
+
+        let other_micros = std::mem::take(&mut self.other_latency_micros);
+        self.successes += sample.succeeded();
+        self.success_latency_micros += sample.latency_micros.saturating_sub(other_micros);
+        sample
     }
 }
 
@@ -330,10 +361,12 @@ impl Traffic {
         &'a self,
         origin: Option<&'a Origin>,
         service: Option<&'a Arc<str>>,
+        uri: &http::Uri,
         body: RequestBody,
         started: Instant,
     ) -> Waiting<'a> {
-        Waiting { traffic: self, origin, service, body, started }
+        let is_front_page = uri.path() == "/" && uri.query().is_none();
+        Waiting { traffic: self, origin, service, is_front_page, body, started }
     }
 
     /// Updates the report. Call this at each [`SAMPLE_INTERVAL`].
@@ -396,11 +429,9 @@ impl Drop for Waiting<'_> {
         }
         let waited = self.body.last_progress().unwrap_or(self.started).elapsed();
         if waited >= ABANDONED_AFTER {
-            self.traffic.0.lock().service(RouteId::of(origin), self.service).count(
-                Verdict::Failure(FailureKind::Timeout),
-                CLIENT_CLOSED_REQUEST,
-                waited,
-            );
+            let mut state = self.traffic.0.lock();
+            let service = state.service(RouteId::of(origin), self.service);
+            service.count_abandoned(waited, self.is_front_page);
         }
     }
 }
@@ -530,7 +561,9 @@ mod tests {
 
     #[test]
     fn deleted_item_is_no_failure() {
-        for path in ["/jobs/7", "/jobs/job_k3x9.json", "/jobs?id=7"] {
+        for path in
+            ["/jobs/7", "/jobs/job_k3x9.json", "/jobs?id=7", "/api/jobs/nightly", "/job?name=a"]
+        {
             assert_eq!(failure(&[&format!("{path} 200")], &[&format!("{path} 410")], 1), None);
         }
         assert_eq!(
@@ -538,6 +571,30 @@ mod tests {
             Some(FailureKind::Rejected)
         );
         assert_eq!(failure(&["/v1/jobs 200"], &["/v1/jobs 410"], 1), Some(FailureKind::Rejected));
+    }
+
+    #[test]
+    fn abandoned_request_is_a_failure_only_if_its_service_responds_sooner() {
+        for (usual_millis, is_front_page, is_failure) in [
+            (None, false, false),
+            (None, true, true),
+            (Some(25_000), true, false),
+            (Some(10), false, true),
+        ] {
+            let traffic = Traffic::default();
+            let route = RouteId::of(&Origin::of(&Ingress::default()));
+            for round in 0..12 {
+                let mut state = traffic.0.lock();
+                let service = state.service(route.clone(), None);
+                match usual_millis.map(Duration::from_millis) {
+                    Some(usual) if round == 0 => drop(service.count(Verdict::Success, 200, usual)),
+                    _ => service.count_abandoned(Duration::from_secs(5), is_front_page),
+                }
+                drop(state);
+                traffic.sample(Timestamp::UNIX_EPOCH + SAMPLE_INTERVAL * round);
+            }
+            assert_eq!(traffic.report()[0].failure.is_some(), is_failure, "{usual_millis:?}");
+        }
     }
 
     #[test]

@@ -26,13 +26,17 @@ pub(in crate::data_plane) struct Url<'a> {
 }
 
 impl Url<'_> {
-    /// Returns whether the path or the query has a digit, other than in a version such as `v1`.
+    /// Returns whether it has a digit, a query or a collection before its last segment, as
+    /// `/jobs/nightly` has. A prefix such as `/api/v1` does not count.
     pub(super) fn names_an_item(self) -> bool {
         let is_version = |segment: &str| {
             segment.strip_prefix('v').is_some_and(|number| number.parse::<u8>().is_ok())
         };
-        self.target.split('/').any(|segment| {
-            segment.bytes().any(|byte| byte.is_ascii_digit()) && !is_version(segment)
+        let is_prefix = |segment: &&str| ["", "api"].contains(segment) || is_version(segment);
+        let segments = self.target.split('/').filter(|segment| !is_prefix(segment));
+
+        segments.enumerate().any(|(index, segment)| {
+            index > 0 || segment.bytes().any(|byte| byte.is_ascii_digit() || byte == b'=')
         })
     }
 }

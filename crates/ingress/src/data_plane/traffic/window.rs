@@ -66,7 +66,7 @@ impl Sample {
         }
     }
 
-    fn succeeded(&self) -> u64 {
+    pub(super) fn succeeded(&self) -> u64 {
         let failed: u32 = self.failures.values().sum();
         self.requests.saturating_sub(self.inconclusive).saturating_sub(failed).into()
     }
