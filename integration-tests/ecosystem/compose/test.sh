@@ -181,7 +181,7 @@ spec:
     metadata: {labels: *pods}
     spec:
       terminationGracePeriodSeconds: 1
-      containers: [{name: db, image: sh, args: [-c, sleep 9999], volumeMounts: [{name: library, mountPath: /library}]}]
+      containers: [{name: db, image: sh, args: [-c, sleep 9999], env: [{name: DSN, value: hunter2}], volumeMounts: [{name: library, mountPath: /library}]}]
       volumes: [{name: library, persistentVolumeClaim: {claimName: library}}]
 YAML
 rolled_out -n old statefulset/db
@@ -192,6 +192,7 @@ rejected 'would lose the data' ironclad compose restart
 rejected 'would lose the data' ironclad compose down
 ironclad compose up
 prints $'rows\nphoto' ironclad compose exec db cat /tables/one /library/one
+[[ $(kubectl get -n old controllerrevisions,composereleases -o yaml) != *hunter2* ]] || fail "a viewer can read an old variable"
 rejected 'without its data' ironclad compose rollback
 ironclad compose down --volumes
 prints persistentvolumeclaim/library kubectl get pvc -n old -o name

@@ -2,7 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use compose::{Application, Service};
+use client::client::DeleteOptions;
+use client::{Key, Kind};
+use compose::{Application, Service, labels};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::apps::v1::{ControllerRevision, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 use kinds::compose_release::{ComposeReleaseSpec, ReleasePhase};
 use oci::reference::{normalize_reference, repository_of};
@@ -10,7 +14,7 @@ use serde_json::{Value, json};
 use well_known::annotations::{COMPOSE_HOSTS, IMAGE_ID};
 
 use super::deployed::{Deployed, LiveObject, service_of, writable_mounts};
-use super::releases::{Releases, with_application};
+use super::releases::{Releases, application_of, with_application};
 use super::start::{containers, is_running};
 use super::state::{Pin, ProjectState};
 
@@ -115,4 +119,115 @@ pub(super) async fn record(deployed: &Deployed, releases: &mut Releases<'_>) -> 
         releases.finish(ReleasePhase::Succeeded, "It ran before releases were recorded.").await?;
     }
     Ok(())
+}
+
+fn is_legacy_template(template: &Value) -> bool {
+    template.is_object() && template["metadata"]["annotations"][IMAGE_ID].is_null()
+}
+
+/// Replaces the values of a legacy service's variables with references, and returns the Secret that
+/// has them.
+fn move_variables_to_secret(service: &mut Service, release: &str) -> Option<Value> {
+    let name = format!("{release}-{}-env", service.name);
+    let template = service.workload.pointer_mut("/spec/template")?;
+    if !is_legacy_template(template) {
+        return None;
+    }
+
+    let mut data = serde_json::Map::new();
+    for variable in template.pointer_mut("/spec/containers/0/env")?.as_array_mut()? {
+        let Some(value) = variable["value"].as_str() else { continue };
+
+        // The name of a variable need not be a valid key. Kubernetes expands no value of a Secret.
+        let key = data.len().to_string();
+        data.insert(key.clone(), json!(ByteString(value.replace("$$", "$").into_bytes())));
+        let source = json!({"secretKeyRef": {"name": name, "key": key}});
+        *variable = json!({"name": variable["name"], "valueFrom": source});
+    }
+    if data.is_empty() {
+        return None;
+    }
+
+    let own = &service.workload["metadata"]["labels"];
+    let labels = [labels::PROJECT, labels::SERVICE, labels::MANAGED_BY];
+    let labels = serde_json::Map::from_iter(labels.map(|key| (key.to_owned(), own[key].clone())));
+    let metadata = json!({"name": name, "labels": labels});
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data});
+    service.objects.push(secret.clone());
+    Some(secret)
+}
+
+/// Takes the variables that 0.2.0 has written into workloads out of the reach of the role `view`. The
+/// releases that have them keep them in Secrets, and the old revisions of the workloads are deleted.
+pub(super) async fn conceal_variables(
+    deployed: &Deployed,
+    releases: &mut Releases<'_>,
+) -> anyhow::Result<()> {
+    for index in 0..releases.all.len() {
+        let release = &releases.all[index];
+        let Ok(mut application) = application_of(release) else { continue };
+
+        let name = release.metadata.name.as_deref().unwrap_or_default();
+        let services = application.services.iter_mut();
+        let secrets =
+            Vec::from_iter(services.filter_map(|service| move_variables_to_secret(service, name)));
+        if secrets.is_empty() {
+            continue;
+        }
+
+        for secret in &secrets {
+            deployed.apply(secret).await?;
+        }
+        let spec = with_application(release.spec.clone(), &application);
+        releases.replace(index, spec).await?;
+    }
+
+    delete_old_revisions(deployed).await
+}
+
+async fn delete_old_revisions(deployed: &Deployed) -> anyhow::Result<()> {
+    let mut remaining = deployed.list().await?;
+    remaining.retain(|object| is_legacy_template(&object.json["spec"]["template"]));
+
+    for (kind, template) in [
+        (Kind::of::<ReplicaSet>(), "/spec/template"),
+        (Kind::of::<ControllerRevision>(), "/data/spec/template"),
+    ] {
+        for listed in deployed.client().list_raw(&kind, &deployed.pod_scope()).await?.0 {
+            let revision: Value = serde_json::from_slice(&listed.json)?;
+            let owner = &revision["metadata"]["ownerReferences"][0]["uid"];
+            let is_needed = revision["spec"]["replicas"].as_u64().is_some_and(|count| count > 0)
+                || remaining.iter().any(|workload| workload.json["metadata"]["uid"] == *owner);
+            if is_needed || !revision.pointer(template).is_some_and(is_legacy_template) {
+                continue;
+            }
+
+            let key = Key::new(deployed.namespace(), listed.name.as_str());
+            match deployed.client().delete_raw(&kind, &key, DeleteOptions::default()).await {
+                Err(error) if !error.is_not_found() => return Err(error.into()),
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_of_a_legacy_release_move_to_a_secret() {
+        let container = json!({"env": [{"name": "DSN", "value": "a$$(b)"}]});
+        let workload = json!({"spec": {"template": {"spec": {"containers": [container]}}}});
+        let mut service = Service { name: "db".to_owned(), workload, ..Service::default() };
+
+        let secret = move_variables_to_secret(&mut service, "shop-1").unwrap();
+        assert_eq!(secret["data"]["0"], json!(ByteString(b"a$(b)".to_vec())));
+        assert_eq!(
+            service.pod_spec()["containers"][0]["env"],
+            json!([{"name": "DSN", "valueFrom": {"secretKeyRef": {"name": "shop-1-db-env", "key": "0"}}}])
+        );
+        assert_eq!(move_variables_to_secret(&mut service, "shop-1"), None);
+    }
 }

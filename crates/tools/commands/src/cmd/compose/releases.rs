@@ -224,6 +224,29 @@ impl<'a> Releases<'a> {
         Ok(number)
     }
 
+    /// Gives a release another spec. That is immutable, so the release is deleted and created again.
+    pub(super) async fn replace(
+        &mut self,
+        index: usize,
+        spec: ComposeReleaseSpec,
+    ) -> anyhow::Result<()> {
+        let client = self.deployed.client();
+        let namespace = self.deployed.namespace();
+        let old = &self.all[index];
+        let name = old.metadata.name.clone().unwrap_or_default();
+
+        let mut release = ComposeRelease { spec, ..ComposeRelease::default() };
+        release.metadata.name = Some(name.clone());
+        release.metadata.namespace = Some(namespace.to_owned());
+        release.metadata.labels.clone_from(&old.metadata.labels);
+        let status = Patch::Merge(json!({"status": old.status}));
+
+        client.delete::<ComposeRelease>(namespace, &name, DeleteOptions::default()).await?;
+        client.create(&release).await?;
+        self.all[index] = client.patch_status::<ComposeRelease>(namespace, &name, status).await?;
+        Ok(())
+    }
+
     /// Changes the status of the newest release.
     pub(super) async fn update(
         &mut self,

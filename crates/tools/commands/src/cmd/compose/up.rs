@@ -148,7 +148,10 @@ pub(super) async fn run(args: &Args, flags: &UpArgs) -> anyhow::Result<()> {
                 named: &flags.services,
                 one_off: None,
             };
-            deployment.run(&mut plan, &mut releases).await
+            deployment.run(&mut plan, &mut releases).await?;
+            legacy::conceal_variables(&deployed, &mut releases).await.context(
+                "the project is up, but variables of 0.2.0 are still readable. Run the command again",
+            )
         }))
         .await;
 
