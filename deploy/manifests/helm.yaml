@@ -54,6 +54,37 @@ spec:
     objectSelector:
       matchExpressions: [{key: ironclad.io/helm-protected, operator: Exists}]
 ---
+# An object with the name of a release's next revision blocks its upgrade. With the labels of that revision, the binding of the release applies to it.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: ironclad-helm-revision-names
+spec:
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [""]
+        apiVersions: [v1]
+        resources: [secrets, configmaps]
+        operations: [CREATE, UPDATE]
+  matchConditions:
+    - name: revision-name
+      expression: object.metadata.name.matches('^sh[.]helm[.]release[.]v1[.].+[.]v[0-9]+$')
+  validations:
+    - expression: (has(object.metadata.labels) && ['owner', 'name', 'version'].all(key, key in object.metadata.labels) &&
+        object.metadata.labels['owner'] == 'helm' && object.metadata.labels['version'].matches('^[0-9]+$') &&
+        object.metadata.name == 'sh.helm.release.v1.' + object.metadata.labels['name'] + '.v' + object.metadata.labels['version']) ||
+        authorizer.group('').resource('secrets').namespace('kube-system').check('update').allowed()
+      message: this is the name of a Helm revision, so the object needs the labels owner, name and version of that revision
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: ironclad-helm-revision-names
+spec:
+  policyName: ironclad-helm-revision-names
+  validationActions: [Deny]
+---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

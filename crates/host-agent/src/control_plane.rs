@@ -124,6 +124,7 @@ impl ControlPlaneAgent {
             pki_dir: data_dir.pki(),
             api_url: cluster.local_api_url(),
             identity: host.node_name.clone(),
+            cluster_domain: cluster.cluster_domain.clone(),
         };
         let charts = manifests::helm::run(helm, admin_channel(), ctx.clone());
         ctx.tasks.spawn_critical("Helm controller", async {

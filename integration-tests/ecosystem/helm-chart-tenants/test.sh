@@ -71,6 +71,14 @@ chart kube-system vacated 'targetNamespace: vacated' | kubectl apply -f -
 eventually prints 'Failed: secret vacated/sh.helm.release.v1.vacated.v7 *older than the chart*' ready kube-system vacated
 kubectl delete hc -n kube-system vacated
 
+step "nor by giving them up before the chart exists"
+kubectl create rolebinding -n vacated tenant --clusterrole edit --user tenant
+eventually kubectl --as tenant create secret generic -n vacated early --from-literal 'values=text: early'
+kubectl delete rolebinding -n vacated tenant
+chart vacated early 'valuesSecrets: [{name: early, keys: [values]}]' | kubectl apply -f -
+eventually prints 'Failed: secret vacated/early *older than the chart*' ready vacated early
+kubectl delete hc -n vacated early
+
 step "the RoleBinding of a chart's own operator is no tenant's"
 kubectl create namespace operator
 kubectl create rolebinding -n operator operator --clusterrole edit --serviceaccount operator:default
@@ -94,6 +102,7 @@ for object in secret/{ours,theirs,sh.helm.release.v1.ours.v1} configmap/sh.helm.
 done
 rejected 'steers a HelmChart' tenant create -f - <<<"$(revision Secret ours 9)"
 rejected 'steers a HelmChart' tenant create -f - <<<"$(revision ConfigMap maps 9)"
+rejected 'name of a Helm revision' tenant create secret generic sh.helm.release.v1.ours.v2
 revision Secret own-release 1 | tenant create -f -
 
 step "an upgrade takes back a field that kubectl scale has changed"

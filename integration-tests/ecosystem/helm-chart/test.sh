@@ -34,6 +34,19 @@ write_chart pushed "chart: 'oci://ironclad.internal/default/charts/hello', versi
 eventually prints 'hello a,b' field .data.text configmap -n web hello
 eventually prints hi field .data.text configmap -n inline hello
 
+step "install from a repository that a Service serves"
+address=$(field '.items[0].status.addresses[0].address' nodes)
+setpriv --pdeathsig KILL busybox httpd -f -p "$address:8001" -h "$SCRATCH/repository" &
+kubectl apply -f - <<YAML
+---
+{apiVersion: v1, kind: Service, metadata: {name: charts}, spec: {ports: [{port: 80}]}}
+---
+{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: charts, labels: {kubernetes.io/service-name: charts}},
+ addressType: IPv4, ports: [{port: 8001}], endpoints: [{addresses: [$address]}]}
+YAML
+write_chart served "repo: 'http://charts.default.svc.cluster.local', chart: hello, set: {greeting: hi}"
+eventually prints hi field .data.text configmap -n served hello
+
 step "a failure is reported, and HelmChartConfig overrides the values"
 eventually prints '*set greeting*' field '.status.conditions[0].message' helmchart -n kube-system pushed
 eventually rejected 'HelmChart kube-system/pushed' ironclad status --data-dir "$CLUSTER_DIR"

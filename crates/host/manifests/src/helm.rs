@@ -7,9 +7,11 @@
 //! Upstream: k3s-io/helm-controller, which runs Helm in Jobs.
 
 pub(crate) mod api;
+mod former_tenants;
 mod history;
 pub(crate) mod protection;
 mod release;
+mod service_proxy;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -31,6 +33,7 @@ use api::{CustomResourceDefinition, HelmChart, HelmChartConfig, OWNER, OWNER_LAB
 use history::{History, Revision};
 use protection::Protection;
 use release::{Inputs, LastApply, Release, Uninstall};
+use service_proxy::Resolver;
 
 /// How often the Secrets that charts name are read again.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -54,11 +57,15 @@ pub struct Config {
     pub api_url: String,
     /// This host's name in the leader election.
     pub identity: String,
+    /// The DNS domain of Services.
+    pub cluster_domain: String,
 }
 
 struct Controller {
     config: Config,
     client: Client,
+    /// For the cluster's history.
+    channel: Channel,
     events: Recorder,
     clock: Clock,
     /// Has the charts, their `HelmChartConfig`s and the namespaces.
@@ -138,7 +145,7 @@ impl Trigger {
 
 /// Runs the controller until shutdown. `channel` must have the privileges of an administrator.
 pub async fn run(config: Config, channel: Channel, ctx: Context) {
-    let client = Client::new(channel, OWNER);
+    let client = Client::new(channel.clone(), OWNER);
     let Some(charts) = ctx.shutdown.run_until_cancelled(wait_for_charts(&client, &ctx)).await
     else {
         return;
@@ -158,6 +165,7 @@ pub async fn run(config: Config, channel: Channel, ctx: Context) {
         let controller = Arc::new(Controller {
             config: config.clone(),
             client: client.clone(),
+            channel: channel.clone(),
             events: events.clone(),
             clock: ctx.clock.clone(),
             charts: charts.clone(),
@@ -318,7 +326,9 @@ impl Controller {
         let overrides = optional(overrides)?;
 
         let protection = Protection::open(&self.client, chart, overrides.as_ref()).await?;
-        let inputs = Inputs::read(&self.client, &protection, chart, overrides.as_ref()).await?;
+        let inputs =
+            Inputs::read(&self.client, &self.channel, &protection, chart, overrides.as_ref())
+                .await?;
         let release = Release::new(&self.config, chart, &inputs)?;
         let hash = release.hash(chart, overrides.as_ref());
         let is_unchanged = chart.status.config_hash == hash;
@@ -368,7 +378,13 @@ impl Controller {
             Some(_) => release.last_apply(&self.config).await?,
             None => LastApply::Never,
         };
-        let upgraded = release.upgrade(&self.config, last_apply).await;
+        let resolver = Resolver {
+            client: &self.client,
+            namespace: &key.namespace,
+            cluster_domain: &self.config.cluster_domain,
+        };
+        let upgrade = |proxy| release.upgrade(&self.config, last_apply, proxy);
+        let upgraded = resolver.with_proxy(release.origin.as_deref(), upgrade).await;
         upgraded.and(history.hold_latest().await)?;
 
         let message =

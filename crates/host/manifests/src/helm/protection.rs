@@ -9,10 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow};
 use apimachinery::meta;
 use client::client::{DeleteOptions, Scope};
 use client::{Client, Key, Kind, Patch};
+use daemon::Channel;
 use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule, Role, RoleBinding};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -22,11 +23,15 @@ use serde_json::{Value, json};
 use super::api::{
     self, ChartSpec, HelmChart, HelmChartConfig, OWNER, OWNER_LABEL, Storage, optional,
 };
+use super::former_tenants;
 
 /// Its value is the UID of the policy, which a tenant cannot have known before the policy applied.
 pub(super) const PROTECTED_LABEL: &str = "ironclad.io/helm-protected";
 
 const POLICY: &str = "ironclad-helm-inputs";
+
+/// Keeps the names of revisions for Helm. Releases up to 0.3.0 lack it.
+const NAMES_POLICY: &str = "ironclad-helm-revision-names";
 
 /// Helm's annotation that names the release of an object.
 const RELEASE_ANNOTATION: &str = "meta.helm.sh/release-name";
@@ -122,8 +127,7 @@ fn is_revision(object: &ObjectMeta) -> bool {
 
 /// Describes who, other than an administrator, may have written an object that has no label yet.
 ///
-/// An administrator chooses the Secrets that a chart names. Helm finds revisions by itself, so one
-/// that a former tenant has left would take effect unseen.
+/// Helm finds revisions by itself, so one that a former tenant has left would take effect unseen.
 fn untrusted_writer(
     object: &ObjectMeta,
     tenant_bindings: &BTreeMap<String, String>,
@@ -186,12 +190,14 @@ impl Protection {
         Ok(protection)
     }
 
-    /// Installs the policy if necessary. The API of release 0.2.0 lacks it.
+    /// Installs the policies if necessary. The APIs of earlier releases lack some.
     async fn install(client: &Client) -> anyhow::Result<Self> {
-        let binding = optional(client.get::<ValidatingAdmissionPolicyBinding>("", POLICY).await)?;
-        if binding.is_some()
-            && let Some(protection) = Self::find(client).await?
-        {
+        let mut is_bound = true;
+        for name in [POLICY, NAMES_POLICY] {
+            let binding = client.get::<ValidatingAdmissionPolicyBinding>("", name).await;
+            is_bound &= optional(binding)?.is_some();
+        }
+        if is_bound && let Some(protection) = Self::find(client).await? {
             return Ok(protection);
         }
 
@@ -236,6 +242,48 @@ impl Protection {
         Ok(())
     }
 
+    fn is_protected(&self, object: &ObjectMeta) -> bool {
+        let label = object.labels.as_ref().and_then(|labels| labels.get(PROTECTED_LABEL));
+        object.namespace.as_deref() == Some(SYSTEM_NAMESPACE) || label == Some(&self.policy_uid)
+    }
+
+    fn distrust(&self, storage: Storage, object: &ObjectMeta, writer: &str) -> anyhow::Error {
+        let labelled = if is_revision(object) { "all revisions of the release" } else { "it" };
+        anyhow!(
+            "{} {} would steer Helm, but {writer} may have written it. If you trust the contents, \
+             give {labelled} the label {PROTECTED_LABEL}={}",
+            storage.name(),
+            Key::from_meta(object),
+            self.policy_uid
+        )
+    }
+
+    /// Like [`Self::protect`], for an object that the chart names. If that is older than the chart,
+    /// only the cluster's history knows who could write it.
+    pub(super) async fn protect_input(
+        &self,
+        history: &Channel,
+        storage: Storage,
+        object: &ObjectMeta,
+    ) -> anyhow::Result<()> {
+        let has_tenant = self.tenant_bindings.contains_key(&Key::from_meta(object).namespace);
+        if !self.is_protected(object)
+            && !has_tenant
+            && object.creation_timestamp <= self.chart_created
+        {
+            let writer = "it is older than the chart, and an earlier user of its namespace";
+            match former_tenants::has_none(history, storage, object).await {
+                Ok(true) => {}
+                Ok(false) => return Err(self.distrust(storage, object, writer)),
+                Err(error) => {
+                    tracing::info!(%error, "failed to read the history of a chart's input");
+                    return Err(self.distrust(storage, object, writer));
+                }
+            }
+        }
+        self.protect(storage, object).await
+    }
+
     /// Labels an object, unless a tenant may have written it.
     pub(super) async fn protect(
         &self,
@@ -243,20 +291,13 @@ impl Protection {
         object: &ObjectMeta,
     ) -> anyhow::Result<()> {
         let key = Key::from_meta(object);
-        let label = object.labels.as_ref().and_then(|labels| labels.get(PROTECTED_LABEL));
-        if key.namespace == SYSTEM_NAMESPACE || label == Some(&self.policy_uid) {
+        if self.is_protected(object) {
             return Ok(());
         }
 
         let chart_created = self.chart_created.as_ref();
         if let Some(writer) = untrusted_writer(object, &self.tenant_bindings, chart_created) {
-            let labelled = if is_revision(object) { "all revisions of the release" } else { "it" };
-            bail!(
-                "{} {key} would steer Helm, but {writer} may have written it. If you trust the \
-                 contents, give {labelled} the label {PROTECTED_LABEL}={}",
-                storage.name(),
-                self.policy_uid
-            );
+            return Err(self.distrust(storage, object, &writer));
         }
 
         let labels = json!({PROTECTED_LABEL: self.policy_uid});

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use client::{Client, Key};
+use daemon::Channel;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use oci::Digest;
 use serde_json::{Value, json};
@@ -57,6 +58,7 @@ impl Inputs {
     /// Reads the objects that a chart names. It fails if a tenant may have written one.
     pub(super) async fn read(
         client: &Client,
+        history: &Channel,
         protection: &Protection,
         chart: &HelmChart,
         overrides: Option<&HelmChartConfig>,
@@ -69,7 +71,7 @@ impl Inputs {
         let mut secrets = BTreeMap::new();
         for name in BTreeSet::from_iter(spec.secrets().chain(overrides.secrets())) {
             if let Some(secret) = optional(client.get::<Secret>(&namespace, name).await)? {
-                protection.protect(Storage::Secret, &secret.metadata).await?;
+                protection.protect_input(history, Storage::Secret, &secret.metadata).await?;
                 let data = secret.data.into_iter().flatten().map(|(key, value)| (key, value.0));
                 secrets.insert(name.to_owned(), data.collect());
             }
@@ -78,7 +80,7 @@ impl Inputs {
         let mut certificates = Vec::new();
         if let Some(reference) = &spec.repo_ca_config_map {
             let config_map = client.get::<ConfigMap>(&namespace, &reference.name).await?;
-            protection.protect(Storage::ConfigMap, &config_map.metadata).await?;
+            protection.protect_input(history, Storage::ConfigMap, &config_map.metadata).await?;
             certificates.extend(config_map.data.into_iter().flat_map(BTreeMap::into_values));
         }
 
@@ -125,6 +127,8 @@ pub(super) struct Release {
     flags: Vec<String>,
     /// The chart's name for Helm.
     source: String,
+    /// The URL of its repository or, without one, the value of `spec.chart`.
+    pub(super) origin: Option<String>,
     /// The file that describes the chart's repository, if it has one.
     repository_file: Option<String>,
     /// The files in Helm's working directory.
@@ -290,6 +294,7 @@ impl Release {
         }
 
         let stable = spec.chart.starts_with("stable/").then_some(STABLE_REPOSITORY_URL);
+        self.origin = Some(spec.repo.as_ref().unwrap_or(&spec.chart).clone());
         let Some(url) = spec.repo.as_deref().or(stable) else {
             if spec.auth_secret.is_some() {
                 let message = "authSecret needs repo. For oci://, use dockerRegistrySecret";
@@ -375,15 +380,21 @@ impl Release {
     /// Asks Helm how it applied the last revision, which must exist.
     pub(super) async fn last_apply(&self, config: &Config) -> anyhow::Result<LastApply> {
         let command = ["get", "metadata", "--output=json", "--", &self.name].map(String::from);
-        let metadata: Value = serde_json::from_slice(&self.run(config, &[command.into()]).await?)?;
+        let metadata: Value =
+            serde_json::from_slice(&self.run(config, &[command.into()], None).await?)?;
 
         let is_server_side = metadata["applyMethod"] == "ssa";
         Ok(if is_server_side { LastApply::ServerSide } else { LastApply::ClientSide })
     }
 
-    /// Installs or upgrades the release.
-    pub(super) async fn upgrade(&self, config: &Config, last: LastApply) -> anyhow::Result<()> {
-        self.run(config, &self.upgrade_commands(last)).await.map(drop)
+    /// Installs or upgrades the release. `proxy` is a URL that replaces the host's own proxy.
+    pub(super) async fn upgrade(
+        &self,
+        config: &Config,
+        last: LastApply,
+        proxy: Option<String>,
+    ) -> anyhow::Result<()> {
+        self.run(config, &self.upgrade_commands(last), proxy.as_deref()).await.map(drop)
     }
 
     /// Uninstalls the release of `chart` in `namespace`.
@@ -404,11 +415,16 @@ impl Release {
             driver: chart.status.driver,
             ..Self::default()
         };
-        release.run(config, &[command.map(String::from).into()]).await.map(drop)
+        release.run(config, &[command.map(String::from).into()], None).await.map(drop)
     }
 
     /// Runs Helm in a private directory, and returns the output of the last command.
-    async fn run(&self, config: &Config, commands: &[Vec<String>]) -> anyhow::Result<Vec<u8>> {
+    async fn run(
+        &self,
+        config: &Config,
+        commands: &[Vec<String>],
+        proxy: Option<&str>,
+    ) -> anyhow::Result<Vec<u8>> {
         let dir = tempfile::Builder::new().prefix("ironclad-helm").tempdir()?;
         daemon::private_files::restrict(dir.path())?;
         for (name, content) in &self.files {
@@ -430,6 +446,10 @@ impl Release {
                 .current_dir(dir.path())
                 .stdin(Stdio::null())
                 .kill_on_drop(true);
+            if let Some(url) = proxy {
+                helm.env("HTTP_PROXY", url).env("HTTPS_PROXY", url);
+                helm.env_remove("NO_PROXY").env_remove("no_proxy");
+            }
 
             let output = tokio::time::timeout(MAX_RUN_TIME, helm.output())
                 .await

@@ -9,6 +9,7 @@ fn release(spec: Value, overrides: Value) -> anyhow::Result<Release> {
         pki_dir: "/pki".into(),
         api_url: "https://127.0.0.1:6443".to_owned(),
         identity: "n1".to_owned(),
+        cluster_domain: "cluster.local".to_owned(),
     };
 
     let mut chart: HelmChart = serde_json::from_value(json!({
