@@ -69,7 +69,7 @@ life_cycle() {
     fails 'NFS only' as ci pod shop 'volumes: [{name: v, nfs: {server: localhost, path: /}}]'
     fails PriorityClasses as ci pod shop 'priorityClassName: system-node-critical'
     as ci kubectl create service clusterip web --tcp 80
-    fails 'cannot add externalIPs' as ci kubectl patch service web -p '{"spec": {"externalIPs": ["192.0.2.1"]}}'
+    fails 'externalips.ironclad.io' as ci kubectl patch service web -p '{"spec": {"externalIPs": ["192.0.2.1"]}}'
     fails host-ports as ci kubectl create service loadbalancer thief --tcp 9093
     as ci kubectl annotate service web 'ironclad.io/host-ports=*'
     kubectl create service nodeport allowed -n shop --tcp 80
