@@ -234,14 +234,25 @@ fn open_with_rotated_files(path: &Path) -> io::Result<VecDeque<File>> {
     Ok(files)
 }
 
-/// Drops the files before the last `lines` lines, and seeks the first remaining one to their start.
+/// Drops the files before the last `lines` lines of the container's output, and seeks the first
+/// remaining one to their start. A line may have several records, also in different files.
 fn seek_to_tail(files: &mut VecDeque<File>, mut lines: u64) -> io::Result<()> {
-    for index in (0..files.len()).rev() {
-        let tail = find_tail(&files[index], lines)?;
-        lines -= tail.lines;
+    // The last record ends a line even if it is partial.
+    let mut is_last = true;
+    let mut precedes_tail = |record: &[u8]| {
+        let is_partial = parse_cri_line(record).is_some_and(|record| record.partial);
+        if !std::mem::take(&mut is_last) && is_partial {
+            return false;
+        }
 
-        if lines == 0 {
-            files[index].seek(SeekFrom::Start(tail.offset))?;
+        let remaining = lines.checked_sub(1);
+        lines = remaining.unwrap_or(0);
+        remaining.is_none()
+    };
+
+    for index in (0..files.len()).rev() {
+        if let Some(offset) = rfind_record(&files[index], &mut precedes_tail)? {
+            files[index].seek(SeekFrom::Start(offset))?;
             files.drain(..index);
             break;
         }
@@ -250,45 +261,40 @@ fn seek_to_tail(files: &mut VecDeque<File>, mut lines: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// The last lines of one file.
-struct Tail {
-    offset: u64,
-    /// Fewer than requested if the file has no more.
-    lines: u64,
-}
+/// Scans a file backwards, and returns the end of the last record that `matches`. That gets at least
+/// the record's header.
+fn rfind_record(file: &File, mut matches: impl FnMut(&[u8]) -> bool) -> io::Result<Option<u64>> {
+    /// Covers the time, the stream and the tags.
+    const HEADER_BYTES: u64 = 64;
 
-/// Finds the last `lines` lines, scanning backwards.
-fn find_tail(file: &File, lines: u64) -> io::Result<Tail> {
-    let end = file.metadata()?.len();
-    if lines == 0 || end == 0 {
-        return Ok(Tail { offset: end, lines: 0 });
-    }
+    let length = file.metadata()?.len();
+    let mut record_end = length;
+    let mut block_end = length;
+    let mut block = Vec::new();
 
-    let mut offset = end;
-    let mut newlines = 0;
-    let mut block = vec![0; CHUNK_BYTES];
+    while block_end > 0 {
+        // Read past the block, for the header of a record that starts at its end.
+        let block_start = block_end.saturating_sub(CHUNK_BYTES as u64);
+        let index_of = |offset: u64| usize::try_from(offset - block_start).unwrap_or(usize::MAX);
+        block.resize(index_of(length.min(block_end + HEADER_BYTES)), 0);
+        file.read_exact_at(&mut block, block_start)?;
 
-    while offset > 0 {
-        let start = offset.saturating_sub(CHUNK_BYTES as u64);
-        let chunk = &mut block[..usize::try_from(offset - start).unwrap_or(CHUNK_BYTES)];
-        file.read_exact_at(chunk, start)?;
-
-        for (i, byte) in chunk.iter().enumerate().rev() {
-            let position = start + i as u64;
-
-            // A trailing newline does not start another line.
-            if *byte == b'\n' && position + 1 != end {
-                newlines += 1;
-                if newlines == lines {
-                    return Ok(Tail { offset: position + 1, lines });
-                }
+        let newlines = (block_start..block_end).rev().filter(|at| block[index_of(*at)] == b'\n');
+        for start in newlines.map(|at| at + 1).chain((block_start == 0).then_some(0)) {
+            // A trailing newline does not start another record.
+            if start == record_end {
+                continue;
             }
+            if matches(&block[index_of(start)..index_of(record_end).min(block.len())]) {
+                return Ok(Some(record_end));
+            }
+            record_end = start;
         }
 
-        offset = start;
+        block_end = block_start;
     }
 
-    Ok(Tail { offset: 0, lines: newlines + 1 })
+    Ok(None)
 }
 
 #[cfg(test)]
@@ -343,7 +349,7 @@ mod tests {
 
         let tail = |n| read(&path, LogOptions { tail_lines: Some(n), ..LogOptions::default() });
         assert_eq!((tail(0).as_str(), tail(1).as_str()), ("", "three and more\n"));
-        assert_eq!(tail(2), "o\nthree and more\n");
+        assert_eq!(tail(2), "two\nthree and more\n");
         assert_eq!(tail(99), "one\ntwo\nthree and more\n");
 
         let mut reader =
@@ -354,6 +360,15 @@ mod tests {
             (reader.next_chunk().unwrap(), reader.limit_reached()),
             (b"one\ntw".to_vec(), true)
         );
+    }
+
+    #[test]
+    fn tail_counts_whole_lines_across_files() {
+        let (dir, path) = log(&[(3, "P", "c"), (4, "F", "d"), (5, "P", "e"), (6, "P", "f")]);
+        append(&dir.path().join("0.log.20240101-000002"), &[(1, "F", "a"), (2, "P", "b")]);
+
+        let tail = |n| read(&path, LogOptions { tail_lines: Some(n), ..LogOptions::default() });
+        assert_eq!([0, 1, 2, 3].map(tail), ["", "ef", "bcd\nef", "a\nbcd\nef"]);
     }
 
     #[test]
