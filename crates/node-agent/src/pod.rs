@@ -16,6 +16,7 @@ pub mod limits;
 pub(crate) mod options;
 pub mod preemption;
 pub mod probe_results;
+pub(crate) mod removed_containers;
 pub mod resources;
 pub mod restart;
 pub(crate) mod restart_limit;
@@ -75,7 +76,7 @@ impl RuntimePod {
 }
 
 /// The CRI state of a container.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RuntimeState {
     /// Created but not started.
     Created,
@@ -84,11 +85,12 @@ pub enum RuntimeState {
     /// The process has exited.
     Exited,
     /// The runtime cannot determine the state.
+    #[default]
     Unknown,
 }
 
 /// One instance of a container in the runtime. Each restart creates a new instance.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct RuntimeContainer {
     /// The container ID in the runtime.
     pub id: String,
@@ -135,6 +137,8 @@ pub struct RuntimeContainer {
     pub termination_policy: String,
     /// The user that the process started as, if the runtime reports it.
     pub user: Option<LinuxContainerUser>,
+    /// Whether the runtime no longer has it, and only the pod's status records it.
+    pub is_removed: bool,
 }
 
 /// The exit of a container's process.
@@ -290,6 +294,11 @@ impl RuntimePod {
     #[must_use]
     pub fn previous(&self, name: &str) -> Option<&RuntimeContainer> {
         self.containers.iter().filter(|c| c.name == name).nth(1)
+    }
+
+    /// Returns the instances that the runtime still has.
+    pub(crate) fn present_containers(&self) -> impl Iterator<Item = &RuntimeContainer> {
+        self.containers.iter().filter(|instance| !instance.is_removed)
     }
 
     /// Returns whether any container is running or in an unknown state.

@@ -3,7 +3,7 @@
 //!
 //! A worker is woken by pod updates, container exits, probe results and its own timers. Its state,
 //! including its `PodLifecycle`, is in memory only; after a restart it starts from what the runtime
-//! reports.
+//! and the pod's status report.
 //!
 //! `dispatcher` starts the workers and sends them updates through `registry`. Each sync runs in a
 //! `sync_pod` span that names the pod and has a random `sync_id`.
@@ -267,7 +267,7 @@ impl PodWorker {
 
         // Report exits first, so that endpoints drop the pod before the runtime has cleaned up.
         self.report_early_exits();
-        let runtime_pod = self.runtime_status().await?;
+        let mut runtime_pod = self.runtime_status().await?;
         let now = self.deps.ctx.clock.now();
         let Some(pod) = self.updates.desired_pod() else {
             if initial_pod.is_none() && !runtime_pod.name.is_empty() {
@@ -276,6 +276,7 @@ impl PodWorker {
             return self.sync_orphaned_pod(&runtime_pod, now).await;
         };
 
+        self.restore_removed_containers(&pod, &mut runtime_pod, now);
         self.handle_eviction(&pod);
         self.state.suspend_grace_seconds = *self.updates.suspend_grace_seconds.lock();
         if self.admit_pod(&pod, &runtime_pod).is_pending() {
@@ -320,7 +321,8 @@ impl PodWorker {
             || (self.lifecycle == PodLifecycle::Deleted
                 && actions.steps == [PodAction::FinishDeletion])
         {
-            if is_active && runtime_pod.has_running_containers() {
+            // A container needs its token and its configuration for as long as it runs.
+            if self.lifecycle.has_volumes() && runtime_pod.has_running_containers() {
                 self.refresh_volumes(&pod, &runtime_pod).await;
             }
             if actions.is_terminated {

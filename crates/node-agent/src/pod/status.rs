@@ -40,7 +40,8 @@ pub fn generate_pod_status(
     // A deleted pod with no running containers will never run again.
     let is_terminated =
         pod.metadata.deletion_timestamp.is_some() && !runtime_pod.has_running_containers();
-    let is_cleaned_up_eviction = super::sync::is_evicted(pod) && runtime_pod.containers.is_empty();
+    let is_cleaned_up_eviction =
+        super::sync::is_evicted(pod) && runtime_pod.present_containers().next().is_none();
     let Some(spec) = pod.spec.as_ref().filter(|_| !is_cleaned_up_eviction) else { return old };
 
     let builder = StatusBuilder {
@@ -395,6 +396,7 @@ mod tests {
             termination_file: String::new(),
             termination_policy: String::new(),
             user: None,
+            is_removed: false,
         }
     }
 

@@ -170,7 +170,7 @@ pub fn compute_pod_actions(
             && is_evicted(pod)
         {
             // The containers' files and logs may be the cause of the disk pressure.
-            let ids = runtime_pod.containers.iter().map(|instance| instance.id.clone());
+            let ids = runtime_pod.present_containers().map(|instance| instance.id.clone());
             actions.steps.extend(ids.map(|id| PodAction::RemoveContainer { id }));
         }
 
@@ -387,6 +387,7 @@ fn plan_garbage_collection(
             runtime_pod.containers[..i].iter().filter(|other| other.name == instance.name).count();
         if newer >= INSTANCES_TO_KEEP
             && instance.state != RuntimeState::Running
+            && !instance.is_removed
             && !pod_restart.depends_on(instance)
         {
             actions.steps.push(PodAction::RemoveContainer { id: instance.id.clone() });
@@ -394,7 +395,7 @@ fn plan_garbage_collection(
     }
 
     for sandbox in runtime_pod.sandboxes.iter().skip(1).filter(|s| !s.ready) {
-        if !runtime_pod.containers.iter().any(|instance| instance.sandbox_id == sandbox.id) {
+        if !runtime_pod.present_containers().any(|instance| instance.sandbox_id == sandbox.id) {
             actions.steps.push(PodAction::RemoveSandbox { id: sandbox.id.clone() });
         }
     }
@@ -696,6 +697,7 @@ mod tests {
             termination_file: String::new(),
             termination_policy: String::new(),
             user: None,
+            is_removed: false,
         }
     }
 
@@ -1077,5 +1079,50 @@ mod tests {
         let actions =
             compute_pod_actions(&pod(&[], &["x"], "Always"), &instances, &pod_state, at(-86_400));
         assert!(matches!(actions.steps[..], [PodAction::Start { .. }]), "{actions:?}");
+    }
+
+    #[test]
+    fn removal_from_the_runtime_reruns_no_completed_container_and_lowers_no_count() {
+        use RuntimeState::{Exited, Running};
+
+        use crate::pod::removed_containers::restore;
+        use crate::pod::status::generate_pod_status;
+
+        let state = PodState::default();
+        let status_of = |pod: &Pod, runtime_pod: &RuntimePod| {
+            generate_pod_status(pod, runtime_pod, &state, &Default::default(), at(20))
+        };
+        let before = runtime_pod_with(vec![
+            new_instance("debug", Exited, 0, 0),
+            new_instance("work", Running, 0, 3),
+            new_instance("work", Exited, 1, 2),
+            new_instance("done", Exited, 0, 0),
+            new_instance("side", Running, 0, 1),
+            new_instance("init", Exited, 0, 0),
+        ]);
+        let all = ["debug-0", "work-3", "work-2", "done-0", "side-1", "init-0"];
+
+        // Columns: restart policy, removed instances, next steps, whether the status stays.
+        for (policy, removed, expected, is_status_kept) in [
+            ("Never", &["init-0", "done-0", "debug-0", "work-2"][..], "", true),
+            ("OnFailure", &["init-0", "done-0", "debug-0", "work-2"], "", true),
+            ("OnFailure", &all, "start side 2, start work 4", false),
+            ("Never", &all, "stop-sandbox s", false),
+        ] {
+            let mut pod = pod(&["init", "side"], &["done", "work"], policy);
+            let debug = serde_json::json!([{"name": "debug", "image": "x"}]);
+            pod.spec.as_mut().unwrap().ephemeral_containers = client::json::from_value(debug).ok();
+            let recorded = status_of(&pod, &before);
+            pod.status = Some(recorded.clone());
+
+            let mut after = before.clone();
+            after.containers.retain(|instance| !removed.contains(&instance.id.as_str()));
+            restore(&mut after, &recorded, at(20));
+
+            assert_eq!(steps(&pod, &after, &state), expected, "{policy}, {removed:?}");
+            let status = status_of(&pod, &after);
+            assert_eq!(status == recorded, is_status_kept, "{policy}, {removed:?}");
+            assert_eq!(status.container_statuses.unwrap()[1].restart_count, 3);
+        }
     }
 }

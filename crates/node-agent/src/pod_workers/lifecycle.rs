@@ -14,7 +14,7 @@ pub(super) enum PodLifecycle {
     /// The containers run as the spec says.
     SyncPod,
     /// The pod was deleted, evicted or rejected, and its containers are being stopped. Only
-    /// readiness probes continue, and volumes are not refreshed.
+    /// readiness probes continue.
     Terminating,
     /// Nothing runs and nothing will be restarted, but the volumes are still set up.
     Terminated,

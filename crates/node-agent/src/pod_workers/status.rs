@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
 use super::PodWorker;
-use crate::pod::RuntimePod;
 use crate::pod::status::{generate_pod_status, resize_event, status_merge_patch};
+use crate::pod::{RuntimePod, removed_containers};
 use crate::secret_arguments::redact_status;
 use crate::status_manager::RejectionFlag;
 
@@ -36,6 +36,20 @@ impl ReportedStatus {
 }
 
 impl PodWorker {
+    /// Adds the container instances that were reported, and have since been removed from the runtime.
+    pub(super) fn restore_removed_containers(
+        &self,
+        pod: &Pod,
+        runtime_pod: &mut RuntimePod,
+        now: Timestamp,
+    ) {
+        let mirror = self.updates.mirror_pod();
+        let stored = mirror.as_deref().unwrap_or(pod).status.as_ref();
+        if let Some(recorded) = self.status.last_queued.as_ref().or(stored) {
+            removed_containers::restore(runtime_pod, recorded, now);
+        }
+    }
+
     /// Computes the pod's status and queues a patch if it has changed.
     pub(super) fn report_status(&mut self, pod: &Pod, runtime_pod: &RuntimePod, now: Timestamp) {
         // Start afresh after a rejected or lost patch, and for a new mirror pod, which has no status

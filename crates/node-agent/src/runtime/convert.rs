@@ -60,6 +60,7 @@ pub(super) fn container_from_cri(status: cri::ContainerStatus) -> RuntimeContain
     let termination_file = status.mounts.iter().rfind(|m| m.container_path == message_path);
     let metadata = status.metadata.clone().unwrap_or_default();
     RuntimeContainer {
+        is_removed: false,
         name: status.labels.get(CONTAINER_NAME).cloned().unwrap_or(metadata.name),
         sandbox_id: String::new(),
         attempt: annotation(RESTART_COUNT_ANNOTATION).parse().unwrap_or(metadata.attempt),

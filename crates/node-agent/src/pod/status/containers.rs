@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::{StatusBuilder, should_restart};
+use crate::pod::removed_containers::container_statuses;
 use crate::pod::resources::container_limits;
 use crate::pod::restart_limit::{ExitOutcome, exit_outcome};
 use crate::pod::runtime_config::{NodeInfo, resolve_recursive_read_only, stop_signal};
@@ -45,13 +46,16 @@ impl StatusBuilder<'_> {
         };
 
         let image = container.image.clone().unwrap_or_default();
+        let mut stored = self.pod.status.iter().flat_map(container_statuses);
+        let stored = stored.find(|status| status.name == container.name);
         ContainerStatus {
             name: container.name.clone(),
             container_id: latest.map(|instance| container_id(instance, self.node)),
             image: latest.map_or(image, |instance| instance.image.clone()),
             image_id: latest.map(|instance| instance.image_id.clone()).unwrap_or_default(),
             restart_count: latest
-                .map_or(0, |instance| i32::try_from(instance.attempt).unwrap_or(i32::MAX)),
+                .map_or(0, |instance| i32::try_from(instance.attempt).unwrap_or(i32::MAX))
+                .max(stored.map_or(0, |status| status.restart_count)),
             ready,
             started: Some(started),
             state: Some(state),
