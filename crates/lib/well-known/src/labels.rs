@@ -12,3 +12,13 @@ pub const REHEARSAL: &str = "ironclad.io/rehearsal-of";
 /// Marks a namespace that has had a deployer. It gets no access to the hosts, nor to the sites of
 /// other namespaces.
 pub const CONFINED: &str = "access.ironclad.io/confined";
+
+/// No pod has this label. In the `podSelector` of a NetworkPolicy's `from`, it stands for
+/// [`TRAFFIC_FROM_NODES`] or [`TRAFFIC_FROM_HOST_PORTS`].
+pub const TRAFFIC_FROM: &str = "ironclad.io/traffic-from";
+
+/// The connections that the cluster's nodes open or masquerade.
+pub const TRAFFIC_FROM_NODES: &str = "nodes";
+
+/// The connections of any client to an address of the pod's own node.
+pub const TRAFFIC_FROM_HOST_PORTS: &str = "host-ports";

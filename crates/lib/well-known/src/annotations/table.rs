@@ -201,6 +201,8 @@ records! {
     ROLLED_OUT = "ironclad.io/rolled-out", on "ReplicaSet";
     /// The UIDs that the object had before it was deleted, newest first.
     UNDELETED_FROM = apimachinery::history::UNDELETED_FROM_ANNOTATION, on "Namespace, PersistentVolumeClaim";
+    /// The addresses that a worker has reported, but from which it has never connected. Load balancers leave them out. Remove it to vouch for them.
+    UNVERIFIED_ADDRESSES = "ironclad.io/unverified-addresses", on "Node";
     /// The node's WireGuard key and state, as JSON.
     WIREGUARD = "ironclad.io/wireguard", on "Node";
 }
