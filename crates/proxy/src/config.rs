@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use well_known::wireguard::PodEncryption;
 
 use crate::model::port::Port;
-use crate::model::{Address, Cidr, DNS_PORT, Protocol, VXLAN_PORT};
+use crate::model::{Address, Cidr, DNS_PORT, Protocol, VXLAN_PORT, parse_ip_net};
 use crate::protected_ports::DEFAULT_PORTS;
 
 const DEFAULT_POD_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16);
@@ -153,6 +153,8 @@ pub struct Config {
     /// Add accept rules for pod traffic to host firewalls that drop by default, such as Docker's and
     /// ufw's.
     pub firewall_rules: bool,
+    /// CIDRs outside the cluster that may connect to pod IPs and cluster IPs.
+    pub trusted_networks: Vec<String>,
     /// Ports that no Service or `hostPort` may take on a host's address, like `"22/tcp"`. The ports
     /// that the API server and the node agents actually use are protected in addition.
     pub protected_ports: Vec<String>,
@@ -197,6 +199,7 @@ impl Default for Config {
             dns_port: DNS_PORT,
             localhost_node_ports: true,
             firewall_rules: true,
+            trusted_networks: Vec::new(),
             protected_ports: DEFAULT_PORTS.map(String::from).into(),
             protected_addresses: Vec::new(),
         }
@@ -280,6 +283,9 @@ impl daemon::Config for Config {
             self.pod_routes || self.pod_encryption == PodEncryption::None,
             "pod_encryption: needs pod_routes. Encrypt with your network plugin instead"
         );
+        for network in &self.trusted_networks {
+            ensure!(parse_ip_net(network).is_some(), "trusted_networks: {network:?} is not a CIDR");
+        }
         self.protected_ports().map(drop)
     }
 
@@ -309,6 +315,7 @@ mod tests {
             ("wireguard_mtu", "576", "1280"),
             ("service_cidr", "10.96.0.0/16,fd00:96::/112", "same families"),
             ("pod_cidr", "", "expected a CIDR"),
+            ("trusted_networks", "192.0.2.0/24,lan", "is not a CIDR"),
             ("node_ip", "192.0.2.1,n1", "invalid value for node_ip"),
             ("protected_addresses", "192.0.2.1,n1", "invalid IP address"),
         ] {

@@ -38,6 +38,7 @@ pub mod model;
 pub mod network_policy;
 mod network_policy_controller;
 pub mod pod_network;
+mod port_claims;
 mod port_protector;
 mod port_publisher;
 mod predicates;
@@ -136,7 +137,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
     let client = Client::new(channel, "kube-proxy").with_metrics(&ctx);
     let events = Recorder::start(client.clone(), "kube-proxy", &config.node_name, &ctx);
     let mut protector = PortProtector::new(config, events.clone(), ctx.clock.clone()).await?;
-    let mut publisher = PortPublisher::new(&config.node_name, events.clone(), &ctx)?;
+    let mut publisher = PortPublisher::new(config, events.clone(), &ctx)?;
     let repairs = Repairs::new(&ctx.metrics);
     let (blocked, mut blocked_cidrs) = watch::channel(BTreeSet::new());
     let (encrypted, mut encrypted_nodes) = watch::channel(None);
@@ -225,6 +226,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
             (key, frontends)
         });
         let change = data_plane.update(admitted);
+        publisher.save_claims();
         health_checks.sync(&data_plane.health_checks());
 
         let blocked = blocked_cidrs.borrow_and_update().clone();

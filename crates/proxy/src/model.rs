@@ -194,6 +194,8 @@ pub struct Backend<A = Ipv4Addr> {
     pub internal_only: bool,
     /// Whether the frontend is a LoadBalancer IP, which is allocated, unlike an external IP.
     pub load_balancer: bool,
+    /// Whether the endpoints are the Ingress controllers.
+    pub is_gateway: bool,
 }
 
 impl<A> Backend<A> {
@@ -224,6 +226,7 @@ impl<A> Default for Backend<A> {
             host_port: false,
             internal_only: false,
             load_balancer: false,
+            is_gateway: false,
         }
     }
 }
@@ -249,6 +252,13 @@ pub struct LoadBalancerIp {
     pub is_gateway: bool,
 }
 
+/// Returns whether a Service port leads to the Ingress controllers.
+fn is_gateway(slices: &[SlicePort<'_>]) -> bool {
+    let labels = slices.first().and_then(|port| port.slice.metadata.labels.as_ref());
+    let manager = labels.and_then(|labels| labels.get("endpointslice.kubernetes.io/managed-by"));
+    manager.is_some_and(|name| name == "ironclad-ingress")
+}
+
 impl LoadBalancerIp {
     fn of(slices: &[SlicePort<'_>], examined_max: usize, local_node: LocalNode<'_>) -> Self {
         let endpoints = slices.iter().flat_map(|port| port.slice.endpoints.iter().flatten());
@@ -261,13 +271,7 @@ impl LoadBalancerIp {
                     .is_none_or(|node| !local_node.unreachable.contains(node))
         });
 
-        let labels = slices.first().and_then(|port| port.slice.metadata.labels.as_ref());
-        let manager =
-            labels.and_then(|labels| labels.get("endpointslice.kubernetes.io/managed-by"));
-        Self {
-            has_reachable_endpoint,
-            is_gateway: manager.is_some_and(|name| name == "ironclad-ingress"),
-        }
+        Self { has_reachable_endpoint, is_gateway: is_gateway(slices) }
     }
 
     /// Adds another port or Service with the same IP.
@@ -319,6 +323,12 @@ impl<A: Address> ServiceModel<A> {
 
 /// The `loadBalancerClass` of Ironclad's built-in load balancer.
 const LOAD_BALANCER_CLASS: &str = "ironclad.io/pool";
+
+/// Returns whether Ironclad's own load balancer serves a Service.
+pub(crate) fn has_builtin_load_balancer(spec: &ServiceSpec) -> bool {
+    spec.type_.as_deref() == Some("LoadBalancer")
+        && spec.load_balancer_class.as_deref().is_none_or(|class| class == LOAD_BALANCER_CLASS)
+}
 
 /// The health check result of a Service with `externalTrafficPolicy: Local`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -697,8 +707,7 @@ impl<A: Address> ServiceModel<A> {
         let has_affinity = spec.session_affinity.as_deref() == Some("ClientIP");
         let affinity_s = has_affinity.then(|| affinity_timeout_s(spec));
         let mut load_balancer_ips = ingress_ips::<A>(service);
-        let is_builtin_class = spec.type_.as_deref() == Some("LoadBalancer")
-            && spec.load_balancer_class.as_deref().is_none_or(|class| class == LOAD_BALANCER_CLASS);
+        let is_builtin_class = has_builtin_load_balancer(spec);
         let granted = if is_builtin_class { granted_ports(service) } else { None };
         let source_ranges = spec.load_balancer_source_ranges.iter().flatten();
         let mut source_ranges: Vec<Cidr<A>> =
@@ -732,6 +741,7 @@ impl<A: Address> ServiceModel<A> {
                 endpoints: select_endpoints(slices, tiers, examined_max, policy, local_node),
                 affinity_s,
                 masquerade,
+                is_gateway: is_gateway(slices),
                 ..Backend::default()
             };
 

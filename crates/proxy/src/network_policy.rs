@@ -20,6 +20,7 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use well_known::ingress_nodes;
+use well_known::labels::{TRAFFIC_FROM, TRAFFIC_FROM_HOST_PORTS, TRAFFIC_FROM_NODES};
 
 use crate::model::{Address, Cidr, Protocol, parse_family_cidr};
 
@@ -88,6 +89,8 @@ pub enum Peers<A = Ipv4Addr> {
     Set(String),
     /// An `ipBlock`: a CIDR and its exceptions.
     Block(Cidr<A>, Vec<Cidr<A>>),
+    /// Any client that has connected to an address of this node.
+    HostPortClients,
 }
 
 /// A rule that allows traffic.
@@ -193,7 +196,23 @@ pub(crate) fn ingress_controller_pod(addresses: impl Iterator<Item = IpAddr>) ->
         labels: Some([(key.to_owned(), value.to_owned())].into()),
         ..meta::ObjectMeta::default()
     };
+    stand_in_pod(metadata, addresses)
+}
 
+/// The UID of the pods from [`node_pod`].
+const NODE_UID: &str = "ironclad-node";
+
+/// Returns the pod that stands for an address of a node. Only [`TRAFFIC_FROM_NODES`] selects it.
+pub(crate) fn node_pod(address: IpAddr) -> Pod {
+    let metadata = meta::ObjectMeta {
+        namespace: Some(String::new()),
+        uid: Some(NODE_UID.to_owned()),
+        ..meta::ObjectMeta::default()
+    };
+    stand_in_pod(metadata, [address].into_iter())
+}
+
+fn stand_in_pod(metadata: meta::ObjectMeta, addresses: impl Iterator<Item = IpAddr>) -> Pod {
     let pod_ips = addresses.map(|address| PodIP { ip: address.to_string() }).collect();
     let status = PodStatus { pod_ips: Some(pod_ips), ..PodStatus::default() };
     Pod { metadata, spec: Some(PodSpec::default()), status: Some(status) }
@@ -210,6 +229,15 @@ pub(crate) fn deny_all_policy(namespace: &str) -> NetworkPolicy {
 
 fn is_ingress_controller(pod: &Pod) -> bool {
     pod.metadata.uid.as_deref() == Some(INGRESS_CONTROLLER_UID)
+}
+
+fn is_node(pod: &Pod) -> bool {
+    pod.metadata.uid.as_deref() == Some(NODE_UID)
+}
+
+/// Returns the value that a peer asks of the label [`TRAFFIC_FROM`].
+fn traffic_from(peer: &NetworkPolicyPeer) -> Option<&str> {
+    peer.pod_selector.as_ref()?.match_labels.as_ref()?.get(TRAFFIC_FROM).map(String::as_str)
 }
 
 /// Converts an API label selector into one that can be evaluated.
@@ -284,10 +312,14 @@ impl<A: Address> CompiledPolicies<A> {
         let mut pods: Vec<PolicyPod<'_, A>> =
             pods.iter().filter_map(|pod| PolicyPod::new(pod)).collect();
 
-        // Another CNI plugin may give the Ingress controller's address to a pod.
-        let real_pods = pods.iter().filter(|pod| !is_ingress_controller(pod.pod));
+        // Another CNI plugin may give the address of a stand-in to a pod.
+        let real_pods =
+            pods.iter().filter(|pod| !is_ingress_controller(pod.pod) && !is_node(pod.pod));
         let assigned: BTreeSet<A> = real_pods.map(|pod| pod.address).collect();
-        pods.retain(|pod| !is_ingress_controller(pod.pod) || !assigned.contains(&pod.address));
+        pods.retain(|pod| {
+            !(is_ingress_controller(pod.pod) || is_node(pod.pod))
+                || !assigned.contains(&pod.address)
+        });
 
         let selectors: Vec<(&NetworkPolicy, LabelSelector)> = policies
             .iter()
@@ -497,6 +529,19 @@ impl<A: Address> CompiledPolicies<A> {
             return Some(Peers::All);
         }
 
+        match (direction, peer.and_then(traffic_from)) {
+            (Direction::Ingress, Some(TRAFFIC_FROM_HOST_PORTS)) => {
+                return Some(Peers::HostPortClients);
+            }
+            (Direction::Ingress, Some(TRAFFIC_FROM_NODES)) => {
+                let nodes = pods.iter().filter(|pod| is_node(pod.pod)).map(|pod| pod.address);
+                self.sets.entry(NODES_SET.to_owned()).or_insert_with(|| nodes.collect());
+                return Some(Peers::Set(NODES_SET.to_owned()));
+            }
+            _ => {}
+        }
+
+        // No namespace contains the stand-ins for nodes.
         let name = hashed_name("pods", &(direction, namespace, peer, named_port));
         if !self.sets.contains_key(&name) {
             let convert = |s: Option<&meta::LabelSelector>| s.map(selector);
@@ -555,6 +600,9 @@ pub enum PolicyOp<A = Ipv4Addr> {
     /// Ends a pod's isolation in one direction.
     Unisolate(Direction, A),
 }
+
+/// Name of the set of the nodes' addresses.
+const NODES_SET: &str = "nodes";
 
 /// Name of the set of this node's pod IPs.
 pub const LOCAL_PODS_SET: &str = "known";
@@ -668,6 +716,7 @@ mod tests {
             policies.chains[chain].iter().any(|rule| {
                 let peer = match &rule.peers {
                     Peers::All => true,
+                    Peers::HostPortClients => false,
                     Peers::Set(name) => policies.sets[name].contains(&other),
                     Peers::Block(range, except) => {
                         let inside = |r: &Cidr<A>| r.contains(other);

@@ -22,9 +22,9 @@ use crate::config::{DualStackCidrs, ProxyMode};
 use crate::model::{Cidr, to_family_cidr};
 use crate::network_policy::{
     CompiledPolicies, deny_all_policy, diff, index_keys_for_node, ingress_controller_pod,
-    is_on_node, required_label,
+    is_on_node, node_pod, required_label,
 };
-use crate::pod_network::{gateway_address, pod_cidrs};
+use crate::pod_network::{gateway_address, internal_ips, pod_cidrs};
 use crate::predicates::{notify_on_change, same_node, same_pod};
 use crate::proxier::nftables::monitor::TableWatch;
 use crate::proxier::nftables::network_policy::LocalPods;
@@ -142,7 +142,11 @@ fn start_informers(client: Client, ctx: &Context) -> Cache {
     Cache::builder(client)
         .kind::<Pod>(InformerSpec::all().skip_undecodable().project(&POD_FIELDS))
         .kind::<Namespace>(InformerSpec::all().skip_undecodable().project(&["metadata"]))
-        .kind::<Node>(InformerSpec::all().skip_undecodable().project(&["metadata.labels", "spec"]))
+        .kind::<Node>(InformerSpec::all().skip_undecodable().project(&[
+            "metadata.labels",
+            "spec",
+            "status.addresses",
+        ]))
         .start(ctx)
 }
 
@@ -267,9 +271,16 @@ async fn sync_family<A: IpFamily>(
     let mode = local.mode;
 
     let mut pods = cache.list::<Pod>();
-    for node in cache.list::<Node>().iter().filter(|node| is_ingress_node(node)) {
-        let addresses = pod_cidrs(node).into_iter().map(gateway_address);
-        pods.push(Arc::new(ingress_controller_pod(addresses)));
+    for node in cache.list::<Node>() {
+        let cidrs = pod_cidrs(&node);
+        if is_ingress_node(&node) {
+            let addresses = cidrs.iter().copied().map(gateway_address);
+            pods.push(Arc::new(ingress_controller_pod(addresses)));
+        }
+
+        // Through a tunnel, a node sends from the network address of its pod CIDR.
+        let addresses = internal_ips(&node).chain(cidrs.iter().map(ipnet::IpNet::addr));
+        pods.extend(addresses.map(node_pod).map(Arc::new));
     }
 
     let candidates = source.candidates(node, &pods).await?;

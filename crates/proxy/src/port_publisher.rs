@@ -3,6 +3,8 @@
 //! The proxy binds each port on the host, and adds its DNAT rules only while it holds the socket. It
 //! thus never takes the traffic of another process, and a later process fails to bind. Like
 //! `docker-proxy`, the socket relays what the rules do not match. This is the same in every mode.
+//!
+//! Other LoadBalancer Services hold no socket. They get their ports through `port_claims`.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -15,9 +17,11 @@ use daemon::{Clock, Context};
 use k8s_openapi::api::core::v1::Service;
 use well_known::annotations::HOST_PORTS;
 
+use crate::config::Config;
 use crate::model::port::Port;
 use crate::model::published_ports::{GrantedPorts, PortAddresses, RelayTarget};
-use crate::model::{Protocol, ServiceModel};
+use crate::model::{Protocol, ServiceModel, has_builtin_load_balancer};
+use crate::port_claims::PortClaims;
 use crate::protected_ports::ProtectedPorts;
 use crate::proxier::userspace::relay::{Relay, RelayFactory, RelaySpec};
 
@@ -64,6 +68,7 @@ struct PublishedService {
 pub(crate) struct PortPublisher {
     node_name: String,
     services: BTreeMap<Key, PublishedService>,
+    claims: PortClaims,
     factory: RelayFactory,
     retry_at: Duration,
     events: Recorder,
@@ -71,9 +76,10 @@ pub(crate) struct PortPublisher {
 }
 
 impl PortPublisher {
-    pub(crate) fn new(node_name: &str, events: Recorder, ctx: &Context) -> anyhow::Result<Self> {
+    pub(crate) fn new(config: &Config, events: Recorder, ctx: &Context) -> anyhow::Result<Self> {
         Ok(Self {
-            node_name: node_name.to_owned(),
+            node_name: config.node_name.clone(),
+            claims: PortClaims::load(config.state_dir.clone()),
             services: BTreeMap::new(),
             factory: RelayFactory::new(ctx)?,
             retry_at: Duration::ZERO,
@@ -82,7 +88,12 @@ impl PortPublisher {
         })
     }
 
-    /// Returns the Services that have the annotation.
+    /// Ends a round of calls to [`Self::publish`]. The first round must have covered all Services.
+    pub(crate) fn save_claims(&mut self) {
+        self.claims.save();
+    }
+
+    /// Returns the Services whose frontends depend on the hosts' addresses.
     pub(crate) fn keys(&self) -> impl Iterator<Item = Key> {
         self.services.keys().cloned()
     }
@@ -116,8 +127,19 @@ impl PortPublisher {
         host: &ProtectedPorts,
     ) {
         let mut state = self.services.remove(key).unwrap_or_default();
+        self.claims.release(key);
         let Some(service) = service else { return };
-        let (Some(entries), Some(spec)) = (HOST_PORTS.get(&service.metadata), &service.spec) else {
+        let Some(spec) = &service.spec else { return };
+
+        let Some(entries) = HOST_PORTS.get(&service.metadata) else {
+            if has_builtin_load_balancer(spec) {
+                // The probe must not find the sockets from when the Service had the annotation.
+                state.relays.clear();
+                let occupied =
+                    self.claims.claim(key, ipv4, host).or(self.claims.claim(key, ipv6, host));
+                self.report(service, &mut state, occupied.map(PublishError::InUse));
+                self.services.insert(key.clone(), state);
+            }
             return;
         };
 

@@ -9,24 +9,37 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use daemon::Context;
+use nix::unistd::User;
 use rtnetlink::Handle;
 
 use crate::config::{Config, ProxyMode, first_of_family};
 use crate::linux::{conntrack, routes};
 use crate::model::change_tracker::{FrontendMap, ModelChange};
 use crate::model::ruleset::Balancer;
-use crate::model::{Cidr, DnsServer, Protocol, ServiceModel, ruleset, to_family_cidr};
+use crate::model::{
+    Cidr, DnsServer, Frontend, Protocol, ServiceModel, parse_family_cidr, ruleset, to_family_cidr,
+};
 use crate::repairs::Repairs;
 use ipvs::IpvsProxier;
 use localhost::LocalhostNodePorts;
 use nftables::{ClusterCidrs, IpFamily, NodeSets};
 use userspace::UserspaceProxy;
 
+/// The user of `ironclad-ingress.service`. In one process, the controller runs as root.
+const INGRESS_USER: &str = "ironclad-ingress";
+
+/// Without it, conntrack calls a TCP segment outside the window invalid, and NAT skips it. Its
+/// receiver then knows no such connection, and resets the real one. kube-proxy:
+/// `--conntrack-tcp-be-liberal`.
+const TCP_BE_LIBERAL: &str = "net/netfilter/nf_conntrack_tcp_be_liberal";
+
 /// Programs Services for one IP family.
 pub struct Proxier<A = Ipv4Addr> {
     data_plane: DataPlane<A>,
     /// `None` if the cluster does not use this IP family.
     networks: Option<ClusterCidrs<A>>,
+    /// Whether the proxy runs the pod network.
+    routes_pods: bool,
     /// The node addresses that the table has.
     nodes: NodeSets<A>,
     /// `None` if they are disabled, or if the userspace mode serves them on all addresses anyway.
@@ -71,6 +84,7 @@ impl<A: IpFamily> Proxier<A> {
         let unused = Self {
             data_plane: DataPlane::Nftables,
             networks: None,
+            routes_pods: config.pod_routes,
             nodes: NodeSets::default(),
             localhost_node_ports: None,
             localnet_sysctls: BTreeSet::new(),
@@ -117,6 +131,13 @@ impl<A: IpFamily> Proxier<A> {
             proxies_services: config.services,
             dns,
             routes_pods: config.pod_routes,
+            trusted: config
+                .trusted_networks
+                .iter()
+                .filter_map(|cidr| parse_family_cidr(cidr))
+                .collect(),
+            node_ip: source,
+            ingress_uid: User::from_name(INGRESS_USER).ok().flatten().map(|user| user.uid.as_raw()),
         });
         Ok(Self { data_plane, networks, localhost_node_ports, ..unused })
     }
@@ -132,7 +153,16 @@ impl<A: IpFamily> Proxier<A> {
         frontends: &FrontendMap<A>,
         nodes: &NodeSets<A>,
     ) -> anyhow::Result<()> {
-        let Some(networks) = self.networks else { return Ok(()) };
+        let Some(networks) = self.networks.clone() else {
+            if change.is_none() && self.routes_pods {
+                // The kernel may lack this IP family.
+                let rebuilt = self.ctx.tasks.spawn_blocking(nftables::rebuild_unused::<A>).await?;
+                if let Err(error) = rebuilt {
+                    tracing::info!(%error, family = A::FAMILY, "not checking pods' source addresses");
+                }
+            }
+            return Ok(());
+        };
         let (old, new) = match change {
             Some(ModelChange { old, new }) => (Some(old), new),
             None => (None, frontends.to_model()),
@@ -144,8 +174,9 @@ impl<A: IpFamily> Proxier<A> {
             async |old: Option<ServiceModel<A>>, new: ServiceModel<A>, balancer: Balancer| {
                 let old = old.map(|services| TableContents { services, nodes: old_nodes });
                 let new = TableContents { services: new, nodes: nodes.clone() };
+                let networks = networks.clone();
                 ctx.tasks
-                    .spawn_blocking(move || sync_nftables(old.as_ref(), &new, networks, balancer))
+                    .spawn_blocking(move || sync_nftables(old.as_ref(), &new, &networks, balancer))
                     .await?
             };
 
@@ -199,19 +230,32 @@ impl<A: IpFamily> Proxier<A> {
                     served.frontends.remove(&dns.frontend(Protocol::Tcp));
                 }
 
-                // Userspace mode has no internal-only rule, so allow the nodes and pods as source
-                // ranges instead.
-                for backend in served
-                    .frontends
-                    .values_mut()
-                    .filter(|b| b.internal_only && b.source_ranges.is_empty())
-                {
-                    let nodes = nodes.all.iter().map(|base| Cidr { base: *base, prefix });
-                    backend.source_ranges = nodes.chain([networks.pods]).collect();
+                // Userspace mode has no rules for single frontends. Limit the source ranges of those
+                // that are internal-only, and of the cluster IPs that the perimeter does not know.
+                for (frontend, backend) in &mut served.frontends {
+                    let is_from_additional_cidr = networks.routes_pods
+                        && backend.is_cluster_ip()
+                        && matches!(frontend, Frontend::Address(ip, ..) if !networks.services.contains(*ip));
+
+                    if (backend.internal_only || is_from_additional_cidr)
+                        && backend.source_ranges.is_empty()
+                    {
+                        let nodes = nodes.all.iter().map(|base| Cidr { base: *base, prefix });
+                        backend.source_ranges = nodes.chain([networks.pods]).collect();
+                        if is_from_additional_cidr {
+                            backend.source_ranges.extend(&networks.trusted);
+                        }
+                    }
                 }
 
                 proxy.sync(served, &nodes.all).await?;
             }
+        }
+
+        // The sysctl exists once a rule has loaded the conntrack module.
+        if is_full_sync && let Err(error) = routes::write_sysctl(TCP_BE_LIBERAL, "1") {
+            let error = format!("{error:#}");
+            tracing::warn!(error, "a TCP segment outside the window may reset its connection");
         }
 
         // Clear conntrack entries only now, so that the next packet meets the new rules.
@@ -252,10 +296,11 @@ impl<A: IpFamily> Proxier<A> {
         }
 
         match &mut self.data_plane {
-            DataPlane::Nftables => Ok(()),
-            DataPlane::Userspace(proxy) => proxy.repair(repairs).await,
-            DataPlane::Ipvs(ipvs) => ipvs.repair(repairs, &self.ctx).await,
+            DataPlane::Nftables => {}
+            DataPlane::Userspace(proxy) => proxy.repair(repairs).await?,
+            DataPlane::Ipvs(ipvs) => ipvs.repair(repairs, &self.ctx).await?,
         }
+        repairs.restore_sysctl(TCP_BE_LIBERAL, "1")
     }
 
     /// Returns whether the proxier has an nftables table.
@@ -302,7 +347,7 @@ struct TableContents<A> {
 fn sync_nftables<A: IpFamily>(
     old: Option<&TableContents<A>>,
     new: &TableContents<A>,
-    networks: ClusterCidrs<A>,
+    networks: &ClusterCidrs<A>,
     balancer: Balancer,
 ) -> anyhow::Result<()> {
     let rules = ruleset::build_ruleset(&new.services, balancer);

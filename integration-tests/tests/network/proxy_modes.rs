@@ -37,6 +37,7 @@ mod ipv6;
 mod localhost;
 mod netns;
 mod node;
+mod perimeter;
 mod protected_ports;
 mod published_ports;
 mod races;
@@ -68,7 +69,7 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(2);
 type Case = (&'static str, fn(ProxyMode));
 
 /// Cases that run in every mode.
-const CASES: [Case; 19] = [
+const CASES: [Case; 24] = [
     ("a node's first Service is applied atomically", races::first_service),
     ("Services reach their pods and reject without endpoints", services_reach_endpoints),
     (
@@ -78,6 +79,14 @@ const CASES: [Case; 19] = [
     ("a balancer serves its source ranges only", traffic_policy::source_ranges),
     ("pod traffic to on-link nodes is not SNATed", no_snat_to_on_link_nodes),
     ("only nodes can send VXLAN packets", only_nodes_send_vxlan),
+    ("outsiders reach only what is published", perimeter::outsiders_reach_only_what_is_published),
+    ("a pod sends only from its own address", perimeter::pod_sends_only_from_its_own_address),
+    ("a segment outside the window is translated", perimeter::conntrack_is_liberal),
+    ("a private published port admits no other pod", perimeter::private_port_admits_no_other_pod),
+    (
+        "a load balancer takes no port of a host's server",
+        perimeter::load_balancer_leaves_the_hosts_servers,
+    ),
     ("session affinity keeps a client on its pod", session_affinity),
     ("a UDP client follows its Service", udp_follows_endpoints),
     ("connections survive endpoint changes", connections_survive_endpoint_changes),
@@ -120,6 +129,7 @@ pub(crate) fn trials() -> Vec<Trial> {
                 in_new_netns(races::before_first_sync);
                 in_new_netns(races::retry_limits);
                 in_new_netns(races::silent_pod);
+                in_new_netns(perimeter::local_user_gets_no_connection_of_a_gateway);
                 Ok(())
             }),
         ),
@@ -238,7 +248,8 @@ fn in_new_netns(case: impl FnOnce() + Send + 'static) {
 fn config(mode: ProxyMode) -> proxy::Config {
     let node_name = "n1".into();
     let node_ip = [std::net::IpAddr::V4(NODE)].into_iter().collect();
-    proxy::Config { node_name, node_ip, mode, ..proxy::Config::default() }
+    let trusted_networks = vec![format!("{CLIENT}/32")];
+    proxy::Config { node_name, node_ip, mode, trusted_networks, ..proxy::Config::default() }
 }
 
 /// Returns the kernel's IPVS table.

@@ -44,12 +44,13 @@ pub const SECRET_NAME_KEY: &str = "backup.secret_name";
 pub const TRIAL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// The dotted key of each setting, and its path in [`ClusterSettings`].
-pub const KEYS: [(&str, &[&str]); 21] = [
+pub const KEYS: [(&str, &[&str]); 22] = [
     ("cluster.cluster_domain", &["clusterDomain"]),
     ("cluster.disable", &["disable"]),
     ("cluster.load_balancer_pools", &["loadBalancerPools"]),
     ("cluster.pod_encryption", &["podEncryption"]),
     ("cluster.recovery", &["recovery"]),
+    ("cluster.trusted_networks", &["trustedNetworks"]),
     ("backup.before_upgrade", &["backup", "beforeUpgrade"]),
     ("backup.interval_s", &["backup", "intervalSeconds"]),
     ("backup.keep", &["backup", "keep"]),
@@ -123,6 +124,14 @@ pub struct ClusterSettings {
     pub pod_encryption: PodEncryption,
     /// How soon the pods of a failed node are replaced.
     pub recovery: Recovery,
+    /// CIDRs outside the cluster that may connect to pod IPs and cluster IPs. Other clients reach
+    /// only what is published.
+    #[schemars(length(max = 64), inner(length(max = 50)))]
+    #[schemars(extend("x-kubernetes-validations" = [{
+        "rule": "self.all(network, isCIDR(network))",
+        "message": "each network must be a CIDR, such as 192.0.2.0/24",
+    }]))]
+    pub trusted_networks: Vec<String>,
     /// Backups. They contain the CA's key.
     pub backup: BackupSettings,
 }
@@ -135,6 +144,7 @@ impl Default for ClusterSettings {
             load_balancer_pools: Vec::new(),
             pod_encryption: PodEncryption::default(),
             recovery: Recovery::default(),
+            trusted_networks: Vec::new(),
             backup: BackupSettings::default(),
         }
     }

@@ -71,6 +71,8 @@ pub enum FrontendSet {
     InternalOnly,
     /// Applies only if the address belongs to this host, because a pod can name any `hostIP`.
     HostPort,
+    /// Only the Ingress controller may reply.
+    Gateway,
 }
 
 /// All rules that depend on Services.
@@ -170,6 +172,7 @@ pub fn build_ruleset<A: Address>(model: &ServiceModel<A>, balancer: Balancer) ->
         rules
             .set_members
             .extend(backend.is_pod_host_port().then_some((FrontendSet::HostPort, *frontend)));
+        rules.set_members.extend(backend.is_gateway.then_some((FrontendSet::Gateway, *frontend)));
 
         let mut chain_rules = Vec::new();
         if !backend.source_ranges.is_empty() {

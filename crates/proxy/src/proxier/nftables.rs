@@ -31,6 +31,7 @@ pub(crate) mod expr;
 pub(crate) mod firewall;
 pub(crate) mod monitor;
 pub mod network_policy;
+mod perimeter;
 mod static_rules;
 mod syn_retry;
 
@@ -320,6 +321,7 @@ impl Set {
             FrontendSet::RandomEndpoint => c"drawn",
             FrontendSet::InternalOnly => c"insiders-only",
             FrontendSet::HostPort => c"if-own",
+            FrontendSet::Gateway => c"gateways",
         };
 
         Self::named::<A>(
@@ -578,7 +580,7 @@ struct Transaction<'a> {
 }
 
 /// The cluster's CIDRs in one IP family.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct ClusterCidrs<A = Ipv4Addr> {
     /// The pod CIDR.
     pub pods: Cidr<A>,
@@ -590,12 +592,18 @@ pub struct ClusterCidrs<A = Ipv4Addr> {
     pub dns: Option<DnsServer<A>>,
     /// Whether this proxy runs the pod network. If not, the VXLAN port may be another plugin's.
     pub routes_pods: bool,
+    /// The networks outside the cluster that may connect to pod IPs and cluster IPs.
+    pub trusted: Vec<Cidr<A>>,
+    /// The address by which other nodes know this one.
+    pub node_ip: Option<A>,
+    /// The user of the Ingress controller's own systemd service.
+    pub ingress_uid: Option<u32>,
 }
 
 /// The addresses of the cluster's hosts in one IP family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeSets<A = Ipv4Addr> {
-    /// All hosts. Only these may send VXLAN packets.
+    /// All hosts. They may connect to any pod, and only they may send VXLAN packets.
     pub all: BTreeSet<A>,
     /// The directly routed nodes, to which pod traffic is not masqueraded.
     pub on_link: BTreeSet<A>,
@@ -610,7 +618,16 @@ impl<A> Default for NodeSets<A> {
 impl<A> ClusterCidrs<A> {
     /// Returns the networks of a proxy that serves Services.
     pub fn new(pods: Cidr<A>, services: Cidr<A>) -> Self {
-        Self { pods, services, proxies_services: true, dns: None, routes_pods: true }
+        Self {
+            pods,
+            services,
+            proxies_services: true,
+            dns: None,
+            routes_pods: true,
+            trusted: Vec::new(),
+            node_ip: None,
+            ingress_uid: None,
+        }
     }
 }
 
@@ -620,7 +637,7 @@ impl<A> ClusterCidrs<A> {
 /// Fails with the errno if the kernel rejects the transaction.
 pub fn rebuild<A: IpFamily>(
     rules: &Ruleset<A>,
-    networks: ClusterCidrs<A>,
+    networks: &ClusterCidrs<A>,
     nodes: &NodeSets<A>,
 ) -> anyhow::Result<()> {
     base_chains::replace_table::<A>(TABLE, |batch, table| {
@@ -630,11 +647,20 @@ pub fn rebuild<A: IpFamily>(
     })
 }
 
+/// Replaces the contents of the table of an IP family that the cluster does not use. Pods have no
+/// address of that family, so they may send from none.
+pub(crate) fn rebuild_unused<A: IpFamily>() -> anyhow::Result<()> {
+    base_chains::replace_table::<A>(TABLE, |batch, table| {
+        perimeter::add_source_check(batch, table);
+        Ok(())
+    })
+}
+
 /// Creates the sets and maps, the static rules that use them, and then `rules`.
 fn fill<A: IpFamily>(
     mut transaction: Transaction,
     rules: &Ruleset<A>,
-    networks: ClusterCidrs<A>,
+    networks: &ClusterCidrs<A>,
 ) -> anyhow::Result<()> {
     let verdict_maps =
         [FrontendKind::ServiceIp, FrontendKind::NodePort].into_iter().flat_map(|kind| {
@@ -648,6 +674,7 @@ fn fill<A: IpFamily>(
         FrontendSet::RandomEndpoint,
         FrontendSet::InternalOnly,
         FrontendSet::HostPort,
+        FrontendSet::Gateway,
     ]
     .map(Set::frontend_set::<A>);
 

@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::netns::{Netns, probe, probe_udp, serve};
 use super::node::{DNS, DNS_PORT, NODE_PORT, TestNode, put_service, shell, wait_for_proxy};
+use super::perimeter::NEIGHBOR;
 use super::{CLIENT, CLUSTER_IP, NODE, config, rules};
 
 /// The cluster IP of a Service whose endpoint is the host, like the API server's.
@@ -44,6 +45,12 @@ fn assert_only_cluster_traffic_passes(node: &TestNode) {
 
     let outside = Netns::new(CLIENT);
     assert_eq!(outside.run(|| probe(NODE, NODE_PORT)).unwrap().0, 5);
+
+    let web = node.web.address;
+    assert!(outside.run(move || probe(web, 8080)).is_ok(), "its network is trusted");
+    let neighbor = Netns::new(NEIGHBOR);
+    assert_eq!(neighbor.run(|| probe(NODE, NODE_PORT)).unwrap().0, 5);
+    assert!(neighbor.run(move || probe(web, 8080)).is_err());
 
     assert!(!node.client_reaches(node.isolated.address, 8080));
     assert!(!node.client_reaches(NODE, 22));
@@ -111,6 +118,7 @@ pub(crate) fn iptables() {
         listed.contains("-A INPUT -s 10.244.0.0/16 -m conntrack --ctorigdst 10.96.0.0/16"),
         "{listed}"
     );
+    assert!(listed.contains("-A FORWARD -d 10.244.0.0/16 -m mark --mark 0x40/0x40"), "{listed}");
     assert!(listed.contains("--ctorigdst fd00:96::/112"), "{listed}");
     shell("iptables-nft-save | iptables-nft-restore");
 

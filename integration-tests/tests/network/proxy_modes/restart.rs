@@ -26,7 +26,7 @@ pub(super) fn no_connection_is_lost() {
     let rules = build_ruleset(&model, Balancer::Nftables);
     let services = Cidr { base: CLUSTER_IP, prefix: 16 };
     send_while_replacing(
-        || nftables::rebuild(&rules, ClusterCidrs::new(PODS, services), &NodeSets::default()),
+        || nftables::rebuild(&rules, &ClusterCidrs::new(PODS, services), &NodeSets::default()),
         || {
             let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
             socket.set_read_timeout(Some(TIMEOUT)).unwrap();

@@ -70,6 +70,10 @@ pub struct ClusterSection {
     /// Kubernetes. `fast` takes seconds for stateless pods, if the other nodes confirm the failure.
     /// Cluster-wide.
     pub recovery: Recovery,
+    /// CIDRs outside the cluster that may connect to pod IPs and cluster IPs, such as `192.0.2.0/24`.
+    /// Other clients reach only what is published.
+    /// Cluster-wide.
+    pub trusted_networks: Vec<String>,
     /// Comma-separated URLs of an external etcd, whose TLS files are in `apiserver.store.tls`. Empty
     /// uses the built-in store. Flag: `--store-endpoints`.
     pub store_endpoints: ServerUrls,
@@ -116,6 +120,7 @@ impl Default for ClusterSection {
             load_balancer_pools: Vec::new(),
             disable: Vec::new(),
             recovery: Recovery::default(),
+            trusted_networks: Vec::new(),
             store_endpoints: ServerUrls::default(),
             manifests_dir: MANIFESTS_DIRECTORY.into(),
             ignore_checks: Vec::new(),
@@ -191,6 +196,13 @@ impl ClusterSection {
             ensure!(
                 !cidrs.is_empty() && cidrs.iter().all(|cidr| cidr.prefix_len() > 0),
                 "{key}: \"{cidrs}\" is not a CIDR like 10.96.0.0/16 or fd00:96::/112"
+            );
+        }
+
+        for network in &self.trusted_networks {
+            ensure!(
+                network.parse::<IpNet>().is_ok(),
+                "trusted_networks: {network:?} is not a CIDR like 192.0.2.0/24 or 192.0.2.7/32"
             );
         }
 

@@ -15,7 +15,7 @@ struct Link {
     daemon_keys: &'static [&'static str],
 }
 
-const LINKS: [Link; 10] = [
+const LINKS: [Link; 11] = [
     Link {
         cluster_key: "pod_cidr",
         daemon_keys: &["controller-manager.pod_cidr", "proxy.pod_cidr"],
@@ -44,6 +44,7 @@ const LINKS: [Link; 10] = [
         cluster_key: "node_ip",
         daemon_keys: &["ingress.node_ip", "node-agent.node_ip", "proxy.node_ip"],
     },
+    Link { cluster_key: "trusted_networks", daemon_keys: &["proxy.trusted_networks"] },
     Link { cluster_key: "advertise_address", daemon_keys: &["apiserver.advertise"] },
     Link { cluster_key: "api_listen", daemon_keys: &["apiserver.listen"] },
     Link { cluster_key: "store_endpoints", daemon_keys: &["apiserver.store.endpoints"] },

@@ -7,7 +7,7 @@ use well_known::wireguard::INTERFACE_PREFIX;
 
 use super::expr::{
     Cmp, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, NFTA_FIB_F_SADDR, add_mark,
-    compare, destination, destination_port, expr, immediate, is_local_address,
+    compare, destination, destination_port, expr, has_no_dnat, immediate, is_local_address,
     is_original_direction, is_spoofed, lookup, mask, match_iifname, match_oifname, payload,
     protocol, source, update_dynset,
 };
@@ -250,15 +250,6 @@ fn add_udp_reply_source<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cid
         expr(c"payload", &set_source),
     ]);
     add_rule(batch, &output, reply);
-}
-
-/// Matches `ct status & dnat == 0`.
-fn has_no_dnat() -> [Expr; 3] {
-    const NFT_CT_STATUS: u32 = 2;
-    const IPS_DST_NAT: u32 = 1 << 5;
-
-    let load = [(sys::NFTNL_EXPR_CT_KEY, NFT_CT_STATUS), (sys::NFTNL_EXPR_CT_DREG, R0)];
-    [expr(c"ct", &load), mask(R0, &IPS_DST_NAT.to_ne_bytes()), compare(R0, &[0; 4], Cmp::Eq)]
 }
 
 /// `tcp flags syn tcp option maxseg size set rt mtu`. The kernel only ever lowers the value.

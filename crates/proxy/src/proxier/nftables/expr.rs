@@ -61,7 +61,7 @@ pub(crate) fn protocol(register: u32) -> Expr {
 const NFT_META_MARK: u32 = 3;
 
 /// Loads the packet mark into the register (`meta mark`).
-pub(super) fn load_mark(register: u32) -> Expr {
+fn load_mark(register: u32) -> Expr {
     expr(
         c"meta",
         &[(sys::NFTNL_EXPR_META_KEY, NFT_META_MARK), (sys::NFTNL_EXPR_META_DREG, register)],
@@ -69,7 +69,7 @@ pub(super) fn load_mark(register: u32) -> Expr {
 }
 
 /// Writes the register to the packet mark (`meta mark set`).
-pub(super) fn store_mark(register: u32) -> Expr {
+fn store_mark(register: u32) -> Expr {
     expr(
         c"meta",
         &[(sys::NFTNL_EXPR_META_KEY, NFT_META_MARK), (sys::NFTNL_EXPR_META_SREG, register)],
@@ -112,10 +112,19 @@ pub(super) fn add_mark(bits: u32) -> [Expr; 3] {
 
 /// Matches packets in a connection's original direction.
 pub(super) fn is_original_direction() -> [Expr; 2] {
+    compare_direction_to_original(Cmp::Eq)
+}
+
+/// Matches packets in a connection's reply direction.
+pub(super) fn is_reply_direction() -> [Expr; 2] {
+    compare_direction_to_original(Cmp::Ne)
+}
+
+fn compare_direction_to_original(operator: Cmp) -> [Expr; 2] {
     const NFT_CT_DIRECTION: u32 = 1;
     const IP_CT_DIR_ORIGINAL: u8 = 0;
     let load = [(sys::NFTNL_EXPR_CT_KEY, NFT_CT_DIRECTION), (sys::NFTNL_EXPR_CT_DREG, R0)];
-    [expr(c"ct", &load), compare(R0, &[IP_CT_DIR_ORIGINAL], Cmp::Eq)]
+    [expr(c"ct", &load), compare(R0, &[IP_CT_DIR_ORIGINAL], operator)]
 }
 
 pub(crate) fn mask(register: u32, bits: &[u8]) -> Expr {
@@ -358,4 +367,88 @@ pub(super) fn reject<A: IpFamily>(kind: RejectWith) -> Expr {
         data_attributes: vec![(sys::NFTNL_EXPR_REJECT_CODE, vec![A::PORT_UNREACHABLE])],
         ..expr(c"reject", &[(sys::NFTNL_EXPR_REJECT_TYPE, kind as u32)])
     }
+}
+
+/// Matches packets whose mark has one of `bits`.
+pub(super) fn has_mark(bits: u32) -> [Expr; 3] {
+    [load_mark(R0), mask(R0, &bits.to_ne_bytes()), compare(R0, &[0; 4], Cmp::Ne)]
+}
+
+/// Matches like iptables' `-m mark --mark BITS/BITS`. The data is the kernel's `struct
+/// xt_mark_mtinfo1`.
+pub(super) fn xtables_mark(bits: u32) -> Expr {
+    const REVISION: u32 = 1;
+
+    let info = [bits, bits, 0, 0].map(u32::to_ne_bytes).concat();
+    Expr {
+        string_attribute: Some((sys::NFTNL_EXPR_MT_NAME, c"mark".to_owned())),
+        data_attributes: vec![(sys::NFTNL_EXPR_MT_INFO, info)],
+        ..expr(XTABLES_MATCH, &[(sys::NFTNL_EXPR_MT_REV, REVISION)])
+    }
+}
+
+/// Matches `ct status dnat`.
+pub(super) fn has_dnat() -> [Expr; 3] {
+    compare_dnat_status_to_zero(Cmp::Ne)
+}
+
+/// Matches `ct status & dnat == 0`.
+pub(super) fn has_no_dnat() -> [Expr; 3] {
+    compare_dnat_status_to_zero(Cmp::Eq)
+}
+
+fn compare_dnat_status_to_zero(operator: Cmp) -> [Expr; 3] {
+    const NFT_CT_STATUS: u32 = 2;
+    const IPS_DST_NAT: u32 = 1 << 5;
+
+    let load = [(sys::NFTNL_EXPR_CT_KEY, NFT_CT_STATUS), (sys::NFTNL_EXPR_CT_DREG, R0)];
+    [expr(c"ct", &load), mask(R0, &IPS_DST_NAT.to_ne_bytes()), compare(R0, &[0; 4], operator)]
+}
+
+/// Loads the gateway of the packet's route, or its destination if that is on the link (`rt nexthop`).
+pub(super) fn next_hop<A: IpFamily>(register: u32) -> Expr {
+    const NFT_RT_NEXTHOP4: u32 = 1;
+    const NFT_RT_NEXTHOP6: u32 = 2;
+
+    let key = if A::ANY.into().is_ipv4() { NFT_RT_NEXTHOP4 } else { NFT_RT_NEXTHOP6 };
+    expr(c"rt", &[(sys::NFTNL_EXPR_RT_KEY, key), (sys::NFTNL_EXPR_RT_DREG, register)])
+}
+
+/// SNATs to `address`.
+pub(super) fn snat_to<A: IpFamily>(address: A) -> [Expr; 2] {
+    const NFT_NAT_SNAT: u32 = 0;
+
+    let nat = [
+        (sys::NFTNL_EXPR_NAT_TYPE, NFT_NAT_SNAT),
+        (sys::NFTNL_EXPR_NAT_FAMILY, A::PROTOCOL as u32),
+        (sys::NFTNL_EXPR_NAT_REG_ADDR_MIN, R0),
+    ];
+    [immediate(&address.bytes(), R0), expr(c"nat", &nat)]
+}
+
+/// The conntrack key of a connection's mark.
+const NFT_CT_MARK: u32 = 3;
+
+/// Sets bits of the connection's mark, and keeps the others. Overwrites `register`.
+pub(super) fn add_connection_mark(bits: u32, register: u32) -> [Expr; 3] {
+    let access =
+        |direction| expr(c"ct", &[(sys::NFTNL_EXPR_CT_KEY, NFT_CT_MARK), (direction, register)]);
+    [
+        access(sys::NFTNL_EXPR_CT_DREG),
+        bitwise(register, &(!bits).to_ne_bytes(), &bits.to_ne_bytes()),
+        access(sys::NFTNL_EXPR_CT_SREG),
+    ]
+}
+
+/// Matches packets whose connection's mark has one of `bits`.
+pub(super) fn has_connection_mark(bits: u32) -> [Expr; 3] {
+    let load = [(sys::NFTNL_EXPR_CT_KEY, NFT_CT_MARK), (sys::NFTNL_EXPR_CT_DREG, R0)];
+    [expr(c"ct", &load), mask(R0, &bits.to_ne_bytes()), compare(R0, &[0; 4], Cmp::Ne)]
+}
+
+/// Matches packets of a local socket that does not belong to the user `uid`.
+pub(super) fn is_not_from_user(uid: u32) -> [Expr; 2] {
+    const NFT_META_SKUID: u32 = 10;
+    let load = [(sys::NFTNL_EXPR_META_KEY, NFT_META_SKUID), (sys::NFTNL_EXPR_META_DREG, R0)];
+    [expr(c"meta", &load), compare(R0, &uid.to_ne_bytes(), Cmp::Ne)]
 }

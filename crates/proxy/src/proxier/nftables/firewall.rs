@@ -3,7 +3,8 @@
 //! A packet must pass every base chain on a hook, so accepting it in the proxy's own table is not
 //! enough. The accept rules go into the firewall's chains, as flannel's and kube-proxy's do. They
 //! come last, so they override only the default, and never a rule that drops specific traffic.
-//! NetworkPolicies have their own table and still apply.
+//! NetworkPolicies have their own table and still apply. Traffic to pods is accepted only if the
+//! `perimeter` has admitted it.
 //!
 //! iptables-nft rejects a whole table if it does not understand one rule, which would break Docker
 //! and ufw. The rules in its chains therefore use only what iptables itself would write.
@@ -19,10 +20,11 @@ use tokio::sync::Notify;
 
 use super::dump::{self, NFTA_CHAIN_NAME, NFTA_TABLE, RawObject};
 use super::expr::{
-    Cmp, destination, expr, match_family, match_iifname, match_oifname, original_destination,
-    source, xtables_original_destination,
+    Cmp, destination, expr, has_mark, match_family, match_iifname, match_oifname,
+    original_destination, source, xtables_mark, xtables_original_destination,
 };
 use super::network_policy::{NF_ACCEPT, NF_DROP, verdict};
+use super::perimeter::ADMITTED_MARK;
 use super::{
     Batch, Chain, Expr, InsertedRule, IpFamily, MsgType, ProtoFamily, Rule, TABLE, Table,
     USERSPACE_VETH, commit_batch, encryption, match_cidr, network_policy,
@@ -96,9 +98,16 @@ fn family_rules<A: IpFamily>(
     };
 
     if chain.hook == FilterHook::Forward {
+        let is_admitted = match syntax {
+            Syntax::Iptables => vec![xtables_mark(ADMITTED_MARK)],
+            Syntax::Nftables => has_mark(ADMITTED_MARK).into(),
+        };
         return vec![
             AcceptRule::new(&format!("from pods {pods}"), match_pods(source::<A>)),
-            AcceptRule::new(&format!("to pods {pods}"), match_pods(destination::<A>)),
+            AcceptRule::new(
+                &format!("admitted to pods {pods}"),
+                match_pods(destination::<A>).chain(is_admitted),
+            ),
         ];
     }
 
@@ -215,9 +224,13 @@ impl FilterChain {
 
         // A chain that only has the name of an iptables chain may be on a kernel without
         // iptables' matches.
-        if self.family != ProtoFamily::Inet && self.name.as_c_str() == c"INPUT" {
+        let (iptables_name, needed_match) = match self.hook {
+            FilterHook::Input => (c"INPUT", "conntrack"),
+            FilterHook::Forward => (c"FORWARD", "mark"),
+        };
+        if self.family != ProtoFamily::Inet && self.name.as_c_str() == iptables_name {
             match self.apply(&update, traffic.accept_rules(self, Syntax::Iptables)) {
-                Err(_) if !has_iptables_matches() => self.apply(&update, native_rules)?,
+                Err(_) if !has_iptables_match(needed_match) => self.apply(&update, native_rules)?,
                 result => result?,
             }
         } else {
@@ -261,10 +274,10 @@ impl FilterChain {
     }
 }
 
-/// Returns whether the kernel has loaded iptables' `conntrack` match.
-fn has_iptables_matches() -> bool {
+/// Returns whether the kernel has loaded one of iptables' matches.
+fn has_iptables_match(wanted: &str) -> bool {
     let matches = std::fs::read_to_string("/proc/thread-self/net/ip_tables_matches");
-    matches.is_ok_and(|names| names.lines().any(|name| name == "conntrack"))
+    matches.is_ok_and(|names| names.lines().any(|name| name == wanted))
 }
 
 /// Returns the big-endian number in a nested attribute.

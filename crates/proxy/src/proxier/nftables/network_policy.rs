@@ -12,8 +12,8 @@ use crate::network_policy::{
 };
 use crate::proxier::nftables::expr::{
     Cmp, NFT_META_IIFNAME, NFT_META_OIFNAME, NFTA_FIB_F_SADDR, compare, destination,
-    destination_port, expr, is_local_address, is_spoofed, is_veth, lookup, lookup_inverted, mask,
-    protocol, source,
+    destination_port, expr, has_mark, is_local_address, is_spoofed, is_veth, lookup,
+    lookup_inverted, mask, protocol, source,
 };
 use crate::proxier::nftables::{
     Batch, Chain, ChainType, ElementOp, Expr, Hook, IpFamily, MsgType, NFT_REG_VERDICT, R0, R1,
@@ -22,6 +22,9 @@ use crate::proxier::nftables::{
 };
 
 pub(crate) const TABLE: &CStr = c"ironclad-policies";
+
+/// The packet mark of a new connection to an address of this host. `perimeter` sets it before DNAT.
+pub(super) const TO_HOST_MARK: u32 = 0x80;
 
 // Verdict codes.
 pub(crate) const NF_DROP: u32 = 0;
@@ -304,6 +307,7 @@ fn match_allow_rule<A: IpFamily>(
     let mut rule = Vec::new();
     match &allow_rule.peers {
         Peers::All => {}
+        Peers::HostPortClients => rule.extend(has_mark(TO_HOST_MARK)),
         Peers::Set(name) => {
             rule.extend([load_peer_address(R0), lookup(&pod_set::<A>(name)?, R0, None)])
         }

@@ -4,16 +4,16 @@ use well_known::wireguard::INTERFACE_PREFIX;
 
 use super::expr::{
     Cmp, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, NFTA_FIB_F_DADDR,
-    NFTA_FIB_F_SADDR, RejectWith, add_mark, compare, destination, destination_port, expr,
-    immediate, is_local_address, is_original_direction, is_remote_address, jump, load_mark, lookup,
-    lookup_inverted, mask, match_oifname, not_from_loopback, payload, protocol, reject, source,
-    store_mark,
+    NFTA_FIB_F_SADDR, RejectWith, add_connection_mark, add_mark, compare, destination,
+    destination_port, expr, has_connection_mark, has_mark, is_local_address, is_not_from_user,
+    is_original_direction, is_remote_address, is_reply_direction, jump, lookup, lookup_inverted,
+    mask, match_oifname, next_hop, not_from_loopback, payload, protocol, reject, snat_to, source,
 };
 use super::{
     Batch, Chain, ChainType, ClusterCidrs, ElementOp, EndpointMap, Expr, FrontendKind, Hook,
     IpFamily, MsgType, NFT_REG_VERDICT, R0, R1, REJECT_CHAIN, Serving, Set, Table, USERSPACE_VETH,
-    Value, add_rule, base_chains, dnat_random, dnat_to, match_cidr, register_after_address,
-    syn_retry, update_elements,
+    Value, add_rule, base_chains, dnat_random, dnat_to, match_cidr, perimeter,
+    register_after_address, syn_retry, update_elements,
 };
 use crate::model::ruleset::{FrontendSet, STATIC_RULE_ENDPOINTS_MAX};
 use crate::model::{Cidr, DNS_PORT, DnsServer, Protocol, ServiceEndpoint, VXLAN_PORT};
@@ -23,6 +23,9 @@ use crate::proxier::nftables::network_policy;
 /// The packet mark that requests masquerading, as in kube-proxy.
 const MASQUERADE_MARK: u32 = 0x4000;
 
+/// The conntrack mark of the connections to a Gateway.
+const GATEWAY_MARK: u32 = 0x8000;
+
 /// The priority of filter chains, which run after DNAT.
 const FILTER_PRIORITY: i32 = 0;
 
@@ -30,15 +33,16 @@ const FILTER_PRIORITY: i32 = 0;
 pub(super) fn add_static_rules<A: IpFamily>(
     batch: &mut Batch,
     table: &Table,
-    networks: ClusterCidrs<A>,
+    networks: &ClusterCidrs<A>,
 ) {
     let pods = networks.pods;
+    perimeter::add_rules(batch, table, networks);
     add_nat_base_chains(batch, table, networks);
     if let Some(dns) = networks.dns.filter(|dns| dns.port != DNS_PORT) {
         add_dns_redirect(batch, table, dns);
     }
     add_routing_mark(batch, table, pods);
-    add_masquerade(batch, table, pods);
+    add_masquerade(batch, table, networks);
     add_filter_rules(batch, table, networks);
 }
 
@@ -46,9 +50,10 @@ pub(super) fn add_static_rules<A: IpFamily>(
 fn add_dnat_chain<'a, A: IpFamily>(
     batch: &mut Batch,
     table: &'a Table,
-    pods: Cidr<A>,
+    networks: &ClusterCidrs<A>,
     kind: FrontendKind,
 ) -> Chain<'a> {
+    let pods = networks.pods;
     let names = match kind {
         FrontendKind::ServiceIp => [c"at-address", c"draw-at-address"],
         FrontendKind::NodePort => [c"at-port", c"draw-at-port"],
@@ -81,7 +86,7 @@ fn add_dnat_chain<'a, A: IpFamily>(
     let in_set = |frontend_set| {
         frontend_key().chain([lookup(&Set::frontend_set::<A>(frontend_set), R0, None)])
     };
-    let set_mark = || [immediate(&MASQUERADE_MARK.to_ne_bytes(), R0), store_mark(R0)];
+    let set_mark = || add_mark(MASQUERADE_MARK);
     let is_external = || match_cidr(source::<A>, pods, Cmp::Ne);
     let [return_packet, drop_packet] =
         [network_policy::NFT_RETURN.cast_unsigned(), network_policy::NF_DROP]
@@ -105,6 +110,18 @@ fn add_dnat_chain<'a, A: IpFamily>(
             .chain(is_remote_address(NFTA_FIB_F_SADDR))
             .chain(drop_packet),
     );
+
+    // A cluster IP from an additional ServiceCIDR has passed the perimeter unnoticed.
+    let check_sender = || {
+        let is_remote = is_remote_address(NFTA_FIB_F_SADDR).into_iter();
+        is_remote.chain([jump(perimeter::INSIDERS_CHAIN)])
+    };
+    if kind == FrontendKind::ServiceIp {
+        add_rule(batch, &chain, in_set(FrontendSet::MasqueradeExternal).chain(check_sender()));
+    }
+
+    let mark_gateway = add_connection_mark(GATEWAY_MARK, R0);
+    add_rule(batch, &chain, in_set(FrontendSet::Gateway).chain(mark_gateway));
 
     // On loopback addresses, only host ports use DNAT. `proxier::localhost` serves node ports.
     let loopback = match_cidr(destination::<A>, A::LOOPBACK, Cmp::Eq).into_iter();
@@ -131,9 +148,10 @@ fn add_dnat_chain<'a, A: IpFamily>(
 
     // No frontend has this port, so try the address's `ANY_PORT`.
     if kind == FrontendKind::ServiceIp {
-        let is_masqueraded =
-            any_port_lookup::<A>(&Set::frontend_set::<A>(FrontendSet::MasqueradeExternal), None);
-        add_rule(batch, &chain, is_masqueraded.into_iter().chain(is_external()).chain(set_mark()));
+        let cluster_ips = Set::frontend_set::<A>(FrontendSet::MasqueradeExternal);
+        let is_cluster_ip = || any_port_lookup::<A>(&cluster_ips, None).into_iter();
+        add_rule(batch, &chain, is_cluster_ip().chain(check_sender()));
+        add_rule(batch, &chain, is_cluster_ip().chain(is_external()).chain(set_mark()));
 
         let verdicts = Set::verdict_map::<A>(kind, Serving::HasEndpoints);
         add_rule(batch, &chain, any_port_lookup::<A>(&verdicts, Some(NFT_REG_VERDICT)));
@@ -155,11 +173,11 @@ fn any_port_lookup<A: IpFamily>(set: &Set, to: Option<u32>) -> [Expr; 5] {
 }
 
 /// Adds the NAT base chains for incoming and locally generated packets.
-fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: ClusterCidrs<A>) {
+fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: &ClusterCidrs<A>) {
     const NF_IP_PRI_NAT_DST: i32 = -100;
-    let ClusterCidrs { pods, services, .. } = networks;
-    let addresses = add_dnat_chain(batch, table, pods, FrontendKind::ServiceIp);
-    let node_port_chain = add_dnat_chain(batch, table, pods, FrontendKind::NodePort);
+    let services = networks.services;
+    let addresses = add_dnat_chain(batch, table, networks, FrontendKind::ServiceIp);
+    let node_port_chain = add_dnat_chain(batch, table, networks, FrontendKind::NodePort);
 
     for (name, hook) in [(c"prerouting", Hook::PreRouting), (c"output", Hook::Out)] {
         // Two passes also cover a frontend that moves to another endpoint map mid-lookup.
@@ -264,6 +282,17 @@ fn add_vxlan_guard<A: IpFamily>(batch: &mut Batch, chain: &Chain<'_>) {
     add_rule(batch, chain, rule);
 }
 
+/// Lets only root and the Ingress controller's user reply to the clients of a Gateway. Any user can
+/// bind its port while the controller does not hold it, but then completes no handshake.
+fn add_gateway_guard(batch: &mut Batch, output: &Chain<'_>, ingress_uid: Option<u32>) {
+    const ROOT_UID: u32 = 0;
+
+    let is_other_user = [ROOT_UID].into_iter().chain(ingress_uid).flat_map(is_not_from_user);
+    let rule = has_connection_mark(GATEWAY_MARK).into_iter().chain(is_reply_direction());
+    let drop_packet = network_policy::verdict(network_policy::NF_DROP);
+    add_rule(batch, output, rule.chain(is_other_user).chain([drop_packet]));
+}
+
 /// Looks up the packet's destination in the verdict map that `Set::verdict_map` selects, for
 /// example `ip daddr . meta l4proto . th dport vmap @services`.
 fn verdict_lookup<A: IpFamily>(kind: FrontendKind, serving: Serving) -> Vec<Expr> {
@@ -278,8 +307,9 @@ fn verdict_lookup<A: IpFamily>(kind: FrontendKind, serving: Serving) -> Vec<Expr
 }
 
 /// Masquerades marked packets, hairpin traffic and pod traffic that leaves the cluster.
-fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
+fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, networks: &ClusterCidrs<A>) {
     const NF_IP_PRI_NAT_SRC: i32 = 100;
+    let pods = networks.pods;
     let chain = base_chains::add_base_chain(
         batch,
         table,
@@ -296,15 +326,21 @@ fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>) 
             .chain([network_policy::verdict(network_policy::NF_ACCEPT)]),
     );
 
+    // Other nodes admit this one by its node IP, but the kernel may prefer another of the link's
+    // addresses.
+    if let Some(node_ip) = networks.node_ip {
+        let is_from_host = match_cidr(source::<A>, pods, Cmp::Ne).into_iter();
+        let is_from_host = is_from_host.chain(is_local_address(NFTA_FIB_F_SADDR));
+        for sender in [Vec::from(has_mark(MASQUERADE_MARK)), is_from_host.collect()] {
+            let is_direct = [next_hop::<A>(R0), lookup(&Set::neighbor_nodes::<A>(), R0, None)];
+            let to_pod = match_cidr(destination::<A>, pods, Cmp::Eq).into_iter();
+            add_rule(batch, &chain, to_pod.chain(is_direct).chain(sender).chain(snat_to(node_ip)));
+        }
+    }
+
     // `meta mark & 0x4000 != 0 masquerade`
     let masquerade = || expr(c"masq", &[]);
-    let marked = [
-        load_mark(R0),
-        mask(R0, &MASQUERADE_MARK.to_ne_bytes()),
-        compare(R0, &0_u32.to_ne_bytes(), Cmp::Ne),
-        masquerade(),
-    ];
-    add_rule(batch, &chain, marked);
+    add_rule(batch, &chain, has_mark(MASQUERADE_MARK).into_iter().chain([masquerade()]));
 
     // Hairpin: a pod that reaches itself through its Service needs the reply to pass through the
     // node.
@@ -370,7 +406,7 @@ pub(super) fn is_pod_egress<A: IpFamily>(pods: Cidr<A>) -> impl Iterator<Item = 
 
 /// Adds the filter chains, which reject connections to Services without endpoints, retry SYNs and
 /// guard the node's own ports.
-fn add_filter_rules<A: IpFamily>(batch: &mut Batch, table: &Table, networks: ClusterCidrs<A>) {
+fn add_filter_rules<A: IpFamily>(batch: &mut Batch, table: &Table, networks: &ClusterCidrs<A>) {
     let reject_chain = Chain::new(REJECT_CHAIN, table);
     batch.add(&reject_chain, MsgType::Add);
 
@@ -389,6 +425,9 @@ fn add_filter_rules<A: IpFamily>(batch: &mut Batch, table: &Table, networks: Clu
             base_chains::add_base_chain(batch, table, ChainType::Filter, hook, FILTER_PRIORITY);
         if networks.routes_pods && !matches!(hook, Hook::Out) {
             add_vxlan_guard::<A>(batch, &chain);
+        }
+        if matches!(hook, Hook::Out) {
+            add_gateway_guard(batch, &chain, networks.ingress_uid);
         }
         add_rule(batch, &chain, retry_rule());
 

@@ -6,7 +6,8 @@
 //! second rejection passes through.
 
 use super::expr::{
-    Cmp, bitwise, compare, expr, jump, lookup, mask, payload, protocol, update_dynset,
+    Cmp, add_connection_mark, compare, expr, is_reply_direction, jump, lookup, mask, payload,
+    protocol, update_dynset,
 };
 use super::{
     Batch, Chain, DataType, Expr, IpFamily, MsgType, NFT_SET_EVAL, NFT_SET_TIMEOUT, PORT, R0, Set,
@@ -22,7 +23,6 @@ const RETRYABLE_MARK: u32 = 0x4000;
 const RETRY_MEMORY_S: u32 = 30;
 
 // Conntrack keys, from nftables' `enum nft_ct_keys`.
-const NFT_CT_DIRECTION: u32 = 1;
 const NFT_CT_STATUS: u32 = 2;
 const NFT_CT_MARK: u32 = 3;
 const NFT_CT_PROTOCOL: u32 = 10;
@@ -31,10 +31,7 @@ const IP_CT_DIR_ORIGINAL: u8 = 0;
 
 /// Marks the connection as eligible for a retry. Overwrites `register`.
 pub(super) fn mark_retryable(register: u32) -> [Expr; 3] {
-    let set = [(sys::NFTNL_EXPR_CT_KEY, NFT_CT_MARK), (sys::NFTNL_EXPR_CT_SREG, register)];
-    let keep_mask = (!RETRYABLE_MARK).to_ne_bytes();
-    let set_bits = RETRYABLE_MARK.to_ne_bytes();
-    [load_ct(NFT_CT_MARK, register), bitwise(register, &keep_mask, &set_bits), expr(c"ct", &set)]
+    add_connection_mark(RETRYABLE_MARK, register)
 }
 
 /// Adds the chain that drops first rejections, and returns a builder for the rule that jumps to it.
@@ -75,8 +72,11 @@ pub(super) fn add_retry_chain<A: IpFamily>(
         let compare_ct_bit_to_zero = |key, bit: u32, operator| {
             [load_ct(key, R0), mask(R0, &bit.to_ne_bytes()), compare(R0, &[0; 4], operator)]
         };
-        let is_reply = [load_ct(NFT_CT_DIRECTION, R0), compare(R0, &[IP_CT_DIR_ORIGINAL], Cmp::Ne)];
-        let rest = is_reply.into_iter().chain([load_ct(NFT_CT_PROTOCOL, R0), tcp(), jump(NAME)]);
+        let rest = is_reply_direction().into_iter().chain([
+            load_ct(NFT_CT_PROTOCOL, R0),
+            tcp(),
+            jump(NAME),
+        ]);
         let in_handshake = compare_ct_bit_to_zero(NFT_CT_STATUS, IPS_ASSURED, Cmp::Eq).into_iter();
 
         in_handshake
