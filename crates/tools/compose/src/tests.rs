@@ -305,6 +305,29 @@ fn published_port_keeps_its_address_and_has_no_node_port() {
 }
 
 #[test]
+fn port_on_one_address_is_not_opened_to_other_pods() {
+    for (mapping, expected) in [
+        ("81:80", json!([])),
+        ("127.0.0.1:81:80", json!(["nodes"])),
+        ("[::1]:81:80", json!(["nodes"])),
+        ("192.0.2.1:81:80", json!(["nodes", "host-ports"])),
+    ] {
+        let application = convert_web(&format!("ports: ['{mapping}']"), json!({}));
+        let mut objects = application.objects();
+        let is_opening = |object: &&Value| {
+            object["metadata"]["name"].as_str().unwrap().starts_with("web-ports-")
+        };
+        let peers = objects.find(is_opening).unwrap()["spec"]["ingress"][0]["from"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        let sources = peers
+            .map(|peer| peer["podSelector"]["matchLabels"]["ironclad.io/traffic-from"].clone());
+        assert_eq!(Value::from_iter(sources), expected, "{mapping}");
+    }
+}
+
+#[test]
 fn proxy_labels_become_host_flags() {
     let file = "
 services:

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use apimachinery::names::validate_dns1035_label;
 use serde_json::{Value, json};
 use well_known::annotations::{ALL_PORTS, DNS_ALIASES, HOST_PORTS, SERVE_UNREADY};
+use well_known::labels::{TRAFFIC_FROM, TRAFFIC_FROM_HOST_PORTS, TRAFFIC_FROM_NODES};
 
 use super::Scope;
 use super::definitions::Network;
@@ -66,9 +67,7 @@ pub(super) fn service_objects(
     objects.extend(ingress(model, all, scope));
 
     if !model.uses_host_network() {
-        let mut open = model.ports.routed();
-        open.extend(public.iter().map(|publication| publication.target));
-        objects.extend(opening_policy(model, scope, &open));
+        objects.extend(opening_policies(model, scope, &public));
         objects.extend(confining_policy(model, scope));
     }
     objects
@@ -278,25 +277,70 @@ fn ingress(model: &ServiceModel<'_>, all: &[ServiceModel<'_>], scope: &Scope<'_>
     Some(model.owner(scope).object(NETWORKING_API, "Ingress", &model.name, body))
 }
 
-/// Opens a service's public ports. Other ports get another policy, so that both exist during an update.
+/// Who may connect to a container's port from outside its networks, in ascending order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Audience {
+    /// The nodes, which relay what arrives on their loopback addresses.
+    Nodes,
+    /// Also the clients of the address on which the port is published.
+    HostPortClients,
+    Everyone,
+}
+
+impl Audience {
+    fn of(publication: &Publication<'_>) -> Self {
+        match publication.address {
+            None => Self::Everyone,
+            Some(address) if address.to_canonical().is_loopback() => Self::Nodes,
+            Some(_) => Self::HostPortClients,
+        }
+    }
+
+    /// Returns the `from` of a NetworkPolicy's rule.
+    fn peers(self) -> Option<Value> {
+        let sources: &[&str] = match self {
+            Self::Nodes => &[TRAFFIC_FROM_NODES],
+            Self::HostPortClients => &[TRAFFIC_FROM_NODES, TRAFFIC_FROM_HOST_PORTS],
+            Self::Everyone => return None,
+        };
+        let peer = |source| json!({"podSelector": {"matchLabels": {TRAFFIC_FROM: source}}});
+        Some(sources.iter().map(peer).collect())
+    }
+}
+
+/// Opens a service's routed and published ports, with one policy for each audience.
+fn opening_policies(
+    model: &ServiceModel<'_>,
+    scope: &Scope<'_>,
+    public: &[&Publication<'_>],
+) -> Vec<Value> {
+    let mut open = BTreeMap::from([(Audience::Everyone, model.ports.routed())]);
+    for publication in public {
+        open.entry(Audience::of(publication)).or_default().insert(publication.target);
+    }
+
+    open.retain(|_, ports| !ports.is_empty());
+    open.iter().map(|(audience, ports)| opening_policy(model, scope, *audience, ports)).collect()
+}
+
+/// Other ports or peers get another name, so that both policies exist during an update.
 fn opening_policy(
     model: &ServiceModel<'_>,
     scope: &Scope<'_>,
+    audience: Audience,
     open: &BTreeSet<Port>,
-) -> Option<Value> {
-    if open.is_empty() {
-        return None;
-    }
-
+) -> Value {
     let ports = Value::from_iter(
         open.iter().map(|port| json!({"port": port.number, "protocol": protocol_field(*port)})),
     );
-    let name =
-        format!("{}-ports-{:.6}", model.name, oci::Digest::of(ports.to_string().as_bytes()).hex());
+    let peers = audience.peers();
+    let contents = String::from_iter([&ports].into_iter().chain(&peers).map(Value::to_string));
+    let name = format!("{}-ports-{:.6}", model.name, oci::Digest::of(contents.as_bytes()).hex());
+
     let owner = model.owner(scope);
-    let spec =
-        json!({"podSelector": {"matchLabels": owner.selector()}, "ingress": [{"ports": ports}]});
-    Some(owner.object(NETWORKING_API, "NetworkPolicy", &name, json!({"spec": spec})))
+    let rule = json!({"from": peers, "ports": ports});
+    let spec = json!({"podSelector": {"matchLabels": owner.selector()}, "ingress": [rule]});
+    owner.object(NETWORKING_API, "NetworkPolicy", &name, json!({"spec": spec}))
 }
 
 /// Keeps a service without a route to the outside from reaching it, also in `run`.
