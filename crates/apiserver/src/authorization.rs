@@ -10,6 +10,7 @@ pub(crate) mod node_component;
 pub(crate) mod rbac;
 pub(crate) mod redaction;
 pub(crate) mod removed_nodes;
+pub(crate) mod token_secrets;
 mod webhook;
 
 use std::collections::BTreeSet;
@@ -20,6 +21,7 @@ use apimachinery::error::{ApiError, ResourceName};
 use apimachinery::value::Value;
 use arc_swap::ArcSwap;
 use auth::User;
+use auth::identity::INGRESS_USER;
 use auth::node_component::is_node_component;
 use config_file::{ConfigFile, ConfigFileError};
 use daemon::{Clock, Context};
@@ -132,6 +134,9 @@ impl Authorizer {
         {
             return Decision::new(Verdict::Deny).with_reason(backup_secrets::DENIED_MESSAGE);
         }
+        if user.name == INGRESS_USER && token_secrets::is_named_by(attributes, &self.cache) {
+            return Decision::new(Verdict::Deny).with_reason(token_secrets::DENIED_MESSAGE);
+        }
 
         self.ask_chain(user, attributes).await
     }
@@ -151,6 +156,7 @@ impl Authorizer {
     pub(crate) async fn redaction(&self, user: &User, resource: &Resource) -> Redaction {
         match (resource.group.as_ref(), resource.plural.as_ref()) {
             ("", "pods") if is_node_component(&user.name) => Redaction::PodDetails,
+            ("", "secrets") if user.name == INGRESS_USER => Redaction::BackupAndTokenSecrets,
             ("", "secrets") if !Box::pin(self.may_read_backup_secrets(user)).await => {
                 Redaction::BackupSecrets
             }

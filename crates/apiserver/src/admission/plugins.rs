@@ -1,8 +1,9 @@
 //! The built-in admission plugins, and the order in which they run.
 //!
 //! Each plugin is one module under its upstream name. `BackupHooks`, `ClusterDns`,
-//! `DeletionProtection`, `DynamicResourceAllocation`, `NamespaceUndelete` and `RbacEscalation` are
-//! checks that upstream lacks or makes elsewhere, so they always run.
+//! `DeletionProtection`, `DynamicResourceAllocation`, `NamespaceUndelete`, `NodeAddresses`,
+//! `RbacEscalation` and `ServiceAddresses` are checks that upstream lacks or makes elsewhere, so
+//! they always run.
 //! ResourceQuota is in no list, because the registry runs it as part of the write's transaction.
 //! `config::admission` says which plugins are on by default.
 //!
@@ -45,6 +46,7 @@ mod ingress_restriction;
 mod limit_ranger;
 pub(crate) mod namespace_lifecycle;
 mod namespace_undelete;
+pub(crate) mod node_addresses;
 mod node_declared_feature_validator;
 pub(crate) mod node_restriction;
 mod persistent_volume_claim_resize;
@@ -57,6 +59,7 @@ mod rbac_escalation;
 pub(crate) mod resource_quota;
 mod runtime_class;
 mod service_account;
+mod service_addresses;
 mod storage_object_in_use_protection;
 mod taint_nodes_by_condition;
 
@@ -164,6 +167,7 @@ impl Plugins {
         );
 
         mutating.push(Arc::new(backup_operations::BackupOperations));
+        mutating.push(Arc::new(node_addresses::NodeAddresses));
 
         let mut validating = enabled::<dyn ValidatingPlugin>(
             config,
@@ -212,6 +216,7 @@ impl Plugins {
         validating.push(Arc::new(host_operations::HostOperations));
         validating.push(Arc::new(namespace_undelete::NamespaceUndelete));
         validating.push(Arc::new(rbac_escalation::RbacEscalation));
+        validating.push(Arc::new(service_addresses::ServiceAddresses));
         validating.push(Arc::new(host_instructions::HostInstructions));
 
         let mut validating_deletes = enabled::<dyn ValidatingPlugin>(

@@ -6,7 +6,7 @@ use apimachinery::meta;
 use apimachinery::raw_json::FieldFilter;
 use kinds::cluster_config::SECRET_NAMESPACE;
 
-use super::backup_secrets;
+use super::{backup_secrets, token_secrets};
 use crate::storage::cacher::entry::Entry;
 
 /// The pod fields that NetworkPolicy and host ports need. Annotations are left out on purpose:
@@ -68,6 +68,8 @@ pub(crate) enum Redaction {
     PodDetails,
     /// The contents of the [`backup_secrets`].
     BackupSecrets,
+    /// Also those of the [`token_secrets`].
+    BackupAndTokenSecrets,
 }
 
 impl Redaction {
@@ -75,7 +77,12 @@ impl Redaction {
         let kept = match self {
             Self::PodDetails => &POD_NETWORK_FIELDS,
             Self::BackupSecrets if is_backup_secret(&entry) => &SECRET_IDENTITY_FIELDS,
-            Self::BackupSecrets | Self::Nothing => return entry,
+            Self::BackupAndTokenSecrets
+                if is_backup_secret(&entry) || token_secrets::is_token_secret(&entry.parse()) =>
+            {
+                &SECRET_IDENTITY_FIELDS
+            }
+            Self::BackupSecrets | Self::BackupAndTokenSecrets | Self::Nothing => return entry,
         };
 
         Entry::from_json(kept.project(&entry.json()).into(), entry.revision)

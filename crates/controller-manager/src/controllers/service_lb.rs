@@ -25,7 +25,7 @@ use k8s_openapi::api::core::v1::{Node, NodeAddress, PortStatus, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use serde_json::json;
-use well_known::annotations::HOST_PORTS;
+use well_known::annotations::{HOST_PORTS, UNVERIFIED_ADDRESSES};
 
 use crate::controllers::endpoints::{ip_families, ip_family};
 
@@ -465,9 +465,9 @@ fn node_ips(
     ips.collect()
 }
 
-/// Returns the node's addresses if it is Ready and not excluded. The result is stable across
-/// heartbeats.
-fn eligible_addresses(node: &Node) -> Option<&Vec<NodeAddress>> {
+/// Returns the node's addresses if it is Ready and not excluded, without those that rest on its own
+/// word alone. The result is stable across heartbeats.
+fn eligible_addresses(node: &Node) -> Option<Vec<&NodeAddress>> {
     let status = node.status.as_ref()?;
     let ready =
         status.conditions.iter().flatten().any(|c| c.type_ == "Ready" && c.status == "True");
@@ -477,7 +477,16 @@ fn eligible_addresses(node: &Node) -> Option<&Vec<NodeAddress>> {
         .labels
         .as_ref()
         .is_some_and(|labels| labels.contains_key(EXCLUDE_FROM_LB_LABEL));
-    status.addresses.as_ref().filter(|_| ready && !excluded)
+    if !ready || excluded {
+        return None;
+    }
+
+    let annotations = node.metadata.annotations.as_ref();
+    let unverified = annotations.and_then(|annotations| annotations.get(UNVERIFIED_ADDRESSES));
+    let is_verified = |entry: &&NodeAddress| {
+        unverified.is_none_or(|list| list.split(',').all(|address| address != entry.address))
+    };
+    Some(status.addresses.as_ref()?.iter().filter(is_verified).collect())
 }
 
 fn managed_services(cache: &Cache) -> Vec<Key> {

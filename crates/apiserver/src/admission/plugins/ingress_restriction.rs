@@ -12,9 +12,7 @@ use well_known::ingress_nodes;
 
 use super::ValidatingPlugin;
 use crate::admission::AdmissionAttributes;
-
-const CREDENTIAL_TYPES: [&str; 2] =
-    ["kubernetes.io/service-account-token", auth::bootstrap::SECRET_TYPE];
+use crate::authorization::token_secrets::is_token_secret;
 
 const CERTIFICATE_KEYS: [&str; 2] = ["tls.crt", "tls.key"];
 
@@ -32,7 +30,7 @@ impl ValidatingPlugin for IngressRestriction {
         }
 
         let secret = &*attrs.object;
-        if CREDENTIAL_TYPES.contains(&secret["type"].text()) {
+        if is_token_secret(secret) {
             return Err(attrs.forbidden("the Ingress controller may not write tokens"));
         }
 

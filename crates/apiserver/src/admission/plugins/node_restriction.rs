@@ -11,7 +11,7 @@ use auth::node_component::REMOVED_NODES;
 use tonic::async_trait;
 use well_known::annotations::CREATE_DIRECTORY;
 use well_known::annotations::WIREGUARD;
-use well_known::annotations::{CA_BUNDLE, HOST_REPORT};
+use well_known::annotations::{CA_BUNDLE, HOST_REPORT, UNVERIFIED_ADDRESSES};
 use well_known::labels::FLEET;
 use well_known::wireguard::NodeState;
 
@@ -49,7 +49,8 @@ const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 const MAX_HOST_BYTES: usize = 32 << 10;
 
 /// The annotations in which a node reports on itself. Ironclad's others are an administrator's.
-const REPORT_ANNOTATIONS: [&str; 3] = [CA_BUNDLE, HOST_REPORT, WIREGUARD];
+/// `NodeAddresses` overwrites what a node writes to `UNVERIFIED_ADDRESSES`.
+const REPORT_ANNOTATIONS: [&str; 4] = [CA_BUNDLE, HOST_REPORT, UNVERIFIED_ADDRESSES, WIREGUARD];
 
 /// The signers of node certificates.
 const NODE_SIGNERS: [&str; 2] =

@@ -2,6 +2,7 @@
 //!
 //! Upstream: `WithAuthentication`.
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use apimachinery::error::ApiError;
@@ -11,6 +12,7 @@ use daemon::net::tls::Peer;
 use http::Extensions;
 
 use super::{Filter, HttpRequest, HttpResponse, Next, reject};
+use crate::admission::plugins::node_addresses::with_source_address;
 use crate::authentication::Authenticator;
 use crate::authentication::revocation::Revocation;
 use crate::endpoints::distribution::use_password_as_token;
@@ -36,15 +38,23 @@ impl Filter for Authentication {
             .ok()
             .and_then(|user| Revocation::watch(&self.authenticator, user, &parts));
         let mut request = HttpRequest::from_parts(parts, body);
-        let user = match result {
+        let mut user = match result {
             Ok(user) => user,
             Err(error) => return reject(request, error).await,
         };
 
-        if let Some(peer) = request.extensions().get::<Peer>()
+        let peer = request.extensions().get::<Peer>();
+        if let Some(peer) = peer
             && !user.in_group(UNAUTHENTICATED)
         {
             peer.mark_authenticated();
+        }
+
+        // A caller in this process has no connection.
+        if user.node().is_some() {
+            let source = peer.and_then(Peer::address).map(|address| address.ip());
+            user =
+                Arc::new(with_source_address(&user, source.unwrap_or(Ipv4Addr::LOCALHOST.into())));
         }
 
         tracing::Span::current().record("user", user.name.as_str());
