@@ -43,7 +43,7 @@ pub(crate) struct ClusterView {
     pub(crate) dependencies: Arc<Dependencies>,
     /// The hosts whose Ingress controller does not work, according to their agents.
     pub(crate) failing_hosts: BTreeSet<String>,
-    /// The host names that can be served, if the view lacks some namespaces.
+    /// The host names and Gateways' sockets that can be served, if the view lacks some namespaces.
     pub(crate) only_hosts: Option<BTreeSet<String>>,
 }
 

@@ -59,7 +59,8 @@ pub(super) fn has_pod_network(local: PodPath, remote: PodPath) -> bool {
         PodPath::OnlyHostReplies => false,
         // The last host serves from its own pods.
         PodPath::Silent => local == PodPath::Works,
-        PodPath::NoPods => local != PodPath::Silent,
+        // No other host could serve better, and a tenant can make its own pods silent.
+        PodPath::NoPods => true,
     }
 }
 
@@ -185,7 +186,7 @@ mod tests {
     fn starting_host_waits_only_for_pods_that_it_should_reach() {
         for (local, remote, expected) in [
             (PodPath::NoPods, PodPath::NoPods, true),
-            (PodPath::Silent, PodPath::NoPods, false),
+            (PodPath::Silent, PodPath::NoPods, true),
             (PodPath::Silent, PodPath::Works, true),
             (PodPath::Works, PodPath::OnlyHostReplies, false),
             (PodPath::Works, PodPath::Silent, true),

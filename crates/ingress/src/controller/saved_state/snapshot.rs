@@ -164,7 +164,7 @@ impl Snapshot {
     }
 
     /// Returns the JSON. If it exceeds `max_bytes`, leaves out the largest namespaces, and lists the
-    /// host names that `compile` then routes as before.
+    /// host names and sockets that `compile` then routes as before.
     pub(crate) fn encode(
         mut self,
         max_bytes: usize,
@@ -182,14 +182,18 @@ impl Snapshot {
             namespaces.retain(|namespace, _| !omitted.contains(namespace));
         }
 
-        let mut hosts = compile(&self.restore()?).unaffected_hosts(&complete);
+        let partial = compile(&self.restore()?);
+        self.only_hosts = Some(partial.unaffected_sockets(&complete).collect());
+
+        let mut hosts = partial.unaffected_hosts(&complete);
         let list_bytes = |names: &BTreeSet<&str>| json!(names).to_string().len();
         let sizes = hosts.iter().map(|(owner, names)| (*owner, list_bytes(names))).collect();
         let free_bytes = max_bytes.saturating_sub(serde_json::to_vec(&self)?.len());
         let unlisted = largest_beyond(sizes, free_bytes);
         hosts.retain(|owner, _| !unlisted.contains(*owner));
 
-        self.only_hosts = Some(hosts.into_values().flatten().map(String::from).collect());
+        let names = hosts.into_values().flatten().map(String::from);
+        self.only_hosts.get_or_insert_default().extend(names);
         Ok(EncodedSnapshot { json: serde_json::to_vec(&self)?, omitted: &omitted | &unlisted })
     }
 

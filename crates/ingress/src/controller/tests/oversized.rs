@@ -184,3 +184,17 @@ fn deployer_stays_off_the_wildcard_of_an_unsaved_namespace() {
     add_large_service(&mut api, "victim");
     assert_eq!(find_serving(&restored_table(&api)), None);
 }
+
+#[test]
+fn gateway_keeps_its_socket_unless_it_has_a_route_of_an_unsaved_namespace() {
+    for (namespace, is_kept) in [("victim", true), ("tenant", false)] {
+        let mut api = cluster();
+        api.put_gateway("victim", "HTTP", 8080, 30_001);
+        api.put_spec("HTTPRoute", namespace, route(parent("Gateway", "victim"), HOST, None));
+        let has_socket = |table: &RoutingTable| table.ports.contains_key(&SocketId::Tcp(20_001));
+        assert!(has_socket(&api.restart()));
+
+        add_large_service(&mut api, "tenant");
+        assert_eq!(has_socket(&restored_table(&api)), is_kept, "{namespace}");
+    }
+}
