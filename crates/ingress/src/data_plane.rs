@@ -17,6 +17,7 @@ pub(crate) mod authentication;
 mod backend_stream;
 mod buffering;
 mod client_stream;
+mod concurrency_limit;
 mod connection;
 mod endpoint_health;
 mod filters;
@@ -44,6 +45,7 @@ mod workers;
 
 use crate::config::Config;
 use crate::routing::RoutingTable;
+use concurrency_limit::ConcurrencyLimiter;
 use endpoint_health::EndpointHealth;
 use metrics::Metrics;
 pub(crate) use pool::dial;
@@ -63,6 +65,7 @@ pub(crate) struct DataPlane {
     table: ArcSwap<RoutingTable>,
     tls: tls::ServerConfigs,
     limits: RateLimiter,
+    concurrency: ConcurrencyLimiter,
     buffers: buffering::Buffers,
     health: Arc<EndpointHealth>,
     metrics: Metrics,
@@ -84,6 +87,7 @@ impl DataPlane {
             table: ArcSwap::default(),
             tls: tls::ServerConfigs::new()?,
             limits: RateLimiter::default(),
+            concurrency: ConcurrencyLimiter::default(),
             buffers: buffering::Buffers::new(profile::BUFFER_MEMORY, profile::BUFFER_DISK),
             health: Arc::default(),
             metrics: Metrics::new(&ctx.metrics),

@@ -35,7 +35,7 @@ use crate::routing::ownership::Claim;
 use crate::routing::pattern::Dialect;
 use crate::routing::route::{Backend, HttpsRedirect, RedirectStyle, Route};
 use crate::routing::template::Variable;
-use crate::routing::tls::{BackendTlsSettings, ClientAuth, ClientAuthMode};
+use crate::routing::tls::{BackendTlsSettings, ClientAuth, ClientAuthMode, ClientAuthSettings};
 use crate::routing::transport::Transport;
 use crate::routing::{
     ACME_CHALLENGE_PATH, Condition, Origin, PathMatch, PortProtocol, Rule, RuleScope, SocketId,
@@ -64,6 +64,8 @@ struct ParsedIngress<'a> {
     spec: &'a IngressSpec,
     origin: Arc<Origin>,
     annotations: Annotations,
+    /// The annotations as they are written.
+    written: Option<&'a BTreeMap<String, String>>,
     /// Whether it was written for ingress-nginx.
     is_nginx: bool,
     has_nginx_class: bool,
@@ -216,6 +218,7 @@ impl<'a> ParsedIngress<'a> {
         let mut parsed = Self {
             spec: ingress.spec.as_ref()?,
             annotations: Annotations::parse(all, &origin.namespace),
+            written: ingress.metadata.annotations.as_ref(),
             is_nginx: all.keys().any(|key| key.starts_with(NGINX_DOMAIN)) || has_nginx_class,
             has_nginx_class,
             access_scope: unsupported.scope,
@@ -293,9 +296,10 @@ impl<'a> ParsedIngress<'a> {
             self.host_policy.client_auth =
                 Some(access::client_auth(certificate, namespace, inputs)?);
         }
-        let checks_requests = filters.iter().any(|filter| {
-            filter.restricts_access()
-                && !matches!(filter, Filter::AllowSources(_) | Filter::DenySources(_))
+        let checks_requests = filters.iter().any(|filter| match filter {
+            Filter::AllowSources(_) | Filter::DenySources(_) => false,
+            Filter::RateLimit(_) | Filter::ConcurrencyLimit { .. } => true,
+            _ => filter.restricts_access(),
         });
         if annotations.is_passthrough
             && (checks_requests || annotations.client_certificate.is_some())
@@ -304,6 +308,7 @@ impl<'a> ParsedIngress<'a> {
         }
 
         self.backend_tls.server_name.clone_from(&annotations.backend_tls.server_name);
+        self.backend_tls.depth_max = annotations.backend_tls.depth_max;
         if let Some(name) = &annotations.backend_tls.secret {
             let key = Key::new(namespace, name);
             let bundle = || inputs.ca_bundle(&DataRef::secret(key.clone()));
@@ -554,8 +559,15 @@ impl<'a> Compiler<'a> {
             self.table.problems.add(&ingress.origin, "InvalidAnnotation", message);
         }
 
-        let required = own.filter(|own| own.settings.mode == ClientAuthMode::Required);
-        required.or(policy.client_auth.as_ref()).or(own).cloned()
+        // Its own CAs, revocation lists and depth apply even if only the host requires a certificate.
+        match (own, &policy.client_auth) {
+            (Some(own), Some(host)) if host.settings.mode == ClientAuthMode::Required => {
+                let settings =
+                    ClientAuthSettings { mode: ClientAuthMode::Required, ..own.settings.clone() };
+                self.inputs.client_auth(settings).or_else(|| Some(host.clone()))
+            }
+            (own, host) => own.or(host.as_ref()).cloned(),
+        }
     }
 
     fn add_rules(&mut self, ingress: &'a ParsedIngress<'a>) {

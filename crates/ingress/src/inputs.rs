@@ -23,6 +23,7 @@ pub(crate) mod topology;
 
 use crate::config::{DEFAULT_CLUSTER_DOMAIN, Role, RoutingSettings};
 use crate::routing::SocketId;
+use crate::routing::chain_limits::{ChainLimits, revocation_lists_as_pem};
 use crate::routing::htpasswd::Htpasswd;
 use crate::routing::pattern::{Dialect, Pattern};
 use crate::routing::route::{Backend, Endpoint};
@@ -32,7 +33,7 @@ use crate::routing::tls::{
 use dependencies::Dependencies;
 use memo::Memos;
 use nodes::Nodes;
-use secrets::{CA_KEY, CERTIFICATE_KEY, DataRef, HTPASSWD_KEY, PRIVATE_KEY_KEY};
+use secrets::{CA_KEY, CERTIFICATE_KEY, CRL_KEY, DataRef, HTPASSWD_KEY, PRIVATE_KEY_KEY};
 use topology::Topology;
 
 /// The value of the `managed-by` labels of the objects that the controller creates.
@@ -327,7 +328,9 @@ impl<'a> Inputs<'a> {
                 dependencies.record("ConfigMap", &reference.key);
                 let config_map = gateway_api.get_by_key::<ConfigMap>(&reference.key)?;
                 let data = config_map.data.clone().into_iter().flatten();
-                let data = data.map(|(key, text)| (key, ByteString(text.into_bytes()))).collect();
+                let data = data.map(|(key, text)| (key, ByteString(text.into_bytes())));
+                let data =
+                    data.chain(config_map.binary_data.clone().into_iter().flatten()).collect();
                 Some(Arc::new(Secret { data: Some(data), ..Secret::default() }))
             }
             (Role::ControlPlane, _) => {
@@ -342,6 +345,10 @@ impl<'a> Inputs<'a> {
 
     /// Returns one key of a Secret or ConfigMap, as text.
     fn text(&self, reference: &DataRef, key: &str) -> Result<String, DataError> {
+        Ok(String::from_utf8_lossy(&self.bytes(reference, key)?).into_owned())
+    }
+
+    fn bytes(&self, reference: &DataRef, key: &str) -> Result<Vec<u8>, DataError> {
         let secret = self.data(reference)?;
         let bytes = secrets::value(&secret, key).map_err(|error| invalid(reference, &error))?;
 
@@ -352,7 +359,7 @@ impl<'a> Inputs<'a> {
             let reason = "the namespace's routes use too much key material".to_owned();
             return Err(DataError::Invalid(reference.clone(), reason));
         }
-        Ok(String::from_utf8_lossy(bytes).into_owned())
+        Ok(bytes.to_vec())
     }
 
     pub(crate) fn certificate(&self, key: &Key) -> Result<Arc<Certificate>, DataError> {
@@ -379,15 +386,25 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    /// Returns the `ca.crt` of a Secret or ConfigMap, which has at least one certificate.
+    /// Returns the `ca.crt` of a Secret or ConfigMap, which has at least one certificate, followed by
+    /// the revocation lists of its `ca.crl`.
     pub(crate) fn ca_bundle(&self, reference: &DataRef) -> Result<String, DataError> {
-        let bundle = self.text(reference, CA_KEY)?;
+        let mut bundle = self.text(reference, CA_KEY)? + "\n";
+        let source = self.data(reference)?;
+        if secrets::value(&source, CRL_KEY).is_ok_and(|lists| !lists.is_empty()) {
+            let lists = revocation_lists_as_pem(&self.bytes(reference, CRL_KEY)?);
+            bundle += &lists.map_err(|error| invalid(reference, &error.context(CRL_KEY)))?;
+        }
+
         let check = |bundle: &String| {
-            parse_roots(bundle).map(drop).map_err(|error| Arc::new(error.context(CA_KEY)))
+            parse_roots(bundle).map_err(|error| Arc::new(error.context(CA_KEY)))?;
+            ChainLimits::new(bundle, None)
+                .map(drop)
+                .map_err(|error| Arc::new(error.context(CRL_KEY)))
         };
         let checked = self.sources.memos.ca_bundles.get_or_create(bundle.clone(), check);
         checked.map_err(|error| invalid(reference, &error))?;
-        Ok(bundle + "\n")
+        Ok(bundle)
     }
 
     pub(crate) fn htpasswd(&self, key: &Key) -> Result<Arc<Htpasswd>, DataError> {

@@ -16,6 +16,7 @@ use well_known::annotations::SHARE_HOSTS;
 
 pub(crate) mod auth_url;
 pub(crate) mod builder;
+pub(crate) mod chain_limits;
 mod claim;
 pub(crate) mod filter;
 pub(crate) mod header_rules;

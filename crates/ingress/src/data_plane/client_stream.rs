@@ -3,14 +3,15 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use daemon::net::http_client::Duplex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::concurrency_limit::RequestPermit;
 use super::profile::{CLIENT_IDLE_TIMEOUT, CLIENT_SEND_TIMEOUT, LINGER_TIMEOUT};
 use super::request_scanner::RequestScanner;
 use super::stall_timer::StallTimer;
@@ -26,6 +27,8 @@ pub(super) struct ClientStream {
     /// Set once the sending side is closed.
     linger_timer: Option<StallTimer>,
     has_sent: Arc<AtomicBool>,
+    /// The permit of a request that has switched protocols, and so lasts as long as the stream.
+    pub(super) upgrade_permit: Arc<OnceLock<Arc<RequestPermit>>>,
 }
 
 impl ClientStream {
@@ -37,6 +40,7 @@ impl ClientStream {
             send_timer: StallTimer::new(CLIENT_SEND_TIMEOUT),
             linger_timer: None,
             has_sent: Arc::new(AtomicBool::new(true)),
+            upgrade_permit: Arc::default(),
         }
     }
 

@@ -6,14 +6,16 @@ use std::sync::Arc;
 use daemon::net::connection_limit::{LimitedStream, TrackedConnection};
 use daemon::net::http_client::Duplex;
 use daemon::net::server::{HttpServer, spawn_connection};
-use http::Request;
+use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
 
 use super::client_stream::ClientStream;
+use super::concurrency_limit::RequestPermit;
 use super::proxy::ClientConnection;
 use super::request_body::RequestBody;
+use super::response_body;
 use super::tls::{self, TlsSession};
 use super::{Worker, profile, proxy_protocol, tunnel};
 use crate::routing::route::Route;
@@ -71,15 +73,27 @@ impl Connection {
 
         let connection =
             Arc::new(ClientConnection::new(self.worker, self.socket, self.client, session));
+        let stream = ClientStream::new(io);
+        let upgrade_permit = stream.upgrade_permit.clone();
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             let (mut head, body) = request.into_parts();
             let connection = connection.clone();
+            let upgrade_permit = upgrade_permit.clone();
             let body = RequestBody::from_client(body, head.version);
             // Box the future, which is large and would otherwise be copied repeatedly.
-            Box::pin(async move { Ok(connection.handle_request(&mut head, body).await) })
+            Box::pin(async move {
+                let response = connection.handle_request(&mut head, body).await;
+                Ok(match head.extensions.remove::<Arc<RequestPermit>>() {
+                    None => response,
+                    Some(permit) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                        upgrade_permit.get_or_init(|| permit);
+                        response
+                    }
+                    Some(permit) => response.map(|body| response_body::holding(body, permit)),
+                })
+            })
         });
 
-        let stream = ClientStream::new(io);
         let idle = stream.idle();
         http.serve_with(Box::new(stream), service, profile::configure_server, idle).await
     }

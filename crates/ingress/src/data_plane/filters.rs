@@ -61,6 +61,15 @@ impl Exchange<'_> {
                         return Err(Reply::new(StatusCode::TOO_MANY_REQUESTS, "too many requests"));
                     }
                 }
+                Filter::ConcurrencyLimit { exempt, .. }
+                    if exempt.iter().any(|cidr| cidr.contains(&client)) => {}
+                Filter::ConcurrencyLimit { requests, .. } => {
+                    // The connection takes the permit from there, and keeps it until the response ends.
+                    let permit =
+                        plane.concurrency.acquire(client, &rule.route.origin.key, *requests);
+                    let busy = Reply::new(StatusCode::TOO_MANY_REQUESTS, "too many connections");
+                    self.head.extensions.insert(permit.ok_or(busy)?);
+                }
                 Filter::BodyLimit(bytes) => {
                     self.body.limit(*bytes);
                     if self.body.exceeds_limit() {

@@ -82,7 +82,7 @@ impl Buckets {
 }
 
 /// Returns the address that identifies a client: its IPv4 address or its IPv6 /64.
-fn client_network(client: IpAddr) -> IpAddr {
+pub(super) fn client_network(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & IPV6_CLIENT_MASK).into(),
         ipv4 @ IpAddr::V4(_) => ipv4,

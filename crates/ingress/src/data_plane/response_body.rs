@@ -87,6 +87,15 @@ pub(super) fn text(text: String) -> ResponseBody {
     ResponseBody::Other(Full::from(text).map_err(io::Error::other).boxed_unsync())
 }
 
+/// Keeps `guard` until `body` is dropped.
+pub(super) fn holding(body: ResponseBody, guard: impl Send + 'static) -> ResponseBody {
+    let body = body.map_err(move |error| {
+        let _held = &guard;
+        error
+    });
+    ResponseBody::Other(body.boxed_unsync())
+}
+
 /// Makes `body` fail at `deadline`.
 pub(super) fn with_deadline(body: ResponseBody, deadline: Instant) -> ResponseBody {
     if body.is_end_stream() {

@@ -78,7 +78,7 @@ pub(super) fn select(
     let Some(port) = table.ports.get(&socket) else { return Some(Selection::default()) };
     let hello = hello.accepted.client_hello();
     let name = hello.server_name().unwrap_or_default();
-    if !table.knows_server_name(name) {
+    if socket.is_shared() && !table.knows_server_name(name) {
         return None;
     }
 

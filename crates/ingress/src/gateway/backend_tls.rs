@@ -54,6 +54,12 @@ fn resolve(
         );
     }
 
+    // The options of other controllers may restrict which servers are accepted.
+    if let Some(option) = policy.spec.options.keys().next() {
+        let message = format!("The TLS option {option} is not implemented.");
+        return (Err(Failure::new("Invalid", message)), resolved);
+    }
+
     let names = validation
         .subject_alt_names
         .iter()

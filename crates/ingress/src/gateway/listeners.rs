@@ -205,6 +205,7 @@ impl<'a> Listener<'a> {
         };
         self.client_auth = references.inputs.client_auth(ClientAuthSettings {
             ca,
+            depth_max: None,
             mode,
             forwards_certificate: true,
         });

@@ -281,6 +281,7 @@ specs! {
     struct BackendTlsPolicySpec {
         target_refs: Vec<Reference>,
         validation: BackendValidation,
+        options: BTreeMap<String, String>,
     }
 
     struct BackendValidation {

@@ -46,6 +46,7 @@ pub(super) fn client_auth(
 ) -> Result<Arc<ClientAuth>, AccessError> {
     let settings = ClientAuthSettings {
         ca: inputs.ca_bundle(&DataRef::secret(Key::new(namespace, &annotations.secret)))?,
+        depth_max: annotations.depth_max,
         mode: annotations.mode,
         forwards_certificate: annotations.is_forwarded,
     };

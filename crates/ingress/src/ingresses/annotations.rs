@@ -107,6 +107,7 @@ pub(crate) struct BackendTlsAnnotations {
     /// Has `ca.crt`, and optionally a client certificate.
     pub(crate) secret: Option<String>,
     pub(crate) verifies: bool,
+    pub(crate) depth_max: Option<u32>,
     pub(crate) server_name: Option<String>,
 }
 
@@ -133,6 +134,7 @@ pub(crate) struct AuthUrl {
 
 pub(crate) struct ClientCertificateAnnotations {
     pub(crate) secret: String,
+    pub(crate) depth_max: Option<u32>,
     pub(crate) mode: ClientAuthMode,
     pub(crate) is_forwarded: bool,
 }
@@ -412,20 +414,21 @@ impl Reader<'_> {
                 secret
             },
             verifies,
+            depth_max: self.number("proxy-ssl-verify-depth"),
             server_name: self.get("proxy-ssl-name", "a host name", parse_token),
         }
     }
 
     fn filters_before_auth(&mut self) -> Vec<Filter> {
         let mut filters = Vec::from_iter(self.cors().map(Filter::NginxCors));
-        filters.extend(self.rate_limits().into_iter().map(Filter::RateLimit));
+        filters.extend(self.guard_ingress(Self::client_limits));
 
         let limit = self.get("proxy-body-size", "a size such as 8m", parse_size);
         filters.extend(limit.filter(|bytes| *bytes > 0).map(Filter::BodyLimit));
         filters
     }
 
-    fn rate_limits(&mut self) -> Vec<RateLimit> {
+    fn client_limits(&mut self) -> Vec<Filter> {
         let multiplier = self.number("limit-burst-multiplier").unwrap_or(DEFAULT_BURST_MULTIPLIER);
         let exempt = self.cidrs("limit-allowlist", "limit-whitelist").unwrap_or_default();
 
@@ -441,7 +444,12 @@ impl Reader<'_> {
             self.number("limit-rps").and_then(|rate| limit(rate, 1, burst(rate))),
             self.number("limit-rpm").and_then(|rate| limit(rate, 60, burst(rate))),
         ];
-        limits.into_iter().flatten().collect()
+        let mut filters = Vec::from_iter(limits.into_iter().flatten().map(Filter::RateLimit));
+
+        if let Some(requests) = self.number("limit-connections").filter(|requests| *requests > 0) {
+            filters.push(Filter::ConcurrencyLimit { requests, exempt });
+        }
+        filters
     }
 
     fn basic_auth(&mut self) -> Option<BasicAuthAnnotations> {
@@ -498,9 +506,8 @@ impl Reader<'_> {
             return None;
         }
 
-        // The verifier has a fixed limit on the length of a chain.
-        self.number("auth-tls-verify-depth");
         Some(ClientCertificateAnnotations {
+            depth_max: self.number("auth-tls-verify-depth"),
             secret: self.require(secret, "auth-tls-secret", SECRET)?,
             mode: if mode == Some("optional") {
                 ClientAuthMode::Optional

@@ -2,10 +2,39 @@
 
 use std::sync::Arc;
 
+use component_helpers::ingress_annotations::NGINX_DOMAIN;
+
 use super::{CanaryPath, Compiler, ParsedIngress, PathKey};
 use crate::routing::pattern::Dialect;
 use crate::routing::route::{Affinity, AffinityCookie, Route, WeightedBackend};
 use crate::routing::{Condition, PathMatch, RuleScope, ValueMatch};
+
+/// How the names of the annotations start that decide who gets in.
+const ACCESS_PREFIXES: [&str; 9] = [
+    "allowlist-",
+    "auth-secret",
+    "auth-tls-secret",
+    "auth-tls-verify-",
+    "auth-url",
+    "denylist-",
+    "limit-connections",
+    "limit-rp",
+    "whitelist-",
+];
+
+/// Returns an annotation with which a canary restricts access in another way than its main Ingress.
+fn own_access_control<'a>(canary: &ParsedIngress<'a>, main: &ParsedIngress<'_>) -> Option<&'a str> {
+    let restricts_access = |key: &str| {
+        key.split_once('/').is_some_and(|(domain, name)| {
+            domain == NGINX_DOMAIN && ACCESS_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        })
+    };
+
+    let (key, _) = canary.written?.iter().find(|(key, value)| {
+        restricts_access(key) && main.written.and_then(|written| written.get(*key)) != Some(*value)
+    })?;
+    Some(key)
+}
 
 impl<'a> Compiler<'a> {
     /// Removes the canary of a path. That of a prefix may differ by a trailing slash, unless another
@@ -55,6 +84,13 @@ impl<'a> Compiler<'a> {
         self.table.add_canary(key.host, &owner.origin, &ingress.origin);
 
         // Only the backend is the canary's own.
+        if let Some(annotation) = own_access_control(ingress, owner) {
+            let message = format!(
+                "This canary gets no requests, because only the access control of its main Ingress applies, which lacks its {annotation}."
+            );
+            self.table.problems.add(&ingress.origin, "AccessControlInvalid", message);
+            return self.add_rule(key.host, path, Vec::new(), scope, main);
+        }
         let settings = if owner.annotations.protocol.is_some() { owner } else { ingress };
         let backend = self.backend_for(&ingress.origin, settings, backend);
         if backend.is_empty() {

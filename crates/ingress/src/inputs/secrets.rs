@@ -13,6 +13,7 @@ use crate::routing::tls::Certificate;
 pub(crate) const CERTIFICATE_KEY: &str = "tls.crt";
 pub(crate) const PRIVATE_KEY_KEY: &str = "tls.key";
 pub(crate) const CA_KEY: &str = "ca.crt";
+pub(crate) const CRL_KEY: &str = "ca.crl";
 pub(crate) const HTPASSWD_KEY: &str = "auth";
 
 /// Marks a Secret that cert-manager has written.
@@ -57,16 +58,19 @@ pub(crate) fn trim_secret(secret: &mut Secret) {
     let keeps_all = is_for_workers(secret);
     if let Some(data) = secret.data.as_mut().filter(|_| !keeps_all) {
         data.retain(|key, _| {
-            [CERTIFICATE_KEY, PRIVATE_KEY_KEY, CA_KEY, HTPASSWD_KEY].contains(&&**key)
+            [CERTIFICATE_KEY, PRIVATE_KEY_KEY, CA_KEY, CRL_KEY, HTPASSWD_KEY].contains(&&**key)
         });
     }
 }
 
-/// Strips a cached ConfigMap down to its CA bundle.
+/// Strips a cached ConfigMap down to its CA bundle and revocation lists.
 pub(crate) fn trim_config_map(config_map: &mut ConfigMap) {
-    (config_map.metadata.annotations, config_map.binary_data) = (None, None);
+    config_map.metadata.annotations = None;
+    if let Some(data) = &mut config_map.binary_data {
+        data.retain(|key, _| key == CRL_KEY);
+    }
     if let Some(data) = &mut config_map.data {
-        data.retain(|key, _| key == CA_KEY);
+        data.retain(|key, _| key == CA_KEY || key == CRL_KEY);
     }
 }
 

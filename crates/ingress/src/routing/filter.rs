@@ -21,6 +21,11 @@ pub(crate) enum Filter {
     /// Responds with 403 if the client is in one of these CIDRs.
     DenySources(Vec<IpNet>),
     RateLimit(RateLimit),
+    /// Responds with 429 to a client outside `exempt` that has so many requests in progress.
+    ConcurrencyLimit {
+        requests: u32,
+        exempt: Vec<IpNet>,
+    },
     /// Responds with 413 to a body of more than so many bytes.
     BodyLimit(u64),
     Cors(Cors),

@@ -83,7 +83,7 @@ pub(super) fn verify_tls13_signature(
     verify_tls13_signature_with_raw_key(message, &key, signed, &ALGORITHMS)
 }
 
-fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
+pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
     match x509_parser::parse_x509_certificate(der) {
         Ok(([], fields)) => Ok(fields),
         _ => Err(CertificateError::BadEncoding),

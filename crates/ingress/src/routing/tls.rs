@@ -19,6 +19,7 @@ use rustls::{
 };
 use x509_parser::extensions::GeneralName;
 
+use super::chain_limits::ChainLimits;
 use super::legacy_certificates;
 
 /// A certificate expires soon in the last fifth of its lifetime, but no earlier than this.
@@ -102,8 +103,10 @@ pub(crate) fn parse_roots(bundle: &str) -> anyhow::Result<Arc<RootCertStore>> {
 /// How clients' certificates are validated.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ClientAuthSettings {
-    /// The PEM bundle of the accepted CAs.
+    /// The PEM bundle of the accepted CAs, and of their revocation lists.
     pub(crate) ca: String,
+    /// The most intermediate CAs in a chain.
+    pub(crate) depth_max: Option<u32>,
     pub(crate) mode: ClientAuthMode,
     /// Whether backends get the certificate itself, besides its subject.
     pub(crate) forwards_certificate: bool,
@@ -126,6 +129,7 @@ pub(crate) struct ClientAuth {
     pub(crate) settings: ClientAuthSettings,
     chain: Arc<dyn ClientCertVerifier>,
     roots: Vec<CertificateDer<'static>>,
+    limits: ChainLimits,
 }
 
 impl ClientAuth {
@@ -134,6 +138,7 @@ impl ClientAuth {
         Ok(Self {
             chain: WebPkiClientVerifier::builder(parse_roots(&settings.ca)?).build()?,
             roots: CertificateDer::pem_slice_iter(settings.ca.as_bytes()).flatten().collect(),
+            limits: ChainLimits::new(&settings.ca, settings.depth_max)?,
             settings,
         })
     }
@@ -152,12 +157,14 @@ impl ClientAuth {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        match self.chain.verify_client_cert(leaf, intermediates, now) {
-            Err(_) if legacy_certificates::is_trusted_client(leaf, &self.roots, now) => {
-                Ok(ClientCertVerified::assertion())
-            }
-            result => result,
+        if let Err(error) = self.chain.verify_client_cert(leaf, intermediates, now)
+            && !legacy_certificates::is_trusted_client(leaf, &self.roots, now)
+        {
+            return Err(error);
         }
+
+        self.limits.check(leaf, intermediates, now)?;
+        Ok(ClientCertVerified::assertion())
     }
 }
 
@@ -210,6 +217,8 @@ impl ClientCertVerifier for ClientAuth {
 pub(crate) struct BackendTlsSettings {
     /// The PEM bundle of the accepted CAs. Empty means the host's, and `None` accepts any server.
     pub(crate) ca: Option<String>,
+    /// The most intermediate CAs in a chain.
+    pub(crate) depth_max: Option<u32>,
     /// The name to send, and to verify unless there are `alternative_names`.
     pub(crate) server_name: Option<String>,
     /// DNS names and URIs, of which the server's certificate must have one.
@@ -244,10 +253,13 @@ impl BackendTls {
         let mut config = client_tls_config(&tls, verification)?;
         config.alpn_protocols = vec![if settings.is_http2 { "h2" } else { "http/1.1" }.into()];
 
-        if let Some(roots) = roots.filter(|_| !settings.alternative_names.is_empty()) {
+        let limits = ChainLimits::new(&tls.ca, settings.depth_max)?;
+        if let Some(roots) = roots
+            && !(settings.alternative_names.is_empty() && limits.is_unlimited())
+        {
             let chain = WebPkiServerVerifier::builder(roots).build()?;
             let verifier =
-                AlternativeNameVerifier { chain, names: settings.alternative_names.clone() };
+                BackendVerifier { chain, limits, names: settings.alternative_names.clone() };
             config.dangerous().set_certificate_verifier(Arc::new(verifier));
         }
 
@@ -257,14 +269,16 @@ impl BackendTls {
     }
 }
 
-/// Implements `subjectAltNames` of a BackendTLSPolicy, which replace the server name.
+/// Adds the [`ChainLimits`], and the `subjectAltNames` of a BackendTLSPolicy.
 #[derive(Debug)]
-struct AlternativeNameVerifier {
+struct BackendVerifier {
     chain: Arc<WebPkiServerVerifier>,
+    limits: ChainLimits,
+    /// If there are any, they replace the server name.
     names: Vec<String>,
 }
 
-impl ServerCertVerifier for AlternativeNameVerifier {
+impl ServerCertVerifier for BackendVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -273,8 +287,14 @@ impl ServerCertVerifier for AlternativeNameVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        self.limits.check(leaf, intermediates, now)?;
+        let verified = self.chain.verify_server_cert(leaf, intermediates, server_name, ocsp, now);
+        if self.names.is_empty() {
+            return verified;
+        }
+
         // rustls checks the name only after it has accepted the chain.
-        match self.chain.verify_server_cert(leaf, intermediates, server_name, ocsp, now) {
+        match verified {
             Ok(_)
             | Err(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },

@@ -174,3 +174,7 @@ catch-all-answers-no-auth-url-of-a-protected-wildcard:
     - {set: {use-regex: "true"}, hosts: [a.HOST], paths: [Prefix /(.+/.+) other]}
   checks:
     GET http://a.HOST/admin: [status 500]
+invalid-rate-limit:
+  ingresses: [{set: {limit-rps: 10/s}}]
+  checks:
+    GET http://HOST/: [status 403]

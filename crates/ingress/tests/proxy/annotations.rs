@@ -297,6 +297,78 @@ fn client_certificate_is_needed_on_every_way_to_the_host() {
 }
 
 #[test]
+fn revoked_or_too_deep_client_certificate_does_not_get_in() {
+    let params = |name: &str, serial: u64, is_ca: bool| {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.serial_number = Some(serial.into());
+        if is_ca {
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        }
+        params
+    };
+    let key = || KeyPair::generate().unwrap();
+    let root = CertifiedIssuer::self_signed(params("root", 1, true), key()).unwrap();
+    let team = CertifiedIssuer::signed_by(params("team", 2, true), key(), &root).unwrap();
+
+    let client_key = key();
+    let leaf = params("ann", 3, false).signed_by(&client_key, &team).unwrap();
+    let identity =
+        ClientIdentity { cert: leaf.pem() + &team.pem(), key: client_key.serialize_pem() };
+
+    let list = |issuer: &CertifiedIssuer<'_, KeyPair>, serial: u64, until: i32| {
+        let revoked = rcgen::RevokedCertParams {
+            serial_number: serial.into(),
+            revocation_time: rcgen::date_time_ymd(2020, 1, 1),
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let list = rcgen::CertificateRevocationListParams {
+            this_update: rcgen::date_time_ymd(2020, 1, 1),
+            next_update: rcgen::date_time_ymd(until, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![revoked],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        list.signed_by(issuer).unwrap().pem().unwrap()
+    };
+    let harmless = list(&root, 9, 2999);
+    let with_team = root.pem() + &team.pem();
+
+    for (case, ca, crl, depth, gets_in) in [
+        ("not revoked", root.pem(), harmless.clone() + &list(&team, 9, 2999), "1", true),
+        ("revoked", root.pem(), harmless.clone() + &list(&team, 3, 2999), "1", false),
+        ("revoked CA", with_team.clone(), list(&root, 2, 2999) + &list(&team, 9, 2999), "1", false),
+        ("expired list", root.pem(), harmless.clone() + &list(&team, 9, 2021), "1", false),
+        ("missing list", root.pem(), harmless.clone(), "1", false),
+        ("invalid list", root.pem(), "text".to_owned(), "1", false),
+        ("too deep", root.pem(), String::new(), "0", false),
+        ("too deep in the bundle", with_team.clone(), String::new(), "0", false),
+    ] {
+        let api = cluster(
+            &[start_backend()],
+            &[("auth-tls-secret", "ca"), ("auth-tls-verify-depth", depth)],
+        );
+        let [ca, crl] = [ca, crl].map(|text| k8s_openapi::ByteString(text.into()));
+        let data = json!({"ca.crt": ca, "ca.crl": crl});
+        api.put(
+            "",
+            "secrets",
+            json!({"metadata": {"namespace": "ns", "name": "ca"}, "data": data}),
+        );
+
+        let identity = identity.clone();
+        with_controller(&api, move |_, https| {
+            let request = "GET / HTTP/1.0\nhost: shop.example\n\n";
+            let response =
+                exchange(connect_tls(https, "shop.example", Some(identity)), request, "");
+            assert_eq!(response.split(' ').nth(1) == Some("200"), gets_in, "{case}: {response}");
+        });
+    }
+}
+
+#[test]
 fn backend_with_tls_is_reached_by_proxy_and_by_passthrough() {
     // Another controller's HTTPS port is the backend.
     with_controller(&fake_cluster(&[start_backend()], json!({})), |_, backend| {

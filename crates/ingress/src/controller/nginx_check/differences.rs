@@ -107,12 +107,12 @@ impl<'a> Finder<'a> {
 /// Returns how an implemented annotation differs with this value.
 fn value_difference(name: &str, value: &str) -> Option<&'static str> {
     Some(match (name, &*value.to_lowercase()) {
-        (_, "") | ("limit-rps" | "limit-rpm", "0") => return None,
-        ("limit-rps" | "limit-rpm", _) => "a client over the limit gets 429, not 503",
+        (_, "") | ("limit-rps" | "limit-rpm" | "limit-connections", "0") => return None,
+        ("limit-rps" | "limit-rpm" | "limit-connections", _) => {
+            "a client over the limit gets 429, not 503"
+        }
         ("affinity-mode", "balanced") => "sessions do not move to new pods",
         ("auth-cache-key", _) => "nothing is cached, so the auth-url gets every request",
-        ("auth-tls-secret", _) => "ca.crl is not read",
-        ("auth-tls-verify-depth", _) => "a chain may have six intermediates",
         ("backend-protocol", "auto_http") => "backends always get plain HTTP",
         ("default-backend", _) => "it gets no X-Code header, and no unmatched paths",
         ("session-cookie-change-on-failure", "false") => {

@@ -86,7 +86,7 @@ pub const ANNOTATIONS: &[(&str, Support)] = &[
     ("http2-push-preload", NoEffect),
     ("limit-allowlist", Implemented),
     ("limit-burst-multiplier", Implemented),
-    ("limit-connections", Differs("a client's concurrent requests are not limited")),
+    ("limit-connections", Implemented),
     ("limit-rate", Differs("bandwidth is not limited")),
     ("limit-rate-after", NoEffect),
     ("limit-rpm", Implemented),
@@ -127,7 +127,7 @@ pub const ANNOTATIONS: &[(&str, Support)] = &[
     ("proxy-ssl-secret", Implemented),
     ("proxy-ssl-server-name", Implemented),
     ("proxy-ssl-verify", Implemented),
-    ("proxy-ssl-verify-depth", Differs("a chain may have six intermediates")),
+    ("proxy-ssl-verify-depth", Implemented),
     ("relative-redirects", Implemented),
     ("rewrite-target", Implemented),
     ("satisfy", Implemented),
@@ -166,9 +166,7 @@ pub fn support(name: &str, value: &str) -> Option<Support> {
     let (_, support) = ANNOTATIONS.iter().find(|(known, _)| *known == name)?;
     let asks_for_nothing = matches!(
         (name, value.trim()),
-        (_, "" | "false" | "False")
-            | ("load-balance", "round_robin")
-            | ("limit-connections" | "limit-rate", "0")
+        (_, "" | "false" | "False") | ("load-balance", "round_robin") | ("limit-rate", "0")
     );
 
     Some(if asks_for_nothing && *support != Implemented { NoEffect } else { *support })
