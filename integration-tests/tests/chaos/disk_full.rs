@@ -9,6 +9,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use auth::User;
+use auth::cert_dir::{read_pair, write_pair};
+use auth::csr::{CertificateRequest, generate_csr};
+use auth::identity::AUTHENTICATED;
 use auth::pki::{CertKeyPair, CertificateAuthority, LEAF_VALIDITY, Subject};
 use client::Client;
 use integration_tests::host::Trial;
@@ -62,9 +66,26 @@ pub(crate) fn backdated_certificate(
     subject: &Subject,
     days: i64,
 ) -> anyhow::Result<CertKeyPair> {
-    let ca = auth::cert_dir::read_pair(pki, "ca")?.context("no CA")?;
+    let ca = read_pair(pki, "ca")?.context("no CA")?;
     let issued_at = jiff::Timestamp::now().as_second() - days * DAY_S;
     Ok(CertificateAuthority::load(&ca)?.issue(subject, issued_at, LEAF_VALIDITY)?)
+}
+
+/// Replaces the client certificate `name` in `pki` with one for the same user and groups, which the
+/// CA in `ca_pki` issued `days` days ago for one year.
+pub(crate) fn backdate(ca_pki: &Path, pki: &Path, name: &str, days: i64) -> anyhow::Result<()> {
+    let current = read_pair(pki, name)?.context("no certificate")?;
+    let mut user = User::from_certificate(&auth::pki::der(&current.cert)?).context("no user")?;
+    user.groups.retain(|group| group != AUTHENTICATED);
+
+    let generated = generate_csr(&Subject::client(&user.name, None))?;
+    let mut request = CertificateRequest::parse(generated.request.as_bytes())?;
+    request.groups = user.groups;
+
+    let ca = CertificateAuthority::load(&read_pair(ca_pki, "ca")?.context("no CA")?)?;
+    let issued_at = jiff::Timestamp::now().as_second() - days * DAY_S;
+    let cert = ca.sign(&request, &["client auth".to_owned()], issued_at, LEAF_VALIDITY)?;
+    Ok(write_pair(pki, name, &CertKeyPair { cert, key: generated.key })?)
 }
 
 /// Waits until a certificate is valid for more than 300 days.

@@ -8,8 +8,6 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use auth::cert_dir::write_pair;
-use auth::pki::Subject;
 use client::Client;
 use integration_tests::host::Trial;
 use integration_tests::load::LoadGenerator;
@@ -247,17 +245,10 @@ async fn power_cut(docker: &Docker, ip: &str) -> anyhow::Result<()> {
         "control2",
         &format!("export '{}'", disk_full::clock_skew_env(60).join("' '")),
     )?;
-    let backdated = [
-        ("control3", "admin", Subject::client("kubernetes-admin", None), 400),
-        ("worker2", "node", Subject::client("system:node:worker2", Some("system:nodes")), 364),
-    ];
-    for (host, name, subject, days) in &backdated {
-        let pair = disk_full::backdated_certificate(
-            &docker.data_path("control2", "pki")?,
-            subject,
-            *days,
-        )?;
-        write_pair(&docker.data_path(host, "pki")?, name, &pair)?;
+    let backdated = [("control3", "admin", 400), ("worker2", "node", 364)];
+    let ca_pki = docker.data_path("control2", "pki")?;
+    for (host, name, days) in backdated {
+        disk_full::backdate(&ca_pki, &docker.data_path(host, "pki")?, name, days)?;
     }
     docker.run("docker", &[&["restart", "--time", "0"], &HOSTS[..]].concat())?;
     HOSTS.iter().try_for_each(|host| docker.wait_for_service(host, ip))?;

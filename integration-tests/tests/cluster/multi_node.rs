@@ -572,13 +572,7 @@ async fn restart_with_expiring_certificate(
 ) -> anyhow::Result<()> {
     far.kill()?;
     let pki = far.dir.path().join("pki");
-    let subject = auth::pki::Subject::client("system:node:far", Some("system:nodes"));
-
-    auth::cert_dir::write_pair(
-        &pki,
-        "node",
-        &disk_full::backdated_certificate(&cluster.dir().join("pki"), &subject, 364)?,
-    )?;
+    disk_full::backdate(&cluster.dir().join("pki"), &pki, "node", 364)?;
 
     far.ironclad(&["join", "--detach"])?;
     disk_full::wait_for_renewal(&pki.join("node.crt")).await
