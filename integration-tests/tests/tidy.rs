@@ -268,28 +268,9 @@ const CONFINED_DEPENDENCIES: &[(&str, &[&str])] = &[
 
 /// The import cycles between nested modules that remain. Remove a row with its cycle, and add none.
 const KNOWN_CYCLES: &[&str] = &[
-    "crates/apiserver: admission::{configuration plugins}",
-    "crates/apiserver: controllers::{bootstrap endpoint_reconciler}",
-    "crates/apiserver: endpoints::rest::{list response}",
     "crates/apiserver: registry::{create delete resources subresource update}",
-    "crates/apiserver: storage::{batch etcd pager}",
-    "crates/host/launcher: process::{children supervisor}",
-    "crates/ingress: data_plane::{endpoint_health pool}",
-    "crates/ingress: routing::{filter route}",
-    "crates/lib/api: validation::admissionregistration::{policy webhook}",
-    "crates/lib/api: validation::core::{env volumes}",
-    "crates/lib/api: validation::core::{pod pod_update}",
-    "crates/lib/api: validation::{apps core}",
-    "crates/lib/apimachinery: codec::{json protobuf}",
-    "crates/lib/diagnosis: rules::{connection network_policy service sockets}",
     "crates/lib/diagnosis: rules::{pod storage}",
-    "crates/node-agent: pod::{admission eviction resources runtime_config}",
-    "crates/node-agent: pod::{restart sync}",
     "crates/node-agent: runtime::containerd::{cgroup_driver process}",
-    "crates/proxy: proxier::nftables::{base_chains expr network_policy}",
-    "crates/scheduler: config::{kube_scheduler plugin_args}",
-    "crates/scheduler: framework::{pod_claims pod_info}",
-    "crates/store: server::{join salvage startup}",
 ];
 
 /// Module names that are too generic.

@@ -21,7 +21,6 @@ mod activation;
 mod audit_annotations;
 mod cel_authorizer;
 mod chain;
-pub(crate) mod configuration;
 mod matching;
 pub(crate) mod plugins;
 mod policy;

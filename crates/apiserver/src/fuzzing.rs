@@ -9,7 +9,7 @@ use futures::StreamExt as _;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
-use crate::admission::configuration::PluginConfigurations;
+use crate::admission::plugins::configuration::PluginConfigurations;
 use crate::authentication::configuration::{CompiledConfiguration, ServerSettings};
 use crate::authentication::jwt;
 use crate::endpoints::filters::grpc_outline::CallOutline;

@@ -24,7 +24,7 @@ use well_known::annotations::{Bytes, IMAGE_QUOTA};
 
 use crate::authorization::Authorizer;
 use crate::authorization::rbac::Attributes;
-use crate::controllers::bootstrap::internal_write_options;
+use crate::controllers::own_objects::internal_write_options;
 use crate::egress::node_client::NodeConnections;
 use crate::registry::Registry;
 use crate::request::{Action, Body, DeleteOptions, Format, PatchType, Request};

@@ -6,7 +6,7 @@
 use api::resource::Resource;
 use apimachinery::value::Value;
 
-use crate::controllers::bootstrap::parse_manifest;
+use crate::controllers::own_objects::parse_manifest;
 
 fn crd_of(definition: &kinds::Definition) -> anyhow::Result<Value> {
     parse_manifest(&definition.to_crd().to_string())

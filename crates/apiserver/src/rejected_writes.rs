@@ -21,7 +21,7 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 
-use crate::controllers::bootstrap::internal_write_options;
+use crate::controllers::own_objects::internal_write_options;
 use crate::history::{field_manager, is_automatic};
 use crate::registry::Registry;
 use crate::request::{Action, Body, DeleteOptions, Format, MANAGER, PatchType, Request};

@@ -18,6 +18,7 @@ pub(crate) mod cacher;
 pub(crate) mod compact;
 pub(crate) mod etcd;
 pub(crate) mod key_rotation;
+mod limits;
 pub(crate) mod pager;
 pub(crate) mod selectable;
 pub(crate) mod txn;

@@ -19,6 +19,7 @@ mod buffering;
 mod client_stream;
 mod concurrency_limit;
 mod connection;
+mod dialer;
 mod endpoint_health;
 mod filters;
 mod headers;
@@ -46,9 +47,9 @@ mod workers;
 use crate::config::Config;
 use crate::routing::RoutingTable;
 use concurrency_limit::ConcurrencyLimiter;
+pub(crate) use dialer::dial;
 use endpoint_health::EndpointHealth;
 use metrics::Metrics;
-pub(crate) use pool::dial;
 use rate_limit::RateLimiter;
 
 /// Maximum number of mirrored requests in flight.

@@ -27,13 +27,14 @@ mod widening;
 
 use crate::inputs::secrets::DataRef;
 use crate::inputs::{BackendError, DataError, Inputs, PortRef, RegexError, ServiceBackend};
+use crate::routing::backend::Backend;
 use crate::routing::builder::{Problems, TableBuilder};
 use crate::routing::filter::Filter;
 use crate::routing::header_rules::{HeaderTemplate, ResponseRules};
 use crate::routing::hostname::parent_wildcard;
 use crate::routing::ownership::Claim;
 use crate::routing::pattern::Dialect;
-use crate::routing::route::{Backend, HttpsRedirect, RedirectStyle, Route};
+use crate::routing::route::{HttpsRedirect, RedirectStyle, Route};
 use crate::routing::template::Variable;
 use crate::routing::tls::{BackendTlsSettings, ClientAuth, ClientAuthMode, ClientAuthSettings};
 use crate::routing::transport::Transport;

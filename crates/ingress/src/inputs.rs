@@ -23,10 +23,10 @@ pub(crate) mod topology;
 
 use crate::config::{DEFAULT_CLUSTER_DOMAIN, Role, RoutingSettings};
 use crate::routing::SocketId;
+use crate::routing::backend::{Backend, Endpoint};
 use crate::routing::chain_limits::{ChainLimits, revocation_lists_as_pem};
 use crate::routing::htpasswd::Htpasswd;
 use crate::routing::pattern::{Dialect, Pattern};
-use crate::routing::route::{Backend, Endpoint};
 use crate::routing::tls::{
     BackendTls, BackendTlsSettings, Certificate, ClientAuth, ClientAuthSettings, parse_roots,
 };

@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use well_known::annotations::SHARE_HOSTS;
 
 pub(crate) mod auth_url;
+pub(crate) mod backend;
 pub(crate) mod builder;
 pub(crate) mod chain_limits;
 mod claim;

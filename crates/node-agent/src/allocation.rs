@@ -15,9 +15,9 @@ use crate::cm::device_manager::DeviceManager;
 use crate::cm::state::AssignmentState;
 use crate::pod::admission::{self, AdmitError, is_active};
 use crate::pod::eviction::{EvictionSignal, is_critical};
+use crate::pod::node_info::NodeInfo;
 use crate::pod::preemption::select_victims;
 use crate::pod::resources::{QosClass, qos_class};
-use crate::pod::runtime_config::NodeInfo;
 use crate::pod::uid;
 use crate::static_pods::{StaticPods, static_pod_uid};
 

@@ -21,7 +21,7 @@ use crate::cm::topology_manager::{ResourceTopology, TopologyPolicy};
 use crate::images::gc::ImageGcPolicy;
 use crate::node_shutdown::ShutdownPolicy;
 use crate::node_status::NodeSettings;
-use crate::pod::resources::MemoryQos;
+use crate::pod::node_info::MemoryQos;
 use crate::runtime::containerd::cgroup_driver::CgroupDriver;
 use crate::runtime::containerd::registries::{self, HttpProxy, Registry};
 use crate::runtime::containerd::snapshotter::Snapshotter;

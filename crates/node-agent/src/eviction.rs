@@ -25,7 +25,7 @@ use crate::pod::eviction::{
     EVICTED_REASON, Eviction, EvictionSignal, PodUsage, check_storage_limits, has_storage_limit,
     is_critical, select_victim,
 };
-use crate::pod::runtime_config::NodeInfo;
+use crate::pod::node_info::NodeInfo;
 use crate::pod::{resources, runtime_config, uid};
 use crate::retention::{RetainedData, SpaceNeed};
 use crate::runtime::Runtime;

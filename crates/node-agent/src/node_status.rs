@@ -36,8 +36,8 @@ use crate::cm::device_manager::{DeviceCount, DeviceManager};
 use crate::host::machine_info::MachineInfo;
 use crate::host::{cgroup, cni};
 use crate::pod::eviction::EvictionSignal;
-use crate::pod::resources::{MemoryQos, format_binary_quantity};
-use crate::pod::runtime_config::NodeInfo;
+use crate::pod::node_info::{MemoryQos, NodeInfo};
+use crate::pod::resources::format_binary_quantity;
 use crate::runtime::{Image, Runtime, RuntimeStatus};
 use crate::volumes::VolumeManager;
 

@@ -13,6 +13,7 @@ pub mod env_file;
 pub mod eviction;
 pub mod expansion;
 pub mod limits;
+pub mod node_info;
 pub(crate) mod options;
 pub mod preemption;
 pub mod probe_results;
@@ -30,6 +31,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Container as ContainerSpec, LinuxContainerUser, Pod, PodSpec, ResourceStatus, Volume,
 };
+use restart::KillReason;
 
 /// The sandboxes and containers of one pod, as the runtime reports them. Upstream:
 /// `kubecontainer.PodStatus`.
@@ -119,7 +121,7 @@ pub struct RuntimeContainer {
     /// The image ID or digest.
     pub image_id: String,
     /// Why the agent stopped the container, if it did.
-    pub stop_reason: Option<sync::KillReason>,
+    pub stop_reason: Option<KillReason>,
     /// The hash of the container spec that it was created from.
     pub spec_hash: String,
     /// The serialized resource limits that it was created with. Empty if unknown.
@@ -191,7 +193,7 @@ pub struct PodState {
     /// The deadlines of containers that are being stopped, by container ID.
     pub stopping: HashMap<String, Timestamp>,
     /// Why containers were stopped, by container ID.
-    pub stop_reasons: HashMap<String, sync::KillReason>,
+    pub stop_reasons: HashMap<String, KillReason>,
     /// The IDs of the containers that joined the network of a pod that has since been replaced.
     pub in_replaced_network: HashSet<String>,
     /// The limits applied by an in-place resize, by container ID.

@@ -44,12 +44,12 @@ use crate::logs::deleted_pods::DeletedPodLogs;
 use crate::logs::symlinks;
 use crate::metrics::KubeletMetrics;
 use crate::pod::eviction::EVICTED_REASON;
-use crate::pod::restart::should_restart;
+use crate::pod::node_info::NodeInfo;
+use crate::pod::restart::{KillReason, should_restart};
 use crate::pod::restart_limit::{ExitOutcome, exit_outcome};
-use crate::pod::runtime_config::NodeInfo;
 use crate::pod::sync::{
-    KillReason, PodAction, PodActions, active_deadline_remaining, compute_orphan_actions,
-    compute_pod_actions, is_done,
+    PodAction, PodActions, active_deadline_remaining, compute_orphan_actions, compute_pod_actions,
+    is_done,
 };
 use crate::pod::{PodFailure, PodState, RuntimePod, RuntimeState, containers, find_container};
 use crate::prober::manager::{ProbeManager, Prober};

@@ -48,7 +48,7 @@ use wire::apiserver::system_logs_server::SystemLogsServer;
 use crate::host::sockets;
 use crate::logs::deleted_pods::{DeletedPodLogs, instance_logs};
 use crate::logs::{LogOptions, LogReader, symlinks};
-use crate::pod::runtime_config::NodeInfo;
+use crate::pod::node_info::NodeInfo;
 use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState};
 use crate::prober::manager::ProbeMetrics;
 use crate::runtime::containerd::exec::{ExecCommand, ExecProcess};

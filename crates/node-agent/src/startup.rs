@@ -30,7 +30,7 @@ use crate::logs::deleted_pods::{DeletedPodLogs, RetentionPolicy};
 use crate::logs::rotation;
 use crate::node_status::{NodeSettings, NodeStatusUpdater, build_node_info};
 use crate::pod::eviction::EvictionSignal;
-use crate::pod::runtime_config::NodeInfo;
+use crate::pod::node_info::NodeInfo;
 use crate::pod_workers::WorkerDependencies;
 use crate::pod_workers::dispatcher::PodDispatcher;
 use crate::pod_workers::registry::WorkerRegistry;

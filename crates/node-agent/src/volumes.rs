@@ -52,9 +52,8 @@ use crate::images::inspect::MountedImage;
 use crate::metrics::{KubeletMetrics, Outcome};
 use crate::pod::env::{self, EnvSources};
 use crate::pod::limits::SetupError;
-use crate::pod::runtime_config::{
-    Device, Mount, NodeInfo, Propagation, resolve_recursive_read_only,
-};
+use crate::pod::node_info::NodeInfo;
+use crate::pod::runtime_config::{Device, Mount, Propagation, resolve_recursive_read_only};
 use crate::pod::{WaitingReason, is_projected, name, namespace, uid};
 use csi::registry::CsiDriverRegistry;
 use error::VolumeError;

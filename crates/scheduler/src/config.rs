@@ -1,5 +1,7 @@
 //! Scheduler settings.
 
+pub mod decode;
+mod known_plugins;
 pub mod kube_scheduler;
 pub(crate) mod plugin_args;
 

@@ -13,6 +13,7 @@ pub mod plugin_names;
 pub mod pod_claims;
 pub mod pod_info;
 pub mod profile;
+pub mod resources;
 pub mod service_selectors;
 pub mod slim_pod;
 pub mod snapshot;

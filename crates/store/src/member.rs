@@ -26,6 +26,7 @@ use crate::raft::replica::{Replica, ReplicaInput};
 use crate::raft::request::RaftRequest;
 use crate::raft::transport::{Transport, removed_error};
 use crate::server::metrics::ServerMetrics;
+use crate::server::paths::DataDir;
 use crate::server::pipeline::{self, PIPELINE_QUEUE_CAPACITY};
 use crate::server::recovery::Recovery;
 use crate::server::startup::{self, LoadedMember};
@@ -185,7 +186,7 @@ fn start_background_work(
 
     if config.auto_defragment {
         let server = server.clone();
-        let dir = startup::DataDir::new(&config.data_dir);
+        let dir = DataDir::new(&config.data_dir);
         let task_ctx = ctx.clone();
 
         ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(async move {

@@ -19,7 +19,7 @@ use crate::config::Config;
 use crate::membership::{Identity, Membership};
 use crate::mvcc::Op;
 use crate::raft::replica::ReplicaError;
-use crate::server::startup::DataDir;
+use crate::server::paths::DataDir;
 use crate::server::{join, salvage};
 use crate::storage::wal::{self, Scan, WalEnd, WalError};
 use crate::storage::{backup, data_dir, snapshot};

@@ -8,6 +8,7 @@ pub mod defragment;
 pub(crate) mod disk_space;
 pub mod join;
 pub mod metrics;
+pub mod paths;
 pub mod pipeline;
 pub mod recovery;
 pub(crate) mod salvage;

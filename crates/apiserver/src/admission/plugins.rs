@@ -18,8 +18,8 @@ use config_file::{ConfigFile, ConfigFileError};
 use daemon::Clock;
 use tonic::async_trait;
 
+use self::configuration::{PluginConfigurations, SETTING};
 use super::AdmissionAttributes;
-use super::configuration::{PluginConfigurations, SETTING};
 use crate::config::AdmissionConfig;
 
 mod always_pull_images;
@@ -32,6 +32,7 @@ mod certificate_subject_restriction;
 mod cluster_config;
 mod cluster_dns;
 mod cluster_trust_bundle_attest;
+pub(crate) mod configuration;
 mod default_class;
 mod default_ingress_class;
 mod default_storage_class;

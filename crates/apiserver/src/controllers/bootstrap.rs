@@ -10,16 +10,18 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use apimachinery::error::ApiError;
-use apimachinery::value::{Map, Value};
+use apimachinery::value::Value;
 use daemon::{Backoff, Context};
-use storage_format::codec::is_storage_read_error;
 
 use crate::controllers::endpoint_reconciler;
+use crate::controllers::own_objects::{
+    ensure_exists, internal_request, internal_write_options, new_object, parse_manifest,
+    unless_undecodable,
+};
 use crate::registry::Registry;
 use crate::registry::create::FieldTracking;
 use crate::registry::resources::service::repair_allocations;
 use crate::registry::update::UpdatedObject;
-use crate::request::{Action, MANAGER, Request, WriteOptions};
 use crate::storage::etcd::StoreError;
 
 const MANIFESTS: [&str; 3] = [
@@ -27,10 +29,6 @@ const MANIFESTS: [&str; 3] = [
     include_str!("../../../../deploy/manifests/rbac.jsonl"),
     include_str!("../../../../deploy/manifests/components.jsonl"),
 ];
-
-/// The field manager that upstream uses for the default API Priority and Fairness objects.
-const FLOW_CONTROL_MANAGER: &str = "api-priority-and-fairness-config-producer-v1";
-const FLOW_CONTROL_GROUP: &str = "flowcontrol.apiserver.k8s.io";
 
 /// The minimum interval between runs of the Service repair loop.
 const MIN_REPAIR_INTERVAL: Duration = Duration::from_secs(10);
@@ -64,14 +62,6 @@ pub(crate) async fn ensure_bootstrap_objects(
 
     let start_reconciler = || endpoint_reconciler::start(registry, advertised, ctx);
     retry_during_store_outage(registry, ctx, start_reconciler).await
-}
-
-/// Tolerates an undecodable object, which can be deleted only while the API server runs.
-fn unless_undecodable<T>(result: Result<T, ApiError>) -> Result<(), ApiError> {
-    match result {
-        Err(error) if !is_storage_read_error(&error) => Err(error),
-        _ => Ok(()),
-    }
 }
 
 /// Repeats an idempotent startup step for as long as it fails because the store is unavailable.
@@ -167,63 +157,6 @@ async fn run_service_repair(registry: Arc<Registry>, kubernetes_service: Value) 
     }
 }
 
-/// Parses one line of an embedded manifest.
-pub(crate) fn parse_manifest(line: &str) -> anyhow::Result<Value> {
-    apimachinery::codec::json::parse(line.as_bytes())
-        .map_err(|error| anyhow::anyhow!("manifest {line:.60}: {error}"))
-}
-
-/// Returns a request by the API server itself for `object`.
-pub(crate) fn internal_request(registry: &Registry, object: &Value) -> anyhow::Result<Request> {
-    let (version, kind) = apimachinery::meta::type_meta(object);
-    let (group, version) = apimachinery::meta::split_api_version(version);
-    let catalog = registry.storage.catalog.load();
-
-    let resource = catalog
-        .find_kind(group, version, kind)
-        .cloned()
-        .ok_or_else(|| anyhow::anyhow!("manifest of unknown kind {kind}"))?;
-
-    let namespace = apimachinery::meta::namespace(object);
-    let name = apimachinery::meta::name(object);
-    Ok(Request::internal(resource, None, namespace, name, Action::Get { version: String::new() }))
-}
-
-/// Returns the options of the API server's own writes.
-pub(crate) fn internal_write_options() -> WriteOptions {
-    WriteOptions { manager: MANAGER.into(), manager_given: true, ..WriteOptions::default() }
-}
-
-/// Creates an object unless one with its name exists.
-pub(crate) async fn ensure_exists(registry: &Arc<Registry>, object: Value) -> anyhow::Result<()> {
-    let request = internal_request(registry, &object)?;
-    if registry.storage.resource_cache(&request.resource).get(&request.key()).is_some() {
-        return Ok(());
-    }
-
-    let mut options = internal_write_options();
-    if request.resource.group == FLOW_CONTROL_GROUP {
-        FLOW_CONTROL_MANAGER.clone_into(&mut options.manager);
-    }
-
-    let inserted = registry.insert(&request, object, &FieldTracking::Update(&options), false).await;
-    match unless_undecodable(inserted) {
-        Ok(()) | Err(ApiError::AlreadyExists { .. }) => Ok(()),
-        // A Service that is newer than the cached read fails earlier, because its address is taken.
-        Err(ApiError::Invalid { .. }) if is_stored(registry, &request).await => Ok(()),
-        Err(error) => {
-            let kind = &request.resource.kind;
-            Err(error).context(format!("{kind} {}/{}", request.namespace, request.name))
-        }
-    }
-}
-
-async fn is_stored(registry: &Registry, request: &Request) -> bool {
-    let stored =
-        registry.storage.get_from_store(&request.resource, &request.namespace, &request.name).await;
-    matches!(stored, Ok(Some(_)))
-}
-
 /// Reconciles a default role or binding: restores missing rules, subjects, labels and annotations,
 /// and keeps user additions. An object annotated `autoupdate: false` is left alone.
 async fn reconcile_rbac(registry: &Arc<Registry>, desired: &Value) -> anyhow::Result<()> {
@@ -301,20 +234,6 @@ fn token_tracking_config_map(registry: &Registry) -> Value {
     object
 }
 
-/// Creates an object with only its type and name set.
-pub(crate) fn new_object(version: &str, kind: &str, namespace: &str, name: &str) -> Value {
-    let mut object = Value::Object(Map::default());
-    object.set("apiVersion", version);
-    object.set("kind", kind);
-    object.set_at(&["metadata", "name"], name);
-
-    if !namespace.is_empty() {
-        object.set_at(&["metadata", "namespace"], namespace);
-    }
-
-    object
-}
-
 fn default_kubernetes_service(
     registry: &Registry,
     advertised: SocketAddr,
@@ -334,27 +253,6 @@ fn default_kubernetes_service(
     object.set_at(&["spec", "ports"], parse_manifest(&port)?);
 
     Ok(object)
-}
-
-/// Creates an object, or overwrites everything but the metadata of the existing one.
-pub(crate) async fn create_or_replace(
-    registry: &Arc<Registry>,
-    object: Value,
-) -> anyhow::Result<()> {
-    ensure_exists(registry, object.clone()).await?;
-    let request = internal_request(registry, &object)?;
-    let change = |old: Option<&Value>| {
-        let mut desired = object.clone();
-        if let Some(metadata) = old.and_then(|o| o.get("metadata")) {
-            desired.set("metadata", metadata.clone());
-        }
-        Ok(UpdatedObject::unconditional(desired))
-    };
-
-    let options = internal_write_options();
-    let track = FieldTracking::Update(&options);
-    unless_undecodable(registry.guaranteed_update(&request, change, &track, false).await)
-        .with_context(|| request.name.to_string())
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use apimachinery::value::Value;
 use daemon::Context;
 use tunnel::ServerId;
 
-use crate::controllers::bootstrap::{create_or_replace, new_object, parse_manifest};
+use crate::controllers::own_objects::{create_or_replace, new_object, parse_manifest};
 use crate::egress::node_dialer::NodeDialer;
 use crate::registry::Registry;
 use crate::storage::cacher::WatchCache;

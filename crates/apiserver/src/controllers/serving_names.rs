@@ -19,7 +19,10 @@ use wire::etcdserverpb::MemberListRequest;
 use wire::etcdserverpb::cluster_client::ClusterClient;
 
 use crate::Config;
-use crate::controllers::{bootstrap, endpoint_reconciler};
+use crate::controllers::endpoint_reconciler;
+use crate::controllers::own_objects::{
+    ensure_exists, internal_request, internal_write_options, new_object,
+};
 use crate::registry::Registry;
 use crate::registry::create::FieldTracking;
 use crate::registry::update::UpdatedObject;
@@ -94,8 +97,8 @@ async fn store_members(store: Channel) -> BTreeSet<IpAddr> {
 }
 
 async fn sync(registry: &Arc<Registry>, control_plane: &ControlPlane) -> anyhow::Result<()> {
-    let empty = bootstrap::new_object("v1", "ConfigMap", CONFIG_MAP_NAMESPACE, CONFIG_MAP_NAME);
-    let request = bootstrap::internal_request(registry, &empty)?;
+    let empty = new_object("v1", "ConfigMap", CONFIG_MAP_NAMESPACE, CONFIG_MAP_NAME);
+    let request = internal_request(registry, &empty)?;
     let with_desired_entries = |stored: &Value| {
         let entries = stored["data"].members();
         let entries = entries.map(|(key, names)| (key.to_owned(), names.text().to_owned()));
@@ -114,7 +117,7 @@ async fn sync(registry: &Arc<Registry>, control_plane: &ControlPlane) -> anyhow:
         .get(&request.key())
         .map(|entry| entry.parse())
     {
-        None => bootstrap::ensure_exists(registry, with_desired_entries(&empty)).await,
+        None => ensure_exists(registry, with_desired_entries(&empty)).await,
         Some(stored) if with_desired_entries(&stored)["data"] == stored["data"] => Ok(()),
         Some(_) => {
             let change = |stored: Option<&Value>| {
@@ -123,7 +126,7 @@ async fn sync(registry: &Arc<Registry>, control_plane: &ControlPlane) -> anyhow:
                 )))
             };
 
-            let options = bootstrap::internal_write_options();
+            let options = internal_write_options();
             let result = registry
                 .guaranteed_update(&request, change, &FieldTracking::Update(&options), false)
                 .await;

@@ -33,10 +33,12 @@ use crate::request::{Action, Body, Request};
 
 mod list;
 pub(crate) mod options;
+mod outcome;
 mod pretty;
 mod response;
 mod watch;
 
+use outcome::render_outcome;
 use watch::EncodedEventCache;
 
 /// Serves the REST requests that have passed the filter chain.
@@ -239,8 +241,7 @@ impl RestHandler {
             Ok(outcome) => {
                 let is_pending = is_pending_cascading_delete(&request, &outcome);
                 let mut response =
-                    response::render_outcome(&self.ctx.clock, &request, outcome, accepted, query)
-                        .await?;
+                    render_outcome(&self.ctx.clock, &request, outcome, accepted, query).await?;
                 if is_pending {
                     *response.status_mut() = StatusCode::ACCEPTED;
                 }

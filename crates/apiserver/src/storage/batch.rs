@@ -17,7 +17,7 @@ use wire::etcdserverpb::{TxnRequest, TxnResponse};
 use wire::store::batches_client::BatchesClient;
 use wire::store::{TxnOutcome, TxnsRequest};
 
-use super::etcd::{MAX_MESSAGE_BYTES, with_timeout};
+use super::limits::{MAX_MESSAGE_BYTES, with_timeout};
 
 /// Maximum number of batches in flight: one can be syncing to disk while the next is in transit.
 const MAX_IN_FLIGHT_BATCHES: usize = 2;

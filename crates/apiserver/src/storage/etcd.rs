@@ -32,16 +32,10 @@ use wire::etcdserverpb::{
 };
 
 use super::batch::TxnBatcher;
-use super::pager::PAGE_BYTES;
-
-/// The timeout of each store request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+use super::limits::{MAX_MESSAGE_BYTES, PAGE_BYTES, with_timeout};
 
 /// The timeout of a defragmentation, which rewrites all of a member's files.
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(1800);
-
-/// Maximum size of a response, which may hold a page of large objects.
-pub(super) const MAX_MESSAGE_BYTES: usize = 256 << 20;
 
 /// Request metadata that asks our store to end a range after this many bytes. etcd ignores it.
 const RANGE_BYTES_HEADER: &str = "ironclad-range-bytes";
@@ -505,14 +499,6 @@ impl Etcd {
         let request = LeaseGrantRequest { ttl: ttl_seconds, id: 0 };
         Ok(Box::pin(with_timeout(lease.lease_grant(request))).await?.id)
     }
-}
-
-/// Awaits a store call with the request timeout.
-pub(super) async fn with_timeout<T>(
-    call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<T, Status> {
-    let response = tokio::time::timeout(REQUEST_TIMEOUT, call).await;
-    Ok(response.map_err(|_| Status::deadline_exceeded("store request timed out"))??.into_inner())
 }
 
 fn to_stored(kv: wire::mvccpb::KeyValue) -> StoredValue {

@@ -7,9 +7,7 @@
 use bytes::Bytes;
 
 use super::etcd::{Etcd, Page, StoreError, StoredValue};
-
-/// Target size of a page.
-pub(super) const PAGE_BYTES: usize = 8 << 20;
+use super::limits::PAGE_BYTES;
 
 /// Keys in the first page, when nothing is known about value sizes.
 const FIRST_PAGE_KEYS: usize = 32;

@@ -6,6 +6,7 @@
 
 pub(crate) mod children;
 mod control_plane;
+mod embedded;
 mod node;
 pub(crate) mod supervisor;
 pub(crate) mod watchdog;
@@ -27,7 +28,7 @@ use crate::progress::Progress;
 use crate::status::HostProber;
 use crate::{node_state, preflight, readiness, settings_attempt, settings_snapshot, startup};
 use control_plane::ControlPlane;
-use supervisor::supervise;
+use embedded::supervise;
 
 /// How `ironclad up` or `ironclad join` runs the daemons.
 #[derive(Debug, Clone, Copy, Default)]

@@ -23,7 +23,7 @@ use super::verdict::{self, Observed, PeerState, PodPath, Probe};
 use crate::config::Config;
 use crate::data_plane::dial;
 use crate::inputs::topology::Topology;
-use crate::routing::route::Endpoint;
+use crate::routing::backend::Endpoint;
 
 /// The length of a round, which is also the timeout of a probe.
 const PROBE_INTERVAL: Duration = Duration::from_millis(400);

@@ -5,8 +5,9 @@ use jiff::fmt::rfc2822::DateTimePrinter;
 use sha2::{Digest as _, Sha256};
 
 use super::proxy::Exchange;
+use crate::routing::backend::Endpoint;
 use crate::routing::filter::HeaderEdit;
-use crate::routing::route::{Affinity, Endpoint, WeightedBackend};
+use crate::routing::route::{Affinity, WeightedBackend};
 use crate::routing::{PathMatch, Rule, cookie};
 
 /// Where a request goes.

@@ -17,9 +17,9 @@ use super::pool::{BackendRequest, PooledBody};
 use super::proxy::{Exchange, Reply};
 use super::request_body::RequestBody;
 use crate::routing::auth_url::ProtectedRequest;
+use crate::routing::backend::Backend;
 use crate::routing::filter::{AuthServer, ExternalAuth, Filter, HeaderEdit};
 use crate::routing::htpasswd::Htpasswd;
-use crate::routing::route::Backend;
 use crate::routing::transport::Transport;
 use crate::routing::{RouteQuery, RoutingTable, Rule, path};
 

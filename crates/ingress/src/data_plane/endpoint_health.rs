@@ -10,8 +10,8 @@ use std::time::Duration;
 use daemon::Context;
 use parking_lot::RwLock;
 
-use super::pool::dial;
-use crate::routing::route::Endpoint;
+use super::dialer::dial;
+use crate::routing::backend::Endpoint;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 

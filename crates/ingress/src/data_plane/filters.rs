@@ -11,9 +11,10 @@ use super::headers;
 use super::pool::BackendRequest;
 use super::proxy::{Exchange, Reply, TOO_LARGE, with_path, with_query};
 use super::request_body::RequestBody;
+use crate::routing::backend::Backend;
 use crate::routing::filter::{Cors, Filter, HeaderEdit, NginxCors, PathRewrite, Redirect};
 use crate::routing::path::{self, PathError};
-use crate::routing::route::{Backend, Timeouts};
+use crate::routing::route::Timeouts;
 use crate::routing::transport::Transport;
 use crate::routing::{PathMatch, Rule};
 

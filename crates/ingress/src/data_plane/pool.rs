@@ -25,11 +25,11 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::Mutex;
-use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsConnector;
 
 use super::backend_stream::BackendStream;
+use super::dialer::dial;
 use super::endpoint_health::EndpointHealth;
 use super::http2_connections::{Http2Connection, Http2Connections, Http2Stream, StreamLease};
 use super::profile::{
@@ -38,7 +38,8 @@ use super::profile::{
 use super::request_body::RequestBody;
 use super::traffic::Counters;
 use super::upgrade;
-use crate::routing::route::{Backend, Endpoint, Timeouts};
+use crate::routing::backend::{Backend, Endpoint};
+use crate::routing::route::Timeouts;
 use crate::routing::transport::{DEFAULT_ATTEMPTS, Transport};
 
 /// What requests must share to use the same connection.
@@ -490,19 +491,6 @@ impl PoolKey {
             is_bulk,
         }
     }
-}
-
-pub(crate) async fn dial(endpoint: Endpoint, timeout: Duration) -> io::Result<TcpStream> {
-    let socket =
-        if endpoint.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    if let Some(source) = endpoint.source {
-        // Choosing the port later lets connections to different endpoints share it.
-        setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
-
-        // With another network plugin, this host does not have the address.
-        let _is_bound = socket.bind(SocketAddr::new(source, 0));
-    }
-    tokio::time::timeout(timeout, socket.connect(endpoint.address)).await?
 }
 
 /// Returns whether the services at an address trust this host, as a cloud's metadata service does.

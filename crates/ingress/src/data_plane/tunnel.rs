@@ -16,7 +16,8 @@ use tokio_util::sync::CancellationToken;
 use super::Worker;
 use super::filters::admits_source;
 use crate::routing::SocketId;
-use crate::routing::route::{Backend, Route};
+use crate::routing::backend::Backend;
+use crate::routing::route::Route;
 
 const DATAGRAM_BYTES_MAX: usize = 64 << 10;
 

@@ -15,9 +15,10 @@ use super::resources::{
 };
 use super::status::{Check, Failure};
 use crate::inputs::{BackendError, PortRef, ServiceBackend};
+use crate::routing::backend::Backend;
 use crate::routing::filter::{Cors, Filter, HeaderEdit, PathRewrite, Redirect, editable_header};
 use crate::routing::pattern::{Dialect, Pattern};
-use crate::routing::route::{Backend, Route, TIMEOUT_MAX, Timeouts, WeightedBackend};
+use crate::routing::route::{Route, TIMEOUT_MAX, Timeouts, WeightedBackend};
 use crate::routing::tls::BackendTlsSettings;
 use crate::routing::{Condition, Origin, PathMatch, ValueMatch};
 

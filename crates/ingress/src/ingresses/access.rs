@@ -13,9 +13,9 @@ use super::annotations::{
 };
 use crate::inputs::secrets::DataRef;
 use crate::inputs::{BackendError, DataError, Inputs, PortRef};
+use crate::routing::backend::Backend;
 use crate::routing::filter::{AuthServer, ExternalAuth, Filter, HeaderEdit};
 use crate::routing::header_rules::HeaderTemplate;
-use crate::routing::route::Backend;
 use crate::routing::template::Template;
 use crate::routing::tls::{BackendTlsSettings, ClientAuth, ClientAuthSettings};
 

@@ -10,7 +10,8 @@ use k8s_openapi::api::networking::v1::IngressBackend;
 use super::{Compiler, ParsedIngress, is_acme_challenge, written_path};
 use crate::acme::HOSTS_PER_CERTIFICATE_MAX;
 use crate::inputs::DataError;
-use crate::routing::route::{Backend, Route};
+use crate::routing::backend::Backend;
+use crate::routing::route::Route;
 use crate::routing::tls::Certificate;
 use crate::routing::{PortProtocol, SocketId, TlsHost, TlsMode, hostname};
 

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use client::Key;
 
 use super::nodes::{Nodes, gateway_address};
-use crate::routing::route::Endpoint;
+use crate::routing::backend::Endpoint;
 
 /// Maximum number of other nodes that are probed.
 const PEERS_MAX: usize = 16;

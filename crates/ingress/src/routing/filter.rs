@@ -7,9 +7,9 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use ipnet::IpNet;
 
+use super::backend::Backend;
 use super::header_rules::HeaderTemplate;
 use super::htpasswd::Htpasswd;
-use super::route::Backend;
 use super::template::Template;
 
 #[derive(Clone)]

@@ -1,6 +1,5 @@
 //! A route: what happens to the requests or connections that a rule has selected.
 
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,10 +7,10 @@ use http::StatusCode;
 use http::uri::PathAndQuery;
 
 use super::Origin;
+use super::backend::Backend;
 use super::filter::Filter;
 use super::header_rules::ResponseRules;
 use super::template::Template;
-use super::tls::BackendTls;
 use super::transport::Transport;
 
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -63,28 +62,6 @@ pub(crate) struct WeightedBackend {
     pub(crate) backend: Backend,
     /// Applied after those of the route.
     pub(crate) filters: Vec<Filter>,
-}
-
-/// A port of a Service, and how to talk to it.
-#[derive(Clone, Default)]
-pub(crate) struct Backend {
-    /// The Service's name, unless it cannot be used.
-    pub(crate) service: Option<Arc<str>>,
-    pub(crate) endpoints: Arc<[Endpoint]>,
-    /// The host and port of an ExternalName Service, used instead of `endpoints`.
-    pub(crate) external: Option<(String, u16)>,
-    /// Whether it speaks HTTP/2, as gRPC servers do.
-    pub(crate) is_http2: bool,
-    pub(crate) tls: Option<Arc<BackendTls>>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Endpoint {
-    pub(crate) address: SocketAddr,
-    /// The local address by which another node's NetworkPolicies recognize the controller.
-    pub(crate) source: Option<IpAddr>,
-    /// Names it in an affinity cookie, without revealing its address. It is the same on all hosts.
-    pub(crate) id: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -181,21 +158,8 @@ impl Route {
     }
 }
 
-impl Backend {
-    /// Returns whether it has nothing to connect to.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.endpoints.is_empty() && self.external.is_none()
-    }
-}
-
 impl From<Backend> for WeightedBackend {
     fn from(backend: Backend) -> Self {
         Self { weight: 1, backend, filters: Vec::new() }
-    }
-}
-
-impl From<SocketAddr> for Endpoint {
-    fn from(address: SocketAddr) -> Self {
-        Self { address, source: None, id: 0 }
     }
 }

@@ -3,7 +3,7 @@
 //! Empty `omitempty` fields are dropped unless they are pointers, and the other fields are always
 //! present.
 
-use crate::schema::{Field, FieldCursor, Shape, Type};
+use crate::schema::{Field, FieldCursor, Shape, Type, json_schema_props_type};
 use crate::value::{Map, Value};
 
 /// Returns the Go zero value of `ty`, without defaults.
@@ -94,9 +94,7 @@ fn canonicalize_value(value: &mut Value, shape: &Shape, mode: EmptyFieldMode) {
         (Shape::SchemaOr(_), Value::Array(items)) => {
             items.iter_mut().for_each(|v| canonicalize_value(v, shape, mode))
         }
-        (Shape::SchemaOr(_), v) => {
-            canonicalize_object(v, crate::codec::protobuf::json_schema_props_type(), mode)
-        }
+        (Shape::SchemaOr(_), v) => canonicalize_object(v, json_schema_props_type(), mode),
         (Shape::List(item), Value::Array(items)) if is_composite(&item.shape) => {
             items.iter_mut().for_each(|v| canonicalize_value(v, &item.shape, mode));
         }

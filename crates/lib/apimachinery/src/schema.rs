@@ -353,3 +353,9 @@ pub fn type_for_kind(group: &str, version: &str, kind: &str) -> Option<&'static 
 pub fn find_type(name: &str) -> Option<&'static Type> {
     TYPES.binary_search_by(|t| t.name.as_ref().cmp(name)).ok().map(|i| &TYPES[i])
 }
+
+/// Returns the `JSONSchemaProps` type, which CRD schemas are made of.
+pub fn json_schema_props_type() -> &'static Type {
+    let name = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
+    find_type(name).expect("JSONSchemaProps is a built-in type")
+}

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use crate::host::cgroup::{self, CgroupLimits};
 use crate::metrics::KubeletMetrics;
 use crate::pod::admission::{is_active, standard_requests};
+use crate::pod::node_info::NodeInfo;
 use crate::pod::resources::{self, QosClass, qos_class};
-use crate::pod::runtime_config::NodeInfo;
 use crate::pod::uid;
 
 /// How often the QoS cgroups are updated when no pod starts.

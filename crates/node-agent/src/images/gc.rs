@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::events::node_event_ref;
 use crate::host::machine_info::MachineInfo;
-use crate::pod::runtime_config::NodeInfo;
+use crate::pod::node_info::NodeInfo;
 use crate::retention::{RetainedData, SpaceNeed};
 use crate::runtime::{Image, Result, Runtime};
 

@@ -17,15 +17,13 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::eviction::{EvictionSignal, is_critical, is_static};
-use super::resources::{QosClass, ResourceList, accumulate_containers, qos_class, quantity};
-use super::runtime_config::{NodeInfo, has_strict_groups_policy};
+use super::node_info::{NodeInfo, ResourceAmounts};
+use super::resources::{QosClass, amount_of, pod_request, qos_class, quantity};
+use super::runtime_config::has_strict_groups_policy;
 use super::{ContainerType, containers, host_network, uid};
 
 /// The standard resources, in the order of `ResourceAmounts`.
 const STANDARD_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
-
-/// CPU in millicores, memory in bytes and ephemeral storage in bytes.
-pub type ResourceAmounts = [i64; 3];
 
 /// The safe sysctls, each with the Linux namespace that isolates it.
 const SAFE_SYSCTLS: &[(&str, &str)] = &[
@@ -357,36 +355,10 @@ pub fn is_active(pod: &Pod) -> bool {
     !matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-fn amount_of(list: Option<&ResourceList>, name: &str) -> i64 {
-    let quantity = quantity(list, name).unwrap_or(Quantity::ZERO);
-    if name == "cpu" { quantity.milli_value() } else { quantity.value() }
-}
-
 /// Returns the pod's requests for the standard resources.
 #[must_use]
 pub fn standard_requests(pod: &Pod) -> ResourceAmounts {
     STANDARD_RESOURCES.map(|resource| pod_request(pod, resource))
-}
-
-/// Returns the pod's effective request for one resource, including overhead. CPU is in millicores.
-#[must_use]
-pub fn pod_request(pod: &Pod, resource: &str) -> i64 {
-    if resource == "pods" {
-        return 1;
-    }
-
-    let Some(spec) = &pod.spec else { return 0 };
-    let amounts =
-        |r: Option<&ResourceRequirements>| amount_of(r.and_then(|r| r.requests.as_ref()), resource);
-
-    let mut total = accumulate_containers(spec, |container| amounts(container.resources.as_ref()));
-    let pod_level = amounts(spec.resources.as_ref());
-    if pod_level != 0 {
-        total.set_pod_level(pod_level);
-    }
-    total.set_overhead(amount_of(spec.overhead.as_ref(), resource));
-
-    total.total()
 }
 
 /// Returns why one of the pod's sysctls is forbidden, or `None` if all are allowed.

@@ -16,7 +16,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
 use super::expansion::{self, Environment};
 use super::limits::{self, LimitError, PATH_BYTES_MAX, SetupError};
-use super::runtime_config::NodeInfo;
+use super::node_info::NodeInfo;
 use super::{containers, env_file, ephemeral_containers, host_network, name, namespace, uid};
 
 /// Why a variable or a `subPathExpr` has no value. The messages match the kubelet's.

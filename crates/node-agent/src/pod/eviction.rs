@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use super::resources::quantity;
+use super::resources::{SYSTEM_CRITICAL_PRIORITY, quantity};
 use super::{containers, uid};
 
 /// The status reason of a pod that the eviction manager evicted.
@@ -203,9 +203,6 @@ pub fn select_victim(
     Some((pod, message))
 }
 
-/// The lowest priority of system-critical pods. Upstream: `SystemCriticalPriority`.
-pub(super) const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
-
 /// Returns whether a pod is critical: it has a system-critical priority or is a static pod.
 #[must_use]
 pub fn is_critical(pod: &Pod) -> bool {
@@ -236,7 +233,7 @@ fn container_request(container: &Container, signal: EvictionSignal) -> Quantity 
 }
 
 fn pod_request(pod: &Pod, signal: EvictionSignal) -> i64 {
-    super::admission::pod_request(pod, signal.resource())
+    super::resources::pod_request(pod, signal.resource())
 }
 
 /// A decision to evict a pod.

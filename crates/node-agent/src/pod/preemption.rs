@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use super::admission::{InsufficientResource, is_active, pod_request};
+use super::admission::{InsufficientResource, is_active};
 use super::eviction::is_critical;
-use super::resources::{QosClass, qos_class};
+use super::resources::{QosClass, pod_request, qos_class};
 use super::uid;
 
 /// The status reason of a preempted pod.
@@ -127,7 +127,7 @@ mod tests {
 
     use super::*;
     use crate::pod::admission::insufficient_resources;
-    use crate::pod::runtime_config::NodeInfo;
+    use crate::pod::node_info::NodeInfo;
 
     /// Builds a pod that requests `memory` Mi. A Guaranteed pod also has that limit.
     fn pod(name: &str, class: &str, memory: i64, priority: i32) -> Arc<Pod> {

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 
 use apimachinery::quantity::Quantity;
 use component_helpers::pod_resources::{ContainerKind, PodTotal};
-use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
-use super::runtime_config::NodeInfo;
+use super::node_info::NodeInfo;
 use super::{ContainerType, containers};
 
 const CPU_PERIOD_US: i64 = 100_000;
@@ -41,15 +41,6 @@ pub struct LinuxResources {
     pub huge_pages: Vec<(String, u64)>,
     /// Additional cgroup v2 settings in bytes, by file name.
     pub unified: Vec<(&'static str, i64)>,
-}
-
-/// Memory QoS settings (KEP-2570). They require cgroup v2.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct MemoryQos {
-    /// The position of `memory.high` between request and limit. 0 disables throttling.
-    pub throttling_factor: f64,
-    /// Whether memory requests are protected from reclaim.
-    pub protect_requests: bool,
 }
 
 impl LinuxResources {
@@ -261,8 +252,7 @@ pub fn swap_limit(spec: &PodSpec, container: &Container, node_memory: i64, node_
     let DeclaredResources { requests, limits } = declared_resources(container);
     let request = quantity(requests, "memory");
     let limit = quantity(limits, "memory");
-    let critical =
-        spec.priority.is_some_and(|priority| priority >= super::eviction::SYSTEM_CRITICAL_PRIORITY);
+    let critical = spec.priority.is_some_and(|priority| priority >= SYSTEM_CRITICAL_PRIORITY);
     let Some(request) = request
         .filter(|r| qos_class(spec) == QosClass::Burstable && !critical && limit != Some(*r))
     else {
@@ -455,9 +445,39 @@ pub fn pod_cgroup_path(root: &str, spec: &PodSpec, uid: &str) -> String {
     }
 }
 
+/// The lowest priority of system-critical pods. Upstream: `SystemCriticalPriority`.
+pub(super) const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
+
+pub(super) fn amount_of(list: Option<&ResourceList>, name: &str) -> i64 {
+    let quantity = quantity(list, name).unwrap_or(Quantity::ZERO);
+    if name == "cpu" { quantity.milli_value() } else { quantity.value() }
+}
+
+/// Returns the pod's effective request for one resource, including overhead. CPU is in millicores.
+#[must_use]
+pub fn pod_request(pod: &Pod, resource: &str) -> i64 {
+    if resource == "pods" {
+        return 1;
+    }
+
+    let Some(spec) = &pod.spec else { return 0 };
+    let amounts =
+        |r: Option<&ResourceRequirements>| amount_of(r.and_then(|r| r.requests.as_ref()), resource);
+
+    let mut total = accumulate_containers(spec, |container| amounts(container.resources.as_ref()));
+    let pod_level = amounts(spec.resources.as_ref());
+    if pod_level != 0 {
+        total.set_pod_level(pod_level);
+    }
+    total.set_overhead(amount_of(spec.overhead.as_ref(), resource));
+
+    total.total()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::pod::node_info::MemoryQos;
 
     fn spec(requests: &[(&str, &str)], limits: &[(&str, &str)]) -> PodSpec {
         let list = |pairs: &[(&str, &str)]| {
@@ -496,7 +516,7 @@ mod tests {
         assert_eq!(swap(&one, &[], 0), 512 << 20);
         assert_eq!(swap(&one, &[("memory", "2Gi")], 0), 512 << 20);
         assert_eq!(swap(&one, &one, 0), 0);
-        assert_eq!(swap(&one, &[], crate::pod::eviction::SYSTEM_CRITICAL_PRIORITY), 0);
+        assert_eq!(swap(&one, &[], SYSTEM_CRITICAL_PRIORITY), 0);
         assert_eq!(swap(&[], &[], 0), 0);
         assert_eq!(swap(&[("memory", "100Gi")], &[], 0), 4 << 30);
     }

@@ -4,7 +4,6 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, PodSpec};
 
-use super::sync::KillReason;
 use super::{
     ContainerType, RuntimeContainer, RuntimePod, RuntimeState, containers, restart_policy,
 };
@@ -169,4 +168,23 @@ impl<'a> PodRestart<'a> {
             instance.state == RuntimeState::Running && !self.is_current(instance)
         })
     }
+}
+
+/// Why a container is stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KillReason {
+    /// The pod is terminating.
+    Ending,
+    /// Its liveness probe failed.
+    Liveness,
+    /// Its startup probe failed.
+    Startup,
+    /// Its spec changed.
+    Changed,
+    /// A resize requires a restart (`resizePolicy`).
+    Resized,
+    /// Its sandbox is being replaced.
+    Sandbox,
+    /// A `RestartAllContainers` rule was triggered.
+    RestartAll,
 }

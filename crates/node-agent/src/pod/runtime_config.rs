@@ -4,7 +4,6 @@
 //! Upstream: `generatePodSandboxConfig` and `generateContainerConfig` in `pkg/kubelet/kuberuntime`.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::{
     Container, Pod, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext, VolumeMount,
@@ -13,60 +12,13 @@ use nix::sys::signal::Signal;
 use sha2::{Digest, Sha256};
 
 use super::limits::sandbox_metadata;
-use super::resources::{self, LinuxResources, MemoryQos};
+use super::node_info::NodeInfo;
+use super::resources::{self, LinuxResources};
 use super::{WaitingReason, host_network, name, namespace, uid};
 use crate::host::machine_info::DnsSettings;
-use crate::host::resolver::HostResolver;
 
 /// The maximum length of a pod's hostname.
 const MAX_HOSTNAME_BYTES: usize = 63;
-
-/// The node properties that are needed to admit and configure pods.
-#[derive(Clone, Debug, Default)]
-pub struct NodeInfo {
-    /// The node's name.
-    pub name: String,
-    /// The node's IP addresses, primary first.
-    pub ips: Vec<String>,
-    /// The memory capacity in bytes.
-    pub memory_bytes: i64,
-    /// The supported huge page sizes in bytes.
-    pub huge_page_sizes: Vec<i64>,
-    /// The swap available to pods, in bytes.
-    pub swap_bytes: i64,
-    /// Whether AppArmor is enabled.
-    pub apparmor: bool,
-    /// Whether the kernel supports recursive read-only mounts.
-    pub recursive_read_only: bool,
-    /// The allocatable resources.
-    pub allocatable: super::admission::ResourceAmounts,
-    /// The memory QoS settings.
-    pub memory_qos: MemoryQos,
-    /// The PID limit per pod, if any.
-    pub pod_pids_limit: Option<i64>,
-    /// The maximum number of pods. 0 means unlimited.
-    pub max_pods: i64,
-    /// The unsafe sysctls that pods may set. A trailing `*` matches any suffix.
-    pub unsafe_sysctls: Vec<String>,
-    /// The cluster DNS address, or empty.
-    pub cluster_dns: String,
-    /// The cluster domain, such as `cluster.local`.
-    pub cluster_domain: String,
-    /// The node's resolver settings, used by the `Default` DNS policy.
-    pub resolver: HostResolver,
-    /// The runtime name, used as the scheme of container IDs.
-    pub runtime: String,
-    /// The parent cgroup of all pods.
-    pub cgroup_root: String,
-    /// The runtime's image directory, which may be on a separate file system.
-    pub image_dir: PathBuf,
-    /// The directory of pod logs.
-    pub log_dir: String,
-    /// The directory that `Localhost` seccomp profiles are relative to.
-    pub seccomp_dir: PathBuf,
-    /// Whether containers without a seccomp profile get `RuntimeDefault`.
-    pub seccomp_default: bool,
-}
 
 /// The configuration of a pod sandbox. Corresponds to CRI's `PodSandboxConfig`.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -14,9 +14,9 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+use super::node_info::NodeInfo;
 use super::resources::{qos_class, status_resources};
 use super::restart::{PodRestart, should_restart};
-use super::runtime_config::NodeInfo;
 use super::{
     ContainerType, PodState, RuntimeContainer, RuntimePod, RuntimeState, containers,
     ephemeral_containers, host_network,

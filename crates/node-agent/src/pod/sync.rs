@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, PodSpec};
 
 use super::backoff::is_valid_wait;
 use super::resources::container_limits;
-use super::restart::{PodRestart, is_pod_finished, should_restart};
+use super::restart::{KillReason, PodRestart, is_pod_finished, should_restart};
 use super::restart_limit::{ExitOutcome, exit_outcome};
 use super::runtime_config::{container_spec_hash, termination_grace_seconds};
 use super::{
@@ -83,25 +83,6 @@ pub enum PodAction {
     FinishDeletion,
     /// The orphaned pod has been removed from the runtime, so clean up its local state.
     ForgetOrphan,
-}
-
-/// Why a container is stopped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KillReason {
-    /// The pod is terminating.
-    Ending,
-    /// Its liveness probe failed.
-    Liveness,
-    /// Its startup probe failed.
-    Startup,
-    /// Its spec changed.
-    Changed,
-    /// A resize requires a restart (`resizePolicy`).
-    Resized,
-    /// Its sandbox is being replaced.
-    Sandbox,
-    /// A `RestartAllContainers` rule was triggered.
-    RestartAll,
 }
 
 /// The actions for one pod sync. Upstream: `podActions`.

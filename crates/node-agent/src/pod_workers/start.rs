@@ -32,8 +32,9 @@ use crate::pod::limits::{
     self, LimitError, PULL_SECRETS_BYTES_MAX, REFERENCED_BYTES_MAX, REFERENCED_OBJECTS_MAX,
     SetupError,
 };
+use crate::pod::node_info::NodeInfo;
 use crate::pod::options::{ContainerOptions, Ulimit};
-use crate::pod::runtime_config::{self, Mount, NodeInfo, SandboxSpec};
+use crate::pod::runtime_config::{self, Mount, SandboxSpec};
 use crate::pod::{ContainerType, WaitingReason, host_network, namespace, uid};
 use crate::prober::handlers::{HandlerTarget, run_hook};
 use crate::runtime::shared_network::NetworkOwner;

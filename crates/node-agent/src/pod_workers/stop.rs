@@ -13,8 +13,8 @@ use tracing::Instrument as _;
 
 use super::PodWorker;
 use crate::events::object_ref;
+use crate::pod::restart::KillReason;
 use crate::pod::runtime_config::signal_number;
-use crate::pod::sync::KillReason;
 use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState, find_container, restart_policy};
 use crate::prober::handlers::{HandlerTarget, run_hook};
 use crate::runtime::Runtime;

@@ -17,9 +17,9 @@ use well_known::annotations::PATIENT_STARTUP;
 
 use crate::events::object_ref;
 use crate::host::sockets;
+use crate::pod::node_info::NodeInfo;
 use crate::pod::options::network_owner_labels;
 use crate::pod::probe_results::{ProbeResults, ProbeType, ThresholdCounter};
-use crate::pod::runtime_config::NodeInfo;
 use crate::pod::{self, ContainerType, RuntimePod, RuntimeState, containers};
 use crate::prober::handlers::{HandlerTarget, ProbeError, resolve_port, run_probe};
 use crate::runtime::Runtime;

@@ -17,8 +17,8 @@ use super::error::VolumeError;
 use super::quota::{ProjectionQuota, file_bytes};
 use crate::pod::env::{EnvError, EnvSources, field_ref_value, resource_field_value};
 use crate::pod::limits::SetupError;
+use crate::pod::node_info::NodeInfo;
 use crate::pod::resources::pod_limits;
-use crate::pod::runtime_config::NodeInfo;
 use crate::pod::{containers, namespace};
 
 const DEFAULT_MODE: i32 = 0o644;

@@ -12,8 +12,9 @@ use daemon::Context;
 use node_agent::host::mounts::unmount_below;
 use node_agent::host::{cgroup, cni};
 use node_agent::images::{builtin, import};
+use node_agent::pod::node_info::NodeInfo;
 use node_agent::pod::runtime_config::{
-    ConfinementProfile, ContainerRunSpec, NodeInfo, SandboxSpec, SecuritySettings,
+    ConfinementProfile, ContainerRunSpec, SandboxSpec, SecuritySettings,
 };
 use node_agent::runtime::Runtime;
 use node_agent::runtime::containerd::process::EmbeddedContainerd;

@@ -35,7 +35,7 @@ mod perimeter;
 mod static_rules;
 mod syn_retry;
 
-use expr::{Cmp, compare, dnat, immediate, lookup, mask, random, source, update_dynset};
+use expr::{Cmp, compare, dnat, immediate, lookup, mask, random, source, update_dynset, verdict};
 
 const TABLE: &CStr = c"ironclad";
 const REJECT_CHAIN: &CStr = c"refuse";
@@ -853,7 +853,7 @@ impl<'a> Transaction<'a> {
                 for cidr in ranges {
                     rule.extend(match_cidr(source::<A>, *cidr, Cmp::Ne));
                 }
-                rule.push(network_policy::verdict(network_policy::NF_DROP));
+                rule.push(verdict(network_policy::NF_DROP));
             }
             ruleset::Rule::AffinityHit { set, timeout_s, target } => {
                 // `ip saddr @SET update @SET { ip saddr } dnat to ENDPOINT`

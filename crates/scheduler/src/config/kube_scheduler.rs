@@ -10,10 +10,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use apimachinery::canonical::canonicalize;
 use apimachinery::codec::yaml;
-use apimachinery::{FieldErrors, Value, schema};
+use apimachinery::{FieldErrors, Value};
 
+use crate::config::decode::{ConfigError, decode_typed};
+use crate::config::known_plugins::{PLUGINS, PluginDescriptor, descriptor, find_plugin};
 use crate::config::plugin_args;
 use crate::extender::Extender;
 use crate::framework::plugin_names::{Plugin, SCORE_PLUGINS};
@@ -25,9 +26,6 @@ mod extenders;
 const API_VERSION: &str = "kubescheduler.config.k8s.io/v1";
 const KIND: &str = "KubeSchedulerConfiguration";
 
-/// The prefix of the configuration types in the schema tables.
-pub(crate) const PACKAGE: &str = "io.k8s.kube-scheduler.config.v1";
-
 /// A validated `KubeSchedulerConfiguration`.
 #[derive(Debug, Clone, Default)]
 pub struct SchedulerConfiguration {
@@ -38,53 +36,6 @@ pub struct SchedulerConfiguration {
     /// The scheduler extenders.
     pub extenders: Arc<[Extender]>,
 }
-
-/// All validation errors in a configuration file.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}", .0.join("; "))]
-pub struct ConfigError(pub Vec<String>);
-
-/// An in-tree plugin, its extension points (space-separated), and its weight in the default
-/// profile.
-pub(crate) struct PluginDescriptor {
-    name: &'static str,
-    points: &'static str,
-    weight: i64,
-}
-
-const fn descriptor(name: &'static str, points: &'static str, weight: i64) -> PluginDescriptor {
-    PluginDescriptor { name, points, weight }
-}
-
-const FILTER_AND_SCORE_POINTS: &str = "preFilter filter preScore score";
-
-/// The in-tree plugins, in the order of upstream's default profile.
-const PLUGINS: &[PluginDescriptor] = &[
-    descriptor("SchedulingGates", "preEnqueue", 0),
-    descriptor("PrioritySort", "queueSort", 0),
-    descriptor("NodeUnschedulable", "preFilter filter", 0),
-    descriptor("NodeName", "preFilter filter", 0),
-    descriptor("TaintToleration", FILTER_AND_SCORE_POINTS, 3),
-    descriptor("NodeAffinity", FILTER_AND_SCORE_POINTS, 2),
-    descriptor("NodePorts", "preFilter filter", 0),
-    descriptor("NodeResourcesFit", FILTER_AND_SCORE_POINTS, 1),
-    descriptor("VolumeRestrictions", "preFilter filter", 0),
-    descriptor("NodeVolumeLimits", "preFilter filter", 0),
-    descriptor("VolumeBinding", "preFilter filter preScore score reserve preBind", 0),
-    descriptor("VolumeZone", "preFilter filter", 0),
-    descriptor("PodTopologySpread", FILTER_AND_SCORE_POINTS, 2),
-    descriptor("InterPodAffinity", FILTER_AND_SCORE_POINTS, 2),
-    descriptor(
-        "DynamicResources",
-        "preEnqueue preFilter filter postFilter score reserve preBind",
-        2,
-    ),
-    descriptor("DefaultPreemption", "preEnqueue postFilter", 0),
-    descriptor("NodeResourcesBalancedAllocation", "preScore score", 1),
-    descriptor("ImageLocality", "score", 1),
-    descriptor("DefaultBinder", "bind", 0),
-    descriptor("NodeDeclaredFeatures", "preFilter filter", 0),
-];
 
 /// Each extension point with the name of its upstream plugin interface, for error messages.
 const EXTENSION_POINTS: [(&str, &str); 13] = [
@@ -102,33 +53,6 @@ const EXTENSION_POINTS: [(&str, &str); 13] = [
     ("postBind", "PostBindPlugin"),
     ("multiPoint", "Plugin"),
 ];
-
-pub(crate) fn find_plugin(name: &str) -> Option<&'static PluginDescriptor> {
-    PLUGINS.iter().find(|registered| registered.name == name)
-}
-
-impl PluginDescriptor {
-    fn implements(&self, point: &str) -> bool {
-        point == "multiPoint" || self.points.split(' ').any(|name| name == point)
-    }
-}
-
-/// Decodes `value` as the named configuration type and applies defaults. Unknown fields are errors.
-pub(crate) fn decode_typed(value: Value, name: &str) -> Result<Value, ConfigError> {
-    let ty = schema::find_type(&format!("{PACKAGE}.{name}"));
-    let ty = ty.ok_or_else(|| ConfigError(vec![format!("unknown configuration type {name}")]))?;
-    let decoded =
-        apimachinery::codec::normalize(value, ty).map_err(|e| ConfigError(vec![e.message()]))?;
-
-    if !decoded.strict_errors.is_empty() {
-        let violations = decoded.strict_errors.join(", ");
-        return Err(ConfigError(vec![format!("strict decoding error: {violations}")]));
-    }
-
-    let mut value = decoded.value;
-    canonicalize(&mut value, ty);
-    Ok(value)
-}
 
 impl SchedulerConfiguration {
     /// Parses a configuration in YAML or JSON.

@@ -6,7 +6,8 @@ use component_helpers::node_affinity::validate_node_affinity;
 use k8s_openapi::api::core::v1::{NodeAffinity, TopologySpreadConstraint};
 use serde::de::DeserializeOwned;
 
-use super::kube_scheduler::{PACKAGE, decode_typed, find_plugin};
+use super::decode::{PACKAGE, decode_typed};
+use super::known_plugins::find_plugin;
 use crate::framework::profile::{
     DefaultPreemptionArgs, Profile, ResourceWeight, ScoringStrategy, ShapePoint,
 };

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::framework::pod_info::Resources;
+use crate::framework::resources::Resources;
 use crate::framework::slim_pod::Pod;
 
 /// A pod's reference to a ResourceClaim.

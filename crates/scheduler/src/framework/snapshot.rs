@@ -17,9 +17,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::dra::DraCache;
 use crate::framework::pod_info::{
-    Namespaces, NonZeroRequests, PodInfo, PodRequests, PodSignature, Resources, SpreadSelector,
+    Namespaces, NonZeroRequests, PodInfo, PodRequests, PodSignature, SpreadSelector,
 };
 use crate::framework::profile::Profiles;
+use crate::framework::resources::Resources;
 use crate::framework::service_selectors::ServiceSelectors;
 use crate::framework::slim_pod::Pod;
 use crate::framework::storage::StorageCache;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use daemon::{Context, Disk as _, SystemDisk};
 
-use super::startup::DataDir;
+use super::paths::DataDir;
 use super::{Server, defragment};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);

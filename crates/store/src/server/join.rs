@@ -15,7 +15,7 @@ use crate::config::{Config, InitialClusterState};
 use crate::entry::EntryId;
 use crate::membership::bootstrap::{cluster_id, member_id};
 use crate::membership::{Identity, Membership};
-use crate::server::startup::DataDir;
+use crate::server::paths::DataDir;
 use crate::storage::backend::DiskBackend;
 use crate::storage::data_dir::exists;
 use crate::storage::snapshot;

@@ -16,7 +16,7 @@ use crate::entry::{CommittedEntry, EntryId};
 use crate::mvcc::Backend;
 use crate::raft::replica::{self, ReplicaError};
 use crate::server::join::RESTORE_REVISION_BUMP;
-use crate::server::startup::DataDir;
+use crate::server::paths::DataDir;
 use crate::storage::backend::{BackendError, DiskBackend};
 use crate::storage::snapshot;
 use crate::storage::wal::{Entry, Scan, Wal, WalEnd, WalError, WalSizes};

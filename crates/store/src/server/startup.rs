@@ -1,6 +1,6 @@
 //! Loads a member's data directory at startup, and rejects one that has lost acknowledged data.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::Context as _;
 use daemon::{Disk, PermanentError, SystemDisk};
@@ -10,6 +10,7 @@ use crate::config::Config;
 use crate::membership::Identity;
 use crate::mvcc::Backend;
 use crate::server::join::{self, MEMBER_FILE, Stage};
+use crate::server::paths::DataDir;
 use crate::server::recovery::{Recovery, RecoveryError, recover, recover_at_least};
 use crate::server::salvage;
 use crate::storage::backend::{BackendError, DiskBackend};
@@ -21,22 +22,6 @@ const DATA_LOSS_ADVICE: &str = "Acknowledged writes may be lost, so the store do
     Put the files back or restore a backup. If the cluster has other members, remove this member \
     and add it again. If it is the only member, start once with --accept-data-loss (store setting \
     accept_data_loss) to continue with the remaining data";
-
-/// The paths within a member's data directory.
-#[derive(Debug)]
-pub struct DataDir {
-    pub(crate) root: PathBuf,
-    pub(crate) wal: PathBuf,
-    pub(crate) snapshots: PathBuf,
-}
-
-impl DataDir {
-    /// Returns the paths below `root`.
-    #[must_use]
-    pub fn new(root: &Path) -> Self {
-        Self { root: root.to_owned(), wal: root.join("log"), snapshots: root.join("snapshots") }
-    }
-}
 
 /// What a start needs from the backend that holds the applied state.
 pub trait StateBackend: Backend {

@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use storage_format::keys::CRDS_PREFIX;
 use tokio::sync::watch;
 
-use crate::controllers::bootstrap::{create_or_replace, ensure_exists, new_object};
 use crate::controllers::crd;
+use crate::controllers::own_objects::{create_or_replace, ensure_exists, new_object};
 use crate::endpoints::aggregator::metrics::AvailabilityMetrics;
 use crate::endpoints::aggregator::{
     Aggregator, Availability, FrontProxyCerts, ProxyTarget, RemoteApiService,

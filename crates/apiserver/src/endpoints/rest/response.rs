@@ -2,7 +2,6 @@
 
 use api::printers;
 use api::resource::Resource;
-use apimachinery::Subresource;
 use apimachinery::codec::{json, protobuf, yaml};
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
@@ -10,11 +9,10 @@ use bytes::Bytes;
 use daemon::Clock;
 use http::{HeaderValue, StatusCode, header};
 
-use super::{HttpResponse, full_response, list};
-use crate::endpoints::errors::{STATUS_TYPE, encode_status};
+use super::{HttpResponse, full_response};
+use crate::endpoints::errors::STATUS_TYPE;
 use crate::endpoints::negotiation::{Accepted, PROTOBUF, ResponseTransform};
 use crate::endpoints::query::Query;
-use crate::registry::Outcome;
 use crate::registry::watch::WatchEvent;
 use crate::request::{Format, Request, Warnings};
 
@@ -58,43 +56,13 @@ pub(crate) fn add_warning_headers(response: &mut HttpResponse, warnings: &Warnin
     }
 }
 
-/// Renders any outcome other than a watch.
-pub(crate) async fn render_outcome(
-    clock: &Clock,
-    request: &Request,
-    outcome: Outcome,
-    accepted: Accepted,
-    query: &Query,
-) -> Result<HttpResponse, ApiError> {
-    Ok(match outcome {
-        Outcome::Object { object, created } => {
-            let code = if created { StatusCode::CREATED } else { StatusCode::OK };
-            if request.subresource == Some(Subresource::Scale)
-                && let Some(scale) =
-                    api::catalog::subresource_body_resource("autoscaling", "v1", "Scale")
-            {
-                let request = Request { resource: scale.into(), ..request.clone() };
-                render_object(clock, &request, &object.json, code, accepted, query)?
-            } else if object.kind.is_some() {
-                let value = json::parse(&object.json)?;
-                encode(&value, request, code, accepted.format)
-            } else {
-                render_object(clock, request, &object.json, code, accepted, query)?
-            }
-        }
-        Outcome::List(list) => {
-            Box::pin(list::list_response(&request.resource, list, accepted, query, clock.now()))
-                .await?
-        }
-        Outcome::Status { status, code } => encode_status(&status, code, accepted.format),
-        Outcome::Watch(_) => {
-            return Err(ApiError::Internal("cannot render a watch as a single response".into()));
-        }
-    })
-}
-
 /// Encodes an object of the request's kind, or of a subresource's own kind.
-fn encode(value: &Value, request: &Request, code: StatusCode, format: Format) -> HttpResponse {
+pub(super) fn encode(
+    value: &Value,
+    request: &Request,
+    code: StatusCode,
+    format: Format,
+) -> HttpResponse {
     match format {
         Format::Json => full_response(code, "application/json", value.to_bytes()),
         Format::Yaml => full_response(code, "application/yaml", yaml::encode(value)),
@@ -117,7 +85,7 @@ fn parse_for_format(item: &[u8], format: Format) -> Result<Value, ApiError> {
 }
 
 /// Renders one stored object, applying the negotiated transform.
-fn render_object(
+pub(super) fn render_object(
     clock: &Clock,
     request: &Request,
     bytes: &Bytes,

@@ -17,7 +17,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use node_agent::host::priority;
 
-use super::supervisor::supervise;
+use super::embedded::supervise;
 use crate::plan::{Daemon, HostPlan};
 use crate::progress::Progress;
 

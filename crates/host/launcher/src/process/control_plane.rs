@@ -18,7 +18,7 @@ use membership::members;
 use pki::admin_credentials;
 
 use super::RunOptions;
-use super::supervisor::supervise;
+use super::embedded::supervise;
 use crate::plan::{Daemon, HostPlan};
 use crate::progress::Progress;
 

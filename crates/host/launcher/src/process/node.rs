@@ -10,7 +10,7 @@ use host::component_status::names;
 use pki::credentials::{NodeCredentials, PROXY};
 
 use super::control_plane::ControlPlane;
-use super::supervisor::supervise;
+use super::embedded::supervise;
 use crate::plan::HostPlan;
 use crate::progress::Progress;
 

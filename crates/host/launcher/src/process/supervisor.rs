@@ -1,15 +1,13 @@
 //! Process supervision for `ironclad up` and `ironclad join`: foreground or detached execution, and
 //! restarts of failed daemons.
 
-use std::convert::Infallible;
 use std::io::IsTerminal as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use daemon::{Backoff, Context, PermanentError};
+use daemon::{Context, PermanentError};
 use host::data_dir::{DataDir, PidFile};
 use host::process::{CHECKED_VARIABLE, RESTART_DELAY_VARIABLE, self_command};
 use host::settings::Settings;
@@ -24,15 +22,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::children::{self, RestartGuard};
 use crate::config::HostConfig;
-use crate::progress::Progress;
 use crate::settings_attempt;
 
 /// The signal with which `ironclad restart` makes the process re-execute itself.
 pub(crate) const RELOAD_SIGNAL: Signal = Signal::SIGUSR1;
-
-/// How often a daemon's readiness is read while it starts, and afterwards.
-const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
-const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Set for the watchdog of a detached process: the data directory, and the PID of the command that
 /// waits for the start.
@@ -44,9 +37,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long their threads may then take to exit.
 const THREADS_TIMEOUT: Duration = Duration::from_secs(5);
-const DAEMON_INITIAL_BACKOFF: Duration = Duration::from_millis(200);
-const DAEMON_MAX_BACKOFF: Duration = Duration::from_secs(30);
-
 /// Bounds of the wait before the process restarts after a failure.
 const MIN_RESTART_DELAY_SECONDS: u64 = 5;
 const MAX_RESTART_DELAY_SECONDS: u64 = 60;
@@ -420,68 +410,4 @@ fn last_log_line(data_dir: &DataDir, needle: &str) -> String {
     let log = std::fs::read_to_string(data_dir.log_file()).unwrap_or_default();
     let line = log.lines().rfind(|line| line.contains(needle));
     line.map(|line| format!(" ({line})")).unwrap_or_default()
-}
-
-/// Copies a daemon's readiness to `progress` whenever it changes.
-async fn report_health(name: &'static str, progress: &Progress, ctx: &Context) -> Infallible {
-    while !ctx.health.has_started() {
-        tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
-    }
-
-    let mut reported = None;
-    loop {
-        let failing = ctx.health.failing_checks();
-        if reported.as_ref() != Some(&failing) {
-            match failing.is_empty() {
-                true => progress.running(name),
-                false => progress.failing(name, format!("failing checks: {}", failing.join(", "))),
-            }
-        }
-
-        reported = Some(failing);
-        tokio::time::sleep(HEALTH_POLL_INTERVAL).await;
-    }
-}
-
-/// Runs a daemon in this process, and restarts it with backoff whenever it exits before shutdown.
-pub(crate) fn supervise<F, R>(name: &'static str, progress: &Progress, ctx: &Context, run: F)
-where
-    F: Fn(Context) -> R + Send + Sync + 'static,
-    R: Future<Output = anyhow::Result<()>> + Send + 'static,
-{
-    let parent_ctx = ctx.clone();
-    let progress = progress.clone();
-    let run = Arc::new(run);
-
-    ctx.tasks.spawn_critical(name, async move {
-        let mut backoff = Backoff::new(DAEMON_INITIAL_BACKOFF, DAEMON_MAX_BACKOFF);
-        loop {
-            let daemon_ctx = parent_ctx.embedded_daemon(name);
-            daemon_ctx.health.starting();
-            progress.starting(name);
-
-            // Use a separate task, so that a panic stops only this daemon.
-            let running = daemon_ctx.tasks.spawn(run(daemon_ctx.clone()));
-            let outcome = tokio::select! {
-                outcome = running => outcome.map_err(anyhow::Error::from).and_then(|result| result),
-                () = daemon_ctx.shutdown.cancelled() => Ok(()),
-                never = report_health(name, &progress, &daemon_ctx) => match never {},
-            };
-            daemon_ctx.shutdown.cancel();
-
-            let joined = daemon_ctx.tasks.join().await;
-            if parent_ctx.shutdown.is_cancelled() {
-                return Ok(());
-            }
-
-            let error = outcome.and(joined).err().map(|e| format!("{e:#}")).unwrap_or_default();
-            progress.exited(name, &error);
-            tracing::error!(daemon = name, error, "daemon exited, restarting");
-
-            tokio::select! {
-                () = parent_ctx.shutdown.cancelled() => return Ok(()),
-                () = tokio::time::sleep(backoff.delay()) => {}
-            }
-        }
-    });
 }

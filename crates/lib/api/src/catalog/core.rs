@@ -161,7 +161,7 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
             "Name, Ready, Status, Restarts, Age, IP*, Node*, Nominated Node*, Readiness Gates*",
             printers::workloads::print_pod,
         )
-        .validator(validation::core::pod::validate_pod)
+        .validator(validation::core::validate_pod)
         .status_validator(validation::core::pod_status::validate_pod_status)
         .warnings(crate::warnings::pod_warnings)
         .defaults(component_helpers::pod_defaults::default_pod),

@@ -1,4 +1,5 @@
 //! Validation of admission policies and webhook configurations.
 
+mod expression;
 pub mod policy;
 pub mod webhook;

@@ -3,10 +3,10 @@
 //!
 //! Upstream: `pkg/apis/apps/validation`.
 
-use super::core::pod;
+use super::core::pod::validate_pod_template_spec;
 use super::{
-    FIELD_IMMUTABLE, FieldPath, add_invalid, is_empty_selector, selector_matches, validate_enum,
-    validate_int_or_percent, validate_label_selector, validate_labels, validate_max_100_percent,
+    FIELD_IMMUTABLE, add_invalid, is_empty_selector, selector_matches, validate_enum,
+    validate_int_or_percent, validate_label_selector, validate_max_100_percent,
     validate_non_negative, validate_optional_enum,
 };
 use crate::go_format::to_go_field_names;
@@ -81,21 +81,6 @@ fn validate_selector_and_template(
 
     validate_pod_template_spec(format_args!("spec.template"), template, errs);
     validate_long_running_template(template, messages.owner, errs);
-}
-
-pub(super) fn validate_pod_template_spec(
-    path: FieldPath<'_>,
-    template: &Value,
-    errs: &mut FieldErrors,
-) {
-    validate_labels(format_args!("{path}.labels"), &template["metadata"]["labels"], errs);
-    let field_path = format_args!("{path}.annotations");
-    for (key, _) in template["metadata"]["annotations"].members() {
-        add_invalid(field_path, key, names::validate_qualified_name(&key.to_lowercase()), errs);
-    }
-
-    pod::validate_pod_annotations(field_path, template, &template["spec"], errs);
-    pod::validate_template_pod_spec(format_args!("{path}.spec"), &template["spec"], errs);
 }
 
 /// Requires `restartPolicy: Always` and forbids `activeDeadlineSeconds` for pods that a controller

@@ -7,12 +7,13 @@ pub mod job_status;
 
 use std::collections::BTreeSet;
 
-use super::apps::{SELECTOR_MISMATCH, validate_pod_template_spec};
+use super::apps::SELECTOR_MISMATCH;
 use super::{
     FIELD_IMMUTABLE, FieldPath, add_invalid, selector_matches, validate_label_selector,
     validate_non_negative, validate_optional_enum, validate_required_enum,
 };
 use crate::go_format::to_go_field_names;
+use crate::validation::core::pod::validate_pod_template_spec;
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::value::Value;

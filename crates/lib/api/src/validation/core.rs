@@ -6,6 +6,7 @@ pub(crate) mod affinity;
 pub(crate) mod container;
 pub(crate) mod env;
 pub mod limit_range;
+pub(crate) mod paths;
 pub mod pod;
 pub mod pod_status;
 pub mod pod_update;
@@ -25,6 +26,7 @@ use apimachinery::error::{FieldErrors, FieldReason};
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 use apimachinery::{meta, names};
+use pod::validate_pod_template_spec;
 
 /// Maximum total size of the data in a ConfigMap or Secret.
 pub const MAX_DATA_BYTES: usize = 1024 * 1024;
@@ -867,9 +869,17 @@ fn validate_pv_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
     }
 }
 
+/// Validates a Pod on create or update.
+pub fn validate_pod(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+    match old {
+        Some(old) => pod_update::validate_pod_update(new, old, errs),
+        None => pod::validate_pod_create(new, errs),
+    }
+}
+
 /// Validates a PodTemplate.
 pub fn validate_pod_template(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
-    super::apps::validate_pod_template_spec(format_args!("template"), &new["template"], errs);
+    validate_pod_template_spec(format_args!("template"), &new["template"], errs);
 }
 
 /// Validates a Lease.

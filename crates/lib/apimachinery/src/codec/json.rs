@@ -13,7 +13,7 @@ use super::{DecodeError, Decoded, MAX_DEPTH};
 use crate::error::{ApiError, Result};
 use crate::quantity::{self, Quantity};
 use crate::raw_json::{unescaped_prefix_len, value_end};
-use crate::schema::{FieldCursor, SchemaOr, Shape, Type};
+use crate::schema::{FieldCursor, SchemaOr, Shape, Type, json_schema_props_type};
 use crate::time;
 use crate::value::{Map, Value, key_less_than};
 
@@ -439,7 +439,7 @@ impl<'a> Parser<'a> {
             // Upstream drops unknown keywords in a nested schema without reporting them.
             (Shape::SchemaOr(_), Some(b'{')) => {
                 let from = self.strict_errors.len();
-                let schema = self.parse_typed_object(super::protobuf::json_schema_props_type());
+                let schema = self.parse_typed_object(json_schema_props_type());
                 self.strict_errors.truncate(from);
                 schema
             }

@@ -6,7 +6,7 @@ use super::json::{
     prefix_error_paths, prune_mismatched, sort_custom_errors, type_mismatch, zero_value,
 };
 use super::{DecodeError, Decoded};
-use crate::schema::{FieldCursor, Shape, Type};
+use crate::schema::{FieldCursor, Shape, Type, json_schema_props_type};
 use crate::value::Value;
 
 /// Checks and normalizes a parsed tree against `ty`, as `decode` does for text. Used for patched
@@ -120,7 +120,7 @@ impl<'t> Normalizer<'t> {
             }
             (Shape::SchemaOr(_), v @ Value::Object(_)) => {
                 let first_error = self.strict_errors.len();
-                self.normalize_object(v, super::protobuf::json_schema_props_type())?;
+                self.normalize_object(v, json_schema_props_type())?;
                 self.strict_errors.truncate(first_error);
             }
             (_, v) if custom => prune_mismatched(v, shape, &mut self.strict_errors),

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use compact_str::CompactString;
 
 use crate::error::{ApiError, Result};
-use crate::schema::{Field, FieldCursor, SchemaOr, Shape, Type};
+use crate::schema::{Field, FieldCursor, SchemaOr, Shape, Type, json_schema_props_type};
 use crate::time::{self, Timestamp};
 use crate::value::{Map, Value};
 
@@ -217,12 +217,6 @@ fn encode_wrapper(v: &Value, shape: &Shape) -> Vec<u8> {
     }
 
     out
-}
-
-/// Returns the `JSONSchemaProps` type, which CRD schemas are made of.
-pub fn json_schema_props_type() -> &'static Type {
-    let name = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
-    crate::schema::find_type(name).expect("JSONSchemaProps is a built-in type")
 }
 
 /// Returns the field number of the schema in a `JSONSchemaPropsOr*` message. The other field holds

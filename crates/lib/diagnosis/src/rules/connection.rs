@@ -1,8 +1,6 @@
 //! Traces a connection from a pod to a Service: DNS, the Service's port, its endpoints, and the
 //! NetworkPolicies at both ends. The trace stops at the first step that fails.
 
-pub(super) mod dns;
-
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::rc::Rc;
@@ -16,7 +14,9 @@ use crate::cluster::Cluster;
 use crate::command;
 use crate::finding::{Assessment, Finding, Health, merge};
 use crate::object::{Object, ObjectRef};
+use crate::rules::dns;
 use crate::rules::network_policy::{self, Direction, Flow, Peer};
+use crate::rules::ports::protocol;
 use crate::rules::service;
 use crate::rules::sockets::{self, PortState};
 use crate::text;
@@ -142,15 +142,15 @@ fn select_port(service: &Object, connection: &Connection, trace: &mut Trace) -> 
         _ => port.port,
     };
     let candidates = ports.iter().enumerate().filter(|(_, port)| {
-        let protocol = service::protocol(port.protocol.as_ref());
+        let protocol = protocol(port.protocol.as_ref());
         let is_named = port.name.as_deref() == Some(wanted) || number(port).to_string() == wanted;
         (wanted.is_empty() || is_named) && ["", protocol].contains(&connection.protocol.as_str())
     });
 
     if let Some((index, port)) =
-        candidates.min_by_key(|(_, p)| service::protocol(p.protocol.as_ref()) != "TCP")
+        candidates.min_by_key(|(_, p)| protocol(p.protocol.as_ref()) != "TCP")
     {
-        let protocol = service::protocol(port.protocol.as_ref());
+        let protocol = protocol(port.protocol.as_ref());
         let target = port.target_port.as_ref().map(text::int_or_string).unwrap_or_default();
         let detail = format!("port {}/{protocol} leads to the target port {target}", number(port));
         trace.record("Service", Assessment::healthy(detail));
@@ -184,7 +184,7 @@ fn select_port(service: &Object, connection: &Connection, trace: &mut Trace) -> 
     let wanted = format!("{wanted}/{}", connection.protocol);
     let (mut finding, suggestion) = service::unknown_port(service, wanted.trim_matches('/'));
     if let Some(port) = ports.iter().find(|port| Some(port.port) == suggestion) {
-        let protocol = service::protocol(port.protocol.as_ref());
+        let protocol = protocol(port.protocol.as_ref());
         finding = finding
             .advice(format!("Did you mean {}/{protocol}? If so, connect to that", port.port));
     }
@@ -293,7 +293,7 @@ fn ready_flows(
                     endpoint.node_name.clone(),
                 ),
                 port: target,
-                protocol: service::protocol(port.protocol.as_ref()).to_owned(),
+                protocol: protocol(port.protocol.as_ref()).to_owned(),
             });
         }
     }

@@ -23,7 +23,7 @@ use crate::cluster::Cluster;
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Fix, Health};
 use crate::object::{GroupKind, Labels, Object, ObjectRef, selector_matches};
-use crate::rules::service::{container_ports, protocol};
+use crate::rules::ports::{container_ports, protocol};
 use crate::rules::template::{TemplateOwner, stable_labels};
 use crate::rules::{selector, sockets};
 use crate::text;

@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use k8s_openapi::api::core::v1::{Namespace, Pod, PodSpec, Service, ServicePort};
 
+use super::ports::container_ports;
 use super::{service, template};
 use crate::cluster::Cluster;
 use crate::object::{GroupKind, Labels, Object, has_labels};
@@ -74,7 +75,7 @@ fn host_ports(pod: &Object) -> Vec<String> {
     }
 
     let spec: PodSpec = pod.spec();
-    let numbers = service::container_ports(&spec).filter_map(|port| port.host_port);
+    let numbers = container_ports(&spec).filter_map(|port| port.host_port);
     numbers.map(|number| format!("{number} of Pod {}/{}", pod.namespace(), pod.name())).collect()
 }
 

@@ -12,7 +12,8 @@ use serde_json::json;
 use shell::command;
 use well_known::annotations::{ALL_PORTS, HOST_PORTS};
 
-use super::connection::dns;
+use super::dns;
+use super::ports::{container_ports, protocol};
 use super::selector::{self, MISMATCH_DISTANCE, correct};
 use super::sockets::{self, PortState};
 use super::{missing, network_policy, template};
@@ -413,12 +414,6 @@ fn unmatched_selector(cluster: &Cluster, service: &Object, selector: &Labels) ->
         .advice("Deploy the workload that the Service is for")
 }
 
-/// Returns the ports that a pod's containers and sidecars declare.
-pub(crate) fn container_ports(spec: &PodSpec) -> impl Iterator<Item = &ContainerPort> {
-    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    containers.flat_map(|container| container.ports.iter().flatten())
-}
-
 /// Returns the ports that a pod is known to use: those it declares, or else those it probes.
 fn known_ports(pod: &Object) -> Vec<ContainerPort> {
     let spec: PodSpec = pod.spec();
@@ -439,10 +434,6 @@ fn known_ports(pod: &Object) -> Vec<ContainerPort> {
     }
 
     ports
-}
-
-pub(crate) fn protocol(field: Option<&String>) -> &str {
-    field.map_or("TCP", String::as_str)
 }
 
 fn targets(port: &ServicePort, candidate: &ContainerPort) -> bool {

@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 use shell::command;
 
-use super::service::container_ports;
+use super::ports::container_ports;
 use super::template::{TemplateOwner, stable_labels};
 use crate::cluster::Cluster;
 use crate::command;

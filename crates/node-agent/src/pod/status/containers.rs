@@ -9,11 +9,12 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::{StatusBuilder, should_restart};
+use crate::pod::node_info::NodeInfo;
 use crate::pod::removed_containers::container_statuses;
 use crate::pod::resources::container_limits;
+use crate::pod::restart::KillReason;
 use crate::pod::restart_limit::{ExitOutcome, exit_outcome};
-use crate::pod::runtime_config::{NodeInfo, resolve_recursive_read_only, stop_signal};
-use crate::pod::sync::KillReason;
+use crate::pod::runtime_config::{resolve_recursive_read_only, stop_signal};
 use crate::pod::{ContainerType, RuntimeContainer, RuntimeState, name, namespace, uid};
 
 impl StatusBuilder<'_> {

@@ -9,9 +9,9 @@ use super::expr::{
     Cmp, NFT_PAYLOAD_NETWORK_HEADER, NFT_PAYLOAD_TRANSPORT_HEADER, NFTA_FIB_F_SADDR, add_mark,
     compare, destination, destination_port, expr, has_no_dnat, immediate, is_local_address,
     is_original_direction, is_spoofed, lookup, mask, match_iifname, match_oifname, payload,
-    protocol, source, update_dynset,
+    protocol, source, update_dynset, verdict,
 };
-use super::network_policy::{NF_ACCEPT, NF_DROP, verdict};
+use super::network_policy::{NF_ACCEPT, NF_DROP};
 use super::static_rules::is_pod_egress;
 use super::{
     Batch, Chain, ChainType, Expr, Hook, IpFamily, MsgType, NFT_SET_EVAL, NFT_SET_TIMEOUT,

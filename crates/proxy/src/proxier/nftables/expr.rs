@@ -2,7 +2,7 @@
 
 use std::ffi::CStr;
 
-use super::{Expr, IpFamily, R0, Set, register_after_address, sys};
+use super::{Expr, IpFamily, NFT_REG_VERDICT, R0, Set, register_after_address, sys};
 use crate::model::Cidr;
 
 /// Builds an expression from its kernel name and its `(attribute, value)` pairs.
@@ -164,10 +164,7 @@ pub(crate) fn lookup(set: &Set, register: u32, to: Option<u32>) -> Expr {
 /// Jumps to a chain, continuing here if it returns without a verdict.
 pub(super) fn jump(chain: &CStr) -> Expr {
     let text = Some((sys::NFTNL_EXPR_IMM_CHAIN, chain.to_owned()));
-    Expr {
-        string_attribute: text,
-        ..crate::proxier::nftables::network_policy::verdict(super::NFT_JUMP.cast_unsigned())
-    }
+    Expr { string_attribute: text, ..verdict(super::NFT_JUMP.cast_unsigned()) }
 }
 
 /// Matches if the key is not in the set.
@@ -451,4 +448,11 @@ pub(super) fn is_not_from_user(uid: u32) -> [Expr; 2] {
     const NFT_META_SKUID: u32 = 10;
     let load = [(sys::NFTNL_EXPR_META_KEY, NFT_META_SKUID), (sys::NFTNL_EXPR_META_DREG, R0)];
     [expr(c"meta", &load), compare(R0, &uid.to_ne_bytes(), Cmp::Ne)]
+}
+
+/// Builds a verdict expression.
+pub(crate) fn verdict(code: u32) -> Expr {
+    let numbers =
+        [(sys::NFTNL_EXPR_IMM_DREG, NFT_REG_VERDICT), (sys::NFTNL_EXPR_IMM_VERDICT, code)];
+    expr(c"immediate", &numbers)
 }

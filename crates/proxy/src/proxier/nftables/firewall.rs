@@ -21,9 +21,9 @@ use tokio::sync::Notify;
 use super::dump::{self, NFTA_CHAIN_NAME, NFTA_TABLE, RawObject};
 use super::expr::{
     Cmp, destination, expr, has_mark, match_family, match_iifname, match_oifname,
-    original_destination, source, xtables_mark, xtables_original_destination,
+    original_destination, source, verdict, xtables_mark, xtables_original_destination,
 };
-use super::network_policy::{NF_ACCEPT, NF_DROP, verdict};
+use super::network_policy::{NF_ACCEPT, NF_DROP};
 use super::perimeter::ADMITTED_MARK;
 use super::{
     Batch, Chain, Expr, InsertedRule, IpFamily, MsgType, ProtoFamily, Rule, TABLE, Table,

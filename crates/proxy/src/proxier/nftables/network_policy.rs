@@ -13,7 +13,7 @@ use crate::network_policy::{
 use crate::proxier::nftables::expr::{
     Cmp, NFT_META_IIFNAME, NFT_META_OIFNAME, NFTA_FIB_F_SADDR, compare, destination,
     destination_port, expr, has_mark, is_local_address, is_spoofed, is_veth, lookup,
-    lookup_inverted, mask, protocol, source,
+    lookup_inverted, mask, protocol, source, verdict,
 };
 use crate::proxier::nftables::{
     Batch, Chain, ChainType, ElementOp, Expr, Hook, IpFamily, MsgType, NFT_REG_VERDICT, R0, R1,
@@ -30,13 +30,6 @@ pub(super) const TO_HOST_MARK: u32 = 0x80;
 pub(crate) const NF_DROP: u32 = 0;
 pub(crate) const NF_ACCEPT: u32 = 1;
 pub(crate) const NFT_RETURN: i32 = -5;
-
-/// Builds a verdict expression.
-pub(crate) fn verdict(code: u32) -> Expr {
-    let numbers =
-        [(sys::NFTNL_EXPR_IMM_DREG, NFT_REG_VERDICT), (sys::NFTNL_EXPR_IMM_VERDICT, code)];
-    expr(c"immediate", &numbers)
-}
 
 /// Matches `ct state established,related`.
 pub(crate) fn is_established() -> [Expr; 3] {

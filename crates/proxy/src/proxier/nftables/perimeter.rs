@@ -8,11 +8,9 @@ use std::ffi::CStr;
 
 use super::expr::{
     Cmp, NFTA_FIB_F_DADDR, add_mark, compare, destination, has_dnat, is_local_address, is_spoofed,
-    jump, lookup, match_iifname, protocol, source,
+    jump, lookup, match_iifname, protocol, source, verdict,
 };
-use super::network_policy::{
-    NF_ACCEPT, NF_DROP, NFT_RETURN, TO_HOST_MARK, is_established, verdict,
-};
+use super::network_policy::{NF_ACCEPT, NF_DROP, NFT_RETURN, TO_HOST_MARK, is_established};
 use super::{
     Batch, Chain, ChainType, ClusterCidrs, Expr, Hook, IpFamily, MsgType, R0, Set, Table,
     USERSPACE_VETH, add_rule, base_chains, match_cidr,

@@ -8,6 +8,7 @@ use super::expr::{
     destination_port, expr, has_connection_mark, has_mark, is_local_address, is_not_from_user,
     is_original_direction, is_remote_address, is_reply_direction, jump, lookup, lookup_inverted,
     mask, match_oifname, next_hop, not_from_loopback, payload, protocol, reject, snat_to, source,
+    verdict,
 };
 use super::{
     Batch, Chain, ChainType, ClusterCidrs, ElementOp, EndpointMap, Expr, FrontendKind, Hook,
@@ -90,7 +91,7 @@ fn add_dnat_chain<'a, A: IpFamily>(
     let is_external = || match_cidr(source::<A>, pods, Cmp::Ne);
     let [return_packet, drop_packet] =
         [network_policy::NFT_RETURN.cast_unsigned(), network_policy::NF_DROP]
-            .map(|code| [network_policy::verdict(code)]);
+            .map(|code| [verdict(code)]);
 
     // Ignore a host port whose `hostIP` is not an address of this host.
     add_rule(
@@ -125,7 +126,7 @@ fn add_dnat_chain<'a, A: IpFamily>(
 
     // On loopback addresses, only host ports use DNAT. `proxier::localhost` serves node ports.
     let loopback = match_cidr(destination::<A>, A::LOOPBACK, Cmp::Eq).into_iter();
-    let return_packet = [network_policy::verdict(network_policy::NFT_RETURN.cast_unsigned())];
+    let return_packet = [verdict(network_policy::NFT_RETURN.cast_unsigned())];
     let no_host_port =
         frontend_key().chain([lookup_inverted(&Set::frontend_set::<A>(FrontendSet::HostPort), R0)]);
     add_rule(batch, &chain, loopback.chain(no_host_port).chain(return_packet));
@@ -196,7 +197,7 @@ fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: 
             add_rule(
                 batch,
                 &chain,
-                not_local.chain(loopback).chain([network_policy::verdict(network_policy::NF_DROP)]),
+                not_local.chain(loopback).chain([verdict(network_policy::NF_DROP)]),
             );
         }
         add_rule(batch, &chain, [jump(addresses.get_name())]);
@@ -277,7 +278,7 @@ fn add_vxlan_guard<A: IpFamily>(batch: &mut Batch, chain: &Chain<'_>) {
         compare(R0, &VXLAN_VNI.to_be_bytes()[1..], Cmp::Eq),
         source::<A>(R0),
         lookup_inverted(&Set::all_nodes::<A>(), R0),
-        network_policy::verdict(network_policy::NF_DROP),
+        verdict(network_policy::NF_DROP),
     ];
     add_rule(batch, chain, rule);
 }
@@ -289,7 +290,7 @@ fn add_gateway_guard(batch: &mut Batch, output: &Chain<'_>, ingress_uid: Option<
 
     let is_other_user = [ROOT_UID].into_iter().chain(ingress_uid).flat_map(is_not_from_user);
     let rule = has_connection_mark(GATEWAY_MARK).into_iter().chain(is_reply_direction());
-    let drop_packet = network_policy::verdict(network_policy::NF_DROP);
+    let drop_packet = verdict(network_policy::NF_DROP);
     add_rule(batch, output, rule.chain(is_other_user).chain([drop_packet]));
 }
 
@@ -321,9 +322,7 @@ fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, networks: &Clus
     add_rule(
         batch,
         &chain,
-        match_oifname(USERSPACE_VETH)
-            .into_iter()
-            .chain([network_policy::verdict(network_policy::NF_ACCEPT)]),
+        match_oifname(USERSPACE_VETH).into_iter().chain([verdict(network_policy::NF_ACCEPT)]),
     );
 
     // Other nodes admit this one by its node IP, but the kernel may prefer another of the link's
@@ -369,7 +368,7 @@ fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, networks: &Clus
 
     // Traffic to other nodes, tunneled or on-link, keeps the pod's address.
     for tunnel in [VXLAN_INTERFACE, INTERFACE_PREFIX] {
-        let accept = network_policy::verdict(network_policy::NF_ACCEPT);
+        let accept = verdict(network_policy::NF_ACCEPT);
         add_rule(batch, &chain, match_oifname(tunnel).into_iter().chain([accept]));
     }
 
@@ -436,7 +435,7 @@ fn add_filter_rules<A: IpFamily>(batch: &mut Batch, table: &Table, networks: &Cl
             &chain,
             network_policy::is_established()
                 .into_iter()
-                .chain([network_policy::verdict(network_policy::NF_ACCEPT)]),
+                .chain([verdict(network_policy::NF_ACCEPT)]),
         );
 
         // Jump to the reject chain if the Service IP or node port has no endpoints.
@@ -456,18 +455,10 @@ fn add_filter_rules<A: IpFamily>(batch: &mut Batch, table: &Table, networks: &Cl
         // Drop packets to a cluster IP that is not programmed yet. A conntrack entry would make
         // retransmissions miss the DNAT too.
         let to_userspace = match_oifname(USERSPACE_VETH).into_iter();
-        add_rule(
-            batch,
-            &chain,
-            to_userspace.chain([network_policy::verdict(network_policy::NF_ACCEPT)]),
-        );
+        add_rule(batch, &chain, to_userspace.chain([verdict(network_policy::NF_ACCEPT)]));
 
         let unprogrammed = match_cidr(destination::<A>, networks.services, Cmp::Eq).into_iter();
         let unprogrammed = unprogrammed.chain(is_remote_address(NFTA_FIB_F_DADDR));
-        add_rule(
-            batch,
-            &chain,
-            unprogrammed.chain([network_policy::verdict(network_policy::NF_DROP)]),
-        );
+        add_rule(batch, &chain, unprogrammed.chain([verdict(network_policy::NF_DROP)]));
     }
 }

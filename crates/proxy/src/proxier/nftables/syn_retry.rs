@@ -7,14 +7,14 @@
 
 use super::expr::{
     Cmp, add_connection_mark, compare, expr, is_reply_direction, jump, lookup, mask, payload,
-    protocol, update_dynset,
+    protocol, update_dynset, verdict,
 };
 use super::{
     Batch, Chain, DataType, Expr, IpFamily, MsgType, NFT_SET_EVAL, NFT_SET_TIMEOUT, PORT, R0, Set,
     SetMessage, SetOp, Table, add_rule, expr, sys,
 };
 use crate::model::Protocol;
-use crate::proxier::nftables::network_policy::{NF_DROP, NFT_RETURN, verdict};
+use crate::proxier::nftables::network_policy::{NF_DROP, NFT_RETURN};
 
 /// Conntrack mark bit for connections whose Service has several endpoints.
 const RETRYABLE_MARK: u32 = 0x4000;

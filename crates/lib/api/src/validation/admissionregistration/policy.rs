@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use super::expression::validate_expression;
 use super::webhook::{validate_match_conditions, validate_rule_with_operations};
 use crate::validation::{
     FieldPath, add_invalid, validate_label_selector, validate_optional_enum, validate_required_enum,
@@ -333,28 +334,6 @@ fn validate_match_resources(field_path: FieldPath<'_>, resources: &Value, errs: 
             validate_rule_with_operations(field_path, rule, errs);
         }
     }
-}
-
-/// Validates a CEL expression. Returns its result type if it is valid.
-pub(super) fn validate_expression(
-    field_path: FieldPath<'_>,
-    source: &str,
-    role: Role,
-    scope: &PolicyScope,
-    errs: &mut FieldErrors,
-) -> Option<cel::Type> {
-    if source.trim().is_empty() {
-        let detail = match role {
-            Role::Validation | Role::Variable => "expression is not specified",
-            Role::AuditAnnotation => "valueExpression is not specified",
-            _ => "",
-        };
-        errs.required(field_path, detail);
-        return None;
-    }
-
-    let result = crate::expressions::admission::validate(scope, role, source);
-    result.inspect_err(|error| error.report(field_path, source, errs)).ok()
 }
 
 /// Validates a MutatingAdmissionPolicyBinding.

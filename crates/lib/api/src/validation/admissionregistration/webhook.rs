@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::validation::admissionregistration::expression::validate_expression;
 use crate::validation::{
     FieldPath, add_invalid, validate_enum, validate_label_selector, validate_optional_enum,
 };
@@ -315,7 +316,7 @@ pub(crate) fn validate_match_conditions(
         let condition_name = c["name"].text();
         let source = c["expression"].text().trim();
         let field_path = format_args!("{field_path}[{i}].expression");
-        super::policy::validate_expression(field_path, source, Role::MatchCondition, scope, errs);
+        validate_expression(field_path, source, Role::MatchCondition, scope, errs);
 
         if condition_name.is_empty() {
             errs.required(field, "");

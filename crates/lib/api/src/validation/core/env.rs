@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::validation::core::paths::validate_descending_path;
 use crate::validation::{FieldPath, add_invalid, validate_optional_enum};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
@@ -121,7 +122,7 @@ fn validate_value_from(field_path: FieldPath<'_>, env_var: &Value, errs: &mut Fi
                     add_invalid(field_path, text, names::validate_dns_label(text), errs)
                 }
                 "key" => add_invalid(field_path, text, names::validate_env_var_name(text), errs),
-                _ => super::volumes::validate_descending_path(field_path, text, errs),
+                _ => validate_descending_path(field_path, text, errs),
             }
         }
     }

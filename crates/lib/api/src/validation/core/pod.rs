@@ -12,6 +12,7 @@ use super::container::{
     ContainerList, PodContext, validate_containers, validate_ephemeral_containers,
     validate_host_port_conflicts,
 };
+use super::paths::validate_descending_path;
 use super::resources::{self, validate_container_resources};
 use super::security_context::{
     validate_host_users, validate_os_fields, validate_pod_security_context,
@@ -25,13 +26,7 @@ use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 use apimachinery::{meta, names};
 
-/// Validates a Pod on create or update.
-pub fn validate_pod(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    if let Some(old) = old {
-        super::pod_update::validate_pod_update(new, old, errs);
-        return;
-    }
-
+pub(super) fn validate_pod_create(new: &Value, errs: &mut FieldErrors) {
     let pod_spec = &new["spec"];
     validate_pod_metadata_and_spec(new, errs);
 
@@ -140,7 +135,7 @@ fn validate_profile_annotations(
         {
             let field_path = format_args!("{field_path}.{key}");
             if let Some(path) = localhost_path {
-                super::volumes::validate_descending_path(field_path, path, errs);
+                validate_descending_path(field_path, path, errs);
             } else if !matches!(profile, "runtime/default" | "docker/default" | "unconfined") {
                 errs.invalid(field_path, profile, "must be a valid seccomp profile");
             }
@@ -580,4 +575,20 @@ fn validate_pod_level_resources(path: FieldPath<'_>, pod_spec: &Value, errs: &mu
             }
         }
     }
+}
+
+/// Validates the template of a workload.
+pub(crate) fn validate_pod_template_spec(
+    path: FieldPath<'_>,
+    template: &Value,
+    errs: &mut FieldErrors,
+) {
+    validate_labels(format_args!("{path}.labels"), &template["metadata"]["labels"], errs);
+    let field_path = format_args!("{path}.annotations");
+    for (key, _) in template["metadata"]["annotations"].members() {
+        add_invalid(field_path, key, names::validate_qualified_name(&key.to_lowercase()), errs);
+    }
+
+    validate_pod_annotations(field_path, template, &template["spec"], errs);
+    validate_template_pod_spec(format_args!("{path}.spec"), &template["spec"], errs);
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::validation::core::paths::validate_descending_path;
 use crate::validation::{FieldPath, add_invalid, validate_optional_enum};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
@@ -377,7 +378,7 @@ fn validate_profile(
     {
         errs.required(field_path, format!("must be set when {profile_label} type is Localhost"));
     } else if profile_label == "seccomp" {
-        super::volumes::validate_descending_path(field_path, localhost_profile.text(), errs);
+        validate_descending_path(field_path, localhost_profile.text(), errs);
     } else if localhost_profile.text().len() > MAX_PROFILE_NAME_BYTES {
         errs.too_long(field_path, MAX_PROFILE_NAME_BYTES);
     }

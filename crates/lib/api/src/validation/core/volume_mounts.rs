@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::volumes::{Volumes, validate_descending_path};
+use super::paths::validate_descending_path;
+use super::volumes::Volumes;
 use crate::validation::{FieldPath, field_values, validate_optional_enum};
 use apimachinery::error::FieldErrors;
 use apimachinery::value::Value;

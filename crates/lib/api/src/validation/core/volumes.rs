@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
+use super::paths::{validate_descending_path, validate_no_backsteps};
 use crate::validation::{FieldPath, add_invalid, validate_optional_enum};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
@@ -16,24 +17,6 @@ const MULTIPLE_SOURCES: &str = "may not specify more than 1 volume type";
 
 /// The valid volumes of a pod, by name.
 pub(crate) type Volumes<'v> = BTreeMap<&'v str, &'v Value>;
-
-/// Validates a relative path without `..` components.
-pub(crate) fn validate_descending_path(
-    field_path: FieldPath<'_>,
-    text: &str,
-    errs: &mut FieldErrors,
-) {
-    if text.starts_with('/') {
-        errs.invalid(field_path, text, "must be a relative path");
-    }
-    validate_no_backsteps(field_path, text, errs);
-}
-
-pub(crate) fn validate_no_backsteps(field_path: FieldPath<'_>, text: &str, errs: &mut FieldErrors) {
-    if text.split('/').any(|part| part == "..") {
-        errs.invalid(field_path, text, "must not contain '..'");
-    }
-}
 
 /// Like `validate_descending_path`, and also rejects the `..` prefix, which the node agent
 /// reserves.

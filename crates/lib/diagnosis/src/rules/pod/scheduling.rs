@@ -17,7 +17,7 @@ use crate::command;
 use crate::finding::{EvidenceSource, Finding, Fix};
 use crate::object::{Condition, GroupKind, Labels, Object, ObjectRef, has_labels};
 use crate::reader::SchedulingHint;
-use crate::rules::service::container_ports;
+use crate::rules::ports::container_ports;
 use crate::rules::{node, storage};
 use crate::text;
 

@@ -326,7 +326,7 @@ fn full_name(cluster: &Cluster, name: &str, namespace: &str) -> Option<String> {
 
 /// Checks that the target of an ExternalName Service is a name that resolves without search
 /// domains.
-pub(in crate::rules) fn check_external_name(
+pub(super) fn check_external_name(
     cluster: &Cluster,
     service: &Object,
     target: &str,

@@ -8,9 +8,9 @@ use config_file::{ConfigFile, ConfigFileError};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::plugins::event_rate_limit::{self, Limit};
-use super::plugins::pod_node_selector::PodNodeSelector;
-use super::plugins::pod_security::{Defaults, Exemptions, PodSecurity};
+use super::event_rate_limit::{self, Limit};
+use super::pod_node_selector::PodNodeSelector;
+use super::pod_security::{Defaults, Exemptions, PodSecurity};
 use crate::config_validation::{InvalidField, check_type, check_unique};
 
 /// The setting that names the file.
