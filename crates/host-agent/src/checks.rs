@@ -48,7 +48,7 @@ impl CheckResults {
 /// Runs until it is dropped. `images` is `None` on a worker.
 pub(crate) async fn run(
     mut checker: impl Checker,
-    images: Option<volume_controller::Cluster>,
+    images: Option<volumes::Cluster>,
     output: watch::Sender<CheckResults>,
 ) {
     let lost_image = watch::Sender::new(None);
@@ -56,8 +56,7 @@ pub(crate) async fn run(
         let Some(cluster) = images else { return };
         loop {
             tokio::time::sleep(jitter(IMAGES_INTERVAL)).await;
-            let result =
-                tokio::time::timeout(IMAGES_INTERVAL, image_controller::lost_blob(&cluster)).await;
+            let result = tokio::time::timeout(IMAGES_INTERVAL, images::lost_blob(&cluster)).await;
             lost_image.send_replace(result.ok().and_then(Result::ok));
         }
     };

@@ -143,24 +143,23 @@ impl ControlPlaneAgent {
         }
 
         // The data of volumes has a connection of its own, so that it cannot delay the Lease.
-        let volumes =
-            volume_controller::Cluster::new(admin_channel(), connections.own_api_server.clone());
-        let volume_config = volume_controller::Config {
+        let volumes = volumes::Cluster::new(admin_channel(), connections.own_api_server.clone());
+        let volume_config = volumes::Config {
             data_dir: data_dir.clone(),
             node_name: host.node_name.clone(),
             has_node: host.has_node,
             has_network_policies: cluster.is_enabled(Component::NetworkPolicy),
             backup: config.backup.clone(),
-            images: std::sync::Arc::new(image_controller::ImageController(data_dir.clone())),
+            images: std::sync::Arc::new(images::ImageController(data_dir.clone())),
         };
-        let controller = volume_controller::run(volumes, volume_config, ctx.clone());
+        let controller = volumes::run(volumes, volume_config, ctx.clone());
         ctx.tasks.spawn_critical("volume controller", async {
             controller.await;
             Ok(())
         });
 
         if cluster.store_endpoints.is_empty() {
-            backup::schedule::start(&data_dir, &config.backup, ctx);
+            store_backup::schedule::start(&data_dir, &config.backup, ctx);
         }
 
         let node_name = host.has_node.then(|| host.node_name.clone());

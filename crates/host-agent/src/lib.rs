@@ -110,7 +110,7 @@ impl HostAgent {
         let participant = Participant {
             address: host.spec.member_address.map(|address| address.to_string()),
             data_dir: data_dir.clone(),
-            is_restarting: upgrade::is_installing,
+            is_restarting: upgrades::is_installing,
         };
 
         let agent = Self {
@@ -123,8 +123,8 @@ impl HostAgent {
         };
 
         let sources =
-            upgrade::agent::Sources { servers: config.server.clone(), tls: config.tls.clone() };
-        let environment = upgrade::agent::Environment {
+            upgrades::agent::Sources { servers: config.server.clone(), tls: config.tls.clone() };
+        let environment = upgrades::agent::Environment {
             host,
             data_dir,
             client: agent.client.clone(),
@@ -134,16 +134,15 @@ impl HostAgent {
             turns: agent.turns.clone(),
             store_dir: config.store_dir.clone(),
         };
-        upgrade::agent::start(environment, ctx);
+        upgrades::agent::start(environment, ctx);
         agent
     }
 
     /// Starts to probe the daemons, and to report in the host's `Host`. Call this once.
     pub fn start_reporting(&self, prober: impl Prober, checker: impl Checker, ctx: &Context) {
         let (check_results, checks) = watch::channel(CheckResults::default());
-        let images = self
-            .own_api_server()
-            .map(|channel| volume_controller::Cluster::new(channel.clone(), channel));
+        let images =
+            self.own_api_server().map(|channel| volumes::Cluster::new(channel.clone(), channel));
         ctx.tasks.spawn_loop("host checks", checks::run(checker, images, check_results));
 
         // Shutdown waits for a critical task.
@@ -157,11 +156,11 @@ impl HostAgent {
         if let RoleAgent::ControlPlane(agent) = &self.role {
             let probes = self.probe_results.subscribe();
             let checks = checks.clone();
-            let environment = monitor::Environment {
+            let environment = problems::Environment {
                 host_name: self.config.host.node_name.clone(),
                 api_server: agent.api_server(),
                 hosts: self.hosts.clone(),
-                observe: Box::new(move || monitor::LocalState {
+                observe: Box::new(move || problems::LocalState {
                     daemons: probes.borrow().daemons.clone(),
                     disk_shortage: checks
                         .borrow()
@@ -172,7 +171,7 @@ impl HostAgent {
                 }),
                 check_time,
             };
-            ctx.tasks.spawn_loop("problem monitor", monitor::run(environment, ctx.clone()));
+            ctx.tasks.spawn_loop("problem monitor", problems::run(environment, ctx.clone()));
         }
 
         let registration = match &self.role {

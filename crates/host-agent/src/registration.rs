@@ -91,7 +91,7 @@ impl Registration {
             match client.get::<Node>("", name).await {
                 Ok(_removal_is_under_way) => {}
                 Err(error) if error.is_not_found() => {
-                    upgrade::legacy::forget_removal(client, name).await?;
+                    upgrades::legacy::forget_removal(client, name).await?;
                     spec.removed = false;
                 }
                 Err(error) => return Err(error),

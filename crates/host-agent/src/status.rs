@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use backup::history::{self, History, Observation};
 use client::{Cache, Client, Patch};
 use daemon::{Clock, jitter};
 use host::component_status::{ComponentStatus, State};
@@ -17,6 +16,7 @@ use kinds::host::{
 use kinds::route_traffic::RouteTraffic;
 use kinds::{ConditionStatus, Time};
 use serde_json::json;
+use store_backup::history::{self, History, Observation};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -92,7 +92,7 @@ impl Reporter {
         // A slow backup target must not delay the heartbeat.
         let observe_backups = async {
             loop {
-                sender.send_replace(Some(backup::publish::observe(&config, &data_dir).await));
+                sender.send_replace(Some(store_backup::publish::observe(&config, &data_dir).await));
                 tokio::time::sleep(BACKUP_PROBE_INTERVAL).await;
             }
         };

@@ -316,10 +316,10 @@ impl Follower {
 
         // A restored host takes the settings of its backup, whatever they lack. Its backups then fail.
         if is_new_target && record.accepted.is_some() {
-            backup::recovery_key::check_settings(&settings)?;
+            store_backup::recovery_key::check_settings(&settings)?;
         }
         if is_new_target && !settings.backup.s3.url.is_empty() {
-            backup::s3::check(&settings.backup.s3).await?;
+            store_backup::s3::check(&settings.backup.s3).await?;
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ use crate::{process, systemd};
 /// If a daemon cannot be signalled, or does not exit in time.
 pub fn stop(data_dir: &DataDir) -> anyhow::Result<()> {
     data_dir.check_visible()?;
-    upgrade::installer::ensure_idle(data_dir)?;
+    upgrades::installer::ensure_idle(data_dir)?;
     let _lock = process::lock(data_dir);
     let services = layout::active_services(data_dir);
 
@@ -44,7 +44,7 @@ fn stop_process(data_dir: &DataDir) -> anyhow::Result<()> {
 pub fn stop_and_purge(data_dir: &DataDir, options: PurgeOptions) -> anyhow::Result<()> {
     let dir = data_dir.dir().display();
     data_dir.check_visible()?;
-    upgrade::installer::ensure_idle(data_dir)?;
+    upgrades::installer::ensure_idle(data_dir)?;
 
     let Some(marker) = Marker::read(data_dir.dir())? else {
         let is_empty = match data_dir.dir().read_dir() {

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use host::data_dir::DataDir;
-use upgrade::installer::WAIT_ARGUMENT;
+use upgrades::installer::WAIT_ARGUMENT;
 
 use crate::readiness;
 
@@ -24,7 +24,7 @@ fn run() -> anyhow::Result<()> {
     let data_dir = DataDir::new(Some(Path::new(&dir)));
 
     if arguments.next().is_none_or(|argument| argument != WAIT_ARGUMENT) {
-        return upgrade::installer::run(&data_dir);
+        return upgrades::installer::run(&data_dir);
     }
     let ready = readiness::wait_until_ready(&data_dir, readiness::DETACH_TIMEOUT);
     daemon::block_on(readiness::unless_crash_loop(&data_dir, ready))

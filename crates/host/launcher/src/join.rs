@@ -1,13 +1,13 @@
 //! `ironclad join`: adds this host to an existing cluster as a worker or control-plane node.
 
 use anyhow::{Context as _, bail};
-use backup::recovery;
 use host::data_dir::DataDir;
 use host::data_dir::join_config::NOT_JOINED_MESSAGE;
 use host::layout::Layout;
 use host::settings::{Overrides, Settings};
 use pki::credentials::NodeCredentials;
 use pki::enrollment::{self, Invitation};
+use store_backup::recovery;
 
 use crate::preflight::{self, Intent};
 use crate::process::children::RestartGuard;

@@ -70,7 +70,7 @@ pub(crate) fn launch(config: &HostConfig, options: RunOptions) -> anyhow::Result
     let settings = &config.settings;
     let data_dir = &settings.data_dir;
     data_dir.prepare()?;
-    backup::upgrade::back_up_if_upgrading(settings)?;
+    store_backup::upgrade::back_up_if_upgrading(settings)?;
 
     let previous_flags = std::fs::read_to_string(data_dir.flags_file());
     let has_new_flags = settings.save_flags()? && data_dir.has_cluster();

@@ -170,7 +170,7 @@ pub(crate) fn report_missing_setup(data_dir: &DataDir) {
         let client = Client::new(host::connection::local_admin_channel(data_dir)?, "ironclad");
         let mut missing = Vec::new();
 
-        if !backup::target::Target::open(&host::settings::Settings::load(data_dir)?.backup)?
+        if !store_backup::target::Target::open(&host::settings::Settings::load(data_dir)?.backup)?
             .is_off_host()
         {
             missing

@@ -41,7 +41,7 @@ pub fn run(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<()> {
     let config = HostConfig::load(data_dir, flags)?;
     config.report_notices();
     startup::check_settings(&config)?;
-    backup::recovery_key::check_settings(&config.settings)?;
+    store_backup::recovery_key::check_settings(&config.settings)?;
     preflight::check_moved_listeners(&config)?;
     if let Some(pid) = data_dir.watchdog_pid() {
         check_no_variable_is_lost(pid, &config.settings)?;

@@ -12,7 +12,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use backup::history::{self, History};
 use client::Client;
 use client::client::Scope;
 use daemon::Channel;
@@ -32,6 +31,7 @@ use kinds::{ClusterUpgrade, cluster_upgrade};
 use membership::members;
 use operations::summary::{NodeSummary, missing_tunnels};
 use pki::credentials::{NODE_CERT, NodeCredentials, PROXY};
+use store_backup::history::{self, History};
 use well_known::labels::FLEET;
 use wire::apiserver::StatsRequest;
 use wire::apiserver::node_client::NodeClient;
@@ -93,7 +93,7 @@ impl HostStatus {
         {
             let now = daemon::Clock::system().now();
             let host_age = history::host_age(data_dir, now);
-            let observed = backup::publish::observe(&settings.backup, data_dir).await;
+            let observed = store_backup::publish::observe(&settings.backup, data_dir).await;
             status.components.push(History::read(data_dir).status(
                 &observed,
                 &settings.backup,
@@ -293,7 +293,7 @@ impl HostStatus {
 
     /// Reports a cluster upgrade that is running or has failed.
     async fn check_upgrade(&mut self, data_dir: &DataDir) {
-        if let Some(step) = upgrade::installer_progress(data_dir) {
+        if let Some(step) = upgrades::installer_progress(data_dir) {
             return self.set("upgrade", State::Warning, format!("this host: {step}"));
         }
 

@@ -1,11 +1,11 @@
 //! `ironclad up`: starts a cluster with all daemons in one process.
 
 use anyhow::bail;
-use backup::recovery;
 use daemon::PermanentError;
 use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
 use host::settings::Overrides;
+use store_backup::recovery;
 
 use crate::preflight::{self, Intent};
 use crate::process::{self, RunOptions, supervisor};

@@ -10,7 +10,6 @@ mod change;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use backup::recovery;
 use daemon::config::value::IpAddresses;
 use host::data_dir::write_if_changed;
 use host::facts::HostFacts;
@@ -18,6 +17,7 @@ use host::layout::Layout;
 use host::settings::Overrides;
 use pki::credentials::NodeCredentials;
 use pki::enrollment::Invitation;
+use store_backup::recovery;
 
 use super::binaries;
 use super::target::{CONFIG_DIR, Target};
@@ -110,8 +110,8 @@ fn apply(options: &InstallOptions, restart: Restart) -> anyhow::Result<()> {
 
     // A first installation has nothing to back up, but records its release.
     if target.is_live() {
-        backup::recovery_key::check_settings(&config.settings)?;
-        backup::upgrade::back_up_if_upgrading(&config.settings)?;
+        store_backup::recovery_key::check_settings(&config.settings)?;
+        store_backup::upgrade::back_up_if_upgrading(&config.settings)?;
     }
 
     let outcome = prepare(options, &config, layout).and_then(|plan| {
@@ -127,7 +127,7 @@ fn apply(options: &InstallOptions, restart: Restart) -> anyhow::Result<()> {
     if !target.is_live() {
         return Ok(());
     }
-    upgrade::installation::record_prefix(&data_dir)?;
+    upgrades::installation::record_prefix(&data_dir)?;
     daemon::block_on(async {
         readiness::wait_until_ready(&data_dir, readiness::INSTALL_TIMEOUT).await?;
 

@@ -61,7 +61,7 @@ fn load(data_dir: &DataDir) -> anyhow::Result<HostConfig> {
     );
 
     host::compatibility::check_release(data_dir)?;
-    backup::recovery::finish_interrupted(data_dir)?;
+    store_backup::recovery::finish_interrupted(data_dir)?;
     settings_snapshot::load_unattended(data_dir)
 }
 

@@ -7,7 +7,7 @@ use daemon::config::DAEMON_SECTIONS;
 use host::data_dir::DataDir;
 use host::data_dir::ownership::Marker;
 use host::layout::{self, CONTAINERD_SERVICE, Layout, UNIT_DIR};
-use upgrade::installation::PACKAGE_FILE_LIST;
+use upgrades::installation::PACKAGE_FILE_LIST;
 
 use super::binaries::PREVIOUS_BINARY;
 use super::target::{CONFIG_DIR, LOG_DIR, Target};
@@ -25,7 +25,7 @@ use crate::purge::{self, PurgeOptions};
 pub fn uninstall(target: &Target, purge: Option<PurgeOptions>) -> anyhow::Result<()> {
     let data_dir = target.data_dir();
     host::compatibility::check_release(&data_dir)?;
-    upgrade::installer::ensure_idle(&data_dir)?;
+    upgrades::installer::ensure_idle(&data_dir)?;
     let _lock = target.lock()?;
 
     // Leave while the store is still running: the removal may need its vote.

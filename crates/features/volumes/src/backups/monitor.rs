@@ -1,0 +1,479 @@
+//! Lists the target, publishes what it holds, and requests the recovery points that are due.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use client::{Cache, Subresource};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kinds::backup_report::{
+    self, BackupReport, BackupReportStatus, Check, CheckState, VOLUMES_CHECK,
+};
+use kinds::condition::printable;
+use kinds::recovery_point::{BackupState, PointPhase, RecoveryPoint, Trigger};
+use operations::volumes::BoundVolume;
+use operations::volumes::copies::{self, NodeCopies};
+use serde_json::json;
+use store_backup::writer::{self, Permission};
+use wire::apiserver::volume_copy::State;
+
+use super::health::{self, WantedVolume};
+use super::views::{Views, Write};
+use super::{BackupTimes, Backups, maintenance};
+use crate::catalog::Catalog;
+use crate::cluster::{Cluster, cached_volumes};
+use crate::hold;
+use crate::passwords::{self, Password};
+use crate::restores::request::Restore;
+use crate::restores::{cleanup, rehearsal};
+
+/// How often the target is listed without a change. A bucket charges for each request.
+const INTERVAL: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = Duration::from_secs(15);
+/// The pause after a pass, because tenants can cause one.
+const MIN_PAUSE: Duration = Duration::from_millis(500);
+const PASS_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Runs until it is dropped. `core` has the local volumes.
+pub(super) async fn run(backups: &Backups, core: &Cache, times: &BackupTimes) {
+    core.wait_for_sync().await;
+    backups.requests.wait_for_sync().await;
+    let mut core_changes = core.changes();
+    let mut request_changes = backups.requests.changes();
+
+    loop {
+        let seen = inputs(core, &backups.requests);
+        let result = tokio::time::timeout(PASS_TIMEOUT, pass(backups, times)).await;
+        let delay = result.map_err(anyhow::Error::from).flatten().unwrap_or_else(|error| {
+            tracing::info!(error = format!("{error:#}"), "failed to check the backups, will retry");
+            RETRY_DELAY
+        });
+
+        let inputs_changed = async {
+            while inputs(core, &backups.requests) == seen {
+                let _never_closed = tokio::select! {
+                    changed = core_changes.changed() => changed,
+                    changed = request_changes.changed() => changed,
+                };
+                tokio::time::sleep(MIN_PAUSE / 5).await;
+            }
+        };
+
+        tokio::time::sleep(MIN_PAUSE).await;
+        tokio::select! {
+            () = inputs_changed => {}
+            () = backups.target_changed.notified() => {}
+            () = tokio::time::sleep(delay) => {}
+        }
+    }
+}
+
+/// Describes what calls for a pass when it changes.
+fn inputs(core: &Cache, requests: &Cache) -> BTreeSet<String> {
+    let volumes = cached_volumes(core).into_iter().filter(|volume| volume.has_data());
+    let mut inputs =
+        BTreeSet::from_iter(volumes.map(|volume| format!("{} on {}", volume.name(), volume.node)));
+
+    // If one of these is deleted, its claims seem to be backed up until a pass has recreated it.
+    let points = requests.list::<RecoveryPoint>();
+    let partial = points.iter().filter(|point| point.status.phase == PointPhase::Partial);
+    inputs.extend(partial.map(|point| point.id().to_owned()));
+
+    let running = Restore::cached(requests).into_iter().filter(Restore::is_running);
+    inputs.extend(running.map(|restore| restore.uid().to_owned()));
+    inputs.extend(
+        requests.list::<BackupReport>().iter().map(|report| report.spec.check_request.clone()),
+    );
+    inputs
+}
+
+/// Returns the time until the next pass.
+async fn pass(backups: &Backups, times: &BackupTimes) -> anyhow::Result<Duration> {
+    let cluster = &backups.cluster;
+    let report = cluster.find::<BackupReport>("", backup_report::NAME).await?;
+    let mut pass = Pass::observe(backups).await?;
+
+    times.clear();
+    for namespace in cluster.list::<Namespace>("").await? {
+        if health::is_backed_up(&namespace.metadata) {
+            pass.visit(&namespace.metadata, times).await;
+        }
+    }
+    pass.request_maintenance().await?;
+
+    let restores = Restore::list(cluster).await?;
+    let status = BackupReportStatus {
+        observed_generation: report.as_ref().and_then(|report| report.metadata.generation),
+        check_time: Some(pass.now.into()),
+        location: pass.catalogs.first().map(|catalog| catalog.location.clone()).unwrap_or_default(),
+        is_target_failing: pass.access.is_err(),
+        checks: pass.checks(&restores),
+    };
+    publish(cluster, report, status).await?;
+
+    if let Some(due) =
+        rehearsal::next_due(&restores, &pass.verified_namespaces, &backups.config.backup, pass.now)
+    {
+        cluster.client.create(&due).await?;
+    }
+    cleanup::run(cluster, &restores, &pass.copies, pass.now).await?;
+
+    Ok(Duration::try_from(pass.next_pass.duration_since(backups.clock.now())).unwrap_or_default())
+}
+
+/// A cluster that has never had a volume gets no report.
+async fn publish(
+    cluster: &Cluster,
+    report: Option<BackupReport>,
+    status: BackupReportStatus,
+) -> anyhow::Result<()> {
+    let report = match report {
+        Some(report) => report,
+        None if status.checks.is_empty() => return Ok(()),
+        None => {
+            let mut report = BackupReport::default();
+            report.metadata.name = Some(backup_report::NAME.to_owned());
+            cluster.client.create(&report).await?
+        }
+    };
+    cluster.patch_status::<BackupReport>(&report.metadata, json!(status)).await
+}
+
+/// One look at the cluster and its targets.
+struct Pass<'a> {
+    backups: &'a Backups,
+    now: Timestamp,
+    volumes: Vec<BoundVolume>,
+    /// Oldest first.
+    points: Vec<RecoveryPoint>,
+    copies: NodeCopies,
+    /// Those that could be read. If `access` is `Ok`, the first is the configured target.
+    catalogs: Vec<Catalog>,
+    /// The cluster's password, or why the cluster cannot back up.
+    access: Result<Password, String>,
+    is_off_host: bool,
+    /// What was found about the volumes. The worst, and then the oldest, is reported.
+    findings: Vec<Finding>,
+    verified_namespaces: BTreeSet<String>,
+    next_pass: Timestamp,
+}
+
+struct Finding {
+    state: CheckState,
+    verified_at: Option<Timestamp>,
+    message: String,
+}
+
+impl Finding {
+    fn degraded(message: String) -> Self {
+        Self { state: CheckState::Degraded, verified_at: None, message }
+    }
+}
+
+impl<'a> Pass<'a> {
+    async fn observe(backups: &'a Backups) -> anyhow::Result<Self> {
+        let Backups { cluster, config, targets, .. } = backups;
+        let now = backups.clock.now();
+
+        // This generates the password early, so that the cluster's first backup has it.
+        let password = passwords::own(cluster, &config.backup).await;
+        let mut points = cluster.list::<RecoveryPoint>("").await?;
+        points.sort_by_key(|point| point.status.time);
+        let volumes = operations::volumes::list_bound(&cluster.client).await?;
+        let copies = if volumes.is_empty() && points.is_empty() {
+            NodeCopies::default()
+        } else {
+            copies::ask_nodes(&cluster.client, &cluster.data, None).await?
+        };
+
+        let readable = targets.readable(None)?;
+        let mut catalogs = Vec::new();
+        let access = async {
+            catalogs.push(targets.read(&readable[0], "").await?);
+            let permission = writer::permission(&readable[0], &config.data_dir).await?;
+            anyhow::ensure!(
+                permission != Permission::Read,
+                writer::read_only_message(&readable[0])
+            );
+            password
+        };
+        let access = access.await.map_err(|error| format!("{error:#}"));
+        for former in &readable[1..] {
+            catalogs.extend(targets.read(former, "").await);
+        }
+
+        Ok(Self {
+            backups,
+            now,
+            volumes,
+            points,
+            copies,
+            catalogs,
+            next_pass: now + if access.is_ok() { INTERVAL } else { INTERVAL / 5 },
+            is_off_host: access.is_ok() && readable[0].is_off_host(),
+            access,
+            findings: Vec::new(),
+            verified_namespaces: BTreeSet::new(),
+        })
+    }
+
+    /// Updates the points of one namespace, judges its volumes, and requests a point if one is due.
+    async fn visit(&mut self, namespace: &ObjectMeta, times: &BackupTimes) {
+        let cluster = &self.backups.cluster;
+        let config = &self.backups.config.backup;
+        let name = namespace.name.as_deref().unwrap_or_default();
+        let volumes = Vec::from_iter(
+            self.volumes.iter().filter(|bound| bound.volume.claim.namespace == name),
+        );
+        let points = Vec::from_iter(
+            self.points.iter().filter(|point| point.metadata.namespace == namespace.name),
+        );
+
+        let names = volumes.iter().map(|bound| bound.volume.name()).collect();
+        let views = Views {
+            namespace,
+            volumes: names,
+            objects: &points,
+            catalogs: &self.catalogs,
+            config,
+            now: self.now,
+        };
+        let mut recreated = Vec::new();
+        for write in views.writes() {
+            if let Write::Create(point) = &write {
+                recreated.push(point.clone());
+            }
+            if let Err(error) = perform(cluster, write).await {
+                tracing::info!(%error, namespace = name, "failed to update a recovery point");
+            }
+        }
+
+        // Deleting the object of a failed backup does not repair that.
+        let mut points = Vec::from_iter(points.into_iter().chain(&recreated));
+        points.sort_by_key(|point| point.status.time);
+
+        let mut due_times = Vec::new();
+        for bound in volumes {
+            let claim = &bound.volume.claim;
+            if hold::is_held(&bound.volume) {
+                self.findings.push(match bound.volume.error() {
+                    Some(error) => Finding::degraded(format!("{claim} is not restored: {error}")),
+                    None => Finding {
+                        state: CheckState::Warning,
+                        ..Finding::degraded(format!("{claim} is being restored"))
+                    },
+                });
+            }
+            if !bound.is_backed_up || !bound.volume.has_data() {
+                continue;
+            }
+
+            let finding = match &self.access {
+                Err(error) => Finding::degraded(error.clone()),
+                Ok(password) => {
+                    let wanted = wanted_volume(bound, &self.copies);
+                    let assessment = health::assess(
+                        &wanted,
+                        &self.catalogs[0],
+                        &password.id(),
+                        config,
+                        self.now,
+                    );
+                    let had_backup =
+                        bound.last_backup != kinds::recovery_point::LastBackup::default();
+
+                    // A volume whose backups are in another target, or are lost, is not new.
+                    let is_missing =
+                        !self.catalogs[0].backups().any(|(_, backup)| backup.volume == wanted.name);
+                    due_times.push(if had_backup && is_missing {
+                        self.now
+                    } else {
+                        assessment.due_at
+                    });
+                    self.findings.extend(
+                        last_failure(&points, &wanted, &self.catalogs[0]).map(Finding::degraded),
+                    );
+                    Finding {
+                        state: assessment.state,
+                        verified_at: assessment.verified_at,
+                        message: assessment.message,
+                    }
+                }
+            };
+
+            let labels =
+                [("namespace", name.to_owned()), ("persistentvolumeclaim", claim.name.clone())];
+            times.get_or_create(&labels).set(finding.verified_at.map_or(0, Timestamp::as_second));
+            self.verified_namespaces.extend(finding.verified_at.map(|_| name.to_owned()));
+            self.findings.push(finding);
+        }
+
+        let Some(mut due_at) = due_times.into_iter().min() else { return };
+        if points.last().is_some_and(|last| is_lost(last, &self.catalogs[0])) {
+            due_at = self.now;
+        }
+        match health::next_request(due_at, &points, config, self.now) {
+            Some(time) if time > self.now => self.next_pass = self.next_pass.min(time),
+            Some(_) => {
+                if let Err(error) = request_point(cluster, name, self.now).await {
+                    self.findings.push(Finding::degraded(format!(
+                        "cannot request a backup of {name}: {error}"
+                    )));
+                }
+            }
+            None => {}
+        }
+    }
+
+    async fn request_maintenance(&self) -> anyhow::Result<()> {
+        let mut needing = BTreeSet::new();
+
+        if let Ok(password) = &self.access {
+            let catalog = &self.catalogs[0];
+            let volumes = self.backups.cluster.volumes().await?;
+            let mut namespaces =
+                BTreeSet::from_iter(catalog.points.iter().map(|point| point.namespace_name()));
+            namespaces
+                .extend(catalog.repositories.keys().filter_map(|name| name.split('/').next()));
+
+            for namespace in namespaces {
+                if maintenance::find_step(self.backups, namespace, catalog, &volumes, password)?
+                    .is_some()
+                {
+                    needing.insert(namespace.to_owned());
+                }
+            }
+        }
+
+        *self.backups.needing_maintenance.lock() = needing;
+        Ok(())
+    }
+
+    fn checks(&self, restores: &[Restore]) -> Vec<Check> {
+        let check = |name: &str, state, message: &str| Check {
+            name: name.to_owned(),
+            state,
+            message: printable(message),
+        };
+        let worst = self
+            .findings
+            .iter()
+            .min_by_key(|finding| (std::cmp::Reverse(finding.state), finding.verified_at));
+        let Some(Finding { state, message, .. }) = worst else { return Vec::new() };
+
+        let mut checks = vec![match state {
+            CheckState::Degraded
+                if self.backups.config.backup.interval_s > 0 || !self.points.is_empty() =>
+            {
+                check(VOLUMES_CHECK, *state, message)
+            }
+            _ if self.backups.config.backup.interval_s == 0 => {
+                check(VOLUMES_CHECK, CheckState::Disabled, message)
+            }
+            _ if self.is_off_host => check(VOLUMES_CHECK, *state, message),
+            _ => {
+                let mut locations = BTreeSet::from_iter(
+                    self.points.iter().map(|point| point.status.location.as_str()),
+                );
+                locations.extend(self.catalogs.first().map(|catalog| catalog.location.as_str()));
+                locations.remove("");
+                let locations = Vec::from_iter(locations).join(" and ");
+                check(
+                    VOLUMES_CHECK,
+                    CheckState::Warning,
+                    &format!("{message}. Backups are in {locations}. {}", health::NOT_PROTECTED),
+                )
+            }
+        }];
+
+        if let Some(catalog) = self.catalogs.first()
+            && let Some(file) = catalog.stray_files.first()
+        {
+            let message = format!(
+                "{} has {} unknown or unreadable files, such as {file}",
+                catalog.location,
+                catalog.stray_files.len()
+            );
+            checks.push(check("backup target", CheckState::Warning, &message));
+        }
+
+        let namespaces =
+            self.volumes.iter().map(|bound| bound.volume.claim.namespace.as_str()).collect();
+        checks.extend(rehearsal::last_result(restores, &namespaces, self.now));
+        checks
+    }
+}
+
+fn wanted_volume(bound: &BoundVolume, copies: &NodeCopies) -> WantedVolume {
+    let volume = &bound.volume;
+    let mut on_node = copies.by_node.get(&volume.node).into_iter().flatten();
+    let copy = on_node.find(|copy| {
+        copy.volume_id == volume.name() && matches!(copy.state(), State::Idle | State::InUse)
+    });
+
+    WantedVolume {
+        claim: volume.claim.clone(),
+        name: volume.name().to_owned(),
+        created_at: volume
+            .object
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map(|time| time.0)
+            .unwrap_or_default(),
+        identity: copy.map(|copy| copy.identity.clone()),
+    }
+}
+
+/// Returns whether a point was written to this target, which no longer has it.
+fn is_lost(point: &RecoveryPoint, catalog: &Catalog) -> bool {
+    point.status.location == catalog.location
+        && catalog.points.iter().all(|found| found.id != point.id())
+}
+
+/// Says why the last of the namespace's `points` does not protect a volume.
+fn last_failure(
+    points: &[&RecoveryPoint],
+    volume: &WantedVolume,
+    catalog: &Catalog,
+) -> Option<String> {
+    let last = points.last()?;
+    let claim = &volume.claim;
+    let own = last.status.volumes.iter().find(|listed| listed.volume_name == volume.name)?;
+    let has_failed_volume =
+        last.status.volumes.iter().any(|listed| listed.state == BackupState::Failed);
+
+    if own.state == BackupState::Failed {
+        Some(format!("the backup of {claim} failed: {}", own.message))
+    } else if is_lost(last, catalog) {
+        Some(format!("{} has lost the last backup of {claim}", catalog.location))
+    } else if last.status.phase == PointPhase::Partial && !has_failed_volume {
+        Some(format!("the backup of {} is partial: {}", claim.namespace, last.status.message))
+    } else {
+        None
+    }
+}
+
+async fn request_point(
+    cluster: &Cluster,
+    namespace: &str,
+    now: Timestamp,
+) -> Result<(), client::Error> {
+    let mut point = RecoveryPoint::default();
+    point.metadata.namespace = Some(namespace.to_owned());
+    point.metadata.generate_name = Some(format!("scheduled-{}-", now.strftime("%Y%m%d-%H%M")));
+    point.spec.trigger = Trigger::Scheduled;
+    cluster.client.create(&point).await.map(drop)
+}
+
+async fn perform(cluster: &Cluster, write: Write) -> anyhow::Result<()> {
+    let object = match write {
+        Write::Delete(object) => return cluster.delete::<RecoveryPoint>(&object.metadata).await,
+        Write::Create(object) => {
+            RecoveryPoint { metadata: cluster.client.create(&object).await?.metadata, ..object }
+        }
+        Write::UpdateStatus(object) => object,
+    };
+    Ok(cluster.client.update_subresource(&object, Subresource::Status).await.map(drop)?)
+}

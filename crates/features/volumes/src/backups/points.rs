@@ -1,0 +1,457 @@
+//! Takes the backup that a `RecoveryPoint` asks for.
+//!
+//! The node captures all volumes of a pod in one pause, and runs restic on each snapshot. Only the
+//! chunks that the repository lacks travel, already encrypted. After a crash the point starts over,
+//! unless its manifest exists.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail, ensure};
+use client::local_volumes::is_backed_up;
+use client::operation::{Next, OnChange, Operation};
+use client::{Key, Recorder};
+use daemon::KeyedLimiter;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim};
+use kinds::condition::printable;
+use kinds::recovery_point::{PointPhase, RecoveryPoint, RecoveryPointStatus};
+use operations::volumes::Volume;
+use serde_json::json;
+use store_backup::target::Target;
+use well_known::annotations::BACKUP_LIVE;
+use wire::apiserver::transfer_start::Kind;
+use wire::apiserver::volume_source::Source;
+use wire::apiserver::{
+    CaptureRequest, CapturedVolume, TransferStart, VolumeSnapshotRequest, VolumeSource,
+};
+
+use super::{Backups, views};
+use crate::catalog::{Catalog, FailedVolume, Integrity, Point, VolumeBackup};
+use crate::claims::connected_claims;
+use crate::cluster::{CHUNK_BYTES, Cluster, node_error, report_progress, transfer_start};
+use crate::objects;
+use crate::passwords::{self, Password};
+use crate::reconnects::{Reconnects, is_disconnection};
+use crate::repository::rest_server::{self, Access};
+use crate::repository::{Repository, check_free_space};
+
+/// The operation that takes recovery points.
+pub(super) struct Points {
+    pub(super) backups: Arc<Backups>,
+    pub(super) events: Recorder,
+}
+
+/// A volume to back up.
+struct Subject {
+    volume: Volume,
+    claim: PersistentVolumeClaim,
+}
+
+impl Subject {
+    fn is_live(&self) -> bool {
+        BACKUP_LIVE.is_enabled(&self.claim.metadata)
+    }
+
+    fn failure(&self, error: &anyhow::Error) -> FailedVolume {
+        FailedVolume {
+            claim: self.volume.claim.name.clone(),
+            volume: self.volume.name().to_owned(),
+            message: printable(&format!("{error:#}")),
+        }
+    }
+}
+
+/// One attempt at the volumes that are captured together.
+#[derive(Default)]
+struct GroupResult {
+    saved: Vec<VolumeBackup>,
+    failed: Vec<FailedVolume>,
+    was_disconnected: bool,
+}
+
+impl GroupResult {
+    fn add_failure(&mut self, subject: &Subject, error: &anyhow::Error) {
+        self.failed.push(subject.failure(error));
+        self.was_disconnected |= is_disconnection(error);
+    }
+}
+
+impl Operation for Points {
+    const NAME: &'static str = "recovery point";
+    /// A cancelled step would leave its snapshots on the node.
+    const ON_CHANGE: OnChange = OnChange::Finish;
+    type Id = Key;
+    type Revision = String;
+    type Observed = Option<RecoveryPoint>;
+    type Step = ();
+    type Error = anyhow::Error;
+
+    fn outstanding(&self) -> BTreeMap<Key, String> {
+        let mut points = self.backups.requests.list::<RecoveryPoint>();
+        points.retain(|point| point.is_outstanding());
+        points
+            .iter()
+            .map(|point| (Key::from_meta(&point.metadata), point.id().to_owned()))
+            .collect()
+    }
+
+    async fn observe(&self, key: &Key) -> anyhow::Result<Option<RecoveryPoint>> {
+        self.backups.cluster.find(&key.namespace, &key.name).await
+    }
+
+    fn next_step(request: &Option<RecoveryPoint>) -> Next<()> {
+        if request.as_ref().is_some_and(RecoveryPoint::is_outstanding) {
+            Next::Step(())
+        } else {
+            Next::Done
+        }
+    }
+
+    fn limiter(&self, request: &Option<RecoveryPoint>, (): &()) -> Option<(&KeyedLimiter, String)> {
+        Some((&self.backups.limiter, request.as_ref()?.metadata.namespace.clone()?))
+    }
+
+    async fn perform(&self, request: &Option<RecoveryPoint>, (): ()) -> anyhow::Result<()> {
+        let Some(request) = request else { return Ok(()) };
+        let cluster = &self.backups.cluster;
+        let namespace = request.metadata.namespace.as_deref().unwrap_or_default();
+
+        let subjects = find_subjects(cluster, namespace).await?;
+        cluster
+            .patch_status::<RecoveryPoint>(&request.metadata, json!({"phase": PointPhase::Running}))
+            .await?;
+
+        let take = || Box::pin(self.take(request, &subjects));
+        let status = match Reconnects::default().repeat(take).await {
+            Ok(status) => status,
+            Err(error) => RecoveryPointStatus {
+                phase: PointPhase::Failed,
+                message: printable(&format!("{error:#}")),
+                time: Some(self.backups.clock.now().into()),
+                volumes: subjects
+                    .iter()
+                    .map(|subject| views::failed(&subject.failure(&error)))
+                    .collect(),
+                ..RecoveryPointStatus::default()
+            },
+        };
+
+        for volume in status.volumes.iter().filter(|volume| !volume.message.is_empty()) {
+            cluster
+                .warn_claim(
+                    &self.events,
+                    &Key::new(namespace, &volume.claim_name),
+                    "BackupFailed",
+                    &volume.message,
+                )
+                .await;
+        }
+        cluster.patch_status::<RecoveryPoint>(&request.metadata, json!(status)).await?;
+        self.backups.target_changed.notify_one();
+        Ok(())
+    }
+}
+
+/// Returns the volumes of a namespace that have or await data, and have not opted out.
+async fn find_subjects(cluster: &Cluster, namespace: &str) -> anyhow::Result<Vec<Subject>> {
+    let claims = cluster.list::<PersistentVolumeClaim>(namespace).await?;
+    let subject = |volume: Volume| {
+        let claim =
+            claims.iter().find(|claim| claim.metadata.uid.as_deref() == volume.claim_uid())?;
+        let is_wanted = is_backed_up(claim) && (volume.has_data() || crate::hold::is_held(&volume));
+        is_wanted.then(|| Subject { volume, claim: claim.clone() })
+    };
+    Ok(cluster.volumes().await?.into_iter().filter_map(subject).collect())
+}
+
+impl Points {
+    /// Takes the backup, and returns what the target then has of it.
+    async fn take(
+        &self,
+        request: &RecoveryPoint,
+        subjects: &[Subject],
+    ) -> anyhow::Result<RecoveryPointStatus> {
+        let backups = &*self.backups;
+        let namespace = request.metadata.namespace.as_deref().unwrap_or_default();
+        let target = backups.targets.writable().await?;
+        let mut catalog = backups.targets.read(&target, namespace).await?;
+
+        if catalog.points.iter().all(|point| point.id != request.id()) {
+            let password = passwords::own(&backups.cluster, &backups.config.backup).await?;
+            let point = Point {
+                id: request.id().to_owned(),
+                name: request.metadata.name.clone().unwrap_or_default(),
+                cluster_id: Some(backups.cluster_id()?),
+                key_id: Some(password.id()),
+                created_at: backups.clock.now(),
+                trigger: request.spec.trigger,
+                namespace: backups.cluster.client.get::<Namespace>("", namespace).await?.metadata,
+                ..Point::default()
+            };
+
+            Attempt { backups, request, target: &target, password, catalog, point }
+                .run(subjects)
+                .await?;
+            catalog = backups.targets.read(&target, namespace).await?;
+        }
+
+        let point = catalog.points.iter().find(|point| point.id == request.id());
+        let point =
+            point.with_context(|| format!("{} does not return the manifest", target.location))?;
+        Ok(views::status(point, &catalog, &backups.config.backup, backups.clock.now()))
+    }
+}
+
+/// One attempt at a point.
+struct Attempt<'a> {
+    backups: &'a Backups,
+    request: &'a RecoveryPoint,
+    target: &'a Target,
+    password: Password,
+    catalog: Catalog,
+    point: Point,
+}
+
+impl Attempt<'_> {
+    async fn run(mut self, subjects: &[Subject]) -> anyhow::Result<()> {
+        let Backups { cluster, config, targets, .. } = self.backups;
+        let namespace = self.point.namespace_name().to_owned();
+        ensure!(
+            self.point.namespace.deletion_timestamp.is_none(),
+            "the namespace is being deleted"
+        );
+        self.point.namespace.managed_fields = None;
+
+        if let Err(error) =
+            objects::back_up(cluster, self.target, &self.password, &mut self.point).await
+        {
+            self.point.errors.push(format!("cannot back up the objects: {error:#}"));
+        }
+        let back_up_images =
+            || config.images.back_up(cluster, self.target, &self.password, &namespace);
+        match Reconnects::default().repeat(back_up_images).await {
+            Ok(images) => self.point.images = images,
+            Err(error) => {
+                self.point.errors.push(format!("cannot back up the pushed images: {error:#}"))
+            }
+        }
+
+        // A workload that is scaled down has no pod to show which claims belong together.
+        let mut claim_sets = Vec::from_iter(
+            cluster.active_pods(&namespace).await?.iter().map(client::local_volumes::claim_names),
+        );
+        for subject in subjects {
+            let claim = &subject.volume.claim.name;
+            let last =
+                self.catalog.backups().rfind(|(_, backup)| backup.volume == subject.volume.name());
+            if let Some((_, last)) = last
+                && !claim_sets.iter().any(|claims| claims.contains(claim))
+            {
+                claim_sets.push(last.companions.iter().chain([claim]).cloned().collect());
+            }
+        }
+
+        let mut remaining = Vec::from_iter(subjects);
+        while let Some(first) = remaining.first().copied() {
+            let claims = connected_claims(&first.volume.claim.name, &claim_sets);
+            let is_in_group = |other: &mut &Subject| {
+                other.volume.node == first.volume.node && claims.contains(&other.volume.claim.name)
+            };
+            let group = Vec::from_iter(remaining.extract_if(.., is_in_group));
+            self.back_up_group(&first.volume.node, &group).await;
+        }
+
+        let manifest = serde_json::to_vec_pretty(&self.point)?;
+        targets.writable().await?.write(&self.point.manifest_path(), manifest.into()).await?;
+
+        // A restored cluster should know of a volume that is new, or has other data than before.
+        let is_known = |new: &VolumeBackup| {
+            self.catalog
+                .backups()
+                .any(|(_, old)| old.volume == new.volume && old.identity == new.identity)
+        };
+        if self.point.trigger != kinds::recovery_point::Trigger::Manual
+            && !self.point.volumes.iter().all(is_known)
+        {
+            store_backup::schedule::make_due(&config.data_dir);
+        }
+        Ok(())
+    }
+
+    /// Backs up volumes of one node from one instant. A failure is recorded in the point.
+    async fn back_up_group(&mut self, node: &str, group: &[&Subject]) {
+        let mut result = self.attempt_group(node, group).await;
+        let mut reconnects = Reconnects::default();
+        while result.was_disconnected && reconnects.wait().await {
+            result = self.attempt_group(node, group).await;
+        }
+
+        self.point.volumes.extend(result.saved);
+        self.point.failed_volumes.extend(result.failed);
+    }
+
+    /// Captures the volumes together, and uploads each.
+    async fn attempt_group(&mut self, node: &str, group: &[&Subject]) -> GroupResult {
+        let mut outcome = GroupResult::default();
+        let captured = match self.capture(node, group).await {
+            Ok(captured) => captured,
+            Err(error) => {
+                group.iter().for_each(|subject| outcome.add_failure(subject, &error));
+                return outcome;
+            }
+        };
+
+        for subject in group {
+            let result = captured.iter().find(|result| result.volume_id == subject.volume.name());
+            let result = result.cloned().unwrap_or_default();
+
+            match Box::pin(self.back_up_volume(subject, &result)).await {
+                Ok(mut backup) => {
+                    if !subject.is_live() {
+                        let others = group.iter().filter(|other| {
+                            !other.is_live() && other.volume.claim != subject.volume.claim
+                        });
+                        backup.companions =
+                            others.map(|other| other.volume.claim.name.clone()).collect();
+                    }
+                    outcome.saved.push(backup);
+                }
+                Err(error) => outcome.add_failure(subject, &error),
+            }
+
+            if !result.snapshot_id.is_empty() {
+                let request = VolumeSnapshotRequest {
+                    node: node.to_owned(),
+                    snapshot_id: result.snapshot_id,
+                    volume: None,
+                };
+                let _retried_by_the_next_capture =
+                    self.backups.cluster.nodes().delete_snapshot(request).await;
+            }
+        }
+        outcome
+    }
+
+    async fn capture(&self, node: &str, group: &[&Subject]) -> anyhow::Result<Vec<CapturedVolume>> {
+        let cluster = &self.backups.cluster;
+        let mut request = CaptureRequest { node: node.to_owned(), ..CaptureRequest::default() };
+
+        // The groups before this one may have taken hours.
+        for subject in group {
+            let volume = cluster.volume(subject.volume.name()).await?;
+            ensure!(!volume.is_populating(), "{} is being restored", volume.claim);
+            ensure!(volume.node == node, "{} has just moved", volume.claim);
+
+            let volumes =
+                if subject.is_live() { &mut request.live_volumes } else { &mut request.volumes };
+            volumes.push(volume.local);
+        }
+        Ok(cluster.nodes().capture(request).await.map_err(node_error)?.into_inner().volumes)
+    }
+
+    /// Uploads and checks a volume. If the check finds old damage, it starts a new repository.
+    async fn back_up_volume(
+        &mut self,
+        subject: &Subject,
+        captured: &CapturedVolume,
+    ) -> anyhow::Result<VolumeBackup> {
+        ensure!(captured.error.is_empty(), "{}", captured.error);
+        let volume = &subject.volume;
+        let now = self.backups.clock.now();
+
+        let mut earlier =
+            self.backups.cluster.list::<RecoveryPoint>(&volume.claim.namespace).await?;
+        earlier.retain(|point| {
+            point.status.location == self.catalog.location
+                && point.status.volumes.iter().any(|listed| {
+                    listed.volume_name == volume.name()
+                        && listed.state != kinds::recovery_point::BackupState::Failed
+                })
+        });
+        let last_use = earlier.iter().filter_map(|point| Some(point.status.time?.0)).max();
+
+        loop {
+            let name = self.catalog.repository_for(
+                &format!("{}/{}", volume.claim, volume.name()),
+                &self.password.id(),
+                last_use,
+            );
+            let is_new = !self.catalog.repositories.contains_key(&name);
+            let repository =
+                Repository::new(&self.backups.targets.writable().await?, &name, &self.password);
+
+            let backup = VolumeBackup {
+                claim: subject.claim.clone(),
+                volume: volume.name().to_owned(),
+                node: volume.node.clone(),
+                repository: name.clone(),
+                snapshot: self.upload(subject, captured, &repository).await?,
+                identity: Some(captured.identity.clone()),
+                // A worker's wrong clock must not make this the newest backup for good.
+                captured_at: Timestamp::from_millisecond(captured.captured_millis)?.min(now),
+                is_live: subject.is_live(),
+                companions: Vec::new(),
+            };
+
+            let state = repository.check(self.backups.verify_budget_bytes(), now).await?;
+            self.catalog.repositories.insert(name, state);
+            let Integrity::Damaged(damage) = self.catalog.integrity(&backup) else {
+                return Ok(backup);
+            };
+
+            repository.add_tombstone(&backup.snapshot).await?;
+            if is_new || !self.catalog.repositories[&backup.repository].is_damaged() {
+                bail!("the backup cannot be read back: {damage}");
+            }
+        }
+    }
+
+    /// Returns the ID of the restic snapshot.
+    async fn upload(
+        &self,
+        subject: &Subject,
+        captured: &CapturedVolume,
+        repository: &Repository,
+    ) -> anyhow::Result<String> {
+        let cluster = &self.backups.cluster;
+        let volume = &subject.volume;
+        let start = if subject.is_live() {
+            transfer_start(&volume.node, Kind::BackUpLive, volume.as_source())
+        } else {
+            let source = Some(Source::SnapshotId(captured.snapshot_id.clone()));
+            transfer_start(&volume.node, Kind::BackUp, VolumeSource { source })
+        };
+
+        let bytes = Arc::default();
+        let upload = async {
+            repository.prepare().await?;
+            let start = TransferStart { restic_password: repository.node_password(), ..start };
+            let (node_end, server_end) = tokio::io::duplex(CHUNK_BYTES);
+            rest_server::serve(
+                repository,
+                Access::Append,
+                server_end,
+                Box::pin(cluster.transfer(start, node_end, &bytes)),
+            )
+            .await
+        };
+        let show = |text: String| {
+            cluster.patch_status::<RecoveryPoint>(&self.request.metadata, json!({"message": text}))
+        };
+        let snapshot = report_progress(
+            &format!("backing up {}", volume.claim.name),
+            &bytes,
+            show,
+            Box::pin(upload),
+        )
+        .await;
+
+        // What did not fit must not keep the other volumes from being backed up.
+        if snapshot.is_err() && check_free_space(self.target, rest_server::MAX_FILE_BYTES).is_err()
+        {
+            let _reported_by_the_next_backup = repository.prune().await;
+        }
+        snapshot?.context("restic saved no snapshot")
+    }
+}

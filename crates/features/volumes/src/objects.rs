@@ -1,0 +1,818 @@
+//! Backs up the API objects of a namespace, and creates those that are missing again.
+#![allow(deprecated)] // See `passwords`.
+
+use std::io::{BufReader, Write as _};
+
+use anyhow::{Context as _, ensure};
+use apimachinery::history::UNDELETED_FROM_ANNOTATION;
+use client::client::Scope;
+use client::{Key, Kind};
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kinds::cluster_config::{PASSWORD_SECRET, SECRET_NAMESPACE, SECRET_PREFIX};
+use oci::registry::{HOST, STORE_ANNOTATION};
+use operations::rbac::{BindingView, CONFINED_BY_RESTORE, RevivalRisk, outside_binding_for_pods};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use store_backup::target::Target;
+use well_known::labels::CONFINED;
+use wire::apiserver::ResourceKind;
+
+use crate::catalog::{Point, sha256};
+use crate::cluster::Cluster;
+use crate::passwords::Password;
+use crate::reconnects::Reconnects;
+use crate::repository::check_free_space;
+
+const KEY_PURPOSE: &str = "objects";
+
+const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
+
+/// The most JSON in one point. A restore holds it in memory.
+const MAX_BYTES: usize = 128 << 20;
+
+/// The kinds that report or request something, and must not come back.
+const TRANSIENT_KINDS: [&str; 8] = [
+    "Event",
+    "Lease",
+    "PodMetrics",
+    "Problem",
+    "RecoveryPoint",
+    "VolumeMove",
+    "VolumeRestore",
+    "VolumeSnapshot",
+];
+
+/// The annotations that tie a claim to its former volume and node.
+pub(crate) const BINDING_ANNOTATIONS: [&str; 4] = [
+    well_known::annotations::LAST_BACKUP,
+    "pv.kubernetes.io/bind-completed",
+    "pv.kubernetes.io/bound-by-controller",
+    "volume.kubernetes.io/selected-node",
+];
+
+/// The kinds that start pods. They are restored last.
+const WORKLOAD_KINDS: [&str; 8] = [
+    "CronJob",
+    "DaemonSet",
+    "Deployment",
+    "Job",
+    "Pod",
+    "ReplicaSet",
+    "ReplicationController",
+    "StatefulSet",
+];
+
+/// Writes the objects of the namespace of `point` to the target, and notes their digest in it.
+pub(crate) async fn back_up(
+    cluster: &Cluster,
+    target: &Target,
+    password: &Password,
+    point: &mut Point,
+) -> anyhow::Result<()> {
+    let scope = Scope {
+        namespace: point.namespace_name().to_owned(),
+        managed_fields: true,
+        ..Scope::default()
+    };
+    let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
+    let mut bytes = 0;
+    let mut listed = std::collections::BTreeSet::new();
+
+    let mut reconnects = Reconnects::default();
+    for served in reconnects.repeat(|| cluster.client.resources()).await? {
+        let resource = served.resource.unwrap_or_default();
+        let is_stored =
+            ["create", "list"].iter().all(|verb| served.verbs.iter().any(|known| known == verb));
+        if !served.namespaced || !is_stored || TRANSIENT_KINDS.contains(&&*served.kind) {
+            continue;
+        }
+        // The first version of a kind is the preferred one.
+        if !listed.insert((resource.group.clone(), served.kind.clone())) {
+            continue;
+        }
+
+        // One kind whose conversion webhook is down must not cost the others their backup.
+        let kind =
+            Kind { group: resource.group, version: resource.version, resource: resource.resource };
+        let objects = match reconnects.repeat(|| cluster.client.list_raw(&kind, &scope)).await {
+            Ok((objects, _)) => objects,
+            Err(error) => {
+                point.errors.push(format!("cannot list {kind}: {error}"));
+                continue;
+            }
+        };
+
+        for object in objects {
+            let opens_backups = served.kind == "Secret"
+                && object.namespace == SECRET_NAMESPACE
+                && (object.name == PASSWORD_SECRET || object.name.starts_with(SECRET_PREFIX));
+            if !opens_backups {
+                bytes += object.json.len();
+                ensure!(bytes <= MAX_BYTES, "they exceed {} MiB", MAX_BYTES >> 20);
+                compressed.write_all(&object.json)?;
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    let encrypted =
+        age::encrypt(&password.age_identity(KEY_PURPOSE)?.to_public(), &compressed.finish()?)?;
+    let digest = sha256(&encrypted);
+    check_free_space(target, encrypted.len())?;
+    target.write(&point.objects_path(), encrypted.into()).await?;
+    point.objects_digest = Some(digest);
+    Ok(())
+}
+
+/// Returns the objects of a point, as they were stored.
+pub(crate) async fn read(
+    target: &Target,
+    password: &Password,
+    point: &Point,
+) -> anyhow::Result<Vec<Value>> {
+    let path = point.objects_path();
+    let encrypted = target.read(&path).await?.with_context(|| format!("{path} is missing"))?;
+    let compressed = age::decrypt(&password.age_identity(KEY_PURPOSE)?, &encrypted)
+        .with_context(|| format!("{path} is damaged"))?;
+
+    let json = BufReader::new(GzDecoder::new(compressed.as_slice()));
+    Ok(serde_json::Deserializer::from_reader(json).into_iter().collect::<Result<_, _>>()?)
+}
+
+/// Returns what to create of the `stored` objects of the namespace `from`, in the namespace `to`.
+#[must_use]
+pub fn prepare(stored: Vec<Value>, from: &str, to: &str) -> Vec<Value> {
+    let mut objects = Vec::from_iter(stored.into_iter().filter_map(prepare_object));
+    if from != to {
+        objects.iter_mut().for_each(|object| relocate(object, from, to));
+    }
+
+    objects.sort_by_key(|object| match text(&object["kind"]) {
+        "Namespace" => 0,
+        "PersistentVolumeClaim" | "Role" => 1,
+        _ if !is_workload(object) => 2,
+        _ => 3,
+    });
+    objects
+}
+
+/// Returns whether an object starts pods.
+#[must_use]
+pub fn is_workload(object: &Value) -> bool {
+    WORKLOAD_KINDS.contains(&text(&object["kind"]))
+}
+
+/// Moves an object to another namespace, whose original may still exist.
+fn relocate(object: &mut Value, from: &str, to: &str) {
+    let field = if object["kind"] == "Namespace" { "name" } else { "namespace" };
+    object["metadata"][field] = to.into();
+
+    match text(&object["kind"]) {
+        "Namespace" => remove_keys(
+            &mut object["metadata"]["annotations"],
+            &[STORE_ANNOTATION, UNDELETED_FROM_ANNOTATION],
+        ),
+        "RoleBinding" => {
+            for subject in
+                items_mut(object, "/subjects").filter(|subject| subject["namespace"] == from)
+            {
+                subject["namespace"] = to.into();
+            }
+        }
+        "Service" => {
+            remove_keys(&mut object["spec"], &["healthCheckNodePort"]);
+            items_mut(object, "/spec/ports").for_each(|port| remove_keys(port, &["nodePort"]));
+        }
+        _ => rename_images(object, &format!("{HOST}/{from}/"), &format!("{HOST}/{to}/")),
+    }
+}
+
+fn rename_images(value: &mut Value, old_prefix: &str, new_prefix: &str) {
+    match value {
+        Value::String(name) if name.starts_with(old_prefix) => {
+            name.replace_range(..old_prefix.len(), new_prefix)
+        }
+        Value::Array(items) => {
+            items.iter_mut().for_each(|item| rename_images(item, old_prefix, new_prefix))
+        }
+        Value::Object(fields) => {
+            fields.values_mut().for_each(|field| rename_images(field, old_prefix, new_prefix))
+        }
+        _ => {}
+    }
+}
+
+/// What [`create_missing`] has done.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    /// A line for each object that exists now.
+    pub notes: Vec<String>,
+    /// A line for each RoleBinding that is left out on purpose, and that the user need not decide on.
+    pub omissions: Vec<String>,
+    /// A line for each other object that does not exist, or that lacks its data.
+    pub failures: Vec<String>,
+}
+
+impl Outcome {
+    /// Returns all lines, starting with those that the user must act on.
+    pub(crate) fn lines_by_urgency(&self) -> impl Iterator<Item = &String> {
+        self.failures.iter().chain(&self.omissions).chain(&self.notes)
+    }
+}
+
+/// The kind of namespace that a restore fills.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Destination {
+    /// One that a user has named. Bindings elsewhere may name its ServiceAccounts.
+    Named,
+    /// That of a rehearsal. Its name is new, so it has only the rights that all pods have.
+    Rehearsal,
+}
+
+/// Where the objects of a restore come from, and what the user has accepted.
+#[derive(Debug, Clone, Copy)]
+pub struct Origin<'a> {
+    /// The namespace that was backed up.
+    pub saved: &'a ObjectMeta,
+    /// Whether RoleBindings that could give a revoked right back may stay missing.
+    pub skip_bindings: bool,
+}
+
+/// Creates those `objects` that are missing, with the rights of `author`. It changes nothing that
+/// exists, so it can be repeated.
+///
+/// # Errors
+/// If the namespace or a claim cannot be created. A StatefulSet would replace the claim with an
+/// empty one.
+pub async fn create_missing(
+    cluster: &Cluster,
+    author: &Cluster,
+    origin: Origin<'_>,
+    objects: &[Value],
+    outcome: &mut Outcome,
+) -> anyhow::Result<()> {
+    let resources = cluster.client.resources().await?;
+    let namespaces = cluster.list::<Namespace>("").await?;
+
+    for object in objects {
+        let kind = text(&object["kind"]);
+        let label = format!("{}/{}", kind.to_lowercase(), text(&object["metadata"]["name"]));
+
+        if let Some(omission) = reason_to_leave_out(cluster, object, origin, &namespaces).await? {
+            let line = format!("{label} is left out, because it {}", omission.reason);
+            if omission.is_grant || origin.skip_bindings {
+                outcome.omissions.push(line);
+            } else {
+                outcome.failures.push(format!("{line}, or else pass --skip-bindings"));
+            }
+            continue;
+        }
+
+        // Only the registry writes Images. Their blobs are the namespace's own.
+        let author = if kind == "Image" && object["apiVersion"] == "ironclad.io/v1" {
+            cluster
+        } else {
+            author
+        };
+        match create(cluster, author, &resources, object).await {
+            Ok(is_new) if lacks_data(cluster, object, is_new).await? => {
+                outcome.failures.push(format!("{label} has no backup, so its pods wait. For an empty volume, delete it and apply its manifest"));
+            }
+            Ok(false) => outcome.notes.push(format!("{label} exists, and is unchanged")),
+            Ok(true) => outcome.notes.push(format!("{label} created")),
+            Err(error) if matches!(kind, "Namespace" | "PersistentVolumeClaim") => {
+                return Err(error.context(format!("cannot create {label}")));
+            }
+            Err(error) => outcome.failures.push(format!("{label} failed: {error:#}")),
+        }
+    }
+    Ok(())
+}
+
+fn confined_label(namespace: &ObjectMeta) -> Option<&str> {
+    namespace.labels.as_ref()?.get(CONFINED).map(String::as_str)
+}
+
+/// Returns whether Pod Security keeps the pods of a namespace from the host.
+fn enforces_baseline(namespace: &ObjectMeta) -> bool {
+    matches!(enforced_level(namespace), Some("baseline" | "restricted"))
+}
+
+fn enforced_level(namespace: &ObjectMeta) -> Option<&str> {
+    namespace.labels.as_ref()?.get(ENFORCE_LABEL).map(String::as_str)
+}
+
+/// Checks that the objects of the namespace that was `saved` can be restored to the namespace `name`.
+///
+/// # Errors
+/// If a deployer could write them, and `name` exists without confinement. They could then mount its
+/// host volumes, or take the paths of other namespaces. Also if the namespace cannot be read.
+pub async fn check_confinement(
+    cluster: &Cluster,
+    saved: &ObjectMeta,
+    name: &str,
+) -> anyhow::Result<()> {
+    let Some(live) = cluster.find::<Namespace>("", name).await? else { return Ok(()) };
+    ensure!(
+        confined_label(saved).is_none() || confined_label(&live.metadata).is_some(),
+        "a deployer could write the objects of this backup, and namespace {name} is not confined. \
+         Restore to a new namespace, or check and confine this one first with {}",
+        shell::command!("ironclad access grant NAME --role deployer -n {}", name).in_sentence()
+    );
+    Ok(())
+}
+
+/// Why a RoleBinding stays missing.
+struct Omission {
+    /// The predicate of a sentence.
+    reason: String,
+    /// No restore brings a grant back.
+    is_grant: bool,
+}
+
+/// Returns why `object` must stay missing, if it is a RoleBinding that does not exist.
+async fn reason_to_leave_out(
+    cluster: &Cluster,
+    object: &Value,
+    origin: Origin<'_>,
+    namespaces: &[Namespace],
+) -> anyhow::Result<Option<Omission>> {
+    if object["kind"] != "RoleBinding" || object["apiVersion"] != "rbac.authorization.k8s.io/v1" {
+        return Ok(None);
+    }
+
+    let binding: RoleBinding = serde_json::from_value(object.clone())?;
+    let key = Key::from_meta(&binding.metadata);
+    if cluster.find::<RoleBinding>(&key.namespace, &key.name).await?.is_some() {
+        return Ok(None);
+    }
+
+    let risk = match RevivalRisk::of(&binding, namespaces) {
+        Some(risk @ RevivalRisk::IsGrant) => {
+            return Ok(Some(Omission { reason: risk.to_string(), is_grant: true }));
+        }
+        Some(risk) => risk.to_string(),
+        None if was_revoked(cluster, &binding, origin.saved, namespaces).await? => {
+            "names a user or a group that has lost it since the backup".to_owned()
+        }
+        None => return Ok(None),
+    };
+
+    let subjects = Vec::from_iter(binding.subjects.iter().flatten().map(|subject| {
+        let name = match &subject.namespace {
+            Some(namespace) if !namespace.is_empty() => format!("{namespace}:{}", subject.name),
+            _ => subject.name.clone(),
+        };
+        format!("{} {name:?}", subject.kind)
+    }));
+    let reason = format!(
+        "{risk}. If you accept that, bind the {} {:?} to {} yourself",
+        binding.role_ref.kind,
+        binding.role_ref.name,
+        subjects.join(", ")
+    );
+    Ok(Some(Omission { reason, is_grant: false }))
+}
+
+/// Returns whether the namespace that was `saved` still exists, and no longer gives a user or a group
+/// what `binding` did.
+async fn was_revoked(
+    cluster: &Cluster,
+    binding: &RoleBinding,
+    saved: &ObjectMeta,
+    namespaces: &[Namespace],
+) -> anyhow::Result<bool> {
+    if !namespaces.iter().any(|namespace| namespace.metadata.uid == saved.uid) {
+        return Ok(false);
+    }
+
+    let namespace = saved.name.as_deref().unwrap_or_default();
+    let name = binding.metadata.name.as_deref().unwrap_or_default();
+    let current = cluster.find::<RoleBinding>(namespace, name).await?;
+    let current = current.filter(|current| current.role_ref == binding.role_ref);
+    let remaining = current.and_then(|current| current.subjects).unwrap_or_default();
+
+    let mut subjects = binding.subjects.iter().flatten();
+    Ok(subjects.any(|subject| {
+        subject.kind != "ServiceAccount"
+            && !subject.name.starts_with("system:serviceaccount")
+            && !remaining.contains(subject)
+    }))
+}
+
+/// Returns whether a restored object is a claim that still names its old volume, and so gets no empty one.
+async fn lacks_data(cluster: &Cluster, object: &Value, is_new: bool) -> anyhow::Result<bool> {
+    if object["kind"] != "PersistentVolumeClaim" || !object["spec"]["volumeName"].is_string() {
+        return Ok(false);
+    }
+    if is_new {
+        return Ok(true);
+    }
+
+    // An earlier attempt may have created it.
+    let metadata = &object["metadata"];
+    let claim = cluster
+        .find::<PersistentVolumeClaim>(text(&metadata["namespace"]), text(&metadata["name"]))
+        .await?;
+    let Some(name) = claim.and_then(|claim| claim.spec?.volume_name) else { return Ok(false) };
+    let Some(volume) = cluster.find::<PersistentVolume>("", &name).await? else { return Ok(true) };
+    Ok(!can_bind(&volume, text(&metadata["namespace"]), text(&metadata["name"])))
+}
+
+/// Returns whether a claim has `volume`, or may still get it. The claim of a copy under another
+/// name waits for the volume of its original.
+fn can_bind(volume: &PersistentVolume, namespace: &str, claim_name: &str) -> bool {
+    let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
+    let holder = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+
+    phase != Some("Released")
+        && holder.is_none_or(|holder| {
+            holder.namespace.as_deref() == Some(namespace)
+                && holder.name.as_deref() == Some(claim_name)
+        })
+}
+
+/// Like [`create_missing`], for workloads. Pod Security rejects only pods,
+/// so a deployer may have left a privileged template among them. `others` has its other objects.
+///
+/// # Errors
+/// If the namespace or the bindings cannot be read.
+pub async fn create_workloads(
+    cluster: &Cluster,
+    author: &Cluster,
+    origin: Origin<'_>,
+    destination: Destination,
+    others: &[Value],
+    workloads: &[Value],
+    outcome: &mut Outcome,
+) -> anyhow::Result<()> {
+    let Some(first) = workloads.first() else { return Ok(()) };
+    let name = text(&first["metadata"]["namespace"]);
+    let live: Namespace = cluster.client.get("", name).await?;
+    let saved = origin.saved;
+
+    if destination == Destination::Named
+        && let Some(reason) =
+            unchecked_workload_rights(cluster, saved, &live, others, workloads).await?
+    {
+        outcome.failures.push(reason);
+        return Ok(());
+    }
+
+    if lacks_pod_security(saved, &live.metadata) {
+        outcome.failures.push(format!(
+            "the workloads are left out, because a deployer could write them. Give namespace {name} the label \
+             {ENFORCE_LABEL}=baseline, and repeat the restore"
+        ));
+        return Ok(());
+    }
+    create_missing(cluster, author, origin, workloads, outcome).await
+}
+
+/// Returns whether a deployer's privileged template would run in `live`, although it did not in `saved`.
+fn lacks_pod_security(saved: &ObjectMeta, live: &ObjectMeta) -> bool {
+    let stays_privileged =
+        [saved, live].into_iter().all(|namespace| enforced_level(namespace) == Some("privileged"));
+    confined_label(saved).is_some() && !enforces_baseline(live) && !stays_privileged
+}
+
+/// Names a binding in `namespace` that gives its pods rights which the `restored` objects do not.
+async fn added_binding_for_pods(
+    cluster: &Cluster,
+    namespace: &str,
+    restored: &[Value],
+) -> anyhow::Result<Option<String>> {
+    let saved = NamespaceRbac { roles: of_kind(restored), bindings: of_kind(restored) };
+    let live = NamespaceRbac {
+        roles: cluster.list(namespace).await?,
+        bindings: cluster.list(namespace).await?,
+    };
+
+    let added = live.bindings.iter().find(|binding| {
+        BindingView::from(*binding).empowers_pods_of(namespace)
+            && !saved.grants_like(&live, binding)
+    });
+    Ok(added.map(|binding| {
+        format!("the RoleBinding {:?}", Key::from_meta(&binding.metadata).to_string())
+    }))
+}
+
+fn of_kind<T: k8s_openapi::Resource + DeserializeOwned>(objects: &[Value]) -> Vec<T> {
+    let matching = objects.iter().filter(|object| object["kind"] == T::KIND);
+    matching.filter_map(|object| T::deserialize(object).ok()).collect()
+}
+
+/// The Roles and RoleBindings of one namespace.
+struct NamespaceRbac {
+    roles: Vec<Role>,
+    bindings: Vec<RoleBinding>,
+}
+
+impl NamespaceRbac {
+    /// Returns whether it gives the same subjects the same rules as `binding` of `other` does.
+    fn grants_like(&self, other: &Self, binding: &RoleBinding) -> bool {
+        let is_same = |own: &RoleBinding| {
+            own.role_ref == binding.role_ref && own.subjects == binding.subjects
+        };
+        self.bindings.iter().any(is_same) && self.rules_of(binding) == other.rules_of(binding)
+    }
+
+    /// Returns `None` for a ClusterRole, or a Role that is missing.
+    fn rules_of(&self, binding: &RoleBinding) -> Option<&[PolicyRule]> {
+        let RoleRef { kind, name, .. } = &binding.role_ref;
+        let mut roles = self.roles.iter();
+        roles
+            .find(|role| kind == "Role" && role.metadata.name.as_ref() == Some(name))?
+            .rules
+            .as_deref()
+    }
+}
+
+/// Returns why the missing `workloads` of the namespace that was `saved` must stay missing: a deployer
+/// could write them, and a binding that no grant has checked would give them rights.
+async fn unchecked_workload_rights(
+    cluster: &Cluster,
+    saved: &ObjectMeta,
+    live: &Namespace,
+    others: &[Value],
+    workloads: &[Value],
+) -> anyhow::Result<Option<String>> {
+    let name = live.metadata.name.as_deref().unwrap_or_default();
+
+    // With any other value, `access grant` or an administrator has accepted the bindings.
+    let is_unchecked =
+        confined_label(&live.metadata).is_none_or(|value| value == CONFINED_BY_RESTORE);
+    if confined_label(saved).is_none() || !is_unchecked {
+        return Ok(None);
+    }
+    let binding = match outside_binding_for_pods(&cluster.client, name).await? {
+        None => added_binding_for_pods(cluster, name, others).await?,
+        outside => outside,
+    };
+    let Some(binding) = binding else { return Ok(None) };
+
+    let resources = cluster.client.resources().await?;
+    for workload in workloads {
+        let kind = served_kind(&resources, workload)?;
+        if cluster.client.get_raw(&kind, name, text(&workload["metadata"]["name"])).await.is_err() {
+            return Ok(Some(format!(
+                "the workloads are left out, because a deployer could write them, and they would have the rights \
+                 of {binding}. Delete that, or accept it by overwriting the label {CONFINED} of namespace {name} \
+                 with true. Then repeat the restore"
+            )));
+        }
+    }
+    Ok(None)
+}
+
+fn served_kind(resources: &[ResourceKind], object: &Value) -> anyhow::Result<Kind> {
+    let (group, version) = text(&object["apiVersion"]).rsplit_once('/').unwrap_or(("", "v1"));
+
+    let mut served = resources
+        .iter()
+        .filter(|served| object["kind"] == served.kind)
+        .filter_map(|served| served.resource.as_ref());
+    let served = served
+        .find(|served| served.group == group)
+        .context("the cluster does not serve this kind. Install its CRD")?;
+    Ok(Kind {
+        group: group.to_owned(),
+        version: version.to_owned(),
+        resource: served.resource.clone(),
+    })
+}
+
+/// Returns `false` if the object exists already.
+async fn create(
+    cluster: &Cluster,
+    author: &Cluster,
+    resources: &[ResourceKind],
+    object: &Value,
+) -> anyhow::Result<bool> {
+    let key = Key::new(text(&object["metadata"]["namespace"]), text(&object["metadata"]["name"]));
+    let kind = served_kind(resources, object)?;
+
+    // A permission or a Service's node port would be checked before the name.
+    if cluster.client.get_raw(&kind, &key.namespace, &key.name).await.is_ok() {
+        return Ok(false);
+    }
+    match author.client.create_raw(&kind, &key.namespace, object.to_string().into()).await {
+        Err(error) if error.is_already_exists() => Ok(false),
+        result => Ok(result.map(|_| true)?),
+    }
+}
+
+/// Returns the items of the list at a JSON pointer.
+pub(crate) fn items_mut<'a>(
+    value: &'a mut Value,
+    pointer: &str,
+) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    value.pointer_mut(pointer).and_then(Value::as_array_mut).into_iter().flatten()
+}
+
+pub(crate) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+pub(crate) fn remove_keys(value: &mut Value, keys: &[&str]) {
+    if let Some(map) = value.as_object_mut() {
+        map.retain(|key, _| !keys.contains(&key.as_str()));
+    }
+}
+
+/// Turns a stored object into one that can be created. Returns `None` if a controller recreates it,
+/// or if it has finished.
+pub(crate) fn prepare_object(mut object: Value) -> Option<Value> {
+    let kind = text(&object["kind"]).to_owned();
+    let metadata = &object["metadata"];
+    let owner = metadata["ownerReferences"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|owner| owner["controller"] == true);
+
+    // An operator would replace its claims and its passwords with new ones.
+    let holds_state = matches!(&*kind, "PersistentVolumeClaim" | "Secret" | "ConfigMap");
+    let is_generated = owner.is_some_and(|owner| !holds_state || owner["kind"] == "Pod")
+        || TRANSIENT_KINDS.contains(&&*kind)
+        || metadata["labels"]["endpoints.kubernetes.io/managed-by"].is_string()
+        || metadata["name"] == "kube-root-ca.crt"
+        || object["type"] == "kubernetes.io/service-account-token";
+    let has_finished = match &*kind {
+        "Pod" => matches!(text(&object["status"]["phase"]), "Succeeded" | "Failed"),
+        "Job" => object["status"]["conditions"].as_array().into_iter().flatten().any(|condition| {
+            matches!(text(&condition["type"]), "Complete" | "Failed")
+                && condition["status"] == "True"
+        }),
+        _ => false,
+    };
+
+    // A missing one was revoked, or has expired.
+    let is_join_token = object["type"] == "bootstrap.kubernetes.io/token";
+    if is_generated
+        || is_join_token
+        || has_finished
+        || (kind != "Namespace" && metadata["deletionTimestamp"].is_string())
+    {
+        return None;
+    }
+
+    // The namespace gets a new UID, and keeps its pushed images.
+    if kind == "Namespace" && metadata["annotations"][STORE_ANNOTATION].is_null() {
+        object["metadata"]["annotations"][STORE_ANNOTATION] = metadata["uid"].clone();
+    }
+
+    if kind == "Namespace" && object["metadata"]["labels"][CONFINED].is_string() {
+        object["metadata"]["labels"][CONFINED] = CONFINED_BY_RESTORE.into();
+    }
+
+    remove_keys(&mut object, &["status"]);
+    let kept = ["name", "namespace", "labels", "annotations", "managedFields"];
+    object["metadata"].as_object_mut()?.retain(|key, _| kept.contains(&key.as_str()));
+
+    let mut remove = |pointer: &str, keys: &[&str]| {
+        object.pointer_mut(pointer).into_iter().for_each(|value| remove_keys(value, keys));
+    };
+    match &*kind {
+        "PersistentVolumeClaim" => remove("/metadata/annotations", &BINDING_ANNOTATIONS),
+        "Pod" => remove("/spec", &["nodeName", "priority", "ephemeralContainers"]),
+        "Job" => {
+            let uid_labels = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+            remove("/metadata/labels", &uid_labels);
+            remove("/spec/template/metadata/labels", &uid_labels);
+            remove("/spec/selector/matchLabels", &uid_labels);
+        }
+        _ => {}
+    }
+    if kind == "Service" && object["spec"]["clusterIP"] != json!("None") {
+        remove_keys(&mut object["spec"], &["clusterIP", "clusterIPs"]);
+    }
+    Some(object)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn binding_is_known_only_with_the_same_subjects_and_rules() {
+        let rbac = |user: &str, verb: &str| {
+            let api_version = "rbac.authorization.k8s.io/v1";
+            let objects = [
+                json!({
+                    "apiVersion": api_version, "kind": "Role", "metadata": {"name": "app"},
+                    "rules": [{"verbs": [verb]}],
+                }),
+                json!({
+                    "apiVersion": api_version, "kind": "RoleBinding", "metadata": {"name": "app"},
+                    "roleRef": {"kind": "Role", "name": "app"},
+                    "subjects": [{"kind": "ServiceAccount", "name": user}],
+                }),
+            ];
+            NamespaceRbac { roles: of_kind(&objects), bindings: of_kind(&objects) }
+        };
+
+        let saved = rbac("default", "get");
+        for (user, verb, is_known) in
+            [("default", "get", true), ("default", "*", false), ("other", "get", false)]
+        {
+            let live = rbac(user, verb);
+            assert_eq!(saved.grants_like(&live, &live.bindings[0]), is_known, "{user} {verb}");
+        }
+    }
+
+    #[test]
+    fn deployers_workloads_get_no_more_privileges_than_they_had() {
+        let namespace = |level: Option<&str>| {
+            let labels =
+                [(CONFINED, "true")].into_iter().chain(level.map(|level| (ENFORCE_LABEL, level)));
+            let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
+            ObjectMeta { labels: Some(labels.collect()), ..ObjectMeta::default() }
+        };
+
+        for (saved, live, is_left_out) in [
+            (Some("baseline"), Some("baseline"), false),
+            (Some("baseline"), Some("restricted"), false),
+            (Some("baseline"), Some("privileged"), true),
+            (Some("baseline"), None, true),
+            (None, Some("privileged"), true),
+            (Some("privileged"), Some("privileged"), false),
+        ] {
+            let is_lacking = lacks_pod_security(&namespace(saved), &namespace(live));
+            assert_eq!(is_lacking, is_left_out, "{saved:?} to {live:?}");
+        }
+        assert!(!lacks_pod_security(&ObjectMeta::default(), &namespace(Some("privileged"))));
+    }
+
+    #[test]
+    fn only_objects_that_nothing_recreates_are_restored() {
+        let owned = |owner: &str| json!({"name": "a", "ownerReferences": [{"kind": owner, "controller": true}]});
+        for (object, is_restored) in [
+            (json!({"kind": "Deployment", "metadata": {"name": "a"}}), true),
+            (json!({"kind": "ReplicaSet", "metadata": owned("Deployment")}), false),
+            (json!({"kind": "VolumeMove", "metadata": {"name": "a"}}), false),
+            (json!({"kind": "Secret", "metadata": owned("Cluster")}), true),
+            (
+                json!({"kind": "Secret", "metadata": {}, "type": "bootstrap.kubernetes.io/token"}),
+                false,
+            ),
+            (json!({"kind": "PersistentVolumeClaim", "metadata": owned("StatefulSet")}), true),
+            (json!({"kind": "PersistentVolumeClaim", "metadata": owned("Pod")}), false),
+            (
+                json!({"kind": "Job", "metadata": {}, "status": {"conditions": [{"type": "Complete", "status": "True"}]}}),
+                false,
+            ),
+        ] {
+            assert_eq!(prepare_object(object.clone()).is_some(), is_restored, "{object}");
+        }
+    }
+
+    #[test]
+    fn restored_service_gets_a_new_cluster_ip_unless_it_is_headless() {
+        for (ip, expected) in [("10.43.0.9", json!({})), ("None", json!({"clusterIP": "None"}))] {
+            let service = json!({"kind": "Service", "metadata": {"name": "a", "uid": "u"}, "spec": {"clusterIP": ip}});
+            let restored = prepare_object(service).unwrap();
+            assert_eq!(
+                restored,
+                json!({"kind": "Service", "metadata": {"name": "a"}, "spec": expected})
+            );
+        }
+    }
+
+    #[test]
+    fn copy_under_another_name_uses_its_own_images_and_service_accounts() {
+        let stored = vec![
+            json!({"kind": "Pod", "metadata": {}, "spec": {"containers": [{"image": "ironclad.internal/shop/web:1"}]}}),
+            json!({"kind": "RoleBinding", "metadata": {}, "subjects": [{"namespace": "shop"}]}),
+        ];
+        let copy = json!(prepare(stored, "shop", "copy")).to_string();
+        assert!(!copy.contains("shop") && copy.contains("internal/copy/web"), "{copy}");
+    }
+
+    #[test]
+    fn claim_cannot_bind_the_volume_of_another_claim() {
+        for (phase, holder, expected) in [
+            ("Bound", json!({"namespace": "copy", "name": "db"}), true),
+            ("Available", json!(null), true),
+            ("Released", json!({"namespace": "copy", "name": "db"}), false),
+            ("Bound", json!({"namespace": "shop", "name": "db"}), false),
+            ("Bound", json!({"namespace": "copy", "name": "other"}), false),
+        ] {
+            let volume = json!({"spec": {"claimRef": holder}, "status": {"phase": phase}});
+            let volume = serde_json::from_value(volume).unwrap();
+            assert_eq!(can_bind(&volume, "copy", "db"), expected, "{phase} {holder}");
+        }
+    }
+
+    #[test]
+    fn restored_namespace_stays_confined_but_has_no_deployer() {
+        let namespace = json!({"kind": "Namespace", "metadata": {"labels": {CONFINED: "true"}}});
+        let restored = prepare_object(namespace).unwrap();
+        assert_eq!(restored["metadata"]["labels"], json!({CONFINED: CONFINED_BY_RESTORE}));
+    }
+}

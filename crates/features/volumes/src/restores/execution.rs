@@ -1,0 +1,703 @@
+//! Performs the steps of a restore.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail, ensure};
+use apimachinery::history::UNDELETED_FROM_ANNOTATION;
+use client::local_volumes::{self, LocalVolume, VolumeFormat};
+use client::undeleted_claims::NAMESPACE_UID_ANNOTATION;
+use client::{Key, Patch};
+use daemon::Clock;
+use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
+use kinds::condition::{self, Condition, printable};
+use kinds::restore::{
+    COMPLETE, FAILED, RestorePhase, RestoreReason, RestoreStatus, RestoredVolume, STALLED,
+};
+use oci::registry::STORE_ANNOTATION;
+use operations::volumes::Volume;
+use serde_json::json;
+use store_backup::target::Target;
+use well_known::annotations::RESTORED_FROM;
+use wire::apiserver::transfer_start::Kind;
+use wire::apiserver::{ReplaceVolumeRequest, TransferStart, VolumeRequest};
+
+use super::request::{Cause, Restore, STAGING_PREFIX};
+use super::steps::Step;
+use super::survey::Survey;
+use super::{plan, rehearsal};
+use crate::catalog::{Point, VolumeBackup, lineage};
+use crate::claims::actual_bytes;
+use crate::cluster::{CHUNK_BYTES, Cluster, node_error, report_progress, transfer_start};
+use crate::config::Config;
+use crate::hold;
+use crate::objects::{self, BINDING_ANNOTATIONS, Destination, Origin, Outcome};
+use crate::passwords::{self, Password};
+use crate::repository::Repository;
+use crate::repository::rest_server::{self, Access};
+use crate::targets::Targets;
+
+/// The most notes and copies in a status.
+const MAX_LISTED: usize = 500;
+
+/// One step of one restore.
+pub(super) struct Execution<'a> {
+    pub(super) cluster: &'a Cluster,
+    /// Has the rights of the user who asked. It makes each change inside the namespace.
+    pub(super) author: Cluster,
+    pub(super) config: &'a Config,
+    pub(super) targets: &'a Targets,
+    pub(super) clock: &'a Clock,
+    pub(super) restore: &'a Restore,
+}
+
+/// A point, with the target that has it.
+struct LocatedPoint {
+    point: Arc<Point>,
+    target: Target,
+}
+
+/// Returns the PersistentVolume of a planned volume, unless it is deleted or has another claim.
+pub(super) async fn find_volume(
+    cluster: &Cluster,
+    restore: &Restore,
+    planned: &RestoredVolume,
+) -> anyhow::Result<Option<Volume>> {
+    let volume = cluster
+        .find::<PersistentVolume>("", &planned.volume_name)
+        .await?
+        .as_ref()
+        .and_then(Volume::new);
+    let claim = Key::new(restore.target_namespace(), &planned.claim_name);
+    Ok(volume.filter(|volume| volume.claim == claim && !volume.is_deleted()))
+}
+
+impl Execution<'_> {
+    pub(super) async fn perform(&self, step: Step) -> anyhow::Result<()> {
+        let Self { cluster, restore, .. } = self;
+        let volumes = &restore.status.volumes;
+
+        // Without the boxes, the nested futures overflow the stack of a debug build.
+        match step {
+            Step::Plan => Box::pin(self.plan()).await,
+            Step::Prepare => Box::pin(self.prepare()).await,
+            Step::Fill(index) => Box::pin(self.fill(index)).await,
+            Step::Hold(index) => {
+                let planned = &volumes[index];
+                hold::take_for_switch(
+                    cluster,
+                    &self.volume(planned).await?,
+                    &planned.node,
+                    restore.uid(),
+                )
+                .await
+            }
+            Step::DeletePods(uids) => {
+                let mut pods = cluster.active_pods(&restore.target_namespace()).await?;
+                pods.retain(|pod| pod.metadata.uid.as_ref().is_some_and(|uid| uids.contains(uid)));
+                for pod in pods {
+                    self.author.delete::<Pod>(&pod.metadata).await?;
+                }
+                Ok(())
+            }
+            Step::Replace(index) => {
+                let request = self.replace_request(&volumes[index]).await?;
+                cluster.nodes().replace(request).await.map(drop).map_err(node_error)
+            }
+            Step::Release => {
+                for planned in volumes {
+                    let volume = find_volume(cluster, restore, planned).await?;
+                    if let Some(volume) =
+                        volume.filter(|volume| hold::holder(volume) == Some(restore.uid()))
+                    {
+                        hold::release(cluster, &volume, &planned.node).await?;
+                    }
+                }
+                self.enter(RestorePhase::CreatingObjects).await
+            }
+            Step::CreateObjects => Box::pin(self.create_objects()).await,
+            Step::Enter(phase) => self.enter(phase).await,
+            Step::Conclude(cause) => {
+                restore.update_status(cluster, |status| self.conclude(status, &cause)).await
+            }
+            Step::CleanUp => Box::pin(self.clean_up()).await,
+        }
+    }
+
+    async fn enter(&self, phase: RestorePhase) -> anyhow::Result<()> {
+        self.restore.update_status(self.cluster, |status| self.set_phase(status, phase)).await
+    }
+
+    fn set_phase(&self, status: &mut RestoreStatus, phase: RestorePhase) {
+        status.phase = phase;
+        status.phase_time = Some(self.clock.now().into());
+        status.failures = 0;
+        status.progress.clear();
+        status.conditions.retain(|condition| condition.type_ != STALLED);
+        status.copies.truncate(MAX_LISTED);
+        truncate_notes(&mut status.notes);
+    }
+
+    fn conclude(&self, status: &mut RestoreStatus, Cause { reason, message }: &Cause) {
+        let has_succeeded = matches!(
+            reason,
+            RestoreReason::Restored | RestoreReason::DryRun | RestoreReason::Rehearsed
+        );
+        let type_ = if has_succeeded { COMPLETE } else { FAILED };
+        condition::set(
+            &mut status.conditions,
+            Condition::new(type_, true, *reason, message, self.clock.now()),
+        );
+
+        let has_started = status.phase != RestorePhase::Pending;
+        self.set_phase(
+            status,
+            if has_started { RestorePhase::CleaningUp } else { RestorePhase::Finished },
+        );
+    }
+
+    async fn plan(&self) -> anyhow::Result<()> {
+        let Self { cluster, config, targets, restore, .. } = self;
+        let mut plan = plan::plan(restore, &Survey::take(cluster, config, targets, restore).await?);
+
+        if restore.spec.rehearsal && !config.has_network_policies {
+            let message = "a rehearsal cannot be isolated while NetworkPolicies are disabled";
+            plan.obstacle = Some(Cause::new(RestoreReason::Unsuitable, message));
+        }
+        if plan.obstacle.is_none() {
+            let checked = Box::pin(async {
+                self.check_destination(plan.point.as_deref()).await?;
+                self.check_sources(&plan.volumes).await
+            })
+            .await;
+            plan.obstacle = checked
+                .err()
+                .map(|error| Cause::new(RestoreReason::Unsuitable, format!("{error:#}")));
+        }
+
+        let dry_run = restore
+            .spec
+            .options
+            .dry_run
+            .then(|| Cause::new(RestoreReason::DryRun, "nothing was changed"));
+        let record = |status: &mut RestoreStatus| {
+            status.copies = plan.copies;
+            status.volumes = plan.volumes;
+            status.notes = plan.notes.iter().map(|note| printable(note)).collect();
+            status.recovery_point = plan.point;
+
+            match plan.obstacle.or(dry_run) {
+                Some(cause) => self.conclude(status, &cause),
+                None => self.set_phase(status, RestorePhase::Preparing),
+            }
+        };
+        restore.update_status(cluster, record).await
+    }
+
+    /// The controller switches the data itself, so the user must be able to destroy it anyway.
+    async fn check_rights(&self) -> anyhow::Result<()> {
+        let kind = client::Kind {
+            group: "authorization.k8s.io".to_owned(),
+            version: "v1".to_owned(),
+            resource: "selfsubjectaccessreviews".to_owned(),
+        };
+
+        for resource in ["persistentvolumeclaims", "pods"] {
+            let attributes = json!({"namespace": self.restore.target_namespace(), "verb": "delete", "resource": resource});
+            let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview", "spec": {"resourceAttributes": attributes}});
+            let response =
+                self.author.client.create_raw(&kind, "", review.to_string().into()).await?;
+
+            let status = serde_json::from_slice::<SelfSubjectAccessReview>(&response.json)?.status;
+            ensure!(
+                status.is_some_and(|status| status.allowed),
+                "restoring an existing claim needs the permission to delete {resource}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks that the objects of `point` may be created, before any volume is changed. A rehearsal
+    /// has a new namespace.
+    async fn check_destination(&self, point: Option<&str>) -> anyhow::Result<()> {
+        let Self { cluster, restore, .. } = self;
+        if point.is_none() || restore.spec.rehearsal || !restore.spec.options.has_objects() {
+            return Ok(());
+        }
+
+        let saved = self.locate(point).await?.point;
+        objects::check_confinement(cluster, &saved.namespace, &restore.target_namespace()).await
+    }
+
+    /// Checks the rights, passwords and StorageClasses before anything is created.
+    async fn check_sources(&self, volumes: &[RestoredVolume]) -> anyhow::Result<()> {
+        if self.restore.requester.is_some()
+            && volumes.iter().any(|planned| planned.previous_node.is_some())
+        {
+            self.check_rights().await?;
+        }
+
+        for id in BTreeSet::from_iter(
+            volumes.iter().filter_map(|planned| planned.recovery_point.as_deref()),
+        ) {
+            let located = self.locate(Some(id)).await?;
+            for planned in
+                volumes.iter().filter(|planned| planned.recovery_point.as_deref() == Some(id))
+            {
+                if planned.identity.is_none() {
+                    self.password(&located).await?;
+                }
+                if planned.previous_node.is_none() {
+                    self.new_volume(planned, &self.new_claim(planned, &located.point)?).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds a point. Of several copies of it, an undamaged one is preferred.
+    async fn locate(&self, id: Option<&str>) -> anyhow::Result<LocatedPoint> {
+        let spec = &self.restore.spec;
+        let mut result = Err(anyhow::anyhow!("the recovery point is no longer in the target"));
+
+        for target in self.targets.readable(spec.directory.as_deref().map(Path::new))? {
+            let catalog = match self.targets.read(&target, &spec.namespace).await {
+                Ok(catalog) => catalog,
+                Err(error) => {
+                    result = result.or(Err(error));
+                    continue;
+                }
+            };
+
+            if let Some(point) = catalog.points.iter().find(|point| Some(point.id.as_str()) == id) {
+                result = Ok(LocatedPoint { point: point.clone(), target });
+                if !point.volumes.iter().any(|backup| catalog.is_damaged(backup)) {
+                    break;
+                }
+            }
+        }
+        result
+    }
+
+    async fn password(
+        &self,
+        LocatedPoint { point, target }: &LocatedPoint,
+    ) -> anyhow::Result<Password> {
+        for password in passwords::all(self.cluster).await? {
+            let opens = match (&point.key_id, point.volumes.first()) {
+                (None, Some(backup)) => {
+                    Repository::new(target, &backup.repository, &password).opens().await
+                }
+                (id, _) => *id == Some(password.id()),
+            };
+            if opens {
+                return Ok(password);
+            }
+        }
+
+        bail!(
+            "this cluster lacks the password of the recovery point {}. Pass a backup file of the \
+             cluster that took it to 'ironclad backup restore FILE --namespace'",
+            point.name
+        )
+    }
+
+    async fn volume(&self, planned: &RestoredVolume) -> anyhow::Result<Volume> {
+        let volume = find_volume(self.cluster, self.restore, planned).await?;
+        volume.with_context(|| format!("claim {} has lost its volume", planned.claim_name))
+    }
+
+    async fn prepare(&self) -> anyhow::Result<()> {
+        let Self { cluster, restore, .. } = self;
+        if cluster.find::<Namespace>("", &restore.target_namespace()).await?.is_none() {
+            let located = self.locate(restore.status.recovery_point.as_deref()).await?;
+            self.author.create_if_missing(&self.new_namespace(&located.point)).await?;
+        }
+        if restore.spec.rehearsal {
+            cluster
+                .create_if_missing(&rehearsal::network_policy(&restore.target_namespace())?)
+                .await?;
+        }
+
+        for planned in &restore.status.volumes {
+            match find_volume(cluster, restore, planned).await? {
+                None if planned.previous_node.is_none() => {
+                    Box::pin(self.create_claim(planned)).await?
+                }
+                Some(volume) if !volume.has_data() && !volume.is_populating() => {
+                    hold::take_while_empty(cluster, &volume).await?
+                }
+                _ => {}
+            }
+
+            if planned.identity.is_some() {
+                let request =
+                    ReplaceVolumeRequest { dry_run: true, ..self.replace_request(planned).await? };
+                cluster.nodes().replace(request).await.map_err(node_error)?;
+            }
+        }
+        self.enter(RestorePhase::Filling).await
+    }
+
+    fn new_namespace(&self, point: &Point) -> Namespace {
+        let restore = self.restore;
+        let former = &point.namespace;
+        if restore.spec.rehearsal {
+            return rehearsal::namespace(restore, former);
+        }
+
+        let mut annotations = former.annotations.clone().unwrap_or_default();
+        if restore.target_namespace() == restore.spec.namespace {
+            // It keeps the backups, the trash and the images of its predecessor.
+            let mut uids = Vec::from_iter(lineage(former));
+            uids.extend(
+                restore
+                    .spec
+                    .namespace_uid
+                    .as_deref()
+                    .filter(|uid| !lineage(former).any(|known| known == *uid)),
+            );
+            if let Some(uid) = uids.first() {
+                annotations.entry(STORE_ANNOTATION.to_owned()).or_insert((*uid).to_owned());
+                annotations.insert(UNDELETED_FROM_ANNOTATION.to_owned(), uids.join(","));
+            }
+        } else {
+            annotations.remove(STORE_ANNOTATION);
+            annotations.remove(UNDELETED_FROM_ANNOTATION);
+        }
+
+        let mut labels = former.labels.clone().unwrap_or_default();
+        if let Some(confined) = labels.get_mut(well_known::labels::CONFINED) {
+            operations::rbac::CONFINED_BY_RESTORE.clone_into(confined);
+        }
+
+        let mut namespace = Namespace::default();
+        namespace.metadata.name = Some(restore.target_namespace());
+        namespace.metadata.labels = Some(labels);
+        namespace.metadata.annotations = Some(annotations);
+        namespace
+    }
+
+    /// Creates a claim with a volume that is on hold. An unbound claim of that name is used as it is.
+    async fn create_claim(&self, planned: &RestoredVolume) -> anyhow::Result<()> {
+        let located = self.locate(planned.recovery_point.as_deref()).await?;
+        let new = self.new_claim(planned, &located.point)?;
+        let key = Key::from_meta(&new.metadata);
+
+        let claim =
+            match self.cluster.find::<PersistentVolumeClaim>(&key.namespace, &key.name).await? {
+                None => self.author.client.create(&new).await?,
+                Some(claim) => {
+                    self.new_volume(planned, &claim).await?;
+                    let patch = Patch::Merge(json!({"spec": {"volumeName": planned.volume_name}}));
+                    self.author.client.patch(&key.namespace, &key.name, patch).await?
+                }
+            };
+        self.cluster.create_if_missing(&self.new_volume(planned, &claim).await?).await
+    }
+
+    fn new_claim(
+        &self,
+        planned: &RestoredVolume,
+        point: &Point,
+    ) -> anyhow::Result<PersistentVolumeClaim> {
+        let old = backup_for(planned, point)?.claim.clone();
+        let mut claim =
+            PersistentVolumeClaim { spec: old.spec, ..PersistentVolumeClaim::default() };
+        claim.metadata.namespace = Some(self.restore.target_namespace());
+        claim.metadata.name = Some(planned.claim_name.clone());
+
+        // A copy must not look like part of the original's Helm release or StatefulSet.
+        if planned.claim_name == planned.source_claim_name && !self.restore.spec.rehearsal {
+            claim.metadata.labels = old.metadata.labels;
+            claim.metadata.annotations = old.metadata.annotations;
+        }
+        let annotations = claim.metadata.annotations.get_or_insert_default();
+        annotations.retain(|name, _| !BINDING_ANNOTATIONS.contains(&name.as_str()));
+        annotations.insert(RESTORED_FROM.to_owned(), point.name.clone());
+
+        // Naming the volume keeps the provisioner from creating an empty one.
+        let spec = claim.spec.get_or_insert_default();
+        spec.volume_name = Some(planned.volume_name.clone());
+        spec.storage_class_name =
+            self.restore.spec.options.storage_class_name.clone().or(spec.storage_class_name.take());
+        if let Some(capacity) = old.status.and_then(|status| status.capacity) {
+            spec.resources.get_or_insert_default().requests = Some(capacity);
+        }
+        spec.data_source = None;
+        spec.data_source_ref = None;
+        spec.selector = None;
+        Ok(claim)
+    }
+
+    async fn new_volume(
+        &self,
+        planned: &RestoredVolume,
+        claim: &PersistentVolumeClaim,
+    ) -> anyhow::Result<PersistentVolume> {
+        let name = claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.storage_class_name.as_deref())
+            .unwrap_or_default();
+        let class = self.cluster.find::<StorageClass>("", name).await?;
+        let class = class.filter(|class| local_volumes::is_built_in(&class.provisioner));
+        let mut class = class.with_context(|| {
+            format!("{name:?} is not a StorageClass of local volumes. Pass --storage-class")
+        })?;
+
+        if self.restore.spec.rehearsal {
+            class.reclaim_policy = None;
+        }
+        Ok(local_volumes::build_volume(
+            &planned.volume_name,
+            claim,
+            &class,
+            &planned.node,
+            Some(self.restore.uid()),
+        )?)
+    }
+
+    /// Describes the place beside `volume` in which the data of the volume `index` is restored.
+    fn staging(&self, index: usize, volume: LocalVolume) -> LocalVolume {
+        let id = format!("{STAGING_PREFIX}{}-{index}", self.restore.uid());
+        let directory = Path::new(&volume.directory).with_file_name(&id).display().to_string();
+        LocalVolume { id, directory, ..volume }
+    }
+
+    async fn fill(&self, index: usize) -> anyhow::Result<()> {
+        let Self { cluster, restore, .. } = self;
+        let planned = &restore.status.volumes[index];
+        let located = self.locate(planned.recovery_point.as_deref()).await?;
+        let backup = backup_for(planned, &located.point)?;
+
+        let volume = self.fit_volume(planned, backup).await?;
+        let staged = Volume { local: self.staging(index, volume.local.clone()), ..volume };
+        let request = staged.request(&planned.node, restore.uid());
+
+        if !cluster.inspect(&staged, &planned.node).await?.has_data {
+            let repository = Repository::new(
+                &located.target,
+                &backup.repository,
+                &self.password(&located).await?,
+            );
+            cluster.prepare(request.clone(), None).await?;
+
+            let start = TransferStart {
+                restic_password: repository.node_password(),
+                restic_snapshot: backup.snapshot.clone(),
+                ..transfer_start(&planned.node, Kind::Restore, staged.as_source())
+            };
+            let (node_end, server_end) = tokio::io::duplex(CHUNK_BYTES);
+            let bytes = Arc::default();
+            let download = rest_server::serve(
+                &repository,
+                Access::Read,
+                server_end,
+                Box::pin(cluster.transfer(start, node_end, &bytes)),
+            );
+
+            let show =
+                |text: String| restore.update_status(cluster, |status| status.progress = text);
+            report_progress(
+                &format!("restoring {}", planned.claim_name),
+                &bytes,
+                show,
+                Box::pin(download),
+            )
+            .await?;
+        }
+
+        let identity =
+            cluster.nodes().finish(request).await.map_err(node_error)?.into_inner().identity;
+        ensure!(!identity.is_empty(), "node {} cannot restore volumes. Upgrade it", planned.node);
+
+        let record = |status: &mut RestoreStatus| {
+            status.volumes[index].identity = Some(identity);
+            self.set_phase(status, RestorePhase::Filling);
+        };
+        restore.update_status(cluster, record).await
+    }
+
+    /// Checks the volume's mode. It may also have been expanded after the backup of the cluster.
+    async fn fit_volume(
+        &self,
+        planned: &RestoredVolume,
+        backup: &VolumeBackup,
+    ) -> anyhow::Result<Volume> {
+        let volume = self.volume(planned).await?;
+        let was_block = backup
+            .claim
+            .spec
+            .as_ref()
+            .is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"));
+        ensure!(
+            was_block == (volume.local.format() == VolumeFormat::Block),
+            "{} and its backup have different volumeModes",
+            volume.claim
+        );
+
+        // A tenant gets no more space than its claim has.
+        if self.restore.requester.is_some()
+            || actual_bytes(&backup.claim) <= Some(volume.local.capacity_bytes)
+        {
+            return Ok(volume);
+        }
+        let capacity = backup.claim.status.as_ref().map(|status| &status.capacity);
+        self.cluster
+            .patch_unchanged(&volume.object, json!({"spec": {"capacity": capacity}}))
+            .await?;
+        self.volume(planned).await
+    }
+
+    async fn replace_request(
+        &self,
+        planned: &RestoredVolume,
+    ) -> anyhow::Result<ReplaceVolumeRequest> {
+        let volume = self.volume(planned).await?;
+        Ok(ReplaceVolumeRequest {
+            node: planned.node.clone(),
+            source_identity: planned.identity.clone().unwrap_or_default(),
+            namespace_uid: volume
+                .annotation(NAMESPACE_UID_ANNOTATION)
+                .unwrap_or_default()
+                .to_owned(),
+            namespace: volume.claim.namespace,
+            claim: volume.claim.name,
+            volume: Some(volume.local),
+            dry_run: false,
+        })
+    }
+
+    async fn create_objects(&self) -> anyhow::Result<()> {
+        let restore = self.restore;
+        let mut outcome = Outcome::default();
+        if restore.spec.options.has_objects() && restore.status.recovery_point.is_some() {
+            Box::pin(self.restore_objects(&mut outcome)).await?;
+        }
+
+        for planned in restore.status.volumes.iter().filter(|planned| planned.identity.is_none()) {
+            outcome.failures.push(format!("claim {} has no backup. Its pods wait until you accept the loss, as 'ironclad why' explains", planned.claim_name));
+        }
+
+        let record = |status: &mut RestoreStatus| {
+            status.notes.extend(outcome.lines_by_urgency().map(|note| printable(note)));
+            match outcome.failures.first() {
+                Some(failure) => {
+                    self.conclude(status, &Cause::new(RestoreReason::Incomplete, failure))
+                }
+                None if restore.spec.rehearsal => self.set_phase(status, RestorePhase::Starting),
+                None => self.conclude(status, &Cause::new(RestoreReason::Restored, "")),
+            }
+        };
+        restore.update_status(self.cluster, record).await
+    }
+
+    async fn restore_objects(&self, outcome: &mut Outcome) -> anyhow::Result<()> {
+        let Self { cluster, author, config, restore, .. } = self;
+        let namespace = restore.target_namespace();
+        let located = self.locate(restore.status.recovery_point.as_deref()).await?;
+        let LocatedPoint { point, target } = &located;
+
+        outcome
+            .failures
+            .extend(point.errors.iter().map(|error| format!("the point is partial: {error}")));
+        if point.objects_digest.is_none() {
+            outcome.failures.push(
+                "the point has no objects. Restore them from a backup file of the cluster"
+                    .to_owned(),
+            );
+            return Ok(());
+        }
+
+        let password = self.password(&located).await?;
+        let mut objects = objects::prepare(
+            objects::read(target, &password, point).await?,
+            &restore.spec.namespace,
+            &namespace,
+        );
+        if restore.spec.rehearsal {
+            objects = rehearsal::isolate(objects, point, outcome);
+        }
+
+        let (others, workloads) =
+            objects.split_at(objects.partition_point(|object| !objects::is_workload(object)));
+        let origin = Origin {
+            saved: &point.namespace,
+            skip_bindings: restore.spec.options.skip_bindings || restore.spec.rehearsal,
+        };
+        objects::create_missing(cluster, author, origin, others, outcome).await?;
+        if let Err(error) =
+            config.images.restore(cluster, target, &password, &point.namespace, &namespace).await
+        {
+            outcome.failures.push(format!("cannot restore the pushed images: {error:#}"));
+        }
+
+        let destination =
+            if restore.spec.rehearsal { Destination::Rehearsal } else { Destination::Named };
+        objects::create_workloads(cluster, author, origin, destination, others, workloads, outcome)
+            .await
+    }
+
+    async fn clean_up(&self) -> anyhow::Result<()> {
+        let Self { cluster, restore, .. } = self;
+        for (index, planned) in restore.status.volumes.iter().enumerate() {
+            let volume = Some(self.staging(index, LocalVolume::default()));
+            let request = VolumeRequest {
+                node: planned.node.clone(),
+                volume,
+                operation: restore.uid().to_owned(),
+            };
+            let _repeated_by_the_monitor = cluster.nodes().discard(request).await;
+        }
+
+        if restore.spec.rehearsal {
+            rehearsal::remove(cluster, restore).await?;
+        }
+
+        // The mark outlasts this object, which may be deleted first.
+        let name = &restore.metadata.name;
+        for other in Restore::list(cluster).await?.iter().filter(|other| restore.supersedes(other))
+        {
+            other.update_status(cluster, |status| status.superseded_by.clone_from(name)).await?;
+        }
+        self.enter(RestorePhase::Finished).await
+    }
+}
+
+fn backup_for<'a>(planned: &RestoredVolume, point: &'a Point) -> anyhow::Result<&'a VolumeBackup> {
+    point.backup_of(&planned.source_claim_name).context("the backup has expired")
+}
+
+/// Keeps at most [`MAX_LISTED`] lines. The last one then says how many are missing.
+fn truncate_notes(notes: &mut Vec<String>) {
+    if notes.len() > MAX_LISTED {
+        let dropped = notes.drain(MAX_LISTED - 1..).count();
+        notes.push(format!("{dropped} more lines are not shown"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notes_of_a_large_restore_keep_what_is_left_out_and_count_the_rest() {
+        let outcome = Outcome {
+            notes: vec!["created".to_owned(); MAX_LISTED],
+            omissions: vec!["left out".to_owned()],
+            failures: vec!["failed".to_owned()],
+        };
+        let mut notes = Vec::from_iter(outcome.lines_by_urgency().cloned());
+
+        // Each later phase truncates them again.
+        for _ in 0..2 {
+            truncate_notes(&mut notes);
+            assert_eq!(notes[..3], ["failed", "left out", "created"]);
+            assert_eq!(notes[MAX_LISTED - 1..], ["3 more lines are not shown"]);
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! The places where the leader finds backups, and the one that it writes to.
+
+use std::path::Path;
+
+use store_backup::target::Target;
+use store_backup::writer;
+
+use crate::catalog::{Catalog, CatalogReader};
+use crate::config::Config;
+
+/// Opens and reads targets.
+pub(crate) struct Targets {
+    config: Config,
+    reader: CatalogReader,
+}
+
+impl Targets {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self { config: config.clone(), reader: CatalogReader::default() }
+    }
+
+    /// Returns the configured target, if this cluster is its writer now.
+    pub(crate) async fn writable(&self) -> anyhow::Result<Target> {
+        let target = Target::open(&self.config.backup)?;
+        writer::require(&target, &self.config.data_dir).await?;
+        Ok(target)
+    }
+
+    /// Returns the configured target, and then the directories that may have other backups.
+    pub(crate) fn readable(&self, directory: Option<&Path>) -> anyhow::Result<Vec<Target>> {
+        let default_dir = self.config.data_dir.dir().join(host::data_dir::BACKUP_DIRECTORY);
+        let mut targets = vec![Target::open(&self.config.backup)?];
+
+        for dir in [&*self.config.backup.dir, &default_dir].into_iter().chain(directory) {
+            if targets.iter().all(|target| target.dir.as_deref() != Some(dir)) {
+                targets.push(Target::in_directory(dir)?);
+            }
+        }
+        Ok(targets)
+    }
+
+    /// Reads what `target` has of a namespace, or of all if that is empty.
+    pub(crate) async fn read(&self, target: &Target, namespace: &str) -> anyhow::Result<Catalog> {
+        let mut catalog = self.reader.read(target, namespace).await?;
+        if !target.is_off_host() {
+            catalog.location = format!("{}:{}", self.config.node_name, target.location);
+        }
+        Ok(catalog)
+    }
+}

@@ -1,0 +1,135 @@
+//! `ironclad backup restore FILE --namespace`. The file has the objects, and the password of the
+//! volumes' backups, so it may be from another cluster or from 0.2.0.
+
+use anyhow::{Context as _, ensure};
+use client::Patch;
+use daemon::outln;
+use host::data_dir::DataDir;
+use images::ImageController;
+use ironctl::cmd::restore::RequestedRestore;
+use ironctl::printers::escape_terminal;
+use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kinds::restore::{NamespaceRestoreSpec, RestoreReason};
+use serde_json::{Value, json};
+use store_backup::archive::Backup;
+use store_backup::target::Target;
+use volumes::objects::{self, Destination, Origin, Outcome};
+use volumes::{BackupTargetUser as _, Cluster, passwords};
+use well_known::labels::CONFINED;
+
+/// Recreates what is missing of one namespace in the running cluster.
+pub(super) async fn restore(
+    data_dir: &DataDir,
+    target: &Target,
+    archive: &Backup,
+    mut spec: NamespaceRestoreSpec,
+) -> anyhow::Result<()> {
+    let stored = store_backup::namespace::read_objects(archive, &spec.namespace).await?;
+    let former = stored.iter().find(|object| object["kind"] == "Namespace");
+    let former =
+        former.with_context(|| format!("the backup has no namespace {}", spec.namespace))?;
+    let former: ObjectMeta = client::json::from_value(former["metadata"].clone())?;
+
+    let cluster = super::volumes::connect(data_dir)?;
+    ensure!(
+        !cluster.client().resources().await.is_err_and(|error| error.is_unavailable()),
+        "a namespace is restored into a running cluster, but the API server does not \
+         respond. Start it with '{}'",
+        host::layout::start_command(data_dir)
+    );
+
+    let name = spec.target_namespace.clone().unwrap_or(spec.namespace.clone());
+    objects::check_confinement(&cluster, &former, &name).await?;
+
+    let objects = objects::prepare(stored, &spec.namespace, &name);
+    let has_kind = |kind: &str| objects.iter().any(|object| object["kind"] == kind);
+    let password = passwords::in_archive(archive).await;
+
+    if has_kind("PersistentVolumeClaim") {
+        if let Ok(password) = &password {
+            passwords::import(&cluster, password).await?;
+        }
+        spec.namespace_uid.clone_from(&former.uid);
+        spec.directory = target.dir.as_ref().map(|dir| dir.display().to_string());
+        spec.options.skip_objects = true;
+        restore_claims(&cluster, &spec, &objects[0]).await?;
+    }
+    if spec.options.dry_run {
+        outln!("The backup has {} objects of the namespace.", objects.len());
+        return Ok(());
+    }
+
+    let mut outcome = Outcome::default();
+    let (others, workloads) =
+        objects.split_at(objects.partition_point(|object| !objects::is_workload(object)));
+    let origin = Origin { saved: &former, skip_bindings: spec.options.skip_bindings };
+    objects::create_missing(&cluster, &cluster, origin, others, &mut outcome).await?;
+    if has_kind("Image") {
+        let images = ImageController(data_dir.clone());
+        let restored =
+            async { images.restore(&cluster, target, &password?, &former, &name).await }.await;
+        outcome.failures.extend(
+            restored.err().map(|error| format!("cannot restore the pushed images: {error:#}")),
+        );
+    }
+    objects::create_workloads(
+        &cluster,
+        &cluster,
+        origin,
+        Destination::Named,
+        others,
+        workloads,
+        &mut outcome,
+    )
+    .await?;
+
+    for line in outcome.notes.iter().chain(&outcome.omissions).chain(&outcome.failures) {
+        outln!("{}", escape_terminal(line));
+    }
+    ensure!(
+        outcome.failures.is_empty(),
+        "the namespace is not restored completely. See the lines above. You can repeat this command"
+    );
+    Ok(())
+}
+
+/// Has the volume controller restore the claims. That creates the `namespace` if it is missing.
+async fn restore_claims(
+    cluster: &Cluster,
+    spec: &NamespaceRestoreSpec,
+    namespace: &Value,
+) -> anyhow::Result<()> {
+    let client = cluster.client();
+    let name = spec.target_namespace.as_ref().unwrap_or(&spec.namespace);
+    let has_existed = match client.get::<Namespace>("", name).await {
+        Err(error) if error.is_not_found() => false,
+        found => found.map(|_| true)?,
+    };
+    let restore = RequestedRestore::as_administrator(client, spec).await?;
+
+    // The claims may have opted out, or belong to another driver. Each is reported when it is created.
+    let is_specific =
+        !spec.options.from.is_empty() || spec.options.time.is_some() || spec.options.replace;
+    if restore.failure() == Some(RestoreReason::NoBackup)
+        && !is_specific
+        && !restore.has_found_data()
+    {
+        return Ok(());
+    }
+    restore.follow().await?;
+    if spec.options.dry_run || (has_existed && *name != spec.namespace) {
+        return Ok(());
+    }
+
+    // A backup of 0.2.0 lacks the labels of its namespace, such as those of Pod Security. A
+    // point from before the first grant lacks those that confine a deployer's objects.
+    let labels = client.get::<Namespace>("", name).await?.metadata.labels.unwrap_or_default();
+    let lacks_confinement =
+        namespace["metadata"]["labels"][CONFINED].is_string() && !labels.contains_key(CONFINED);
+    if lacks_confinement || labels.keys().all(|key| key == "kubernetes.io/metadata.name") {
+        let patch = json!({"metadata": {"labels": namespace["metadata"]["labels"]}});
+        client.patch::<Namespace>("", name, Patch::Merge(patch)).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,227 @@
+//! The parts of `ironclad backup` that concern the data of local volumes and pushed images.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, ensure};
+use client::client::Scope;
+use daemon::outln;
+use host::data_dir::DataDir;
+use ironctl::cmd::restore::age;
+use ironctl::printers::{Table, escape_terminal};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use kinds::recovery_point::{
+    ClusterRecoveryPointSpec, ClusterRecoveryPointStatus, LastBackup, RecoveryPoint, Trigger,
+};
+use operations::volumes::Volume;
+use store_backup::archive::Backup;
+use store_backup::namespace::read_resource;
+use store_backup::target::Target;
+use volumes::catalog::{Catalog, CatalogReader, Integrity};
+use volumes::repository::Repository;
+use volumes::{Cluster, passwords};
+
+/// How long to wait for the API server before going on without the volumes.
+const API_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+
+/// Connects to this host's API server.
+pub(crate) fn connect(data_dir: &DataDir) -> anyhow::Result<Cluster> {
+    daemon::net::tls::install_provider();
+    let channel = host::connection::local_admin_channel(data_dir)?;
+    Ok(Cluster::new(channel.clone(), channel))
+}
+
+/// Takes a recovery point of each namespace with data. Returns `None` if there is none, or no API server.
+pub(super) async fn create(
+    data_dir: &DataDir,
+) -> anyhow::Result<Option<ClusterRecoveryPointStatus>> {
+    let has_data = tokio::time::timeout(API_TIMEOUT, async {
+        let cluster = connect(data_dir)?;
+        let volumes = operations::volumes::list(cluster.client()).await?;
+        let (images, _) = cluster.client().list::<kinds::Image>(&Scope::default()).await?;
+        anyhow::Ok(!volumes.is_empty() || !images.is_empty())
+    });
+    let is_down = |error: &anyhow::Error| {
+        error.downcast_ref::<client::Error>().is_none_or(client::Error::is_unavailable)
+    };
+
+    match has_data.await {
+        Ok(Ok(true)) => {
+            let spec = ClusterRecoveryPointSpec { skip_state: true, take_over: false };
+            ironctl::cmd::backup::back_up_cluster(connect(data_dir)?.client(), spec).await.map(Some)
+        }
+        Ok(Err(error)) if !is_down(&error) => Err(error.context("cannot list the volumes")),
+        _ => Ok(None),
+    }
+}
+
+/// Prints the backups of the volumes of one namespace, or of all.
+pub(super) async fn list(target: &Target, namespace: Option<&str>) -> anyhow::Result<()> {
+    let catalog = CatalogReader::default().read(target, namespace.unwrap_or_default()).await?;
+    warn_of_stray_files(target, &catalog.stray_files);
+    let mut backups = Vec::from_iter(catalog.backups());
+    if backups.is_empty() {
+        return Ok(());
+    }
+
+    backups.sort_by_key(|(point, backup)| (point.namespace_name(), backup.claim_name()));
+    let heading = ["AGE", "NAMESPACE", "CLAIM", "TRIGGER", "ID", "VOLUME", "POINT", "STATE"];
+    let mut rows = vec![heading.map(str::to_owned).to_vec()];
+    for (point, backup) in backups {
+        let trigger = match point.trigger {
+            Trigger::Requested => "requested",
+            Trigger::Release => "release",
+            Trigger::Retry => "retry",
+            Trigger::Manual => "manual",
+            Trigger::Scheduled => "scheduled",
+        };
+        let state = match catalog.integrity(backup) {
+            Integrity::Damaged(_) => "damaged",
+            Integrity::Unchecked => "not verified",
+            Integrity::Verified if backup.is_live => "verified, not crash-consistent",
+            Integrity::Verified => "verified",
+        };
+        let row = [
+            &age(point.created_at),
+            point.namespace_name(),
+            backup.claim_name(),
+            trigger,
+            backup.short_id(),
+            &backup.volume,
+            &point.name,
+            state,
+        ];
+        rows.push(row.map(escape_terminal).to_vec());
+    }
+
+    outln!("");
+    daemon::print_stdout(&Table::default().format_rows(&rows));
+    Ok(())
+}
+
+fn warn_of_stray_files(target: &Target, paths: &[String]) {
+    for path in paths {
+        eprintln!(
+            "warning: {}/{} is damaged or no part of a backup.",
+            target.location,
+            escape_terminal(path)
+        );
+    }
+}
+
+/// Reads all backups of volumes and images that the password in `archive` opens.
+pub(super) async fn verify(archive: &Backup, target: &Target) -> anyhow::Result<()> {
+    let mut catalog = CatalogReader::default().read(target, "").await?;
+    warn_of_stray_files(target, &catalog.stray_files);
+    let mut failures = Vec::new();
+
+    match images::verify(target, archive).await {
+        Ok(0) => {}
+        Ok(count) => outln!("The {count} layers and manifests of pushed images are intact."),
+        Err(error) => failures.push(format!("{error:#}")),
+    }
+
+    let cluster_id = &archive.manifest.cluster_id;
+    catalog.points.retain(|point| point.cluster_id.as_ref().is_none_or(|id| id == cluster_id));
+
+    // Damage counts if it affects a volume's newest backup, or the one that belongs to the archive.
+    let mut needed = BTreeMap::new();
+    for (point, backup) in catalog.backups() {
+        needed.insert(
+            (&backup.volume, point.created_at <= archive.manifest.created_at),
+            (point, backup),
+        );
+    }
+    for (point, _) in needed.values() {
+        failures.extend(
+            catalog.lost_file(point).map(|path| format!("{path} is missing or has changed")),
+        );
+    }
+
+    let repositories = BTreeSet::from_iter(catalog.backups().map(|(_, backup)| &backup.repository));
+    for name in &repositories {
+        outln!("Reading {}/volumes/{}", target.location, escape_terminal(name));
+        let password = passwords::in_archive(archive).await?;
+        let mut damage = Repository::new(target, name, &password)
+            .read_all_data()
+            .await
+            .err()
+            .map(|error| format!("{error:#}"));
+
+        // restic does not know of a snapshot that is missing.
+        for (_, backup) in catalog.backups().filter(|(_, backup)| backup.repository == **name) {
+            if let Integrity::Damaged(cause) = catalog.integrity(backup) {
+                damage.get_or_insert(cause);
+            }
+        }
+        match damage {
+            None => outln!("  intact"),
+            Some(cause) if needed.values().any(|(_, backup)| backup.repository == **name) => {
+                failures.push(format!("{name}: {cause}"))
+            }
+            Some(cause) => {
+                outln!("  warning: these older backups are damaged: {}", escape_terminal(&cause))
+            }
+        }
+    }
+
+    for claim in
+        unprotected_claims(archive, &catalog).await.context("cannot read the archive's volumes")?
+    {
+        failures.push(format!("{} lacks the backup of {claim}", target.location));
+    }
+
+    for failure in &failures {
+        outln!("failed: {}", escape_terminal(failure));
+    }
+    ensure!(
+        failures.is_empty(),
+        "the backups of volumes or images failed the check. Take new ones with 'ironclad backup create'"
+    );
+    if repositories.is_empty() {
+        outln!("{} has no backups of volumes.", target.location);
+    }
+    Ok(())
+}
+
+/// Returns the claims in `archive` that have no backup, or only an older one than they had then.
+async fn unprotected_claims(
+    archive: &Backup,
+    catalog: &Catalog,
+) -> anyhow::Result<Vec<client::Key>> {
+    let client::Kind { group, resource, .. } = client::Kind::of::<RecoveryPoint>();
+    let points_resource = format!("{group}/{resource}");
+
+    let read = async |resource| read_resource(archive, resource).await.map(serde_json::Value::from);
+    let points: Vec<RecoveryPoint> =
+        client::json::from_value(read(points_resource.as_str()).await?)?;
+    let objects: Vec<PersistentVolume> =
+        client::json::from_value(read("persistentvolumes").await?)?;
+    let mut claims: Vec<PersistentVolumeClaim> =
+        client::json::from_value(read("persistentvolumeclaims").await?)?;
+    claims.retain(client::local_volumes::is_backed_up);
+
+    let is_unprotected = |volume: &Volume| {
+        let known = LastBackup::of(volume.name(), &points, archive.manifest.created_at).time;
+
+        // A manual point never expires, so a later one is no substitute.
+        let manual = points.iter().find(|point| {
+            point.spec.trigger == Trigger::Manual
+                && point.status.time.map(|time| time.0) == known
+                && point.status.volumes.iter().any(|listed| listed.volume_name == volume.name())
+        });
+        let has_backup = catalog.backups().any(|(point, backup)| {
+            backup.volume == volume.name()
+                && Some(point.created_at) >= known
+                && manual.is_none_or(|manual| manual.id() == point.id)
+        });
+        let is_wanted =
+            claims.iter().any(|claim| claim.metadata.uid.as_deref() == volume.claim_uid());
+        is_wanted && volume.has_data() && !has_backup
+    };
+    Ok(objects
+        .iter()
+        .filter_map(Volume::new)
+        .filter(is_unprotected)
+        .map(|volume| volume.claim)
+        .collect())
+}

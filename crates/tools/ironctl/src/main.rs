@@ -1,0 +1,5 @@
+//! `ironctl`: the client commands, without the daemons.
+
+fn main() -> std::process::ExitCode {
+    ironctl::standalone::main()
+}
