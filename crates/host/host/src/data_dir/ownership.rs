@@ -33,7 +33,7 @@ const MANAGED_ENTRIES: [(&str, &str); 11] = [
         "apiserver apiserver-urls applied backup-secrets controller-manager dns host-agent ingress \
          ironclad node-agent proxy restart scheduler store store-urls",
     ),
-    ("proxy", "peers"),
+    ("proxy", "load-balancer-ports peers"),
     ("wireguard", "enforced keys report"),
     ("history", "journal"),
     ("releases", "cluster_upgrade"),

@@ -9,6 +9,8 @@ use serde_json::Value;
 use storage_format::codec::decode_stored_object;
 use store::offline::StoreState;
 
+/// Holds the ServiceAccounts of the grants.
+pub(super) const NAMESPACE: &str = "ironclad-access";
 const ACCOUNTS_PREFIX: &[u8] = b"/registry/serviceaccounts/ironclad-access/";
 const MANAGER_LABEL: &str = "app.kubernetes.io/managed-by";
 const MANAGER: &str = "ironclad-access";

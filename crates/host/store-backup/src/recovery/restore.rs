@@ -172,13 +172,13 @@ fn keep_revocations(
     let has_later_keys = revocations::keep_rotated_keys(backup, data_dir, options.rotated.as_ref());
     let outcome = daemon::block_on(revocations::apply(backup, current.as_ref(), has_later_keys))?;
 
-    if let Revocations::CarriedOver { lost_bindings } = &outcome {
+    if let Revocations::CarriedOver { lost_rights } = &outcome {
         ensure!(
-            lost_bindings.is_empty() || options.skip_bindings,
-            "users or groups have lost these bindings since the backup:\n  {}\nPass --skip-bindings \
+            lost_rights.is_empty() || options.skip_bindings,
+            "these give fewer rights than in the backup:\n  {}\nPass --skip-bindings \
              to leave them as they are now, or --keep-credentials to undo every revocation since \
              the backup. Nothing was changed",
-            lost_bindings.join("\n  ")
+            lost_rights.join("\n  ")
         );
     }
     Ok(outcome)

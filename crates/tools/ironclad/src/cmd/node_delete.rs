@@ -30,6 +30,8 @@ const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 struct Removal<'a> {
     /// The command's argument: a node's name, or the address of a store member.
     name: &'a str,
+    /// Whether the cluster has any record of it.
+    is_known: bool,
     has_node: bool,
     /// Whether its Host is in the control plane.
     is_control_plane: bool,
@@ -191,8 +193,13 @@ async fn plan<'a>(
         check_volumes(session, name, args).await?;
     }
 
+    let host = optional(session.client.get::<Host>("", name).await)?;
+    let is_known = node.is_some()
+        || host.is_some()
+        || member.is_some()
+        || control_plane.hosts.contains_key(name);
+
     if node.is_none() && !args.drain.force {
-        let host = optional(session.client.get::<Host>("", name).await)?;
         let was_removed = host.is_some_and(|host| host.spec.removed);
 
         // A worker can name itself after a member's address, or after a host that has no node.
@@ -203,14 +210,14 @@ async fn plan<'a>(
              too. To remove that member, add --force"
         );
         ensure!(
-            member.is_some() || was_removed || control_plane.hosts.contains_key(name),
+            is_known,
             "node or store member {name:?} not found. If only its Node was deleted, add --force to \
              keep it from registering again"
         );
     }
 
     let is_control_plane = control_plane.host(name, node.as_ref()).is_some();
-    Ok(Removal { name, has_node: node.is_some(), is_control_plane, member })
+    Ok(Removal { name, is_known, has_node: node.is_some(), is_control_plane, member })
 }
 
 async fn remove(session: &Session, removal: &Removal<'_>, args: &DeleteArgs) -> anyhow::Result<()> {
@@ -248,7 +255,11 @@ async fn remove(session: &Session, removal: &Removal<'_>, args: &DeleteArgs) -> 
         let patch = Patch::Merge(serde_json::json!({"spec": spec}));
         session.client.patch::<Host>("", name, patch).await?;
     }
-    outln!("node/{name} removed");
+    if removal.is_known {
+        outln!("node/{name} removed");
+    } else {
+        outln!("no node {name} was found. A worker of that name now needs a join token");
+    }
     if removal.is_control_plane {
         outln!(
             "That host had the cluster's keys. Unless you trust it, run 'ironclad certificate \
@@ -432,6 +443,7 @@ mod tests {
                 silent_members: silent.iter().copied().map(address).collect(),
             };
             let removal = |host: &u8| Removal {
+                is_known: true,
                 name: "",
                 has_node: true,
                 is_control_plane: true,

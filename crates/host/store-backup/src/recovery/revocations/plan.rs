@@ -1,5 +1,7 @@
 //! Decides how the objects of a backup change, so that no revoked credential works again.
 
+mod rights;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use auth::identity::ADMIN_BINDING;
@@ -15,11 +17,13 @@ use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 const ACCOUNTS: &str = "/registry/serviceaccounts/";
 const CLUSTER_CONFIGS: &str = "/registry/ironclad.io/clusterconfigs/";
 const CLUSTER_ROLE_BINDINGS: &str = "/registry/clusterrolebindings/";
+const CLUSTER_ROLES: &str = "/registry/clusterroles/";
 const HOSTS: &str = "/registry/ironclad.io/hosts/";
 const NAMESPACES: &str = "/registry/namespaces/";
 const NODES: &str = "/registry/minions/";
 const PODS: &str = "/registry/pods/";
 const ROLE_BINDINGS: &str = "/registry/rolebindings/";
+const ROLES: &str = "/registry/roles/";
 const SECRETS: &str = "/registry/secrets/";
 const SYSTEM_CONFIG_MAPS: &str = "/registry/configmaps/kube-system/";
 const SYSTEM_SECRETS: &str = "/registry/secrets/kube-system/";
@@ -32,9 +36,9 @@ const ACCOUNT_UID_ANNOTATION: &str = "kubernetes.io/service-account.uid";
 pub enum Revocations {
     /// The replaced store was read, and its revocations still hold.
     CarriedOver {
-        /// The bindings that users or groups have lost since the backup, as kubectl names them. The
-        /// restored state has their current versions.
-        lost_bindings: Vec<String>,
+        /// The bindings and roles that give fewer rights than in the backup, as kubectl names them.
+        /// The restored state has their current versions.
+        lost_rights: Vec<String>,
     },
     /// They are unknown, so the admin kubeconfigs, join tokens and long-lived tokens are revoked.
     Unknown {
@@ -54,11 +58,13 @@ impl Objects {
             ACCOUNTS,
             CLUSTER_CONFIGS,
             CLUSTER_ROLE_BINDINGS,
+            CLUSTER_ROLES,
             HOSTS,
             NAMESPACES,
             NODES,
             PODS,
             ROLE_BINDINGS,
+            ROLES,
             SECRETS,
             SYSTEM_CONFIG_MAPS,
         ];
@@ -139,8 +145,8 @@ pub(super) fn plan(saved: &Objects, current: Option<&Objects>, has_later_keys: b
             carry_over_settings(saved, current, &mut changes);
             carry_over_nodes(saved, current, &mut changes);
             carry_over_uids(saved, current, &mut changes);
-            let lost_bindings = carry_over_bindings(saved, current, &mut changes);
-            Revocations::CarriedOver { lost_bindings }
+            let lost_rights = rights::carry_over(saved, current, &mut changes);
+            Revocations::CarriedOver { lost_rights }
         }
         None => {
             revoke_admin_kubeconfigs(saved, &mut changes);
@@ -249,54 +255,6 @@ fn carry_over_uids(saved: &Objects, current: &Objects, changes: &mut Changes) {
         let uid = recreated.map_or_else(new_uid, |account| uid(account).clone());
         changes.insert(key.to_owned(), Change::Metadata("uid", uid));
     }
-}
-
-/// Keeps the current version of each binding that a user or a group has lost, and names those.
-fn carry_over_bindings(saved: &Objects, current: &Objects, changes: &mut Changes) -> Vec<String> {
-    let mut lost = Vec::new();
-
-    for (key, binding) in saved.under(CLUSTER_ROLE_BINDINGS).chain(saved.under(ROLE_BINDINGS)) {
-        let metadata = &binding["metadata"];
-        let name = metadata["name"].as_str().unwrap_or_default();
-        let namespace = metadata["namespace"].as_str();
-
-        // Deleting a whole namespace is not meant as a revocation.
-        let went_with_namespace = namespace.is_some_and(|namespace| {
-            let key = format!("{NAMESPACES}{namespace}");
-            let existing = saved.get(&key).and_then(|saved| current.get_same(&key, saved));
-            existing.is_none_or(|existing| existing["metadata"]["deletionTimestamp"].is_string())
-        });
-
-        let existing = current.get(key);
-        let same_role = existing.filter(|existing| existing["roleRef"] == binding["roleRef"]);
-        let remaining = same_role.map(people).unwrap_or_default();
-        if went_with_namespace || changes.contains_key(key) || people(binding).is_subset(&remaining)
-        {
-            continue;
-        }
-
-        changes.insert(key.to_owned(), Change::to_version(existing));
-        lost.push(match namespace {
-            Some(namespace) => format!("rolebinding/{name} in {namespace}"),
-            None => format!("clusterrolebinding/{name}"),
-        });
-    }
-    lost
-}
-
-/// Returns the kinds and names of a binding's users and groups, except for those that stand for
-/// ServiceAccounts or join tokens.
-fn people(binding: &Value) -> BTreeSet<(&str, &str)> {
-    let subjects = binding["subjects"].as_array().into_iter().flatten();
-    let subjects =
-        subjects.filter_map(|subject| Some((subject["kind"].as_str()?, subject["name"].as_str()?)));
-
-    let is_person = |(kind, name): &(&str, &str)| {
-        *kind != "ServiceAccount"
-            && !name.starts_with("system:serviceaccount")
-            && !name.starts_with("system:bootstrap:")
-    };
-    subjects.filter(is_person).collect()
 }
 
 fn revoke_admin_kubeconfigs(saved: &Objects, changes: &mut Changes) {

@@ -139,9 +139,50 @@ fn binding_that_a_user_has_lost_is_named_unless_its_namespace_was_deleted() {
         current.extend(binding.clone().map(|binding| (path, binding)));
 
         let plan = plan(&saved, Some(&objects(&current)), false);
-        let lost_bindings = Vec::from_iter(is_lost.then(|| "rolebinding/team in shop".to_owned()));
-        assert_eq!(plan.revocations, Revocations::CarriedOver { lost_bindings }, "{binding:?}");
+        let lost_rights = Vec::from_iter(is_lost.then(|| "rolebinding/team in shop".to_owned()));
+        assert_eq!(plan.revocations, Revocations::CarriedOver { lost_rights }, "{binding:?}");
         assert_eq!(change(&plan, path).is_some(), is_lost, "{binding:?}");
+    }
+}
+
+#[test]
+fn binding_that_an_account_has_lost_is_named_while_its_tokens_work() {
+    let path = "clusterrolebindings/team";
+    for (namespace, still_exists, is_lost) in
+        [("shop", true, true), ("shop", false, false), ("ironclad-access", true, false)]
+    {
+        let mut binding = binding(None, "edit", &[]);
+        binding["subjects"] =
+            json!([{"kind": "ServiceAccount", "namespace": namespace, "name": "ci"}]);
+        let account = format!("serviceaccounts/{namespace}/ci");
+        let current = Vec::from_iter(still_exists.then(|| (account.as_str(), with_uid("ci"))));
+
+        let plan = plan(&objects(&[(path, binding)]), Some(&objects(&current)), false);
+        assert_eq!(change(&plan, path).is_some(), is_lost, "{namespace} {still_exists}");
+    }
+}
+
+#[test]
+fn role_that_was_narrowed_is_named() {
+    let path = "clusterroles/reader";
+    let rule = |resources: &[&str], names: &[&str]| json!({"verbs": ["get"], "apiGroups": [""], "resources": resources, "resourceNames": names});
+    let role = |rules: &[Value]| {
+        objects(&[(path, json!({"metadata": {"name": "reader"}, "rules": rules}))])
+    };
+    let saved = role(&[rule(&["secrets", "pods"], &[])]);
+    let still_bound = json!({"roleRef": {"kind": "ClusterRole", "name": "reader"}});
+
+    for (current, is_lost) in [
+        (role(&[rule(&["pods"], &[]), rule(&["nodes", "secrets"], &[])]), false),
+        (role(&[rule(&["*"], &[])]), false),
+        (role(&[rule(&["pods"], &[])]), true),
+        (role(&[rule(&["secrets", "pods"], &["one"])]), true),
+        (objects(&[("clusterrolebindings/team", still_bound)]), true),
+        (objects(&[]), false),
+    ] {
+        let lost_rights = Vec::from_iter(is_lost.then(|| "clusterrole/reader".to_owned()));
+        let plan = plan(&saved, Some(&current), false);
+        assert_eq!(plan.revocations, Revocations::CarriedOver { lost_rights }, "{current:?}");
     }
 }
 

@@ -253,10 +253,10 @@ fn print_copy_limits(recovered: &Recovered) {
 fn print_credentials(recovered: &Recovered) {
     match &recovered.revocations {
         None => {}
-        Some(Revocations::CarriedOver { lost_bindings }) => {
+        Some(Revocations::CarriedOver { lost_rights }) => {
             outln!("The keys, kubeconfigs, tokens and nodes that were revoked since stay revoked.");
-            for binding in lost_bindings {
-                outln!("{} stays as it is now", escape_terminal(binding));
+            for object in lost_rights {
+                outln!("{} stays as it is now", escape_terminal(object));
             }
         }
         Some(Revocations::Unknown { workers }) => {

@@ -1,0 +1,155 @@
+//! Finds the rights that were taken away since a backup, by a change of a binding or of a role.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::{
+    ACCOUNTS, CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, Change, Changes, NAMESPACES, Objects,
+    ROLE_BINDINGS, ROLES,
+};
+use crate::recovery::grants;
+
+/// The API server adds the rules and subjects of its release to an object with this annotation.
+const AUTO_UPDATE_ANNOTATION: &str = "rbac.authorization.kubernetes.io/autoupdate";
+
+/// Keeps the current version of each binding and role that gives fewer rights now, and names those.
+pub(super) fn carry_over(saved: &Objects, current: &Objects, changes: &mut Changes) -> Vec<String> {
+    let mut lost = Vec::new();
+
+    for prefix in [CLUSTER_ROLE_BINDINGS, ROLE_BINDINGS, CLUSTER_ROLES, ROLES] {
+        for (key, object) in saved.under(prefix) {
+            let existing = current.get(key);
+            let is_reconciled = existing.is_some_and(|existing| {
+                existing["metadata"]["annotations"][AUTO_UPDATE_ANNOTATION] == "true"
+            });
+            let has_lost = match prefix {
+                CLUSTER_ROLES | ROLES => has_lost_a_rule(key, object, current),
+                _ => has_lost_a_subject(object, existing, current),
+            };
+
+            let namespace = object["metadata"]["namespace"].as_str();
+            let went_with_namespace =
+                namespace.is_some_and(|name| was_deleted(name, saved, current));
+            if !has_lost || is_reconciled || went_with_namespace || changes.contains_key(key) {
+                continue;
+            }
+
+            changes.insert(key.to_owned(), Change::to_version(existing));
+            let kind = prefix.trim_start_matches("/registry/").trim_end_matches("s/");
+            let name = text(&object["metadata"]["name"]);
+            lost.push(match namespace {
+                Some(namespace) => format!("{kind}/{name} in {namespace}"),
+                None => format!("{kind}/{name}"),
+            });
+        }
+    }
+    lost
+}
+
+/// Deleting a whole namespace is not meant as a revocation.
+fn was_deleted(namespace: &str, saved: &Objects, current: &Objects) -> bool {
+    let key = format!("{NAMESPACES}{namespace}");
+    let existing = saved.get(&key).and_then(|saved| current.get_same(&key, saved));
+    existing.is_none_or(|existing| existing["metadata"]["deletionTimestamp"].is_string())
+}
+
+fn has_lost_a_subject(saved: &Value, existing: Option<&Value>, current: &Objects) -> bool {
+    let same_role = existing.filter(|existing| existing["roleRef"] == saved["roleRef"]);
+    let remaining = same_role.map(subjects).unwrap_or_default();
+    subjects(saved).difference(&remaining).any(|subject| subject.has_credentials(current))
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Subject<'a> {
+    Account { namespace: &'a str, name: &'a str },
+    UserOrGroup { kind: &'a str, name: &'a str },
+}
+
+impl Subject<'_> {
+    /// A restore revokes all grants, and the tokens of an account that no longer exists.
+    fn has_credentials(&self, current: &Objects) -> bool {
+        match *self {
+            Self::Account { namespace, name } => {
+                namespace != grants::NAMESPACE
+                    && current.get(&format!("{ACCOUNTS}{namespace}/{name}")).is_some()
+            }
+            Self::UserOrGroup { name, .. } => !name.starts_with("system:bootstrap:"),
+        }
+    }
+}
+
+fn subjects(binding: &Value) -> BTreeSet<Subject<'_>> {
+    let subjects = items(&binding["subjects"]).iter().map(|subject| {
+        let (kind, name) = (text(&subject["kind"]), text(&subject["name"]));
+        let as_user = name.strip_prefix("system:serviceaccount:").and_then(|id| id.split_once(':'));
+
+        match (kind, as_user) {
+            ("ServiceAccount", _) => {
+                let namespace =
+                    subject.get("namespace").unwrap_or(&binding["metadata"]["namespace"]);
+                Subject::Account { namespace: text(namespace), name }
+            }
+            ("User", Some((namespace, name))) => Subject::Account { namespace, name },
+            _ => Subject::UserOrGroup { kind, name },
+        }
+    });
+    subjects.collect()
+}
+
+/// An aggregated role gets its rules from others. A deleted one matters only if it is still bound.
+fn has_lost_a_rule(key: &str, saved: &Value, current: &Objects) -> bool {
+    let Some(existing) = current.get(key) else { return is_bound(saved, current) };
+    let is_kept = |rule: &Value| {
+        let remaining = items(&existing["rules"]);
+        permissions(rule).iter().all(|wanted| remaining.iter().any(|rule| allows(rule, wanted)))
+    };
+    existing["aggregationRule"].is_null() && !items(&saved["rules"]).iter().all(is_kept)
+}
+
+fn is_bound(role: &Value, current: &Objects) -> bool {
+    let metadata = &role["metadata"];
+    let kind = if metadata["namespace"].is_string() { "Role" } else { "ClusterRole" };
+
+    current.under(CLUSTER_ROLE_BINDINGS).chain(current.under(ROLE_BINDINGS)).any(|(_, binding)| {
+        binding["roleRef"]["kind"] == kind
+            && binding["roleRef"]["name"] == metadata["name"]
+            && (kind == "ClusterRole" || binding["metadata"]["namespace"] == metadata["namespace"])
+    })
+}
+
+/// One value of each list that a rule has, by the list's name.
+type Permission<'a> = Vec<(&'static str, &'a str)>;
+
+fn permissions(rule: &Value) -> Vec<Permission<'_>> {
+    let mut permissions = vec![Permission::new()];
+    for list in ["verbs", "apiGroups", "resources", "resourceNames", "nonResourceURLs"] {
+        let values = items(&rule[list]);
+        if !values.is_empty() {
+            let pairs = permissions.iter().flat_map(|head| values.iter().map(move |v| (head, v)));
+            permissions =
+                pairs.map(|(head, value)| [&head[..], &[(list, text(value))]].concat()).collect();
+        }
+    }
+    permissions
+}
+
+fn allows(rule: &Value, permission: &Permission<'_>) -> bool {
+    let names = items(&rule["resourceNames"]);
+    let name = permission.iter().find(|(list, _)| *list == "resourceNames");
+    let has_name =
+        names.is_empty() || name.is_some_and(|(_, name)| names.iter().any(|n| n == name));
+
+    has_name
+        && permission.iter().filter(|(list, _)| *list != "resourceNames").all(|(list, wanted)| {
+            items(&rule[list]).iter().any(|value| value == "*" || value == wanted)
+        })
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
