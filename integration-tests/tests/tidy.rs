@@ -160,7 +160,19 @@ const CRATES: &[(&str, &[&str])] = &[
     ("host", &["apimachinery", "auth", "client", "daemon", "wire"]),
     ("membership", &["auth", "client", "daemon", "host", "store", "wire"]),
     ("manifests", &["apimachinery", "auth", "client", "daemon", "host", "oci", "wire"]),
-    ("pki", &["auth", "client", "daemon", "host", "membership", "store", "storage-format"]),
+    (
+        "pki",
+        &[
+            "apimachinery",
+            "auth",
+            "client",
+            "daemon",
+            "host",
+            "membership",
+            "store",
+            "storage-format",
+        ],
+    ),
     (
         "store-backup",
         &[

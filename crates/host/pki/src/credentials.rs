@@ -20,7 +20,7 @@ use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, Service};
 use prometheus_client::metrics::gauge::Gauge;
 use serde_json::json;
 use shell::command;
@@ -58,6 +58,7 @@ const SERVING_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long the proxy and DNS wait for the node agent to register the Node.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
+const REVOCATION_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The log message that `warn_if_not_serving` searches the log file for.
 const SERVING_FAILED: &str = "failed to obtain a serving certificate";
@@ -228,6 +229,16 @@ impl NodeCredentials {
     /// Reads the certificate and key with this file name. Fails if they are missing.
     fn pair(&self, file: &str) -> anyhow::Result<CertKeyPair> {
         read_pair(&self.pki, file)?.with_context(|| format!("the {file} certificate is missing"))
+    }
+
+    /// Returns whether an API server says that it no longer accepts this node.
+    pub(crate) async fn is_revoked(&self) -> bool {
+        let Ok(client) = self.client() else { return false };
+
+        // Every node may do this, except for one that was removed.
+        let request = client.get::<Service>("default", "kubernetes");
+        let result = tokio::time::timeout(REVOCATION_CHECK_TIMEOUT, request).await;
+        matches!(result, Ok(Err(error)) if error.is_forbidden())
     }
 
     /// Waits a short while for the Node to exist. Any other error is left to the caller's retries.

@@ -67,7 +67,7 @@ impl Invitation {
     fn token(&self) -> anyhow::Result<String> {
         let token = match (&self.token, &self.token_file) {
             (Some(token), _) => token.clone(),
-            (None, Some(path)) => std::fs::read_to_string(path)
+            (None, Some(path)) => apimachinery::text::read_file(path)
                 .with_context(|| format!("cannot read the join token from {}", path.display()))?,
             (None, None) => std::env::var(TOKEN_VARIABLE).unwrap_or_default(),
         };
@@ -403,6 +403,10 @@ pub fn rejoin(invitation: &Invitation, settings: &Settings) -> anyhow::Result<bo
     let Err(error) = enroll_again(invitation, settings) else { return Ok(true) };
     if !is_trusted || is_from_unknown_ca(&error) || joined.check_node_certificate().is_err() {
         return Err(error);
+    }
+
+    if daemon::block_on(async { Ok(joined.is_revoked().await) })? {
+        return Err(error.context("this node's certificate is revoked, so it needs a valid token"));
     }
 
     // A boot script may repeat an old command whose token has expired, or run while the server is

@@ -8,6 +8,7 @@
 //! The input follows the [Compose specification](https://compose-spec.io). See ADRs 38 and 51.
 
 mod application;
+mod audience;
 mod convert;
 mod item;
 mod load;
@@ -20,6 +21,7 @@ pub use application::{
     Application, Bind, Build, Condition, DEFAULT_VOLUME_SIZE, Dependency, Host, ImageSource,
     OUTSIDE_DIR, PullPolicy, Service, VolumeOrigin, labels,
 };
+pub use audience::close_private_ports;
 pub use convert::{Options, convert, enabled_services};
 pub use load::{Inputs, LoadOptions, NamedVolume, Project, RunOverrides};
 pub use observed::{BindLocation, Image, ImageConfig, Observed, Placement};

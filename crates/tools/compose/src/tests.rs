@@ -305,6 +305,42 @@ fn published_port_keeps_its_address_and_has_no_node_port() {
 }
 
 #[test]
+fn stored_release_that_opened_a_private_port_to_everyone_is_migrated() {
+    let ports = "ports: ['127.0.0.1:81:80', '127.0.0.1:82:90', '83:90']";
+    let mut service = convert_web(ports, json!({})).services.remove(0);
+    let current = service.objects.clone();
+    crate::close_private_ports(&mut service);
+    assert_eq!(service.objects, current);
+
+    service.objects.push(json!({
+        "kind": "NetworkPolicy",
+        "metadata": {"name": "web-ports-e31e5a"},
+        "spec": {"ingress": [{"ports": [{"port": 80}, {"port": 90}]}]},
+    }));
+    crate::close_private_ports(&mut service);
+    let nodes = json!([{"podSelector": {"matchLabels": {"ironclad.io/traffic-from": "nodes"}}}]);
+    assert_eq!(
+        service.objects.last().unwrap()["spec"]["ingress"],
+        json!([{"from": nodes, "ports": [{"port": 80}]}, {"ports": [{"port": 90}]}])
+    );
+}
+
+#[test]
+fn network_gives_its_address_to_the_ports_that_name_none() {
+    let file = "
+        services: {web: {image: web, ports: ['81:80', '0.0.0.0:82:80']}}
+        networks: {default: {driver_opts: {com.docker.network.bridge.host_binding_ipv4: 127.0.0.1}}}";
+    let application = convert_files(&[("compose.yaml", file)]).unwrap();
+
+    let mut objects = application.objects();
+    let published = objects.find(|object| object["metadata"]["name"] == "web-published").unwrap();
+    assert_eq!(
+        published["metadata"]["annotations"]["ironclad.io/host-ports"],
+        "*,tcp-81=127.0.0.1"
+    );
+}
+
+#[test]
 fn port_on_one_address_is_not_opened_to_other_pods() {
     for (mapping, expected) in [
         ("81:80", json!([])),

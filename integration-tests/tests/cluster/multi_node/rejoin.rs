@@ -65,6 +65,10 @@ pub(super) async fn worker() -> anyhow::Result<()> {
     let registration = serde_json::from_str(r#"{"metadata": {"name": "kubernetes"}}"#)?;
     let registered = client::Client::new(node, "test").create::<Node>(&registration).await;
     expect_error(registered.map(|_| String::new()).map_err(Into::into), "was removed")?;
+    let mut with_expired_token = join.to_vec();
+    let token_index = join.iter().position(|word| *word == "--token").context("no token")? + 1;
+    with_expired_token[token_index] = "abcdef.0123456789abcdef";
+    expect_error(worker.ironclad(&with_expired_token), "needs a valid token")?;
     worker.ironclad(&join)?;
 
     // A purged worker has lost its key, so its Node must be deleted before it can rejoin.

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use serde_json::{Value, json};
 use shell::command;
@@ -13,6 +14,9 @@ use crate::item::{Fields, Item};
 use crate::load::{Project, dns_label};
 use crate::observed::{Observed, Placement};
 use crate::problem::Severity::{Error, Warning};
+
+/// The option of a network that limits its published ports to one address of the host.
+const HOST_ADDRESS_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
 
 /// The built-in StorageClass whose volumes are plain directories.
 const DIRECTORY_CLASS: &str = "local-path";
@@ -41,6 +45,8 @@ pub(super) struct Network {
     pub(super) is_external: bool,
     /// It gives no access to the outside.
     pub(super) is_internal: bool,
+    /// The address on which its services publish the ports that name none.
+    pub(super) host_address: Option<IpAddr>,
 }
 
 /// A secret or config, as a pod mounts it.
@@ -284,7 +290,12 @@ impl<'a> Definitions<'a> {
 
     pub(super) fn network(&self, name: &str, user: &Item<'_>) -> Option<Network> {
         if name == "default" && !self.sections["networks"].contains_key(name) {
-            return Some(Network { name: name.to_owned(), is_external: false, is_internal: false });
+            return Some(Network {
+                name: name.to_owned(),
+                is_external: false,
+                is_internal: false,
+                host_address: None,
+            });
         }
 
         let (key, fields) = self.find("networks", name, user)?;
@@ -297,7 +308,16 @@ impl<'a> Definitions<'a> {
 
         fields.accept(&["attachable"]);
         let advice = "Pods get their addresses from the cluster. Connect by the service's name";
-        fields.unsupported(Warning, &["driver_opts", "enable_ipv4", "enable_ipv6"], advice);
+        fields.unsupported(Warning, &["enable_ipv4", "enable_ipv6"], advice);
+        let mut host_address = None;
+        for (option, item) in fields.entries("driver_opts") {
+            if option == HOST_ADDRESS_OPTION {
+                let address = item.text().and_then(|text| text.parse::<IpAddr>().ok());
+                host_address = item.expect(address, "an IP address");
+            } else {
+                item.warn(format_args!("has no effect. {advice}"));
+            }
+        }
         if fields.get("ipam").is_some_and(|ipam| !ipam.entries().is_empty()) {
             fields.unsupported(Warning, &["ipam"], advice);
         }
@@ -308,6 +328,7 @@ impl<'a> Definitions<'a> {
             name: dns_label(name),
             is_external,
             is_internal: fields.is_true("internal"),
+            host_address: host_address.filter(|address| !address.is_unspecified()),
         })
     }
 }

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use apimachinery::names::validate_dns1035_label;
 use serde_json::{Value, json};
 use well_known::annotations::{ALL_PORTS, DNS_ALIASES, HOST_PORTS, SERVE_UNREADY};
-use well_known::labels::{TRAFFIC_FROM, TRAFFIC_FROM_HOST_PORTS, TRAFFIC_FROM_NODES};
 
 use super::Scope;
 use super::definitions::Network;
@@ -13,6 +12,7 @@ use super::manifest::flag;
 use super::ports::{Port, Publication};
 use super::service::ServiceModel;
 use crate::application::labels;
+use crate::audience::Audience;
 use crate::problem::Severity;
 
 /// The ports on which the Ingress controller serves.
@@ -277,37 +277,6 @@ fn ingress(model: &ServiceModel<'_>, all: &[ServiceModel<'_>], scope: &Scope<'_>
     Some(model.owner(scope).object(NETWORKING_API, "Ingress", &model.name, body))
 }
 
-/// Who may connect to a container's port from outside its networks, in ascending order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Audience {
-    /// The nodes, which relay what arrives on their loopback addresses.
-    Nodes,
-    /// Also the clients of the address on which the port is published.
-    HostPortClients,
-    Everyone,
-}
-
-impl Audience {
-    fn of(publication: &Publication<'_>) -> Self {
-        match publication.address {
-            None => Self::Everyone,
-            Some(address) if address.to_canonical().is_loopback() => Self::Nodes,
-            Some(_) => Self::HostPortClients,
-        }
-    }
-
-    /// Returns the `from` of a NetworkPolicy's rule.
-    fn peers(self) -> Option<Value> {
-        let sources: &[&str] = match self {
-            Self::Nodes => &[TRAFFIC_FROM_NODES],
-            Self::HostPortClients => &[TRAFFIC_FROM_NODES, TRAFFIC_FROM_HOST_PORTS],
-            Self::Everyone => return None,
-        };
-        let peer = |source| json!({"podSelector": {"matchLabels": {TRAFFIC_FROM: source}}});
-        Some(sources.iter().map(peer).collect())
-    }
-}
-
 /// Opens a service's routed and published ports, with one policy for each audience.
 fn opening_policies(
     model: &ServiceModel<'_>,
@@ -316,7 +285,7 @@ fn opening_policies(
 ) -> Vec<Value> {
     let mut open = BTreeMap::from([(Audience::Everyone, model.ports.routed())]);
     for publication in public {
-        open.entry(Audience::of(publication)).or_default().insert(publication.target);
+        open.entry(Audience::of(publication.address)).or_default().insert(publication.target);
     }
 
     open.retain(|_, ports| !ports.is_empty());

@@ -39,6 +39,8 @@ pub(super) struct Publication<'a> {
     pub(super) number: u16,
     /// `None` is all addresses.
     pub(super) address: Option<IpAddr>,
+    /// Whether the entry has an address, which may be `0.0.0.0`.
+    pub(super) names_address: bool,
     /// Only the pod's own node has the port (`mode: host`).
     pub(super) is_on_own_node: bool,
 }
@@ -188,6 +190,7 @@ impl<'a> Ports<'a> {
                 target,
                 number,
                 address,
+                names_address: !mapping.address.is_empty(),
                 is_on_own_node,
             });
         }

@@ -193,6 +193,11 @@ impl<'a> ServiceModel<'a> {
         };
         model.aliases.extend(container::host_name(&fields));
         model.read_networks(&fields, scope);
+        let host_address = model.networks.iter().find_map(|network| network.host_address);
+        for publication in model.ports.published.iter_mut().filter(|port| !port.names_address) {
+            publication.address = host_address;
+            publication.is_on_own_node &= host_address.is_none();
+        }
 
         model.add_node_options(&fields, scope);
         if environment.has_secret_arguments() {

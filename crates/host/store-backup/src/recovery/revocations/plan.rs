@@ -40,7 +40,7 @@ pub enum Revocations {
         /// The restored state has their current versions.
         lost_rights: Vec<String>,
     },
-    /// They are unknown, so the admin kubeconfigs, join tokens and long-lived tokens are revoked.
+    /// They are unknown, so the admin kubeconfigs and all tokens are revoked.
     Unknown {
         /// The workers that must join again.
         workers: Vec<String>,
@@ -75,10 +75,7 @@ impl Objects {
     pub(super) fn insert(&mut self, key: &str, object: Option<Value>) {
         let mut object = object.unwrap_or_default();
         if key.starts_with(PODS) && !object.is_null() {
-            object = json!({
-                "metadata": {"namespace": object["metadata"]["namespace"], "uid": uid(&object)},
-                "spec": {"serviceAccountName": object["spec"]["serviceAccountName"]},
-            });
+            object = json!({"metadata": {"uid": uid(&object)}});
         }
 
         let is_other_secret = key.starts_with(SECRETS)
@@ -150,7 +147,7 @@ pub(super) fn plan(saved: &Objects, current: Option<&Objects>, has_later_keys: b
         }
         None => {
             revoke_admin_kubeconfigs(saved, &mut changes);
-            revoke_unused_accounts(saved, &mut changes);
+            revoke_accounts(saved, &mut changes);
             Revocations::Unknown { workers: revoke_workers(saved, &mut changes) }
         }
     };
@@ -270,18 +267,10 @@ fn revoke_admin_kubeconfigs(saved: &Objects, changes: &mut Changes) {
     changes.insert(key, Change::to_version(binding.as_ref()));
 }
 
-/// Revokes the tokens of the ServiceAccounts that no pod uses. Pods may still run with theirs.
-fn revoke_unused_accounts(saved: &Objects, changes: &mut Changes) {
-    let account_of = |(_, pod): (&str, &Value)| {
-        let namespace = pod["metadata"]["namespace"].as_str()?;
-        Some(format!("{ACCOUNTS}{namespace}/{}", pod["spec"]["serviceAccountName"].as_str()?))
-    };
-    let used = BTreeSet::from_iter(saved.under(PODS).filter_map(account_of));
-
-    for (key, account) in saved.under(ACCOUNTS) {
-        if !account.is_null() && !used.contains(key) {
-            changes.insert(key.to_owned(), Change::Metadata("uid", new_uid()));
-        }
+/// Revokes all ServiceAccount tokens. A node agent requests new ones for its pods when it starts.
+fn revoke_accounts(saved: &Objects, changes: &mut Changes) {
+    for (key, _) in saved.under(ACCOUNTS).filter(|(_, account)| !account.is_null()) {
+        changes.insert(key.to_owned(), Change::Metadata("uid", new_uid()));
     }
 }
 

@@ -199,7 +199,6 @@ fn restore_on_a_new_host_revokes_what_can_be_issued_again() {
         ("ironclad.io/hosts/n2", json!({"spec": {"role": "Worker", "credentialID": "a"}})),
         ("pods/shop/web", pod),
         ("serviceaccounts/shop/web", with_uid("web")),
-        ("serviceaccounts/shop/ci", with_uid("ci")),
     ]);
 
     let plan = plan(&saved, None, false);
@@ -214,6 +213,5 @@ fn restore_on_a_new_host_revokes_what_can_be_issued_again() {
     assert_ne!(subjects[0]["name"], "ironclad:cluster-admins:1");
     assert_eq!(subjects[1]["name"], "ann");
 
-    assert_eq!(change(&plan, "serviceaccounts/shop/web"), None);
-    assert!(change(&plan, "serviceaccounts/shop/ci").is_some());
+    assert!(change(&plan, "serviceaccounts/shop/web").is_some());
 }

@@ -261,8 +261,8 @@ fn print_credentials(recovered: &Recovered) {
         }
         Some(Revocations::Unknown { workers }) => {
             outln!(
-                "This host cannot tell what was revoked since the backup. So all admin kubeconfigs, \
-                 join tokens and tokens that no pod uses are revoked. Export or create them again."
+                "This host cannot tell what was revoked since the backup. So all admin kubeconfigs \
+                 and tokens are revoked. Export or create them again. Pods get new tokens."
             );
             if !workers.is_empty() {
                 outln!(

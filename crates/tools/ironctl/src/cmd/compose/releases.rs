@@ -32,8 +32,10 @@ pub(super) struct Releases<'a> {
 
 /// Returns the manifests of a release.
 pub(super) fn application_of(release: &ComposeRelease) -> anyhow::Result<Application> {
-    serde_json::from_str(&release.spec.application)
-        .with_context(|| format!("release {} is damaged", release.spec.number))
+    let mut application: Application = serde_json::from_str(&release.spec.application)
+        .with_context(|| format!("release {} is damaged", release.spec.number))?;
+    application.services.iter_mut().for_each(compose::close_private_ports);
+    Ok(application)
 }
 
 /// A restored release has lost its outcome.
