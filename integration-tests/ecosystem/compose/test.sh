@@ -103,13 +103,10 @@ wait $!
 prints '*visitor-*| no configuration*' ironclad compose logs visitor
 
 step "no migration runs without its snapshot"
-kubectl create quota no-snapshots --hard count/recoverypoints.ironclad.io=0
-eventually prints '*recoverypoints*' field .status.used quota no-snapshots
-before=$(pods)
-MIGRATION=3 rejected '--no-snapshot' ironclad compose up
+kubectl annotate pod my-store-0 'pre.hook.backup.velero.io/command=["false"]'
+MIGRATION=3 rejected 'its snapshot failed' ironclad compose up
 prints '*RolledBack*no snapshot*' ironclad compose releases
-prints "$before" pods
-kubectl delete quota no-snapshots
+kubectl annotate pod my-store-0 pre.hook.backup.velero.io/command-
 
 step "a failed migration stops the release, and a rollback can take the data back too"
 MIGRATION=3 rejected '--with-data' ironclad compose up

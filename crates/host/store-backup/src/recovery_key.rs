@@ -15,11 +15,16 @@ use crate::{target, writer};
 pub fn check_settings(settings: &Settings) -> anyhow::Result<()> {
     let takes_backups =
         settings.store_dir().is_some() && !host::facts::is_worker(&settings.data_dir)?;
-    if !takes_backups {
+
+    // Only a running cluster can get a key. Until then, it uploads nothing and `status` fails.
+    let data_dir = &settings.data_dir;
+    let was_just_restored =
+        data_dir.restored_at_file().exists() && !data_dir.release_file().exists();
+    if !takes_backups || was_just_restored {
         return Ok(());
     }
 
-    check(&settings.backup, &Encryption::from_config(&settings.backup), &settings.data_dir)
+    check(&settings.backup, &Encryption::from_config(&settings.backup), data_dir)
 }
 
 /// Checks that a backup with this `encryption` may go to the bucket and the directory of `config`.

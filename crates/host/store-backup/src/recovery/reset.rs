@@ -8,6 +8,7 @@ use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
 use store::offline::StoreState;
 
+use super::lag::Lag;
 use super::survivors::OtherMembers;
 use super::transaction::Transaction;
 use super::{Recovered, StoppedHost, check_stopped, stage_sole_member};
@@ -17,13 +18,15 @@ use super::{Recovered, StoppedHost, check_stopped, stage_sole_member};
 pub struct ResetOptions {
     /// Continue although other members respond.
     pub force: bool,
+    /// Continue although this member may have missed revocations.
+    pub keep_credentials: bool,
 }
 
 /// Resets the membership of a stopped control-plane host.
 ///
 /// # Errors
 /// If the host is running or has no intact store. Without `force`, also if the quorum is not lost,
-/// or if another survivor has more data.
+/// or if another survivor has more data. Without `keep_credentials`, also if its lag is long.
 pub fn run(data_dir: &DataDir, options: ResetOptions) -> anyhow::Result<Recovered> {
     host::compatibility::check_release(data_dir)?;
     check_stopped(data_dir)?;
@@ -49,6 +52,15 @@ pub fn run(data_dir: &DataDir, options: ResetOptions) -> anyhow::Result<Recovere
         check_quorum_is_lost(data_dir, &others, &state)?;
     }
 
+    let lag = others.lag_of(&state);
+    ensure!(
+        lag != Lag::Long || options.keep_credentials,
+        "this host has had no change for over ten minutes, and cannot know what the others have \
+         revoked since. If it ran until they were lost, pass --keep-credentials. Otherwise run \
+         'ironclad backup create --offline' and restore that file, which revokes all credentials. \
+         Nothing was changed"
+    );
+
     let keys = state.key_count();
     let mut transaction = Transaction::new(data_dir, &host.store_dir, "reset");
     stage_sole_member(&mut transaction, data_dir, &host.store_dir, state)?;
@@ -61,6 +73,7 @@ pub fn run(data_dir: &DataDir, options: ResetOptions) -> anyhow::Result<Recovere
         encryption_config: None,
         revoked_grants: Vec::new(),
         revocations: None,
+        lag,
         notifies_as_copy: false,
     })
 }

@@ -15,6 +15,7 @@ use host::layout::Layout;
 use pki::control_plane_keys::RESTORE_FILE;
 use pki::key_rotation::SERIAL_FILE;
 
+use super::lag::Lag;
 use super::revocations::{self, Revocations};
 use super::survivors::OtherMembers;
 use super::transaction::Transaction;
@@ -89,10 +90,14 @@ pub fn run(
     options.volumes.replaced_node = (!is_configured).then(|| backup.manifest.node.clone());
     daemon::block_on(volumes::hold(&mut backup, &options.volumes))?;
     let revoked_grants = grants::revoke_all(&mut backup.state)?;
+    let read_current = || revocations::read_current(data_dir, &host.store_dir, &backup);
+    let current = if options.keep_credentials { None } else { read_current() };
+    let lag = current.as_ref().map_or(Lag::None, |current| others.lag_of(&current.state));
     let revocations = match options.keep_credentials {
         true => None,
-        false => Some(keep_revocations(data_dir, &host.store_dir, &mut backup, &options)?),
+        false => Some(keep_revocations(data_dir, current.as_ref(), lag, &mut backup, &options)?),
     };
+    drop(current);
     daemon::block_on(notifications::withdraw_all(&mut backup))?;
     let notifies_as_copy = if is_configured || options.take_over {
         false
@@ -157,6 +162,7 @@ pub fn run(
         encryption_config,
         revoked_grants,
         revocations,
+        lag,
         notifies_as_copy,
     })
 }
@@ -164,13 +170,13 @@ pub fn run(
 /// Changes `backup`, so that it undoes no revocation.
 fn keep_revocations(
     data_dir: &DataDir,
-    store_dir: &Path,
+    current: Option<&Backup>,
+    lag: Lag,
     backup: &mut Backup,
     options: &RestoreOptions,
 ) -> anyhow::Result<Revocations> {
-    let current = revocations::read_current(data_dir, store_dir, backup);
     let has_later_keys = revocations::keep_rotated_keys(backup, data_dir, options.rotated.as_ref());
-    let outcome = daemon::block_on(revocations::apply(backup, current.as_ref(), has_later_keys))?;
+    let outcome = daemon::block_on(revocations::apply(backup, current, has_later_keys))?;
 
     if let Revocations::CarriedOver { lost_rights } = &outcome {
         ensure!(
@@ -180,6 +186,11 @@ fn keep_revocations(
              the backup. Nothing was changed",
             lost_rights.join("\n  ")
         );
+    }
+
+    // What this member knows is kept, but it is not all.
+    if lag == Lag::Long {
+        return daemon::block_on(revocations::apply(backup, None, false));
     }
     Ok(outcome)
 }

@@ -3,6 +3,9 @@
 use host::data_dir::DataDir;
 use host::recorded_members::{own_address, recorded_members};
 use membership::members::{self, MemberReport, MemberStatusError};
+use store::offline::StoreState;
+
+use super::lag::Lag;
 
 /// The other members that this host knew when it last ran.
 pub(super) struct OtherMembers(Vec<MemberReport>);
@@ -26,6 +29,15 @@ impl OtherMembers {
 
     pub(super) fn addresses(&self) -> Vec<String> {
         self.0.iter().map(|member| member.address.clone()).collect()
+    }
+
+    /// Returns how far this member's `state` may be behind theirs.
+    pub(super) fn lag_of(&self, state: &StoreState) -> Lag {
+        if self.0.is_empty() {
+            Lag::None
+        } else {
+            Lag::of_member(state, daemon::Clock::system().now())
+        }
     }
 
     /// Returns the addresses of the members whose stores run, with or without a quorum.

@@ -2,7 +2,7 @@
 
 mod rights;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use auth::identity::ADMIN_BINDING;
 use auth::node_component::REMOVED_NODES;

@@ -12,6 +12,7 @@ use ironctl::printers::escape_terminal;
 use store_backup::archive::Manifest;
 use store_backup::name::{StoredBackup, Trigger};
 use store_backup::recovery::Recovered;
+use store_backup::recovery::lag::Lag;
 use store_backup::recovery::restore::{self, RestoreOptions};
 use store_backup::recovery::revocations::Revocations;
 use store_backup::recovery::volumes::RecoveryOptions;
@@ -288,6 +289,12 @@ fn print_credentials(recovered: &Recovered) {
 
 /// Says how to go on after a restore or reset.
 pub(crate) fn print_next_steps(data_dir: &DataDir, recovered: &Recovered) {
+    if let Lag::Short(time) = recovered.lag {
+        outln!(
+            "This host knows the revocations up to {time:.0}. If the other control-plane hosts ran \
+             longer, repeat those that were made since."
+        );
+    }
     for dir in &recovered.old_data {
         outln!("The old data is in {}. Delete it once the cluster works.", dir.display());
     }
