@@ -53,7 +53,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
     ("store", &["wire", "daemon"]),
     ("diagnosis", &["apimachinery", "component-helpers", "typed-objects"]),
-    ("operations", &["apimachinery", "client", "daemon", "wire"]),
+    ("operations", &["apimachinery", "auth", "client", "daemon", "wire"]),
     ("console", &["apimachinery", "client", "component-helpers", "daemon", "operations", "wire"]),
     (
         "apiserver",

@@ -57,7 +57,7 @@ const WARNINGS: &[(&str, &str, &str)] = &[
     ("cmd/compose.rs", "only 'up' fills the claim", "`convert` has printed all manifests"),
     // Warnings of others.
     (
-        "cli/src/main.rs",
+        "ironclad/src/main.rs",
         "warning: {text}",
         "it prints the warnings of the libraries, which have their own rows",
     ),
@@ -105,7 +105,7 @@ const WARNINGS: &[(&str, &str, &str)] = &[
         "it is about a host that was not named",
     ),
     (
-        "cli/src/cmd/backup.rs",
+        "ironclad/src/cmd/backup.rs",
         "using the [backup] settings of this host",
         "the user has written them for this recovery",
     ),
