@@ -116,12 +116,19 @@ spec:
 YAML
 }
 
+# Lets this script connect to pod IPs.
+trust_this_client() {
+    [ -n "$(kubectl get clusterconfig cluster -o 'jsonpath={.spec.trustedNetworks[0]}')" ] ||
+        on "${hosts[0]}" ironclad config set cluster.trusted_networks=10.83.0.254/32 >&2
+}
+
 # connect NAME: waits for a database, and points the PostgreSQL clients at it.
 connect() {
     eventually prints True kubectl get pod "$1-0" -o 'jsonpath={.status.conditions[?(@.type=="Ready")].status}'
     read -r PGHOST gateway < <(kubectl get pod "$1-0" -o 'jsonpath={.status.podIP} {.status.hostIP}{"\n"}')
     export PGHOST
     ip route replace "$PGHOST" via "$gateway"
+    trust_this_client
     eventually sql 'select 1'
 }
 
