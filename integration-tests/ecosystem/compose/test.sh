@@ -103,10 +103,10 @@ wait $!
 prints '*visitor-*| no configuration*' ironclad compose logs visitor
 
 step "no migration runs without its snapshot"
-kubectl annotate pod my-store-0 'pre.hook.backup.velero.io/command=["false"]'
+kubectl annotate -n app pod my-store-0 'pre.hook.backup.velero.io/command=["false"]'
 MIGRATION=3 rejected 'its snapshot failed' ironclad compose up
 prints '*RolledBack*no snapshot*' ironclad compose releases
-kubectl annotate pod my-store-0 pre.hook.backup.velero.io/command-
+kubectl annotate -n app pod my-store-0 pre.hook.backup.velero.io/command-
 
 step "a failed migration stops the release, and a rollback can take the data back too"
 MIGRATION=3 rejected '--with-data' ironclad compose up
