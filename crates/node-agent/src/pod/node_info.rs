@@ -21,6 +21,7 @@ pub struct NodeInfo {
     pub apparmor: bool,
     /// Whether the kernel supports recursive read-only mounts.
     pub recursive_read_only: bool,
+
     /// The allocatable resources.
     pub allocatable: ResourceAmounts,
     /// The memory QoS settings.
@@ -31,12 +32,14 @@ pub struct NodeInfo {
     pub max_pods: i64,
     /// The unsafe sysctls that pods may set. A trailing `*` matches any suffix.
     pub unsafe_sysctls: Vec<String>,
+
     /// The cluster DNS address, or empty.
     pub cluster_dns: String,
     /// The cluster domain, such as `cluster.local`.
     pub cluster_domain: String,
     /// The node's resolver settings, used by the `Default` DNS policy.
     pub resolver: HostResolver,
+
     /// The runtime name, used as the scheme of container IDs.
     pub runtime: String,
     /// The parent cgroup of all pods.

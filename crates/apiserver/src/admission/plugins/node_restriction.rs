@@ -78,7 +78,7 @@ impl ValidatingPlugin for NodeRestriction {
     }
 }
 
-/// Only a join brings a removed node back. A Node of its name, whoever creates it, would give its
+/// Only a join brings a removed node back. A Node of its name, from any user, would give its
 /// certificate the rights that it had during the drain.
 async fn validate_registration(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
     if !attrs.is_create_of("", "nodes") {

@@ -1,5 +1,5 @@
 //! Requires a cluster-wide permission to make a Service take an address that no allocator gave it.
-//! Every node diverts the Service's ports on such an address, whoever owns it (CVE-2020-8554).
+//! Every node diverts the Service's ports on such an address, even a foreign one (CVE-2020-8554).
 //! Kubernetes can only forbid `externalIPs` for everyone.
 
 use std::collections::BTreeSet;

@@ -248,7 +248,7 @@ fn carry_over_uids(saved: &Objects, current: &Objects, changes: &mut Changes) {
         }
 
         // The tokens of a recreated account stay valid. A node must not take two pods for one.
-        let recreated = current.get(key).filter(|_| key.starts_with(ACCOUNTS));
+        let recreated = if key.starts_with(ACCOUNTS) { current.get(key) } else { None };
         let uid = recreated.map_or_else(new_uid, |account| uid(account).clone());
         changes.insert(key.to_owned(), Change::Metadata("uid", uid));
     }

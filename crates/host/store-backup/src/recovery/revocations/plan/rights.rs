@@ -81,7 +81,8 @@ impl Subject<'_> {
 
 fn subjects(binding: &Value) -> BTreeSet<Subject<'_>> {
     let subjects = items(&binding["subjects"]).iter().map(|subject| {
-        let (kind, name) = (text(&subject["kind"]), text(&subject["name"]));
+        let kind = text(&subject["kind"]);
+        let name = text(&subject["name"]);
         let as_user = name.strip_prefix("system:serviceaccount:").and_then(|id| id.split_once(':'));
 
         match (kind, as_user) {
