@@ -123,6 +123,8 @@ fn restores_unless_damaged() -> anyhow::Result<()> {
     // The file alone brings back the objects, the keys, the settings and the files that they name.
     fs::remove_file(&tokens)?;
     replacement.run_cli(&["restore", &file])?;
+    let with_flag = replacement.run_cli(&["up", "--detach", "--set", "backup.keep_weekly=77"]);
+    expect_error(with_flag, "backup.keep_weekly is cluster-wide")?;
     replacement.up()?;
     ensure!(has_config_map(&replacement, "precious")? && !has_config_map(&replacement, "later")?);
     for key in ["pki/ca.key", "pki/sa.key", "pki/cluster-id"] {

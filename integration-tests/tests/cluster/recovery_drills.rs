@@ -24,6 +24,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         ("root_node_drill_one_of_three_loses_its_disk", one_of_three_loses_its_disk),
         ("root_node_drill_dead_host_is_replaced_at_another_address", dead_host_is_replaced),
         ("root_node_drill_two_of_three_are_lost", two_of_three_are_lost),
+        ("root_node_drill_member_that_was_down_revives_no_credential", member_missed_a_revocation),
     ])
 }
 
@@ -228,7 +229,7 @@ fn two_of_three_are_lost() -> anyhow::Result<()> {
     survivor.ironclad(&["backup", "verify", &backup])?;
 
     survivor.ironclad(&["down"])?;
-    survivor.ironclad(&["cluster", "reset"])?;
+    survivor.ironclad(&["cluster", "reset", "--stopped-last"])?;
     survivor.ironclad(&["join", "--detach"])?;
     ensure!(survivor.count_objects("before")? == 20);
     survivor.write_objects("after")?;
@@ -244,4 +245,40 @@ fn two_of_three_are_lost() -> anyhow::Result<()> {
     survivor.expect_healthy_members(3)?;
     ensure!(first.count_objects("before")? == 20 && first.count_objects("after")? == 20);
     survivor.expect_rollout_reaches(&first, "reset")
+}
+
+fn member_missed_a_revocation() -> anyhow::Result<()> {
+    let [first, second, stale] = Host::start_network()?;
+    second.join_control_plane(&first)?;
+    stale.join_control_plane(&first)?;
+
+    let create_token = || -> anyhow::Result<String> {
+        let token = first.ironclad(&["token", "create", "--quiet"])?;
+        Ok(token.split('.').next().unwrap_or_default().to_owned())
+    };
+    let revoked = create_token()?;
+    let kept = create_token()?;
+    let scratch = tempfile::tempdir()?;
+    let backup = scratch.path().join("backup").display().to_string();
+    first.ironclad(&["backup", "create", "--output", &backup])?;
+
+    // The later write shows that this member's store is a successor of the backup.
+    stale.write_objects("later")?;
+    stale.ironclad(&["down"])?;
+    first.expect_quorum()?;
+    first.ironclad(&["token", "delete", &revoked])?;
+    second.ironclad(&["down"])?;
+    first.ironclad(&["down"])?;
+
+    expect_error(stale.ironclad(&["cluster", "reset"]), "--stopped-last")?;
+    stale.ironclad(&["restore", &backup, "--allow-older"])?;
+    stale.ironclad(&["join", "--detach"])?;
+    ensure!(!stale.ironclad(&["token", "list"])?.contains(&revoked));
+    stale.ironclad(&["down"])?;
+
+    first.ironclad(&["restore", &backup, "--allow-older", "--stopped-last"])?;
+    first.ironclad(&["up", "--detach"])?;
+    let tokens = first.ironclad(&["token", "list"])?;
+    ensure!(tokens.contains(&kept) && !tokens.contains(&revoked), "{tokens}");
+    Ok(())
 }

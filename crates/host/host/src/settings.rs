@@ -152,6 +152,10 @@ impl Settings {
             warnings.extend(cluster_warnings(&overridden, &shared));
             ignored_keys.extend(overridden.iter().map(Entry::key));
             entries.extend(shared.entries(&entries, data_dir)?);
+        } else if data_dir.restored_settings_file().exists() && !overrides.set.is_empty() {
+            // The restored store will give the host these values once it runs.
+            let restored = SharedValues::from_entries(&recorded.entries)?;
+            check_new_flags(&shared::overridden(&entries, &restored)?, overrides, &saved_flags)?;
         }
 
         let cluster = build_cluster(data_dir, &entries)?;

@@ -8,7 +8,6 @@
 //! it takes effect completely or not at all.
 
 mod grants;
-pub mod lag;
 mod notifications;
 pub mod rejoin;
 pub mod reset;
@@ -47,8 +46,6 @@ pub struct Recovered {
     pub revoked_grants: Vec<String>,
     /// What a restore has done about other credentials, unless it was told to keep them.
     pub revocations: Option<revocations::Revocations>,
-    /// What the replaced store may have missed.
-    pub lag: lag::Lag,
     /// Whether the cluster has notifications, and now sends them as a copy.
     pub notifies_as_copy: bool,
 }

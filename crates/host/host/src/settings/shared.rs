@@ -144,6 +144,11 @@ impl SharedValues {
         Ok(shared)
     }
 
+    /// Returns the cluster-wide values among a host's `entries`.
+    pub(super) fn from_entries(entries: &[Entry]) -> anyhow::Result<Self> {
+        Self::from_values(&values_in(entries)?)
+    }
+
     /// Returns the values in the form of [`values_of`], including those of the kept keys.
     #[must_use]
     pub fn values(&self) -> Values {
@@ -345,12 +350,15 @@ pub fn values_of(cluster: &ClusterSection, backup: &BackupConfig) -> Values {
     values
 }
 
+fn values_in(entries: &[Entry]) -> anyhow::Result<Values> {
+    let mut cluster: ClusterSection = entry::build(Some("cluster"), entries)?;
+    cluster.normalize();
+    Ok(values_of(&cluster, &entry::build(Some("backup"), entries)?))
+}
+
 /// Returns the host's `own` entries that have no effect, because `shared` has other values.
 pub(super) fn overridden(own: &[Entry], shared: &SharedValues) -> anyhow::Result<Vec<Entry>> {
-    let mut cluster: ClusterSection = entry::build(Some("cluster"), own)?;
-    cluster.normalize();
-    let values = values_of(&cluster, &entry::build(Some("backup"), own)?);
-
+    let values = values_in(own)?;
     let given = |key: &String| {
         let entry = own.iter().rfind(|entry| entry.key() == *key)?;
         if matches!(entry.source, Source::Recorded(_)) { None } else { Some(entry.clone()) }

@@ -8,7 +8,6 @@ use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
 use store::offline::StoreState;
 
-use super::lag::Lag;
 use super::survivors::OtherMembers;
 use super::transaction::Transaction;
 use super::{Recovered, StoppedHost, check_stopped, stage_sole_member};
@@ -18,15 +17,15 @@ use super::{Recovered, StoppedHost, check_stopped, stage_sole_member};
 pub struct ResetOptions {
     /// Continue although other members respond.
     pub force: bool,
-    /// Continue although this member may have missed revocations.
-    pub keep_credentials: bool,
+    /// The administrator's word that no quorum went on without this member.
+    pub stopped_last: bool,
 }
 
 /// Resets the membership of a stopped control-plane host.
 ///
 /// # Errors
 /// If the host is running or has no intact store. Without `force`, also if the quorum is not lost,
-/// or if another survivor has more data. Without `keep_credentials`, also if its lag is long.
+/// or if another survivor has more data. Without `stopped_last`, also if it has other members.
 pub fn run(data_dir: &DataDir, options: ResetOptions) -> anyhow::Result<Recovered> {
     host::compatibility::check_release(data_dir)?;
     check_stopped(data_dir)?;
@@ -52,13 +51,11 @@ pub fn run(data_dir: &DataDir, options: ResetOptions) -> anyhow::Result<Recovere
         check_quorum_is_lost(data_dir, &others, &state)?;
     }
 
-    let lag = others.lag_of(&state);
     ensure!(
-        lag != Lag::Long || options.keep_credentials,
-        "this host has had no change for over ten minutes, and cannot know what the others have \
-         revoked since. If it ran until they were lost, pass --keep-credentials. Otherwise run \
-         'ironclad backup create --offline' and restore that file, which revokes all credentials. \
-         Nothing was changed"
+        options.stopped_last || !others.exist(),
+        "this host cannot know whether the others went on without it, and revoked a credential. If \
+         it ran until they were lost, pass --stopped-last. Otherwise run 'ironclad backup create \
+         --offline' and restore that file, which revokes all credentials. Nothing was changed"
     );
 
     let keys = state.key_count();
@@ -73,7 +70,6 @@ pub fn run(data_dir: &DataDir, options: ResetOptions) -> anyhow::Result<Recovere
         encryption_config: None,
         revoked_grants: Vec::new(),
         revocations: None,
-        lag,
         notifies_as_copy: false,
     })
 }

@@ -15,7 +15,6 @@ use host::layout::Layout;
 use pki::control_plane_keys::RESTORE_FILE;
 use pki::key_rotation::SERIAL_FILE;
 
-use super::lag::Lag;
 use super::revocations::{self, Revocations};
 use super::survivors::OtherMembers;
 use super::transaction::Transaction;
@@ -40,6 +39,8 @@ pub struct RestoreOptions {
     pub take_over: bool,
     /// Let every credential work that did at the time of the backup, except for the grants.
     pub keep_credentials: bool,
+    /// The administrator's word that no quorum went on without this member.
+    pub stopped_last: bool,
     /// Accept that the bindings which users have lost since the backup stay as they are now.
     pub skip_bindings: bool,
     /// A later backup, which was taken after a rotation. The cluster gets its keys.
@@ -90,14 +91,11 @@ pub fn run(
     options.volumes.replaced_node = (!is_configured).then(|| backup.manifest.node.clone());
     daemon::block_on(volumes::hold(&mut backup, &options.volumes))?;
     let revoked_grants = grants::revoke_all(&mut backup.state)?;
-    let read_current = || revocations::read_current(data_dir, &host.store_dir, &backup);
-    let current = if options.keep_credentials { None } else { read_current() };
-    let lag = current.as_ref().map_or(Lag::None, |current| others.lag_of(&current.state));
     let revocations = match options.keep_credentials {
         true => None,
-        false => Some(keep_revocations(data_dir, current.as_ref(), lag, &mut backup, &options)?),
+        false => Some(keep_revocations(data_dir, &host, &others, &mut backup, &options)?),
     };
-    drop(current);
+
     daemon::block_on(notifications::withdraw_all(&mut backup))?;
     let notifies_as_copy = if is_configured || options.take_over {
         false
@@ -162,7 +160,6 @@ pub fn run(
         encryption_config,
         revoked_grants,
         revocations,
-        lag,
         notifies_as_copy,
     })
 }
@@ -170,13 +167,14 @@ pub fn run(
 /// Changes `backup`, so that it undoes no revocation.
 fn keep_revocations(
     data_dir: &DataDir,
-    current: Option<&Backup>,
-    lag: Lag,
+    host: &StoppedHost,
+    others: &OtherMembers,
     backup: &mut Backup,
     options: &RestoreOptions,
 ) -> anyhow::Result<Revocations> {
+    let current = revocations::read_current(data_dir, &host.store_dir, backup);
     let has_later_keys = revocations::keep_rotated_keys(backup, data_dir, options.rotated.as_ref());
-    let outcome = daemon::block_on(revocations::apply(backup, current, has_later_keys))?;
+    let outcome = daemon::block_on(revocations::apply(backup, current.as_ref(), has_later_keys))?;
 
     if let Revocations::CarriedOver { lost_rights } = &outcome {
         ensure!(
@@ -188,8 +186,8 @@ fn keep_revocations(
         );
     }
 
-    // What this member knows is kept, but it is not all.
-    if lag == Lag::Long {
+    // What this member knows is kept, but it may not be all.
+    if current.is_some() && others.exist() && !options.stopped_last {
         return daemon::block_on(revocations::apply(backup, None, false));
     }
     Ok(outcome)

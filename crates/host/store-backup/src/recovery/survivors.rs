@@ -3,9 +3,6 @@
 use host::data_dir::DataDir;
 use host::recorded_members::{own_address, recorded_members};
 use membership::members::{self, MemberReport, MemberStatusError};
-use store::offline::StoreState;
-
-use super::lag::Lag;
 
 /// The other members that this host knew when it last ran.
 pub(super) struct OtherMembers(Vec<MemberReport>);
@@ -31,13 +28,10 @@ impl OtherMembers {
         self.0.iter().map(|member| member.address.clone()).collect()
     }
 
-    /// Returns how far this member's `state` may be behind theirs.
-    pub(super) fn lag_of(&self, state: &StoreState) -> Lag {
-        if self.0.is_empty() {
-            Lag::None
-        } else {
-            Lag::of_member(state, daemon::Clock::system().now())
-        }
+    /// Returns whether there are any. They may then have gone on without this member, and revoked a
+    /// credential. Nothing on this host can tell.
+    pub(super) fn exist(&self) -> bool {
+        !self.0.is_empty()
     }
 
     /// Returns the addresses of the members whose stores run, with or without a quorum.
@@ -51,7 +45,7 @@ impl OtherMembers {
     /// Returns whether this host and the running members are a quorum.
     pub(super) fn would_have_quorum(&self) -> bool {
         let members = self.0.len() + 1;
-        !self.0.is_empty() && self.running().len() + 1 > members / 2
+        self.exist() && self.running().len() + 1 > members / 2
     }
 
     /// Returns a member that has a leader, but not in the Raft cluster `cluster_id`.

@@ -31,9 +31,9 @@ pub(crate) struct ResetArgs {
     /// Reset even if enough members are running for a quorum, or one of them has later writes
     #[arg(long)]
     force: bool,
-    /// Trust this host's credentials although it has had no change for over ten minutes
+    /// Confirm that this host ran until the others were lost, and so has missed no revocation
     #[arg(long)]
-    keep_credentials: bool,
+    stopped_last: bool,
 }
 
 /// Runs a `cluster` command.
@@ -43,8 +43,7 @@ pub(crate) fn main(command: &ClusterCommand) -> anyhow::Result<()> {
         ClusterCommand::Upgrade(args) => cluster_upgrade::main(args),
         ClusterCommand::Reset(args) => {
             let data_dir = DataDir::new(args.data_dir.as_deref());
-            let options =
-                ResetOptions { force: args.force, keep_credentials: args.keep_credentials };
+            let options = ResetOptions { force: args.force, stopped_last: args.stopped_last };
             let recovered = reset::run(&data_dir, options)?;
 
             outln!("This host is now the only control-plane member, with {} keys.", recovered.keys);

@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use daemon::{block_on, outln};
 use host::data_dir::DataDir;
+use host::recorded_members::recorded_members;
 use host::settings::BackupConfig;
 use ironctl::cmd::backup as remote;
 use ironctl::cmd::restore::RestoreFlags;
@@ -12,7 +13,6 @@ use ironctl::printers::escape_terminal;
 use store_backup::archive::Manifest;
 use store_backup::name::{StoredBackup, Trigger};
 use store_backup::recovery::Recovered;
-use store_backup::recovery::lag::Lag;
 use store_backup::recovery::restore::{self, RestoreOptions};
 use store_backup::recovery::revocations::Revocations;
 use store_backup::recovery::volumes::RecoveryOptions;
@@ -46,6 +46,10 @@ pub(crate) struct RestoreArgs {
     /// Trust all keys, kubeconfigs, tokens and workers that were valid at the time of the backup
     #[arg(long, conflicts_with = "namespace")]
     keep_credentials: bool,
+    /// Confirm that the other control-plane hosts did not go on without this one, so that it knows
+    /// all revocations
+    #[arg(long, conflicts_with_all = ["namespace", "keep_credentials"])]
+    stopped_last: bool,
 }
 
 /// Runs the command.
@@ -156,7 +160,6 @@ fn restore_cluster(
     outln!("Restoring {source}");
     print_manifest(&manifest);
 
-    // A host of the cluster has the current keys itself.
     keep_newer(&mut known, &manifest);
     let rotation = known.iter().rfind(|newer| newer.name.trigger == Trigger::Rotation);
     let rotation = rotation.map(|newer| newer.location.clone());
@@ -170,9 +173,11 @@ fn restore_cluster(
         );
     }
 
+    // Any other host has the current keys itself.
+    let may_have_been_down = recorded_members(data_dir).len() > 1 && !args.stopped_last;
     let mut rotated = None;
     if let Some(location) = rotation
-        && is_new_host
+        && (is_new_host || may_have_been_down)
         && !args.keep_credentials
     {
         rotated = Some(read(&location, &args.keys, data_dir).context(
@@ -184,6 +189,7 @@ fn restore_cluster(
         force: args.shared.force,
         take_over: args.take_over,
         keep_credentials: args.keep_credentials,
+        stopped_last: args.stopped_last,
         skip_bindings: flags.skip_bindings,
         rotated,
         volumes: RecoveryOptions {
@@ -263,7 +269,8 @@ fn print_credentials(recovered: &Recovered) {
         Some(Revocations::Unknown { workers }) => {
             outln!(
                 "This host cannot tell what was revoked since the backup. So all admin kubeconfigs \
-                 and tokens are revoked. Export or create them again. Pods get new tokens."
+                 and tokens are revoked. Export or create them again. Pods get new tokens. If you have \
+                 deleted bindings or narrowed roles since, check that again."
             );
             if !workers.is_empty() {
                 outln!(
@@ -289,12 +296,6 @@ fn print_credentials(recovered: &Recovered) {
 
 /// Says how to go on after a restore or reset.
 pub(crate) fn print_next_steps(data_dir: &DataDir, recovered: &Recovered) {
-    if let Lag::Short(time) = recovered.lag {
-        outln!(
-            "This host knows the revocations up to {time:.0}. If the other control-plane hosts ran \
-             longer, repeat those that were made since."
-        );
-    }
     for dir in &recovered.old_data {
         outln!("The old data is in {}. Delete it once the cluster works.", dir.display());
     }
