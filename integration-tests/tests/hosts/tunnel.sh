@@ -280,6 +280,7 @@ check_recovery() {
     block n4 ct original ip daddr != $LOAD_BALANCER tcp dport 6443 reject with tcp reset
     on n4 crash ironclad
     for server in 1 2; do eventually check_exec $server; done
+    unblock n4
 }
 
 hosts=(n1 n2 n3 n4)
