@@ -21,5 +21,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .file_descriptor_set_path(out.join("ironclad.bin"))
         .compile_protos(&protos, &[root.into()])?;
 
+    // tonic's generator has no option for this. `src/erased.rs` has the reason.
+    for file in std::fs::read_dir(out)? {
+        let path = file?.path();
+        if path.extension().is_some_and(|e| e == "rs") {
+            let code = std::fs::read_to_string(&path)?
+                .replace("tonic::client::Grpc<", "crate::erased::Client<")
+                .replace("tonic::client::Grpc::", "crate::erased::Client::")
+                .replace("tonic::server::Grpc::", "crate::erased::Server::");
+            std::fs::write(path, code)?;
+        }
+    }
+
     Ok(())
 }
