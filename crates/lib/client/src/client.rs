@@ -22,14 +22,13 @@
 //! # }
 //! ```
 
+mod calls;
+
 use std::sync::Arc;
-use std::time::Duration;
 
 use apimachinery::Subresource;
 use bytes::Bytes;
 use daemon::{Channel, Context};
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use k8s_openapi::Resource;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
@@ -40,21 +39,13 @@ use wire::apiserver::objects_client::ObjectsClient;
 
 use crate::batch::send_in_chunks;
 pub use crate::error::{Error, Result, STATUS_KEY};
-use crate::metrics::{RequestMetrics, RequestTimer};
-
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How long a request waits in total for an overloaded server before it fails with 429.
-const MAX_RETRY_WAIT: Duration = Duration::from_secs(15);
+use crate::metrics::RequestMetrics;
 
 /// Maximum size of a response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// Number of objects requested per page of a list.
 const LIST_PAGE_SIZE: i64 = 500;
-
-/// Response metadata of a watch that identifies the server's event history.
-const HISTORY_ID_KEY: &str = "ironclad-history-id";
 
 /// A watch that the server has accepted.
 pub(crate) struct OpenWatch {
@@ -142,20 +133,6 @@ impl std::fmt::Display for Kind {
             write!(f, "{}.{}", self.resource, self.group)
         }
     }
-}
-
-/// Calls a gRPC method. The future is boxed because the compiler cannot prove tonic's future `Send`
-/// for every caller lifetime.
-macro_rules! call {
-    ($client:expr, $method:ident, $message:expr) => {{
-        let objects = $client.objects.clone();
-        let timer = $client.metrics.as_ref().map(|metrics| metrics.start(stringify!($method)));
-        let send = move |request| {
-            let mut objects = objects.clone();
-            async move { objects.$method(request).await }.boxed()
-        };
-        unary(send_with_retries($message, send), timer).await
-    }};
 }
 
 /// A patch body and its type.
@@ -283,7 +260,7 @@ impl Client {
     pub async fn get_raw(&self, kind: &Kind, namespace: &str, name: &str) -> Result<pb::Object> {
         let key = kind.key(namespace, name);
         let request = pb::GetRequest { key, ..Default::default() };
-        call!(self, get, request)
+        self.call_get(request).await
     }
 
     /// Gets the `scale` subresource of an object.
@@ -294,7 +271,7 @@ impl Client {
         let key = kind.key(&key.namespace, &key.name);
         let subresource = Subresource::Scale.to_string();
         let request = pb::GetRequest { key, subresource, ..Default::default() };
-        call!(self, get, request)
+        self.call_get(request).await
     }
 
     /// Gets an object using the namespace and projection of `scope`. The selectors are ignored.
@@ -309,7 +286,7 @@ impl Client {
     ) -> Result<pb::Object> {
         let key = kind.key(&scope.namespace, name);
         let request = pb::GetRequest { key, projection: scope.projection(), ..Default::default() };
-        call!(self, get, request)
+        self.call_get(request).await
     }
 
     /// Lists the objects in `scope` and returns them with the list's revision.
@@ -366,7 +343,7 @@ impl Client {
         let mut revision = 0;
 
         loop {
-            let mut stream = call!(self, list, request.clone())?;
+            let mut stream = self.call_list(request.clone()).await?;
             request.continue_token.clear();
             while let Some(chunk) = stream.message().await? {
                 revision = chunk.revision;
@@ -410,16 +387,7 @@ impl Client {
             skip_undecodable: scope.skip_undecodable,
         };
 
-        // A request deadline would terminate the stream, so none is set.
-        let mut objects = self.objects.clone();
-        let timer = self.metrics.as_ref().map(|metrics| metrics.start("watch"));
-        let call = async move {
-            let response = objects.watch(request).await?;
-            let history_id = response.metadata().get(HISTORY_ID_KEY);
-            let history_id = history_id.and_then(|id| id.to_str().ok()).map(str::to_owned);
-            Ok(response.map(|events| OpenWatch { events, history_id }))
-        };
-        unary(call, timer).await
+        self.call_watch(request).await
     }
 
     /// Creates an object, which may use `generateName`.
@@ -442,7 +410,7 @@ impl Client {
         body: Bytes,
     ) -> Result<pb::Object> {
         let request = self.create_request(kind, namespace, body);
-        call!(self, create, request)
+        self.call_create(request).await
     }
 
     /// Builds one item for `create_many`. `body` is the object as JSON.
@@ -462,7 +430,7 @@ impl Client {
         &self,
         items: Vec<pb::CreateRequest>,
     ) -> Result<Vec<Result<pb::ItemReply>>> {
-        let send = |items| async { call!(self, create_many, pb::CreateManyRequest { items }) };
+        let send = |items| self.call_create_many(pb::CreateManyRequest { items });
         send_in_chunks(items, |item| item.json.len(), send).await
     }
 
@@ -499,7 +467,7 @@ impl Client {
             json: body,
             options: self.write_options(),
         };
-        call!(self, create, request)
+        self.call_create(request).await
     }
 
     /// Replaces an object. Prefer a patch, because an update drops the fields that the Rust type
@@ -535,7 +503,7 @@ impl Client {
             json: to_json(&object.body())?,
             options: self.write_options(),
         };
-        parse(&call!(self, update, request)?)
+        parse(&self.call_update(request).await?)
     }
 
     /// Patches an object.
@@ -614,7 +582,7 @@ impl Client {
             force,
             options: self.write_options(),
         };
-        call!(self, patch, request)
+        self.call_patch(request).await
     }
 
     /// Deletes an object.
@@ -648,7 +616,7 @@ impl Client {
             propagation_policy: options.propagation.to_owned(),
             dry_run: false,
         };
-        call!(self, delete, request)
+        self.call_delete(request).await
     }
 
     /// Deletes all objects of a kind in `scope` and returns their number.
@@ -662,7 +630,7 @@ impl Client {
             field_selector: scope.fields.clone(),
             ..Default::default()
         };
-        Ok(call!(self, delete_collection, request)?.deleted)
+        Ok(self.call_delete_collection(request).await?.deleted)
     }
 
     /// Binds pods to nodes. Returns one result per binding, in order, with the revision of the
@@ -671,7 +639,7 @@ impl Client {
     /// # Errors
     /// If the request fails as a whole.
     pub async fn bind(&self, items: Vec<pb::Binding>) -> Result<Vec<Result<i64>>> {
-        let send = |items| async { call!(self, bind, pb::BindRequest { items }) };
+        let send = |items| self.call_bind(pb::BindRequest { items });
         let replies = send_in_chunks(items, |_| 0, send).await?;
         Ok(replies.into_iter().map(|reply| Ok(reply?.revision)).collect())
     }
@@ -682,7 +650,7 @@ impl Client {
     /// # Errors
     /// If the request fails as a whole.
     pub async fn update_status(&self, items: Vec<pb::StatusPatch>) -> Result<Vec<Result<i64>>> {
-        let send = |items| async { call!(self, update_status, pb::UpdateStatusRequest { items }) };
+        let send = |items| self.call_update_status(pb::UpdateStatusRequest { items });
         let replies = send_in_chunks(items, |item| item.merge_patch.len(), send).await?;
         Ok(replies.into_iter().map(|reply| Ok(reply?.revision)).collect())
     }
@@ -693,7 +661,7 @@ impl Client {
     /// Any API or transport error.
     pub async fn resources(&self) -> Result<Vec<pb::ResourceKind>> {
         let request = pb::ResourcesRequest { changed: false };
-        Ok(call!(self, resources, request)?.kinds)
+        Ok(self.call_resources(request).await?.kinds)
     }
 
     /// Like `resources`, but also sets `changed` to the revision of the last write, for each
@@ -703,7 +671,7 @@ impl Client {
     /// Any API or transport error.
     pub async fn last_changes(&self) -> Result<Vec<pb::ResourceKind>> {
         let request = pb::ResourcesRequest { changed: true };
-        Ok(call!(self, resources, request)?.kinds)
+        Ok(self.call_resources(request).await?.kinds)
     }
 
     fn write_options(&self) -> Option<pb::Options> {
@@ -753,81 +721,9 @@ fn to_json(value: &impl Serialize) -> Result<Bytes> {
     serde_json::to_vec(value).map(Bytes::from).map_err(|e| Error::Codec(e.to_string()))
 }
 
-fn with_deadline<T>(message: T) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.set_timeout(REQUEST_TIMEOUT);
-    request
-}
-
-type Reply<T> = std::result::Result<tonic::Response<T>, tonic::Status>;
-
-/// Returns how long to wait before repeating a request that API Priority and Fairness rejected. The
-/// server has not executed such a request.
-fn retry_after(status: &tonic::Status) -> Option<Duration> {
-    let seconds = status.metadata().get("retry-after")?.to_str().ok()?.parse().ok()?;
-    (status.code() == tonic::Code::ResourceExhausted).then_some(Duration::from_secs(seconds))
-}
-
-/// Sends a request, and repeats it while the server is overloaded.
-async fn send_with_retries<M: Clone, T>(
-    message: M,
-    send: impl Fn(tonic::Request<M>) -> BoxFuture<'static, Reply<T>>,
-) -> Reply<T> {
-    let mut remaining = MAX_RETRY_WAIT;
-    loop {
-        let reply = send(with_deadline(message.clone())).await;
-        let delay = reply.as_ref().err().and_then(retry_after);
-        let Some(delay) = delay.filter(|delay| !delay.is_zero() && *delay <= remaining) else {
-            return reply;
-        };
-
-        remaining -= delay;
-        tokio::time::sleep(daemon::jitter(delay)).await;
-    }
-}
-
-/// Awaits a request under a client-side deadline, which also covers transports that ignore gRPC
-/// timeouts.
-fn unary<T: 'static>(
-    call: impl Future<Output = Reply<T>> + Send + 'static,
-    timer: Option<RequestTimer>,
-) -> BoxFuture<'static, Result<T>> {
-    async move {
-        let result = match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
-            Ok(reply) => reply.map(tonic::Response::into_inner).map_err(Error::from),
-            Err(_) => Err(Error::Transport("request timed out".to_owned())),
-        };
-
-        if let Some(timer) = timer {
-            timer.finish(result.as_ref().err());
-        }
-        result
-    }
-    .boxed()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test]
-    async fn only_a_rejection_with_retry_after_is_repeated() {
-        for (header, succeeds) in [(Some("1"), true), (Some("32"), false), (None, false)] {
-            let is_first = std::sync::atomic::AtomicBool::new(true);
-            let send = move |_: tonic::Request<()>| {
-                let mut status = tonic::Status::resource_exhausted("too many requests");
-                if let Some(seconds) = header {
-                    status.metadata_mut().insert("retry-after", seconds.parse().unwrap());
-                }
-
-                let is_first = is_first.swap(false, std::sync::atomic::Ordering::Relaxed);
-                let reply = if is_first { Err(status) } else { Ok(tonic::Response::new(())) };
-                std::future::ready(reply).boxed()
-            };
-
-            assert_eq!(send_with_retries((), send).await.is_ok(), succeeds, "{header:?}");
-        }
-    }
 
     #[test]
     fn attached_status_overrides_grpc_code() {
