@@ -114,6 +114,10 @@ macro_rules! custom_resource {
         }
 
         impl $crate::Object for $name {
+            fn read(json: &[u8]) -> serde_json::Result<Self> {
+                $crate::json::from_slice(json)
+            }
+
             fn body(&self) -> serde_json::Value {
                 let mut body = serde_json::to_value(self).expect("an API type is always JSON");
                 body["apiVersion"] = concat!($group, "/", $version).into();
