@@ -347,6 +347,12 @@ fn select_entries<C: Config>(name: &str, entries: Vec<Entry>) -> Result<Vec<Entr
 
 /// Builds a daemon's settings from entries, without validating them.
 fn build_full<C: Config>(entries: &[Entry]) -> Result<FullConfig<C>, ConfigError> {
+    let FullConfig { log, health, tls_policy, connections, daemon } = build_common(entries)?;
+    Ok(FullConfig { log, health, tls_policy, connections, daemon: entry::build(None, &daemon)? })
+}
+
+/// Builds the sections that all daemons have, and leaves the other entries as they are.
+fn build_common(entries: &[Entry]) -> Result<FullConfig<Vec<Entry>>, ConfigError> {
     // Split the entries manually: with `serde(flatten)`, unknown keys would be accepted and numbers
     // would not be parsed from strings.
     let is_common = |entry: &&Entry| {
@@ -366,7 +372,7 @@ fn build_full<C: Config>(entries: &[Entry]) -> Result<FullConfig<C>, ConfigError
         health: entry::build(Some("health"), entries)?,
         tls_policy: entry::build(Some("tls_policy"), entries)?,
         connections: entry::build(Some("connections"), entries)?,
-        daemon: entry::build(None, &own_entries)?,
+        daemon: own_entries,
     })
 }
 

@@ -265,7 +265,24 @@ pub fn build<T>(section: Option<&str>, entries: &[Entry]) -> Result<T, ConfigErr
 where
     T: Serialize + DeserializeOwned + Default,
 {
-    Ok(Layers::of::<T>(section, entries)?.merged.try_deserialize()?)
+    Ok(Layers::of::<T>(section, entries)?.merged.cache.try_deserialize()?)
+}
+
+/// What the layers need to know of a type of settings. They are compiled once for all types.
+struct Schema {
+    defaults: fn() -> toml::Table,
+    check: fn(config::Value) -> Result<(), config::ConfigError>,
+    check_toml: fn(toml::Table) -> Result<(), toml::de::Error>,
+}
+
+impl Schema {
+    fn of<T: Serialize + DeserializeOwned + Default>() -> Self {
+        Self {
+            defaults: defaults_of::<T>,
+            check: |value| value.try_deserialize::<T>().map(drop),
+            check_toml: |table| table.try_into::<T>().map(drop),
+        }
+    }
 }
 
 /// The merged layers of one section.
@@ -284,6 +301,14 @@ impl Layers {
     where
         T: Serialize + DeserializeOwned + Default,
     {
+        Self::with_schema(&Schema::of::<T>(), section, entries)
+    }
+
+    fn with_schema(
+        schema: &Schema,
+        section: Option<&str>,
+        entries: &[Entry],
+    ) -> Result<Self, ConfigError> {
         let own_entries = entries.iter().filter_map(|entry| match section {
             Some(section) => entry.within(section),
             None => Some(entry.clone()),
@@ -293,17 +318,16 @@ impl Layers {
         let mut interpreted = Vec::new();
         for entry in own_entries {
             let mut interpretations = entry.interpretations().into_iter();
-            let accepted = interpretations.find(|candidate| check_alone::<T>(candidate).is_ok());
+            let accepted = interpretations.find(|candidate| check_alone(schema, candidate).is_ok());
 
-            match (accepted, check_alone::<T>(&entry)) {
+            match (accepted, check_alone(schema, &entry)) {
                 (Some(accepted), _) => interpreted.push(accepted),
                 (None, Ok(())) => interpreted.push(entry),
-                (None, Err(error)) => return Err(explain::<T>(section, entry, &error)),
+                (None, Err(error)) => return Err(explain(schema, section, entry, &error)),
             }
         }
 
-        let defaults = toml::Table::try_from(T::default()).unwrap_or_default();
-        Ok(Self { merged: stack(defaults, &interpreted)?, entries: interpreted })
+        Ok(Self { merged: stack((schema.defaults)(), &interpreted)?, entries: interpreted })
     }
 
     /// Returns where the value at `path` in the section comes from, or `None` if it is the default.
@@ -360,12 +384,12 @@ fn stack(defaults: toml::Table, entries: &[Entry]) -> Result<config::Config, con
 }
 
 /// Checks that `T` accepts the key and value. Other entries may supply required siblings.
-fn check_alone<T: DeserializeOwned>(entry: &Entry) -> Result<(), config::ConfigError> {
+fn check_alone(schema: &Schema, entry: &Entry) -> Result<(), config::ConfigError> {
     let is_missing_field =
         |text: &str| text.starts_with("missing field") || text.starts_with("missing configuration");
 
     let alone = Layer::at(&entry.path, to_config_value(&entry.value, None));
-    match alone.0.try_deserialize::<T>() {
+    match (schema.check)(alone.0) {
         Err(error) if !is_missing_field(&error.to_string()) => Err(error),
         _ => Ok(()),
     }
@@ -397,15 +421,16 @@ fn to_config_value(value: &toml::Value, origin: Option<&String>) -> config::Valu
 }
 
 /// Turns the failure of a single entry into a message for the user.
-fn explain<T: Serialize + DeserializeOwned + Default>(
+fn explain(
+    schema: &Schema,
     section: Option<&str>,
     entry: Entry,
     error: &config::ConfigError,
 ) -> ConfigError {
-    let reason = precise_reason::<T>(&entry, error.to_string());
+    let reason = precise_reason(schema, &entry, error.to_string());
     let entry = section.into_iter().fold(entry, Entry::in_section);
     if reason.contains("unknown field") {
-        return unknown_key(&entry, &known_keys::<T>(section));
+        return unknown_key(&entry, &keys_of(&(schema.defaults)(), section));
     }
 
     // The message starts with the whole key, so drop the part of it that the library appends.
@@ -423,18 +448,18 @@ fn explain<T: Serialize + DeserializeOwned + Default>(
 }
 
 /// Replaces those messages of the `config` crate that do not help to correct the value.
-fn precise_reason<T: DeserializeOwned>(entry: &Entry, reason: String) -> String {
+fn precise_reason(schema: &Schema, entry: &Entry, reason: String) -> String {
     // Unlike `config`, the `toml` crate lists the valid words.
     if reason.starts_with("enum ") || reason.starts_with("value of enum ") {
         let word = entry.value.as_str().map_or_else(|| entry.value.to_string(), str::to_owned);
         let alone = merge(&[Entry { value: word.into(), ..entry.clone() }]).unwrap_or_default();
-        return alone.try_into::<T>().err().map_or(reason, |error| error.message().to_owned());
+        return (schema.check_toml)(alone).err().map_or(reason, |error| error.message().to_owned());
     }
 
     // The text of a flag may stand for a list, so the fault is in one of its items.
     if reason.contains("expected a sequence") {
         let list = entry.interpretations().into_iter().find(|list| list.value.is_array());
-        let error = list.and_then(|list| check_alone::<T>(&list).err());
+        let error = list.and_then(|list| check_alone(schema, &list).err());
         return error.map_or(reason, |error| error.to_string());
     }
 
@@ -444,10 +469,17 @@ fn precise_reason<T: DeserializeOwned>(entry: &Entry, reason: String) -> String 
 /// Returns the dotted keys of `T`, each below `section` if one is given.
 #[must_use]
 pub fn known_keys<T: Serialize + Default>(section: Option<&str>) -> Vec<String> {
-    let defaults = toml::Table::try_from(T::default()).unwrap_or_default();
+    keys_of(&defaults_of::<T>(), section)
+}
+
+fn defaults_of<T: Serialize + Default>() -> toml::Table {
+    toml::Table::try_from(T::default()).unwrap_or_default()
+}
+
+fn keys_of(defaults: &toml::Table, section: Option<&str>) -> Vec<String> {
     let prefix = section.map(|section| format!("{section}.")).unwrap_or_default();
 
-    leaves(&defaults).iter().map(|leaf| format!("{prefix}{}", join_key(&leaf.path))).collect()
+    leaves(defaults).iter().map(|leaf| format!("{prefix}{}", join_key(&leaf.path))).collect()
 }
 
 /// Returns the error for an unknown key, which suggests the nearest of the `known` keys.
