@@ -108,7 +108,7 @@ impl OptionalListener {
         self.spawn_boxed(ctx, Arc::new(move |head| Box::pin(handle(head))));
     }
 
-    /// This part is not generic, so that the HTTP server is compiled once for all daemons.
+    /// This part is not generic, so that it is compiled once for all daemons.
     fn spawn_boxed(self, ctx: &Context, handle: Handler) {
         let Self { setting, address: ListenAddress(Some(address)), tls } = self else { return };
         let service = tower::service_fn(move |request: Request<Incoming>| {

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use bytes::Bytes;
 use futures::TryFutureExt as _;
 use http::{Method, Request, Response, Version};
 use http_body::Body;
-use http_body_util::{Either, Empty};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -19,8 +19,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
+use tonic::body::Body as BoxedBody;
+use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt};
 
+use crate::DaemonFuture;
 use crate::context::Context;
 use crate::net::authority_fixup::AuthorityFixup;
 use crate::net::channel::BoxError;
@@ -81,6 +84,26 @@ impl<S, B> ConnectionService<B> for S where
 {
 }
 
+/// The tower service that handles the requests of a listener. `B` is its response body.
+pub trait HttpService<B>:
+    Service<Request<Incoming>, Response = Response<B>, Error = Infallible, Future: Send + 'static>
+    + Clone
+    + Send
+    + Sync
+    + 'static
+{
+}
+
+impl<S, B> HttpService<B> for S
+where
+    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>,
+    S: Clone + Send + Sync + 'static,
+    S::Future: Send + 'static,
+{
+}
+
+type BoxedService = BoxCloneSyncService<Request<Incoming>, Response<BoxedBody>, Infallible>;
+
 /// Whether a listener's connections are encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
@@ -118,18 +141,13 @@ pub(crate) fn check_transport(listener: &TcpListener, transport: Transport) -> a
 ///
 /// # Errors
 /// Only if the listener itself fails, never because of a single connection.
-pub async fn serve<S, B>(
+pub fn serve<B: Body<Data = Bytes> + ResponseBody>(
     listener: TcpListener,
     tls: Option<Arc<ServerConfig>>,
-    service: S,
+    service: impl HttpService<B>,
     ctx: Context,
-) -> anyhow::Result<()>
-where
-    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible, Future: Send>,
-    S: Clone + Send + Sync + 'static,
-    B: ResponseBody,
-{
-    serve_with(listener, tls, service, ListenerOptions::default(), ctx).await
+) -> DaemonFuture<'static> {
+    serve_with(listener, tls, service, ListenerOptions::default(), ctx)
 }
 
 /// What a listener does with an HTTP/2 request whose `:authority` header is malformed.
@@ -156,39 +174,51 @@ pub struct ListenerOptions {
 ///
 /// # Errors
 /// Fails only if the listener itself breaks.
-pub async fn serve_with<S, B>(
+pub fn serve_with<B: Body<Data = Bytes> + ResponseBody>(
     listener: TcpListener,
     tls: Option<Arc<ServerConfig>>,
-    service: S,
+    service: impl HttpService<B>,
     options: ListenerOptions,
     ctx: Context,
-) -> anyhow::Result<()>
-where
-    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible, Future: Send>,
-    S: Clone + Send + Sync + 'static,
-    B: ResponseBody,
-{
-    accept_loop(listener, &ctx, |stream, address| {
-        let service = service.clone();
-        let make_service = move |peer: Peer| {
-            hyper::service::service_fn(move |mut request: Request<Incoming>| {
-                request.extensions_mut().insert(peer.clone());
+) -> DaemonFuture<'static> {
+    let service = service.map_response(|response: Response<B>| response.map(BoxedBody::new));
+    serve_boxed(listener, tls, BoxedService::new(service), options, ctx)
+}
 
-                // hyper omits the body of a response to HEAD only in HTTP/1.
-                let omit_body =
-                    request.method() == Method::HEAD && request.version() == Version::HTTP_2;
-                service.clone().oneshot(request).map_ok(move |response| {
-                    response.map(|body| {
-                        if omit_body { Either::Right(Empty::new()) } else { Either::Left(body) }
-                    })
-                })
-            })
-        };
-        serve_connection(stream, address, tls.clone(), &options, make_service, &ctx);
+/// This part is not generic, so that hyper's server is compiled once for all listeners.
+fn serve_boxed(
+    listener: TcpListener,
+    tls: Option<Arc<ServerConfig>>,
+    service: BoxedService,
+    options: ListenerOptions,
+    ctx: Context,
+) -> DaemonFuture<'static> {
+    Box::pin(async move {
+        accept_loop(listener, &ctx, |stream, address| {
+            let service = service.clone();
+            let make_service = move |peer: Peer| {
+                hyper::service::service_fn(move |request| respond(service.clone(), &peer, request))
+            };
+            serve_connection(stream, address, tls.clone(), &options, make_service, &ctx);
+        })
+        .await;
+
+        Ok(())
     })
-    .await;
+}
 
-    Ok(())
+fn respond(
+    service: BoxedService,
+    peer: &Peer,
+    mut request: Request<Incoming>,
+) -> impl Future<Output = Result<Response<BoxedBody>, Infallible>> + Send + use<> {
+    request.extensions_mut().insert(peer.clone());
+
+    // hyper omits the body of a response to HEAD only in HTTP/1.
+    let omit_body = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
+    service.oneshot(request).map_ok(move |response| {
+        response.map(|body| if omit_body { BoxedBody::empty() } else { body })
+    })
 }
 
 /// Accepts connections until shutdown and passes each, with its peer address, to `handle`.
@@ -215,7 +245,7 @@ pub async fn accept_loop(
 
 /// Serves one connection in a task on the current runtime, within the process's connection limits.
 /// `make_service` receives the peer's identity after the TLS handshake.
-pub fn serve_connection<S, B>(
+fn serve_connection<S, B>(
     stream: TcpStream,
     peer: SocketAddr,
     tls: Option<Arc<ServerConfig>>,
