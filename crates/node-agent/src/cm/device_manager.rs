@@ -12,14 +12,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use daemon::Context;
-use daemon::net::authority_fixup::AuthorityFixup;
 use k8s_openapi::api::core::v1::{Pod, ResourceHealth, ResourceStatus};
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
-use tokio_stream::StreamExt as _;
-use tokio_stream::wrappers::UnixListenerStream;
-use tonic::transport::Server;
+use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use wire::devices as pb;
 use wire::devices::device_plugin_client::DevicePluginClient;
@@ -112,12 +109,7 @@ impl DeviceManager {
         let listener = UnixListener::bind(&socket).context("cannot listen for device plugins")?;
         let service =
             RegistrationServer::new(RegistrationService { devices: self, ctx: ctx.clone() });
-        let stop = ctx.shutdown.clone().cancelled_owned();
-        let incoming =
-            UnixListenerStream::new(listener).map(|accepted| accepted.map(AuthorityFixup::new));
-        let serving = Server::builder().add_service(service);
-
-        Ok(serving.serve_with_incoming_shutdown(incoming, stop).await?)
+        crate::unix_server::serve(listener, Routes::new(service), &ctx).await
     }
 
     /// Returns the total and healthy device counts of each resource.

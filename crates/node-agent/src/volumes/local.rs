@@ -19,7 +19,6 @@ use local_storage::csi::CsiService;
 use local_storage::{Creation, StoreConfig, VolumeStore};
 use serde_json::json;
 use tokio::net::UnixListener;
-use tokio_stream::wrappers::UnixListenerStream;
 use well_known::annotations::{FOLDER, VOLUME_ERROR};
 
 use super::VolumeManager;
@@ -57,11 +56,8 @@ pub(crate) async fn start_driver(
     let listener = UnixListener::bind(&socket)
         .with_context(|| format!("cannot listen on {}", socket.display()))?;
 
-    let server =
-        tonic::transport::Server::builder().add_routes(CsiService::routes(store.clone(), node));
-    let stop = ctx.shutdown.clone().cancelled_owned();
-    let serving = server.serve_with_incoming_shutdown(UnixListenerStream::new(listener), stop);
-    ctx.tasks.spawn_critical("local volumes", async { Ok(serving.await?) });
+    let routes = CsiService::routes(store.clone(), node);
+    ctx.tasks.spawn_critical("local volumes", crate::unix_server::serve(listener, routes, ctx));
 
     drivers.register_built_in(socket).await.context("cannot register the built-in CSI driver")?;
     Ok(store)
