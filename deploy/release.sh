@@ -120,9 +120,19 @@ compile() {
       "PKG_CONFIG_ALLOW_CROSS_${target//-/_}=1" "PKG_CONFIG_LIBDIR_${target//-/_}=/usr/lib/$prefix/pkgconfig")
   fi
 
-  (cd "$repo" && env "${variables[@]}" cargo build --locked --profile "$directory" ${target:+--target "$target"} --bin ironclad)
+  local build=(env --chdir "$repo" "${variables[@]}" cargo rustc --locked --profile "$directory" ${target:+--target "$target"}
+    --package ironclad --bin ironclad --)
   [ "$directory" != dev ] || directory=debug
   binaries[$1]=$target_dir/$target/$directory/ironclad
+
+  # Link twice: the second time, the functions that an idle node runs share as few pages as possible.
+  if [ "$1 $host_arch $directory" = "amd64 amd64 release" ]; then
+    install_missing "${NODE_PACKAGES[@]}"
+    "${build[@]}" -C strip=none
+    as_root "$repo/deploy/trace-functions.py" "${binaries[$1]}" >"$work/functions"
+    build+=(-C "link-arg=-Wl,--symbol-ordering-file=$work/functions,--no-warn-symbol-ordering")
+  fi
+  "${build[@]}"
 }
 
 # write_man_pages SUMMARY [SUBCOMMAND...]: converts the help of a command, and of all commands below it.
@@ -204,8 +214,8 @@ write_deb() {
   printf 'ironclad (%s) stable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s  %s\n' \
     "$version" "$maintainer" "$(date -uR -d "@$SOURCE_DATE_EPOCH")" | gzip -9n >"$doc/changelog.gz"
 
-  # The package needs the newest glibc whose symbols the binary uses.
-  glibc=$(readelf --version-info "$root/usr/bin/ironclad" | grep -o 'GLIBC_[0-9][0-9.]*' | cut -d_ -f2 | sort -V | tail -1)
+  # The package needs the newest glibc whose symbols the binary uses. Packed relocations came with 2.36.
+  glibc=$(readelf --version-info "$root/usr/bin/ironclad" | sed 's/ABI_DT_RELR/2.36/' | grep -o 'GLIBC_[0-9][0-9.]*' | cut -d_ -f2 | sort -V | tail -1)
   size=$(du -sk --apparent-size "$root/usr" | cut -f1)
   {
     sed "s/@VERSION@/$version/; s/@ARCH@/$1/; s/@GLIBC@/$glibc/; s/@SIZE@/$size/" "$debian/control"
