@@ -6,14 +6,11 @@ use std::time::Duration;
 use client::client::{DeleteOptions, Scope};
 use client::{Key, Kind};
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{
-    ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
-};
-use k8s_openapi::api::batch::v1::{CronJob, Job};
-use k8s_openapi::api::core::v1::{Pod, ReplicationController};
+use k8s_openapi::api::apps::v1::ControllerRevision;
 use kinds::image::{Image, ImageSpec};
 use oci::Digest;
 use oci::registry::{PushedImage, REPLICAS, Version};
+use well_known::workloads::WORKLOADS;
 
 use crate::inventory::{Inventory, list_images};
 use volumes::Cluster;
@@ -124,19 +121,19 @@ fn unused_manifests(
 
 /// Returns the pushed images that pods run, or that workloads, revisions and releases name by digest.
 async fn manifests_in_use(cluster: &Cluster) -> anyhow::Result<BTreeSet<ManifestId>> {
-    let template = "spec.template.spec";
-    let kinds = [
-        (Kind::of::<Pod>(), "spec"),
-        (Kind::of::<Deployment>(), template),
-        (Kind::of::<ReplicaSet>(), template),
-        (Kind::of::<ReplicationController>(), template),
-        (Kind::of::<StatefulSet>(), template),
-        (Kind::of::<DaemonSet>(), template),
-        (Kind::of::<Job>(), template),
-        (Kind::of::<CronJob>(), "spec.jobTemplate.spec.template.spec"),
-        (Kind::of::<ControllerRevision>(), "data.spec.template.spec"),
-        (Kind::of::<kinds::ComposeRelease>(), "spec"),
+    let workloads = WORKLOADS.iter().map(|workload| {
+        let kind = Kind {
+            group: workload.group().to_owned(),
+            version: "v1".to_owned(),
+            resource: workload.plural().to_owned(),
+        };
+        (kind, workload.path_to(&["spec"]).join("."))
+    });
+    let records = [
+        (Kind::of::<ControllerRevision>(), "data.spec.template.spec".to_owned()),
+        (Kind::of::<kinds::ComposeRelease>(), "spec".to_owned()),
     ];
+    let kinds = Vec::from_iter(workloads.chain(records));
 
     let mut in_use = BTreeSet::new();
     for (kind, pod_spec) in kinds {

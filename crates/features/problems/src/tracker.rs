@@ -8,6 +8,7 @@ use client::Key;
 use jiff::Timestamp;
 use kinds::problem::{Fix, MAX_AFFECTED, ObjectName, ProblemSpec, Severity};
 use sha2::{Digest as _, Sha256};
+use well_known::workloads::WorkloadKind;
 
 /// How long a finding must last. A rollout or a restart is over sooner.
 const OPEN_FAILING_AFTER: Duration = Duration::from_secs(30);
@@ -21,10 +22,6 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often a Problem is rewritten only because its details have changed.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The kinds whose failure takes several forms in turn, such as a crash and a failed probe.
-const WORKLOAD_KINDS: [&str; 7] =
-    ["CronJob", "DaemonSet", "Deployment", "Job", "Pod", "ReplicaSet", "StatefulSet"];
 
 /// Problems by their keys. That of a ClusterProblem has no namespace.
 pub(crate) type Problems = BTreeMap<Key, ProblemSpec>;
@@ -63,7 +60,9 @@ pub(crate) struct Tracker {
 /// Returns the same key for the same root cause, on every host.
 pub(crate) fn key_of(namespace: &str, spec: &ProblemSpec) -> Key {
     let ObjectName { group, kind, name, .. } = &spec.root;
-    let reason = if WORKLOAD_KINDS.contains(&kind.as_str()) { "" } else { &spec.reason };
+
+    // The failure of a workload takes several forms in turn, such as a crash and a failed probe.
+    let reason = if WorkloadKind::find(kind).is_some() { "" } else { &spec.reason };
     let digest = Sha256::digest(format!("{group} {} {reason}", spec.root));
 
     let readable = format!("{kind}-{name}")

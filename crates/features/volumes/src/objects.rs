@@ -20,6 +20,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use store_backup::target::Target;
 use well_known::labels::CONFINED;
+use well_known::workloads::WorkloadKind;
 use wire::apiserver::ResourceKind;
 
 use crate::catalog::{Point, sha256};
@@ -53,18 +54,6 @@ pub(crate) const BINDING_ANNOTATIONS: [&str; 4] = [
     "pv.kubernetes.io/bind-completed",
     "pv.kubernetes.io/bound-by-controller",
     "volume.kubernetes.io/selected-node",
-];
-
-/// The kinds that start pods. They are restored last.
-const WORKLOAD_KINDS: [&str; 8] = [
-    "CronJob",
-    "DaemonSet",
-    "Deployment",
-    "Job",
-    "Pod",
-    "ReplicaSet",
-    "ReplicationController",
-    "StatefulSet",
 ];
 
 /// Writes the objects of the namespace of `point` to the target, and notes their digest in it.
@@ -161,10 +150,10 @@ pub fn prepare(stored: Vec<Value>, from: &str, to: &str) -> Vec<Value> {
     objects
 }
 
-/// Returns whether an object starts pods.
+/// Returns whether an object starts pods. Such objects are restored last.
 #[must_use]
 pub fn is_workload(object: &Value) -> bool {
-    WORKLOAD_KINDS.contains(&text(&object["kind"]))
+    WorkloadKind::find(text(&object["kind"])).is_some()
 }
 
 /// Moves an object to another namespace, whose original may still exist.

@@ -5,6 +5,7 @@
 //! - [`labels`] has the labels that several daemons read.
 //! - [`ingress_nodes`] names the nodes that run the built-in Ingress controller.
 //! - [`wireguard`] defines what nodes publish to encrypt pod traffic.
+//! - [`workloads`] is the table of the kinds that run containers.
 //!
 //! Almost every crate depends on this one. Rules about objects belong in `component_helpers`.
 
@@ -12,3 +13,4 @@ pub mod annotations;
 pub mod ingress_nodes;
 pub mod labels;
 pub mod wireguard;
+pub mod workloads;

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use well_known::workloads::WORKLOADS;
 
 use super::template;
 use crate::cluster::Cluster;
@@ -59,21 +60,16 @@ pub(super) fn workload_with(
     namespace: &str,
     labels: &Labels,
 ) -> Option<Rc<Object>> {
-    let kinds = [
-        ("apps", "Deployment"),
-        ("apps", "StatefulSet"),
-        ("apps", "DaemonSet"),
-        ("batch", "CronJob"),
-        ("batch", "Job"),
-    ];
-    let mut workloads = kinds
-        .into_iter()
-        .flat_map(|(group, kind)| cluster.list_if_allowed(&GroupKind::new(group, kind), namespace));
+    // A ReplicaSet may be an earlier revision.
+    let mut kinds = WORKLOADS
+        .iter()
+        .filter(|workload| workload.has_template() && workload.kind != "ReplicaSet");
 
-    workloads.find(|workload| {
-        let path = ["spec", "jobTemplate", "spec", "template", "metadata", "labels"];
-        let path = if workload.reference.kind.kind == "CronJob" { &path } else { &path[2..] };
-        has_labels(&workload.field(path), labels)
+    kinds.find_map(|workload| {
+        let path = workload.path_to(&["metadata", "labels"]);
+        let kind = GroupKind::new(workload.group(), workload.kind);
+        let mut objects = cluster.list_if_allowed(&kind, namespace).into_iter();
+        objects.find(|object| has_labels(&object.field(&path), labels))
     })
 }
 

@@ -3,11 +3,12 @@
 use std::fmt::Display;
 use std::rc::Rc;
 
-use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
-use k8s_openapi::api::core::v1::{Node, Pod, ReplicationController};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::{Value, json};
 use shell::{Command, command};
+use well_known::workloads::WorkloadKind;
 
 use crate::cluster::Cluster;
 use crate::command;
@@ -161,11 +162,6 @@ pub(super) fn recreate(object: &ObjectRef, description: impl Display) -> Fix {
 }
 
 pub(super) fn is_workload(owner: &ObjectRef) -> bool {
-    owner.is::<ReplicaSet>()
-        || owner.is::<Deployment>()
-        || owner.is::<StatefulSet>()
-        || owner.is::<DaemonSet>()
-        || owner.is::<ReplicationController>()
-        || owner.is::<Job>()
-        || owner.is::<CronJob>()
+    WorkloadKind::find(&owner.kind.kind)
+        .is_some_and(|workload| workload.has_template() && workload.group() == owner.kind.group)
 }

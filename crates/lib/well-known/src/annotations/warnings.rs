@@ -3,6 +3,7 @@
 use apimachinery::value::Value;
 
 use super::table::{DOMAIN, Entry, OPTIONS, RECORDS};
+use crate::workloads::WorkloadKind;
 
 /// Each warning is an HTTP header.
 const MAX_WARNINGS: usize = 10;
@@ -10,10 +11,6 @@ const MAX_WARNINGS: usize = 10;
 const MAX_EDIT_DISTANCE: usize = 3;
 /// A longer key is invalid, and costly to compare.
 const MAX_NAME_BYTES: usize = 80;
-
-/// The templates in built-in workloads, each with the kind that it creates.
-const TEMPLATES: [(&[&str], &str); 2] =
-    [(&["spec", "template"], "Pod"), (&["spec", "jobTemplate", "spec", "template"], "Pod")];
 
 /// Returns API warnings about an object of `kind` and its templates. What `old` had already is
 /// left out.
@@ -34,13 +31,10 @@ pub fn warnings(kind: &str, object: &Value, old: Option<&Value>) -> Vec<String> 
 fn check_object(kind: &str, object: &Value) -> Vec<String> {
     let mut found = check_metadata(kind, "metadata", &object["metadata"]);
 
-    let has_pod_template =
-        ["Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "Job", "CronJob"].contains(&kind);
-    if has_pod_template {
-        for (path, created_kind) in TEMPLATES {
-            let Some(template) = object.at(path) else { continue };
-            let path = format!("{}.metadata", path.join("."));
-            found.extend(check_metadata(created_kind, &path, &template["metadata"]));
+    if let Some(workload) = WorkloadKind::find(kind).filter(|workload| workload.has_template()) {
+        let path = workload.path_to(&["metadata"]);
+        if let Some(metadata) = object.at(&path) {
+            found.extend(check_metadata("Pod", &path.join("."), metadata));
         }
     }
     if kind == "StatefulSet" {

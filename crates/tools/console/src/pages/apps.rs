@@ -15,6 +15,7 @@ use crate::cluster::feed::loaded;
 use crate::frame::Frame;
 use crate::health::Health;
 use crate::object::Object;
+use crate::references::pod_template;
 use crate::route::{Page, Route};
 use crate::widgets::{
     badge, card, empty_state, overflow_note, page_header, placeholder, table, table_card,
@@ -203,8 +204,7 @@ fn services(frame: &mut Frame, namespace: &str) -> Markup {
 
 /// Lists a workload's images without their digests.
 fn images(workload: &Object) -> String {
-    let spec = &workload.value["spec"];
-    let template = &spec.get("jobTemplate").map_or(spec, |job| &job["spec"])["template"];
+    let template = pod_template(&workload.value);
     let images =
         items(&template["spec"]["containers"]).iter().map(|container| plain(&container["image"]));
     join(images.map(|image| image.split('@').next().unwrap_or_default().to_owned()), ", ")

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::meta;
 use maud::{Markup, html};
+use well_known::workloads::WORKLOADS;
 
 use super::overview::tile;
 use crate::cluster::reflector::Snapshot;
@@ -26,16 +27,6 @@ const ROUTES: [&str; 6] = [
     "tlsroutes.gateway.networking.k8s.io",
     "tcproutes.gateway.networking.k8s.io",
     "udproutes.gateway.networking.k8s.io",
-];
-
-const CONTROLLERS: [&str; 7] = [
-    "deployments.apps",
-    "replicasets.apps",
-    "statefulsets.apps",
-    "daemonsets.apps",
-    "cronjobs.batch",
-    "jobs.batch",
-    "replicationcontrollers",
 ];
 
 // Above each of these limits, the map shows the least healthy objects.
@@ -93,7 +84,8 @@ fn namespace_chooser(frame: &mut Frame, pods: &Snapshot, search: &str) -> Markup
 fn graph(frame: &mut Frame, namespace: &str, pods: &Snapshot, search: &str) -> Markup {
     let routes = ROUTES.map(|resource| frame.list(resource, namespace));
     let services = frame.list("services", namespace);
-    let controllers = CONTROLLERS.map(|resource| frame.list(resource, namespace));
+    let kinds = WORKLOADS.iter().filter(|workload| workload.has_template());
+    let controllers = Vec::from_iter(kinds.map(|kind| frame.list(kind.resource, namespace)));
     let nodes = frame.list("nodes", "");
 
     let mut applications = topology::build(&Inventory {

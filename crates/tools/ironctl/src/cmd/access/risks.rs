@@ -13,22 +13,12 @@ use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeCl
 use operations::volumes::trash::{self, TrashAction};
 use shell::command;
 use well_known::annotations::{FOLDER, UNDELETED_FROM};
+use well_known::workloads::{WORKLOADS, WorkloadKind};
 
 use super::confinement::{ENFORCE_LABEL, has_confined_label, labelled_level};
 use super::grants::Binding;
 use crate::context::Session;
 use crate::printers::escape_terminal;
-
-const WORKLOADS: [&str; 8] = [
-    "deployments.apps",
-    "statefulsets.apps",
-    "daemonsets.apps",
-    "replicasets.apps",
-    "replicationcontrollers",
-    "cronjobs.batch",
-    "jobs.batch",
-    "pods",
-];
 
 /// The resources that make the API server call a Service, and trust its response.
 const API_EXTENSIONS: [&str; 4] = [
@@ -185,8 +175,8 @@ impl<'a> Survey<'a> {
             found => Some(found?),
         };
         let scope = Scope { namespace: name.to_owned(), ..Scope::default() };
-        for resource in WORKLOADS {
-            survey.workloads.extend(session.list(resource, &scope).await?);
+        for workload in WORKLOADS {
+            survey.workloads.extend(session.list(workload.resource, &scope).await?);
         }
         survey.claims = client.list(&scope).await?.0;
         survey.trash =
@@ -295,11 +285,9 @@ fn workload_risk(object: &Value) -> Option<Risk> {
     let has_owner = !object["metadata"]["ownerReferences"].items().is_empty();
     let pod = match object["kind"].text() {
         "Pod" if matches!(object["status"]["phase"].text(), "Succeeded" | "Failed") => return None,
-        "Pod" => object,
         // These are earlier revisions and runs. The owner has the current template.
         "ReplicaSet" | "Job" if has_owner => return None,
-        "CronJob" => &object["spec"]["jobTemplate"]["spec"]["template"],
-        _ => &object["spec"]["template"],
+        kind => object.at(WorkloadKind::find(kind)?.pod_path)?,
     };
 
     let violations = check_pod(Level::Baseline, LATEST, &pod["metadata"], &pod["spec"]);
