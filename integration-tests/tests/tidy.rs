@@ -107,7 +107,7 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("ingress-verdict", &["client"]),
-    ("proxy", &["apimachinery", "client", "daemon", "ingress-verdict"]),
+    ("proxy", &["client", "component-helpers", "daemon", "ingress-verdict"]),
     ("dns", &["client", "daemon"]),
     ("problems", &["client", "daemon", "wire"]),
     ("ingress", &["apimachinery", "client", "component-helpers", "daemon", "ingress-verdict"]),

@@ -11,9 +11,7 @@ use client::plan::controller_ref;
 use client::{Action, Cache, Key, Patch, Plan};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodTemplateSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
-    LabelSelector, LabelSelectorRequirement, ObjectMeta,
-};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
@@ -138,22 +136,7 @@ pub fn selector_matches(
     selector: Option<&LabelSelector>,
     labels: Option<&BTreeMap<String, String>>,
 ) -> bool {
-    let Some(selector) = selector else { return false };
-    let get = |key: &str| labels.and_then(|l| l.get(key));
-    let labels_match = selector.match_labels.iter().flatten().all(|(k, v)| get(k) == Some(v));
-
-    let requirement_matches = |r: &LabelSelectorRequirement| {
-        let value = get(&r.key);
-        let values = r.values.as_deref().unwrap_or_default();
-        match r.operator.as_str() {
-            "In" => value.is_some_and(|v| values.contains(v)),
-            "NotIn" => value.is_none_or(|v| !values.contains(v)),
-            "Exists" => value.is_some(),
-            "DoesNotExist" => value.is_none(),
-            _ => false,
-        }
-    };
-    labels_match && selector.match_expressions.iter().flatten().all(requirement_matches)
+    selector.is_some_and(|selector| component_helpers::label_selector::matches(selector, labels))
 }
 
 /// The result of `claim_objects`.
@@ -342,6 +325,8 @@ pub fn template_hash(template: &PodTemplateSpec, collisions: Option<i32>) -> Str
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement;
+
     use super::*;
 
     #[test]

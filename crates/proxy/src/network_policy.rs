@@ -1,8 +1,7 @@
 //! Compiles NetworkPolicies into allow rules for the pods on this node.
 //!
-//! A pod that any policy selects is isolated, and only traffic that one of its policies allows
-//! passes. Selectors become IP sets, so pod churn changes set elements but no rules. Specified by
-//! <https://kubernetes.io/docs/reference/kubernetes-api/policy-resources/network-policy-v1/>.
+//! Selectors become IP sets, so pod churn changes set elements but no rules.
+//! [`component_helpers::network_policy`] defines what a policy allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -10,9 +9,11 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use apimachinery::selector::LabelSelector;
 use client::Key;
 use client::plan::object_reference;
+use component_helpers::label_selector;
+pub use component_helpers::network_policy::Direction;
+use component_helpers::network_policy::{Rule, isolates, port_range, rules, selects_pod};
 use k8s_openapi::api::core::v1::{Namespace, ObjectReference, Pod, PodIP, PodSpec, PodStatus};
 use k8s_openapi::api::networking::v1::{
     NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
@@ -69,15 +70,6 @@ struct ChainInputs<'a> {
     policies: Vec<usize>,
     /// The pod's named ports.
     named_ports: Vec<NamedPort<'a>>,
-}
-
-/// The direction of traffic, relative to the pod.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Direction {
-    /// Traffic to the pod.
-    Ingress,
-    /// Traffic from the pod.
-    Egress,
 }
 
 /// The peers that an allow rule matches.
@@ -171,15 +163,9 @@ impl<'a, A: Address> PolicyPod<'a, A> {
             .collect()
     }
 
-    /// Resolves a named container port.
-    fn resolve_port(&self, name: &str, protocol: Protocol) -> Option<u16> {
-        let containers = self.pod.spec.iter().flat_map(|spec| spec.containers.iter());
-        let mut ports = containers.flat_map(|c| c.ports.iter().flatten());
-        let named_port = ports.find(|p| {
-            p.name.as_deref() == Some(name)
-                && Protocol::parse(p.protocol.as_deref()) == Some(protocol)
-        });
-        named_port.and_then(|port| u16::try_from(port.container_port).ok())
+    /// Returns the number of the named container port that `entry` refers to.
+    fn resolve_port(&self, entry: &NetworkPolicyPort) -> Option<u16> {
+        port_range(entry, self.pod.spec.as_ref()).map(|range| *range.start())
     }
 }
 
@@ -240,36 +226,11 @@ fn traffic_from(peer: &NetworkPolicyPeer) -> Option<&str> {
     peer.pod_selector.as_ref()?.match_labels.as_ref()?.get(TRAFFIC_FROM).map(String::as_str)
 }
 
-/// Converts an API label selector into one that can be evaluated.
-fn selector(selector: &meta::LabelSelector) -> LabelSelector {
-    let text = serde_json::to_vec(selector).unwrap_or_default();
-    let value = apimachinery::codec::json::parse(&text).unwrap_or_default();
-    // The API server has validated the selector.
-    LabelSelector::from_object(&value).unwrap_or_default()
-}
-
-fn selects(selector: &LabelSelector, labels: Option<&BTreeMap<String, String>>) -> bool {
-    selector.matches_with(|key| labels.and_then(|labels| labels.get(key)).map(String::as_str))
-}
-
 /// Derives a short set or chain name from a hash of its contents.
 fn hashed_name(kind: &str, contents: &impl Debug) -> String {
     let mut hasher = DefaultHasher::new();
     format!("{contents:?}").hash(&mut hasher);
     format!("{kind}-{:016x}", hasher.finish())
-}
-
-/// Returns whether a policy applies to a direction. Without `policyTypes`, it covers ingress, and
-/// egress if it has egress rules.
-fn applies(policy: &NetworkPolicy, direction: Direction) -> bool {
-    let Some(spec) = &policy.spec else { return false };
-    match (&spec.policy_types, direction) {
-        (Some(types), _) if !types.is_empty() => types
-            .iter()
-            .any(|t| t == if direction == Direction::Ingress { "Ingress" } else { "Egress" }),
-        (_, Direction::Ingress) => true,
-        (_, Direction::Egress) => spec.egress.as_ref().is_some_and(|rules| !rules.is_empty()),
-    }
 }
 
 /// Index function: a policy's namespace and a label that all its pods have, if it names one.
@@ -321,15 +282,6 @@ impl<A: Address> CompiledPolicies<A> {
                 || !assigned.contains(&pod.address)
         });
 
-        let selectors: Vec<(&NetworkPolicy, LabelSelector)> = policies
-            .iter()
-            .filter_map(|p| {
-                let match_all = meta::LabelSelector::default();
-                let spec = p.spec.as_ref()?;
-                Some((&**p, selector(spec.pod_selector.as_ref().unwrap_or(&match_all))))
-            })
-            .collect();
-
         let mut compiled = Self::default();
         let mut chain_by_inputs: BTreeMap<ChainInputs<'_>, String> = BTreeMap::new();
         let mut rules_left_by_namespace: BTreeMap<&str, usize> = BTreeMap::new();
@@ -337,19 +289,20 @@ impl<A: Address> CompiledPolicies<A> {
         for pod in pods.iter().filter(|seen| is_on_node(seen.pod, node)) {
             compiled.local_pods.insert(pod.address);
             for direction in [Direction::Ingress, Direction::Egress] {
-                let selecting = selectors.iter().enumerate().filter(|(_, (policy, selector))| {
+                let selecting = policies.iter().enumerate().filter(|(_, policy)| {
+                    let labels = pod.pod.metadata.labels.as_ref();
                     policy.metadata.namespace.as_deref() == Some(pod.namespace)
-                        && applies(policy, direction)
-                        && selects(selector, pod.pod.metadata.labels.as_ref())
+                        && policy.spec.iter().any(|spec| isolates(spec, direction, labels))
                 });
-                let policies: Vec<usize> = selecting.map(|(position, _)| position).collect();
-                if policies.is_empty() {
+                let positions: Vec<usize> = selecting.map(|(position, _)| position).collect();
+                if positions.is_empty() {
                     continue;
                 }
 
-                let inputs = ChainInputs { direction, policies, named_ports: pod.named_ports() };
+                let inputs =
+                    ChainInputs { direction, policies: positions, named_ports: pod.named_ports() };
                 let chain = chain_by_inputs.entry(inputs).or_insert_with_key(|inputs| {
-                    let policies = inputs.policies.iter().map(|position| selectors[*position].0);
+                    let policies = inputs.policies.iter().map(|position| &*policies[*position]);
                     let rules_left =
                         rules_left_by_namespace.entry(pod.namespace).or_insert(NAMESPACE_RULES_MAX);
                     compiled.add_chain(policies, direction, pod, &pods, namespaces, rules_left)
@@ -402,24 +355,14 @@ impl<A: Address> CompiledPolicies<A> {
         chain: &mut ChainBuilder<A>,
     ) {
         let Some(spec) = &policy.spec else { return };
-        let ingress = spec.ingress.iter().flatten().map(|r| (r.from.as_ref(), r.ports.as_ref()));
-        let egress = spec.egress.iter().flatten().map(|r| (r.to.as_ref(), r.ports.as_ref()));
-        let rules: Vec<_> =
-            if direction == Direction::Ingress { ingress.collect() } else { egress.collect() };
 
-        for (peers, ports) in rules {
-            let any_peer = [None];
-            let peers: Vec<Option<&NetworkPolicyPeer>> = match peers.filter(|p| !p.is_empty()) {
-                Some(peers) => peers.iter().map(Some).collect(),
-                None => any_peer.to_vec(),
-            };
-
-            for peer in peers {
+        for Rule { peers, ports } in rules(spec, direction) {
+            let any_peer = peers.is_empty().then_some(None);
+            for peer in peers.iter().map(Some).chain(any_peer) {
                 let peer_bytes = serde_json::to_vec(&peer).map_or(0, |json| json.len());
                 let weight = 1 + peer_bytes / PEER_BYTES_PER_RULE;
                 let sets_before = self.sets.len();
 
-                let ports = ports.map(Vec::as_slice).unwrap_or_default();
                 if ports.is_empty() && chain.reserve(weight) {
                     let peers = self.resolve_peers(
                         direction,
@@ -464,34 +407,18 @@ impl<A: Address> CompiledPolicies<A> {
         chain: &mut ChainBuilder<A>,
     ) {
         let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { return };
-        let number = |number: i32| u16::try_from(number).ok();
-        let port_name = match &port.port {
-            None => {
-                let peers =
-                    self.resolve_peers(direction, target.namespace, peer, pods, namespaces, None);
-                chain.allow_rules.extend(
-                    peers.map(|peers| AllowRule { peers, ports: Some((protocol, 0, u16::MAX)) }),
-                );
-                return;
-            }
-            Some(IntOrString::Int(first)) => {
-                let Some(first) = number(*first) else { return };
-                let last = port.end_port.and_then(number).unwrap_or(first);
-                let peers =
-                    self.resolve_peers(direction, target.namespace, peer, pods, namespaces, None);
-                chain.allow_rules.extend(
-                    peers.map(|peers| AllowRule { peers, ports: Some((protocol, first, last)) }),
-                );
-                return;
-            }
-            Some(IntOrString::String(name)) => name.as_str(),
-        };
+        if !matches!(port.port, Some(IntOrString::String(_))) {
+            let Some(range) = port_range(port, None) else { return };
+            let ports = Some((protocol, *range.start(), *range.end()));
+            let peers =
+                self.resolve_peers(direction, target.namespace, peer, pods, namespaces, None);
+            chain.allow_rules.extend(peers.map(|peers| AllowRule { peers, ports }));
+            return;
+        }
 
         let numbers: BTreeSet<u16> = match direction {
-            Direction::Ingress => target.resolve_port(port_name, protocol).into_iter().collect(),
-            Direction::Egress => {
-                pods.iter().filter_map(|pod| pod.resolve_port(port_name, protocol)).collect()
-            }
+            Direction::Ingress => target.resolve_port(port).into_iter().collect(),
+            Direction::Egress => pods.iter().filter_map(|pod| pod.resolve_port(port)).collect(),
         };
 
         for number in numbers {
@@ -499,8 +426,7 @@ impl<A: Address> CompiledPolicies<A> {
                 return;
             }
 
-            let named_port =
-                (direction == Direction::Egress).then_some((port_name, protocol, number));
+            let named_port = (direction == Direction::Egress).then_some((port, number));
             let peers =
                 self.resolve_peers(direction, target.namespace, peer, pods, namespaces, named_port);
             chain.allow_rules.extend(
@@ -518,7 +444,7 @@ impl<A: Address> CompiledPolicies<A> {
         peer: Option<&NetworkPolicyPeer>,
         pods: &[PolicyPod<'_, A>],
         namespaces: &[Arc<Namespace>],
-        named_port: Option<(&str, Protocol, u16)>,
+        named_port: Option<(&NetworkPolicyPort, u16)>,
     ) -> Option<Peers<A>> {
         if let Some(block) = peer.and_then(|peer| peer.ip_block.as_ref()) {
             let except = block.except.iter().flatten().filter_map(|block| parse_family_cidr(block));
@@ -544,21 +470,19 @@ impl<A: Address> CompiledPolicies<A> {
         // No namespace contains the stand-ins for nodes.
         let name = hashed_name("pods", &(direction, namespace, peer, named_port));
         if !self.sets.contains_key(&name) {
-            let convert = |s: Option<&meta::LabelSelector>| s.map(selector);
-            let namespace_selector =
-                convert(peer.and_then(|peer| peer.namespace_selector.as_ref()));
-            let pod_selector = convert(peer.and_then(|peer| peer.pod_selector.as_ref()));
+            let is_selected = |candidate: &&Arc<Namespace>| {
+                let mut selector = peer.iter().flat_map(|peer| &peer.namespace_selector);
+                let labels = candidate.metadata.labels.as_ref();
+                selector.all(|selector| label_selector::matches(selector, labels))
+            };
 
-            let namespace_names: BTreeSet<&str> = match (&namespace_selector, peer) {
-                // Without a namespace selector, a peer means the policy's namespace. Without a
-                // peer, all namespaces match.
-                (None, Some(_)) => BTreeSet::from([namespace]),
-                (selector, _) => {
-                    let matches = |n: &&Arc<Namespace>| {
-                        selector.as_ref().is_none_or(|s| selects(s, n.metadata.labels.as_ref()))
-                    };
-                    let matching = namespaces.iter().filter(matches);
-                    matching.filter_map(|n| n.metadata.name.as_deref()).collect()
+            // Without a namespace selector, a peer means the policy's namespace. Without a peer,
+            // all namespaces match.
+            let namespace_names: BTreeSet<&str> = match peer {
+                Some(peer) if peer.namespace_selector.is_none() => BTreeSet::from([namespace]),
+                _ => {
+                    let matching = namespaces.iter().filter(is_selected);
+                    matching.filter_map(|selected| selected.metadata.name.as_deref()).collect()
                 }
             };
 
@@ -566,12 +490,8 @@ impl<A: Address> CompiledPolicies<A> {
                 namespace_names.contains(pod.namespace)
                     // The controller's address is also its host's, which egress rules must not open.
                     && (direction == Direction::Ingress || !is_ingress_controller(pod.pod))
-                    && pod_selector
-                        .as_ref()
-                        .is_none_or(|s| selects(s, pod.pod.metadata.labels.as_ref()))
-                    && named_port.is_none_or(|(name, protocol, number)| {
-                        pod.resolve_port(name, protocol) == Some(number)
-                    })
+                    && peer.is_none_or(|peer| selects_pod(peer, pod.pod.metadata.labels.as_ref()))
+                    && named_port.is_none_or(|(port, number)| pod.resolve_port(port) == Some(number))
             });
             self.sets.insert(name.clone(), selected.map(|pod| pod.address).collect());
         }

@@ -5,6 +5,7 @@
 //! - [`quota`] computes ResourceQuota usage.
 //! - [`pod_defaults`] applies the defaults of pods, including static pods.
 //! - [`node_affinity`] validates node affinities and node selectors.
+//! - [`label_selector`] evaluates label selectors, and [`network_policy`] NetworkPolicies.
 //! - [`rollout`] decides whether a rollout is complete.
 //! - [`cron`] parses CronJob schedules.
 //! - [`ingress_annotations`] classifies the annotations of other Ingress controllers.
@@ -14,6 +15,8 @@
 
 pub mod cron;
 pub mod ingress_annotations;
+pub mod label_selector;
+pub mod network_policy;
 pub mod node_affinity;
 pub mod pod_defaults;
 pub mod pod_resources;

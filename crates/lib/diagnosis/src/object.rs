@@ -265,17 +265,5 @@ pub(crate) fn has_labels(labels: &Labels, required: &Labels) -> bool {
 
 /// Returns whether a label selector matches. An empty selector matches everything.
 pub(crate) fn selector_matches(selector: &LabelSelector, labels: &Labels) -> bool {
-    let expressions_match = selector.match_expressions.iter().flatten().all(|requirement| {
-        let value = labels.get(&requirement.key);
-        let is_listed = requirement.values.iter().flatten().any(|listed| Some(listed) == value);
-
-        match requirement.operator.as_str() {
-            "In" => is_listed,
-            "NotIn" => !is_listed,
-            "Exists" => value.is_some(),
-            _ => value.is_none(),
-        }
-    });
-
-    expressions_match && selector.match_labels.iter().all(|required| has_labels(labels, required))
+    component_helpers::label_selector::matches(selector, Some(labels))
 }

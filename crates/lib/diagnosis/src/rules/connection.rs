@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::rc::Rc;
 
+use component_helpers::network_policy::Direction;
 use k8s_openapi::api::core::v1::{Pod, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
@@ -15,7 +16,7 @@ use crate::command;
 use crate::finding::{Assessment, Finding, Health, merge};
 use crate::object::{Object, ObjectRef};
 use crate::rules::dns;
-use crate::rules::network_policy::{self, Direction, Flow, Peer};
+use crate::rules::network_policy::{self, Flow, Peer};
 use crate::rules::ports::protocol;
 use crate::rules::service;
 use crate::rules::sockets::{self, PortState};

@@ -1,19 +1,17 @@
 //! Evaluates NetworkPolicies for single connections.
 //!
-//! A pod that any policy selects is isolated in that policy's directions, and then needs a rule
-//! that
-//! allows the connection. As in Ironclad's proxy, traffic between a pod and its own node always
-//! passes, and selectors never match a pod on the host's network.
+//! [`component_helpers::network_policy`] defines what a policy allows. As in the proxy, traffic between
+//! a pod and its own node always passes, and selectors never match a pod on the host's network.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::rc::Rc;
 
-use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Namespace, Pod, PodIP, PodSpec, ServicePort};
-use k8s_openapi::api::networking::v1::{
-    NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
+use component_helpers::network_policy::{
+    Direction, Rule, block_contains, isolates, rules, selects_pod,
 };
+use k8s_openapi::api::core::v1::{Namespace, Pod, PodIP, PodSpec, ServicePort};
+use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicySpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
@@ -23,7 +21,7 @@ use crate::cluster::Cluster;
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Fix, Health};
 use crate::object::{GroupKind, Labels, Object, ObjectRef, selector_matches};
-use crate::rules::ports::{container_ports, protocol};
+use crate::rules::ports::protocol;
 use crate::rules::template::{TemplateOwner, stable_labels};
 use crate::rules::{selector, sockets};
 use crate::text;
@@ -33,21 +31,18 @@ const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 /// Maximum number of rules that a finding describes.
 const MAX_RULES_SHOWN: usize = 5;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Direction {
-    Egress,
-    Ingress,
+/// A NetworkPolicy that isolates a pod.
+struct Policy {
+    reference: ObjectRef,
+    spec: NetworkPolicySpec,
 }
 
-impl Direction {
-    fn policy_type(self) -> &'static str {
-        if self == Self::Egress { "Egress" } else { "Ingress" }
-    }
-
-    /// Returns the name of a rule's list of peers.
-    fn preposition(self) -> &'static str {
-        if self == Self::Egress { "to" } else { "from" }
-    }
+/// Returns those of `policies` that isolate `pod`.
+fn isolating(policies: &[Rc<Object>], direction: Direction, pod: &Object) -> Vec<Policy> {
+    let parse =
+        |policy: &Rc<Object>| Policy { reference: policy.reference.clone(), spec: policy.spec() };
+    let labels = Some(&pod.metadata.labels);
+    policies.iter().map(parse).filter(|policy| isolates(&policy.spec, direction, labels)).collect()
 }
 
 /// One end of a connection.
@@ -135,12 +130,6 @@ impl Flow {
     }
 }
 
-/// An ingress or egress rule. An empty list matches everything.
-struct Rule {
-    peers: Vec<NetworkPolicyPeer>,
-    ports: Vec<NetworkPolicyPort>,
-}
-
 enum Verdict {
     /// Passes, for this reason.
     Allowed(String),
@@ -188,10 +177,10 @@ fn evaluate(cluster: &Cluster, direction: Direction, flow: &Flow) -> Verdict {
         return Verdict::Allowed("a pod and its own node can always connect".into());
     }
 
-    let Some(mut policies) = cluster.list::<NetworkPolicy>(subject.namespace()) else {
+    let Some(policies) = cluster.list::<NetworkPolicy>(subject.namespace()) else {
         return Verdict::Unknown;
     };
-    policies.retain(|policy| isolates(policy, direction, subject));
+    let policies = isolating(&policies, direction, subject);
     if policies.is_empty() {
         let role = if direction == Direction::Egress { "client" } else { "server" };
         return Verdict::Allowed(format!("no NetworkPolicy isolates the {role}"));
@@ -199,7 +188,7 @@ fn evaluate(cluster: &Cluster, direction: Direction, flow: &Flow) -> Verdict {
 
     let mut is_certain = !matches!(remote.identity, Identity::Unreadable);
     for policy in &policies {
-        for rule in rules(policy, direction).iter().filter(|rule| matches_port(rule, flow)) {
+        for rule in rules(&policy.spec, direction).iter().filter(|rule| matches_port(rule, flow)) {
             let matches: Vec<_> =
                 rule.peers.iter().map(|peer| matches_peer(cluster, policy, peer, remote)).collect();
             if matches.is_empty() || matches.contains(&Some(true)) {
@@ -218,8 +207,8 @@ fn evaluate(cluster: &Cluster, direction: Direction, flow: &Flow) -> Verdict {
 /// Returns a finding if a pod's policies admit no other node, which only an `ipBlock` or a rule
 /// without peers can do.
 pub(super) fn excludes_other_nodes(cluster: &Cluster, pod: &Object) -> Option<Finding> {
-    let mut policies = cluster.list::<NetworkPolicy>(pod.namespace())?;
-    policies.retain(|policy| isolates(policy, Direction::Ingress, pod));
+    let policies = cluster.list::<NetworkPolicy>(pod.namespace())?;
+    let policies = isolating(&policies, Direction::Ingress, pod);
 
     let (key, value) = ingress_nodes::POD_LABEL;
     let labels = Labels::from([(key.to_owned(), value.to_owned())]);
@@ -230,12 +219,11 @@ pub(super) fn excludes_other_nodes(cluster: &Cluster, pod: &Object) -> Option<Fi
             }
             None => pod.namespace() == ingress_nodes::NAMESPACE,
         };
-        peer.ip_block.is_some()
-            || (is_in_namespace && peer.pod_selector.iter().all(|s| selector_matches(s, &labels)))
+        peer.ip_block.is_some() || (is_in_namespace && selects_pod(peer, Some(&labels)))
     };
     let may_admit_node =
         |rule: Rule| rule.peers.is_empty() || rule.peers.iter().any(may_be_controller);
-    let mut all_rules = policies.iter().flat_map(|policy| rules(policy, Direction::Ingress));
+    let mut all_rules = policies.iter().flat_map(|policy| rules(&policy.spec, Direction::Ingress));
     if pod.field(&["spec", "hostNetwork"]) || all_rules.any(may_admit_node) {
         return None;
     }
@@ -280,28 +268,29 @@ pub(super) fn blocks_external(
     address: Option<IpAddr>,
     port: Option<u16>,
 ) -> Option<ObjectRef> {
-    let mut policies = cluster.list::<NetworkPolicy>(pod.namespace())?;
-    policies.retain(|policy| isolates(policy, Direction::Egress, pod));
+    let policies = cluster.list::<NetworkPolicy>(pod.namespace())?;
+    let policies = isolating(&policies, Direction::Egress, pod);
 
     let flow = flow_to(Identity::Host, address, port.unwrap_or(0).into());
-    let is_for_dns = |rule: &Rule| {
-        !rule.ports.is_empty()
-            && rule.ports.iter().all(|rule_port| rule_port.port == Some(IntOrString::Int(53)))
-    };
-    let may_allow = |policy: &Rc<Object>| {
-        rules(policy, Direction::Egress).iter().any(|rule| {
+    let may_allow = |policy: &Policy| {
+        rules(&policy.spec, Direction::Egress).iter().any(|rule| {
             let has_peer = |peer: &NetworkPolicyPeer| match address {
                 Some(_) => matches_peer(cluster, policy, peer, &flow.destination) == Some(true),
                 None => peer.ip_block.as_ref().is_some_and(|block| block.cidr.ends_with("/0")),
             };
-            let has_port =
-                if port.is_some() { matches_port(rule, &flow) } else { !is_for_dns(rule) };
+            let has_port = if port.is_some() {
+                matches_port(rule, &flow)
+            } else {
+                rule.ports.is_empty() || !is_only_for_dns(rule)
+            };
             has_port && (rule.peers.is_empty() || rule.peers.iter().any(has_peer))
         })
     };
 
-    let policy = policies.first().filter(|_| !policies.iter().any(may_allow))?;
-    Some(policy.reference.clone())
+    if policies.iter().any(may_allow) {
+        return None;
+    }
+    Some(policies.first()?.reference.clone())
 }
 
 /// Reports a Service port that the policies of its pods open to no other pod.
@@ -312,12 +301,12 @@ pub(super) fn closes_port(
     pods: &[Rc<Object>],
 ) -> Option<Finding> {
     let pod = pods.first()?;
-    let mut policies = cluster.list_if_allowed(&GroupKind::of::<NetworkPolicy>(), pod.namespace());
-    policies.retain(|policy| isolates(policy, Direction::Ingress, pod));
+    let policies = cluster.list_if_allowed(&GroupKind::of::<NetworkPolicy>(), pod.namespace());
+    let policies = isolating(&policies, Direction::Ingress, pod);
 
     let is_open = |number| {
         let flow = flow_to(Identity::of(pod.clone()), None, number);
-        let mut all = policies.iter().flat_map(|policy| rules(policy, Direction::Ingress));
+        let mut all = policies.iter().flat_map(|policy| rules(&policy.spec, Direction::Ingress));
         all.any(|rule| matches_port(&rule, &flow))
     };
     let target = sockets::target_number(port, &pod.spec()).filter(|target| !is_open(*target))?;
@@ -348,17 +337,15 @@ fn near_miss(
     cluster: &Cluster,
     direction: Direction,
     flow: &Flow,
-    policy: &Object,
+    policy: &Policy,
 ) -> Option<String> {
     let remote = flow.remote(direction);
     let pod = remote.pod()?;
 
-    rules(policy, direction).iter().find_map(|rule| {
+    rules(&policy.spec, direction).iter().find_map(|rule| {
         let matches = |peer| matches_peer(cluster, policy, peer, remote) == Some(true);
         if rule.peers.is_empty() || rule.peers.iter().any(matches) {
-            let is_for_dns =
-                rule.ports.iter().all(|rule_port| rule_port.port == Some(IntOrString::Int(53)));
-            return (!is_for_dns).then(|| {
+            return (!is_only_for_dns(rule)).then(|| {
                 format!(
                     "Allow the pod's port {}/{}. Policies do not see the Service's port",
                     flow.port, flow.protocol
@@ -397,69 +384,32 @@ fn describe_mismatch(peer: &NetworkPolicyPeer, pod: &Object) -> String {
     }
 }
 
-fn isolates(policy: &Object, direction: Direction, pod: &Object) -> bool {
-    let policy_types: Vec<String> = policy.field(&["spec", "policyTypes"]);
-    policy_types.iter().any(|name| name == direction.policy_type())
-        && selector_matches(&policy.field(&["spec", "podSelector"]), &pod.metadata.labels)
-}
-
-fn rules(policy: &Object, direction: Direction) -> Vec<Rule> {
-    let spec: NetworkPolicySpec = policy.spec();
-    let rule = |peers: Option<_>, ports: Option<_>| Rule {
-        peers: peers.unwrap_or_default(),
-        ports: ports.unwrap_or_default(),
-    };
-
-    match direction {
-        Direction::Egress => {
-            spec.egress.into_iter().flatten().map(|r| rule(r.to, r.ports)).collect()
-        }
-        Direction::Ingress => {
-            spec.ingress.into_iter().flatten().map(|r| rule(r.from, r.ports)).collect()
-        }
-    }
-}
-
 fn matches_port(rule: &Rule, flow: &Flow) -> bool {
-    let server: PodSpec = flow.destination.pod().map(Object::spec).unwrap_or_default();
-    let port_name = container_ports(&server)
-        .find(|port| {
-            port.container_port == flow.port && protocol(port.protocol.as_ref()) == flow.protocol
-        })
-        .and_then(|port| port.name.as_ref());
+    let server: Option<PodSpec> = flow.destination.pod().map(Object::spec);
+    u16::try_from(flow.port)
+        .is_ok_and(|port| rule.allows_port(server.as_ref(), &flow.protocol, port))
+}
 
-    let matches = |allowed: &NetworkPolicyPort| match &allowed.port {
-        _ if protocol(allowed.protocol.as_ref()) != flow.protocol => false,
-        None => true,
-        Some(IntOrString::Int(first)) => {
-            (*first..=allowed.end_port.unwrap_or(*first)).contains(&flow.port)
-        }
-        Some(IntOrString::String(name)) => port_name == Some(name),
-    };
-    rule.ports.is_empty() || rule.ports.iter().any(matches)
+fn is_only_for_dns(rule: &Rule) -> bool {
+    rule.ports.iter().all(|entry| entry.port == Some(IntOrString::Int(53)))
 }
 
 /// Returns `None` if the result depends on a Namespace that cannot be read.
 fn matches_peer(
     cluster: &Cluster,
-    policy: &Object,
+    policy: &Policy,
     peer: &NetworkPolicyPeer,
     remote: &Peer,
 ) -> Option<bool> {
     if let Some(block) = &peer.ip_block {
-        let contains = |cidr: &String| {
-            cidr.parse::<IpNet>()
-                .is_ok_and(|cidr| remote.address.is_some_and(|a| cidr.contains(&a)))
-        };
-        return Some(contains(&block.cidr) && !block.except.iter().flatten().any(contains));
+        return Some(remote.address.is_some_and(|address| block_contains(block, address)));
     }
 
-    let is_selected =
-        |pod: &&Object| peer.pod_selector.iter().all(|s| selector_matches(s, &pod.metadata.labels));
+    let is_selected = |pod: &&Object| selects_pod(peer, Some(&pod.metadata.labels));
     let Some(pod) = remote.pod().filter(is_selected) else { return Some(false) };
 
     match &peer.namespace_selector {
-        None => Some(pod.namespace() == policy.namespace()),
+        None => Some(pod.namespace() == policy.reference.namespace),
         Some(selector) => matches_namespace(cluster, selector, pod.namespace()),
     }
 }
@@ -486,11 +436,11 @@ fn blocked(
     direction: Direction,
     flow: &Flow,
     subject: &Object,
-    policies: &[Rc<Object>],
+    policies: &[Policy],
 ) -> Finding {
     let traffic = direction.policy_type().to_lowercase();
     let preposition = direction.preposition();
-    let names = text::list(policies.iter().map(|policy| format!("{:?}", policy.name())));
+    let names = text::list(policies.iter().map(|policy| format!("{:?}", policy.reference.name)));
     let (noun, verb) = if policies.len() == 1 {
         ("NetworkPolicy", "blocks")
     } else {
@@ -502,8 +452,8 @@ fn blocked(
     );
 
     let allowed = policies.iter().flat_map(|policy| {
-        let name = policy.name();
-        match rules(policy, direction).as_slice() {
+        let name = &policy.reference.name;
+        match rules(&policy.spec, direction).as_slice() {
             [] => vec![format!("{name} allows no {traffic}")],
             rules => rules
                 .iter()
