@@ -54,7 +54,18 @@ const CRATES: &[(&str, &[&str])] = &[
     ("store", &["wire", "daemon"]),
     ("diagnosis", &["apimachinery", "component-helpers", "typed-objects"]),
     ("operations", &["apimachinery", "auth", "client", "daemon", "wire"]),
-    ("console", &["apimachinery", "client", "component-helpers", "daemon", "operations", "wire"]),
+    (
+        "console",
+        &[
+            "apimachinery",
+            "client",
+            "component-helpers",
+            "daemon",
+            "diagnosis",
+            "operations",
+            "wire",
+        ],
+    ),
     (
         "apiserver",
         &[
@@ -215,6 +226,7 @@ const CRATES: &[(&str, &[&str])] = &[
         &[
             "store-backup",
             "host",
+            "diagnosis",
             "host-agent",
             "manifests",
             "membership",

@@ -17,6 +17,7 @@ use client::client::Scope;
 use daemon::Channel;
 use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::ClientTls;
+use diagnosis::node_conditions::{NODE_FAULTS, TUNNEL_UNAVAILABLE};
 use host::commands;
 use host::component_status::{self, ComponentStatus, DaemonReport, NodeProbes, State, names};
 use host::connection::{connection_failure, local_admin_channel};
@@ -29,7 +30,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeCondition};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kinds::{ClusterUpgrade, cluster_upgrade};
 use membership::members;
-use operations::summary::{NodeSummary, missing_tunnels};
+use operations::summary::NodeSummary;
 use pki::credentials::{NODE_CERT, NodeCredentials, PROXY};
 use store_backup::history::{self, History};
 use well_known::labels::FLEET;
@@ -48,9 +49,6 @@ const SANDBOX_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum number of nodes to which the pod network is tested.
 pub(crate) const POD_NETWORK_PEERS_MAX: usize = 128;
-
-/// The Node conditions that are a problem when true.
-const PRESSURE_CONDITIONS: [&str; 3] = ["DiskPressure", "MemoryPressure", "PIDPressure"];
 
 /// The state of all components of a host.
 #[derive(Debug, Default)]
@@ -410,17 +408,17 @@ fn evaluate_node(node: &NodeProbes, conditions: &[NodeCondition]) -> NodeVerdict
         return verdict(State::Failed, format!("{name} is NotReady: {reason}"));
     }
 
-    let pressures = conditions.iter().filter(|condition| {
-        PRESSURE_CONDITIONS.contains(&condition.type_.as_str()) && condition.status == "True"
+    let faults = NODE_FAULTS.iter().filter_map(|fault| {
+        let condition = conditions.iter().find(|condition| condition.type_ == fault.condition)?;
+        let text = match &condition.message {
+            Some(message) if fault.condition == TUNNEL_UNAVAILABLE => message.as_str(),
+            _ => fault.condition,
+        };
+        (condition.status == "True").then_some(text)
     });
-    let pressures: Vec<&str> = pressures.map(|condition| condition.type_.as_str()).collect();
-    if !pressures.is_empty() {
-        return verdict(State::Degraded, format!("{name} has {}", pressures.join(", ")));
-    }
-
-    match missing_tunnels(conditions) {
-        Some(problem) => verdict(State::Degraded, format!("{name} has {problem}")),
-        None => verdict(State::Ok, format!("{name} is Ready")),
+    match Vec::from_iter(faults).as_slice() {
+        [] => verdict(State::Ok, format!("{name} is Ready")),
+        faults => verdict(State::Degraded, format!("{name} has {}", faults.join(", "))),
     }
 }
 

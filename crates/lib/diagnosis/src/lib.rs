@@ -9,6 +9,7 @@
 //! | `reader` | The inputs: objects, changes, logs, sockets and the scheduler's explanations |
 //! | `finding` | The outputs: causes, evidence and fixes |
 //! | `cluster` | Reads on demand, caches, and follows references between objects |
+//! | `node_conditions` | The faults of a node, also for `ironclad status` and the console |
 //! | `problems` | Which findings the cluster records, and for whom |
 //! | `redaction` | Keeps the words of logs out of what is recorded |
 //! | `rules` | What can be wrong with each kind, and with a connection from a pod to a Service |
@@ -19,6 +20,7 @@
 mod cluster;
 mod command;
 mod finding;
+pub mod node_conditions;
 mod object;
 mod problems;
 mod reader;

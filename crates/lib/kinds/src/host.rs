@@ -58,6 +58,10 @@ pub const GRACE_PERIOD: Duration = Duration::from_secs(50);
 /// The [`HostSpec::credential_id`] that no certificate has.
 pub const REVOKED_CREDENTIAL_ID: &str = "revoked";
 
+/// A report is stale at this age. Marking it `Unknown` is a write, which a full store or a webhook
+/// may prevent. This leaves room for clocks that differ.
+const MAX_REPORT_AGE_SECONDS: i64 = 90;
+
 /// The most release keys that a host can report.
 pub const MAX_TRUSTED_KEYS: usize = 16;
 
@@ -320,6 +324,13 @@ impl Host {
     pub fn ready(&self) -> ConditionStatus {
         condition::find(&self.status.conditions, READY)
             .map_or(ConditionStatus::Unknown, |ready| ready.status)
+    }
+
+    /// Returns the age of the host's last report in seconds, if that is too old to be believed.
+    #[must_use]
+    pub fn stale_report_age(&self, now: jiff::Timestamp) -> Option<i64> {
+        let age = now.as_second() - self.status.heartbeat_time?.0.as_second();
+        (age > MAX_REPORT_AGE_SECONDS).then_some(age)
     }
 
     /// Returns the host's progress with the upgrade that has this UID.

@@ -1,6 +1,6 @@
 //! One-line summaries of the nodes and pods of a cluster.
 
-use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
+use k8s_openapi::api::core::v1::{Node, Pod};
 
 /// Maximum number of restarted pods named in the summary.
 const MAX_NAMED_PODS: usize = 3;
@@ -87,11 +87,4 @@ pub fn restarts_line(pods: &[PodSummary]) -> Option<String> {
     let more = restarted.len().saturating_sub(MAX_NAMED_PODS);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     (!named.is_empty()).then(|| format!("restarted {}{more}", named.join(", ")))
-}
-
-/// Returns a node's report of the API servers to which it has no tunnel, if there are any.
-#[must_use]
-pub fn missing_tunnels(conditions: &[NodeCondition]) -> Option<&str> {
-    let condition = conditions.iter().find(|condition| condition.type_ == "TunnelUnavailable")?;
-    condition.message.as_deref().filter(|_| condition.status == "True")
 }

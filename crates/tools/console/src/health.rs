@@ -2,6 +2,7 @@
 
 use apimachinery::meta;
 use apimachinery::value::Value;
+use diagnosis::node_conditions::NODE_FAULTS;
 use jiff::{SignedDuration, Timestamp};
 
 /// A pod that is not ready this long after its creation is no longer just starting.
@@ -123,18 +124,12 @@ fn pod_status(pod: &Value, now: Timestamp) -> Status {
 }
 
 fn node_status(node: &Value) -> Status {
-    let problems = [
-        "MemoryPressure",
-        "DiskPressure",
-        "PIDPressure",
-        "NetworkUnavailable",
-        "TunnelUnavailable",
-    ];
+    let mut faults = NODE_FAULTS.iter().map(|fault| fault.condition);
 
     if !is_true(node, "Ready") {
         Health::Failing.with("NotReady")
-    } else if let Some(problem) = problems.into_iter().find(|problem| is_true(node, problem)) {
-        Health::Degraded.with(problem)
+    } else if let Some(fault) = faults.find(|fault| is_true(node, fault)) {
+        Health::Degraded.with(fault)
     } else if node["spec"]["unschedulable"].as_bool() == Some(true) {
         Health::Degraded.with("Cordoned")
     } else {

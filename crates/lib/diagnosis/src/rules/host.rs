@@ -16,10 +16,6 @@ use crate::text;
 /// How long a host may be away after it has announced a shutdown.
 const REBOOT_SECONDS: i64 = 300;
 
-/// A report is stale at this age. Marking it `Unknown` is a write, which a full store or a webhook
-/// may prevent. This leaves room for clocks that differ.
-const MAX_REPORT_AGE_SECONDS: i64 = 90;
-
 /// A host whose report is older than this has missed a heartbeat, and may be down.
 const MISSED_HEARTBEAT_SECONDS: i64 = 25;
 
@@ -107,8 +103,8 @@ fn report_age_seconds(cluster: &Cluster, host: &Host) -> Option<i64> {
 }
 
 fn is_silent(cluster: &Cluster, host: &Host) -> bool {
-    report_age_seconds(cluster, host)
-        .is_some_and(|age| age > MAX_REPORT_AGE_SECONDS || host.ready() == ConditionStatus::Unknown)
+    host.stale_report_age(cluster.now).is_some()
+        || (host.status.heartbeat_time.is_some() && host.ready() == ConditionStatus::Unknown)
 }
 
 /// Returns whether a host has recently announced a shutdown, and has not reported since.
@@ -346,7 +342,7 @@ fn unreachable_from(cluster: &Cluster, host: &Host) -> Option<Finding> {
 pub(super) fn just_fallen_silent(cluster: &Cluster) -> Option<Finding> {
     all(cluster).iter().find_map(|host| {
         let age = report_age_seconds(cluster, host)?;
-        if age <= MISSED_HEARTBEAT_SECONDS || age > MAX_REPORT_AGE_SECONDS {
+        if age <= MISSED_HEARTBEAT_SECONDS || host.stale_report_age(cluster.now).is_some() {
             return None;
         }
 

@@ -8,7 +8,8 @@ use well_known::wireguard::{NodeState, Phase};
 use super::{disruption, host, upgrade};
 use crate::cluster::Cluster;
 use crate::finding::{Assessment, Finding};
-use crate::object::{Object, ObjectRef};
+use crate::node_conditions::{NODE_FAULTS, TUNNEL_UNAVAILABLE};
+use crate::object::{Condition, Object, ObjectRef};
 use crate::text;
 
 pub(super) fn assess(cluster: &Cluster, node: &Object) -> Assessment {
@@ -45,7 +46,10 @@ pub(super) fn problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
         return vec![finding.progressing_if(host::is_rebooting(cluster, node.name()))];
     }
 
-    let conditions = node.conditions().into_iter().filter(|condition| condition.is_true());
+    let conditions = node
+        .conditions()
+        .into_iter()
+        .filter(|condition| condition.is_true() && condition.type_ != TUNNEL_UNAVAILABLE);
     let findings = conditions.filter_map(|condition| {
         if condition.type_ == "DiskPressure"
             && let Some(finding) = host::full_store_disk(cluster, node.name())
@@ -53,17 +57,7 @@ pub(super) fn problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
             return Some(finding);
         }
 
-        let (problem, advice) = match condition.type_.as_str() {
-            "MemoryPressure" => ("is low on memory", "Set memory limits, or move pods elsewhere"),
-            "DiskPressure" => ("is low on disk space", "Free disk space on the host"),
-            "PIDPressure" => ("is low on process IDs", "Find the pod that leaks processes"),
-            "NetworkUnavailable" => ("has no pod network", "Run 'ironclad doctor' on the host"),
-            _ => return None,
-        };
-
-        let cause = format!("{} {problem}.", node.reference);
-        let finding = Finding::new(&condition.type_, &node.reference, cause);
-        Some(finding.degraded().status(condition).advice(advice))
+        fault(node, &condition)
     });
 
     findings.collect()
@@ -71,20 +65,16 @@ pub(super) fn problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
 
 /// Reports an API server that may not reach the node. The node's pods are not affected.
 fn missing_tunnel(node: &Object) -> Option<Finding> {
-    let condition = node
-        .condition("TunnelUnavailable")
-        .filter(|condition| condition.is_true() && node.is_ready())?;
-    let cause = format!(
-        "{} has no tunnel to an API server. Behind NAT or a firewall, logs, exec, metrics and \
-         webhooks then fail on that server.",
-        node.reference
-    );
+    let condition = node.condition(TUNNEL_UNAVAILABLE)?;
+    if condition.is_true() && node.is_ready() { fault(node, &condition) } else { None }
+}
 
-    let finding = Finding::new(&condition.type_, &node.reference, cause);
-    Some(finding.degraded().status(condition).advice(
-        "Let the node connect to the API port of every control-plane host, or to a load balancer \
-         in front of all",
-    ))
+/// Explains a condition that is true, if that is a fault.
+fn fault(node: &Object, condition: &Condition) -> Option<Finding> {
+    let fault = NODE_FAULTS.iter().find(|fault| fault.condition == condition.type_)?;
+    let cause = format!("{} {}.", node.reference, fault.predicate);
+    let finding = Finding::new(fault.condition, &node.reference, cause);
+    Some(finding.degraded().status(condition).advice(fault.advice))
 }
 
 /// Returns what a ready node reports about WireGuard.

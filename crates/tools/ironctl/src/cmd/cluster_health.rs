@@ -7,8 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use client::Client;
 use client::client::Scope;
-use daemon::{Channel, outln};
-use jiff::SignedDuration;
+use daemon::{Channel, Clock, outln};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kinds::backup_report::CheckState;
@@ -29,10 +28,6 @@ const LEADER_LEASES: [(&str, &str); 2] =
 
 /// Time limit of each group of requests to the API server.
 const API_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A report is stale at this age. Marking it `Unknown` is a write, which a full store or a webhook
-/// may prevent. This leaves room for clocks that differ.
-const MAX_REPORT_AGE: SignedDuration = SignedDuration::from_secs(90);
 
 /// The output of `ironclad status`.
 #[derive(Debug, Default)]
@@ -118,15 +113,9 @@ pub async fn list_hosts(client: &Client) -> anyhow::Result<Vec<Host>> {
     Ok(hosts)
 }
 
-/// Returns the age of a host's report in seconds, if it is stale.
-fn stale_report_age(host: &Host) -> Option<i64> {
-    let age = daemon::Clock::system().now().duration_since(host.status.heartbeat_time?.0);
-    (age > MAX_REPORT_AGE).then_some(age.as_secs())
-}
-
 /// Describes why a host is not Ready. A worker has written these texts.
 pub fn daemon_problems(host: &Host) -> Vec<String> {
-    if let Some(age) = stale_report_age(host)
+    if let Some(age) = host.stale_report_age(Clock::system().now())
         && host.ready() != ConditionStatus::Unknown
     {
         let age = apimachinery::time::human_duration(age);
@@ -186,7 +175,7 @@ impl Report {
             problems.extend(rejected_settings(host));
 
             let state = match host.ready() {
-                _ if stale_report_age(host).is_some() => "unknown",
+                _ if host.stale_report_age(Clock::system().now()).is_some() => "unknown",
                 ConditionStatus::Unknown => "unknown",
                 ConditionStatus::False => "failed",
                 ConditionStatus::True if problems.is_empty() => "ok",
