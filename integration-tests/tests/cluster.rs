@@ -14,6 +14,7 @@ pub(crate) mod monitoring;
 pub(crate) mod multi_node;
 pub(crate) mod multi_process;
 pub(crate) mod node_credentials;
+pub(crate) mod old_data;
 pub(crate) mod packaging;
 pub(crate) mod problems;
 pub(crate) mod purge;
@@ -42,6 +43,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         multi_node::trials(),
         multi_process::trials(),
         node_credentials::trials(),
+        old_data::trials(),
         packaging::trials(),
         problems::trials(),
         purge::trials(),
