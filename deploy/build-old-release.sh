@@ -4,8 +4,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-# 0.2.0, the oldest release from which an upgrade is supported. See `host::compatibility`.
-commit=${1:-b58e5fa33fd70c2b3264508d77be1bc280c1e684}
+# 0.3.0, the oldest release from which a running cluster upgrades. See `host::compatibility`.
+commit=${1:-b24cba07da9b10a08763b3f55050d9f1cf0b6949}
 commit=$(git rev-parse --verify --quiet "$commit^{commit}") ||
   { echo "error: commit ${1:-of the old release} is not in this clone. Run 'git fetch --unshallow'." >&2 && exit 1; }
 

@@ -225,7 +225,7 @@ pub(crate) fn trials() -> Vec<Trial> {
 
     let name = "root_node_upgrade_drill_from_an_older_build";
     let trial = host::trial_unless_missing(&upgrade_missing, name, || {
-        run_on_hosts_from(systemd::debian_root, 4, "upgrade-from-0.2.0.sh", "")
+        run_on_hosts_from(systemd::debian_root, 4, "upgrade-from-0.3.0.sh", "")
     });
     trials
         .push(trial.requires(OLD_BINARY_VARIABLE, std::env::var_os(OLD_BINARY_VARIABLE).is_some()));

@@ -53,6 +53,7 @@ impl Registration {
         let is_lost = stored.is_none_or(|host| !host.is_control_plane() && !host.spec.removed);
         if is_lost || !self.is_registered {
             self.register(client).await?;
+            upgrades::records_0_2::migrate(client).await?;
             self.is_registered = true;
         }
 
@@ -90,10 +91,7 @@ impl Registration {
         if spec.removed && (spec.has_node || !stored.is_control_plane()) {
             match client.get::<Node>("", name).await {
                 Ok(_removal_is_under_way) => {}
-                Err(error) if error.is_not_found() => {
-                    upgrades::legacy::forget_removal(client, name).await?;
-                    spec.removed = false;
-                }
+                Err(error) if error.is_not_found() => spec.removed = false,
                 Err(error) => return Err(error),
             }
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
-use integration_tests::{Cluster, host};
+use integration_tests::{Cluster, expect_error, host};
 use serde_json::Value;
 use tempfile::TempDir;
 use testkit::wait::eventually;
@@ -16,6 +16,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         host::trial("data_directory_of_0_3_0_opens_whole", || open_data_directory("0.3.0")),
         host::trial("backup_of_0_2_0_is_restored_whole", || restore_backup("0.2.0")),
         host::trial("backup_of_0_3_0_is_restored_whole", || restore_backup("0.3.0")),
+        host::trial("running_host_of_0_2_0_is_not_taken_over", takeover_is_rejected),
     ]
 }
 
@@ -51,6 +52,13 @@ fn restore_backup(release: &str) -> anyhow::Result<()> {
     cluster.run_cli(&["backup", "restore", &fixture.path().join("backup").to_string_lossy()])?;
     cluster.up()?;
     check_objects(&cluster, fixture.path())
+}
+
+fn takeover_is_rejected() -> anyhow::Result<()> {
+    let cluster = Cluster::new()?;
+    cluster.up()?;
+    std::fs::write(cluster.dir().join("ironclad.release"), "0.2.0 1\n")?;
+    expect_error(cluster.run_cli(&["restart"]), "Upgrade the cluster to 0.3.0 first")
 }
 
 /// Compares the objects with those that the old release has served. One is an encrypted Secret.

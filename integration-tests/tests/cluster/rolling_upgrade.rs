@@ -1,4 +1,4 @@
-//! A rolling upgrade of a three-member cluster from the oldest supported release, under load.
+//! A rolling upgrade of a three-member cluster from the previous release, under load.
 //!
 //! `IRONCLAD_OLD_BINARY` names the older `ironclad`. `deploy/build-old-release.sh` builds one.
 #![allow(clippy::disallowed_methods)] // Tests use the real clock.

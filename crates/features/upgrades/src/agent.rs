@@ -25,12 +25,12 @@ use store_backup::name::Trigger;
 use tokio::time::Instant;
 
 use crate::coordinator::Coordinator;
+use crate::distribution;
 pub use crate::distribution::Sources;
 use crate::installation::{self, Installation};
 use crate::installer::{INVALID_SETTINGS, launch};
 use crate::job::{self, Job, JobDir, Progress, ReleaseInfo};
 use crate::plan::{Assignment, Change, StepTimer, Task};
-use crate::{distribution, legacy};
 use decision::{BUSY_INTERVAL, Installer, Observed, Publication, Report, Step};
 
 /// The interval between deletions of old packages.
@@ -76,10 +76,7 @@ pub fn start(environment: Environment, ctx: &Context) {
     if !is_control_plane {
         visible = visible.fields(&format!("metadata.name={NAME}"));
     }
-    let upgrades = Cache::builder(client.clone())
-        .kind(visible)
-        .kind(legacy::informer(environment.host.spec.role))
-        .start(ctx);
+    let upgrades = Cache::builder(client.clone()).kind(visible).start(ctx);
 
     if is_control_plane {
         let coordinator = Coordinator {
@@ -91,9 +88,7 @@ pub fn start(environment: Environment, ctx: &Context) {
             clock: ctx.clock.clone(),
             timer: StepTimer::default(),
         };
-        let migration = legacy::Migration::new(client, &upgrades, hosts, data_dir, &ctx.clock);
         ctx.tasks.spawn(run(Arc::new(coordinator), [upgrades.clone(), hosts.clone()], ctx.clone()));
-        ctx.tasks.spawn(run(Arc::new(migration), [upgrades.clone(), hosts.clone()], ctx.clone()));
     }
 
     let caches = [upgrades.clone(), hosts.clone()];
@@ -137,8 +132,6 @@ struct Memory {
     /// The progress before there is a job.
     preparation: Option<UpgradeProgress>,
     staged_for: Option<String>,
-    /// The last report in the form of 0.2.0, and the ID of the plan at that time.
-    legacy_report: Option<(String, Report)>,
     launched_at: Option<Instant>,
     cleaned_at: Option<Instant>,
 }
@@ -166,8 +159,7 @@ impl Operation for Agent {
 
         let report = self.describe_host()?;
         let upgrade = self.upgrades.get::<ClusterUpgrade>("", NAME);
-        let is_running = upgrade.is_some_and(|upgrade| !upgrade.is_finished())
-            || legacy::is_plan_running(&self.upgrades);
+        let is_running = upgrade.is_some_and(|upgrade| !upgrade.is_finished());
         let cleaned_at = *self.memory.lock().cleaned_at.get_or_insert_with(Instant::now);
         let staged_for = self.memory.lock().staged_for.clone();
 
@@ -226,11 +218,7 @@ impl Agent {
     }
 
     fn assignment(&self) -> Option<Assignment> {
-        let host = &self.environment.host;
-        let upgrade = self.upgrades.get::<ClusterUpgrade>("", NAME);
-        upgrade
-            .and_then(|upgrade| self.assignment_in(&upgrade))
-            .or_else(|| legacy::cached_plan(&self.upgrades)?.assignment(host))
+        self.assignment_in(&*self.upgrades.get::<ClusterUpgrade>("", NAME)?)
     }
 
     fn assignment_in(&self, upgrade: &ClusterUpgrade) -> Option<Assignment> {
@@ -305,47 +293,31 @@ impl Agent {
         Installer::Running
     }
 
-    /// Returns whether this host's Host has `report`, or `None` if it has no Host to write to.
-    fn is_in_host(&self, report: &Report) -> Option<bool> {
-        let role = self.environment.host.spec.role;
-        let stored = self.stored_host().filter(|stored| stored.spec.role == role)?;
-        let status = &stored.status;
-        Some(status.release.as_ref() == Some(&report.release) && status.upgrade == report.progress)
-    }
-
-    /// Returns `report` with the ID of the plan of 0.2.0, if there is one that needs it.
-    fn legacy_report(&self, report: &Report) -> Option<(String, Report)> {
-        Some((legacy::cached_plan(&self.upgrades)?.id, report.clone()))
-    }
-
+    /// Compares `report` with the status of this host's Host.
     fn publication(&self, report: &Report) -> Publication {
-        let legacy = self.legacy_report(report);
-        let is_in_legacy = legacy.map(|wanted| self.memory.lock().legacy_report == Some(wanted));
+        let role = self.environment.host.spec.role;
+        let Some(stored) = self.stored_host().filter(|stored| stored.spec.role == role) else {
+            return Publication::Impossible;
+        };
 
-        match [self.is_in_host(report), is_in_legacy] {
-            [None, None] => Publication::Impossible,
-            places if places.contains(&Some(false)) => Publication::Outdated,
-            _ => Publication::Current,
+        let status = &stored.status;
+        if status.release.as_ref() == Some(&report.release) && status.upgrade == report.progress {
+            return Publication::Current;
         }
+        Publication::Outdated
     }
 
     async fn publish(&self, report: &Report) -> anyhow::Result<()> {
         let Environment { client, host, .. } = &self.environment;
-        let Report { release, progress } = report;
+        if self.publication(report) != Publication::Outdated {
+            return Ok(());
+        }
 
-        let write = async {
-            if let Some(written) = self.legacy_report(report) {
-                legacy::publish(client, host, release, progress.as_ref()).await?;
-                self.memory.lock().legacy_report = Some(written);
-            }
-            if self.is_in_host(report) == Some(false) {
-                let patch = json!({"status": {"release": release, "upgrade": progress}});
-                client.patch_status::<Host>("", host.name(), Patch::Merge(patch)).await?;
-            }
-            anyhow::Ok(())
-        };
-        let written = tokio::time::timeout(PUBLISH_TIMEOUT, write).await;
-        written.map_err(anyhow::Error::from).flatten().context("cannot report the host's release")
+        let patch = json!({"status": {"release": report.release, "upgrade": report.progress}});
+        let write = client.patch_status::<Host>("", host.name(), Patch::Merge(patch));
+        let context = "cannot report the host's release";
+        tokio::time::timeout(PUBLISH_TIMEOUT, write).await.context(context)?.context(context)?;
+        Ok(())
     }
 
     fn announce(&self, assignment: &Assignment, phase: HostUpgradePhase, message: &str) {
@@ -432,15 +404,8 @@ impl Agent {
         };
 
         // From here on, the unfinished job keeps the turn.
-        let turns = &self.environment.turns;
-        let mut turn = Some(turns.try_acquire().await?);
+        let _turn = self.environment.turns.try_acquire().await?;
         ensure!(self.is_still_assigned(assignment).await?, "the upgrade has changed");
-
-        // A host of 0.2.0 would never end its turn.
-        if matches!(change, Change::RollBack(_)) && legacy::is_previous_release(from) {
-            drop(turn.take());
-            turns.end().await?;
-        }
 
         let to = change.version().clone();
         let message = format!("installing {to}");
@@ -465,12 +430,10 @@ impl Agent {
 
     /// Asks the API server, because the cache may not have seen an abort yet.
     async fn is_still_assigned(&self, assignment: &Assignment) -> anyhow::Result<bool> {
-        let Environment { client, host, .. } = &self.environment;
-        let latest = match client.get::<ClusterUpgrade>("", NAME).await {
-            Ok(upgrade) if upgrade.uid() == assignment.uid => self.assignment_in(&upgrade),
-            _ => legacy::read_plan(client).await?.and_then(|plan| plan.assignment(host)),
-        };
-        Ok(latest.as_ref() == Some(assignment))
+        match self.environment.client.get::<ClusterUpgrade>("", NAME).await {
+            Err(error) if error.is_not_found() => Ok(false),
+            latest => Ok(self.assignment_in(&latest?).as_ref() == Some(assignment)),
+        }
     }
 }
 

@@ -17,7 +17,6 @@ use kinds::condition::{self, Condition, ConditionStatus, printable};
 use kinds::host::{Host, HostRole, HostUpgradePhase, are_running};
 use membership::turns::Voters;
 
-use crate::legacy;
 use crate::plan::{self, Change, Goal, StepOutcome, StepState, StepTimer};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,13 +30,11 @@ const START_DEADLINE: SignedDuration = SignedDuration::from_mins(5);
 /// The most problems that a status lists.
 const MAX_PROBLEMS: usize = 20;
 
-const NO_REPORT: &str = "it has not reported its release. If it runs 0.2.0, upgrade it with that \
-     release's 'ironclad cluster upgrade', or by hand";
+const NO_REPORT: &str = "it has not reported its release. If it runs 0.2.0, upgrade it by hand";
 
 /// The operation that writes the status of each `ClusterUpgrade`.
 pub(crate) struct Coordinator {
     pub(crate) client: Client,
-    /// Has the ClusterUpgrades, and the plan of 0.2.0.
     pub(crate) upgrades: Cache,
     pub(crate) hosts: Cache,
     pub(crate) data_dir: DataDir,
@@ -55,7 +52,6 @@ pub(crate) struct Observed {
     /// Probed only before the upgrade starts.
     pub(crate) voters: Voters,
     pub(crate) store_id: Option<String>,
-    pub(crate) is_legacy_plan_running: bool,
     /// How long this coordinator has seen the current step.
     pub(crate) elapsed: Duration,
     pub(crate) now: Timestamp,
@@ -99,7 +95,6 @@ impl Operation for Coordinator {
             hosts: hosts.map(|host| (host.name().to_owned(), host)).collect(),
             voters,
             store_id: self.store_id.clone(),
-            is_legacy_plan_running: legacy::is_plan_running(&self.upgrades),
             elapsed,
             now: self.clock.now(),
         }))
@@ -239,9 +234,6 @@ fn plan_steps(observed: &Observed, goal: &Goal) -> ClusterUpgradeStatus {
 
         match goal.change_for(host.spec.role, release) {
             Err(rejection) => problems.push(format!("{name}: {rejection}")),
-            Ok(Change::RollBack(_)) if legacy::is_previous_release(release) => {
-                problems.push(format!("{name}: {}", legacy::HOW_TO_ROLL_BACK));
-            }
             Ok(change) => {
                 versions.insert(name, (release.version.clone(), change.version().to_string()));
                 if let Change::Install(_, package) = change {
@@ -253,9 +245,6 @@ fn plan_steps(observed: &Observed, goal: &Goal) -> ClusterUpgradeStatus {
 
     let unknown = spec.skip.iter().filter(|name| !observed.hosts.contains_key(*name));
     problems.extend(unknown.map(|name| format!("{name}: --skip names no such host")));
-    if observed.is_legacy_plan_running {
-        problems.push("an upgrade that release 0.2.0 has started is still running".to_owned());
-    }
 
     let changing =
         Vec::from_iter(participants(observed).filter(|host| versions.contains_key(host.name())));

@@ -5,7 +5,7 @@
 //! its package (`distribution`), waits for its turn to restart, and leaves a `job` to the
 //! [`installer`], a process of the old release that outlives the daemons.
 //!
-//! [`legacy`] speaks the protocol of release 0.2.0. See `docs/adr/0041-cluster-upgrade.md`.
+//! [`records_0_2`] migrates what release 0.2.0 has stored. See `docs/adr/0041-cluster-upgrade.md`.
 
 pub mod agent;
 mod coordinator;
@@ -13,8 +13,8 @@ mod distribution;
 pub mod installation;
 pub mod installer;
 mod job;
-pub mod legacy;
 mod plan;
+pub mod records_0_2;
 mod release;
 #[cfg(test)]
 mod simulation;

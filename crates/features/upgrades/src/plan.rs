@@ -62,6 +62,11 @@ pub(crate) enum Rejection {
          with that release instead"
     )]
     StoreFormat(String),
+    #[error(
+        "its previous release {0} cannot run beside this one. Restore the backup from before the \
+         upgrade with that release instead"
+    )]
+    TooOld(String),
 }
 
 impl Goal {
@@ -102,6 +107,9 @@ impl Goal {
 
         let Self::Install { version, release, allow_downgrade } = self else {
             let previous = host.previous.as_ref().ok_or(Rejection::NoPrevious)?;
+            if !previous.has_upgrade_api {
+                return Err(Rejection::TooOld(previous.version.clone()));
+            }
             if role == HostRole::ControlPlane && previous.store_format != host.store_format {
                 return Err(Rejection::StoreFormat(previous.version.clone()));
             }

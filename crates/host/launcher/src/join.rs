@@ -26,6 +26,7 @@ pub fn start(
     options: RunOptions,
 ) -> anyhow::Result<()> {
     host::compatibility::check_release(data_dir)?;
+    host::compatibility::check_peers(data_dir)?;
     process::check_layout(data_dir, options)?;
 
     // Clean up after an earlier run, restore or membership.

@@ -25,6 +25,7 @@ use crate::{preflight, readiness, settings_attempt, startup, systemd};
 pub fn run(data_dir: &DataDir, flags: &Overrides) -> anyhow::Result<()> {
     data_dir.check_visible()?;
     host::compatibility::check_release(data_dir)?;
+    host::compatibility::check_takeover(data_dir)?;
     settings_attempt::forget_rejection(data_dir)?;
     if Layout::of(data_dir).uses_systemd() {
         return systemd::install::restart(flags);

@@ -20,6 +20,7 @@ pub fn start(data_dir: &DataDir, flags: &Overrides, options: RunOptions) -> anyh
         data_dir.check_visible()?;
     }
     host::compatibility::check_release(data_dir)?;
+    host::compatibility::check_peers(data_dir)?;
     recovery::finish_interrupted(data_dir)?;
     reject_joined_host(data_dir)?;
     process::check_layout(data_dir, options)?;

@@ -140,6 +140,7 @@ pub fn enroll(invitation: &Invitation, settings: &Settings) -> anyhow::Result<()
 
     runtime.block_on(async {
         let ctx = Context::new(CancellationToken::new());
+        host::compatibility::check_server(&url).await?;
         let channel = connect_with_token(&url, &ca, token)?;
         let client = Client::new(channel.clone(), "ironclad-join");
         let info = read_cluster_info(&client).await?;

@@ -15,8 +15,8 @@ pub const PROXY_USER: &str = "system:kube-proxy";
 /// User name of the DNS server.
 pub const DNS_USER: &str = "system:serviceaccount:kube-system:dns";
 
-/// The ConfigMap in `kube-system` whose keys are the names of the nodes that an administrator has
-/// removed. Such a node may not register, and so gets no rights back, until it joins with a token.
+/// The ConfigMap in `kube-system` in which release 0.2.0 kept the names of the removed
+/// nodes. Such a node may not register, and so gets no rights back, until it joins with a token.
 pub const REMOVED_NODES: &str = "ironclad-removed-nodes";
 
 const NODE_GROUP_PREFIX: &str = "ironclad:node-components:";

@@ -41,7 +41,6 @@ pub(crate) fn cluster() -> Observed {
         hosts,
         voters,
         store_id: Some("store".into()),
-        is_legacy_plan_running: false,
         elapsed: Duration::ZERO,
         now: Timestamp::UNIX_EPOCH + SETTLE_TIME,
     }
@@ -109,7 +108,7 @@ fn plan_orders_the_hosts_that_need_a_change() {
 
 #[test]
 fn each_failed_check_keeps_the_upgrade_from_starting() {
-    let cases: [(Edit, &str); 8] = [
+    let cases: [(Edit, &str); 7] = [
         (|cluster| cluster.host("w1").status.release = None, "w1: it has not reported"),
         (
             |cluster| cluster.host("w1").status.daemons[0].state = DaemonState::Unknown,
@@ -117,7 +116,6 @@ fn each_failed_check_keeps_the_upgrade_from_starting() {
         ),
         (|cluster| drop(cluster.hosts.remove("c3")), "10.0.0.3: it has not reported"),
         (|cluster| cluster.upgrade().spec.skip = vec!["w9".into()], "w9: --skip names no"),
-        (|cluster| cluster.is_legacy_plan_running = true, "an upgrade that release 0.2.0"),
         (|cluster| cluster.ask_for_rollback(false), "c1: its previous release"),
         (
             |cluster| {

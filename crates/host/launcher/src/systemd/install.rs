@@ -80,6 +80,9 @@ fn apply(options: &InstallOptions, restart: Restart) -> anyhow::Result<()> {
     let target = &options.target;
     let data_dir = target.data_dir();
     host::compatibility::check_release(&data_dir)?;
+    if target.is_live() {
+        host::compatibility::check_takeover(&data_dir)?;
+    }
     target.check_prerequisites()?;
     daemon::net::tls::install_provider();
     let _lock = target.lock()?;

@@ -1,14 +1,14 @@
 #!/bin/bash
-# Three control-plane hosts and a worker of release 0.2.0, whose binary is $IRONCLAD_OLD_BINARY, upgrade to this build with
-# their own command. The worker goes last, so only upgraded hosts are left to give it its turn.
+# Three control-plane hosts and a worker of release 0.3.0, whose binary is $IRONCLAD_OLD_BINARY, upgrade to this build with
+# their own command.
 source "$(dirname "$0")/releases.sh"
 
 prepare_releases
 strip -o "$SCRATCH/old" "$IRONCLAD_OLD_BINARY"
-create_release 0.2.0 tarball <"$SCRATCH/old"
-create_release 0.3.0 tarball <"$SCRATCH/binary"
+create_release 0.3.0 tarball <"$SCRATCH/old"
+create_release 0.4.0 tarball <"$SCRATCH/binary"
 
-for host in n1 n2 n3 n4; do install_release $host 0.2.0 tarball; done
+for host in n1 n2 n3 n4; do install_release $host 0.3.0 tarball; done
 run on n1 ironclad up --detach
 # shellcheck disable=SC2046
 for host in n2 n3; do run on $host ironclad join --detach $(join_flags --control-plane); done
@@ -24,23 +24,22 @@ on n1 ironclad apply -f - <<<'{apiVersion: v1, kind: Node, metadata: {name: gone
 on n1 ironclad node delete gone --force
 before=$(containers)
 
-eventually on n2 ironclad cluster upgrade $RELEASES/0.3.0 --dry-run
-run on n2 ironclad cluster upgrade $RELEASES/0.3.0
-all_run 0.3.0
+eventually on n2 ironclad cluster upgrade $RELEASES/0.4.0 --dry-run
+run on n2 ironclad cluster upgrade $RELEASES/0.4.0
+all_run 0.4.0
 test "$(containers)" = "$before"
 
 echo "# the volume is intact"
 eventually prints 'default +data .* ok$' on n1 ironclad volume list
 prints '^kept$' on n1 ironclad exec web -- /demo cat /data/row
 
-echo "# the records have moved to the Hosts"
-for host in n1 n2 n3; do eventually prints "^$host +ControlPlane +True +9/9 +0.3.0 +(Leader|Follower)" on n1 ironclad get hosts; done
+echo "# the Hosts are intact"
+for host in n1 n2 n3; do eventually prints "^$host +ControlPlane +True +9/9 +0.4.0 +(Leader|Follower)" on n1 ironclad get hosts; done
 eventually prints '^n4 +Worker +True' on n1 ironclad get hosts
 prints true on n1 field host/gone .spec.removed
 run on n1 check_no_problem_is_open
 
-echo "# only the old command can go back"
-rejects "run that release's command" on n1 ironclad cluster upgrade --rollback
-run on n1 /var/lib/ironclad/upgrade/previous/ironclad cluster upgrade --rollback
-all_run 0.2.0
+echo "# the cluster can go back"
+run on n1 ironclad cluster upgrade --rollback
+all_run 0.3.0
 test "$(containers)" = "$before"
