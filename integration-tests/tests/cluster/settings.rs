@@ -273,10 +273,8 @@ fn settings_of_0_2_0() -> anyhow::Result<()> {
     std::fs::write(cluster.dir().join("ironclad.toml"), file)?;
     cluster.up()?;
 
-    wait_until("hosts of 0.2.0 can follow", || {
-        let info =
-            cluster.run_cli(&["get", "-n", "kube-public", "cm", "cluster-info", "-o", "yaml"])?;
-        ensure!(info.contains("cluster.recovery") && info.contains("fast"), "{info}");
+    wait_until("the ClusterConfig has the host's values", || {
+        ensure!(shown(&cluster, "cluster.recovery")? == "cluster \"fast\"");
         ensure!(shown(&cluster, "backup.s3.url")? == "cluster \"s3://old\"");
         Ok(())
     })?;

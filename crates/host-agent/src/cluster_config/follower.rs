@@ -13,12 +13,11 @@ use client::{Client, Patch};
 use daemon::{Backoff, Context};
 use host::data_dir::DataDir;
 use host::facts::Role;
-use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
-use host::settings::release_0_2::{self, OldSettings};
+use host::settings::Settings;
+use host::settings::release_0_2::OldSettings;
 use host::settings::shared::{
     self, Attempt, START_TIMEOUT, SecretError, SharedRecord, SharedValues, is_target_key,
 };
-use host::settings::{Settings, rollback};
 use jiff::Timestamp;
 use kinds::cluster_config::{ClusterConfigStatus, HostConfigStatus, NAME, Revision, Values};
 use kinds::condition::printable;
@@ -68,8 +67,6 @@ pub(super) enum Wanted {
     Unusable { id: String, message: String },
     /// To give its backup target to this object, after an upgrade from release 0.2.0.
     BackupTarget(Box<ClusterConfig>),
-    /// To write this object, which has the changes that were made after a rollback to 0.2.0.
-    OldChanges(Box<ClusterConfig>),
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -84,8 +81,6 @@ pub(super) enum Step {
     Report(HostConfigStatus),
     /// See [`Wanted::BackupTarget`].
     OfferBackupTarget(Box<ClusterConfig>),
-    /// See [`Wanted::OldChanges`].
-    AdoptOldChanges(Box<ClusterConfig>),
 }
 
 /// Returns the revision that the host `name` must run with.
@@ -112,9 +107,6 @@ pub(super) fn next_step(observed: &Observed) -> Next<Step> {
         (Wanted::Nothing, _) => return Next::Wait(RECHECK_INTERVAL),
         (Wanted::BackupTarget(object), _) => {
             return Next::Step(Step::OfferBackupTarget(object.clone()));
-        }
-        (Wanted::OldChanges(object), _) => {
-            return Next::Step(Step::AdoptOldChanges(object.clone()));
         }
         (Wanted::Unusable { id, message }, _) => observed.rejection(id, message),
         (Wanted::Values(values), Some(rejected)) if rejected.values == **values => {
@@ -258,18 +250,6 @@ impl Follower {
         };
 
         let old = OldSettings::read(&self.data_dir)?;
-        let is_settled = revision.settings == object.spec && object.status.trial.is_none();
-        if self.config.host.role != Role::Worker
-            && is_settled
-            && rollback::has_returned(&self.data_dir)?
-            && let Some(info) = get_optional(client, CLUSTER_INFO_NAMESPACE, CLUSTER_INFO).await?
-        {
-            let spec = release_0_2::with_published(&object.spec, &info)?;
-            if spec != object.spec {
-                return Ok(Wanted::OldChanges(Box::new(ClusterConfig { spec, ..object })));
-            }
-        }
-
         let accepted = record.accepted.as_ref();
         let mut values = if self.config.host.role == Role::Worker {
             SharedValues::for_worker(revision)
@@ -407,9 +387,6 @@ impl Operation for Follower {
             }
             Step::Report(config) => self.report(&config).await,
             Step::OfferBackupTarget(object) => self.offer_backup_target(*object).await,
-            Step::AdoptOldChanges(object) => {
-                Ok(self.uses.client.update(&*object).await.map(drop)?)
-            }
         }
     }
 

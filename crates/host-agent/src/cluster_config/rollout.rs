@@ -14,10 +14,9 @@ use daemon::{Clock, Context};
 use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
 use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
+use host::settings::release_0_2;
 use host::settings::shared::{SharedRecord, SharedValues};
-use host::settings::{release_0_2, rollback};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::ConfigMap;
 use kinds::cluster_config::{
     ACCEPTED, ClusterConfigStatus, ConfigReason, HostConfigStatus, NAME, ROLLED_OUT, Revision,
     Trial, Values,
@@ -35,8 +34,6 @@ pub(super) struct Observed {
     pub(super) object: Option<ClusterConfig>,
     /// The hosts that are not removed, by name.
     pub(super) hosts: BTreeMap<String, HostView>,
-    /// The ConfigMap that hosts of release 0.2.0 follow.
-    pub(super) cluster_info: Option<ConfigMap>,
     pub(super) now: Timestamp,
 }
 
@@ -58,8 +55,6 @@ pub(super) enum Step {
     SetStatus(Box<ClusterConfig>),
     /// Take a failed change out of the spec, so that it does not fail the next change too.
     RevertSpec(Box<ClusterConfig>),
-    /// Pass the current settings on to hosts of release 0.2.0.
-    PublishForOldHosts(Box<ConfigMap>),
 }
 
 /// Decides what to write.
@@ -79,14 +74,6 @@ pub(super) fn next_step(observed: &Observed) -> Next<Step> {
     if was_tried && object.spec != settings {
         let reverted = ClusterConfig { spec: settings, ..object.clone() };
         return Next::Step(Step::RevertSpec(Box::new(reverted)));
-    }
-
-    if was_tried && let Some(cluster_info) = &observed.cluster_info {
-        let mut wanted = cluster_info.clone();
-        wanted.data.get_or_insert_default().extend(release_0_2::to_config_map_data(&settings));
-        if wanted != *cluster_info {
-            return Next::Step(Step::PublishForOldHosts(Box::new(wanted)));
-        }
     }
     Next::Wait(RECHECK_INTERVAL)
 }
@@ -294,14 +281,15 @@ impl Rollout {
     }
 
     /// Returns the values of a new object. A host that has a copy saw the object before a restore.
-    fn initial_values(&self, cluster_info: Option<&ConfigMap>) -> anyhow::Result<SharedValues> {
+    async fn initial_values(&self) -> anyhow::Result<SharedValues> {
         if let Some(accepted) = SharedRecord::read(&self.data_dir)?.accepted {
             return Ok(accepted);
         }
 
         let joined = JoinConfig::read(&self.data_dir)?;
+        let info = get_optional(&self.client, CLUSTER_INFO_NAMESPACE, CLUSTER_INFO).await?;
         let values =
-            release_0_2::initial_values(self.running.clone(), joined.as_ref(), cluster_info)?;
+            release_0_2::initial_values(self.running.clone(), joined.as_ref(), info.as_ref())?;
         SharedValues::from_values(&values)
     }
 }
@@ -323,28 +311,19 @@ impl Operation for Rollout {
     }
 
     async fn observe(&self, (): &()) -> anyhow::Result<Observed> {
-        let has_returned = rollback::has_returned(&self.data_dir)?;
-
-        // In this order, older settings cannot replace newer ones in the ConfigMap.
-        let mut cluster_info =
-            get_optional(&self.client, CLUSTER_INFO_NAMESPACE, CLUSTER_INFO).await?;
         let object = get_optional(&self.client, "", NAME).await?;
-        if has_returned && object.is_some() {
-            // The follower has yet to adopt what 0.2.0 has changed there.
-            cluster_info = None;
-        }
-        Ok(Observed { object, hosts: self.hosts(), cluster_info, now: self.clock.now() })
+        Ok(Observed { object, hosts: self.hosts(), now: self.clock.now() })
     }
 
     fn next_step(observed: &Observed) -> Next<Step> {
         next_step(observed)
     }
 
-    async fn perform(&self, observed: &Observed, step: Step) -> anyhow::Result<()> {
+    async fn perform(&self, _: &Observed, step: Step) -> anyhow::Result<()> {
         let client = &self.client;
         let written = match step {
             Step::Create => {
-                let values = self.initial_values(observed.cluster_info.as_ref())?;
+                let values = self.initial_values().await?;
                 let spec = values.revision.settings.clone();
                 let mut object = ClusterConfig { spec, ..ClusterConfig::default() };
                 object.metadata.name = Some(NAME.to_owned());
@@ -354,7 +333,6 @@ impl Operation for Rollout {
                 client.update_subresource(&*object, Subresource::Status).await.map(drop)
             }
             Step::RevertSpec(object) => client.update(&*object).await.map(drop),
-            Step::PublishForOldHosts(cluster_info) => client.update(&*cluster_info).await.map(drop),
         };
 
         match written {

@@ -146,12 +146,7 @@ impl World {
             hosts.insert((*name).to_owned(), view);
         }
 
-        let observed = rollout::Observed {
-            object: self.read_object(),
-            hosts,
-            cluster_info: None,
-            now: self.now,
-        };
+        let observed = rollout::Observed { object: self.read_object(), hosts, now: self.now };
         if let Next::Step(step) = (self.deciders.rollout)(&observed) {
             self.hosts[index].chosen_by_rollout = Some(step);
         }
@@ -173,7 +168,7 @@ impl World {
                 }
                 self.write(*object);
             }
-            Some(rollout::Step::PublishForOldHosts(_)) | None => {}
+            None => {}
         }
 
         match self.versions.last().and_then(|object| object.status.current.as_ref()) {
@@ -237,7 +232,7 @@ impl World {
                 self.restart(index);
             }
             follower::Step::Report(report) => host.reports.push(Some(report)),
-            follower::Step::OfferBackupTarget(_) | follower::Step::AdoptOldChanges(_) => {
+            follower::Step::OfferBackupTarget(_) => {
                 unreachable!("no host has run release 0.2.0")
             }
         }

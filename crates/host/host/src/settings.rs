@@ -19,7 +19,6 @@ pub mod links;
 mod portable;
 mod recorded;
 pub mod release_0_2;
-pub mod rollback;
 mod saved_flags;
 pub mod shared;
 

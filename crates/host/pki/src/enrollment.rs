@@ -21,9 +21,7 @@ use host::data_dir::join_config::JoinConfig;
 use host::doctor::{self, ClusterCidrs, Phase};
 use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE};
 use host::settings::Settings;
-use host::settings::release_0_2::{
-    CLUSTER_DOMAIN_KEY, DISABLE_KEY, LOAD_BALANCER_POOLS_KEY, OldSettings,
-};
+use host::settings::release_0_2::{CLUSTER_DOMAIN_KEY, DISABLE_KEY, LOAD_BALANCER_POOLS_KEY};
 use host::settings::shared::{SharedRecord, SharedValues};
 use host::{apiserver_endpoints, process};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -183,7 +181,7 @@ pub fn enroll(invitation: &Invitation, settings: &Settings) -> anyhow::Result<()
         let revision = read_cluster_config(&client).await?;
         let record_settings = |values: Option<SharedValues>| match values {
             Some(values) => SharedRecord::default().accepting(values).write(data_dir),
-            None => OldSettings::record_joined(&info, data_dir),
+            None => Ok(()),
         };
 
         // A worker requests certificates. A control-plane host downloads the CA keys and joins the
@@ -252,7 +250,7 @@ async fn read_cluster_info(client: &Client) -> anyhow::Result<ConfigMap> {
     })
 }
 
-/// Returns the settings that the cluster's hosts follow, or `None` if its release is 0.2.0.
+/// Returns the settings that the cluster's hosts follow, or `None` if it has only just been created.
 async fn read_cluster_config(client: &Client) -> anyhow::Result<Option<Revision>> {
     match client.get::<ClusterConfig>("", cluster_config::NAME).await {
         Err(error) if error.is_not_found() || error.is_forbidden() => Ok(None),

@@ -1,21 +1,21 @@
-//! Takes over the settings of a cluster of release 0.2.0, and serves its hosts during an upgrade.
+//! Takes over the settings of a cluster of release 0.2.0.
 //!
 //! There, the ConfigMap `cluster-info` carried five keys of `[cluster]`, each host had its own
 //! `[backup]`, and a value that was given on a host won. An upgrade must turn nothing off, so a host
 //! *keeps* what differs from the cluster, until the two agree or the cluster's value changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use daemon::config::entry::{Entry, Source};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kinds::cluster_config::{ClusterSettings, Values};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::shared::{SharedValues, is_target_key};
+use crate::data_dir::DataDir;
 use crate::data_dir::join_config::JoinConfig;
-use crate::data_dir::{DataDir, write_if_changed};
 
 /// What the keys of the `[cluster]` section start with, in `cluster-info` as elsewhere.
 const CLUSTER_PREFIX: &str = "cluster.";
@@ -28,7 +28,7 @@ pub const CLUSTER_DOMAIN_KEY: &str = "clusterDomain";
 pub const DISABLE_KEY: &str = "disabledComponents";
 
 /// The contents of `shared-settings.json`, by the keys in the `[cluster]` section.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct OldSettings {
     /// The values that the cluster had published.
@@ -44,18 +44,6 @@ impl OldSettings {
     /// If the file is unreadable or damaged.
     pub fn read(data_dir: &DataDir) -> anyhow::Result<Self> {
         super::read_json(&data_dir.shared_settings_file())
-    }
-
-    /// Records what a host that joins a cluster without a `ClusterConfig` starts with.
-    ///
-    /// # Errors
-    /// If a value is invalid, or the file cannot be written.
-    pub fn record_joined(cluster_info: &ConfigMap, data_dir: &DataDir) -> anyhow::Result<()> {
-        let published = published(cluster_info)?.into_iter();
-        let followed = published.map(|(key, value)| (key.replace(CLUSTER_PREFIX, ""), value));
-
-        let json = serde_json::to_string(&Self { followed: followed.collect(), given: None })?;
-        write_if_changed(&data_dir.shared_settings_file(), &json).map(drop)
     }
 
     /// Returns the values that replace the defaults.
@@ -128,12 +116,10 @@ fn is_set(value: &Value) -> bool {
 }
 
 /// Returns the values that are published in `cluster_info`.
-///
-/// # Errors
-/// If this release cannot run with them.
-pub fn published(cluster_info: &ConfigMap) -> anyhow::Result<Values> {
+fn published(cluster_info: &ConfigMap) -> anyhow::Result<Values> {
     let mut values = Values::new();
-    for key in to_config_map_data(&ClusterSettings::default()).into_keys() {
+    let keys = ClusterSettings::default().values().into_keys();
+    for key in keys.filter(|key| key.starts_with(CLUSTER_PREFIX)) {
         if let Some(text) = cluster_info.data.as_ref().and_then(|data| data.get(&key)) {
             let value: toml::Value = text.parse().with_context(|| format!("invalid {key}"))?;
             values.insert(key, serde_json::to_value(value)?);
@@ -142,28 +128,6 @@ pub fn published(cluster_info: &ConfigMap) -> anyhow::Result<Values> {
 
     SharedValues::from_values(&values).context("cluster-info has an invalid setting")?;
     Ok(values)
-}
-
-/// Returns `settings` with the values that hosts of 0.2.0 have published in `cluster_info`.
-///
-/// # Errors
-/// If this release cannot run with them.
-pub fn with_published(
-    settings: &ClusterSettings,
-    cluster_info: &ConfigMap,
-) -> anyhow::Result<ClusterSettings> {
-    let mut values = settings.values();
-    values.extend(published(cluster_info)?);
-    Ok(serde_json::from_value(ClusterSettings::merge_patch(&values))?)
-}
-
-/// Returns the entries of `cluster-info` from which the hosts of 0.2.0 learn `settings`.
-#[must_use]
-pub fn to_config_map_data(settings: &ClusterSettings) -> BTreeMap<String, String> {
-    let values = settings.values().into_iter().filter(|(key, _)| key.starts_with(CLUSTER_PREFIX));
-
-    // JSON's strings and lists are valid TOML.
-    values.map(|(key, value)| (key, value.to_string())).collect()
 }
 
 /// Returns the first values of the `ClusterConfig`: the `running` ones, without the exceptions that
@@ -190,8 +154,6 @@ pub fn initial_values(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::rollback;
-    use crate::settings::shared::SharedRecord;
 
     fn shared(text: &str) -> SharedValues {
         let leaves = daemon::config::entry::leaves(&text.parse().unwrap()).into_iter();
@@ -293,41 +255,10 @@ mod tests {
     }
 
     #[test]
-    fn record_from_before_a_rollback_does_not_override_the_host() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::new(Some(dir.path()));
-        let run_0_2_0 =
-            || std::fs::write(data_dir.shared_settings_file(), r#"{"given": {}}"#).unwrap();
-        let has_returned = || rollback::has_returned(&data_dir).unwrap();
-        let record = SharedRecord::default().accepting(shared(""));
-
-        for is_second_upgrade in [false, true] {
-            run_0_2_0();
-            assert_eq!(SharedRecord::read(&data_dir).unwrap(), SharedRecord::default());
-            assert_eq!(has_returned(), is_second_upgrade);
-
-            record.write(&data_dir).unwrap();
-            assert_eq!(SharedRecord::read(&data_dir).unwrap(), record);
-            assert!(!has_returned());
-        }
-    }
-
-    #[test]
-    fn changes_after_a_rollback_are_adopted_without_touching_the_backups() {
-        let settings = |text: &str| shared(text).revision.settings;
-        let data = Some(to_config_map_data(&settings(WIREGUARD)));
-
-        let adopted =
-            with_published(&settings(TARGET_A), &ConfigMap { data, ..ConfigMap::default() });
-        assert_eq!(adopted.unwrap(), settings(&format!("{TARGET_A}\n{WIREGUARD}")));
-    }
-
-    #[test]
     fn exception_of_the_first_upgraded_host_does_not_become_the_clusters_value() {
         let joined = json!({"servers": [], "node": "b", "pod_cidr": "", "service_cidr": ""});
         let joined: JoinConfig = serde_json::from_value(joined).unwrap();
-        let mut data = to_config_map_data(&shared(WIREGUARD).revision.settings);
-        data.retain(|key, _| key == "cluster.pod_encryption");
+        let data = [("cluster.pod_encryption".to_owned(), r#""wireguard""#.to_owned())].into();
         let info = ConfigMap { data: Some(data), ..ConfigMap::default() };
 
         let initial = initial_values(shared(NO_DNS).values(), Some(&joined), Some(&info)).unwrap();

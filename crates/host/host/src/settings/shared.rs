@@ -19,7 +19,7 @@ use kinds::cluster_config::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{BackupConfig, ClusterSection, rollback};
+use super::{BackupConfig, ClusterSection};
 use crate::data_dir::{DataDir, write_if_changed};
 
 /// How long a host's daemons may take to run with new values, before it goes back.
@@ -268,15 +268,11 @@ pub struct Rejection {
 }
 
 impl SharedRecord {
-    /// Reads the file. A missing one has no values, and neither has one from before a rollback to
-    /// release 0.2.0.
+    /// Reads the file. A missing one has no values.
     ///
     /// # Errors
     /// If the file is unreadable or damaged.
     pub fn read(data_dir: &DataDir) -> anyhow::Result<Self> {
-        if rollback::has_returned(data_dir)? {
-            return Ok(Self::default());
-        }
         super::read_json(&data_dir.cluster_config_file())
     }
 
@@ -287,8 +283,7 @@ impl SharedRecord {
     pub fn write(&self, data_dir: &DataDir) -> anyhow::Result<()> {
         self.in_effect().map_or(Ok(()), |values| values.write_files(data_dir))?;
         let json = serde_json::to_string_pretty(self)?;
-        write_if_changed(&data_dir.cluster_config_file(), &json)?;
-        rollback::mark_superseded(data_dir)
+        write_if_changed(&data_dir.cluster_config_file(), &json).map(drop)
     }
 
     /// Returns the values that the next start uses.
