@@ -20,8 +20,11 @@ pub(crate) fn is_held(volume: &Volume) -> bool {
 
 /// Returns the patch that gives a volume to `node`, and takes it away from any move.
 fn assignment(volume: &Volume, node: &str, holder: Option<&str>) -> Value {
-    let mut annotations = moves::legacy::without_annotations();
-    annotations[POPULATE_ANNOTATION] = json!(holder);
+    let annotations = json!({
+        POPULATE_ANNOTATION: holder,
+        local_volumes::PROGRESS_ANNOTATION: null,
+        local_volumes::ERROR_ANNOTATION: null,
+    });
 
     json!({
         "metadata": {

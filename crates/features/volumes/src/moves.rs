@@ -15,7 +15,6 @@
 mod abandoned;
 mod backend;
 mod cause;
-pub(crate) mod legacy;
 mod lock;
 mod plan;
 #[cfg(test)]

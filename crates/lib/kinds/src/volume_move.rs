@@ -33,10 +33,20 @@ pub const STALLED: &str = "Stalled";
 /// Starts the finalizer with which a move locks a PersistentVolume. The move's UID follows.
 pub const LOCK_PREFIX: &str = "volume-move.ironclad.io/";
 
-/// Returns whether a finalizer of a PersistentVolume is the lock of a move, even one of 0.2.0.
+/// Returns the UID of the move whose lock a finalizer of a PersistentVolume is. The lock of release
+/// 0.2.0 gets the name that its moves gave the nodes. No VolumeMove has that, so it is abandoned.
+#[must_use]
+pub fn lock_holder(finalizer: &str) -> Option<&str> {
+    match finalizer {
+        "ironclad.io/volume-move" => Some("move"),
+        _ => finalizer.strip_prefix(LOCK_PREFIX),
+    }
+}
+
+/// Returns whether a finalizer of a PersistentVolume is the lock of a move.
 #[must_use]
 pub fn is_lock(finalizer: &str) -> bool {
-    finalizer.starts_with(LOCK_PREFIX) || finalizer == "ironclad.io/volume-move"
+    lock_holder(finalizer).is_some()
 }
 
 /// The most volumes that move together.

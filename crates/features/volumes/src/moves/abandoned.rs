@@ -10,7 +10,7 @@ use kinds::volume_move::MovePhase;
 use operations::volumes::Volume;
 
 use super::backend::{Backend, NodeCall};
-use super::{legacy, lock};
+use super::lock;
 use crate::claims::is_outside;
 use crate::cluster::{Cluster, cached_volumes};
 
@@ -48,19 +48,8 @@ impl Operation for AbandonedLocks {
 
     async fn perform(&self, abandoned: &Option<Volume>, (): ()) -> anyhow::Result<()> {
         match abandoned {
-            Some(volume) if legacy::is_moving(volume) => {
-                legacy::end_move(&self.cluster, volume).await
-            }
             Some(volume) => release(&self.cluster, volume).await,
             None => Ok(()),
-        }
-    }
-
-    async fn report_failure(&self, name: &String, message: &str) {
-        if let Ok(volume) = self.cluster.volume(name).await
-            && legacy::is_moving(&volume)
-        {
-            self.cluster.show_error(&volume, message).await;
         }
     }
 }
@@ -68,9 +57,7 @@ impl Operation for AbandonedLocks {
 /// Returns the volume `name` if its lock is abandoned.
 pub(super) async fn find(backend: &impl Backend, name: &str) -> anyhow::Result<Option<Volume>> {
     let Some(volume) = backend.read_volume(name).await? else { return Ok(None) };
-    let Some(uid) = lock::holder(&volume) else {
-        return Ok(legacy::is_moving(&volume).then_some(volume));
-    };
+    let Some(uid) = lock::holder(&volume) else { return Ok(None) };
 
     let moves = backend.list_moves(&volume.claim.namespace).await?;
     let is_held = moves.iter().any(|object| {

@@ -4,7 +4,7 @@
 
 use client::local_volumes::{self, NODE_LABEL};
 use k8s_openapi::api::core::v1::PersistentVolume;
-use kinds::volume_move::{LOCK_PREFIX, is_lock};
+use kinds::volume_move::{LOCK_PREFIX, is_lock, lock_holder};
 use operations::volumes::Volume;
 
 fn finalizers(volume: &Volume) -> impl Iterator<Item = &str> {
@@ -13,7 +13,7 @@ fn finalizers(volume: &Volume) -> impl Iterator<Item = &str> {
 
 /// Returns the UID of the VolumeMove that has locked a volume.
 pub(super) fn holder(volume: &Volume) -> Option<&str> {
-    finalizers(volume).find_map(|finalizer| finalizer.strip_prefix(LOCK_PREFIX))
+    finalizers(volume).find_map(lock_holder)
 }
 
 pub(super) fn is_held_by(volume: &Volume, uid: &str) -> bool {
@@ -37,7 +37,7 @@ pub(super) fn lock(volume: &Volume, uid: &str) -> PersistentVolume {
 pub(super) fn unlock(volume: &Volume, uid: &str) -> PersistentVolume {
     let mut object = attract(volume, &volume.node);
     let finalizers = object.metadata.finalizers.get_or_insert_default();
-    finalizers.retain(|finalizer| finalizer.strip_prefix(LOCK_PREFIX) != Some(uid));
+    finalizers.retain(|finalizer| lock_holder(finalizer) != Some(uid));
     object
 }
 
