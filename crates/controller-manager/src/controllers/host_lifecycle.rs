@@ -70,7 +70,7 @@ impl Heartbeats {
 
 /// Runs the controller until it is dropped. `shared` has the Nodes.
 pub async fn run(client: Client, shared: Cache, ctx: Context) {
-    // An API server of 0.2.0 serves no Hosts, which must not hold up the shared cache.
+    // Only this controller reads Hosts, so they must not hold up the shared cache.
     let cache = Cache::builder(client.clone()).kind(InformerSpec::<Host>::all()).start(&ctx);
     let node_added = Arc::new(Notify::new());
     shared.on_change::<Node>({

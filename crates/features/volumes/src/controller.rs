@@ -87,7 +87,7 @@ impl Controller {
             .kind(crds)
             .start(ctx);
 
-        // An API server of 0.2.0 does not serve these kinds, so nothing else may wait for this cache.
+        // Provisioning and snapshots do not wait for this cache.
         let requests = Cache::builder(cluster.client.clone())
             .kind(InformerSpec::<BackupReport>::all().skip_undecodable())
             .kind(InformerSpec::<ClusterRecoveryPoint>::all().skip_undecodable())

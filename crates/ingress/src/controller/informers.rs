@@ -39,8 +39,7 @@ pub(super) struct Informers {
     base: Cache,
     /// Starts with the first Ingress or Gateway of this controller.
     core: Option<Cache>,
-    /// Starts with `core` on a control-plane host. Nothing waits for it, because an API server of
-    /// 0.2.0 does not serve Hosts.
+    /// Starts with `core` on a control-plane host. Nothing waits for it.
     hosts: Option<Cache>,
     gateway_api: GatewayInformers,
     /// Replaces `gateway_api` once it has synced.

@@ -24,7 +24,7 @@ const CONCURRENT_WRITES_MAX: usize = 16;
 /// To how many versions of an object the same status is written within `RETRY_DELAY`.
 const REPEATS_MAX: usize = 8;
 
-/// Notices a status that another host keeps undoing, as one with 0.2.0 does during an upgrade.
+/// Notices a status that another host keeps undoing, as one with other settings or another release may.
 #[derive(Default)]
 struct Repeats {
     /// The resource versions, by a hash of the object's key and the status.

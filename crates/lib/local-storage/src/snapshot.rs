@@ -81,14 +81,6 @@ impl Failure {
     }
 }
 
-impl TemporarySnapshot {
-    /// Takes over the deletion of an existing snapshot.
-    #[must_use]
-    pub fn adopt(store: Arc<VolumeStore>, id: String) -> Self {
-        Self { store, id }
-    }
-}
-
 impl Drop for TemporarySnapshot {
     fn drop(&mut self) {
         if let Err(error) = self.store.delete_snapshot(&self.id) {

@@ -174,7 +174,7 @@ pub async fn list_bound(client: &Client) -> Result<Vec<BoundVolume>, client::Err
     Ok(list(client).await?.into_iter().filter_map(bind).collect())
 }
 
-/// Lists the recovery points of a namespace, or of all. An API server of 0.2.0 has none.
+/// Lists the recovery points of a namespace, or of all.
 ///
 /// # Errors
 /// If the request fails.
@@ -182,8 +182,5 @@ pub async fn recovery_points(
     client: &Client,
     namespace: &str,
 ) -> Result<Vec<RecoveryPoint>, client::Error> {
-    match client.list(&Scope { namespace: namespace.to_owned(), ..Scope::default() }).await {
-        Err(error) if error.is_not_found() => Ok(Vec::new()),
-        listed => Ok(listed?.0),
-    }
+    Ok(client.list(&Scope { namespace: namespace.to_owned(), ..Scope::default() }).await?.0)
 }

@@ -84,17 +84,7 @@ impl VolumeService {
             _ => return Err(Status::invalid_argument("the transfer names no volume")),
         };
 
-        let mut captured = None;
-        if kind == Kind::BackUp {
-            let request =
-                pb::CaptureRequest { volumes: vec![volume.clone()], ..Default::default() };
-            let result = self.capture_between_hooks(request).await?.pop().unwrap_or_default();
-            if !result.error.is_empty() {
-                return Err(Status::failed_precondition(result.error));
-            }
-            captured = Some(TemporarySnapshot::adopt(self.store.clone(), result.snapshot_id));
-        }
-        Ok(self.store.run(move |store| open_volume(store, &volume, kind, captured)).await?)
+        Ok(self.store.run(move |store| open_volume(store, &volume, kind)).await?)
     }
 
     async fn capture_between_hooks(
@@ -190,18 +180,16 @@ impl VolumeService {
     }
 }
 
-/// `snapshot` is one that was taken for this transfer.
 fn open_volume(
     store: &Arc<VolumeStore>,
     volume: &pb::LocalVolume,
     kind: Kind,
-    mut snapshot: Option<TemporarySnapshot>,
 ) -> Result<TransferData, local_storage::Error> {
+    let mut snapshot = None;
     let contents = match kind {
         Kind::SendFiles | Kind::BackUp => {
             store.verify(volume)?;
-            let taken =
-                snapshot.take().map_or_else(|| store.create_temporary_snapshot(&volume.id), Ok)?;
+            let taken = store.create_temporary_snapshot(&volume.id)?;
             store.open_snapshot(&snapshot.insert(taken).id)?
         }
         Kind::BackUpLive => {

@@ -192,7 +192,7 @@ fn log_location(data_dir: &DataDir) -> String {
 async fn add_summary(data_dir: &DataDir, report: &mut Report) -> anyhow::Result<Option<String>> {
     let client = Client::new(local_admin_channel(data_dir)?, "ironclad");
 
-    // This host was just probed. One that has never reported may run 0.2.0, and has only its Node.
+    // This host was just probed. One that has never reported has only its Node.
     let own = host::settings::Settings::load(data_dir)
         .and_then(|settings| HostFacts::observe(&settings))
         .ok();

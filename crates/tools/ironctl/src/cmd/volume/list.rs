@@ -119,11 +119,7 @@ async fn print_volumes(session: &Session, volumes: &[BoundVolume]) -> anyhow::Re
         nodes.as_ref().is_some_and(|(nodes, _)| !nodes.iter().any(is_named))
     };
 
-    // An API server of 0.2.0 does not serve them.
-    let moves = match session.client.list::<VolumeMove>(&Scope::default()).await {
-        Err(error) if error.is_not_found() => Vec::new(),
-        listed => listed?.0,
-    };
+    let moves = session.client.list::<VolumeMove>(&Scope::default()).await?.0;
 
     let now = Clock::system().now();
     let row = async |bound: &BoundVolume| {
