@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use ::host::settings::links;
 use integration_tests::processes::{DAEMONS, EXAMPLE_CONFIG, repo_path};
 use integration_tests::source::{check_golden_file, files, sources};
 use integration_tests::{binary_path, host};
@@ -61,8 +62,9 @@ fn parse_structs(path: &str) -> BTreeMap<String, Vec<Field>> {
     fields_by_struct
 }
 
-/// Appends one table row per setting of a struct, recursing into nested structs.
+/// Appends one table row per setting of a struct that a user can set, recursing into nested structs.
 fn write_setting_rows(
+    section: &str,
     structs: &BTreeMap<String, Vec<Field>>,
     struct_name: &str,
     prefix: &str,
@@ -71,11 +73,16 @@ fn write_setting_rows(
 ) {
     for (name, kind, doc) in structs.get(struct_name).into_iter().flatten() {
         let key = format!("{prefix}{name}");
+        let full_key = format!("{section}.{key}");
+        if links::is_wiring_key(&full_key) || links::is_linked_key(&full_key) {
+            continue;
+        }
+
         let kind = kind.rsplit("::").next().unwrap_or(kind);
         let value = values.get(name).cloned().unwrap_or(toml::Value::String(String::new()));
 
         if structs.contains_key(kind) && kind != "Whole" {
-            write_setting_rows(structs, kind, &format!("{key}."), &value, text);
+            write_setting_rows(section, structs, kind, &format!("{key}."), &value, text);
         } else {
             writeln!(text, "| `{key}` | `{value}` | {doc} |").unwrap();
         }
@@ -87,7 +94,8 @@ fn config_reference_is_up_to_date() {
     let mut text = format!(
         "# Configuration reference\n\n{GENERATED_NOTICE} Each heading is a section of `ironclad.toml`; see\n\
          [Configure a cluster](operations/configuration.md). A daemon that runs alone reads its section from the file given\n\
-         with `--config`, from `IRONCLAD_<DAEMON>__<KEY>` with `__` between levels, and from `--set key=value`.\n"
+         with `--config`, from `IRONCLAD_<DAEMON>__<KEY>` with `__` between levels, and from `--set key=value`. Its `--print-config`\n\
+         also shows the keys that a host derives from `[cluster]`, or sets to connect its daemons.\n"
     );
 
     let mut structs = parse_structs("crates/host/host/src/settings/cluster_config.rs");
@@ -119,7 +127,7 @@ fn config_reference_is_up_to_date() {
     ];
     for (section, struct_name, values) in sections {
         write!(text, "\n## [{section}]\n\n{TABLE_HEADER}").unwrap();
-        write_setting_rows(&structs, struct_name, "", &values.unwrap(), &mut text);
+        write_setting_rows(section, &structs, struct_name, "", &values.unwrap(), &mut text);
     }
 
     for daemon in DAEMONS {
@@ -140,7 +148,7 @@ fn config_reference_is_up_to_date() {
         }
 
         write!(text, "\n## [{daemon}]\n\n{TABLE_HEADER}").unwrap();
-        write_setting_rows(&structs, "Config", "", &values[daemon], &mut text);
+        write_setting_rows(daemon, &structs, "Config", "", &values[daemon], &mut text);
     }
 
     check_golden_file("docs/config.md", &text).unwrap();

@@ -235,9 +235,6 @@ pub struct Config {
     /// Directory of the CNI configuration. Empty uses the runtime's default.
     #[serde(with = "optional")]
     pub cni_conf_dir: Option<PathBuf>,
-    /// Ignored, because the pause and demo images are built in. Files from earlier releases set it.
-    #[serde(with = "optional")]
-    pub images_dir: Option<PathBuf>,
 }
 
 impl Default for Config {
@@ -320,7 +317,6 @@ impl Default for Config {
             wireguard_dir: None,
             cni_bin_dir: "/usr/lib/cni".into(),
             cni_conf_dir: None,
-            images_dir: None,
         }
     }
 }

@@ -86,6 +86,9 @@ const WIRING_KEYS: [&str; 26] = [
     "store.peer",
 ];
 
+/// A key without effect, which the upgrade to 0.2.0 has left in the files of some hosts.
+const RETIRED_KEY: &str = "node-agent.images_dir";
+
 /// Returns whether `key` is `parent`, or is below it.
 #[must_use]
 pub fn is_below(key: &str, parent: &str) -> bool {
@@ -132,7 +135,7 @@ pub(super) fn resolve(entries: Vec<Entry>) -> Result<Vec<Entry>, ConfigError> {
         Ok(entry)
     };
 
-    entries.into_iter().map(resolve_one).collect()
+    entries.into_iter().filter(|entry| entry.key() != RETIRED_KEY).map(resolve_one).collect()
 }
 
 /// Returns the daemons' settings that follow from the `[cluster]` section.
