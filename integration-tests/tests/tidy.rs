@@ -294,11 +294,8 @@ const CONFINED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// The import cycles between nested modules that remain. Remove a row with its cycle, and add none.
-const KNOWN_CYCLES: &[&str] = &[
-    "crates/apiserver: registry::{create delete resources subresource update}",
-    "crates/lib/diagnosis: rules::{pod storage}",
-    "crates/node-agent: runtime::containerd::{cgroup_driver process}",
-];
+const KNOWN_CYCLES: &[&str] =
+    &["crates/apiserver: registry::{create delete resources subresource update}"];
 
 /// Module names that are too generic.
 const GENERIC_NAMES: &[&str] = &["common", "core", "util", "utils", "helpers", "misc", "types"];

@@ -512,7 +512,12 @@ async fn init_runtime(config: &Config) -> anyhow::Result<ReadyRuntime> {
         cni::install_missing_plugins(&containerd.cni_bin_dir, &config.cni_bin_dir)
             .context("cannot copy the CNI plugins")?;
         snapshotter::select(&containerd.dir, config.snapshotter)?;
-        cgroup_driver::select(&containerd, config.cgroup_driver)?;
+        let runtime = cgroup_driver::Runtime {
+            dir: &containerd.dir,
+            is_systemd_unit: containerd.unit.is_some(),
+            has_pods: !containerd.shims().is_empty(),
+        };
+        cgroup_driver::select(&runtime, config.cgroup_driver)?;
         let channel = containerd.start().await?;
         content::delete_stale_leases(&channel)
             .await

@@ -8,6 +8,7 @@ mod admission;
 mod autoscaler;
 mod backups;
 pub(crate) mod change;
+mod claims;
 mod conditions;
 pub(crate) mod connection;
 mod deletion;

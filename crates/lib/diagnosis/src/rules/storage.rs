@@ -8,7 +8,7 @@ use apimachinery::quantity::Quantity;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{
     Namespace, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
-    PersistentVolumeSpec, PersistentVolumeStatus, Pod, Volume,
+    PersistentVolumeSpec, PersistentVolumeStatus, Pod,
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
@@ -17,6 +17,7 @@ use kinds::volume_move::{STALLED, VolumeMove};
 use serde_json::json;
 use shell::command;
 
+use super::claims::{failed_expansion, uses_claim};
 use super::{missing, pod, template};
 use crate::cluster::{Cluster, Lookup, Purpose};
 use crate::command;
@@ -29,23 +30,11 @@ const PROVISIONING_GRACE_SECONDS: i64 = 20;
 
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
-/// Returns the claim behind one of a pod's volumes.
-pub(super) fn claim_of(pod: &Object, volume: &Volume) -> Option<ObjectRef> {
-    let named = volume.persistent_volume_claim.as_ref().map(|source| source.claim_name.clone());
-    let generated = volume.ephemeral.as_ref().map(|_| format!("{}-{}", pod.name(), volume.name));
-    Some(pod.reference.sibling::<PersistentVolumeClaim>(&named.or(generated)?))
-}
-
 /// Returns the pods that use a claim.
 pub(super) fn consumers(cluster: &Cluster, claim: &Object) -> Vec<Rc<Object>> {
     let mut pods = cluster.list::<Pod>(claim.namespace()).unwrap_or_default();
     pods.retain(|pod| uses_claim(pod, &claim.reference));
     pods
-}
-
-pub(super) fn uses_claim(pod: &Object, claim: &ObjectRef) -> bool {
-    let volumes: Vec<Volume> = pod.field(&["spec", "volumes"]);
-    volumes.iter().any(|volume| claim_of(pod, volume).as_ref() == Some(claim))
 }
 
 pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
@@ -87,17 +76,6 @@ pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
         (finding, event) => Assessment::new("not bound", finding.map(|f| f.events(event)))
             .at_least(Health::Progressing),
     }
-}
-
-pub(super) fn failed_expansion(claim: &Object) -> Option<Finding> {
-    let this = &claim.reference;
-    let mut conditions = claim.conditions().into_iter();
-    let error = conditions
-        .find(|condition| condition.type_.ends_with("ResizeError") && condition.is_true())?;
-
-    let cause = format!("{this} has not been expanded: {}.", text::clause(&error.message));
-    let advice = "If the node cannot grow a mounted volume, stop its pods and start them again";
-    Some(Finding::new("ExpansionFailed", this, cause).degraded().status(error).advice(advice))
 }
 
 /// Reports a local volume that the volume controller cannot fill.

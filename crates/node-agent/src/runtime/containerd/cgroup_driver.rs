@@ -9,7 +9,6 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::process::EmbeddedContainerd;
 use crate::host::cgroup;
 
 /// The file in containerd's directory that names the driver of its sandboxes.
@@ -32,13 +31,21 @@ pub(super) fn is_systemd(dir: &Path) -> bool {
     fs::read_to_string(dir.join(RECORD_FILE)).is_ok_and(|name| name.trim() == "systemd")
 }
 
+/// What the choice of a driver depends on.
+pub(crate) struct Runtime<'a> {
+    /// containerd's directory.
+    pub(crate) dir: &'a Path,
+    pub(crate) is_systemd_unit: bool,
+    pub(crate) has_pods: bool,
+}
+
 /// Applies the `cgroup_driver` setting to `containerd`, before it is started.
 ///
 /// # Errors
 /// If the setting needs systemd and the host has none, or the record cannot be written.
-pub(crate) fn select(containerd: &EmbeddedContainerd, setting: CgroupDriver) -> anyhow::Result<()> {
+pub(crate) fn select(containerd: &Runtime<'_>, setting: CgroupDriver) -> anyhow::Result<()> {
     let wants_systemd = match setting {
-        CgroupDriver::Auto => containerd.unit.is_some() && cgroup::is_v2(),
+        CgroupDriver::Auto => containerd.is_systemd_unit && cgroup::is_v2(),
         CgroupDriver::Systemd => true,
         CgroupDriver::Cgroupfs => false,
     };
@@ -47,12 +54,12 @@ pub(crate) fn select(containerd: &EmbeddedContainerd, setting: CgroupDriver) -> 
         "the systemd cgroup driver needs a host that runs systemd. Set node-agent.cgroup_driver = \
          \"cgroupfs\""
     );
-    if wants_systemd == is_systemd(&containerd.dir) {
+    if wants_systemd == is_systemd(containerd.dir) {
         return Ok(());
     }
 
     let driver = if wants_systemd { "systemd" } else { "cgroupfs" };
-    if !containerd.shims().is_empty() {
+    if containerd.has_pods {
         tracing::warn!(
             driver,
             "pods are running with another cgroup driver, so the new one applies after a reboot or \
@@ -61,7 +68,7 @@ pub(crate) fn select(containerd: &EmbeddedContainerd, setting: CgroupDriver) -> 
         return Ok(());
     }
 
-    let dir = &containerd.dir;
+    let dir = containerd.dir;
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     Ok(auth::cert_dir::write_file(&dir.join(RECORD_FILE), driver)?)
 }

@@ -493,7 +493,7 @@ impl EmbeddedContainerd {
     }
 
     /// Returns the PIDs of our containerd's shims, by sandbox or container ID.
-    pub(super) fn shims(&self) -> BTreeMap<String, i32> {
+    pub(crate) fn shims(&self) -> BTreeMap<String, i32> {
         let socket = self.socket().display().to_string();
         let shim = |pid: i32| {
             let args = command_line(pid);

@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, Event, Lookup};
 use crate::command;
 use crate::finding::{EvidenceSource, Finding};
 use crate::object::{Object, ObjectRef};
-use crate::rules::{missing, storage};
+use crate::rules::{claims, missing};
 use crate::text;
 
 /// Maximum number of references that are checked in one pod.
@@ -97,7 +97,7 @@ pub(super) fn claims(pod: &PodContext) -> Vec<Finding> {
     let mut findings = Vec::new();
 
     for volume in pod.spec.volumes.iter().flatten().take(MAX_REFERENCES) {
-        let Some(claim) = storage::claim_of(pod.object, volume) else { continue };
+        let Some(claim) = claims::claim_of(pod.object, volume) else { continue };
 
         if !pod.cluster.get(&claim).is_missing() {
             findings.extend(pod.cluster.follow(&claim));

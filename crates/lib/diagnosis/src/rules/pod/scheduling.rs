@@ -18,7 +18,7 @@ use crate::finding::{EvidenceSource, Finding, Fix};
 use crate::object::{Condition, GroupKind, Labels, Object, ObjectRef, has_labels};
 use crate::reader::SchedulingHint;
 use crate::rules::ports::container_ports;
-use crate::rules::{node, storage};
+use crate::rules::{claims, node};
 use crate::text;
 
 /// How long a pod may wait for its first scheduling attempt before it needs attention.
@@ -100,12 +100,8 @@ fn not_attempted(pod: &PodContext) -> Option<Finding> {
 
 /// Reports a volume that is tied to one node, which does not exist.
 fn missing_volume_node(pod: &PodContext) -> Option<Finding> {
-    let claims = pod
-        .spec
-        .volumes
-        .iter()
-        .flatten()
-        .filter_map(|volume| storage::claim_of(pod.object, volume));
+    let claims =
+        pod.spec.volumes.iter().flatten().filter_map(|volume| claims::claim_of(pod.object, volume));
 
     let mut claims = claims.filter_map(|claim| pod.cluster.get(&claim).found());
     claims.find_map(|claim| {
@@ -187,7 +183,7 @@ fn requirement(pod: &PodContext, fragment: &str) -> Option<String> {
         _ if fragment.ends_with("node affinity") => {
             let claims = pod.spec.volumes.iter().flatten();
             let claims = claims.filter_map(|volume| {
-                pod.cluster.get(&storage::claim_of(pod.object, volume)?).found()
+                pod.cluster.get(&claims::claim_of(pod.object, volume)?).found()
             });
             let locations = claims.filter_map(|claim| volume_location(pod, &claim));
             locations.map(|location| format!("{}={}", location.key, location.value)).collect()

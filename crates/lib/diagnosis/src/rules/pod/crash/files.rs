@@ -11,7 +11,7 @@ use crate::rules::pod::context::ContainerContext;
 use crate::rules::pod::log::Line;
 use crate::rules::pod::mounts::{Mount, Source, file_name};
 use crate::rules::pod::{environment, mistakes};
-use crate::rules::{missing, storage};
+use crate::rules::{claims, missing};
 use crate::text;
 
 /// Directories in which an empty volume hides nothing that a container needs.
@@ -99,7 +99,7 @@ pub(super) fn no_space(container: &ContainerContext, line: &Line) -> Option<Find
 
     let size_limit = |volume: &Volume| volume.empty_dir.clone()?.size_limit;
     let is_limited = |mount: &Mount| {
-        size_limit(mount.volume).is_some() || storage::claim_of(pod.object, mount.volume).is_some()
+        size_limit(mount.volume).is_some() || claims::claim_of(pod.object, mount.volume).is_some()
     };
     let mount = match path_in(container, line) {
         Some(path) => container.mount_containing(&path),
@@ -112,8 +112,8 @@ pub(super) fn no_space(container: &ContainerContext, line: &Line) -> Option<Find
         return Some(pod.finding("VolumeFull", cause).fixes([fix]));
     }
 
-    let claim = pod.cluster.get(&storage::claim_of(pod.object, mount.volume)?).found()?;
-    if let Some(finding) = storage::failed_expansion(&claim) {
+    let claim = pod.cluster.get(&claims::claim_of(pod.object, mount.volume)?).found()?;
+    if let Some(finding) = claims::failed_expansion(&claim) {
         return Some(finding);
     }
 
@@ -185,7 +185,7 @@ fn shared_claim(container: &ContainerContext) -> Option<Finding> {
         container.mounts().filter_map(|mount| mount.volume.persistent_volume_claim.as_ref());
     claims.take(MAX_VOLUMES).find_map(|source| {
         let claim = pod.object.reference.sibling::<PersistentVolumeClaim>(&source.claim_name);
-        let holder = others.iter().find(|other| storage::uses_claim(other, &claim))?;
+        let holder = others.iter().find(|other| claims::uses_claim(other, &claim))?;
 
         let cause =
             format!("{container} cannot lock its data, because another pod shares {claim}.");
