@@ -13,8 +13,8 @@ use client::operation::{Next, Operation};
 use client::{Cache, Key, Kind, Patch};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSIStorageCapacity, StorageClass};
-use operations::volumes::Volume;
 use serde_json::json;
+use volume_inventory::Volume;
 use wire::apiserver::GetVolumeCapacityRequest;
 
 use crate::cluster::{Cluster, cached_volumes, node_error};

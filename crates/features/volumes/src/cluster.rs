@@ -16,12 +16,12 @@ use http::{HeaderMap, HeaderName};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::restore::Requester;
-use operations::volumes::Volume;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tokio::io::{AsyncWriteExt as _, DuplexStream};
 use tokio_util::io::ReaderStream;
 use tower::ServiceExt as _;
+use volume_inventory::Volume;
 use wire::apiserver as pb;
 use wire::apiserver::transfer_input::Input;
 use wire::apiserver::volumes_client::VolumesClient;
@@ -186,7 +186,7 @@ impl Cluster {
     /// # Errors
     /// If the request fails.
     pub async fn volumes(&self) -> anyhow::Result<Vec<Volume>> {
-        Ok(operations::volumes::list(&self.client).await?)
+        Ok(volume_inventory::list(&self.client).await?)
     }
 
     /// Reads the local volume of a claim.

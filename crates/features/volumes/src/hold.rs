@@ -1,9 +1,9 @@
 //! Keeps new pods from a volume while a restore or a recovery decides which data it gets.
 
 use client::local_volumes::{self, FROM_DATA_SOURCE, NODE_LABEL, POPULATE_ANNOTATION};
-use operations::volumes::Volume;
 use serde_json::{Value, json};
 use store_backup::recovery::volumes::RECOVERY_HOLD;
+use volume_inventory::Volume;
 use well_known::annotations::RECOVERY;
 
 use crate::cluster::{Cluster, node_error};

@@ -12,8 +12,8 @@ use client::{Cache, Key, Recorder};
 use daemon::KeyedLimiter;
 use daemon::keyed_limiter::Limits;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-use operations::volumes::Volume;
 use serde_json::json;
+use volume_inventory::Volume;
 use wire::apiserver::transfer_start::Kind;
 
 use crate::cluster::{Cluster, DataSource, cached_volumes, node_error, transfer_start};

@@ -14,8 +14,8 @@ use client::local_volumes::{self, DRIVER, VolumeFormat};
 use client::{Cache, Key, Kind, Patch};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
-use operations::volumes::Volume;
 use serde_json::{Value, json};
+use volume_inventory::Volume;
 use wire::apiserver::{VolumeSnapshotRequest, VolumeSource, volume_source};
 
 use crate::cluster::{Cluster, DataSource, node_error};

@@ -18,7 +18,7 @@ use daemon::Backoff;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
-use operations::volumes::trash::{TrashAction, TrashEntry, TrashReport, ask_nodes};
+use volume_inventory::trash::{TrashAction, TrashEntry, TrashReport, ask_nodes};
 
 use crate::cluster::{Cluster, cached_volumes};
 
@@ -196,8 +196,8 @@ fn build_volume(
 #[cfg(test)]
 mod tests {
     use client::local_volumes::DRIVER;
-    use operations::volumes::Volume;
     use serde_json::{from_value, json};
+    use volume_inventory::Volume;
     use wire::apiserver::TrashedVolume;
 
     use super::*;

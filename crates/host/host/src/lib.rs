@@ -15,6 +15,7 @@ pub mod address;
 pub mod apiserver_endpoints;
 #[cfg(target_os = "linux")]
 pub mod cluster_info;
+pub mod cluster_summary;
 pub mod commands;
 #[cfg(target_os = "linux")]
 pub mod compatibility;

@@ -5,9 +5,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use change_history::{History, HistoryError};
 use client::Client;
 use client::client::Scope;
 use daemon::{Channel, Clock};
+use host::cluster_summary::NodeSummary;
 use host::data_dir::DataDir;
 use host_agent::{CheckResults, Checker};
 use k8s_openapi::api::core::v1::Node;
@@ -15,8 +17,6 @@ use kinds::host::{
     CERTIFICATES_VALID, DISK_SPACE_AVAILABLE, HISTORY_RECORDED, OBJECTS_READABLE,
     SERVICES_REACHABLE,
 };
-use operations::history::{History, HistoryError};
-use operations::summary::NodeSummary;
 use well_known::labels::FLEET;
 use wire::apiserver::ListChangesRequest;
 

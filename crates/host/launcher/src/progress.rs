@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use client::{Cache, Client, InformerSpec};
 use daemon::{Clock, Context};
+use host::cluster_summary::{NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
 use host::component_status::{ComponentStatus, DaemonReport, NodeProbes, State, names};
 use host::connection::local_admin_channel;
 use host::data_dir::DataDir;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use operations::summary::{NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
 use tokio::sync::watch;
 
 /// Redraw interval during startup.

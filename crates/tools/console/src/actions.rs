@@ -17,12 +17,12 @@ use std::sync::Arc;
 
 use apimachinery::meta;
 use apimachinery::value::Value;
+use change_history::HistoryError;
 use client::Key;
 use client::client::DeleteOptions;
 use maud::{Markup, html};
-use operations::drain::DrainError;
-use operations::history::HistoryError;
-use operations::rollout::RolloutError;
+use node_drain::DrainError;
+use rollouts::RolloutError;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::discovery::{CRDS, Resource};

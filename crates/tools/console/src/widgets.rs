@@ -1,7 +1,7 @@
 //! Small pieces of HTML that several pages use. Maud escapes every value that they interpolate.
 
+use change_history::{Diff, DiffLine};
 use maud::{Markup, html};
-use operations::history::{Diff, DiffLine};
 
 use crate::cluster::describe_error;
 use crate::cluster::reflector::Snapshot;

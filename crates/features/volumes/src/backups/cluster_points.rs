@@ -114,7 +114,7 @@ impl ClusterPoints {
                 .await?;
         }
 
-        let mut volumes = operations::volumes::list_bound(&cluster.client).await?;
+        let mut volumes = volume_inventory::list_bound(&cluster.client).await?;
         volumes.retain(|bound| {
             bound.is_backed_up && (bound.volume.has_data() || crate::hold::is_held(&bound.volume))
         });

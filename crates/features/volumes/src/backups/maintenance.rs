@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use client::operation::{Next, OnChange, Operation};
 use daemon::{Backoff, KeyedLimiter};
-use operations::volumes::Volume;
 use store_backup::target::Target;
+use volume_inventory::Volume;
 
 use super::Backups;
 use super::retention::{Step, Upkeep};

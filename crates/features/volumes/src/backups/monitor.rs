@@ -12,10 +12,10 @@ use kinds::backup_report::{
 };
 use kinds::condition::printable;
 use kinds::recovery_point::{BackupState, PointPhase, RecoveryPoint, Trigger};
-use operations::volumes::BoundVolume;
-use operations::volumes::copies::{self, NodeCopies};
 use serde_json::json;
 use store_backup::writer::{self, Permission};
+use volume_inventory::BoundVolume;
+use volume_inventory::copies::{self, NodeCopies};
 use wire::apiserver::volume_copy::State;
 
 use super::health::{self, WantedVolume};
@@ -180,7 +180,7 @@ impl<'a> Pass<'a> {
         let password = passwords::own(cluster, &config.backup).await;
         let mut points = cluster.list::<RecoveryPoint>("").await?;
         points.sort_by_key(|point| point.status.time);
-        let volumes = operations::volumes::list_bound(&cluster.client).await?;
+        let volumes = volume_inventory::list_bound(&cluster.client).await?;
         let copies = if volumes.is_empty() && points.is_empty() {
             NodeCopies::default()
         } else {

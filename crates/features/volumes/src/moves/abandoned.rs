@@ -7,7 +7,7 @@ use std::time::Duration;
 use client::Cache;
 use client::operation::{Next, Operation};
 use kinds::volume_move::MovePhase;
-use operations::volumes::Volume;
+use volume_inventory::Volume;
 
 use super::backend::{Backend, NodeCall};
 use super::lock;

@@ -10,8 +10,8 @@ use client::local_volumes::LocalVolume;
 use client::{Key, Subresource};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use kinds::VolumeMove;
-use operations::volumes::Volume;
 use serde_json::json;
+use volume_inventory::Volume;
 use wire::apiserver::transfer_start::Kind;
 use wire::apiserver::{VolumeRequest, VolumeSource, volume_source};
 

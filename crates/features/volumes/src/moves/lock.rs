@@ -5,7 +5,7 @@
 use client::local_volumes::{self, NODE_LABEL};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kinds::volume_move::{LOCK_PREFIX, is_lock, lock_holder};
-use operations::volumes::Volume;
+use volume_inventory::Volume;
 
 fn finalizers(volume: &Volume) -> impl Iterator<Item = &str> {
     volume.object.metadata.finalizers.iter().flatten().map(String::as_str)

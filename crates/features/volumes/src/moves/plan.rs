@@ -15,9 +15,9 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kinds::recovery_point::{LastBackup, RecoveryPoint};
 use kinds::volume_move::{MAX_VOLUMES, MoveReason, MovedVolume, VolumeMove};
-use operations::volumes::Volume;
 use serde_json::Value;
 use shell::command;
+use volume_inventory::Volume;
 use wire::apiserver::GetVolumeCapacityRequest;
 
 use super::cause::Cause;

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kinds::volume_move::{
     CancelMode, FAILED, MovePhase, MoveReason, MovedVolume, STALLED, VolumeMove,
 };
-use operations::volumes::Volume;
+use volume_inventory::Volume;
 
 use super::cause::Cause;
 use super::lock;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use client::local_volumes::LocalVolume;
 use jiff::{SignedDuration, Timestamp};
 use kinds::ClusterRecoveryPoint;
-use operations::volumes::copies::NodeCopies;
+use volume_inventory::copies::NodeCopies;
 use wire::apiserver::VolumeRequest;
 
 use super::request::{Restore, STAGING_PREFIX};

@@ -18,9 +18,9 @@ use kinds::restore::{
     COMPLETE, FAILED, RestorePhase, RestoreReason, RestoreStatus, RestoredVolume, STALLED,
 };
 use oci::registry::STORE_ANNOTATION;
-use operations::volumes::Volume;
 use serde_json::json;
 use store_backup::target::Target;
+use volume_inventory::Volume;
 use well_known::annotations::RESTORED_FROM;
 use wire::apiserver::transfer_start::Kind;
 use wire::apiserver::{ReplaceVolumeRequest, TransferStart, VolumeRequest};
@@ -371,7 +371,7 @@ impl Execution<'_> {
 
         let mut labels = former.labels.clone().unwrap_or_default();
         if let Some(confined) = labels.get_mut(well_known::labels::CONFINED) {
-            operations::rbac::CONFINED_BY_RESTORE.clone_into(confined);
+            tenancy::rbac::CONFINED_BY_RESTORE.clone_into(confined);
         }
 
         let mut namespace = Namespace::default();

@@ -15,9 +15,9 @@ use jiff::{SignedDuration, Timestamp};
 use kinds::NamespaceRestore;
 use kinds::condition::{find_true, printable};
 use kinds::restore::{CopyKind, FAILED, NamespaceRestoreSpec, RestoreOptions};
-use operations::volumes::Volume;
 use shell::command;
 use store_backup::recovery::volumes::RecoveryOptions;
+use volume_inventory::Volume;
 use well_known::annotations::RECOVERY;
 
 use super::copies::{DataCopy, Source, Tenant, is_in_time, node_id};

@@ -15,8 +15,8 @@ use kinds::NamespaceRestore;
 use kinds::backup_report::{Check, CheckState};
 use kinds::condition::{find_true, printable};
 use kinds::restore::{COMPLETE, FAILED};
-use operations::volumes::trash::{self, TrashAction};
 use serde_json::{Value, json};
+use volume_inventory::trash::{self, TrashAction};
 use well_known::labels::REHEARSAL;
 
 use super::request::Restore;

@@ -10,7 +10,7 @@ use client::undeleted_claims::NAMESPACE_UID_ANNOTATION;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::RecoveryPoint;
-use operations::volumes::copies::{self, NodeCopies};
+use volume_inventory::copies::{self, NodeCopies};
 use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
 use super::request::Restore;

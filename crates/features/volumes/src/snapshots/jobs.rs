@@ -10,7 +10,7 @@ use client::{Cache, InformerSpec, Key};
 use daemon::keyed_limiter::Limits;
 use daemon::{Backoff, Clock, Context, KeyedLimiter};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-use operations::volumes::Volume;
+use volume_inventory::Volume;
 
 use super::resources::{VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent};
 use crate::cluster::{Cluster, cached_volumes};

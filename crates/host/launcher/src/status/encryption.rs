@@ -1,9 +1,9 @@
 //! The state of pod traffic encryption on this node, from what the nodes have published.
 
+use host::cluster_summary::NodeSummary;
 use host::component_status::{ComponentStatus, State};
 use host::data_dir::DataDir;
 use k8s_openapi::api::core::v1::Node;
-use operations::summary::NodeSummary;
 use proxy::pod_network::wireguard_state;
 use proxy::wireguard::{self, Phase, PodEncryption};
 

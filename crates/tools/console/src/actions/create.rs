@@ -2,9 +2,9 @@
 
 use apimachinery::value::Value;
 use apimachinery::{json, manifest, meta};
+use change_history::Diff;
 use client::Kind;
 use maud::html;
-use operations::history::Diff;
 use wire::apiserver::objects_client::ObjectsClient;
 
 use super::edit::{editable_yaml, editor, write_options};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use apimachinery::meta;
 use apimachinery::value::Value;
+use change_history::Diff;
 use client::Patch;
 use maud::html;
-use operations::history::Diff;
 use wire::apiserver as pb;
 use wire::apiserver::objects_client::ObjectsClient;
 

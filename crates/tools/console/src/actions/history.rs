@@ -1,7 +1,7 @@
 //! Undoes a change of the history, which for a deletion means undeleting.
 
+use change_history::{Diff, History, HistoryError, OnConflict, Outcome, UndoPlan};
 use maud::{Markup, html};
-use operations::history::{Diff, History, HistoryError, OnConflict, Outcome, UndoPlan};
 use wire::apiserver::ObjectKey;
 
 use super::edit::fingerprint;

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use maud::{Markup, html};
-use operations::drain::DrainOptions;
-use operations::drain_plan::{DrainPlan, Outcome, PodPlan, plan_drain};
+use node_drain::DrainOptions;
+use node_drain::plan::{DrainPlan, Outcome, PodPlan, plan_drain};
 use wire::apiserver::placement_client::PlacementClient;
 
 use super::{ActionContext, ActionError, Reply, Step};
@@ -21,7 +21,7 @@ pub(super) async fn cordon(context: &ActionContext<'_>) -> Result<Reply, ActionE
         ));
     }
 
-    operations::drain::cordon(&context.cluster.client, &context.key.name).await?;
+    node_drain::cordon(&context.cluster.client, &context.key.name).await?;
     Ok(context.done("cordoned"))
 }
 
@@ -32,7 +32,7 @@ pub(super) async fn uncordon(context: &ActionContext<'_>) -> Result<Reply, Actio
         );
     }
 
-    operations::drain::uncordon(&context.cluster.client, &context.key.name).await?;
+    node_drain::uncordon(&context.cluster.client, &context.key.name).await?;
     Ok(context.done("uncordoned"))
 }
 
@@ -48,7 +48,7 @@ pub(super) async fn drain(context: &ActionContext<'_>) -> Result<Reply, ActionEr
     };
 
     if context.step == Step::Confirm {
-        operations::drain::drain(&cluster.client, &key.name, &options, drop).await?;
+        node_drain::drain(&cluster.client, &key.name, &options, drop).await?;
         return Ok(context.done("drained"));
     }
 

@@ -1,8 +1,8 @@
 //! Scales, restarts and rolls back workloads.
 
+use change_history::Diff;
 use maud::{Markup, html};
-use operations::history::Diff;
-use operations::rollout::{Revision, UndoOutcome, Workload};
+use rollouts::{Revision, UndoOutcome, Workload};
 
 use super::{ActionContext, ActionError, Reply, Step};
 use crate::object::parse_json;
@@ -14,7 +14,7 @@ pub(super) async fn scale(context: &ActionContext<'_>) -> Result<Reply, ActionEr
     if context.step == Step::Confirm {
         let replicas =
             form.replicas.parse().map_err(|_| ActionError::InvalidNumber("replica count"))?;
-        operations::scale::scale(&cluster.client, &resource.kind, key, replicas).await?;
+        rollouts::scale::scale(&cluster.client, &resource.kind, key, replicas).await?;
         return Ok(context.done(&format!("scaled to {replicas}")));
     }
 

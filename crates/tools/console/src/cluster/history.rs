@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use change_history::DiffLine::{Added, Context, Removed};
+use change_history::{Diff, DiffLine, History, HistoryError, diff_of, object_of};
 use client::Key;
 use jiff::Timestamp;
-use operations::history::DiffLine::{Added, Context, Removed};
-use operations::history::{Diff, DiffLine, History, HistoryError, diff_of, object_of};
 use wire::apiserver as pb;
 
 use super::feed::Publisher;

@@ -17,9 +17,9 @@ use ironctl::context::Session;
 use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PersistentVolume};
 use kinds::host::{Host, HostSpec};
 use membership::{leave, members};
-use operations::drain::{self, DrainError};
-use operations::volumes::{Volume, list_bound};
+use node_drain::DrainError;
 use shell::command;
+use volume_inventory::{Volume, list_bound};
 use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
 /// How long to wait for the store to elect a leader after a member has left.
@@ -268,7 +268,7 @@ async fn remove(session: &Session, removal: &Removal<'_>, args: &DeleteArgs) -> 
     }
 
     // The pod garbage collector would do this after a minute.
-    if let Err(error) = drain::delete_remaining_pods(&session.client, name).await {
+    if let Err(error) = node_drain::delete_remaining_pods(&session.client, name).await {
         host::warning!("the pods of node {name} are left to the garbage collector: {error}");
     }
     Ok(())

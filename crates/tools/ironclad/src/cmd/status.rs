@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use change_history::{History, HistoryError};
 use client::Client;
 use host::component_status::{ComponentStatus, State, names};
 use host::connection::local_admin_channel;
@@ -15,7 +16,6 @@ use ironctl::context::ClusterFlags;
 use ironctl::printers::Table;
 use kinds::backup_report::{Check, CheckState};
 use launcher::status::HostStatus;
-use operations::history::{History, HistoryError};
 use wire::apiserver::ListChangesRequest;
 
 /// How long listing the cluster's nodes and pods may take.

@@ -9,7 +9,7 @@ use apimachinery::text;
 use apimachinery::value::Value;
 use client::client::DeleteOptions as How;
 use client::{Client, Key, Kind, Patch};
-use operations::rollout::UNDO_FIELD_MANAGER;
+use rollouts::UNDO_FIELD_MANAGER;
 use serde_json::json;
 use well_known::annotations::ROLLED_BACK;
 use wire::apiserver::ResourceKind;
@@ -280,7 +280,7 @@ fn merge_manifest_entries(
         is_by(entry, "kubectl-client-side-apply", "Update")
             || is_by(entry, "kubectl", "Apply")
             || is_by(entry, UNDO_FIELD_MANAGER, "Update")
-            || is_by(entry, operations::history::UNDO_FIELD_MANAGER, "Update")
+            || is_by(entry, change_history::UNDO_FIELD_MANAGER, "Update")
             || entry["fieldsV1"]["f:metadata"]["f:annotations"][format!("f:{ROLLED_BACK}")]
                 .is_object()
     };

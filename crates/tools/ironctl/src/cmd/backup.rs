@@ -228,7 +228,7 @@ impl PointProgress {
 pub async fn list(target: &ClusterFlags) -> anyhow::Result<()> {
     let session = Session::open(target).await?;
     let list_in =
-        async |namespace| operations::volumes::recovery_points(&session.client, namespace).await;
+        async |namespace| volume_inventory::recovery_points(&session.client, namespace).await;
     let mut points = match list_in(target.namespace.as_deref().unwrap_or_default()).await {
         Err(error) if error.is_forbidden() => list_in(&session.namespace).await?,
         listed => listed?,

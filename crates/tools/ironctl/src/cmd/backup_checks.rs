@@ -33,7 +33,7 @@ async fn refresh(
     while last.is_none() {
         match client.get("", NAME).await {
             Err(error) if error.is_not_found() => {
-                let volumes = poll(async || operations::volumes::list_bound(client).await).await?;
+                let volumes = poll(async || volume_inventory::list_bound(client).await).await?;
                 if !volumes.iter().any(|bound| bound.is_backed_up && bound.volume.has_data()) {
                     return Ok(Vec::new());
                 }

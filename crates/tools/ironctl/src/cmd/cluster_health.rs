@@ -8,13 +8,13 @@ use anyhow::{Context as _, ensure};
 use client::Client;
 use client::client::Scope;
 use daemon::{Channel, Clock, outln};
+use host::cluster_summary::{NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kinds::backup_report::CheckState;
 use kinds::condition::printable;
 use kinds::host::{DaemonState, Host, READY, StoreRole};
 use kinds::{ClusterUpgrade, ConditionStatus, cluster_upgrade};
-use operations::summary::{NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
 use wire::apiserver as pb;
 use wire::apiserver::diagnosis_client::DiagnosisClient;
 

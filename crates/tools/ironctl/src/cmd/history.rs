@@ -4,12 +4,12 @@ use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use daemon::{Clock, block_on, outln};
-use jiff::Timestamp;
-use operations::history::{
+use change_history::{
     Changes, Diff, DiffLine, History, HistoryError, OnConflict, Outcome, UndoPlan, diff_of,
     display_name, object_of,
 };
+use daemon::{Clock, block_on, outln};
+use jiff::Timestamp;
 use serde_json::json;
 use shell::command;
 use wire::apiserver::change::Operation;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::bail;
 use client::Client;
 use daemon::{block_on, outln};
-use operations::drain::{self, DrainError, DrainOptions};
-use operations::drain_plan::{Outcome, plan_drain};
+use node_drain::plan::{Outcome, plan_drain};
+use node_drain::{DrainError, DrainOptions};
 
 use crate::context::{ClusterFlags, Session};
 use crate::printers::Table;
@@ -108,7 +108,7 @@ pub(crate) fn main(command: &NodeCommand) -> anyhow::Result<()> {
             NodeCommand::Cordon(_) => cordon_all(client, nodes).await?,
             NodeCommand::Uncordon(_) => {
                 for node in nodes {
-                    let changed = drain::uncordon(client, node).await?;
+                    let changed = node_drain::uncordon(client, node).await?;
                     outln!("node/{node} {}uncordoned", if changed { "" } else { "already " });
                 }
             }
@@ -129,7 +129,7 @@ pub(crate) fn main(command: &NodeCommand) -> anyhow::Result<()> {
 /// Cordons nodes, and prints each.
 pub async fn cordon_all(client: &Client, nodes: &[String]) -> anyhow::Result<()> {
     for node in nodes {
-        let changed = drain::cordon(client, node).await?;
+        let changed = node_drain::cordon(client, node).await?;
         outln!("node/{node} {}cordoned", if changed { "" } else { "already " });
     }
 
@@ -142,7 +142,7 @@ pub async fn drain_node(session: &Session, node: &str, args: &DrainArgs) -> anyh
         super::volume::moves::evacuate(&session.client, node, args.force).await?;
     }
 
-    drain::drain(&session.client, node, &args.options(), |event| outln!("{event}"))
+    node_drain::drain(&session.client, node, &args.options(), |event| outln!("{event}"))
         .await
         .map_err(flatten)?;
     outln!("node/{node} drained");

@@ -8,7 +8,7 @@ use apimachinery::value::Value;
 use client::Key;
 use client::client::Scope;
 use component_helpers::rollout::{RolloutStatus, rollout_status};
-use operations::rollout::{RolloutError, UndoOutcome, Workload};
+use rollouts::{RolloutError, UndoOutcome, Workload};
 use wire::apiserver::ResourceKind;
 
 use crate::cmd::apply::wait_for_deletion;
@@ -98,7 +98,7 @@ pub(crate) fn scale(args: &ScaleArgs) -> anyhow::Result<()> {
         for (resource, name) in session.resolve_args(&args.objects).await? {
             let name = name.context("resource(s) were provided, but no name was specified")?;
             let key = Key::new(session.scope(&resource).namespace, name);
-            operations::scale::scale(&session.client, &kind_of(&resource), &key, args.replicas)
+            rollouts::scale::scale(&session.client, &kind_of(&resource), &key, args.replicas)
                 .await?;
             outln!("{}/{} scaled", qualified_singular(&resource), key.name);
         }

@@ -16,9 +16,9 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kinds::volume_move::{CancelMode, MovePhase, VolumeMove};
-use operations::volumes::Volume;
 use parking_lot::{Mutex, MutexGuard};
 use testkit::sim::Rng;
+use volume_inventory::Volume;
 
 use super::Outcome;
 use crate::moves::backend::{Backend, CopyPass, NodeCall};

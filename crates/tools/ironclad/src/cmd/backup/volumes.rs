@@ -12,10 +12,10 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kinds::recovery_point::{
     ClusterRecoveryPointSpec, ClusterRecoveryPointStatus, LastBackup, RecoveryPoint, Trigger,
 };
-use operations::volumes::Volume;
 use store_backup::archive::Backup;
 use store_backup::namespace::read_resource;
 use store_backup::target::Target;
+use volume_inventory::Volume;
 use volumes::catalog::{Catalog, CatalogReader, Integrity};
 use volumes::repository::Repository;
 use volumes::{Cluster, passwords};
@@ -36,7 +36,7 @@ pub(super) async fn create(
 ) -> anyhow::Result<Option<ClusterRecoveryPointStatus>> {
     let has_data = tokio::time::timeout(API_TIMEOUT, async {
         let cluster = connect(data_dir)?;
-        let volumes = operations::volumes::list(cluster.client()).await?;
+        let volumes = volume_inventory::list(cluster.client()).await?;
         let (images, _) = cluster.client().list::<kinds::Image>(&Scope::default()).await?;
         anyhow::Ok(!volumes.is_empty() || !images.is_empty())
     });

@@ -16,9 +16,9 @@ use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, RoleBinding, RoleRef, Subject};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use operations::rbac::{BindingView, GRANT_BINDING_PREFIX, GRANTS_NAMESPACE as NAMESPACE};
 use serde_json::json;
 use shell::command;
+use tenancy::rbac::{BindingView, GRANT_BINDING_PREFIX, GRANTS_NAMESPACE as NAMESPACE};
 
 use crate::printers::escape_terminal;
 

@@ -10,8 +10,8 @@ use client::client::Scope;
 use client::{Key, local_volumes};
 use compose::Project;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
-use operations::volumes::trash::{self, TrashAction};
 use shell::command;
+use volume_inventory::trash::{self, TrashAction};
 use well_known::annotations::{FOLDER, UNDELETED_FROM};
 use well_known::workloads::{WORKLOADS, WorkloadKind};
 

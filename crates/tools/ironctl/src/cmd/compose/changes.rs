@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use change_history::Diff;
 use compose::{Application, Service, labels};
 use daemon::outln;
-use operations::history::Diff;
 use serde_json::Value;
 use well_known::annotations::{RESTART, SECRET_ARGUMENT_PREFIX};
 

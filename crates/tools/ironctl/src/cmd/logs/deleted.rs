@@ -3,8 +3,8 @@
 use apimachinery::meta;
 use apimachinery::time::human_duration;
 use apimachinery::value::Value;
+use change_history::History;
 use daemon::Clock;
-use operations::history::History;
 use wire::apiserver::{Change, ListChangesRequest, ObjectKey};
 
 use crate::context::{Session, items};

@@ -10,8 +10,8 @@ use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use kinds::VolumeMove;
 use kinds::recovery_point::LastBackup;
-use operations::volumes::copies::ask_nodes;
-use operations::volumes::{BoundVolume, Volume, list_bound, recovery_points};
+use volume_inventory::copies::ask_nodes;
+use volume_inventory::{BoundVolume, Volume, list_bound, recovery_points};
 use wire::apiserver::volume_copy::State;
 use wire::apiserver::volumes_client::VolumesClient;
 

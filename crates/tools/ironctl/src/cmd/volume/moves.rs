@@ -9,9 +9,9 @@ use daemon::{Clock, outln};
 use kinds::volume_move::{
     CancelMode, FAILED, MovePhase, MoveResult, STALLED, VolumeMove, VolumeMoveSpec,
 };
-use operations::volumes::{self, Volume};
 use serde_json::json;
 use shell::command;
+use volume_inventory::Volume;
 use wire::apiserver::volumes_client::VolumesClient;
 
 use crate::context::{ClusterFlags, Session};
@@ -74,7 +74,7 @@ pub(crate) async fn evacuate(
     delete_unmanaged_pods: bool,
 ) -> anyhow::Result<()> {
     let mut bound = loop {
-        let mut bound = volumes::list_bound(client).await?;
+        let mut bound = volume_inventory::list_bound(client).await?;
         bound.retain(|bound| bound.volume.node == node);
         let next = bound.iter().find(|bound| !bound.is_ephemeral && bound.volume.has_data());
         let Some(Key { namespace, name }) = next.map(|next| next.volume.claim.clone()) else {
@@ -88,7 +88,7 @@ pub(crate) async fn evacuate(
     bound.retain(|bound| bound.is_ephemeral);
     let is_ephemeral =
         |volume: &Volume| bound.iter().any(|bound| bound.volume.name() == volume.name());
-    let mut left = volumes::list(client).await?;
+    let mut left = volume_inventory::list(client).await?;
     left.retain(|volume| volume.node == node && !is_ephemeral(volume));
     ensure!(
         left.is_empty(),
@@ -200,7 +200,7 @@ async fn cancel(session: &Session, claim: &Key, mode: CancelMode) -> anyhow::Res
 /// A restore of the cluster may have forgotten the move that sealed a volume. Only an administrator
 /// may call a node.
 async fn unseal(session: &Session, claim: &Key) -> anyhow::Result<()> {
-    let bound = match volumes::list_bound(&session.client).await {
+    let bound = match volume_inventory::list_bound(&session.client).await {
         Err(error) if error.is_forbidden() => bail!("{claim} is not moving"),
         listed => listed?,
     };

@@ -57,7 +57,7 @@ pub(super) async fn run(session: &Session, args: &RestoreArgs) -> anyhow::Result
 /// Gives up the data on a lost node, and restores the last backups on another.
 pub(super) async fn move_from_backup(session: &Session, args: &MoveArgs) -> anyhow::Result<()> {
     let claim = Key::new(&session.namespace, &args.claim);
-    let bound = operations::volumes::list_bound(&session.client).await?;
+    let bound = volume_inventory::list_bound(&session.client).await?;
     let volume = bound.iter().map(|bound| &bound.volume).find(|volume| volume.claim == claim);
     let volume = volume.with_context(|| format!("claim {claim} has no local volume"))?;
 

@@ -4,7 +4,7 @@ use anyhow::{bail, ensure};
 use apimachinery::time::human_duration;
 use client::Key;
 use daemon::{Clock, outln};
-use operations::volumes::trash::{self, TrashAction, TrashEntry};
+use volume_inventory::trash::{self, TrashAction, TrashEntry};
 
 use super::list::format_name;
 use crate::cmd::image::format_size;

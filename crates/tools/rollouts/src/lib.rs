@@ -2,6 +2,8 @@
 //!
 //! Upstream: `k8s.io/kubectl/pkg/polymorphichelpers`.
 
+pub mod scale;
+
 use apimachinery::meta;
 use apimachinery::selector::LabelSelector;
 use apimachinery::value::Value;

@@ -25,7 +25,7 @@ use super::{
     Diff, History, HistoryError, OnConflict, display_name, irreversible, key_of, kind_of,
     object_of, parse,
 };
-use crate::rbac::{RevivalRisk, outside_binding_for_pods};
+use tenancy::rbac::{RevivalRisk, outside_binding_for_pods};
 
 /// The annotations in which controllers record the binding of a claim.
 const BINDING_ANNOTATION_PREFIXES: [&str; 3] =

@@ -1,6 +1,6 @@
 //! The dry run of a drain: where each pod's replacement would run, and what would block the drain.
 //!
-//! The running scheduler simulates the placements. This module adds the rules of [`crate::drain`]
+//! The running scheduler simulates the placements. This module adds the rules of [`crate::drain()`]
 //! and of the Eviction API. It sends no write request.
 
 use std::collections::{BTreeSet, HashMap};
@@ -17,7 +17,7 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatu
 use wire::apiserver::placement_client::PlacementClient;
 use wire::apiserver::{EvictedPod, SimulateDrainRequest, SimulatedPlacement, simulated_placement};
 
-use crate::drain::{self, DrainError, DrainOptions, Protection, SkipReason};
+use crate::{DrainError, DrainOptions, Protection, SkipReason};
 
 /// The predicted result of draining some nodes.
 #[derive(Debug, Clone)]
@@ -123,7 +123,7 @@ pub async fn plan_drain(
     for node in nodes {
         if seen.insert(node) {
             client.get::<Node>("", node).await?;
-            pods.extend(drain::list_pods(client, node).await?);
+            pods.extend(crate::list_pods(client, node).await?);
         }
     }
 
@@ -131,7 +131,7 @@ pub async fn plan_drain(
     let mut evicted = Vec::new();
     for pod in &pods {
         let key = Key::from_meta(&pod.metadata);
-        if let Some(reason) = drain::skip_reason(pod) {
+        if let Some(reason) = crate::skip_reason(pod) {
             outcomes.insert(key, Outcome::Skipped(reason));
         } else if is_replaced(pod) && template_names_node(client, pod).await? {
             outcomes.insert(key, Outcome::Returns(node_name(pod).to_owned()));
@@ -166,14 +166,14 @@ fn node_name(pod: &Pod) -> &str {
 /// Returns whether a controller creates another pod once this one is deleted.
 fn is_replaced(pod: &Pod) -> bool {
     // Other controllers have already replaced a pod that is terminating or has finished.
-    let is_active = !drain::is_finished(pod) && pod.metadata.deletion_timestamp.is_none();
-    drain::controller(pod).is_some_and(|owner| is_active || owner.kind == "StatefulSet")
+    let is_active = !crate::is_finished(pod) && pod.metadata.deletion_timestamp.is_none();
+    crate::controller(pod).is_some_and(|owner| is_active || owner.kind == "StatefulSet")
 }
 
 /// Returns whether the template of the pod's controller sets `nodeName` to the pod's node, which
 /// bypasses the scheduler. Assumes that it does not if the user may not read the controller.
 async fn template_names_node(client: &Client, pod: &Pod) -> Result<bool, client::Error> {
-    let Some(owner) = drain::controller(pod) else { return Ok(false) };
+    let Some(owner) = crate::controller(pod) else { return Ok(false) };
     let kind = match owner.kind.as_str() {
         "ReplicaSet" => Kind::of::<ReplicaSet>(),
         "ReplicationController" => Kind::of::<ReplicationController>(),
@@ -222,10 +222,10 @@ fn plan_pod(
         return plan;
     }
 
-    plan.blockers.extend(drain::protections(pod, options).into_iter().map(Blocker::Protected));
+    plan.blockers.extend(crate::protections(pod, options).into_iter().map(Blocker::Protected));
 
-    let ignores_pdbs = drain::is_finished(pod)
-        || drain::phase(pod) == "Pending"
+    let ignores_pdbs = crate::is_finished(pod)
+        || crate::phase(pod) == "Pending"
         || pod.metadata.deletion_timestamp.is_some();
     if ignores_pdbs {
         return plan;

@@ -2,6 +2,8 @@
 //!
 //! Upstream: `k8s.io/kubectl/pkg/drain`.
 
+pub mod plan;
+
 use std::fmt;
 use std::time::Duration;
 
