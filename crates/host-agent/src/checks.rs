@@ -48,7 +48,7 @@ impl CheckResults {
 /// Runs until it is dropped. `images` is `None` on a worker.
 pub(crate) async fn run(
     mut checker: impl Checker,
-    images: Option<volumes::Cluster>,
+    images: Option<volumes::VolumeClient>,
     output: watch::Sender<CheckResults>,
 ) {
     let lost_image = watch::Sender::new(None);

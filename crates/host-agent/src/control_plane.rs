@@ -143,7 +143,8 @@ impl ControlPlaneAgent {
         }
 
         // The data of volumes has a connection of its own, so that it cannot delay the Lease.
-        let volumes = volumes::Cluster::new(admin_channel(), connections.own_api_server.clone());
+        let volumes =
+            volumes::VolumeClient::new(admin_channel(), connections.own_api_server.clone());
         let volume_config = volumes::Config {
             data_dir: data_dir.clone(),
             node_name: host.node_name.clone(),

@@ -141,8 +141,9 @@ impl HostAgent {
     /// Starts to probe the daemons, and to report in the host's `Host`. Call this once.
     pub fn start_reporting(&self, prober: impl Prober, checker: impl Checker, ctx: &Context) {
         let (check_results, checks) = watch::channel(CheckResults::default());
-        let images =
-            self.own_api_server().map(|channel| volumes::Cluster::new(channel.clone(), channel));
+        let images = self
+            .own_api_server()
+            .map(|channel| volumes::VolumeClient::new(channel.clone(), channel));
         ctx.tasks.spawn_loop("host checks", checks::run(checker, images, check_results));
 
         // Shutdown waits for a critical task.

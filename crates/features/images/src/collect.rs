@@ -13,7 +13,7 @@ use oci::registry::{PushedImage, REPLICAS, Version};
 use well_known::workloads::WORKLOADS;
 
 use crate::inventory::{Inventory, list_images};
-use volumes::Cluster;
+use volumes::VolumeClient;
 
 /// How long unused manifests and blobs are kept, so that a push can finish and be deployed.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(3600);
@@ -35,7 +35,7 @@ type ManifestId = (String, Digest);
 /// # Errors
 /// If an API request fails. Nothing is deleted on the basis of an incomplete list.
 pub async fn collect(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     grace: Duration,
     now: Timestamp,
 ) -> anyhow::Result<Collected> {
@@ -120,7 +120,7 @@ fn unused_manifests(
 }
 
 /// Returns the pushed images that pods run, or that workloads, revisions and releases name by digest.
-async fn manifests_in_use(cluster: &Cluster) -> anyhow::Result<BTreeSet<ManifestId>> {
+async fn manifests_in_use(cluster: &VolumeClient) -> anyhow::Result<BTreeSet<ManifestId>> {
     let workloads = WORKLOADS.iter().map(|workload| {
         let kind = Kind {
             group: workload.group().to_owned(),

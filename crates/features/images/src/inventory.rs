@@ -15,7 +15,7 @@ use oci::registry::{SEARCHED_NODES, storage_nodes, store_name};
 use wire::apiserver::BlobKey;
 use wire::apiserver::blobs_client::BlobsClient;
 
-use volumes::Cluster;
+use volumes::VolumeClient;
 
 /// How long a node may take to list its blobs.
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -38,7 +38,7 @@ impl BlobId {
     }
 
     /// Returns the blob's store on a node.
-    pub(crate) fn on(&self, cluster: &Cluster, node: &str) -> BlobStore {
+    pub(crate) fn on(&self, cluster: &VolumeClient, node: &str) -> BlobStore {
         BlobStore::new(cluster.data().clone(), node, &self.store)
     }
 }
@@ -68,12 +68,12 @@ pub(crate) struct Inventory {
 }
 
 /// Lists all images. 0.2.0 had no schema, and one invalid object must not hide the others.
-pub(crate) async fn list_images(cluster: &Cluster) -> anyhow::Result<Vec<Image>> {
+pub(crate) async fn list_images(cluster: &VolumeClient) -> anyhow::Result<Vec<Image>> {
     let (objects, _) = cluster.client().list_raw(&Kind::of::<Image>(), &Scope::default()).await?;
     Ok(objects.iter().filter_map(|object| client::client::parse(object).ok()).collect())
 }
 
-async fn list_node(cluster: &Cluster, name: String) -> Option<NodeBlobs> {
+async fn list_node(cluster: &VolumeClient, name: String) -> Option<NodeBlobs> {
     let list = async {
         let request = BlobKey { node: name.clone(), ..BlobKey::default() };
         let blobs = BlobsClient::new(cluster.data().clone()).list(request).await?;
@@ -89,13 +89,13 @@ async fn list_node(cluster: &Cluster, name: String) -> Option<NodeBlobs> {
 
 impl Inventory {
     /// Asks no node if there is no image.
-    pub(crate) async fn read(cluster: &Cluster) -> anyhow::Result<Self> {
+    pub(crate) async fn read(cluster: &VolumeClient) -> anyhow::Result<Self> {
         let images = list_images(cluster).await?;
         if images.is_empty() { Ok(Self::default()) } else { Self::of(cluster, images).await }
     }
 
     /// `images` must be all of them.
-    pub(crate) async fn of(cluster: &Cluster, images: Vec<Image>) -> anyhow::Result<Self> {
+    pub(crate) async fn of(cluster: &VolumeClient, images: Vec<Image>) -> anyhow::Result<Self> {
         let (namespaces, _) = cluster.client().list::<Namespace>(&Scope::default()).await?;
         let stores: BTreeMap<_, _> = namespaces
             .iter()

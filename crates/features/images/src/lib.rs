@@ -23,7 +23,7 @@ use oci::registry::REPLICAS;
 use store_backup::target::Target;
 use volumes::catalog::CatalogReader;
 use volumes::passwords::{self, Password};
-use volumes::{BackupTargetUser, Cluster, node_error};
+use volumes::{BackupTargetUser, VolumeClient, node_error};
 
 use archive::Archive;
 pub use collect::{Collected, GRACE_PERIOD, collect};
@@ -46,13 +46,13 @@ pub struct ImageController(pub DataDir);
 
 #[tonic::async_trait]
 impl BackupTargetUser for ImageController {
-    async fn lead(&self, cluster: &Cluster, config: &BackupConfig, ctx: &Context) {
+    async fn lead(&self, cluster: &VolumeClient, config: &BackupConfig, ctx: &Context) {
         run(cluster, config, &self.0, ctx).await;
     }
 
     async fn back_up(
         &self,
-        cluster: &Cluster,
+        cluster: &VolumeClient,
         target: &Target,
         password: &Password,
         namespace: &str,
@@ -86,7 +86,7 @@ impl BackupTargetUser for ImageController {
 
     async fn restore(
         &self,
-        cluster: &Cluster,
+        cluster: &VolumeClient,
         target: &Target,
         password: &Password,
         former: &ObjectMeta,
@@ -116,7 +116,7 @@ impl BackupTargetUser for ImageController {
 }
 
 /// Runs until it is dropped.
-async fn run(cluster: &Cluster, config: &BackupConfig, data_dir: &DataDir, ctx: &Context) {
+async fn run(cluster: &VolumeClient, config: &BackupConfig, data_dir: &DataDir, ctx: &Context) {
     let required =
         ["metadata.name", "spec.repository", "spec.manifest", "spec.bytes", "spec.pushedAt"];
     let images = InformerSpec::<Image>::all().project(&required).skip_undecodable();
@@ -167,14 +167,14 @@ async fn run(cluster: &Cluster, config: &BackupConfig, data_dir: &DataDir, ctx: 
     }
 }
 
-async fn open_archive(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result<Archive> {
+async fn open_archive(cluster: &VolumeClient, config: &BackupConfig) -> anyhow::Result<Archive> {
     Archive::new(Target::open(config)?, &passwords::own(cluster, config).await?)
 }
 
 /// Restores lost blobs from an archive, and copies each blob to the nodes that should have it.
 /// `archived_as` returns the name of a blob in the archive.
 async fn repair(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     inventory: &mut Inventory,
     open: impl Future<Output = anyhow::Result<Archive>>,
     archived_as: impl Fn(&BlobId) -> BlobId,
@@ -195,7 +195,7 @@ async fn repair(
 }
 
 async fn replicate(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     inventory: &mut Inventory,
     archived: Option<(&Archive, BlobId)>,
     blob: &BlobId,
@@ -270,7 +270,7 @@ async fn within(
 
 /// Copies the blobs that the backup target lacks, and expires those that nothing names.
 async fn archive_all(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     config: &BackupConfig,
     data_dir: &DataDir,
     inventory: &Inventory,
@@ -297,7 +297,7 @@ async fn archive_all(
 
 /// Writes blobs to the archive, and reads each back. One that fails does not stop the others.
 async fn archive_blobs(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     archive: &Archive,
     inventory: &Inventory,
     blobs: &BTreeSet<BlobId>,
@@ -342,7 +342,7 @@ pub async fn verify(
 ///
 /// # Errors
 /// If the images cannot be listed.
-pub async fn lost_blob(cluster: &Cluster) -> anyhow::Result<Option<String>> {
+pub async fn lost_blob(cluster: &VolumeClient) -> anyhow::Result<Option<String>> {
     Ok(Inventory::read(cluster)
         .await?
         .lost()
@@ -355,7 +355,7 @@ pub async fn lost_blob(cluster: &Cluster) -> anyhow::Result<Option<String>> {
 /// # Errors
 /// If an API request fails.
 pub async fn status(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     config: &BackupConfig,
 ) -> anyhow::Result<Option<ComponentStatus>> {
     let inventory = Inventory::read(cluster).await?;

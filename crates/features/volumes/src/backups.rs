@@ -23,7 +23,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Notify;
 
-use crate::cluster::Cluster;
+use crate::cluster::VolumeClient;
 use crate::config::Config;
 use crate::targets::Targets;
 
@@ -36,7 +36,7 @@ pub(crate) type BackupTimes = Family<[(&'static str, String); 2], Gauge>;
 
 /// What the operations of this module share.
 pub(crate) struct Backups {
-    cluster: Cluster,
+    cluster: VolumeClient,
     config: Config,
     targets: Arc<Targets>,
     /// Has the objects of `ironclad.io`.
@@ -51,7 +51,7 @@ pub(crate) struct Backups {
 
 impl Backups {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &VolumeClient,
         config: &Config,
         targets: &Arc<Targets>,
         requests: &Cache,

@@ -17,7 +17,7 @@ use serde_json::json;
 use volume_inventory::Volume;
 use wire::apiserver::GetVolumeCapacityRequest;
 
-use crate::cluster::{Cluster, cached_volumes, node_error};
+use crate::cluster::{VolumeClient, cached_volumes, node_error};
 
 const NAMESPACE: &str = "kube-system";
 
@@ -29,7 +29,7 @@ const TOLERANCE_PERCENT: i64 = 2;
 
 /// The operation that keeps the objects of each node up to date.
 pub(crate) struct Capacity {
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: VolumeClient,
     /// Has the StorageClasses and the local volumes.
     pub(crate) core: Cache,
     /// Has the CSINodes.
@@ -171,7 +171,7 @@ pub(crate) fn nodes_with_driver(cache: &Cache) -> Vec<String> {
     nodes.iter().filter_map(|node| node.metadata.name.clone()).collect()
 }
 
-async fn apply(cluster: &Cluster, node: &str, class: &str, bytes: i64) -> anyhow::Result<()> {
+async fn apply(cluster: &VolumeClient, node: &str, class: &str, bytes: i64) -> anyhow::Result<()> {
     let uid = cluster.client.get::<Node>("", node).await?.metadata.uid;
     let digest =
         aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, format!("{node}/{class}").as_bytes());

@@ -47,9 +47,9 @@ pub(crate) struct DataSource {
     pub(crate) is_block: Option<bool>,
 }
 
-/// A connection to a cluster, with the rights of an administrator.
+/// Reaches the volumes of a cluster through its API and its nodes, with the rights of an administrator.
 #[derive(Clone)]
-pub struct Cluster {
+pub struct VolumeClient {
     pub(crate) client: Client,
     /// The connection of `client`.
     pub(crate) objects: Channel,
@@ -75,7 +75,7 @@ pub fn node_error(status: tonic::Status) -> anyhow::Error {
     }
 }
 
-impl Cluster {
+impl VolumeClient {
     /// Uses `objects` for API objects, and `data` for the bulk data of volumes.
     #[must_use]
     pub fn new(objects: Channel, data: Channel) -> Self {

@@ -10,14 +10,14 @@ use host::settings::BackupConfig;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use store_backup::target::Target;
 
-use crate::cluster::Cluster;
+use crate::cluster::VolumeClient;
 use crate::passwords::Password;
 
 /// Another controller that keeps data in the backup target, and so runs on the same leader.
 #[tonic::async_trait]
 pub trait BackupTargetUser: Debug + Send + Sync {
     /// Runs until it is dropped.
-    async fn lead(&self, cluster: &Cluster, config: &BackupConfig, ctx: &Context);
+    async fn lead(&self, cluster: &VolumeClient, config: &BackupConfig, ctx: &Context);
 
     /// Copies a namespace's pushed images to `target`. Returns the path and size of each file.
     ///
@@ -25,7 +25,7 @@ pub trait BackupTargetUser: Debug + Send + Sync {
     /// If one cannot be read or written.
     async fn back_up(
         &self,
-        cluster: &Cluster,
+        cluster: &VolumeClient,
         target: &Target,
         password: &Password,
         namespace: &str,
@@ -37,7 +37,7 @@ pub trait BackupTargetUser: Debug + Send + Sync {
     /// If one cannot be read or written.
     async fn restore(
         &self,
-        cluster: &Cluster,
+        cluster: &VolumeClient,
         target: &Target,
         password: &Password,
         former: &ObjectMeta,

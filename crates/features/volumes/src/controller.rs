@@ -15,7 +15,7 @@ use kinds::{
 
 use crate::backups::{BackupTimes, Backups};
 use crate::capacity::{Capacity, nodes_with_driver};
-use crate::cluster::{COMPONENT, Cluster};
+use crate::cluster::{COMPONENT, VolumeClient};
 use crate::config::Config;
 use crate::moves::{AbandonedLocks, Moves};
 use crate::populate::Populator;
@@ -27,7 +27,7 @@ use crate::targets::Targets;
 use crate::trash::Undeleter;
 
 /// Runs the controller until shutdown, whenever this host is the leader.
-pub async fn run(cluster: Cluster, config: Config, ctx: Context) {
+pub async fn run(cluster: VolumeClient, config: Config, ctx: Context) {
     let backup_times = BackupTimes::default();
     ctx.metrics.register(
         "ironclad_volume_backup_last_success_timestamp_seconds",
@@ -67,7 +67,7 @@ pub async fn run(cluster: Cluster, config: Config, ctx: Context) {
 }
 
 struct Controller {
-    cluster: Cluster,
+    cluster: VolumeClient,
     config: Config,
     events: Recorder,
     /// Has the CSINodes.

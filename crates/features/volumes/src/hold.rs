@@ -6,7 +6,7 @@ use store_backup::recovery::volumes::RECOVERY_HOLD;
 use volume_inventory::Volume;
 use well_known::annotations::RECOVERY;
 
-use crate::cluster::{Cluster, node_error};
+use crate::cluster::{VolumeClient, node_error};
 use crate::moves;
 
 /// Returns what holds a volume: the UID of a restore, or [`RECOVERY_HOLD`].
@@ -39,7 +39,7 @@ fn assignment(volume: &Volume, node: &str, holder: Option<&str>) -> Value {
 /// Holds a volume on `node` for the restore `uid`, which is about to change its data. If that
 /// restore does not finish, a recovery takes the volume over.
 pub(crate) async fn take_for_switch(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     volume: &Volume,
     node: &str,
     uid: &str,
@@ -52,14 +52,21 @@ pub(crate) async fn take_for_switch(
 }
 
 /// Holds a volume that has no data, so that no pod starts on an empty one meanwhile.
-pub(crate) async fn take_while_empty(cluster: &Cluster, volume: &Volume) -> anyhow::Result<()> {
+pub(crate) async fn take_while_empty(
+    cluster: &VolumeClient,
+    volume: &Volume,
+) -> anyhow::Result<()> {
     let patch = json!({"metadata": {"annotations": {POPULATE_ANNOTATION: RECOVERY_HOLD}}});
     cluster.patch_unchanged(&volume.object, patch).await.map(drop)
 }
 
 /// Lets pods use what `node` has of a volume. Pods on another node are deleted without waiting for
 /// it. What that node has is never deleted.
-pub(crate) async fn release(cluster: &Cluster, volume: &Volume, node: &str) -> anyhow::Result<()> {
+pub(crate) async fn release(
+    cluster: &VolumeClient,
+    volume: &Volume,
+    node: &str,
+) -> anyhow::Result<()> {
     cluster.nodes().unseal(volume.request(node, "")).await.map_err(node_error)?;
 
     let mut object = volume.object.clone();
@@ -74,7 +81,7 @@ pub(crate) async fn release(cluster: &Cluster, volume: &Volume, node: &str) -> a
 }
 
 /// Ends the hold on a volume whose data nothing has changed, without asking its node.
-pub(crate) async fn cancel(cluster: &Cluster, volume: &Volume) -> anyhow::Result<()> {
+pub(crate) async fn cancel(cluster: &VolumeClient, volume: &Volume) -> anyhow::Result<()> {
     let annotations =
         json!({POPULATE_ANNOTATION: null, RECOVERY: null, local_volumes::ERROR_ANNOTATION: null});
     cluster

@@ -34,6 +34,6 @@ mod snapshots;
 mod targets;
 mod trash;
 
-pub use cluster::{Cluster, node_error};
+pub use cluster::{VolumeClient, node_error};
 pub use config::{BackupTargetUser, Config};
 pub use controller::run;

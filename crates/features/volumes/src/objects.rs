@@ -24,7 +24,7 @@ use well_known::workloads::WorkloadKind;
 use wire::apiserver::ResourceKind;
 
 use crate::catalog::{Point, sha256};
-use crate::cluster::Cluster;
+use crate::cluster::VolumeClient;
 use crate::passwords::Password;
 use crate::reconnects::Reconnects;
 use crate::repository::check_free_space;
@@ -58,7 +58,7 @@ pub(crate) const BINDING_ANNOTATIONS: [&str; 4] = [
 
 /// Writes the objects of the namespace of `point` to the target, and notes their digest in it.
 pub(crate) async fn back_up(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     target: &Target,
     password: &Password,
     point: &mut Point,
@@ -239,8 +239,8 @@ pub struct Origin<'a> {
 /// If the namespace or a claim cannot be created. A StatefulSet would replace the claim with an
 /// empty one.
 pub async fn create_missing(
-    cluster: &Cluster,
-    author: &Cluster,
+    cluster: &VolumeClient,
+    author: &VolumeClient,
     origin: Origin<'_>,
     objects: &[Value],
     outcome: &mut Outcome,
@@ -302,7 +302,7 @@ fn enforced_level(namespace: &ObjectMeta) -> Option<&str> {
 /// If a deployer could write them, and `name` exists without confinement. They could then mount its
 /// host volumes, or take the paths of other namespaces. Also if the namespace cannot be read.
 pub async fn check_confinement(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     saved: &ObjectMeta,
     name: &str,
 ) -> anyhow::Result<()> {
@@ -326,7 +326,7 @@ struct Omission {
 
 /// Returns why `object` must stay missing, if it is a RoleBinding that does not exist.
 async fn reason_to_leave_out(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     object: &Value,
     origin: Origin<'_>,
     namespaces: &[Namespace],
@@ -371,7 +371,7 @@ async fn reason_to_leave_out(
 /// Returns whether the namespace that was `saved` still exists, and no longer gives a user or a group
 /// what `binding` did.
 async fn was_revoked(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     binding: &RoleBinding,
     saved: &ObjectMeta,
     namespaces: &[Namespace],
@@ -395,7 +395,7 @@ async fn was_revoked(
 }
 
 /// Returns whether a restored object is a claim that still names its old volume, and so gets no empty one.
-async fn lacks_data(cluster: &Cluster, object: &Value, is_new: bool) -> anyhow::Result<bool> {
+async fn lacks_data(cluster: &VolumeClient, object: &Value, is_new: bool) -> anyhow::Result<bool> {
     if object["kind"] != "PersistentVolumeClaim" || !object["spec"]["volumeName"].is_string() {
         return Ok(false);
     }
@@ -432,8 +432,8 @@ fn can_bind(volume: &PersistentVolume, namespace: &str, claim_name: &str) -> boo
 /// # Errors
 /// If the namespace or the bindings cannot be read.
 pub async fn create_workloads(
-    cluster: &Cluster,
-    author: &Cluster,
+    cluster: &VolumeClient,
+    author: &VolumeClient,
     origin: Origin<'_>,
     destination: Destination,
     others: &[Value],
@@ -472,7 +472,7 @@ fn lacks_pod_security(saved: &ObjectMeta, live: &ObjectMeta) -> bool {
 
 /// Names a binding in `namespace` that gives its pods rights which the `restored` objects do not.
 async fn added_binding_for_pods(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     namespace: &str,
     restored: &[Value],
 ) -> anyhow::Result<Option<String>> {
@@ -525,7 +525,7 @@ impl NamespaceRbac {
 /// Returns why the missing `workloads` of the namespace that was `saved` must stay missing: a deployer
 /// could write them, and a binding that no grant has checked would give them rights.
 async fn unchecked_workload_rights(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     saved: &ObjectMeta,
     live: &Namespace,
     others: &[Value],
@@ -578,8 +578,8 @@ fn served_kind(resources: &[ResourceKind], object: &Value) -> anyhow::Result<Kin
 
 /// Returns `false` if the object exists already.
 async fn create(
-    cluster: &Cluster,
-    author: &Cluster,
+    cluster: &VolumeClient,
+    author: &VolumeClient,
     resources: &[ResourceKind],
     object: &Value,
 ) -> anyhow::Result<bool> {

@@ -13,7 +13,7 @@ use shell::command;
 use store_backup::target::Target;
 
 use crate::catalog::CatalogReader;
-use crate::cluster::Cluster;
+use crate::cluster::VolumeClient;
 
 const PASSWORD_KEY: &str = "password";
 
@@ -64,7 +64,7 @@ impl Password {
     }
 
     /// Keeps a Secret of this name that exists already.
-    async fn store(&self, cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    async fn store(&self, cluster: &VolumeClient, name: &str) -> anyhow::Result<()> {
         let secret = json!({
             "metadata": {"namespace": SECRET_NAMESPACE, "name": name},
             "stringData": {PASSWORD_KEY: self.0},
@@ -84,7 +84,7 @@ impl From<&str> for Password {
 ///
 /// # Errors
 /// If the Secret has been deleted since a backup was taken.
-pub async fn own(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result<Password> {
+pub async fn own(cluster: &VolumeClient, config: &BackupConfig) -> anyhow::Result<Password> {
     if let Some(secret) = cluster.find(SECRET_NAMESPACE, PASSWORD_SECRET).await? {
         return Password::from_secret(secret);
     }
@@ -104,7 +104,7 @@ pub async fn own(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result<Pas
 }
 
 /// Returns whether an existing volume has a backup.
-async fn has_backups(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result<bool> {
+async fn has_backups(cluster: &VolumeClient, config: &BackupConfig) -> anyhow::Result<bool> {
     let volumes = cluster.volumes().await?;
     if volumes.is_empty() {
         return Ok(false);
@@ -117,7 +117,7 @@ async fn has_backups(cluster: &Cluster, config: &BackupConfig) -> anyhow::Result
 }
 
 /// Returns the cluster's password and the imported ones.
-pub(crate) async fn all(cluster: &Cluster) -> anyhow::Result<Vec<Password>> {
+pub(crate) async fn all(cluster: &VolumeClient) -> anyhow::Result<Vec<Password>> {
     let scope = Scope {
         namespace: SECRET_NAMESPACE.to_owned(),
         fields: "type=Opaque".to_owned(),
@@ -135,7 +135,7 @@ pub(crate) async fn all(cluster: &Cluster) -> anyhow::Result<Vec<Password>> {
 ///
 /// # Errors
 /// If an API request fails.
-pub async fn import(cluster: &Cluster, password: &Password) -> anyhow::Result<()> {
+pub async fn import(cluster: &VolumeClient, password: &Password) -> anyhow::Result<()> {
     if all(cluster).await?.iter().any(|known| known.id() == password.id()) {
         return Ok(());
     }

@@ -16,7 +16,7 @@ use serde_json::json;
 use volume_inventory::Volume;
 use wire::apiserver::transfer_start::Kind;
 
-use crate::cluster::{Cluster, DataSource, cached_volumes, node_error, transfer_start};
+use crate::cluster::{DataSource, VolumeClient, cached_volumes, node_error, transfer_start};
 use crate::snapshots;
 
 const OPERATION: &str = "populate";
@@ -25,7 +25,7 @@ const CLONE_LIMITS: Limits = Limits::queued(4, 2);
 
 /// The operation that fills each volume that has [`POPULATE_ANNOTATION`].
 pub(crate) struct Populator {
-    cluster: Cluster,
+    cluster: VolumeClient,
     /// Has the local volumes.
     cache: Cache,
     events: Recorder,
@@ -46,7 +46,7 @@ pub(crate) enum Step {
 }
 
 impl Populator {
-    pub(crate) fn new(cluster: &Cluster, cache: &Cache, events: &Recorder) -> Self {
+    pub(crate) fn new(cluster: &VolumeClient, cache: &Cache, events: &Recorder) -> Self {
         Self {
             cluster: cluster.clone(),
             cache: cache.clone(),
@@ -122,7 +122,7 @@ fn awaits_data_source(volume: &Volume) -> bool {
     volume.annotation(POPULATE_ANNOTATION) == Some(FROM_DATA_SOURCE)
 }
 
-async fn find_data_source(cluster: &Cluster, volume: &Volume) -> anyhow::Result<DataSource> {
+async fn find_data_source(cluster: &VolumeClient, volume: &Volume) -> anyhow::Result<DataSource> {
     let Key { namespace, name } = &volume.claim;
     let claim = cluster.client.get::<PersistentVolumeClaim>(namespace, name).await?;
     ensure!(claim.metadata.uid.as_deref() == volume.claim_uid(), "the claim has been deleted");
@@ -144,7 +144,7 @@ async fn find_data_source(cluster: &Cluster, volume: &Volume) -> anyhow::Result<
     })
 }
 
-async fn copy_data_source(cluster: &Cluster, volume: &Volume) -> anyhow::Result<()> {
+async fn copy_data_source(cluster: &VolumeClient, volume: &Volume) -> anyhow::Result<()> {
     let DataSource { node, source, capacity_bytes, is_block } =
         find_data_source(cluster, volume).await?;
     ensure!(

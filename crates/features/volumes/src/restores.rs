@@ -27,7 +27,7 @@ use kinds::restore::{RestorePhase, RestoreReason, RestoreStatus, RestoredVolume,
 use kinds::{Condition, condition};
 use well_known::annotations::RECOVERY;
 
-use crate::cluster::Cluster;
+use crate::cluster::VolumeClient;
 use crate::config::Config;
 use crate::hold;
 use crate::targets::Targets;
@@ -43,7 +43,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The operation that runs restores.
 pub(crate) struct Restores {
-    cluster: Cluster,
+    cluster: VolumeClient,
     config: Config,
     targets: Arc<Targets>,
     /// Has the objects of `ironclad.io`.
@@ -55,7 +55,7 @@ pub(crate) struct Restores {
 
 impl Restores {
     pub(crate) fn new(
-        cluster: &Cluster,
+        cluster: &VolumeClient,
         config: &Config,
         targets: &Arc<Targets>,
         requests: &Cache,

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use volume_inventory::Volume;
 use wire::apiserver::{VolumeSnapshotRequest, VolumeSource, volume_source};
 
-use crate::cluster::{Cluster, DataSource, node_error};
+use crate::cluster::{DataSource, VolumeClient, node_error};
 use resources::{
     CustomResourceDefinition, VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent,
 };
@@ -184,7 +184,7 @@ fn next_step(
 }
 
 /// Creates the default VolumeSnapshotClass of the driver.
-pub(crate) async fn create_class(cluster: &Cluster) -> anyhow::Result<()> {
+pub(crate) async fn create_class(cluster: &VolumeClient) -> anyhow::Result<()> {
     let class = json!({
         "apiVersion": API_VERSION, "kind": "VolumeSnapshotClass",
         "metadata": {"name": "local", "annotations": {IS_DEFAULT_CLASS: "true"}},
@@ -199,7 +199,7 @@ pub(crate) async fn create_class(cluster: &Cluster) -> anyhow::Result<()> {
 
 /// Adds a finalizer, or removes it.
 pub(crate) async fn set_finalizer<T: Object>(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     object: T,
     finalizer: &str,
     is_set: bool,
@@ -215,7 +215,7 @@ pub(crate) async fn set_finalizer<T: Object>(
 }
 
 async fn patch_status<T: Object>(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     object: &T,
     status: Value,
 ) -> anyhow::Result<()> {
@@ -227,7 +227,7 @@ async fn patch_status<T: Object>(
 
 /// Shows the error of `result` in an object's status, unless it is there already.
 async fn report_error<T: Object, R>(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     object: &T,
     shown: Option<&String>,
     result: anyhow::Result<R>,
@@ -243,7 +243,7 @@ async fn report_error<T: Object, R>(
 
 /// Binds a VolumeSnapshot to its content, and copies the content's status.
 pub(crate) async fn sync_snapshot(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     key: &Key,
     now: Timestamp,
 ) -> anyhow::Result<()> {
@@ -287,7 +287,7 @@ fn format_bytes(bytes: i64) -> String {
 }
 
 async fn bind(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     snapshot: &VolumeSnapshot,
 ) -> anyhow::Result<VolumeSnapshotContent> {
     let name = snapshot.content_name();
@@ -314,7 +314,7 @@ async fn bind(
 }
 
 async fn create_content(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     snapshot: &VolumeSnapshot,
 ) -> anyhow::Result<VolumeSnapshotContent> {
     let key = Key::from_meta(&snapshot.metadata);
@@ -369,7 +369,7 @@ async fn create_content(
 
 /// Takes or deletes the snapshot of a VolumeSnapshotContent.
 pub(crate) async fn sync_content(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     name: &str,
     now: Timestamp,
 ) -> anyhow::Result<()> {
@@ -408,7 +408,7 @@ pub(crate) async fn sync_content(
 
 /// Returns the status of a content whose snapshot exists.
 async fn take_snapshot(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     content: &VolumeSnapshotContent,
     now: Timestamp,
 ) -> anyhow::Result<Value> {
@@ -435,7 +435,10 @@ async fn take_snapshot(
     Ok(status(&handle, reply.created_seconds, reply.capacity_bytes))
 }
 
-async fn delete_data(cluster: &Cluster, content: &VolumeSnapshotContent) -> anyhow::Result<()> {
+async fn delete_data(
+    cluster: &VolumeClient,
+    content: &VolumeSnapshotContent,
+) -> anyhow::Result<()> {
     let (node, snapshot_id) = match content.location() {
         Some((node, id)) => (node.to_owned(), id.to_owned()),
         // The node may have finished the snapshot without the controller learning of it.
@@ -456,7 +459,10 @@ async fn delete_data(cluster: &Cluster, content: &VolumeSnapshotContent) -> anyh
 }
 
 /// Finds the data of a VolumeSnapshot that is ready.
-pub(crate) async fn as_data_source(cluster: &Cluster, key: &Key) -> anyhow::Result<DataSource> {
+pub(crate) async fn as_data_source(
+    cluster: &VolumeClient,
+    key: &Key,
+) -> anyhow::Result<DataSource> {
     let snapshot = cluster.client.get::<VolumeSnapshot>(&key.namespace, &key.name).await;
     let snapshot = snapshot.with_context(|| format!("cannot read VolumeSnapshot {key}"))?;
     let content = cluster.find::<VolumeSnapshotContent>("", &snapshot.content_name()).await?;

@@ -20,7 +20,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
 use volume_inventory::trash::{TrashAction, TrashEntry, TrashReport, ask_nodes};
 
-use crate::cluster::{Cluster, cached_volumes};
+use crate::cluster::{VolumeClient, cached_volumes};
 
 /// A search asks every node, and tenants can start one, so there is a pause after each.
 const SEARCH_PAUSE: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ fn waiting_claims(cache: &Cache) -> Vec<WaitingClaim> {
 
 /// The operation that recreates the PersistentVolumes of undeleted claims. One search serves all.
 pub(crate) struct Undeleter {
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: VolumeClient,
     /// Has the claims, the StorageClasses and the local volumes.
     pub(crate) cache: Cache,
     pub(crate) events: Recorder,
@@ -126,7 +126,7 @@ impl Operation for Undeleter {
 }
 
 async fn recreate_volume(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     WaitingClaim { claim, class }: &WaitingClaim,
     report: &TrashReport,
 ) -> anyhow::Result<()> {

@@ -45,7 +45,7 @@ const MAX_UNCHECKED: usize = 20;
 const ONGOING_SECONDS: i64 = 20;
 
 /// Assesses an object of any kind.
-pub(crate) type Rule = fn(&Cluster, &Object) -> Assessment;
+pub(crate) type Rule = fn(&CachedCluster, &Object) -> Assessment;
 
 /// The result of looking up one object.
 #[derive(Debug, Clone)]
@@ -148,7 +148,7 @@ type RouteFailures = Rc<BTreeMap<ObjectRef, Vec<RouteFailure>>>;
 pub(crate) type HostDenials = HashMap<String, Rc<Finding>>;
 
 /// A lazily read view of a cluster, for the duration of one diagnosis.
-pub(crate) struct Cluster<'a> {
+pub(crate) struct CachedCluster<'a> {
     reader: &'a dyn ClusterReader,
     rule: Rule,
     pub(crate) now: Timestamp,
@@ -170,7 +170,7 @@ pub(crate) struct Cluster<'a> {
     unchecked: RefCell<BTreeSet<String>>,
 }
 
-impl<'a> Cluster<'a> {
+impl<'a> CachedCluster<'a> {
     pub(crate) fn new(reader: &'a dyn ClusterReader, rule: Rule, now: Timestamp) -> Self {
         Self {
             reader,

@@ -40,7 +40,7 @@ pub use reader::{
 pub use rules::connection::{Connection, Step, Trace};
 pub use rules::rejected_write::{CLUSTER_EVENT_NAMESPACE, MAX_RETRY_SECONDS};
 
-use cluster::Cluster;
+use cluster::CachedCluster;
 
 /// The result of a diagnosis.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ pub fn diagnose(
     object: &ObjectRef,
     now: Timestamp,
 ) -> Report<Assessment> {
-    let cluster = Cluster::new(reader, rules::assess, now);
+    let cluster = CachedCluster::new(reader, rules::assess, now);
     let mut assessment = cluster.assess(object);
 
     if let Some(object) = cluster.get(object).found() {
@@ -77,7 +77,7 @@ pub fn list_problems(
     namespace: &str,
     now: Timestamp,
 ) -> Report<Vec<Finding>> {
-    let cluster = Cluster::new(reader, rules::assess, now);
+    let cluster = CachedCluster::new(reader, rules::assess, now);
     let mut findings = rules::scan::problems(&cluster, namespace);
     rules::published::note_namespace(&cluster, namespace);
 
@@ -91,7 +91,7 @@ pub fn trace_connection(
     connection: &Connection,
     now: Timestamp,
 ) -> Report<Trace> {
-    let cluster = Cluster::new(reader, rules::assess, now);
+    let cluster = CachedCluster::new(reader, rules::assess, now);
     let mut trace = rules::connection::trace(&cluster, connection);
 
     cluster.complete(&mut trace.findings);

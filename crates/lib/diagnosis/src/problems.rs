@@ -13,7 +13,7 @@ use kinds::{BackupReport, Host, backup_report};
 use shell::command;
 use well_known::labels::REHEARSAL;
 
-use crate::cluster::{Cluster, Purpose};
+use crate::cluster::{CachedCluster, Purpose};
 use crate::finding::{Finding, Health};
 use crate::object::ObjectRef;
 use crate::reader::ClusterReader;
@@ -46,7 +46,8 @@ pub fn scan(
     namespace: &str,
     now: Timestamp,
 ) -> Scan {
-    let cluster = Cluster::new(administrator, rules::assess, now).with_purpose(Purpose::Record);
+    let cluster =
+        CachedCluster::new(administrator, rules::assess, now).with_purpose(Purpose::Record);
     if is_rehearsal(&cluster, namespace) {
         return Scan::default();
     }
@@ -58,7 +59,7 @@ pub fn scan(
         return scan;
     }
 
-    let restricted = Cluster::new(viewer, rules::assess, now).with_purpose(Purpose::Record);
+    let restricted = CachedCluster::new(viewer, rules::assess, now).with_purpose(Purpose::Record);
     let visible = findings(&restricted, namespace);
     scan.is_incomplete |= restricted.is_incomplete();
 
@@ -105,7 +106,7 @@ pub fn scan(
 }
 
 /// A rehearsal reports its own result, and its scratch namespace serves no visitors.
-fn is_rehearsal(cluster: &Cluster, namespace: &str) -> bool {
+fn is_rehearsal(cluster: &CachedCluster, namespace: &str) -> bool {
     if namespace.is_empty() {
         return false;
     }
@@ -135,7 +136,7 @@ fn limit(problems: &mut Vec<ProblemSpec>, max: usize, namespace: &str) {
 }
 
 /// Returns the findings that may be recorded. There is no other source of them.
-fn findings(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
+fn findings(cluster: &CachedCluster, namespace: &str) -> Vec<Finding> {
     let mut findings = rules::scan::problems(cluster, namespace);
     redaction::redact(cluster, &mut findings);
     rules::change::attribute(cluster, &mut findings);
@@ -143,7 +144,7 @@ fn findings(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
 }
 
 /// Returns whether backups fail because of the target or a node, and not only for some volume.
-fn has_shared_backup_failure(cluster: &Cluster) -> bool {
+fn has_shared_backup_failure(cluster: &CachedCluster) -> bool {
     let report = ObjectRef::new::<BackupReport>("", backup_report::NAME);
     let findings = cluster.follow(&report);
     findings.iter().any(|finding| finding.reason == "BackupsFailing" || finding.root != report)

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::Value;
 
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::finding::Finding;
 use crate::object::{Object, ObjectRef};
 
@@ -88,7 +88,7 @@ impl Redactor<'_> {
 }
 
 /// Removes the output of containers from all but the evidence, which is never recorded.
-pub(crate) fn redact(cluster: &Cluster, findings: &mut [Finding]) {
+pub(crate) fn redact(cluster: &CachedCluster, findings: &mut [Finding]) {
     let logs = Vec::from_iter(cluster.read_logs().iter().map(|log| log.to_lowercase()));
 
     for finding in findings {
@@ -153,7 +153,7 @@ fn collect_strings(value: &Value, texts: &mut Vec<String>) {
 }
 
 /// Returns a pod's termination messages, and the output of its probes and hooks, in lower case.
-fn reported_output(cluster: &Cluster, pod: &Object) -> Vec<String> {
+fn reported_output(cluster: &CachedCluster, pod: &Object) -> Vec<String> {
     let status: PodStatus = pod.status();
     let containers = [status.init_container_statuses, status.container_statuses];
     let states = containers.into_iter().flatten().flatten().flat_map(|c| [c.state, c.last_state]);

@@ -39,12 +39,12 @@ mod workload;
 
 use well_known::annotations::WHY_IGNORE;
 
-use crate::cluster::{Cluster, Rule};
+use crate::cluster::{CachedCluster, Rule};
 use crate::finding::{Assessment, Finding, Health};
 use crate::object::{Object, ObjectRef};
 
 /// Assesses an object with the rule for its kind.
-pub(crate) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
+pub(crate) fn assess(cluster: &CachedCluster, object: &Object) -> Assessment {
     let kind = &object.reference.kind;
 
     let rule: Rule = match (kind.group.as_str(), kind.kind.as_str()) {
@@ -106,7 +106,11 @@ fn route_backends(object: &Object) -> Option<Vec<ObjectRef>> {
 
 /// Adds the checks that read Secrets or logs even if nothing has failed. They are done only for the
 /// object that the user asked about.
-pub(crate) fn look_closer(cluster: &Cluster, object: &Object, known: Assessment) -> Assessment {
+pub(crate) fn look_closer(
+    cluster: &CachedCluster,
+    object: &Object,
+    known: Assessment,
+) -> Assessment {
     // An object is also progressing until its controller has seen it, which explains nothing.
     let is_unexplained = known.health == Health::Progressing && known.findings.is_empty();
 
@@ -157,7 +161,7 @@ pub(crate) fn look_closer(cluster: &Cluster, object: &Object, known: Assessment)
 
 /// Turns findings into notes if the object, or the workload that causes them, has the annotation
 /// for that.
-fn mute(cluster: &Cluster, object: &Object, assessment: Assessment) -> Assessment {
+fn mute(cluster: &CachedCluster, object: &Object, assessment: Assessment) -> Assessment {
     let is_muted = |finding: &Finding| {
         let root = Some(&finding.root)
             .filter(|root| template::is_workload(root))

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::discovery::{CRDS, Resource};
 use crate::cluster::port_forward::ForwardError;
-use crate::cluster::{Cluster, describe_error};
+use crate::cluster::{ClusterSession, describe_error};
 use crate::object::parse_json;
 use crate::secrets;
 use crate::widgets::copy_button;
@@ -238,7 +238,7 @@ enum ActionError {
 
 /// One step of an action, with the latest state of its object.
 struct ActionContext<'a> {
-    cluster: &'a Arc<Cluster>,
+    cluster: &'a Arc<ClusterSession>,
     resource: &'a Resource,
     key: Key,
     /// Read directly from the API server, so a Secret has its values. Null unless the action
@@ -289,11 +289,14 @@ impl ActionContext<'_> {
 }
 
 /// Runs one step of an action.
-pub(crate) async fn handle(cluster: &Arc<Cluster>, request: ActionRequest) -> Reply {
+pub(crate) async fn handle(cluster: &Arc<ClusterSession>, request: ActionRequest) -> Reply {
     run_step(cluster, request).await.unwrap_or_else(|error| Reply::Error(error.to_string()))
 }
 
-async fn run_step(cluster: &Arc<Cluster>, request: ActionRequest) -> Result<Reply, ActionError> {
+async fn run_step(
+    cluster: &Arc<ClusterSession>,
+    request: ActionRequest,
+) -> Result<Reply, ActionError> {
     let ActionRequest { action, step, resource, namespace, name, uid, form } = request;
     let catalog = cluster.catalog().borrow().clone();
     let resource = catalog.get(&resource).ok_or(ActionError::NotApplicable)?;

@@ -55,7 +55,7 @@ pub struct Connection {
     pub cli_flags: Box<dyn Fn() -> Option<Vec<std::ffi::OsString>> + Send + Sync>,
 }
 
-pub(crate) struct Cluster {
+pub(crate) struct ClusterSession {
     pub(crate) connection: Connection,
     pub(crate) client: Client,
     pub(crate) clock: Clock,
@@ -77,7 +77,7 @@ pub(crate) struct Cluster {
     tasks: Tasks,
 }
 
-impl Cluster {
+impl ClusterSession {
     pub(crate) async fn connect(connection: Connection, tasks: &Tasks) -> Arc<Self> {
         let client = Client::new(connection.channel.clone(), "ironclad-console");
         let username = access::username(&client).await;

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use kinds::{ClusterProblem, Problem};
 use wire::apiserver as pb;
 
-use crate::cluster::Cluster;
+use crate::cluster::ClusterSession;
 use crate::cluster::access::Permission;
 use crate::cluster::diagnosis::{Report, Subject};
 use crate::cluster::discovery::Catalog;
@@ -22,7 +22,7 @@ use crate::problems::ProblemIndex;
 use crate::topology::{self, Inventory};
 
 pub(crate) struct Frame {
-    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) cluster: Arc<ClusterSession>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) now: Timestamp,
     pub(crate) subscriptions: Subscriptions,
@@ -35,7 +35,7 @@ pub(crate) struct Frame {
 }
 
 impl Frame {
-    pub(crate) fn new(cluster: &Arc<Cluster>) -> Self {
+    pub(crate) fn new(cluster: &Arc<ClusterSession>) -> Self {
         let mut subscriptions = Subscriptions::default();
 
         Self {

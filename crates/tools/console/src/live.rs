@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_tungstenite::tungstenite::Message;
 
-use crate::cluster::Cluster;
+use crate::cluster::ClusterSession;
 use crate::frame::Frame;
 use crate::logs::{self, LogLine, LogSources};
 use crate::pages;
@@ -51,7 +51,7 @@ enum Update {
 }
 
 /// Authenticates the browser, and then sends it updates until it disconnects.
-pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Arc<Cluster>) {
+pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Arc<ClusterSession>) {
     let Some(Subscribe { url }) = websocket::authenticate(&mut socket, tokens).await else {
         return;
     };
@@ -76,7 +76,7 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Arc<
 
 /// Renders the page whenever its data changes, and sends the regions that differ.
 async fn render_loop(
-    cluster: &Arc<Cluster>,
+    cluster: &Arc<ClusterSession>,
     route: &Route,
     updates: &mpsc::Sender<Update>,
     log_sources: &watch::Sender<LogSources>,

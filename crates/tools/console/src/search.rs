@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::Cluster;
+use crate::cluster::ClusterSession;
 use crate::frame::Frame;
 use crate::route::Route;
 
@@ -57,7 +57,7 @@ struct Match {
     href: String,
 }
 
-pub(crate) async fn handle(cluster: &Arc<Cluster>, request: &SearchRequest) -> SearchReply {
+pub(crate) async fn handle(cluster: &Arc<ClusterSession>, request: &SearchRequest) -> SearchReply {
     let mut frame = Frame::new(cluster);
     let matches = search(&mut frame, request);
     if frame.is_loading {

@@ -20,7 +20,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
-use crate::cluster::{Cluster, Connection};
+use crate::cluster::{ClusterSession, Connection};
 use crate::route::{Page, Route};
 use crate::security::{self, Tokens};
 use crate::{actions, assets, live, search, shell, websocket};
@@ -52,7 +52,7 @@ pub struct Console {
 }
 
 struct ServerState {
-    cluster: Arc<Cluster>,
+    cluster: Arc<ClusterSession>,
     tokens: Tokens,
     tasks: Tasks,
     websocket_slots: Arc<Semaphore>,
@@ -70,7 +70,7 @@ impl Console {
         let address = listener.local_addr().map_err(to_error)?;
 
         let state = ServerState {
-            cluster: Cluster::connect(connection, &tasks).await,
+            cluster: ClusterSession::connect(connection, &tasks).await,
             tokens: Tokens::generate(),
             tasks,
             websocket_slots: Arc::new(Semaphore::new(MAX_WEBSOCKETS)),

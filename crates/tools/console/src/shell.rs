@@ -14,7 +14,7 @@ use wire::apiserver::exec_input::{Input, Resize, Start};
 use wire::apiserver::exec_output::Output;
 use wire::apiserver::node_client::NodeClient;
 
-use crate::cluster::{Cluster, describe_error};
+use crate::cluster::{ClusterSession, describe_error};
 use crate::security::Tokens;
 use crate::websocket::{self, WebSocket};
 
@@ -51,7 +51,7 @@ enum Control {
 }
 
 /// Authenticates the browser, and runs a shell until it exits or the browser disconnects.
-pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Cluster) {
+pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &ClusterSession) {
     let Some(target) = websocket::authenticate(&mut socket, tokens).await else { return };
 
     let (inputs, pending) = mpsc::channel(INPUT_QUEUE_SIZE);

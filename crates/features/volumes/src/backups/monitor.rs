@@ -22,7 +22,7 @@ use super::health::{self, WantedVolume};
 use super::views::{Views, Write};
 use super::{BackupTimes, Backups, maintenance};
 use crate::catalog::Catalog;
-use crate::cluster::{Cluster, cached_volumes};
+use crate::cluster::{VolumeClient, cached_volumes};
 use crate::hold;
 use crate::passwords::{self, Password};
 use crate::restores::request::Restore;
@@ -124,7 +124,7 @@ async fn pass(backups: &Backups, times: &BackupTimes) -> anyhow::Result<Duration
 
 /// A cluster that has never had a volume gets no report.
 async fn publish(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     report: Option<BackupReport>,
     status: BackupReportStatus,
 ) -> anyhow::Result<()> {
@@ -456,7 +456,7 @@ fn last_failure(
 }
 
 async fn request_point(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     namespace: &str,
     now: Timestamp,
 ) -> Result<(), client::Error> {
@@ -467,7 +467,7 @@ async fn request_point(
     cluster.client.create(&point).await.map(drop)
 }
 
-async fn perform(cluster: &Cluster, write: Write) -> anyhow::Result<()> {
+async fn perform(cluster: &VolumeClient, write: Write) -> anyhow::Result<()> {
     let object = match write {
         Write::Delete(object) => return cluster.delete::<RecoveryPoint>(&object.metadata).await,
         Write::Create(object) => {

@@ -29,7 +29,7 @@ use wire::apiserver::{
 use super::{Backups, views};
 use crate::catalog::{Catalog, FailedVolume, Integrity, Point, VolumeBackup};
 use crate::claims::connected_claims;
-use crate::cluster::{CHUNK_BYTES, Cluster, node_error, report_progress, transfer_start};
+use crate::cluster::{CHUNK_BYTES, VolumeClient, node_error, report_progress, transfer_start};
 use crate::objects;
 use crate::passwords::{self, Password};
 use crate::reconnects::{Reconnects, is_disconnection};
@@ -154,7 +154,7 @@ impl Operation for Points {
 }
 
 /// Returns the volumes of a namespace that have or await data, and have not opted out.
-async fn find_subjects(cluster: &Cluster, namespace: &str) -> anyhow::Result<Vec<Subject>> {
+async fn find_subjects(cluster: &VolumeClient, namespace: &str) -> anyhow::Result<Vec<Subject>> {
     let claims = cluster.list::<PersistentVolumeClaim>(namespace).await?;
     let subject = |volume: Volume| {
         let claim =

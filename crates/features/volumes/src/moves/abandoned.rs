@@ -12,13 +12,13 @@ use volume_inventory::Volume;
 use super::backend::{Backend, NodeCall};
 use super::lock;
 use crate::claims::is_outside;
-use crate::cluster::{Cluster, cached_volumes};
+use crate::cluster::{VolumeClient, cached_volumes};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The operation that checks the lock of each PersistentVolume.
 pub(crate) struct AbandonedLocks {
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: VolumeClient,
     /// Has the local volumes.
     pub(crate) cache: Cache,
 }

@@ -17,7 +17,7 @@ use wire::apiserver::{VolumeRequest, VolumeSource, volume_source};
 
 use super::plan::{self, Survey};
 use super::steps::CopyState;
-use crate::cluster::{Cluster, is_ready, node_error, transfer_start};
+use crate::cluster::{VolumeClient, is_ready, node_error, transfer_start};
 
 /// How long a node may take to describe a copy. A silent target must not hold up a cancellation.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,7 +88,7 @@ fn request(volume: &LocalVolume, node: &str, operation: &str) -> VolumeRequest {
 }
 
 #[tonic::async_trait]
-impl Backend for Cluster {
+impl Backend for VolumeClient {
     async fn read_move(&self, key: &Key) -> anyhow::Result<Option<VolumeMove>> {
         self.find(&key.namespace, &key.name).await
     }

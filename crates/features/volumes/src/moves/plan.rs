@@ -23,7 +23,7 @@ use wire::apiserver::GetVolumeCapacityRequest;
 use super::cause::Cause;
 use super::lock;
 use crate::claims::connected_claims;
-use crate::cluster::{Cluster, is_ready};
+use crate::cluster::{VolumeClient, is_ready};
 
 /// How many nodes are asked for their free space at once, and how long each may take.
 const NODE_CONCURRENCY: usize = 32;
@@ -289,7 +289,7 @@ fn controller_of(pod: &Pod) -> Option<&OwnerReference> {
 }
 
 /// Reads what [`plan`] needs.
-pub(super) async fn survey(cluster: &Cluster, object: &VolumeMove) -> anyhow::Result<Survey> {
+pub(super) async fn survey(cluster: &VolumeClient, object: &VolumeMove) -> anyhow::Result<Survey> {
     let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
     let claim = cluster.find::<PersistentVolumeClaim>(namespace, &object.spec.claim_name).await?;
     let Some(claim) = claim else { return Ok(Survey::default()) };
@@ -318,7 +318,7 @@ pub(super) async fn survey(cluster: &Cluster, object: &VolumeMove) -> anyhow::Re
     Ok(survey)
 }
 
-async fn survey_volumes(cluster: &Cluster, volumes: Vec<Volume>) -> anyhow::Result<Survey> {
+async fn survey_volumes(cluster: &VolumeClient, volumes: Vec<Volume>) -> anyhow::Result<Survey> {
     let mut pods = Vec::new();
     for volume in volumes.iter().take(MAX_VOLUMES) {
         for pod in cluster.pods_using(&volume.claim).await? {
@@ -331,7 +331,11 @@ async fn survey_volumes(cluster: &Cluster, volumes: Vec<Volume>) -> anyhow::Resu
 }
 
 /// Returns `node` with the least free space among the directories of `volumes`.
-async fn free_bytes(cluster: &Cluster, node: String, volumes: &[Volume]) -> Option<(String, i64)> {
+async fn free_bytes(
+    cluster: &VolumeClient,
+    node: String,
+    volumes: &[Volume],
+) -> Option<(String, i64)> {
     let mut nodes = cluster.nodes();
     let mut least = i64::MAX;
     for volume in volumes.iter().take(MAX_VOLUMES) {
@@ -343,7 +347,7 @@ async fn free_bytes(cluster: &Cluster, node: String, volumes: &[Volume]) -> Opti
     Some((node, least))
 }
 
-async fn is_pinned(cluster: &Cluster, pod: &Pod) -> bool {
+async fn is_pinned(cluster: &VolumeClient, pod: &Pod) -> bool {
     let Some(owner) = controller_of(pod) else { return false };
     let (group, version) = owner.api_version.rsplit_once('/').unwrap_or(("", &owner.api_version));
     let resource = format!("{}s", owner.kind.to_lowercase());
@@ -356,7 +360,7 @@ async fn is_pinned(cluster: &Cluster, pod: &Pod) -> bool {
 }
 
 /// Returns `volume` and the other local volumes of its pods, which can only move together.
-async fn with_companions(cluster: &Cluster, volume: Volume) -> anyhow::Result<Vec<Volume>> {
+async fn with_companions(cluster: &VolumeClient, volume: Volume) -> anyhow::Result<Vec<Volume>> {
     let pods = cluster.active_pods(&volume.claim.namespace).await?;
     Ok(group(volume, cluster.volumes().await?, &pods))
 }

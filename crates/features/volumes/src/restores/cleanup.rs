@@ -9,7 +9,7 @@ use volume_inventory::copies::NodeCopies;
 use wire::apiserver::VolumeRequest;
 
 use super::request::{Restore, STAGING_PREFIX};
-use crate::cluster::Cluster;
+use crate::cluster::VolumeClient;
 
 /// How long the object of a finished operation stays.
 const RETENTION: SignedDuration = SignedDuration::from_hours(24);
@@ -19,7 +19,7 @@ const INCOMPLETE_RETENTION: SignedDuration = SignedDuration::from_hours(30 * 24)
 
 /// `restores` must have been listed after `copies`, oldest first.
 pub(crate) async fn run(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     restores: &[Restore],
     copies: &NodeCopies,
     now: Timestamp,

@@ -31,7 +31,7 @@ use super::survey::Survey;
 use super::{plan, rehearsal};
 use crate::catalog::{Point, VolumeBackup, lineage};
 use crate::claims::actual_bytes;
-use crate::cluster::{CHUNK_BYTES, Cluster, node_error, report_progress, transfer_start};
+use crate::cluster::{CHUNK_BYTES, VolumeClient, node_error, report_progress, transfer_start};
 use crate::config::Config;
 use crate::hold;
 use crate::objects::{self, BINDING_ANNOTATIONS, Destination, Origin, Outcome};
@@ -45,9 +45,9 @@ const MAX_LISTED: usize = 500;
 
 /// One step of one restore.
 pub(super) struct Execution<'a> {
-    pub(super) cluster: &'a Cluster,
+    pub(super) cluster: &'a VolumeClient,
     /// Has the rights of the user who asked. It makes each change inside the namespace.
-    pub(super) author: Cluster,
+    pub(super) author: VolumeClient,
     pub(super) config: &'a Config,
     pub(super) targets: &'a Targets,
     pub(super) clock: &'a Clock,
@@ -62,7 +62,7 @@ struct LocatedPoint {
 
 /// Returns the PersistentVolume of a planned volume, unless it is deleted or has another claim.
 pub(super) async fn find_volume(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     restore: &Restore,
     planned: &RestoredVolume,
 ) -> anyhow::Result<Option<Volume>> {

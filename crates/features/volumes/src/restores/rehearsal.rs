@@ -21,7 +21,7 @@ use well_known::labels::REHEARSAL;
 
 use super::request::Restore;
 use crate::catalog::Point;
-use crate::cluster::Cluster;
+use crate::cluster::VolumeClient;
 use crate::objects::{Outcome, is_workload, items_mut, remove_keys, text};
 
 /// The only kinds in a rehearsal. Any other may route traffic, grant rights, or make an operator act.
@@ -186,7 +186,7 @@ fn isolate_pod(spec: &mut Value) {
 
 /// Names the workloads and pods of a namespace that are not ready.
 pub(super) async fn unready(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     namespace: &str,
     now: Timestamp,
 ) -> anyhow::Result<Vec<String>> {
@@ -259,7 +259,7 @@ pub(super) async fn unready(
 }
 
 /// Deletes the scratch namespace, and its volumes from the trash, where they would displace others.
-pub(super) async fn remove(cluster: &Cluster, restore: &Restore) -> anyhow::Result<()> {
+pub(super) async fn remove(cluster: &VolumeClient, restore: &Restore) -> anyhow::Result<()> {
     let name = restore.target_namespace();
     if let Some(Namespace { metadata, .. }) = cluster.find("", &name).await? {
         if !metadata.owner_references.iter().flatten().any(|owner| owner.uid == restore.uid()) {

@@ -8,7 +8,7 @@ use kinds::restore::{NamespaceRestoreSpec, Requester, RestorePhase, RestoreReaso
 use kinds::{NamespaceRestore, VolumeRestore};
 use serde_json::json;
 
-use crate::cluster::Cluster;
+use crate::cluster::VolumeClient;
 
 /// How the ID starts under which a node keeps restored data until the switch. The UID follows.
 pub(super) const STAGING_PREFIX: &str = "pvc-restore-";
@@ -70,7 +70,7 @@ impl Restore {
     }
 
     /// Lists all restores, oldest first.
-    pub(crate) async fn list(cluster: &Cluster) -> anyhow::Result<Vec<Self>> {
+    pub(crate) async fn list(cluster: &VolumeClient) -> anyhow::Result<Vec<Self>> {
         let mut restores =
             Vec::from_iter(cluster.list::<VolumeRestore>("").await?.into_iter().map(Self::from));
         restores.extend(cluster.list::<NamespaceRestore>("").await?.into_iter().map(Self::from));
@@ -78,14 +78,14 @@ impl Restore {
         Ok(restores)
     }
 
-    pub(super) async fn read(cluster: &Cluster, key: &Key) -> anyhow::Result<Self> {
+    pub(super) async fn read(cluster: &VolumeClient, key: &Key) -> anyhow::Result<Self> {
         if key.namespace.is_empty() {
             return Ok(cluster.client.get::<NamespaceRestore>("", &key.name).await?.into());
         }
         Ok(cluster.client.get::<VolumeRestore>(&key.namespace, &key.name).await?.into())
     }
 
-    pub(super) async fn delete(&self, cluster: &Cluster) -> anyhow::Result<()> {
+    pub(super) async fn delete(&self, cluster: &VolumeClient) -> anyhow::Result<()> {
         match self.requester {
             Some(_) => cluster.delete::<VolumeRestore>(&self.metadata).await,
             None => cluster.delete::<NamespaceRestore>(&self.metadata).await,
@@ -95,7 +95,7 @@ impl Restore {
     /// Changes the status, unless another leader has advanced the restore since it was read.
     pub(super) async fn update_status(
         &self,
-        cluster: &Cluster,
+        cluster: &VolumeClient,
         change: impl FnOnce(&mut RestoreStatus),
     ) -> anyhow::Result<()> {
         let key = Key::from_meta(&self.metadata);

@@ -15,7 +15,7 @@ use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
 use super::request::Restore;
 use crate::catalog::Catalog;
-use crate::cluster::{Cluster, is_ready};
+use crate::cluster::{VolumeClient, is_ready};
 use crate::config::Config;
 use crate::hold;
 use crate::targets::Targets;
@@ -100,7 +100,7 @@ impl From<&Pod> for PodInfo {
 
 impl Survey {
     pub(super) async fn take(
-        cluster: &Cluster,
+        cluster: &VolumeClient,
         config: &Config,
         targets: &Targets,
         restore: &Restore,
@@ -136,7 +136,7 @@ impl Survey {
 
     async fn add_volumes(
         &mut self,
-        cluster: &Cluster,
+        cluster: &VolumeClient,
         namespaces: &BTreeSet<&str>,
     ) -> anyhow::Result<()> {
         let mut claim_uids = BTreeSet::new();
@@ -172,7 +172,7 @@ impl Survey {
 
     async fn add_nodes(
         &mut self,
-        cluster: &Cluster,
+        cluster: &VolumeClient,
         config: &Config,
         namespaces: &BTreeSet<&str>,
     ) -> anyhow::Result<()> {

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use volume_inventory::Volume;
 
 use super::resources::{VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent};
-use crate::cluster::{Cluster, cached_volumes};
+use crate::cluster::{VolumeClient, cached_volumes};
 
 /// Keeps a claim while a snapshot or clone of it is being taken.
 const SOURCE_FINALIZER: &str = "ironclad.io/data-source-protection";
@@ -45,7 +45,7 @@ enum Job {
 }
 
 struct Snapshots {
-    cluster: Cluster,
+    cluster: VolumeClient,
     core: Cache,
     /// `None` while the VolumeSnapshot API is not installed. Clones need protection even then.
     snapshots: Option<Cache>,
@@ -55,7 +55,7 @@ struct Snapshots {
 
 /// Runs the jobs, and starts again when the VolumeSnapshot API is installed or removed. `core` has
 /// the claims, the local volumes and the CRDs.
-pub(crate) async fn run(cluster: &Cluster, core: &Cache, ctx: &Context) {
+pub(crate) async fn run(cluster: &VolumeClient, core: &Cache, ctx: &Context) {
     core.wait_for_sync().await;
     let mut changes = core.changes();
 

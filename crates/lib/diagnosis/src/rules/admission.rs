@@ -19,14 +19,14 @@ use shell::command;
 
 use super::missing;
 use super::template::TemplateOwner;
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::{Assessment, Finding, Fix, Health};
 use crate::object::{GroupKind, Object, ObjectRef};
 use crate::text::{self, between};
 
 /// Explains the last failure of a controller to create a pod, a claim or a Job.
-pub(super) fn create_failure(cluster: &Cluster, workload: &Object) -> Vec<Finding> {
+pub(super) fn create_failure(cluster: &CachedCluster, workload: &Object) -> Vec<Finding> {
     let condition = workload.condition("ReplicaFailure").filter(|condition| condition.is_true());
     if let Some(condition) = condition {
         let findings = rejection(cluster, workload, &condition.message);
@@ -53,7 +53,7 @@ pub(super) fn create_failure(cluster: &Cluster, workload: &Object) -> Vec<Findin
     findings.into_iter().map(|finding| finding.events([&event])).collect()
 }
 
-fn rejection(cluster: &Cluster, workload: &Object, message: &str) -> Vec<Finding> {
+fn rejection(cluster: &CachedCluster, workload: &Object, message: &str) -> Vec<Finding> {
     let owner = TemplateOwner::of(cluster, workload);
     let this = &workload.reference;
     let after = |marker| message.split_once(marker).map(|(_, rest)| text::clause(rest));
@@ -126,7 +126,7 @@ fn is_limit_range_error(message: &str) -> bool {
     message.contains(" usage per ") || message.contains(" ratio per ")
 }
 
-fn other_rejection(cluster: &Cluster, owner: &TemplateOwner, detail: &str) -> Finding {
+fn other_rejection(cluster: &CachedCluster, owner: &TemplateOwner, detail: &str) -> Finding {
     let root = &owner.reference;
     let ranges = cluster.list_if_allowed(&GroupKind::of::<LimitRange>(), &root.namespace);
     let ranges = text::list(ranges.iter().map(|range| range.name()));
@@ -148,7 +148,11 @@ fn other_rejection(cluster: &Cluster, owner: &TemplateOwner, detail: &str) -> Fi
 }
 
 /// Describes the removal of what caused a rejection, if it has been removed.
-fn lifted_restriction(cluster: &Cluster, workload: &ObjectRef, message: &str) -> Option<String> {
+fn lifted_restriction(
+    cluster: &CachedCluster,
+    workload: &ObjectRef,
+    message: &str,
+) -> Option<String> {
     if let Some(name) = between(message, " webhook \"", "\"") {
         let configurations = webhook_configurations(cluster)?;
         let mut all = configurations.iter().flat_map(|configuration| webhooks(configuration));
@@ -197,7 +201,7 @@ fn awaiting_retry(owner: &TemplateOwner, change: &str) -> Finding {
 }
 
 fn exceeded_quota(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     owner: &TemplateOwner,
     quota: &ObjectRef,
     message: &str,
@@ -274,12 +278,12 @@ fn webhooks(configuration: &Object) -> Vec<ValidatingWebhook> {
     configuration.field(&["webhooks"])
 }
 
-fn webhook_configurations(cluster: &Cluster) -> Option<Vec<Rc<Object>>> {
+fn webhook_configurations(cluster: &CachedCluster) -> Option<Vec<Rc<Object>>> {
     let mutating = cluster.list::<MutatingWebhookConfiguration>("")?;
     Some([mutating, cluster.list::<ValidatingWebhookConfiguration>("")?].concat())
 }
 
-fn webhook_failure(cluster: &Cluster, owner: &TemplateOwner, name: &str) -> Vec<Finding> {
+fn webhook_failure(cluster: &CachedCluster, owner: &TemplateOwner, name: &str) -> Vec<Finding> {
     for configuration in webhook_configurations(cluster).iter().flatten() {
         if let Some(webhook) = webhooks(configuration).iter().find(|webhook| webhook.name == name) {
             return match broken_backend(cluster, configuration, webhook) {
@@ -309,7 +313,7 @@ fn unavailable(configuration: &Object, webhook: &str, detail: &str) -> Finding {
 
 /// Returns why a webhook's Service cannot respond, as far as objects show it.
 fn broken_backend(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     configuration: &Object,
     webhook: &ValidatingWebhook,
 ) -> Vec<Finding> {
@@ -333,7 +337,7 @@ fn broken_backend(
     }
 }
 
-pub(super) fn assess_webhooks(cluster: &Cluster, configuration: &Object) -> Assessment {
+pub(super) fn assess_webhooks(cluster: &CachedCluster, configuration: &Object) -> Assessment {
     let webhooks = webhooks(configuration);
     let findings = webhooks.iter().flat_map(|webhook| {
         let fails_open = webhook.failure_policy.as_deref() == Some("Ignore");
@@ -346,7 +350,7 @@ pub(super) fn assess_webhooks(cluster: &Cluster, configuration: &Object) -> Asse
     Assessment::new(summary, findings)
 }
 
-pub(super) fn assess_quota(_cluster: &Cluster, quota: &Object) -> Assessment {
+pub(super) fn assess_quota(_cluster: &CachedCluster, quota: &Object) -> Assessment {
     let this = &quota.reference;
     let status: ResourceQuotaStatus = quota.status();
     let used = status.used.unwrap_or_default();

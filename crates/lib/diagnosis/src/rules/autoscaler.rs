@@ -10,7 +10,7 @@ use serde_json::json;
 use shell::command;
 
 use super::missing;
-use crate::cluster::{Cluster, Lookup};
+use crate::cluster::{CachedCluster, Lookup};
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding};
 use crate::object::{Condition, GroupKind, Object, ObjectRef};
@@ -19,7 +19,7 @@ use crate::text;
 /// How long the first metrics may take before their absence needs attention.
 const METRICS_GRACE_SECONDS: i64 = 60;
 
-pub(super) fn assess(cluster: &Cluster, autoscaler: &Object) -> Assessment {
+pub(super) fn assess(cluster: &CachedCluster, autoscaler: &Object) -> Assessment {
     let this = &autoscaler.reference;
     let spec: HorizontalPodAutoscalerSpec = autoscaler.spec();
     let status: HorizontalPodAutoscalerStatus = autoscaler.status();
@@ -58,7 +58,7 @@ pub(super) fn assess(cluster: &Cluster, autoscaler: &Object) -> Assessment {
 }
 
 /// Returns the findings of the autoscalers that target a workload.
-pub(super) fn of_workload(cluster: &Cluster, workload: &ObjectRef) -> Vec<Finding> {
+pub(super) fn of_workload(cluster: &CachedCluster, workload: &ObjectRef) -> Vec<Finding> {
     let kind = GroupKind::of::<HorizontalPodAutoscaler>();
     let mut autoscalers = cluster.list_if_allowed(&kind, &workload.namespace);
     autoscalers.retain(|autoscaler| {
@@ -72,7 +72,7 @@ pub(super) fn of_workload(cluster: &Cluster, workload: &ObjectRef) -> Vec<Findin
 
 /// Looks for the reason in the target and the metrics APIs.
 fn inactive(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     autoscaler: &ObjectRef,
     spec: &HorizontalPodAutoscalerSpec,
     target: &ObjectRef,
@@ -146,7 +146,7 @@ fn missing_request(target: &ObjectRef, template: &PodSpec, metric: &MetricSpec) 
     )
 }
 
-fn check_api(cluster: &Cluster, autoscaler: &ObjectRef, group: &str) -> Vec<Finding> {
+fn check_api(cluster: &CachedCluster, autoscaler: &ObjectRef, group: &str) -> Vec<Finding> {
     let Some(mut services) = cluster.list::<APIService>("") else { return Vec::new() };
     services.retain(|service| service.name().ends_with(&format!(".{group}")));
     if !services.is_empty() {
@@ -160,7 +160,7 @@ fn check_api(cluster: &Cluster, autoscaler: &ObjectRef, group: &str) -> Vec<Find
     vec![finding]
 }
 
-fn unexplained(cluster: &Cluster, autoscaler: &Object, failure: &Condition) -> Finding {
+fn unexplained(cluster: &CachedCluster, autoscaler: &Object, failure: &Condition) -> Finding {
     let this = &autoscaler.reference;
     let detail = failure.message.split_once(": ").map_or(&*failure.message, |(_, detail)| detail);
     let is_warming_up = failure.reason == "FailedGetResourceMetric"

@@ -7,11 +7,11 @@ use well_known::labels::VOLUME_NODE;
 
 use super::host::backups_failing;
 use super::{node, storage};
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::finding::{Assessment, Finding, Health};
 use crate::object::{GroupKind, Object, ObjectRef};
 
-pub(super) fn assess(cluster: &Cluster, report: &Object) -> Assessment {
+pub(super) fn assess(cluster: &CachedCluster, report: &Object) -> Assessment {
     let status: BackupReportStatus = report.status();
     let Some(checked) = status.check_time else {
         return Assessment::progressing("not checked yet");
@@ -61,7 +61,7 @@ pub(super) fn assess(cluster: &Cluster, report: &Object) -> Assessment {
 }
 
 /// Returns why their nodes are down, if that is so for all volumes that lack a backup.
-fn node_outages(cluster: &Cluster) -> Option<Vec<Finding>> {
+fn node_outages(cluster: &CachedCluster) -> Option<Vec<Finding>> {
     let lacks_backup = |volume: &Object| {
         let claim = volume.spec::<PersistentVolumeSpec>().claim_ref?;
         let claim = cluster

@@ -6,7 +6,7 @@ use kinds::problem::SuspectedChange;
 use shell::command;
 
 use super::{pod, template};
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::finding::{EvidenceSource, Finding, Fix};
 use crate::object::{Object, ObjectRef};
 use crate::reader::{Change, ChangeKind};
@@ -35,7 +35,7 @@ const HOST_REASONS: [&str; 8] = [
 ];
 
 /// Adds to each problem the latest change that may have caused it.
-pub(crate) fn attribute(cluster: &Cluster, findings: &mut [Finding]) {
+pub(crate) fn attribute(cluster: &CachedCluster, findings: &mut [Finding]) {
     let problems =
         findings.iter_mut().filter(|finding| finding.needs_attention() && !finding.is_advice_only);
 
@@ -79,7 +79,7 @@ pub(crate) fn attribute(cluster: &Cluster, findings: &mut [Finding]) {
 }
 
 /// Returns the deletion of a finding's root, or else the latest relevant change of any suspect.
-fn likeliest_change(cluster: &Cluster, finding: &Finding) -> Option<(Change, ObjectRef)> {
+fn likeliest_change(cluster: &CachedCluster, finding: &Finding) -> Option<(Change, ObjectRef)> {
     let mut candidates = Vec::new();
     for object in suspects(cluster, finding) {
         // Without the root's own history, an innocent change would get the blame.
@@ -95,7 +95,7 @@ fn likeliest_change(cluster: &Cluster, finding: &Finding) -> Option<(Change, Obj
 }
 
 /// Returns the objects that users maintain and whose change can cause a finding.
-fn suspects(cluster: &Cluster, finding: &Finding) -> Vec<ObjectRef> {
+fn suspects(cluster: &CachedCluster, finding: &Finding) -> Vec<ObjectRef> {
     let mut suspects = vec![finding.root.clone()];
     if is_terminating(cluster, &finding.root) {
         return suspects;
@@ -117,18 +117,23 @@ fn suspects(cluster: &Cluster, finding: &Finding) -> Vec<ObjectRef> {
     suspects
 }
 
-fn is_terminating(cluster: &Cluster, object: &ObjectRef) -> bool {
+fn is_terminating(cluster: &CachedCluster, object: &ObjectRef) -> bool {
     cluster.get(object).found().is_some_and(|object| object.is_terminating())
 }
 
-fn top_owner(cluster: &Cluster, object: &Object) -> ObjectRef {
+fn top_owner(cluster: &CachedCluster, object: &Object) -> ObjectRef {
     if object.reference.is::<Pod>() {
         return template::TemplateOwner::of(cluster, object).reference;
     }
     object.reference.clone()
 }
 
-fn is_relevant(cluster: &Cluster, finding: &Finding, object: &ObjectRef, change: &Change) -> bool {
+fn is_relevant(
+    cluster: &CachedCluster,
+    finding: &Finding,
+    object: &ObjectRef,
+    change: &Change,
+) -> bool {
     let is_missing = || cluster.get(object).is_missing();
 
     match change.kind {
@@ -163,7 +168,12 @@ fn is_relevant(cluster: &Cluster, finding: &Finding, object: &ObjectRef, change:
 }
 
 /// Returns whether a finding began with a change, as far as its objects tell.
-fn follows(cluster: &Cluster, finding: &Finding, object: &ObjectRef, change: &Change) -> bool {
+fn follows(
+    cluster: &CachedCluster,
+    finding: &Finding,
+    object: &ObjectRef,
+    change: &Change,
+) -> bool {
     if change.kind == ChangeKind::Deleted && *object == finding.root {
         return true;
     }

@@ -6,7 +6,7 @@ use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIServiceSpec;
 
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Health};
 use crate::object::{Condition, Object, ObjectRef};
@@ -28,7 +28,7 @@ const POSITIVE_CONDITIONS: &[&str] = &[
 /// Conditions that are true for a broken object.
 const NEGATIVE_CONDITIONS: &[&str] = &["Degraded", "Failed", "Stalled", "Denied"];
 
-pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
+pub(super) fn assess(cluster: &CachedCluster, object: &Object) -> Assessment {
     let this = &object.reference;
     let conditions = object.conditions();
     let is_positive = |c: &&Condition| POSITIVE_CONDITIONS.contains(&c.type_.as_str());
@@ -68,7 +68,7 @@ pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
     Assessment::new(format!("{} is {}", main.type_, main.status), findings).at_least(floor)
 }
 
-pub(super) fn assess_api_service(cluster: &Cluster, api: &Object) -> Assessment {
+pub(super) fn assess_api_service(cluster: &CachedCluster, api: &Object) -> Assessment {
     let this = &api.reference;
     let available = api.condition("Available");
     let is_available = available.as_ref().is_some_and(Condition::is_true);

@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 use well_known::annotations::{ALL_PORTS, SERVE_UNREADY};
 
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::{Assessment, Finding, Health, merge};
 use crate::object::{Object, ObjectRef};
@@ -83,7 +83,7 @@ impl Trace {
     }
 }
 
-pub(crate) fn trace(cluster: &Cluster, connection: &Connection) -> Trace {
+pub(crate) fn trace(cluster: &CachedCluster, connection: &Connection) -> Trace {
     let mut trace = Trace::default();
     if check_source(cluster, connection, &mut trace).is_some() {
         run_steps(cluster, connection, &mut trace);
@@ -93,14 +93,14 @@ pub(crate) fn trace(cluster: &Cluster, connection: &Connection) -> Trace {
 }
 
 /// Traces a connection that a container has attempted, although its pod may have exited since.
-pub(crate) fn trace_from_container(cluster: &Cluster, connection: &Connection) -> Trace {
+pub(crate) fn trace_from_container(cluster: &CachedCluster, connection: &Connection) -> Trace {
     let mut trace = Trace::default();
     run_steps(cluster, connection, &mut trace);
 
     Trace { findings: merge(trace.findings), ..trace }
 }
 
-fn check_source(cluster: &Cluster, connection: &Connection, trace: &mut Trace) -> Option<()> {
+fn check_source(cluster: &CachedCluster, connection: &Connection, trace: &mut Trace) -> Option<()> {
     let pod = cluster.get(&connection.pod).found()?;
     let address: String = pod.field(&["status", "podIP"]);
     if address.is_empty() || pod.is_finished() {
@@ -113,7 +113,7 @@ fn check_source(cluster: &Cluster, connection: &Connection, trace: &mut Trace) -
     Some(())
 }
 
-fn run_steps(cluster: &Cluster, connection: &Connection, trace: &mut Trace) -> Option<()> {
+fn run_steps(cluster: &CachedCluster, connection: &Connection, trace: &mut Trace) -> Option<()> {
     let pod = cluster.get(&connection.pod).found()?;
     let resolution = dns::resolve(cluster, &pod, &connection.host);
     trace.record("DNS", resolution.result);
@@ -194,7 +194,7 @@ fn select_port(service: &Object, connection: &Connection, trace: &mut Trace) -> 
 
 /// Returns a flow to each endpoint that the proxy may choose.
 fn find_endpoints(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     pod: &Rc<Object>,
     service: &Object,
     port_index: usize,
@@ -253,7 +253,7 @@ fn find_endpoints(
 }
 
 fn ready_flows(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     pod: &Rc<Object>,
     service: &Object,
     port: &ServicePort,

@@ -10,7 +10,7 @@ use serde_json::json;
 use shell::command;
 
 use super::{node, storage};
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Health};
 use crate::object::{Condition, GroupKind, Object, ObjectRef};
@@ -22,7 +22,7 @@ const DELETION_GRACE_SECONDS: i64 = 10;
 /// Maximum number of finalizers that are explained for one object.
 const MAX_FINALIZERS: usize = 10;
 
-pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
+pub(super) fn assess(cluster: &CachedCluster, object: &Object) -> Assessment {
     // A pod's timestamp is the end of its grace period, so it can lie in the future.
     let due = object.metadata.deletion_timestamp.unwrap_or_default();
     let overdue_seconds = cluster.seconds_since(due);
@@ -59,7 +59,7 @@ pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
     Assessment::new(summary, findings).at_least(Health::Progressing)
 }
 
-fn finalizer(cluster: &Cluster, object: &Object, index: usize, name: &str) -> Vec<Finding> {
+fn finalizer(cluster: &CachedCluster, object: &Object, index: usize, name: &str) -> Vec<Finding> {
     let this = &object.reference;
 
     // Removing a built-in finalizer loses data or leaks objects, so it is never suggested.
@@ -113,7 +113,7 @@ fn finalizer(cluster: &Cluster, object: &Object, index: usize, name: &str) -> Ve
 }
 
 fn in_use(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     object: &ObjectRef,
     finalizer: &str,
     user: &ObjectRef,
@@ -132,7 +132,7 @@ fn in_use(
     vec![finding]
 }
 
-fn terminating_pod(cluster: &Cluster, pod: &Object, is_recent: bool) -> Vec<Finding> {
+fn terminating_pod(cluster: &CachedCluster, pod: &Object, is_recent: bool) -> Vec<Finding> {
     // The node agent sets the grace period to zero once the containers have stopped.
     let grace_seconds: i64 = pod.field(&["metadata", "deletionGracePeriodSeconds"]);
     let node_name: String = pod.field(&["spec", "nodeName"]);
@@ -155,7 +155,7 @@ fn terminating_pod(cluster: &Cluster, pod: &Object, is_recent: bool) -> Vec<Find
     findings
 }
 
-fn terminating_namespace(cluster: &Cluster, namespace: &Object) -> Vec<Finding> {
+fn terminating_namespace(cluster: &CachedCluster, namespace: &Object) -> Vec<Finding> {
     let this = &namespace.reference;
     let conditions: Vec<_> =
         namespace.conditions().into_iter().filter(Condition::is_true).collect();
@@ -191,7 +191,7 @@ fn terminating_namespace(cluster: &Cluster, namespace: &Object) -> Vec<Finding> 
 }
 
 /// Returns the objects of all kinds that are being deleted in a namespace, or in the cluster.
-fn terminating_in(cluster: &Cluster, namespace: &str) -> Vec<Rc<Object>> {
+fn terminating_in(cluster: &CachedCluster, namespace: &str) -> Vec<Rc<Object>> {
     let kinds =
         cluster.kinds().into_iter().filter(|kind| kind.is_namespaced || namespace.is_empty());
     let objects = kinds.flat_map(|served| cluster.list_if_allowed(&served.kind, namespace));

@@ -9,13 +9,13 @@ use serde_json::json;
 
 use super::selector;
 use super::template::TemplateOwner;
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::{Assessment, Finding, Health};
 use crate::object::{Object, selector_matches};
 use crate::text;
 
-pub(super) fn assess(cluster: &Cluster, budget: &Object) -> Assessment {
+pub(super) fn assess(cluster: &CachedCluster, budget: &Object) -> Assessment {
     let spec: PodDisruptionBudgetSpec = budget.spec();
     let status: PodDisruptionBudgetStatus = budget.status();
     let allowed = status.disruptions_allowed.unwrap_or(0);
@@ -50,7 +50,7 @@ fn selects(budget: &PodDisruptionBudgetSpec, pod: &Object) -> bool {
 }
 
 /// The Eviction API rejects a pod that more than one PodDisruptionBudget selects.
-fn overlap(cluster: &Cluster, pod: &Object) -> Option<Finding> {
+fn overlap(cluster: &CachedCluster, pod: &Object) -> Option<Finding> {
     let mut budgets = cluster.list::<PodDisruptionBudget>(pod.namespace())?;
     budgets.retain(|budget| selects(&budget.spec(), pod));
 
@@ -63,7 +63,7 @@ fn overlap(cluster: &Cluster, pod: &Object) -> Option<Finding> {
     Some(finding.fix("Keep only one of them", command::delete(surplus)))
 }
 
-fn exhausted(cluster: &Cluster, budget: &Object, pod: &Object) -> Finding {
+fn exhausted(cluster: &CachedCluster, budget: &Object, pod: &Object) -> Finding {
     let this = &budget.reference;
     let spec: PodDisruptionBudgetSpec = budget.spec();
     let status: PodDisruptionBudgetStatus = budget.status();
@@ -111,7 +111,7 @@ fn exhausted(cluster: &Cluster, budget: &Object, pod: &Object) -> Finding {
 }
 
 /// Returns why the pods of a cordoned node cannot be evicted.
-pub(super) fn blocked_drain(cluster: &Cluster, node: &Object) -> Vec<Finding> {
+pub(super) fn blocked_drain(cluster: &CachedCluster, node: &Object) -> Vec<Finding> {
     let mut findings = Vec::new();
 
     for budget in cluster.list::<PodDisruptionBudget>("").unwrap_or_default() {

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, PodSpec, Servi
 use serde_json::json;
 use well_known::annotations::DNS_ALIASES;
 
-use crate::cluster::{Cluster, Lookup};
+use crate::cluster::{CachedCluster, Lookup};
 use crate::command;
 use crate::finding::{Assessment, Finding, Health};
 use crate::object::{GroupKind, Labels, Object, ObjectRef, has_labels};
@@ -41,7 +41,7 @@ impl Resolution {
     }
 }
 
-pub(super) fn resolve(cluster: &Cluster, pod: &Object, host: &str) -> Resolution {
+pub(super) fn resolve(cluster: &CachedCluster, pod: &Object, host: &str) -> Resolution {
     if let Ok(address) = host.parse() {
         return find_cluster_ip(cluster, pod, address);
     }
@@ -92,7 +92,7 @@ pub(super) fn resolve(cluster: &Cluster, pod: &Object, host: &str) -> Resolution
 
 /// Returns the Service that a name leads to, or else the end of the trace.
 fn find_service(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     pod: &Object,
     name: &str,
 ) -> Result<Rc<Object>, Box<Resolution>> {
@@ -135,7 +135,7 @@ fn find_service(
 }
 
 /// Returns whether the pod's own host name, a node or a host entry has this name.
-fn is_other_name(cluster: &Cluster, pod: &Object, name: &str) -> bool {
+fn is_other_name(cluster: &CachedCluster, pod: &Object, name: &str) -> bool {
     let maps = cluster.list_if_allowed(&GroupKind::of::<ConfigMap>(), "kube-system");
     let entries = maps.iter().find(|map| map.name() == "ironclad-dns");
     let entries: Labels = entries.map(|config_map| config_map.field(&["data"])).unwrap_or_default();
@@ -147,7 +147,7 @@ fn is_other_name(cluster: &Cluster, pod: &Object, name: &str) -> bool {
 }
 
 /// Resolves a name that the pod's `/etc/hosts` has.
-fn host_alias(cluster: &Cluster, pod: &Object, name: &str) -> Option<Resolution> {
+fn host_alias(cluster: &CachedCluster, pod: &Object, name: &str) -> Option<Resolution> {
     let mut aliases = pod.spec::<PodSpec>().host_aliases?.into_iter();
     let address =
         aliases.find(|alias| alias.hostnames.iter().flatten().any(|hostname| hostname == name))?.ip;
@@ -170,7 +170,7 @@ fn host_alias(cluster: &Cluster, pod: &Object, name: &str) -> Option<Resolution>
 /// Checks a name such as `db-0.db`, which a pod has under a headless Service. Returns `None` if the
 /// name does not have that form.
 fn pod_name(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     client: &Object,
     name: &str,
 ) -> Option<Result<Rc<Object>, Vec<Finding>>> {
@@ -204,7 +204,7 @@ fn pod_name(
 }
 
 fn check_pod_record(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     client: &Object,
     pod: &Object,
     service: &Object,
@@ -240,7 +240,12 @@ fn check_pod_record(
 }
 
 /// Explains the name of a Service that does not exist, unless it may be outside the cluster.
-fn unresolved(cluster: &Cluster, pod: &Object, host: &str, service: &ObjectRef) -> Option<Finding> {
+fn unresolved(
+    cluster: &CachedCluster,
+    pod: &Object,
+    host: &str,
+    service: &ObjectRef,
+) -> Option<Finding> {
     let owner = TemplateOwner::of(cluster, pod);
     let finding = |reason, problem: String, fix: String| {
         let cause = format!("{} cannot resolve {host:?}, because {problem}.", owner.reference);
@@ -309,7 +314,7 @@ fn unresolved(cluster: &Cluster, pod: &Object, host: &str, service: &ObjectRef) 
 }
 
 /// Returns the full name of the Service that a name such as `db.shop.cluster.local` stands for.
-fn full_name(cluster: &Cluster, name: &str, namespace: &str) -> Option<String> {
+fn full_name(cluster: &CachedCluster, name: &str, namespace: &str) -> Option<String> {
     let labels = Vec::from_iter(name.trim_end_matches('.').split('.'));
     let (service, rest) = labels.split_first()?;
     let is_internal = rest.len() < 2 || rest.iter().any(|label| ["svc", "cluster"].contains(label));
@@ -327,7 +332,7 @@ fn full_name(cluster: &Cluster, name: &str, namespace: &str) -> Option<String> {
 /// Checks that the target of an ExternalName Service is a name that resolves without search
 /// domains.
 pub(super) fn check_external_name(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     service: &Object,
     target: &str,
 ) -> Option<Finding> {
@@ -348,7 +353,7 @@ pub(super) fn check_external_name(
 }
 
 /// Applies a pod's search domains, unless the name is absolute.
-fn service_of(cluster: &Cluster, host: &str, namespace: &str) -> Option<ObjectRef> {
+fn service_of(cluster: &CachedCluster, host: &str, namespace: &str) -> Option<ObjectRef> {
     let is_absolute = host.ends_with('.');
     let labels: Vec<&str> = host.trim_end_matches('.').splitn(4, '.').collect();
 
@@ -367,13 +372,13 @@ fn service_of(cluster: &Cluster, host: &str, namespace: &str) -> Option<ObjectRe
     }
 }
 
-fn cluster_domain(cluster: &Cluster) -> Option<String> {
+fn cluster_domain(cluster: &CachedCluster) -> Option<String> {
     let info = cluster.get(&ObjectRef::new::<ConfigMap>("kube-public", "cluster-info")).found()?;
     info.field(&["data", "clusterDomain"])
 }
 
 /// Checks that the pod sends its queries to a working cluster DNS server.
-fn check_resolver(cluster: &Cluster, pod: &Object, host: &str) -> Vec<Finding> {
+fn check_resolver(cluster: &CachedCluster, pod: &Object, host: &str) -> Vec<Finding> {
     let spec: PodSpec = pod.spec();
     let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
     let uses_host_network = spec.host_network == Some(true);
@@ -417,7 +422,7 @@ fn check_resolver(cluster: &Cluster, pod: &Object, host: &str) -> Vec<Finding> {
     vec![Finding::new("DNSPolicy", &owner.reference, cause).fixes([fix])]
 }
 
-fn find_cluster_ip(cluster: &Cluster, pod: &Object, address: IpAddr) -> Resolution {
+fn find_cluster_ip(cluster: &CachedCluster, pod: &Object, address: IpAddr) -> Resolution {
     let kind = GroupKind::of::<Service>();
     let mut services =
         [pod.namespace(), ""].into_iter().flat_map(|n| cluster.list_if_allowed(&kind, n));

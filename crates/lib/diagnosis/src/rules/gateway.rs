@@ -5,7 +5,7 @@ use serde::Deserialize;
 use shell::command;
 
 use super::{ingress, missing};
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Health};
 use crate::object::{Condition, GroupKind, Object, ObjectRef};
@@ -67,7 +67,7 @@ fn condition_finding(this: &ObjectRef, subject: &str, condition: &Condition) -> 
 }
 
 /// Assesses a Gateway or a ListenerSet.
-pub(super) fn assess_listeners(cluster: &Cluster, object: &Object) -> Assessment {
+pub(super) fn assess_listeners(cluster: &CachedCluster, object: &Object) -> Assessment {
     let this = &object.reference;
     let class: String = object.field(&["spec", "gatewayClassName"]);
     let class = GroupKind::new(GROUP, "GatewayClass").named("", &class);
@@ -107,7 +107,7 @@ pub(super) fn assess_listeners(cluster: &Cluster, object: &Object) -> Assessment
 }
 
 /// Assesses a route of any kind, with its parents and its backends.
-pub(super) fn assess_route(cluster: &Cluster, route: &Object) -> Assessment {
+pub(super) fn assess_route(cluster: &CachedCluster, route: &Object) -> Assessment {
     let this = &route.reference;
     let statuses: Vec<PartialStatus> = route.field(&["status", "parents"]);
     let failures = statuses.iter().filter_map(|status| failure(&status.conditions));
@@ -146,7 +146,7 @@ pub(super) fn backends(route: &Object) -> Vec<ObjectRef> {
 }
 
 /// Assesses a BackendTLSPolicy. It has a status only while a route uses its Service.
-pub(super) fn assess_policy(_: &Cluster, policy: &Object) -> Assessment {
+pub(super) fn assess_policy(_: &CachedCluster, policy: &Object) -> Assessment {
     let this = &policy.reference;
     let statuses: Vec<PartialStatus> = policy.field(&["status", "ancestors"]);
     let condition = statuses.iter().find_map(|status| failure(&status.conditions));
@@ -154,7 +154,7 @@ pub(super) fn assess_policy(_: &Cluster, policy: &Object) -> Assessment {
     Assessment::new(format!("applies to {}", text::count(statuses.len(), "Gateway")), finding)
 }
 
-fn without_status(cluster: &Cluster, object: &Object) -> Assessment {
+fn without_status(cluster: &CachedCluster, object: &Object) -> Assessment {
     if cluster.age_seconds(object) < STATUS_GRACE_SECONDS {
         return Assessment::progressing("waits for its controller");
     }

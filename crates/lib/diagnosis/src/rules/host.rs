@@ -8,7 +8,7 @@ use kinds::notification_report::NotificationReportStatus;
 use kinds::{ClusterConfig, ConditionStatus, cluster_config};
 use shell::command;
 
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::finding::{Assessment, Finding, Health};
 use crate::object::{GroupKind, Object, ObjectRef};
 use crate::text;
@@ -88,27 +88,27 @@ fn typed(object: &Object) -> Host {
 }
 
 /// Returns the cluster's hosts, if the user may read them.
-fn all(cluster: &Cluster) -> Vec<Host> {
+fn all(cluster: &CachedCluster) -> Vec<Host> {
     let objects = cluster.list_if_allowed(&GroupKind::of::<Host>(), "");
     objects.iter().map(|object| typed(object)).filter(|host| !host.has_left()).collect()
 }
 
-fn find(cluster: &Cluster, name: &str) -> Option<Host> {
+fn find(cluster: &CachedCluster, name: &str) -> Option<Host> {
     let objects = cluster.list_if_allowed(&GroupKind::of::<Host>(), "");
     objects.iter().find(|object| object.name() == name).map(|object| typed(object))
 }
 
-fn report_age_seconds(cluster: &Cluster, host: &Host) -> Option<i64> {
+fn report_age_seconds(cluster: &CachedCluster, host: &Host) -> Option<i64> {
     host.status.heartbeat_time.map(|time| cluster.seconds_since(time.0))
 }
 
-fn is_silent(cluster: &Cluster, host: &Host) -> bool {
+fn is_silent(cluster: &CachedCluster, host: &Host) -> bool {
     host.stale_report_age(cluster.now).is_some()
         || (host.status.heartbeat_time.is_some() && host.ready() == ConditionStatus::Unknown)
 }
 
 /// Returns whether a host has recently announced a shutdown, and has not reported since.
-pub(super) fn is_rebooting(cluster: &Cluster, name: &str) -> bool {
+pub(super) fn is_rebooting(cluster: &CachedCluster, name: &str) -> bool {
     let announced = find(cluster, name).and_then(|host| host.status.shutdown_time);
     announced.is_some_and(|time| cluster.seconds_since(time.0).abs() < REBOOT_SECONDS)
 }
@@ -122,7 +122,7 @@ fn store_disk_shortage(host: &Host) -> Option<&str> {
 
 /// Reports a full disk under a store member. It explains what else fails on that host, which may
 /// since have stopped.
-pub(super) fn full_store_disk(cluster: &Cluster, name: &str) -> Option<Finding> {
+pub(super) fn full_store_disk(cluster: &CachedCluster, name: &str) -> Option<Finding> {
     let host = find(cluster, name)?;
     let shortage = store_disk_shortage(&host)?;
 
@@ -138,14 +138,14 @@ pub(super) fn full_store_disk(cluster: &Cluster, name: &str) -> Option<Finding> 
     Some(on_host(Finding::new(reason, &this, cause).advice(advice)))
 }
 
-fn has_working_member(cluster: &Cluster, host: &Host) -> bool {
+fn has_working_member(cluster: &CachedCluster, host: &Host) -> bool {
     !is_silent(cluster, host)
         && store_disk_shortage(host).is_none()
         && host.daemon("store").is_none_or(|store| store.state != DaemonState::Failed)
 }
 
 /// Returns a space and a sentence about the quorum if the store member of `name` may be down.
-pub(super) fn quorum_margin(cluster: &Cluster, name: &str) -> String {
+pub(super) fn quorum_margin(cluster: &CachedCluster, name: &str) -> String {
     let is_voter = |host: &Host| {
         host.is_control_plane()
             && host.daemon("store").is_some()
@@ -170,7 +170,7 @@ pub(super) fn quorum_margin(cluster: &Cluster, name: &str) -> String {
 }
 
 /// Returns the finding for a node that is silent because none of its certificates is valid.
-pub(super) fn revoked_certificates(cluster: &Cluster, node: &ObjectRef) -> Option<Finding> {
+pub(super) fn revoked_certificates(cluster: &CachedCluster, node: &ObjectRef) -> Option<Finding> {
     if find(cluster, &node.name)?.spec.credential_id != REVOKED_CREDENTIAL_ID {
         return None;
     }
@@ -187,7 +187,7 @@ pub(super) fn revoked_certificates(cluster: &Cluster, node: &ObjectRef) -> Optio
     Some(finding)
 }
 
-pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
+pub(super) fn assess(cluster: &CachedCluster, object: &Object) -> Assessment {
     let this = &object.reference;
     let host = typed(object);
     if host.has_left() {
@@ -224,7 +224,7 @@ fn on_host(finding: Finding) -> Finding {
     finding.fix("Check its components, on the host", command!("sudo ironclad status"))
 }
 
-fn silent(cluster: &Cluster, this: &ObjectRef) -> Finding {
+fn silent(cluster: &CachedCluster, this: &ObjectRef) -> Finding {
     let cause = format!(
         "{this} is not reporting: its host agent is down, or cannot write to the API.{}",
         quorum_margin(cluster, &this.name)
@@ -233,13 +233,13 @@ fn silent(cluster: &Cluster, this: &ObjectRef) -> Finding {
 }
 
 /// Returns the failure of a host's node agent, which explains why its Node is not ready.
-pub(super) fn failed_node_agent(cluster: &Cluster, name: &str) -> Option<Finding> {
+pub(super) fn failed_node_agent(cluster: &CachedCluster, name: &str) -> Option<Finding> {
     let host = find(cluster, name).filter(|host| !is_silent(cluster, host))?;
     host.daemon("node-agent").filter(|daemon| daemon.state != DaemonState::Healthy)?;
     failing_daemons(cluster, &host)
 }
 
-fn failing_daemons(cluster: &Cluster, host: &Host) -> Option<Finding> {
+fn failing_daemons(cluster: &CachedCluster, host: &Host) -> Option<Finding> {
     let this = ObjectRef::new::<Host>("", host.name());
     let daemons = host.status.daemons.iter();
     let failing = Vec::from_iter(daemons.filter(|daemon| daemon.state != DaemonState::Healthy));
@@ -305,7 +305,7 @@ fn failing_conditions(this: &ObjectRef, host: &Host) -> Vec<Finding> {
 }
 
 /// Reports the nodes that `host` cannot reach, although they are up.
-fn unreachable_from(cluster: &Cluster, host: &Host) -> Option<Finding> {
+fn unreachable_from(cluster: &CachedCluster, host: &Host) -> Option<Finding> {
     let is_up = |host: &Host| {
         host.status.shutdown_time.is_none()
             && report_age_seconds(cluster, host).is_some_and(|age| age <= MISSED_HEARTBEAT_SECONDS)
@@ -339,7 +339,7 @@ fn unreachable_from(cluster: &Cluster, host: &Host) -> Option<Finding> {
 }
 
 /// Reports a host that has just missed its heartbeats. Its Node stays Ready for about a minute longer.
-pub(super) fn just_fallen_silent(cluster: &Cluster) -> Option<Finding> {
+pub(super) fn just_fallen_silent(cluster: &CachedCluster) -> Option<Finding> {
     all(cluster).iter().find_map(|host| {
         let age = report_age_seconds(cluster, host)?;
         if age <= MISSED_HEARTBEAT_SECONDS || host.stale_report_age(cluster.now).is_some() {
@@ -354,7 +354,7 @@ pub(super) fn just_fallen_silent(cluster: &Cluster) -> Option<Finding> {
 }
 
 /// Returns the broken links of the pod network.
-pub(super) fn pod_network(cluster: &Cluster) -> Vec<Finding> {
+pub(super) fn pod_network(cluster: &CachedCluster) -> Vec<Finding> {
     all(cluster).iter().filter_map(|host| unreachable_from(cluster, host)).collect()
 }
 
@@ -365,7 +365,7 @@ pub(super) fn backups_failing(cause: String) -> Finding {
         .fix("After the repair, take a backup", command!("ironclad backup create"))
 }
 
-pub(super) fn assess_notifications(_: &Cluster, report: &Object) -> Assessment {
+pub(super) fn assess_notifications(_: &CachedCluster, report: &Object) -> Assessment {
     let Some(error) = report.status::<NotificationReportStatus>().error else {
         return Assessment::healthy("no delivery has failed");
     };

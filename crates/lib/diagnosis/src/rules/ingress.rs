@@ -18,7 +18,7 @@ use x509_parser::extensions::GeneralName;
 
 use super::sockets::{self, PortState};
 use super::{missing, network_policy, service};
-use crate::cluster::{Cluster, HostDenials, Lookup};
+use crate::cluster::{CachedCluster, HostDenials, Lookup};
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Health};
 use crate::object::{GroupKind, Object, ObjectRef};
@@ -62,7 +62,7 @@ struct Route<'a> {
     backend: &'a IngressServiceBackend,
 }
 
-pub(super) fn assess(cluster: &Cluster, ingress: &Object) -> Assessment {
+pub(super) fn assess(cluster: &CachedCluster, ingress: &Object) -> Assessment {
     let spec: IngressSpec = ingress.spec();
     let routes = routes(&spec);
     let mut findings = Vec::new();
@@ -135,7 +135,7 @@ pub(super) fn assess(cluster: &Cluster, ingress: &Object) -> Assessment {
 }
 
 /// Returns the [`CONTROLLER_WARNINGS`] that currently apply to an Ingress, a Gateway or a route.
-pub(super) fn controller_warnings(cluster: &Cluster, object: &Object) -> Vec<Finding> {
+pub(super) fn controller_warnings(cluster: &CachedCluster, object: &Object) -> Vec<Finding> {
     let events = cluster.events(object);
     let current = CONTROLLER_WARNINGS.iter().filter_map(|(reason, advice)| {
         let latest = events.iter().find(|event| {
@@ -158,7 +158,7 @@ fn requested_class(ingress: &Object, spec: &IngressSpec) -> Option<ObjectRef> {
 }
 
 /// Returns whether an Ingress belongs to the built-in controller.
-fn is_built_in(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> bool {
+fn is_built_in(cluster: &CachedCluster, ingress: &Object, spec: &IngressSpec) -> bool {
     let Some(class) = requested_class(ingress, spec) else { return true };
 
     // A setting makes the controller serve the class of ingress-nginx. It then writes the status.
@@ -187,7 +187,11 @@ fn covers(name: &str, host: &str) -> bool {
 }
 
 /// Finds a certificate that has expired, or is not valid for one of its hosts.
-fn invalid_certificate(cluster: &Cluster, ingress: &Object, tls: &IngressTLS) -> Option<Finding> {
+fn invalid_certificate(
+    cluster: &CachedCluster,
+    ingress: &Object,
+    tls: &IngressTLS,
+) -> Option<Finding> {
     let secret = ingress.reference.sibling::<Secret>(tls.secret_name.as_ref()?);
     let chain: ByteString = cluster.get(&secret).found()?.field(&["data", "tls.crt"]);
     let (_, pem) = x509_parser::pem::parse_x509_pem(&chain.0).ok()?;
@@ -286,7 +290,11 @@ fn literal_path(
 
 /// Offers no command that removes the annotations, because that would publish the site.
 /// Finds another Ingress of the namespace whose access control may cover one of this one's hosts.
-fn denial_by_another(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> Option<Finding> {
+fn denial_by_another(
+    cluster: &CachedCluster,
+    ingress: &Object,
+    spec: &IngressSpec,
+) -> Option<Finding> {
     let namespace = ingress.namespace();
     let denials = cluster.host_denials(namespace, || host_denials(cluster, ingress));
 
@@ -304,7 +312,7 @@ fn denial_by_another(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) ->
 }
 
 /// Returns the denials of whole hosts by the Ingresses that share a namespace with `ingress`.
-fn host_denials(cluster: &Cluster, ingress: &Object) -> HostDenials {
+fn host_denials(cluster: &CachedCluster, ingress: &Object) -> HostDenials {
     let mut denials = HostDenials::new();
     for other in cluster.list_if_allowed(&ingress.reference.kind, ingress.namespace()) {
         let annotations = other.field(&["metadata", "annotations"]);
@@ -360,7 +368,7 @@ fn ignored_annotations(ingress: &ObjectRef, keys: &[&str]) -> Option<Finding> {
 }
 
 /// Reports a port that a Service or a pod had first, unless the controller has claimed it since.
-fn taken_port(cluster: &Cluster, ingress: &Object) -> Option<Finding> {
+fn taken_port(cluster: &CachedCluster, ingress: &Object) -> Option<Finding> {
     let mut events =
         cluster.events(ingress).into_iter().filter(|event| event.reason == "PortTaken");
     let (port, event) = events.find_map(|event| {
@@ -424,7 +432,7 @@ fn routes(spec: &IngressSpec) -> Vec<Route<'_>> {
     routes
 }
 
-fn assess_route(cluster: &Cluster, ingress: &Object, route: &Route) -> Assessment {
+fn assess_route(cluster: &CachedCluster, ingress: &Object, route: &Route) -> Assessment {
     let this = &ingress.reference;
     let reference = this.sibling::<Service>(&route.backend.name);
     let usage = format!("{} of {this} uses it", route.description);
@@ -480,7 +488,11 @@ fn assess_route(cluster: &Cluster, ingress: &Object, route: &Route) -> Assessmen
 }
 
 /// Reports a warning of the built-in controller, if the objects show that it still applies.
-fn controller_warning(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> Option<Finding> {
+fn controller_warning(
+    cluster: &CachedCluster,
+    ingress: &Object,
+    spec: &IngressSpec,
+) -> Option<Finding> {
     let this = &ingress.reference;
     let event = cluster
         .last_event(ingress, &["PathConflict", "UnsupportedBackend", "InvalidCertificate"])?;
@@ -512,7 +524,7 @@ fn controller_warning(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -
 }
 
 /// Returns whether another Ingress has one of the same routes, or may have one.
-fn shares_route(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> bool {
+fn shares_route(cluster: &CachedCluster, ingress: &Object, spec: &IngressSpec) -> bool {
     let own: BTreeSet<String> = routes(spec).into_iter().map(|route| route.description).collect();
 
     cluster.list_kind(&ingress.reference.kind, "").is_none_or(|all| {
@@ -523,7 +535,7 @@ fn shares_route(cluster: &Cluster, ingress: &Object, spec: &IngressSpec) -> bool
 }
 
 /// Checks that NetworkPolicies let the built-in controller reach a Service's pods.
-fn blocked_backend(cluster: &Cluster, ingress: &Object, backend: &Object) -> Option<Finding> {
+fn blocked_backend(cluster: &CachedCluster, ingress: &Object, backend: &Object) -> Option<Finding> {
     let class = ingress.spec::<IngressSpec>().ingress_class_name;
     let is_single_node = cluster.list_if_allowed(&GroupKind::of::<Node>(), "").len() == 1;
     if is_single_node || class.is_some_and(|class| class != BUILT_IN_CLASS) {
@@ -538,7 +550,7 @@ fn blocked_backend(cluster: &Cluster, ingress: &Object, backend: &Object) -> Opt
     network_policy::excludes_other_nodes(cluster, &remote)
 }
 
-fn check_secret(cluster: &Cluster, secret: &ObjectRef) -> Option<Finding> {
+fn check_secret(cluster: &CachedCluster, secret: &ObjectRef) -> Option<Finding> {
     let (finding, store) = match cluster.get(secret) {
         Lookup::Unreadable => return None,
         Lookup::Missing => (
@@ -570,7 +582,7 @@ fn check_secret(cluster: &Cluster, secret: &ObjectRef) -> Option<Finding> {
 
 /// Explains an Ingress for which no controller has published an address.
 fn check_controller(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     ingress: &Object,
     spec: &IngressSpec,
     unsupported: &UnsupportedAnnotations,

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::template::TemplateOwner;
 use super::{admission, pod};
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::{Assessment, Finding, Health};
 use crate::object::{Condition, Object};
@@ -19,7 +19,7 @@ fn true_condition(job: &Object, type_: &str) -> Option<Condition> {
     job.condition(type_).filter(Condition::is_true)
 }
 
-pub(super) fn assess_job(cluster: &Cluster, job: &Object) -> Assessment {
+pub(super) fn assess_job(cluster: &CachedCluster, job: &Object) -> Assessment {
     if true_condition(job, "Complete").is_some() {
         return Assessment::healthy("completed");
     }
@@ -77,7 +77,12 @@ pub(super) fn assess_job(cluster: &Cluster, job: &Object) -> Assessment {
 }
 
 /// Explains a failed Job from its condition alone.
-fn failed_job(cluster: &Cluster, job: &Object, spec: &JobSpec, condition: &Condition) -> Finding {
+fn failed_job(
+    cluster: &CachedCluster,
+    job: &Object,
+    spec: &JobSpec,
+    condition: &Condition,
+) -> Finding {
     let owner = TemplateOwner::of(cluster, job);
 
     if condition.reason == "DeadlineExceeded" {
@@ -99,13 +104,13 @@ fn failed_job(cluster: &Cluster, job: &Object, spec: &JobSpec, condition: &Condi
 }
 
 /// Returns the name of the Job's last pod, which may have been deleted.
-fn last_pod(cluster: &Cluster, job: &Object) -> Option<String> {
+fn last_pod(cluster: &CachedCluster, job: &Object) -> Option<String> {
     let created = cluster.last_event(job, &["SuccessfulCreate"])?;
     Some(created.message.strip_prefix("Created pod: ")?.to_owned())
 }
 
 /// Returns a warning about one of the Job's pods. Their Events outlive them.
-fn last_pod_warning(cluster: &Cluster, job: &Object) -> Option<String> {
+fn last_pod_warning(cluster: &CachedCluster, job: &Object) -> Option<String> {
     let pod = last_pod(cluster, job)?;
 
     let mut events = cluster.list::<Event>(job.namespace())?.into_iter().rev();
@@ -127,7 +132,7 @@ fn suspended(object: &Object) -> Finding {
         )
 }
 
-pub(super) fn assess_cron_job(cluster: &Cluster, cron_job: &Object) -> Assessment {
+pub(super) fn assess_cron_job(cluster: &CachedCluster, cron_job: &Object) -> Assessment {
     let this = &cron_job.reference;
     let spec: CronJobSpec = cron_job.spec();
     let last_run = cron_job.status::<CronJobStatus>().last_schedule_time.map(|time| time.0);
@@ -198,7 +203,7 @@ pub(super) fn assess_cron_job(cluster: &Cluster, cron_job: &Object) -> Assessmen
 }
 
 /// Reports a run that did not succeed, and whose Job was deleted or replaced.
-fn vanished_failure(cluster: &Cluster, cron_job: &Object) -> Option<Finding> {
+fn vanished_failure(cluster: &CachedCluster, cron_job: &Object) -> Option<Finding> {
     let status: CronJobStatus = cron_job.status();
     let scheduled = status.last_schedule_time?.0;
     let succeeded = status.last_successful_time.map(|time| time.0).unwrap_or_default();
@@ -227,7 +232,7 @@ fn vanished_failure(cluster: &Cluster, cron_job: &Object) -> Option<Finding> {
 }
 
 /// Returns whether the Events of a CronJob's last finished Job say that it failed.
-fn has_failure_event(cluster: &Cluster, cron_job: &Object) -> bool {
+fn has_failure_event(cluster: &CachedCluster, cron_job: &Object) -> bool {
     let events = cluster.list::<Event>(cron_job.namespace()).unwrap_or_default();
     let outcomes = events.iter().filter_map(|event| {
         let has_failed = match event.field::<String>(&["reason"]).as_str() {

@@ -2,14 +2,14 @@
 
 use shell::command;
 
-use crate::cluster::{Cluster, Purpose};
+use crate::cluster::{CachedCluster, Purpose};
 use crate::command;
 use crate::finding::{Finding, Fix};
 use crate::object::{GroupKind, ObjectRef};
 use crate::text;
 
 /// Returns the finding for a missing object, with the objects that may have been meant.
-pub(crate) fn not_found(cluster: &Cluster, missing: &ObjectRef) -> Finding {
+pub(crate) fn not_found(cluster: &CachedCluster, missing: &ObjectRef) -> Finding {
     let finding = finding(missing);
     let peers = cluster.list_if_allowed(&missing.kind, &missing.namespace);
     let names = peers.iter().map(|peer| peer.name());

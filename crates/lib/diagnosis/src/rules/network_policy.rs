@@ -17,7 +17,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 use well_known::ingress_nodes;
 
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Fix, Health};
 use crate::object::{GroupKind, Labels, Object, ObjectRef, selector_matches};
@@ -80,7 +80,7 @@ impl Peer {
     }
 
     pub(crate) fn endpoint(
-        cluster: &Cluster,
+        cluster: &CachedCluster,
         pod: Option<&ObjectRef>,
         address: IpAddr,
         node: Option<String>,
@@ -138,7 +138,7 @@ enum Verdict {
 }
 
 /// Evaluates one direction for the flows to all endpoints.
-pub(crate) fn check(cluster: &Cluster, direction: Direction, flows: &[Flow]) -> Assessment {
+pub(crate) fn check(cluster: &CachedCluster, direction: Direction, flows: &[Flow]) -> Assessment {
     let mut reasons = BTreeSet::new();
     let mut findings = Vec::new();
 
@@ -164,7 +164,7 @@ pub(crate) fn check(cluster: &Cluster, direction: Direction, flows: &[Flow]) -> 
     }
 }
 
-fn evaluate(cluster: &Cluster, direction: Direction, flow: &Flow) -> Verdict {
+fn evaluate(cluster: &CachedCluster, direction: Direction, flow: &Flow) -> Verdict {
     let remote = flow.remote(direction);
     let subject = match &flow.subject(direction).identity {
         Identity::Pod(pod) => pod,
@@ -206,7 +206,7 @@ fn evaluate(cluster: &Cluster, direction: Direction, flow: &Flow) -> Verdict {
 
 /// Returns a finding if a pod's policies admit no other node, which only an `ipBlock` or a rule
 /// without peers can do.
-pub(super) fn excludes_other_nodes(cluster: &Cluster, pod: &Object) -> Option<Finding> {
+pub(super) fn excludes_other_nodes(cluster: &CachedCluster, pod: &Object) -> Option<Finding> {
     let policies = cluster.list::<NetworkPolicy>(pod.namespace())?;
     let policies = isolating(&policies, Direction::Ingress, pod);
 
@@ -238,7 +238,7 @@ pub(super) fn excludes_other_nodes(cluster: &Cluster, pod: &Object) -> Option<Fi
     Some(finding)
 }
 
-pub(super) fn assess(cluster: &Cluster, policy: &Object) -> Assessment {
+pub(super) fn assess(cluster: &CachedCluster, policy: &Object) -> Assessment {
     let Some(pods) = cluster.list::<Pod>(policy.namespace()) else {
         return Assessment::unknown("its pods cannot be read");
     };
@@ -263,7 +263,7 @@ fn flow_to(destination: Identity, address: Option<IpAddr>, port: i32) -> Flow {
 /// Returns the policy that keeps a pod from a TCP server outside the cluster, as far as its address
 /// and port are known.
 pub(super) fn blocks_external(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     pod: &Object,
     address: Option<IpAddr>,
     port: Option<u16>,
@@ -295,7 +295,7 @@ pub(super) fn blocks_external(
 
 /// Reports a Service port that the policies of its pods open to no other pod.
 pub(super) fn closes_port(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     service: &Object,
     port: &ServicePort,
     pods: &[Rc<Object>],
@@ -334,7 +334,7 @@ pub(super) fn closes_port(
 
 /// Describes a rule that would allow the flow, were it not for a common misunderstanding.
 fn near_miss(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     direction: Direction,
     flow: &Flow,
     policy: &Policy,
@@ -396,7 +396,7 @@ fn is_only_for_dns(rule: &Rule) -> bool {
 
 /// Returns `None` if the result depends on a Namespace that cannot be read.
 fn matches_peer(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     policy: &Policy,
     peer: &NetworkPolicyPeer,
     remote: &Peer,
@@ -414,7 +414,11 @@ fn matches_peer(
     }
 }
 
-fn matches_namespace(cluster: &Cluster, selector: &LabelSelector, name: &str) -> Option<bool> {
+fn matches_namespace(
+    cluster: &CachedCluster,
+    selector: &LabelSelector,
+    name: &str,
+) -> Option<bool> {
     let expression_keys = selector.match_expressions.iter().flatten().map(|e| &e.key);
     let mut keys = selector.match_labels.iter().flat_map(Labels::keys).chain(expression_keys);
 
@@ -432,7 +436,7 @@ fn matches_namespace(cluster: &Cluster, selector: &LabelSelector, name: &str) ->
 
 /// Describes a connection that none of the isolating `policies` allows.
 fn blocked(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     direction: Direction,
     flow: &Flow,
     subject: &Object,
@@ -519,7 +523,12 @@ fn describe_rule(rule: &Rule, preposition: &str) -> String {
 
 /// Suggests a policy for only this traffic. Returns `None` if a pod has no labels, because an empty
 /// selector would cover its whole namespace.
-fn allow(cluster: &Cluster, direction: Direction, flow: &Flow, subject: &Object) -> Option<Fix> {
+fn allow(
+    cluster: &CachedCluster,
+    direction: Direction,
+    flow: &Flow,
+    subject: &Object,
+) -> Option<Fix> {
     let select =
         |pod| Some(stable_labels(pod)).filter(|l| !l.is_empty()).map(|l| json!({"matchLabels": l}));
     let workload = |pod| TemplateOwner::of(cluster, pod).reference.name;

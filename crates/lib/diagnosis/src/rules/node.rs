@@ -6,13 +6,13 @@ use well_known::annotations::WIREGUARD;
 use well_known::wireguard::{NodeState, Phase};
 
 use super::{disruption, host, upgrade};
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::finding::{Assessment, Finding};
 use crate::node_conditions::{NODE_FAULTS, TUNNEL_UNAVAILABLE};
 use crate::object::{Condition, Object, ObjectRef};
 use crate::text;
 
-pub(super) fn assess(cluster: &Cluster, node: &Object) -> Assessment {
+pub(super) fn assess(cluster: &CachedCluster, node: &Object) -> Assessment {
     let mut summary = if node.is_ready() { "ready" } else { "not ready" }.to_owned();
     let mut findings = problems(cluster, node);
     findings.extend(encryption_problems(cluster, node));
@@ -32,13 +32,13 @@ pub(super) fn is_cordoned(node: &Object) -> bool {
 }
 
 /// Returns the findings that a pod inherits from a node. A blocked drain is not among them.
-pub(super) fn outage(cluster: &Cluster, name: &str) -> Vec<Finding> {
+pub(super) fn outage(cluster: &CachedCluster, name: &str) -> Vec<Finding> {
     let node = cluster.get(&ObjectRef::new::<Node>("", name)).found();
     node.map(|node| problems(cluster, &node)).unwrap_or_default()
 }
 
 /// Returns what the node's conditions report.
-pub(super) fn problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
+pub(super) fn problems(cluster: &CachedCluster, node: &Object) -> Vec<Finding> {
     if !node.is_ready() {
         let finding = host::full_store_disk(cluster, node.name())
             .or_else(|| host::failed_node_agent(cluster, node.name()))
@@ -78,7 +78,7 @@ fn fault(node: &Object, condition: &Condition) -> Option<Finding> {
 }
 
 /// Returns what a ready node reports about WireGuard.
-fn encryption_problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
+fn encryption_problems(cluster: &CachedCluster, node: &Object) -> Vec<Finding> {
     let state = node.annotation(WIREGUARD).and_then(|text| NodeState::parse(&text));
     let Some(mut state) = state.filter(|_| node.is_ready()) else { return Vec::new() };
 
@@ -101,7 +101,7 @@ fn encryption_problems(cluster: &Cluster, node: &Object) -> Vec<Finding> {
     findings.collect()
 }
 
-fn not_ready(cluster: &Cluster, node: &Object) -> Finding {
+fn not_ready(cluster: &CachedCluster, node: &Object) -> Finding {
     let this = &node.reference;
     if let Some(finding) = host::revoked_certificates(cluster, this) {
         return finding;

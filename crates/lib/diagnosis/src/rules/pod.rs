@@ -19,7 +19,7 @@ use shell::command;
 use well_known::annotations::RESTART;
 
 use super::{missing, node};
-use crate::cluster::{Cluster, Lookup};
+use crate::cluster::{CachedCluster, Lookup};
 use crate::command;
 use crate::finding::{Assessment, Finding, Health};
 use crate::object::{Labels, Object, ObjectRef};
@@ -40,7 +40,7 @@ const HOOK_GRACE_SECONDS: i64 = 60;
 /// Maximum number of containers that [`inspect`] reads the log and the configuration of.
 const MAX_INSPECTED_CONTAINERS: usize = 8;
 
-pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
+pub(super) fn assess(cluster: &CachedCluster, object: &Object) -> Assessment {
     let status: PodStatus = object.status();
     let node_name: String = object.field(&["spec", "nodeName"]);
     let phase = status.phase.clone().unwrap_or_default();
@@ -94,7 +94,7 @@ fn has_completed(pod: &PodContext) -> bool {
 }
 
 /// Returns the mistakes in a pod's spec, and what its ready containers are failing at.
-pub(super) fn inspect(cluster: &Cluster, object: &Object) -> Vec<Finding> {
+pub(super) fn inspect(cluster: &CachedCluster, object: &Object) -> Vec<Finding> {
     let pod = PodContext::new(cluster, object, object.status());
     let mut findings = Vec::new();
 
@@ -112,14 +112,18 @@ pub(super) fn inspect(cluster: &Cluster, object: &Object) -> Vec<Finding> {
 }
 
 /// Returns what the log of a ready pod shows it to be failing at.
-pub(super) fn ongoing_error(cluster: &Cluster, object: &Object) -> Option<Finding> {
+pub(super) fn ongoing_error(cluster: &CachedCluster, object: &Object) -> Option<Finding> {
     let pod = PodContext::new(cluster, object, object.status());
     let running = pod.containers().filter(|container| container.running_since().is_some());
     running.take(MAX_INSPECTED_CONTAINERS).find_map(|container| crash::ongoing_error(&container))
 }
 
 /// Explains the failure of a Job's pod that has been deleted, from the logs that its node has kept.
-pub(super) fn explain_deleted(cluster: &Cluster, job: &Object, name: &str) -> Option<Finding> {
+pub(super) fn explain_deleted(
+    cluster: &CachedCluster,
+    job: &Object,
+    name: &str,
+) -> Option<Finding> {
     if !cluster.get(&job.reference.sibling::<Pod>(name)).is_missing() {
         return None;
     }
@@ -239,7 +243,7 @@ fn eviction(pod: &PodContext, message: &str) -> Finding {
 
 /// Reports that `pod` waits for the data of the PersistentVolume `volume`.
 pub(super) fn waits_for_volume_data(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     pod: &Object,
     volume: &str,
 ) -> Option<Finding> {

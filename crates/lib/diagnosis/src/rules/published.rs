@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod, PodSpec, Service, ServicePort};
 
 use super::ports::container_ports;
 use super::{service, template};
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::object::{GroupKind, Labels, Object, has_labels};
 use crate::text;
 
@@ -23,7 +23,7 @@ pub(super) fn is_published(object: &Object) -> bool {
 }
 
 /// Reports the published ports of a namespace, or of all if that is empty, as not checked.
-pub(crate) fn note_namespace(cluster: &Cluster, namespace: &str) {
+pub(crate) fn note_namespace(cluster: &CachedCluster, namespace: &str) {
     let pods = cluster.list_if_allowed(&GroupKind::of::<Pod>(), namespace);
     let pods = pods.iter().filter(|pod| pod.is_ready()).take_while(|_| !cluster.is_exhausted());
     let services = published_services(cluster, namespace);
@@ -33,7 +33,7 @@ pub(crate) fn note_namespace(cluster: &Cluster, namespace: &str) {
 }
 
 /// Reports the published ports of a Service, or those that lead to a workload, as not checked.
-pub(crate) fn note_object(cluster: &Cluster, object: &Object) {
+pub(crate) fn note_object(cluster: &CachedCluster, object: &Object) {
     if object.reference.is::<Namespace>() {
         return note_namespace(cluster, object.name());
     }
@@ -52,7 +52,7 @@ pub(crate) fn note_object(cluster: &Cluster, object: &Object) {
     note(cluster, ports);
 }
 
-fn published_services(cluster: &Cluster, namespace: &str) -> Vec<Rc<Object>> {
+fn published_services(cluster: &CachedCluster, namespace: &str) -> Vec<Rc<Object>> {
     let mut services = cluster.list_if_allowed(&GroupKind::of::<Service>(), namespace);
     services.retain(|service| is_published(service));
     services
@@ -79,7 +79,7 @@ fn host_ports(pod: &Object) -> Vec<String> {
     numbers.map(|number| format!("{number} of Pod {}/{}", pod.namespace(), pod.name())).collect()
 }
 
-fn note(cluster: &Cluster, ports: Vec<String>) {
+fn note(cluster: &CachedCluster, ports: Vec<String>) {
     let noun = match ports.len() {
         0 => return,
         1 => "port",

@@ -11,7 +11,7 @@ use shell::command;
 
 use super::missing;
 use super::template::TemplateOwner;
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::{Assessment, Finding, Fix};
 use crate::object::{GroupKind, Object, ObjectRef};
@@ -113,7 +113,7 @@ impl Binding {
         scope.is_empty() || request.namespace.as_deref() == Some(scope)
     }
 
-    fn rules(&self, cluster: &Cluster) -> Vec<PolicyRule> {
+    fn rules(&self, cluster: &CachedCluster) -> Vec<PolicyRule> {
         cluster.get(&self.role).found().map(|role| role.field(&["rules"])).unwrap_or_default()
     }
 }
@@ -126,7 +126,7 @@ struct Gap {
 
 /// Explains a denial. Returns `None` if the request is allowed by now.
 pub(super) fn explain_denial(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     owner: &TemplateOwner,
     account: &ObjectRef,
     request: &Request,
@@ -207,7 +207,7 @@ pub(super) fn explain_denial(
 }
 
 /// Describes a role that has the resource, but not for this request.
-fn insufficient_role(cluster: &Cluster, binding: &Binding, request: &Request) -> Option<Gap> {
+fn insufficient_role(cluster: &CachedCluster, binding: &Binding, request: &Request) -> Option<Gap> {
     let rules = binding.rules(cluster);
     let rule = rules.iter().find(|rule| request.has_resource(rule))?;
     let role = &binding.role;
@@ -228,7 +228,7 @@ fn insufficient_role(cluster: &Cluster, binding: &Binding, request: &Request) ->
 
 /// Describes a binding that was probably meant for this pod, but names another ServiceAccount.
 fn other_subject(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     owner: &TemplateOwner,
     binding: &Binding,
     account: &ObjectRef,
@@ -253,7 +253,7 @@ fn other_subject(
 }
 
 /// Returns whether granting a request would only let the account view its own namespace.
-fn is_harmless(cluster: &Cluster, account: &ObjectRef, request: &Request) -> bool {
+fn is_harmless(cluster: &CachedCluster, account: &ObjectRef, request: &Request) -> bool {
     let is_read = ["get", "list", "watch"].contains(&request.verb.as_str());
     if !is_read || request.namespace.as_ref() != Some(&account.namespace) {
         return false;
@@ -293,7 +293,7 @@ fn grant(account: &ObjectRef, request: &Request) -> Fix {
     Fix::new(description, command!("{} && {}", command::apply(&role), command::apply(&binding)))
 }
 
-pub(super) fn assess_binding(cluster: &Cluster, object: &Object) -> Assessment {
+pub(super) fn assess_binding(cluster: &CachedCluster, object: &Object) -> Assessment {
     let Some(binding) = cluster.get(&object.reference).found().map(Binding::new) else {
         return Assessment::unknown("cannot be read");
     };

@@ -7,7 +7,7 @@ use apimachinery::meta::split_api_version;
 use k8s_openapi::api::core::v1::Event;
 
 use super::template::{TemplateOwner, is_workload};
-use crate::cluster::{Cluster, Lookup, Purpose};
+use crate::cluster::{CachedCluster, Lookup, Purpose};
 use crate::finding::{Assessment, Finding, Health};
 use crate::object::{GroupKind, Object, ObjectRef};
 use crate::reader::REJECTED_WRITE_REASON;
@@ -22,7 +22,7 @@ const EVENT_LAG_SECONDS: i64 = 40;
 pub const CLUSTER_EVENT_NAMESPACE: &str = "kube-system";
 
 /// Returns the findings of a namespace, or of all objects if that is empty.
-pub(crate) fn in_namespace(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
+pub(crate) fn in_namespace(cluster: &CachedCluster, namespace: &str) -> Vec<Finding> {
     let events = cluster.rejected_writes(namespace).into_iter();
     let findings = events.take_while(|_| !cluster.is_exhausted()).filter_map(|event| {
         let object = subject(&event)?;
@@ -38,7 +38,7 @@ pub(crate) fn in_namespace(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
 }
 
 /// Returns the findings of one object, and of the pods that it controls.
-pub(super) fn of_object(cluster: &Cluster, object: &ObjectRef) -> Vec<Finding> {
+pub(super) fn of_object(cluster: &CachedCluster, object: &ObjectRef) -> Vec<Finding> {
     let mut findings = in_namespace(cluster, &object.namespace);
     findings.retain(|finding| finding.affected.contains(object));
     findings
@@ -71,7 +71,7 @@ fn subject(event: &Object) -> Option<ObjectRef> {
 }
 
 /// Returns whether the daemon can be expected to try again. Its delays grow with each attempt.
-fn is_ongoing(cluster: &Cluster, event: &Event) -> bool {
+fn is_ongoing(cluster: &CachedCluster, event: &Event) -> bool {
     let (Some(first), Some(last)) = (&event.first_timestamp, &event.last_timestamp) else {
         return false;
     };
@@ -81,7 +81,7 @@ fn is_ongoing(cluster: &Cluster, event: &Event) -> bool {
     cluster.seconds_since(last.0) <= patience
 }
 
-fn explain(cluster: &Cluster, event: &Event, reference: &ObjectRef) -> Option<Finding> {
+fn explain(cluster: &CachedCluster, event: &Event, reference: &ObjectRef) -> Option<Finding> {
     if !is_ongoing(cluster, event) {
         return None;
     }

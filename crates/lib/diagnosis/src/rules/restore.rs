@@ -12,7 +12,7 @@ use kinds::{NamespaceRestore, RecoveryPoint, VolumeRestore};
 use shell::command;
 
 use super::conditions;
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::finding::{Assessment, Finding};
 use crate::object::{GroupKind, Object, ObjectRef};
 use crate::text;
@@ -21,7 +21,7 @@ pub(super) fn is_restore(object: &Object) -> bool {
     object.reference.is::<VolumeRestore>() || object.reference.is::<NamespaceRestore>()
 }
 
-pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
+pub(super) fn assess(cluster: &CachedCluster, object: &Object) -> Assessment {
     match current_finding(cluster, object) {
         Some(finding) => Assessment::new("has not restored everything", [finding]),
         None => conditions::assess(cluster, object),
@@ -30,7 +30,7 @@ pub(super) fn assess(cluster: &Cluster, object: &Object) -> Assessment {
 
 /// Returns what a restore still means for its namespace. The failure of one that has changed
 /// nothing, or that a later one has made up for, is only history.
-pub(super) fn current_finding(cluster: &Cluster, object: &Object) -> Option<Finding> {
+pub(super) fn current_finding(cluster: &CachedCluster, object: &Object) -> Option<Finding> {
     let this = &object.reference;
     let NamespaceRestore { spec, status, .. } = parse(object);
     let namespace = spec.written_namespace()?;
@@ -79,7 +79,7 @@ pub(super) fn current_finding(cluster: &Cluster, object: &Object) -> Option<Find
 /// Returns whether a recreated namespace continues the one that a restore wrote to. It then lists
 /// the points of that one.
 fn is_continued(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     namespace: &str,
     spec: &NamespaceRestoreSpec,
     status: &RestoreStatus,
@@ -92,7 +92,7 @@ fn is_continued(
 }
 
 /// Lists the `NamespaceRestore`s that write to a namespace.
-pub(super) fn of_administrators(cluster: &Cluster, namespace: &str) -> Vec<Rc<Object>> {
+pub(super) fn of_administrators(cluster: &CachedCluster, namespace: &str) -> Vec<Rc<Object>> {
     // Tenants may not list them, and are told that this was not checked.
     let mut restores = cluster.list::<NamespaceRestore>("").unwrap_or_default();
     restores.retain(|restore| {

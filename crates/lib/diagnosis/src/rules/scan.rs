@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 
 use super::template::is_workload;
 use super::{rejected_write, restore, traffic};
-use crate::cluster::{Cluster, Purpose};
+use crate::cluster::{CachedCluster, Purpose};
 use crate::finding::{Assessment, Finding, Health, merge};
 use crate::object::{GroupKind, Object, ObjectRef};
 use crate::text;
@@ -41,7 +41,7 @@ const OWN_KINDS: &[&str] =
 
 /// Returns the findings that need attention. An empty `namespace` selects the whole cluster or, for
 /// [`Purpose::Record`], only what is in no namespace.
-pub(crate) fn problems(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
+pub(crate) fn problems(cluster: &CachedCluster, namespace: &str) -> Vec<Finding> {
     let rank = |kind: &GroupKind| ASSESSED_KINDS.iter().position(|name| *name == kind.kind);
     let mut kinds = cluster.kinds();
     kinds.retain(|served| served.is_namespaced || namespace.is_empty());
@@ -97,7 +97,7 @@ pub(crate) fn problems(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
 
 /// Returns whether an object is left to its controller's rule, which knows whether it has been
 /// superseded by a later run or revision.
-fn is_covered_by_controller(cluster: &Cluster, object: &Object) -> bool {
+fn is_covered_by_controller(cluster: &CachedCluster, object: &Object) -> bool {
     let Some(controller) = object.controller().filter(|_| !object.is_terminating()) else {
         return false;
     };
@@ -107,7 +107,7 @@ fn is_covered_by_controller(cluster: &Cluster, object: &Object) -> bool {
         || (is_replica && is_workload(&controller) && cluster.get(&controller).found().is_some())
 }
 
-pub(super) fn assess_namespace(cluster: &Cluster, namespace: &Object) -> Assessment {
+pub(super) fn assess_namespace(cluster: &CachedCluster, namespace: &Object) -> Assessment {
     let findings = problems(cluster, namespace.name());
     if findings.is_empty() {
         return Assessment::healthy("no problems found in it");

@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use well_known::workloads::WORKLOADS;
 
 use super::template;
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::Finding;
 use crate::object::{GroupKind, Labels, Object, has_labels};
@@ -56,7 +56,7 @@ pub(super) fn correct(selector: &Labels, labels: &Labels) -> Option<Correction> 
 
 /// Returns a workload whose pods have these labels, although none may be running.
 pub(super) fn workload_with(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     namespace: &str,
     labels: &Labels,
 ) -> Option<Rc<Object>> {
@@ -75,7 +75,7 @@ pub(super) fn workload_with(
 
 /// Explains a policy whose selector matches no pod. That is an alarm only if it looks like a typo.
 pub(super) fn unmatched(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     policy: &Object,
     selector: &LabelSelector,
 ) -> Option<Finding> {

@@ -17,7 +17,7 @@ use super::ports::{container_ports, protocol};
 use super::selector::{self, MISMATCH_DISTANCE, correct};
 use super::sockets::{self, PortState};
 use super::{missing, network_policy, template};
-use crate::cluster::{Cluster, Lookup};
+use crate::cluster::{CachedCluster, Lookup};
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Health};
 use crate::object::{GroupKind, Labels, Object, ObjectRef, has_labels};
@@ -40,7 +40,7 @@ const MAX_COMPARED: usize = 32;
 
 const REPLICA_ROLES: [&str; 4] = ["replica", "secondary", "slave", "standby"];
 
-pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
+pub(super) fn assess(cluster: &CachedCluster, service: &Object) -> Assessment {
     let spec: ServiceSpec = service.spec();
     if spec.type_.as_deref() == Some("ExternalName") {
         return assess_alias(cluster, service, &spec.external_name.unwrap_or_default());
@@ -134,7 +134,7 @@ pub(super) fn assess(cluster: &Cluster, service: &Object) -> Assessment {
 
 /// Returns notes about settings that are valid, and often not understood.
 fn surprises(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     service: &Object,
     spec: &ServiceSpec,
     pods: &[Rc<Object>],
@@ -195,7 +195,7 @@ fn surprises(
 }
 
 /// Finds a port of a Service without a selector that none of its EndpointSlices has by name.
-pub(crate) fn unmatched_slice_port(cluster: &Cluster, service: &Object) -> Option<Finding> {
+pub(crate) fn unmatched_slice_port(cluster: &CachedCluster, service: &Object) -> Option<Finding> {
     let this = &service.reference;
     let spec = Some(service.spec::<ServiceSpec>()).filter(|spec| spec.selector.is_none())?;
     let slices = slices(cluster, service)?;
@@ -218,7 +218,7 @@ pub(crate) fn unmatched_slice_port(cluster: &Cluster, service: &Object) -> Optio
 }
 
 /// Returns why the Services that select a working pod cannot connect to it.
-pub(super) fn refused_by(cluster: &Cluster, pod: &Object) -> Vec<Finding> {
+pub(super) fn refused_by(cluster: &CachedCluster, pod: &Object) -> Vec<Finding> {
     let mut services = cluster.list_if_allowed(&GroupKind::of::<Service>(), pod.namespace());
     services.retain(|service| {
         service
@@ -236,7 +236,7 @@ pub(super) fn refused_by(cluster: &Cluster, pod: &Object) -> Vec<Finding> {
 }
 
 /// Assesses an ExternalName Service, which can be checked only if it names another Service.
-fn assess_alias(cluster: &Cluster, alias: &Object, target: &str) -> Assessment {
+fn assess_alias(cluster: &CachedCluster, alias: &Object, target: &str) -> Assessment {
     let summary = format!("an alias for {target}");
     if let Some(finding) = dns::check_external_name(cluster, alias, target) {
         return Assessment::new(summary, [finding]);
@@ -259,7 +259,7 @@ fn assess_alias(cluster: &Cluster, alias: &Object, target: &str) -> Assessment {
 }
 
 /// Assesses Endpoints or an EndpointSlice as their Service.
-pub(super) fn assess_endpoints(cluster: &Cluster, endpoints: &Object) -> Assessment {
+pub(super) fn assess_endpoints(cluster: &CachedCluster, endpoints: &Object) -> Assessment {
     let name =
         endpoints.metadata.labels.get(SERVICE_NAME_LABEL).map_or(endpoints.name(), |name| name);
     let service = endpoints.reference.sibling::<Service>(name);
@@ -272,7 +272,7 @@ pub(super) fn assess_endpoints(cluster: &Cluster, endpoints: &Object) -> Assessm
 }
 
 /// Returns a Service's EndpointSlices, or `None` if they cannot be read.
-pub(crate) fn slices(cluster: &Cluster, service: &Object) -> Option<Vec<EndpointSlice>> {
+pub(crate) fn slices(cluster: &CachedCluster, service: &Object) -> Option<Vec<EndpointSlice>> {
     let slices = cluster.list::<EndpointSlice>(service.namespace())?;
     let own = slices.iter().filter(|slice| {
         slice.metadata.labels.get(SERVICE_NAME_LABEL).is_some_and(|name| name == service.name())
@@ -302,7 +302,7 @@ pub(crate) fn count_ready(slices: &[EndpointSlice]) -> usize {
 }
 
 /// Returns the live pods of a Service, or `None` if it has no selector or they cannot be read.
-pub(crate) fn selected_pods(cluster: &Cluster, service: &Object) -> Option<Vec<Rc<Object>>> {
+pub(crate) fn selected_pods(cluster: &CachedCluster, service: &Object) -> Option<Vec<Rc<Object>>> {
     let selector = service.spec::<ServiceSpec>().selector?;
     let mut pods = cluster.list::<Pod>(service.namespace())?;
 
@@ -313,7 +313,7 @@ pub(crate) fn selected_pods(cluster: &Cluster, service: &Object) -> Option<Vec<R
 }
 
 /// Returns why some or all of a Service's backends are missing or unready.
-pub(crate) fn backend_findings(cluster: &Cluster, service: &Object) -> Vec<Finding> {
+pub(crate) fn backend_findings(cluster: &CachedCluster, service: &Object) -> Vec<Finding> {
     let this = &service.reference;
     let Some(selector) = service.spec::<ServiceSpec>().selector else {
         let patch = json!({"spec": {"selector": {"KEY": "VALUE"}}});
@@ -357,7 +357,7 @@ pub(crate) fn backend_findings(cluster: &Cluster, service: &Object) -> Vec<Findi
     }
 }
 
-fn unmatched_selector(cluster: &Cluster, service: &Object, selector: &Labels) -> Finding {
+fn unmatched_selector(cluster: &CachedCluster, service: &Object, selector: &Labels) -> Finding {
     let this = &service.reference;
     let cause =
         format!("The selector {} of {this} matches no running pod.", text::labels(selector));
@@ -545,7 +545,7 @@ pub(crate) fn unknown_port(service: &Object, wanted: &str) -> (Finding, Option<i
 }
 
 /// Returns the ports that the built-in ingress controller has claimed, if they can be read.
-pub(super) fn ingress_ports(cluster: &Cluster) -> Option<Vec<i32>> {
+pub(super) fn ingress_ports(cluster: &CachedCluster) -> Option<Vec<i32>> {
     match cluster.get(&ObjectRef::new::<EndpointSlice>("kube-system", "ironclad-ingress")) {
         Lookup::Unreadable => None,
         Lookup::Missing => Some(Vec::new()),
@@ -558,7 +558,7 @@ pub(super) fn ingress_ports(cluster: &Cluster) -> Option<Vec<i32>> {
 
 /// Reports a port that is not forwarded because the built-in ingress controller had it first.
 fn ingress_port_conflict(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     service: &Object,
     spec: &ServiceSpec,
 ) -> Option<Finding> {
@@ -588,7 +588,7 @@ fn ingress_port_conflict(
 }
 
 /// Reports a port of `ironclad.io/host-ports` that a node's proxy could not bind.
-fn unavailable_host_port(cluster: &Cluster, service: &Object) -> Option<Finding> {
+fn unavailable_host_port(cluster: &CachedCluster, service: &Object) -> Option<Finding> {
     if !HOST_PORTS.is_set(service) {
         return None;
     }
@@ -604,7 +604,11 @@ fn unavailable_host_port(cluster: &Cluster, service: &Object) -> Option<Finding>
 }
 
 /// Reports an address that no ready node may announce, so that it stays on a lost node or on none.
-fn missing_announcer(cluster: &Cluster, service: &Object, spec: &ServiceSpec) -> Option<Finding> {
+fn missing_announcer(
+    cluster: &CachedCluster,
+    service: &Object,
+    spec: &ServiceSpec,
+) -> Option<Finding> {
     if spec.load_balancer_class.as_ref().is_some_and(|class| class != "ironclad.io/pool") {
         return None;
     }
@@ -633,7 +637,11 @@ fn missing_announcer(cluster: &Cluster, service: &Object, spec: &ServiceSpec) ->
     Some(finding)
 }
 
-fn missing_address(cluster: &Cluster, service: &Object, spec: &ServiceSpec) -> Option<Finding> {
+fn missing_address(
+    cluster: &CachedCluster,
+    service: &Object,
+    spec: &ServiceSpec,
+) -> Option<Finding> {
     let this = &service.reference;
     let addresses = service.status::<ServiceStatus>().load_balancer.and_then(|lb| lb.ingress);
     if addresses.is_some_and(|addresses| !addresses.is_empty()) {

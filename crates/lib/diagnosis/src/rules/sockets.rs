@@ -10,7 +10,7 @@ use shell::command;
 
 use super::ports::container_ports;
 use super::template::{TemplateOwner, stable_labels};
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::{Finding, Fix};
 use crate::object::{Object, ObjectRef};
@@ -34,7 +34,7 @@ pub(crate) struct Listeners {
 
 impl Listeners {
     /// Returns `None` if they cannot be read, or say nothing about what reaches the pod.
-    pub(crate) fn of(cluster: &Cluster, pod: &Object) -> Option<Self> {
+    pub(crate) fn of(cluster: &CachedCluster, pod: &Object) -> Option<Self> {
         let spec: PodSpec = pod.spec();
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         let may_redirect =
@@ -101,7 +101,7 @@ pub(crate) enum PortState {
 
 /// Checks that the ready pods listen on the target of `ports[index]`.
 pub(crate) fn check_port(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     service: &Object,
     ports: &[ServicePort],
     index: usize,
@@ -207,7 +207,7 @@ fn set_protocol(service: &ObjectRef, index: usize, protocol: &str) -> Fix {
 /// Finds a TCP server behind a port of another protocol. Only TCP sockets are known, so this needs
 /// everything else to point to TCP too.
 fn wrong_protocol(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     service: &Object,
     ports: &[ServicePort],
     index: usize,

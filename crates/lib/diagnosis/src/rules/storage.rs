@@ -19,7 +19,7 @@ use shell::command;
 
 use super::claims::{failed_expansion, uses_claim};
 use super::{missing, pod, template};
-use crate::cluster::{Cluster, Lookup, Purpose};
+use crate::cluster::{CachedCluster, Lookup, Purpose};
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Fix, Health};
 use crate::object::{GroupKind, Object, ObjectRef, selector_matches};
@@ -31,13 +31,13 @@ const PROVISIONING_GRACE_SECONDS: i64 = 20;
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 /// Returns the pods that use a claim.
-pub(super) fn consumers(cluster: &Cluster, claim: &Object) -> Vec<Rc<Object>> {
+pub(super) fn consumers(cluster: &CachedCluster, claim: &Object) -> Vec<Rc<Object>> {
     let mut pods = cluster.list::<Pod>(claim.namespace()).unwrap_or_default();
     pods.retain(|pod| uses_claim(pod, &claim.reference));
     pods
 }
 
-pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
+pub(super) fn assess_claim(cluster: &CachedCluster, claim: &Object) -> Assessment {
     let spec: PersistentVolumeClaimSpec = claim.spec();
     let volume = ObjectRef::new::<PersistentVolume>("", spec.volume_name.as_deref().unwrap_or(""));
 
@@ -79,7 +79,7 @@ pub(super) fn assess_claim(cluster: &Cluster, claim: &Object) -> Assessment {
 }
 
 /// Reports a local volume that the volume controller cannot fill.
-fn failed_copy(cluster: &Cluster, volume: &ObjectRef) -> Option<Finding> {
+fn failed_copy(cluster: &CachedCluster, volume: &ObjectRef) -> Option<Finding> {
     let Lookup::Found(object) = cluster.get(volume) else { return None };
     let cause = format!(
         "The data of {volume} cannot be copied: {}.",
@@ -90,7 +90,7 @@ fn failed_copy(cluster: &Cluster, volume: &ObjectRef) -> Option<Finding> {
 }
 
 /// Reports a VolumeMove of the claim that keeps failing.
-fn stalled_move(cluster: &Cluster, claim: &Object) -> Option<Finding> {
+fn stalled_move(cluster: &CachedCluster, claim: &Object) -> Option<Finding> {
     let moves = cluster.list_if_allowed(&GroupKind::of::<VolumeMove>(), claim.namespace());
     moves.iter().find_map(|object| {
         let parsed: VolumeMove = object.field(&[]);
@@ -110,7 +110,7 @@ fn stalled_move(cluster: &Cluster, claim: &Object) -> Option<Finding> {
 }
 
 /// Returns why a backup has failed, for use inside a sentence. The output of a hook counts as a log.
-pub(super) fn backup_error<'a>(cluster: &Cluster, message: &'a str) -> &'a str {
+pub(super) fn backup_error<'a>(cluster: &CachedCluster, message: &'a str) -> &'a str {
     let clause = text::clause(message);
     if cluster.purpose == Purpose::Show || !clause.contains("-backup hook of pod ") {
         return clause;
@@ -119,7 +119,11 @@ pub(super) fn backup_error<'a>(cluster: &Cluster, message: &'a str) -> &'a str {
 }
 
 /// Reports a volume whose last backup has failed, is damaged or is overdue.
-pub(super) fn failed_backup(cluster: &Cluster, claim: &Object, volume: &str) -> Option<Finding> {
+pub(super) fn failed_backup(
+    cluster: &CachedCluster,
+    claim: &Object,
+    volume: &str,
+) -> Option<Finding> {
     if claim.annotation("ironclad.io/backup").as_deref() == Some("false") {
         return None;
     }
@@ -135,7 +139,7 @@ pub(super) fn failed_backup(cluster: &Cluster, claim: &Object, volume: &str) -> 
 }
 
 /// Reports a bound volume whose data has disappeared, which only the Events of its pods show.
-fn missing_data(cluster: &Cluster, claim: &Object, volume: &str) -> Option<Finding> {
+fn missing_data(cluster: &CachedCluster, claim: &Object, volume: &str) -> Option<Finding> {
     let pods = cluster.list_if_allowed(&GroupKind::of::<Pod>(), claim.namespace());
     let is_waiting =
         |pod: &Object| !pod.is_ready() && matches!(&*pod.phase(), "Pending" | "Running");
@@ -147,7 +151,7 @@ fn missing_data(cluster: &Cluster, claim: &Object, volume: &str) -> Option<Findi
 
 /// Reports an undeleted claim that has not got its data back.
 fn not_undeleted(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     claim: &Object,
     spec: &PersistentVolumeClaimSpec,
 ) -> Option<Finding> {
@@ -170,7 +174,7 @@ fn not_undeleted(
 }
 
 fn unprovisioned(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     claim: &Object,
     spec: &PersistentVolumeClaimSpec,
 ) -> Option<Finding> {
@@ -221,7 +225,7 @@ fn unprovisioned(
 
 /// Returns the fix for an unbound claim, whose spec cannot be changed. Neither can the template of
 /// a StatefulSet, which would create the same claim again.
-fn recreate_claim(cluster: &Cluster, claim: &Object, description: &str) -> Fix {
+fn recreate_claim(cluster: &CachedCluster, claim: &Object, description: &str) -> Fix {
     let this = &claim.reference;
     let sets = cluster.list_if_allowed(&GroupKind::of::<StatefulSet>(), claim.namespace());
     let origin = sets.iter().find_map(|set| {
@@ -250,7 +254,7 @@ fn recreate_claim(cluster: &Cluster, claim: &Object, description: &str) -> Fix {
 
 /// Explains a claim that needs an existing volume. Returns `None` if one fits.
 fn no_matching_volume(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     claim: &Object,
     spec: &PersistentVolumeClaimSpec,
 ) -> Option<Finding> {
@@ -296,7 +300,7 @@ fn no_matching_volume(
 }
 
 /// Suggests giving a claim the data that an earlier claim of the same namespace has left.
-fn reuse_released(cluster: &Cluster, claim: &Object, volume: &Object) -> Option<Fix> {
+fn reuse_released(cluster: &CachedCluster, claim: &Object, volume: &Object) -> Option<Fix> {
     let former = volume.spec::<PersistentVolumeSpec>().claim_ref?;
     if volume.phase() != "Released" || former.namespace.as_deref() != Some(claim.namespace()) {
         return None;
@@ -351,7 +355,7 @@ fn mismatch(claim: &Object, wanted: &PersistentVolumeClaimSpec, volume: &Object)
     })
 }
 
-pub(super) fn assess_volume(cluster: &Cluster, volume: &Object) -> Assessment {
+pub(super) fn assess_volume(cluster: &CachedCluster, volume: &Object) -> Assessment {
     let this = &volume.reference;
     let status: PersistentVolumeStatus = volume.status();
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use shell::{Command, command};
 use well_known::workloads::WorkloadKind;
 
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::Fix;
 use crate::object::{Labels, Object, ObjectRef};
@@ -34,7 +34,7 @@ pub(crate) fn stable_labels(pod: &Object) -> Labels {
 }
 
 /// Returns the pod that stands for a workload, or the object itself if it is a pod.
-pub(crate) fn newest_pod(cluster: &Cluster, object: &Object) -> Option<Rc<Object>> {
+pub(crate) fn newest_pod(cluster: &CachedCluster, object: &Object) -> Option<Rc<Object>> {
     let this = &object.reference;
     if this.is::<Pod>() {
         return cluster.get(this).found().filter(|pod| !pod.is_terminating());
@@ -64,7 +64,7 @@ pub(crate) struct TemplateOwner {
 
 impl TemplateOwner {
     /// Finds the owner for a pod or a workload. No built-in chain is longer than two controllers.
-    pub(crate) fn of(cluster: &Cluster, object: &Object) -> Self {
+    pub(crate) fn of(cluster: &CachedCluster, object: &Object) -> Self {
         let Some(parent) = object.controller().filter(is_workload) else {
             return Self { reference: object.reference.clone(), manager: object.controller() };
         };

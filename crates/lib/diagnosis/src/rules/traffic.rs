@@ -9,7 +9,7 @@ use shell::command;
 
 use super::template::TemplateOwner;
 use super::{host, missing, pod, service};
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::{Assessment, Finding, Health};
 use crate::object::{Labels, Object, ObjectRef};
@@ -47,7 +47,7 @@ fn symptom(route: &ObjectRef, failure: &RouteFailure) -> String {
 
 /// Adds what the visitors of `route` get to what is `known` from objects.
 pub(super) fn assess(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     route: &Object,
     backends: &[ObjectRef],
     known: Assessment,
@@ -67,7 +67,7 @@ pub(super) fn assess(
 }
 
 fn add_failure(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     route: &Object,
     backends: &[ObjectRef],
     failure: &RouteFailure,
@@ -129,7 +129,7 @@ fn add_failure(
 
 /// Looks behind a route whose objects seem to be in order.
 fn find_causes(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     object: &Object,
     backends: &[ObjectRef],
     failure: &RouteFailure,
@@ -206,7 +206,7 @@ fn find_causes(
 
 /// Returns whether a failure stands although no request has come since.
 fn outlasts_visitors(
-    cluster: &Cluster,
+    cluster: &CachedCluster,
     route: &Object,
     backends: &[ObjectRef],
     failure: &RouteFailure,
@@ -240,7 +240,7 @@ fn outlasts_visitors(
 }
 
 /// Returns whether the failed requests of a route already keep a Problem open.
-fn is_recorded(cluster: &Cluster, route: &ObjectRef) -> bool {
+fn is_recorded(cluster: &CachedCluster, route: &ObjectRef) -> bool {
     cluster
         .recorded_routes(&route.namespace)
         .any(|failing| ObjectRef::from(failing.route) == *route)
@@ -261,7 +261,7 @@ fn is_dropped_by_settled_pods(pods: &[Rc<Object>], failure: &RouteFailure) -> bo
 }
 
 /// Returns the newest ready pods of each backend.
-fn ready_pods(cluster: &Cluster, backends: &[ObjectRef]) -> Vec<Rc<Object>> {
+fn ready_pods(cluster: &CachedCluster, backends: &[ObjectRef]) -> Vec<Rc<Object>> {
     let services = backends.iter().filter(|backend| backend.is::<Service>()).take(MAX_BACKENDS);
     let newest = services.filter_map(|backend| {
         let mut pods = service::selected_pods(cluster, &*cluster.get(backend).found()?)?;
@@ -272,24 +272,24 @@ fn ready_pods(cluster: &Cluster, backends: &[ObjectRef]) -> Vec<Rc<Object>> {
     newest.flatten().collect()
 }
 
-fn logged_error(cluster: &Cluster, pods: &[Rc<Object>]) -> Option<Finding> {
+fn logged_error(cluster: &CachedCluster, pods: &[Rc<Object>]) -> Option<Finding> {
     pods.iter().find_map(|pod| Some(pod::ongoing_error(cluster, pod)?.affecting(&pod.reference)))
 }
 
 /// Returns a note about what a route's pods are failing at. The counters lag behind a first request.
-pub(super) fn logged_note(cluster: &Cluster, backends: &[ObjectRef]) -> Option<Finding> {
+pub(super) fn logged_note(cluster: &CachedCluster, backends: &[ObjectRef]) -> Option<Finding> {
     logged_error(cluster, &ready_pods(cluster, backends)).map(Finding::intended)
 }
 
 /// Returns the failures of visitors that a workload with ready pods causes.
-pub(super) fn caused_by(cluster: &Cluster, workload: &ObjectRef) -> Vec<Finding> {
+pub(super) fn caused_by(cluster: &CachedCluster, workload: &ObjectRef) -> Vec<Finding> {
     let failures = cluster.route_failures(&workload.namespace);
     let findings = failures.keys().flat_map(|route| cluster.follow(route));
     findings.filter(|finding| finding.root == *workload && finding.needs_attention()).collect()
 }
 
 /// Reports the deleted routes that visitors keep asking for.
-pub(super) fn deleted_routes(cluster: &Cluster, namespace: &str) -> Vec<Finding> {
+pub(super) fn deleted_routes(cluster: &CachedCluster, namespace: &str) -> Vec<Finding> {
     let failures = cluster.route_failures(namespace);
     let deleted = failures
         .iter()

@@ -3,13 +3,13 @@
 use kinds::cluster_upgrade::{AFTER_FAILURE, ClusterUpgrade, NAME, UpgradePhase};
 use shell::command;
 
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::finding::{Finding, Health};
 use crate::object::{GroupKind, Object};
 use crate::text;
 
 /// Reports that it is the node's step, or that the upgrade has failed, which concerns all nodes.
-pub(super) fn of_node(cluster: &Cluster, node: &Object) -> Option<Finding> {
+pub(super) fn of_node(cluster: &CachedCluster, node: &Object) -> Option<Finding> {
     let objects = cluster.list_if_allowed(&GroupKind::of::<ClusterUpgrade>(), "");
     let object = objects.iter().find(|object| object.name() == NAME)?;
     let upgrade =

@@ -11,7 +11,7 @@ use well_known::annotations::FINISHED_AT;
 
 use super::template::TemplateOwner;
 use super::{admission, selector};
-use crate::cluster::Cluster;
+use crate::cluster::CachedCluster;
 use crate::command;
 use crate::finding::{Assessment, EvidenceSource, Finding, Fix, Health};
 use crate::object::{GroupKind, Labels, Object, has_labels};
@@ -41,7 +41,7 @@ struct Replicas {
 impl Replicas {
     fn assess(
         &self,
-        cluster: &Cluster,
+        cluster: &CachedCluster,
         workload: &Object,
         mut findings: Vec<Finding>,
     ) -> Assessment {
@@ -91,7 +91,7 @@ impl Replicas {
 }
 
 /// Returns the findings of a controller's pods and, if it has too few, why it cannot create more.
-fn pod_findings(cluster: &Cluster, workload: &Object, desired: i32) -> Vec<Finding> {
+fn pod_findings(cluster: &CachedCluster, workload: &Object, desired: i32) -> Vec<Finding> {
     let pods = cluster.owned::<Pod>(workload).unwrap_or_default();
     let (finished, active): (Vec<_>, Vec<_>) =
         pods.iter().partition(|pod| pod.is_finished() && !pod.is_terminating());
@@ -132,7 +132,7 @@ fn pod_findings(cluster: &Cluster, workload: &Object, desired: i32) -> Vec<Findi
 }
 
 /// Explains a controller that delays new pods, although none of those that failed is left.
-fn evicted_at_once(cluster: &Cluster, workload: &Object) -> Option<Finding> {
+fn evicted_at_once(cluster: &CachedCluster, workload: &Object) -> Option<Finding> {
     let event = cluster.last_event(workload, &["BackOff"])?;
     if cluster.seconds_since(event.last_seen) > MAX_BACKOFF_SECONDS {
         return None;
@@ -146,7 +146,7 @@ fn evicted_at_once(cluster: &Cluster, workload: &Object) -> Option<Finding> {
 }
 
 /// Also assesses ReplicationControllers, whose replica fields have the same names.
-pub(super) fn assess_replica_set(cluster: &Cluster, set: &Object) -> Assessment {
+pub(super) fn assess_replica_set(cluster: &CachedCluster, set: &Object) -> Assessment {
     let desired = set.field(&["spec", "replicas"]);
     let available = set.status::<ReplicaSetStatus>().available_replicas.unwrap_or(0);
 
@@ -154,7 +154,7 @@ pub(super) fn assess_replica_set(cluster: &Cluster, set: &Object) -> Assessment 
     Replicas { desired, available, updated: desired }.assess(cluster, set, findings)
 }
 
-pub(super) fn assess_deployment(cluster: &Cluster, deployment: &Object) -> Assessment {
+pub(super) fn assess_deployment(cluster: &CachedCluster, deployment: &Object) -> Assessment {
     let this = &deployment.reference;
     let spec: DeploymentSpec = deployment.spec();
     let status: DeploymentStatus = deployment.status();
@@ -263,7 +263,7 @@ fn rollback(deployment: &Object, revision: i64) -> Fix {
     )
 }
 
-pub(super) fn assess_stateful_set(cluster: &Cluster, set: &Object) -> Assessment {
+pub(super) fn assess_stateful_set(cluster: &CachedCluster, set: &Object) -> Assessment {
     let this = &set.reference;
     let spec: StatefulSetSpec = set.spec();
     let status: StatefulSetStatus = set.status();
@@ -320,7 +320,7 @@ pub(super) fn assess_stateful_set(cluster: &Cluster, set: &Object) -> Assessment
 }
 
 /// Finds a `serviceName` that does not exist, although another headless Service selects the pods.
-fn wrong_service_name(cluster: &Cluster, set: &Object) -> Option<Finding> {
+fn wrong_service_name(cluster: &CachedCluster, set: &Object) -> Option<Finding> {
     let this = &set.reference;
     let name: String = set.field(&["spec", "serviceName"]);
     let labels: Labels = set.field(&["spec", "template", "metadata", "labels"]);
@@ -344,7 +344,7 @@ fn wrong_service_name(cluster: &Cluster, set: &Object) -> Option<Finding> {
 }
 
 /// Finds a node selector that misses the labels of a node by a typo.
-fn misspelled_node_selector(cluster: &Cluster, set: &Object, wanted: &Labels) -> Option<Fix> {
+fn misspelled_node_selector(cluster: &CachedCluster, set: &Object, wanted: &Labels) -> Option<Fix> {
     let nodes = cluster.list_if_allowed(&GroupKind::of::<Node>(), "");
     let corrections =
         nodes.iter().filter_map(|node| selector::correct(wanted, &node.metadata.labels));
@@ -369,7 +369,7 @@ fn misspelled_node_selector(cluster: &Cluster, set: &Object, wanted: &Labels) ->
     Some(TemplateOwner::of(cluster, set).patch(description, &json!({"nodeSelector": patch})))
 }
 
-pub(super) fn assess_daemon_set(cluster: &Cluster, set: &Object) -> Assessment {
+pub(super) fn assess_daemon_set(cluster: &CachedCluster, set: &Object) -> Assessment {
     let this = &set.reference;
     let spec: DaemonSetSpec = set.spec();
     let status: DaemonSetStatus = set.status();

@@ -13,7 +13,7 @@ use wire::apiserver as pb;
 use wire::apiserver::objects_client::ObjectsClient;
 
 use super::{Action, ActionContext, ActionError, Reply, Step};
-use crate::cluster::Cluster;
+use crate::cluster::ClusterSession;
 use crate::cluster::discovery::Resource;
 use crate::object::{parse_json, to_yaml};
 use crate::secrets;
@@ -131,7 +131,7 @@ async fn update(context: &ActionContext<'_>, yaml: &str) -> Result<pb::Object, A
     Ok(reply.map_err(client::Error::from)?.into_inner())
 }
 
-pub(super) fn write_options(cluster: &Cluster, step: Step) -> pb::Options {
+pub(super) fn write_options(cluster: &ClusterSession, step: Step) -> pb::Options {
     pb::Options {
         dry_run: step != Step::Confirm,
         field_manager: cluster.client.field_manager().to_owned(),

@@ -7,7 +7,7 @@ use client::{Client, Key, Kind};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::Cluster;
+use super::ClusterSession;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -45,7 +45,10 @@ impl std::fmt::Display for Permission {
     }
 }
 
-pub(super) async fn read(cluster: Arc<Cluster>, wanted: Permission) -> Result<bool, client::Error> {
+pub(super) async fn read(
+    cluster: Arc<ClusterSession>,
+    wanted: Permission,
+) -> Result<bool, client::Error> {
     is_allowed(&cluster.client, &wanted).await
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use wire::apiserver as pb;
 use wire::apiserver::diagnosis_client::DiagnosisClient;
 
-use super::Cluster;
+use super::ClusterSession;
 use super::feed::{Publisher, Subscriptions};
 use super::reflector::Query;
 
@@ -58,7 +58,11 @@ pub(crate) enum Report {
 }
 
 /// Publishes reports until the task is aborted.
-pub(super) async fn run(cluster: Arc<Cluster>, subject: Subject, publisher: Publisher<Report>) {
+pub(super) async fn run(
+    cluster: Arc<ClusterSession>,
+    subject: Subject,
+    publisher: Publisher<Report>,
+) {
     let mut triggers = subscribe_to_triggers(&cluster, &subject);
 
     loop {
@@ -78,7 +82,7 @@ pub(super) async fn run(cluster: Arc<Cluster>, subject: Subject, publisher: Publ
     }
 }
 
-fn subscribe_to_triggers(cluster: &Cluster, subject: &Subject) -> Subscriptions {
+fn subscribe_to_triggers(cluster: &ClusterSession, subject: &Subject) -> Subscriptions {
     let mut triggers = Subscriptions::default();
     let namespace = match subject {
         Subject::Namespace(namespace) => namespace,
@@ -96,7 +100,10 @@ fn subscribe_to_triggers(cluster: &Cluster, subject: &Subject) -> Subscriptions 
     triggers
 }
 
-async fn call(cluster: &Cluster, subject: &Subject) -> Result<pb::DiagnoseReply, tonic::Status> {
+async fn call(
+    cluster: &ClusterSession,
+    subject: &Subject,
+) -> Result<pb::DiagnoseReply, tonic::Status> {
     let mut client = DiagnosisClient::new(cluster.connection.channel.clone());
 
     match subject {
@@ -118,7 +125,7 @@ async fn call(cluster: &Cluster, subject: &Subject) -> Result<pb::DiagnoseReply,
 }
 
 pub(super) async fn traffic(
-    cluster: Arc<Cluster>,
+    cluster: Arc<ClusterSession>,
     namespace: String,
 ) -> Result<Vec<pb::get_traffic_reply::Route>, client::Error> {
     let mut client = DiagnosisClient::new(cluster.connection.channel.clone());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use client::Kind;
 use wire::apiserver as pb;
 
-use super::Cluster;
+use super::ClusterSession;
 use super::feed::{Publisher, Subscriptions};
 use super::reflector::Query;
 
@@ -108,7 +108,7 @@ impl Catalog {
 }
 
 /// Repeats discovery whenever a CRD changes.
-pub(super) async fn run(cluster: Arc<Cluster>, publisher: Publisher<Catalog>) {
+pub(super) async fn run(cluster: Arc<ClusterSession>, publisher: Publisher<Catalog>) {
     let mut triggers = Subscriptions::default();
     if let Some(crds) = publisher.borrow().get(CRDS) {
         triggers.read(cluster.watch(crds.query("")));

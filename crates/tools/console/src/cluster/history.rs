@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use wire::apiserver as pb;
 
 use super::feed::Publisher;
-use super::{Cluster, describe_error};
+use super::{ClusterSession, describe_error};
 use crate::references::containers;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -82,7 +82,7 @@ pub(crate) fn describe(error: &HistoryError) -> String {
 
 /// Publishes the changes until the task is aborted. A request for one ID is not repeated.
 pub(super) async fn run(
-    cluster: Arc<Cluster>,
+    cluster: Arc<ClusterSession>,
     request: pb::ListChangesRequest,
     publisher: Publisher<JournalResult>,
 ) {

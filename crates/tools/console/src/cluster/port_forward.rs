@@ -20,7 +20,7 @@ use wire::apiserver::PortForwardInput;
 use wire::apiserver::node_client::NodeClient;
 use wire::apiserver::port_forward_input::{Input, Start};
 
-use super::{Cluster, describe_error};
+use super::{ClusterSession, describe_error};
 use crate::health::is_true;
 use crate::object::parse_json;
 
@@ -63,7 +63,7 @@ pub(crate) struct Forward {
 
 /// Listens on `local_port`, or on a free port if it is 0. Returns the port.
 pub(crate) async fn start(
-    cluster: &Arc<Cluster>,
+    cluster: &Arc<ClusterSession>,
     target: Target,
     local_port: u16,
 ) -> Result<u16, ForwardError> {
@@ -83,7 +83,7 @@ pub(crate) async fn start(
 }
 
 /// Closes a forwarded port and its connections.
-pub(crate) fn stop(cluster: &Cluster, local_port: u16) {
+pub(crate) fn stop(cluster: &ClusterSession, local_port: u16) {
     cluster.forwards.send_modify(|forwards| {
         for forward in
             Arc::make_mut(forwards).extract_if(.., |forward| forward.local_port == local_port)
@@ -93,7 +93,12 @@ pub(crate) fn stop(cluster: &Cluster, local_port: u16) {
     });
 }
 
-async fn serve(cluster: Arc<Cluster>, target: Target, mut listener: TcpListener, local_port: u16) {
+async fn serve(
+    cluster: Arc<ClusterSession>,
+    target: Target,
+    mut listener: TcpListener,
+    local_port: u16,
+) {
     let mut connections = FuturesUnordered::new();
 
     loop {
@@ -105,7 +110,7 @@ async fn serve(cluster: Arc<Cluster>, target: Target, mut listener: TcpListener,
     }
 }
 
-fn record_result(cluster: &Cluster, local_port: u16, error: Option<ForwardError>) {
+fn record_result(cluster: &ClusterSession, local_port: u16, error: Option<ForwardError>) {
     cluster.forwards.send_modify(|forwards| {
         let forward =
             Arc::make_mut(forwards).iter_mut().find(|forward| forward.local_port == local_port);
@@ -115,7 +120,11 @@ fn record_result(cluster: &Cluster, local_port: u16, error: Option<ForwardError>
     });
 }
 
-async fn relay(cluster: &Cluster, target: &Target, socket: TcpStream) -> Result<(), ForwardError> {
+async fn relay(
+    cluster: &ClusterSession,
+    target: &Target,
+    socket: TcpStream,
+) -> Result<(), ForwardError> {
     let (reader, mut writer) = socket.into_split();
     let inputs = inputs(resolve(cluster, target).await?, reader);
 
@@ -144,7 +153,7 @@ async fn read_chunk(mut reader: OwnedReadHalf) -> Option<(Input, OwnedReadHalf)>
 }
 
 /// Finds the pod and port for one connection, so that a Service's forward outlasts a rollout.
-async fn resolve(cluster: &Cluster, target: &Target) -> Result<Start, ForwardError> {
+async fn resolve(cluster: &ClusterSession, target: &Target) -> Result<Start, ForwardError> {
     let Target { kind, key: Key { namespace, name }, port } = target;
     let start = |pod: &str, port| Start {
         namespace: namespace.clone(),

@@ -14,7 +14,7 @@ use wire::apiserver as pb;
 use wire::apiserver::node_client::NodeClient;
 use wire::apiserver::volumes_client::VolumesClient;
 
-use super::Cluster;
+use super::ClusterSession;
 use super::reflector::Query;
 use crate::object::{Object, parse_json, quantity};
 
@@ -160,7 +160,10 @@ impl CurrentUsage {
 }
 
 /// Reads the usage of the pods or nodes that `query` selects.
-pub(super) async fn current(cluster: Arc<Cluster>, query: Query) -> Result<CurrentUsage, Error> {
+pub(super) async fn current(
+    cluster: Arc<ClusterSession>,
+    query: Query,
+) -> Result<CurrentUsage, Error> {
     let kind =
         Kind { group: "metrics.k8s.io".into(), version: "v1beta1".into(), ..query.kind.clone() };
     let projection = vec!["containers".to_owned(), "usage".to_owned()];
@@ -181,7 +184,7 @@ pub(super) async fn current(cluster: Arc<Cluster>, query: Query) -> Result<Curre
 
 /// Reads the usage of the last hours, oldest first.
 pub(super) async fn history(
-    cluster: Arc<Cluster>,
+    cluster: Arc<ClusterSession>,
     request: pb::UsageHistoryRequest,
 ) -> Result<Vec<Sample>, Error> {
     let mut client = NodeClient::new(cluster.connection.channel.clone());
@@ -205,7 +208,10 @@ pub(crate) struct FileSystem {
 pub(crate) type VolumeUsage = HashMap<Key, FileSystem>;
 
 /// Reads the usage of the claims that are mounted on a node.
-pub(super) async fn volumes(cluster: Arc<Cluster>, node: String) -> Result<VolumeUsage, Error> {
+pub(super) async fn volumes(
+    cluster: Arc<ClusterSession>,
+    node: String,
+) -> Result<VolumeUsage, Error> {
     let page = "stats/summary".to_owned();
     let request = pb::StatsRequest { page, node, only_cpu_and_memory: false };
     let reply = NodeClient::new(cluster.connection.channel.clone()).stats(request).await?;
@@ -224,7 +230,7 @@ pub(super) async fn volumes(cluster: Arc<Cluster>, node: String) -> Result<Volum
 
 /// Lists the deleted volumes that a node still has.
 pub(super) async fn trash(
-    cluster: Arc<Cluster>,
+    cluster: Arc<ClusterSession>,
     request: pb::TrashRequest,
 ) -> Result<Vec<pb::TrashedVolume>, Error> {
     let mut client = VolumesClient::new(cluster.connection.channel.clone());

@@ -5,7 +5,7 @@ use ironctl::cmd::image::{PruneArgs, format_size};
 
 pub(crate) async fn run(args: &PruneArgs) -> anyhow::Result<()> {
     let channel = args.connection.selection().resolve()?.open().await?.0;
-    let cluster = volumes::Cluster::new(channel.clone(), channel);
+    let cluster = volumes::VolumeClient::new(channel.clone(), channel);
     let collected =
         images::collect(&cluster, args.older_than, daemon::Clock::system().now()).await?;
 

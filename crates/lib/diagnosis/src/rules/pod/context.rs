@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use shell::{Command, command};
 
 use super::environment::Environment;
-use crate::cluster::{Cluster, Event, LogKey};
+use crate::cluster::{CachedCluster, Event, LogKey};
 use crate::command;
 use crate::finding::{Finding, Fix};
 use crate::object::Object;
@@ -23,7 +23,7 @@ use crate::rules::template::TemplateOwner;
 const EVENT_LAG_SECONDS: i64 = 3600;
 
 pub(super) struct PodContext<'a> {
-    pub(super) cluster: &'a Cluster<'a>,
+    pub(super) cluster: &'a CachedCluster<'a>,
     pub(super) object: &'a Object,
     pub(super) spec: PodSpec,
     pub(super) status: PodStatus,
@@ -32,7 +32,11 @@ pub(super) struct PodContext<'a> {
 }
 
 impl<'a> PodContext<'a> {
-    pub(super) fn new(cluster: &'a Cluster<'a>, object: &'a Object, status: PodStatus) -> Self {
+    pub(super) fn new(
+        cluster: &'a CachedCluster<'a>,
+        object: &'a Object,
+        status: PodStatus,
+    ) -> Self {
         let owner = TemplateOwner::of(cluster, object);
         Self { cluster, object, spec: object.spec(), status, owner, events: OnceCell::new() }
     }

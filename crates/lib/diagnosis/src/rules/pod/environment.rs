@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, Secret};
 
-use crate::cluster::{Cluster, Lookup};
+use crate::cluster::{CachedCluster, Lookup};
 use crate::object::{Object, ObjectRef};
 use crate::text;
 
@@ -81,7 +81,7 @@ pub(super) struct Environment {
 }
 
 impl Environment {
-    pub(super) fn of(cluster: &Cluster, pod: &ObjectRef, container: &Container) -> Self {
+    pub(super) fn of(cluster: &CachedCluster, pod: &ObjectRef, container: &Container) -> Self {
         let mut environment = Self::default();
 
         for source in container.env_from.iter().flatten().take(MAX_VARIABLES) {
@@ -127,7 +127,7 @@ impl Environment {
         }
     }
 
-    fn add_from_spec(&mut self, cluster: &Cluster, pod: &ObjectRef, variable: &EnvVar) {
+    fn add_from_spec(&mut self, cluster: &CachedCluster, pod: &ObjectRef, variable: &EnvVar) {
         let name = variable.name.clone();
         let Some(from) = &variable.value_from else {
             let value = self.expand(variable.value.as_deref().unwrap_or_default(), &["$("]);

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Purpose};
+use crate::cluster::{CachedCluster, Purpose};
 
 /// Only this much of a line is read. Each of its words can be compared with many objects.
 const MAX_LINE_BYTES: usize = 1000;
@@ -135,7 +135,7 @@ impl<'a> Line<'a> {
     }
 
     /// Returns `: ` and the message, for the end of a cause. A recorded cause gets only its class.
-    pub(super) fn quoted(&self, cluster: &Cluster) -> String {
+    pub(super) fn quoted(&self, cluster: &CachedCluster) -> String {
         match cluster.purpose {
             Purpose::Show => format!(": {}", self.headline()),
             Purpose::Record => {
@@ -217,7 +217,7 @@ pub(super) fn repeating_error(log: &str) -> Option<Line<'_>> {
 }
 
 /// Returns `: ` and the line that most likely says what went wrong, or nothing for an empty log.
-pub(super) fn quoted_headline(cluster: &Cluster, log: &str) -> String {
+pub(super) fn quoted_headline(cluster: &CachedCluster, log: &str) -> String {
     error_lines(log).first().map(|line| line.quoted(cluster)).unwrap_or_default()
 }
 

@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 
 use super::context::PodContext;
-use crate::cluster::{Cluster, Event, Lookup};
+use crate::cluster::{CachedCluster, Event, Lookup};
 use crate::command;
 use crate::finding::{EvidenceSource, Finding};
 use crate::object::{Object, ObjectRef};
@@ -55,7 +55,7 @@ pub(super) fn check(pod: &PodContext) -> Vec<Finding> {
 }
 
 /// Returns what a pod or workload lacks for its next start.
-pub(crate) fn check_next_start(cluster: &Cluster, object: &Object) -> Vec<Finding> {
+pub(crate) fn check_next_start(cluster: &CachedCluster, object: &Object) -> Vec<Finding> {
     let this = &object.reference;
     let spec: PodSpec = match this.kind.kind.as_str() {
         "Deployment" | "StatefulSet" | "DaemonSet" => object.field(&["spec", "template", "spec"]),
@@ -112,7 +112,11 @@ pub(super) fn claims(pod: &PodContext) -> Vec<Finding> {
     findings
 }
 
-fn check_reference(cluster: &Cluster, reference: &Reference, events: &[Event]) -> Option<Finding> {
+fn check_reference(
+    cluster: &CachedCluster,
+    reference: &Reference,
+    events: &[Event],
+) -> Option<Finding> {
     let target = &reference.target;
 
     let finding = match cluster.get(target) {

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use store_backup::archive::Backup;
 use store_backup::target::Target;
 use volumes::objects::{self, Destination, Origin, Outcome};
-use volumes::{BackupTargetUser as _, Cluster, passwords};
+use volumes::{BackupTargetUser as _, VolumeClient, passwords};
 use well_known::labels::CONFINED;
 
 /// Recreates what is missing of one namespace in the running cluster.
@@ -96,7 +96,7 @@ pub(super) async fn restore(
 
 /// Has the volume controller restore the claims. That creates the `namespace` if it is missing.
 async fn restore_claims(
-    cluster: &Cluster,
+    cluster: &VolumeClient,
     spec: &NamespaceRestoreSpec,
     namespace: &Value,
 ) -> anyhow::Result<()> {

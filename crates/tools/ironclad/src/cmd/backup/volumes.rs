@@ -18,16 +18,16 @@ use store_backup::target::Target;
 use volume_inventory::Volume;
 use volumes::catalog::{Catalog, CatalogReader, Integrity};
 use volumes::repository::Repository;
-use volumes::{Cluster, passwords};
+use volumes::{VolumeClient, passwords};
 
 /// How long to wait for the API server before going on without the volumes.
 const API_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// Connects to this host's API server.
-pub(crate) fn connect(data_dir: &DataDir) -> anyhow::Result<Cluster> {
+pub(crate) fn connect(data_dir: &DataDir) -> anyhow::Result<VolumeClient> {
     daemon::net::tls::install_provider();
     let channel = host::connection::local_admin_channel(data_dir)?;
-    Ok(Cluster::new(channel.clone(), channel))
+    Ok(VolumeClient::new(channel.clone(), channel))
 }
 
 /// Takes a recovery point of each namespace with data. Returns `None` if there is none, or no API server.
