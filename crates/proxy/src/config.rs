@@ -12,6 +12,7 @@ use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Deserializer, Serialize};
 use well_known::wireguard::PodEncryption;
 
+use crate::error::Error;
 use crate::model::port::Port;
 use crate::model::{Address, Cidr, DNS_PORT, Protocol, VXLAN_PORT, parse_ip_net};
 use crate::protected_ports::DEFAULT_PORTS;
@@ -230,19 +231,25 @@ pub(crate) struct DualStackCidrs {
 
 impl DualStackCidrs {
     /// Accepts one CIDR, or one per IP family, and clears their host bits.
-    pub(crate) fn new(list: &[IpNet]) -> anyhow::Result<Self> {
-        ensure!(!list.is_empty(), "expected a CIDR like 10.96.0.0/16 or fd00:96::/112");
+    pub(crate) fn new(list: &[IpNet]) -> Result<Self, Error> {
+        if list.is_empty() {
+            return Err(Error::NoCidr);
+        }
 
         let mut cidrs = Self::default();
         for cidr in list {
             let prefix = cidr.prefix_len();
-            ensure!(prefix > 0, "{cidr}: the prefix must be /1 to /{}", cidr.max_prefix_len());
+            if prefix == 0 {
+                return Err(Error::EmptyPrefix(*cidr));
+            }
 
             let duplicate = match cidr.network() {
                 IpAddr::V4(base) => cidrs.ipv4.replace(Cidr { base, prefix }).is_some(),
                 IpAddr::V6(base) => cidrs.ipv6.replace(Cidr { base, prefix }).is_some(),
             };
-            ensure!(!duplicate, "{cidr}: at most one CIDR per IP family is allowed");
+            if duplicate {
+                return Err(Error::SecondCidr(*cidr));
+            }
         }
 
         Ok(cidrs)

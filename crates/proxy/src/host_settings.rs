@@ -3,12 +3,12 @@
 
 use std::net::IpAddr;
 
-use anyhow::Context as _;
 use daemon::Context;
 use ipnet::IpNet;
 use rtnetlink::Handle;
 
 use crate::config::{Config, ProxyMode};
+use crate::error::{Error, Result};
 use crate::linux::network_state::NetworkState;
 use crate::linux::routes::{self, DUMMY_INTERFACE, RESYNC_INTERVAL};
 use crate::repairs::{RepairKind, Repairs};
@@ -56,19 +56,18 @@ impl HostSettings {
             }
 
             if let Err(error) = self.restore(&handle, &repairs).await {
-                let error = format!("{error:#}");
-                tracing::warn!(error, "failed to restore host network settings, will retry");
+                tracing::warn!(%error, "failed to restore host network settings, will retry");
             }
         }
     }
 
-    async fn restore(&self, handle: &Handle, repairs: &Repairs) -> anyhow::Result<()> {
+    async fn restore(&self, handle: &Handle, repairs: &Repairs) -> Result<()> {
         let state = NetworkState::read(handle).await?;
         self.restore_loopback(&state, handle, repairs).await?;
         self.restore_forwarding(&state, repairs)
     }
 
-    fn restore_forwarding(&self, state: &NetworkState, repairs: &Repairs) -> anyhow::Result<()> {
+    fn restore_forwarding(&self, state: &NetworkState, repairs: &Repairs) -> Result<()> {
         repairs.restore_sysctl("net/ipv4/ip_forward", "1")?;
 
         // Network managers also switch forwarding off for single interfaces.
@@ -97,8 +96,11 @@ impl HostSettings {
         state: &NetworkState,
         handle: &Handle,
         repairs: &Repairs,
-    ) -> anyhow::Result<()> {
-        let loopback = state.interfaces.get(LOOPBACK).context("there is no lo")?;
+    ) -> Result<()> {
+        let loopback = state
+            .interfaces
+            .get(LOOPBACK)
+            .ok_or_else(|| Error::NoInterface(LOOPBACK.to_owned()))?;
         if !loopback.is_up {
             routes::set_link_up(handle, loopback.index).await?;
             repairs.record(RepairKind::Link, LOOPBACK);

@@ -28,6 +28,7 @@ use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 mod config;
+mod error;
 mod failure_detector;
 mod healthcheck;
 mod host_settings;
@@ -51,6 +52,7 @@ pub mod wireguard;
 
 use config::DualStackCidrs;
 pub use config::{Config, IpvsScheduler};
+pub use error::Error;
 use host_settings::HostSettings;
 use linux::routes;
 use load_balancer::candidacy::{Candidacy, node_addresses};
@@ -285,7 +287,7 @@ async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::R
 
 /// Reports the result of a sync and returns the retry delay if it failed.
 fn retry_after(
-    result: anyhow::Result<()>,
+    result: Result<(), Error>,
     backoff: &mut Backoff,
     ctx: &Context,
 ) -> Option<Duration> {
@@ -295,8 +297,7 @@ fn retry_after(
         return None;
     };
 
-    let error = format!("{error:#}");
-    tracing::error!(error, "failed to sync proxy rules, will retry");
+    tracing::error!(%error, "failed to sync proxy rules, will retry");
     Some(backoff.delay())
 }
 
@@ -312,7 +313,7 @@ impl NodeAddresses {
         config: &Config,
         protector: &PortProtector,
         blocked: &BTreeSet<IpNet>,
-    ) -> anyhow::Result<Self> {
+    ) -> Result<Self, Error> {
         let node_ips = if config.pod_routes { config.node_ip.to_vec() } else { Vec::new() };
         let pod_routes = pod_network::PodRoutes::new(
             &cache.list(),
@@ -485,7 +486,7 @@ impl DualStackDataPlane {
         change: Option<DualStackChange>,
         nodes: &NodeAddresses,
         metrics: &SyncMetrics,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), Error> {
         let (change_v4, change_v6) = change.map(|change| (change.ipv4, change.ipv6)).unzip();
         let ipv4 = self.ipv4.proxier.sync(change_v4, &self.ipv4.frontends, &nodes.ipv4);
         metrics.observe_sync(IpFamily::V4, ipv4).await?;
@@ -680,7 +681,7 @@ async fn set_up_node(
         // The rules of an earlier run would keep dropping the traffic of new pods.
         let remove = move || network_policy_controller::remove_rules(pod_cidrs);
         if let Err(error) = ctx.tasks.spawn_blocking(remove).await? {
-            tracing::warn!(error = format!("{error:#}"), "failed to remove NetworkPolicy rules");
+            tracing::warn!(%error, "failed to remove NetworkPolicy rules");
         }
     }
 

@@ -11,6 +11,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::{exponential_buckets, linear_buckets};
 
+use crate::error::Result;
+
 /// The time of the pod or Service change that caused an EndpointSlice's last update.
 const TRIGGER_TIME_ANNOTATION: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
@@ -145,8 +147,8 @@ impl SyncMetrics {
     pub(crate) async fn observe_sync(
         &self,
         family: IpFamily,
-        sync: impl Future<Output = anyhow::Result<()>>,
-    ) -> anyhow::Result<()> {
+        sync: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
         let started = self.clock.monotonic();
         let result = sync.await;
         let duration = self.clock.monotonic().saturating_sub(started);

@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use client::client::Scope;
 use client::ingress_ports::is_ingress_node;
-use client::{Cache, Client, Error, EventType, InformerSpec, Recorder};
+use client::{Cache, Client, EventType, InformerSpec, Recorder};
 use daemon::{Backoff, Context};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 use crate::config::{DualStackCidrs, ProxyMode};
+use crate::error::{Error, Result};
 use crate::model::{Cidr, to_family_cidr};
 use crate::network_policy::{
     CompiledPolicies, deny_all_policy, diff, index_keys_for_node, ingress_controller_pod,
@@ -106,11 +107,7 @@ impl PolicySource {
 
     /// Returns the policies that may select one of `pods` on `node`. An undecodable policy could be
     /// any, so it isolates its whole namespace.
-    async fn candidates(
-        &self,
-        node: &str,
-        pods: &[Arc<Pod>],
-    ) -> anyhow::Result<Vec<Arc<NetworkPolicy>>> {
+    async fn candidates(&self, node: &str, pods: &[Arc<Pod>]) -> Result<Vec<Arc<NetworkPolicy>>> {
         if !self.needs_polling() {
             return Ok(candidate_policies(&self.cache, node, pods));
         }
@@ -126,7 +123,10 @@ impl PolicySource {
             let scope = Scope { namespace: namespace.to_owned(), ..Scope::default() };
             match self.client.list::<NetworkPolicy>(&scope).await {
                 Ok((listed, _)) => policies.extend(listed.into_iter().map(Arc::new)),
-                Err(error) if error.is_storage_read_error() || matches!(error, Error::Codec(_)) => {
+                Err(error)
+                    if error.is_storage_read_error()
+                        || matches!(error, client::Error::Codec(_)) =>
+                {
                     tracing::warn!(%error, namespace, "denying all traffic of a namespace");
                     policies.push(Arc::new(deny_all_policy(namespace)));
                 }
@@ -224,7 +224,7 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
                 sync_family(&cache, &source, &local, cidr, &mut ipv6, &ctx).await?;
             }
 
-            anyhow::Ok(())
+            Ok::<_, Error>(())
         };
 
         let mut wait = source.needs_polling().then_some(POLL_INTERVAL);
@@ -234,8 +234,7 @@ pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyh
                 backoff.reset();
             }
             Err(error) => {
-                let error = format!("{error:#}");
-                tracing::error!(error, "failed to sync NetworkPolicy rules, will retry");
+                tracing::error!(%error, "failed to sync NetworkPolicy rules, will retry");
                 wait = Some(backoff.delay());
             }
         }
@@ -266,7 +265,7 @@ async fn sync_family<A: IpFamily>(
     cluster_cidr: Cidr<A>,
     applied: &mut Option<AppliedPolicies<A>>,
     ctx: &Context,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let node = &local.node;
     let mode = local.mode;
 
@@ -329,7 +328,7 @@ fn program_rules<A: IpFamily>(
     old: Option<AppliedPolicies<A>>,
     new: AppliedPolicies<A>,
     mode: ProxyMode,
-) -> anyhow::Result<AppliedPolicies<A>> {
+) -> Result<AppliedPolicies<A>> {
     match old.filter(|old| old.local_pods == new.local_pods) {
         Some(old) => nftables::network_policy::apply(&diff(&old.policies, &new.policies))?,
         None => nftables::network_policy::rebuild(&new.policies, new.local_pods, mode)?,
@@ -338,7 +337,7 @@ fn program_rules<A: IpFamily>(
 }
 
 /// Deletes the policy table of each IP family that the cluster uses.
-pub(crate) fn remove_rules(pod_cidrs: DualStackCidrs) -> anyhow::Result<()> {
+pub(crate) fn remove_rules(pod_cidrs: DualStackCidrs) -> Result<()> {
     if pod_cidrs.ipv4.is_some() {
         nftables::network_policy::remove::<Ipv4Addr>()?;
     }

@@ -15,7 +15,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use client::{Cache, Client, InformerSpec};
 use daemon::{Backoff, Context};
 use futures::TryStreamExt as _;
@@ -31,6 +30,7 @@ use well_known::annotations::{ROTATE_WIREGUARD_KEY, WIREGUARD};
 use well_known::wireguard::NodeState;
 
 use crate::config::{Config, PodNetworkBackend};
+use crate::error::{Error, Result, ResultExt as _};
 use crate::linux::network_state::{NetworkState, Route, list_interfaces, list_routes};
 use crate::linux::routes::{
     RESYNC_INTERVAL, add_host_address, connect_rtnetlink, host_prefix_len, link_index, parse_cidr,
@@ -395,8 +395,7 @@ pub(crate) async fn run(
                     backoff.reset();
                 }
                 Err(error) => {
-                    let error = format!("{error:#}");
-                    tracing::warn!(error, "failed to sync pod routes, will retry");
+                    tracing::warn!(%error, "failed to sync pod routes, will retry");
                     wait = Some(backoff.delay());
                 }
             }
@@ -408,7 +407,7 @@ pub(crate) async fn run(
             Ok(()) = blocked_cidrs.changed() => {}
             Ok(()) = encrypted.changed() => {}
             changed = changes.changed() => {
-                changed.context("the node informer stopped")?;
+                anyhow::ensure!(changed.is_ok(), "the node informer stopped");
                 tokio::time::sleep(BATCH_WINDOW).await;
             }
         }
@@ -419,7 +418,7 @@ pub(crate) async fn run(
 
 /// Returns each node IP with the prefix length of its subnet. Omits addresses that the host
 /// currently lacks.
-pub(crate) fn local_subnets(node_ips: &[IpAddr]) -> anyhow::Result<Vec<IpNet>> {
+pub(crate) fn local_subnets(node_ips: &[IpAddr]) -> Result<Vec<IpNet>> {
     let ip = |address: Option<SockaddrStorage>| -> Option<IpAddr> {
         let address = address?;
         let ipv4 = address.as_sockaddr_in().map(|ipv4| ipv4.ip().into());
@@ -447,7 +446,7 @@ async fn apply_routes(
     routing: &PodRoutes,
     previous: Option<&PodRoutes>,
     node_ip: Option<IpAddr>,
-) -> anyhow::Result<AppliedRoutes> {
+) -> Result<AppliedRoutes> {
     let tunnels = routing.tunnels();
     let mut interface = None;
     let mut tunnel_error = None;
@@ -458,7 +457,7 @@ async fn apply_routes(
             Ok(index) => interface = Some(index),
             Err(error) if routing.needs_tunnel() => return Err(error),
             // Direct routes also work on a kernel without VXLAN.
-            Err(error) => tunnel_error = Some(format!("{error:#}")),
+            Err(error) => tunnel_error = Some(error.to_string()),
         }
     }
 
@@ -478,14 +477,17 @@ async fn apply_routes(
 
     for (cidr, next_hop) in &routing.remote_cidrs {
         let route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(cidr.addr(), cidr.prefix_len())?
+            .destination_prefix(cidr.addr(), cidr.prefix_len())
+            .map_err(Error::invalid_route)?
             .protocol(ROUTE_PROTOCOL);
 
         let route = match (next_hop, interface) {
-            (NextHop::Direct(node), _) => route.gateway(*node)?,
-            (NextHop::Tunnel(_), Some(index)) => {
-                route.output_interface(index).gateway(cidr.addr())?.onlink()
-            }
+            (NextHop::Direct(node), _) => route.gateway(*node).map_err(Error::invalid_route)?,
+            (NextHop::Tunnel(_), Some(index)) => route
+                .output_interface(index)
+                .gateway(cidr.addr())
+                .map_err(Error::invalid_route)?
+                .onlink(),
             // The tunnel is created once this node has a pod CIDR, which triggers another sync.
             (NextHop::Tunnel(_), None) => continue,
         };
@@ -503,7 +505,7 @@ async fn apply_routes(
     {
         // Not every kernel supports policy routing.
         tracing::warn!(
-            error = format!("{error:#}"),
+            %error,
             "failed to set up policy routing; pod traffic to tunneled nodes is masqueraded"
         );
     }
@@ -517,7 +519,7 @@ async fn sync_tunnel(
     routing: &PodRoutes,
     previous: Option<&PodRoutes>,
     node_ip: IpAddr,
-) -> anyhow::Result<u32> {
+) -> Result<u32> {
     let index = ensure_vxlan(handle, &routing.local_cidrs, node_ip).await?;
     let tunnels = routing.tunnels();
     let old_tunnels = previous.map(PodRoutes::tunnels).unwrap_or_default();
@@ -532,7 +534,8 @@ async fn sync_tunnel(
 
     for vtep_ip in routing.on_link.keys().map(IpNet::addr) {
         let route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(vtep_ip, host_prefix_len(vtep_ip))?;
+            .destination_prefix(vtep_ip, host_prefix_len(vtep_ip))
+            .map_err(Error::invalid_route)?;
         let route = route.protocol(ROUTE_PROTOCOL).output_interface(index);
         let result = handle.route().add(route.build()).replace().execute().await;
         result.with_context(|| format!("route {vtep_ip}"))?;
@@ -542,7 +545,7 @@ async fn sync_tunnel(
 }
 
 /// Routes local pods' traffic to tunneled nodes through the VXLAN interface.
-async fn route_to_nodes(handle: &Handle, routing: &PodRoutes, index: u32) -> anyhow::Result<()> {
+async fn route_to_nodes(handle: &Handle, routing: &PodRoutes, index: u32) -> Result<()> {
     const RP_FILTER_LOOSE: &str = "2";
 
     // Replies arrive here from addresses that the main table routes elsewhere.
@@ -565,9 +568,11 @@ async fn route_to_nodes(handle: &Handle, routing: &PodRoutes, index: u32) -> any
 
     for (node, vtep_ip) in &routing.tunneled {
         let route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(*node, host_prefix_len(*node))?;
+            .destination_prefix(*node, host_prefix_len(*node))
+            .map_err(Error::invalid_route)?;
         let route = route.protocol(ROUTE_PROTOCOL).table_id(POD_TABLE);
-        let route = route.output_interface(index).gateway(*vtep_ip)?.onlink();
+        let route =
+            route.output_interface(index).gateway(*vtep_ip).map_err(Error::invalid_route)?.onlink();
         let result = handle.route().add(route.build()).replace().execute().await;
         result.with_context(|| format!("route {node}"))?;
     }
@@ -581,7 +586,7 @@ fn pod_rule(handle: &Handle) -> RuleAddRequest {
 }
 
 /// Creates the VXLAN interface if needed and returns its index.
-async fn ensure_vxlan(handle: &Handle, local_cidrs: &[IpNet], node: IpAddr) -> anyhow::Result<u32> {
+async fn ensure_vxlan(handle: &Handle, local_cidrs: &[IpNet], node: IpAddr) -> Result<u32> {
     // An interface from before the node's address changed would send from the old address.
     let mut existing = list_interfaces()?.remove(VXLAN_INTERFACE);
     if existing.take_if(|interface| interface.mac != Some(vtep_mac(node))).is_some() {
@@ -609,7 +614,9 @@ async fn ensure_vxlan(handle: &Handle, local_cidrs: &[IpNet], node: IpAddr) -> a
                 .await
                 .context("cannot create the VXLAN interface")?;
 
-            link_index(handle, VXLAN_INTERFACE).await.context("the VXLAN interface disappeared")?
+            link_index(handle, VXLAN_INTERFACE)
+                .await
+                .ok_or_else(|| Error::NoInterface(VXLAN_INTERFACE.to_owned()))?
         }
     };
 
@@ -625,7 +632,7 @@ pub(crate) async fn add_tunnel_addresses(
     handle: &Handle,
     index: u32,
     local_cidrs: &[IpNet],
-) -> anyhow::Result<()> {
+) -> Result<()> {
     for cidr in local_cidrs {
         // NetworkPolicies know the Ingress controller by the gateway address, so masquerading must
         // choose the other. IPv4 prefers the first address of an interface, and IPv6 the last.
@@ -642,20 +649,15 @@ pub(crate) async fn add_tunnel_addresses(
 }
 
 /// Returns the index of the interface that has `address`.
-async fn interface_of(handle: &Handle, address: IpAddr) -> anyhow::Result<u32> {
+async fn interface_of(handle: &Handle, address: IpAddr) -> Result<u32> {
     let request = handle.address().get().set_address_filter(address);
     let message = request.execute().try_next().await.context("cannot look up our address")?;
-    let message = message.with_context(|| format!("no interface has {address}"))?;
+    let message = message.ok_or(Error::AddressNotLocal(address))?;
     Ok(message.header.index)
 }
 
 /// Adds the neighbor and FDB entries for a remote VTEP.
-async fn add_vtep(
-    handle: &Handle,
-    index: u32,
-    vtep_ip: IpAddr,
-    node: IpAddr,
-) -> anyhow::Result<()> {
+async fn add_vtep(handle: &Handle, index: u32, vtep_ip: IpAddr, node: IpAddr) -> Result<()> {
     let mac = vtep_mac(node);
     let neighbour = handle.neighbours().add(index, vtep_ip).link_layer_address(&mac);
     neighbour
@@ -687,7 +689,7 @@ async fn remove_vtep(handle: &Handle, index: u32, vtep_ip: IpAddr, node: IpAddr)
 }
 
 /// Removes the routing rules for `POD_TABLE` and the VXLAN interface.
-async fn remove_tunnel(handle: &Handle) -> anyhow::Result<()> {
+async fn remove_tunnel(handle: &Handle) -> Result<()> {
     let mut ipv4 = pod_rule(handle).v4();
     let mut ipv6 = pod_rule(handle).v6();
     for rule in [ipv4.message_mut().clone(), ipv6.message_mut().clone()] {
@@ -707,7 +709,7 @@ async fn remove_tunnel(handle: &Handle) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails if the kernel rejects an update.
-pub async fn remove(ctx: &Context) -> anyhow::Result<()> {
+pub async fn remove(ctx: &Context) -> Result<()> {
     let handle = connect_rtnetlink(ctx)?;
     apply_routes(&handle, &PodRoutes::default(), None, None).await.map(drop)
 }

@@ -12,6 +12,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
 use crate::config::Config;
+use crate::error::Result;
 use crate::linux::routes::{RESYNC_INTERVAL, local_addresses};
 use crate::model::port::Port;
 use crate::model::{Address, ServiceModel};
@@ -113,7 +114,7 @@ impl PortProtector {
     ///
     /// # Errors
     /// Fails if the host's addresses cannot be listed.
-    pub(crate) fn refresh(&mut self, cache: &Cache, nodes_changed: bool) -> anyhow::Result<Change> {
+    pub(crate) fn refresh(&mut self, cache: &Cache, nodes_changed: bool) -> Result<Change> {
         let now = self.clock.monotonic();
         for report in self.watched.values_mut().flatten() {
             if now >= report.recorded_at + REPORT_INTERVAL {
@@ -273,7 +274,7 @@ pub(crate) enum Change {
     Ports,
 }
 
-fn interface_addresses() -> anyhow::Result<BTreeSet<IpAddr>> {
+fn interface_addresses() -> Result<BTreeSet<IpAddr>> {
     let ipv4 = local_addresses::<Ipv4Addr>()?.into_iter().map(IpAddr::from);
     let ipv6 = local_addresses::<Ipv6Addr>()?.into_iter().map(IpAddr::from);
     Ok(ipv4.chain(ipv6).collect())

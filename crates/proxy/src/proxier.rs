@@ -13,6 +13,7 @@ use nix::unistd::User;
 use rtnetlink::Handle;
 
 use crate::config::{Config, ProxyMode, first_of_family};
+use crate::error::{Error, Result};
 use crate::linux::{conntrack, routes};
 use crate::model::change_tracker::{FrontendMap, ModelChange};
 use crate::model::ruleset::Balancer;
@@ -63,7 +64,7 @@ enum DataPlane<A> {
 ///
 /// # Errors
 /// Fails if the kernel lacks a feature that the mode needs.
-pub async fn start(config: &Config, ctx: &Context) -> anyhow::Result<(Proxier, Proxier<Ipv6Addr>)> {
+pub async fn start(config: &Config, ctx: &Context) -> Result<(Proxier, Proxier<Ipv6Addr>)> {
     let handle = routes::connect_rtnetlink(ctx)?;
 
     // Without `services`, IPVS state is ours only if the mode says so. kube-proxy uses the same
@@ -73,12 +74,12 @@ pub async fn start(config: &Config, ctx: &Context) -> anyhow::Result<(Proxier, P
         ipvs::remove(&handle).await?;
     }
 
-    userspace::remove(&handle).await?;
+    userspace::remove(&handle).await.map_err(Error::Userspace)?;
     Ok((Proxier::new(config, handle.clone(), ctx).await?, Proxier::new(config, handle, ctx).await?))
 }
 
 impl<A: IpFamily> Proxier<A> {
-    async fn new(config: &Config, handle: Handle, ctx: &Context) -> anyhow::Result<Self> {
+    async fn new(config: &Config, handle: Handle, ctx: &Context) -> Result<Self> {
         let [pods, services] = [&config.pod_cidr, &config.service_cidr]
             .map(|cidrs| cidrs.iter().copied().find_map(to_family_cidr::<A>));
         let unused = Self {
@@ -115,9 +116,9 @@ impl<A: IpFamily> Proxier<A> {
             ProxyMode::Ipvs => {
                 DataPlane::Ipvs(IpvsProxier::new(config.ipvs_scheduler.name(), ctx).await?)
             }
-            ProxyMode::Userspace => {
-                DataPlane::Userspace(UserspaceProxy::new(services, source, ctx).await?)
-            }
+            ProxyMode::Userspace => DataPlane::Userspace(
+                UserspaceProxy::new(services, source, ctx).await.map_err(Error::Userspace)?,
+            ),
         };
 
         let needs_listeners = config.localhost_node_ports && mode != ProxyMode::Userspace;
@@ -152,7 +153,7 @@ impl<A: IpFamily> Proxier<A> {
         change: Option<ModelChange<A>>,
         frontends: &FrontendMap<A>,
         nodes: &NodeSets<A>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let Some(networks) = self.networks.clone() else {
             if change.is_none() && self.routes_pods {
                 // The kernel may lack this IP family.
@@ -213,9 +214,8 @@ impl<A: IpFamily> Proxier<A> {
                 }
 
                 if let Err(error) = result {
-                    let error = format!("{error:#}");
                     tracing::warn!(
-                        error,
+                        %error,
                         "failed to program nftables; host ports and pod egress masquerading are \
                          unavailable"
                     );
@@ -248,14 +248,13 @@ impl<A: IpFamily> Proxier<A> {
                     }
                 }
 
-                proxy.sync(served, &nodes.all).await?;
+                proxy.sync(served, &nodes.all).await.map_err(Error::Userspace)?;
             }
         }
 
         // The sysctl exists once a rule has loaded the conntrack module.
         if is_full_sync && let Err(error) = routes::write_sysctl(TCP_BE_LIBERAL, "1") {
-            let error = format!("{error:#}");
-            tracing::warn!(error, "a TCP segment outside the window may reset its connection");
+            tracing::warn!(%error, "a TCP segment outside the window may reset its connection");
         }
 
         // Clear conntrack entries only now, so that the next packet meets the new rules.
@@ -275,8 +274,7 @@ impl<A: IpFamily> Proxier<A> {
             match routes::enable_route_localnet(&self.handle, pod).await {
                 Ok(sysctl) => drop(self.localnet_sysctls.insert(sysctl)),
                 Err(error) => {
-                    let error = format!("{error:#}");
-                    tracing::warn!(error, %pod, "failed to enable host ports on the loopback address");
+                    tracing::warn!(%error, %pod, "failed to enable host ports on the loopback address");
                 }
             }
         }
@@ -289,7 +287,7 @@ impl<A: IpFamily> Proxier<A> {
     ///
     /// # Errors
     /// Fails if the kernel rejects an update.
-    pub(crate) async fn repair(&mut self, repairs: &Repairs) -> anyhow::Result<()> {
+    pub(crate) async fn repair(&mut self, repairs: &Repairs) -> Result<()> {
         self.localnet_sysctls.retain(|name| routes::read_sysctl(name).is_some());
         for name in &self.localnet_sysctls {
             repairs.restore_sysctl(name, "1")?;
@@ -297,7 +295,7 @@ impl<A: IpFamily> Proxier<A> {
 
         match &mut self.data_plane {
             DataPlane::Nftables => {}
-            DataPlane::Userspace(proxy) => proxy.repair(repairs).await?,
+            DataPlane::Userspace(proxy) => proxy.repair(repairs).await.map_err(Error::Userspace)?,
             DataPlane::Ipvs(ipvs) => ipvs.repair(repairs, &self.ctx).await?,
         }
         repairs.restore_sysctl(TCP_BE_LIBERAL, "1")
@@ -329,10 +327,10 @@ impl<A: IpFamily> Proxier<A> {
 ///
 /// # Errors
 /// Fails if the kernel rejects an update.
-pub async fn cleanup(ctx: &Context) -> anyhow::Result<()> {
+pub async fn cleanup(ctx: &Context) -> Result<()> {
     let handle = routes::connect_rtnetlink(ctx)?;
     ipvs::remove(&handle).await?;
-    userspace::remove(&handle).await?;
+    userspace::remove(&handle).await.map_err(Error::Userspace)?;
     nftables::cleanup()
 }
 
@@ -349,7 +347,7 @@ fn sync_nftables<A: IpFamily>(
     new: &TableContents<A>,
     networks: &ClusterCidrs<A>,
     balancer: Balancer,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let rules = ruleset::build_ruleset(&new.services, balancer);
     let Some(old) = old else { return nftables::rebuild(&rules, networks, &new.nodes) };
 
@@ -360,13 +358,13 @@ fn sync_nftables<A: IpFamily>(
 }
 
 /// Logs the outcome of deleting stale conntrack entries.
-fn log_cleanup(deleted: anyhow::Result<usize>) {
+fn log_cleanup(deleted: Result<usize>) {
     match deleted {
         Ok(0) => {}
         Ok(entries) => tracing::debug!(entries, "deleted stale conntrack entries"),
         // The rules are in place, and the entries expire once their clients pause.
         Err(error) => {
-            tracing::warn!(error = format!("{error:#}"), "failed to delete stale conntrack entries")
+            tracing::warn!(%error, "failed to delete stale conntrack entries")
         }
     }
 }

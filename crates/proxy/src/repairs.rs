@@ -6,6 +6,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 
+use crate::error::Result;
 use crate::linux::routes::{read_sysctl, write_sysctl};
 
 /// The kind of host state that was repaired.
@@ -89,7 +90,7 @@ impl Repairs {
     ///
     /// # Errors
     /// Fails if the sysctl cannot be written.
-    pub(crate) fn restore_sysctl(&self, name: &str, value: &str) -> anyhow::Result<()> {
+    pub(crate) fn restore_sysctl(&self, name: &str, value: &str) -> Result<()> {
         if read_sysctl(name).is_some_and(|current| current != value) {
             write_sysctl(name, value)?;
             self.record(RepairKind::Sysctl, name);

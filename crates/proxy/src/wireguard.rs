@@ -11,7 +11,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use aws_lc_rs::digest;
 use client::{Cache, Client, InformerSpec};
 use daemon::{Context, jitter};
@@ -23,6 +22,7 @@ use well_known::wireguard::{INTERFACE_PREFIX, OVERHEAD_BYTES};
 pub use well_known::wireguard::{NodeState, Phase, PodEncryption, Report};
 
 use crate::Config;
+use crate::error::{Error, Result, ResultExt as _};
 use crate::linux::ping::{Ping, SentPing};
 use crate::linux::routes::{RESYNC_INTERVAL, connect_rtnetlink};
 use crate::pod_network::{EncryptedNodes, keep_wireguard_annotations};
@@ -86,7 +86,7 @@ fn interface_name(state_dir: &Path) -> String {
 ///
 /// # Errors
 /// Fails if the kernel rejects the routes or rules.
-pub async fn block_plaintext(config: &Config, ctx: &Context) -> anyhow::Result<()> {
+pub async fn block_plaintext(config: &Config, ctx: &Context) -> Result<()> {
     if config.pod_encryption == PodEncryption::None {
         return Ok(());
     }
@@ -103,7 +103,7 @@ pub async fn block_plaintext(config: &Config, ctx: &Context) -> anyhow::Result<(
 ///
 /// # Errors
 /// Fails if the kernel rejects an update.
-pub async fn remove(ctx: &Context) -> anyhow::Result<()> {
+pub async fn remove(ctx: &Context) -> Result<()> {
     let handle = connect_rtnetlink(ctx)?;
     if routing::has_leftovers(&handle).await? {
         encryption::remove()?;
@@ -156,7 +156,7 @@ pub(crate) async fn run(
     // What is left does not disturb the plaintext routes, and the next start tries again.
     let removed = remove(&ctx).await.and_then(|()| dir.map_or(Ok(()), |dir| dir.remove_keys()));
     if let Err(error) = removed {
-        tracing::warn!(error = format!("{error:#}"), "failed to remove WireGuard");
+        tracing::warn!(%error, "failed to remove WireGuard");
     }
 
     ctx.shutdown.cancelled().await;
@@ -211,7 +211,7 @@ impl Controller {
         encrypted: watch::Sender<Option<EncryptedNodes>>,
         repairs: Repairs,
         ctx: &Context,
-    ) -> anyhow::Result<Self> {
+    ) -> Result<Self> {
         if config.pod_encryption == PodEncryption::None {
             dir.clear_enforced()?;
         }
@@ -345,13 +345,13 @@ impl Controller {
 
         let outcome = device.and(rules).and(routes).and(marker).and(rotation);
         if let Err(error) = self.report(&plan, outcome) {
-            tracing::warn!(error = format!("{error:#}"), "failed to save the WireGuard report");
+            tracing::warn!(%error, "failed to save the WireGuard report");
         }
         plan
     }
 
     /// Takes the next step of a key rotation: announces a new key, or starts to use it.
-    fn rotate_keys(&mut self, now: Now) -> anyhow::Result<()> {
+    fn rotate_keys(&mut self, now: Now) -> Result<()> {
         let Some(local) = &self.members.local else { return Ok(()) };
         let mut keys = self.keys.clone();
         let age_s = now.unix_s.abs_diff(keys.current_since.as_second());
@@ -400,7 +400,7 @@ impl Controller {
     }
 
     /// Creates the interface or brings it up if needed, and reads it.
-    async fn open_interface(&mut self) -> anyhow::Result<Interface> {
+    async fn open_interface(&mut self) -> Result<Interface> {
         let name = &self.interface_name;
         let found = Link::find(&self.handle, name).await;
         if self.applied_link.take_if(|applied| Some(*applied) != found).is_some() {
@@ -413,7 +413,7 @@ impl Controller {
             None => Link::create(&self.handle, name).await?,
         };
         self.needs_userspace = link.is_none_or(|link| !link.is_kernel);
-        let link = link.context("the kernel has no WireGuard, and wireguard-go is not running")?;
+        let link = link.ok_or(Error::NoWireguard)?;
 
         let wanted = Link { is_up: true, mtu: self.mtu, ..link };
         if link != wanted {
@@ -425,12 +425,12 @@ impl Controller {
         let read = move || {
             let device =
                 if link.is_kernel { Device::kernel(link.index)? } else { Device::userspace(&name) };
-            anyhow::Ok(Interface { link, state: device.read()?, device })
+            Ok::<_, Error>(Interface { link, state: device.read()?, device })
         };
         self.ctx.tasks.spawn_blocking(read).await?
     }
 
-    async fn configure(&self, interface: Interface, plan: &Plan) -> anyhow::Result<()> {
+    async fn configure(&self, interface: Interface, plan: &Plan) -> Result<()> {
         let key = self.keys.current;
         let port = self.config.wireguard_port;
         let peers = plan.peers.clone();
@@ -438,7 +438,7 @@ impl Controller {
         self.ctx.tasks.spawn_blocking(configure).await?
     }
 
-    async fn sync_nftables(&mut self) -> anyhow::Result<()> {
+    async fn sync_nftables(&mut self) -> Result<()> {
         let plaintext = if self.is_enforced { Plaintext::Drop } else { Plaintext::Accept };
         if self.table.take_damage() || self.applied_rules != Some(plaintext) {
             self.applied_rules = None;
@@ -462,13 +462,13 @@ impl Controller {
 
         let config = self.config.clone();
         let loaded = self.ctx.tasks.spawn_blocking(move || FlushGuard::load(&config)).await;
-        match loaded.map_err(anyhow::Error::from).and_then(|result| result) {
+        match loaded.map_err(Error::from).flatten() {
             Ok(guard) => self.flush_guard = Some(guard),
             Err(error) => {
                 let retry_at = now + FLUSH_GUARD_RETRY_INTERVAL;
                 if self.flush_guard_retry_at.replace(retry_at).is_none() {
                     tracing::warn!(
-                        error = format!("{error:#}"),
+                        %error,
                         "failed to protect the rules against a flush, which needs Linux 5.12"
                     );
                 }
@@ -477,12 +477,7 @@ impl Controller {
     }
 
     /// Applies the routes if they have changed or a resync is due.
-    async fn sync_routes(
-        &mut self,
-        link: Option<Link>,
-        plan: &Plan,
-        now: Now,
-    ) -> anyhow::Result<()> {
+    async fn sync_routes(&mut self, link: Option<Link>, plan: &Plan, now: Now) -> Result<()> {
         // An interface that cannot be read at the moment may still carry traffic.
         let index = link.or(self.applied_link).map(|link| link.index);
         let mut routes = Routes::new(&self.config.pod_cidr);
@@ -521,7 +516,7 @@ impl Controller {
         index: Option<u32>,
         routes: &Routes,
         is_changed: bool,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let addresses = match index.zip(self.members.local.as_ref()) {
             Some((index, local)) => {
                 routing::sync_addresses(&self.handle, &self.interface_name, index, &local.cidrs)
@@ -571,7 +566,7 @@ impl Controller {
     }
 
     /// Saves what the node agent must publish, and logs new problems.
-    fn report(&mut self, plan: &Plan, outcome: anyhow::Result<()>) -> anyhow::Result<()> {
+    fn report(&mut self, plan: &Plan, outcome: Result<()>) -> Result<()> {
         let phase = match (self.is_leaving(), self.is_enforced, plan.reaches_all) {
             (true, ..) => Phase::Leaving,
             (_, true, _) => Phase::Enforced,
@@ -592,7 +587,7 @@ impl Controller {
             without_key: plan.without_key.clone(),
             error: outcome
                 .err()
-                .map(|error| format!("{error:#}").chars().take(ERROR_CHARS_MAX).collect()),
+                .map(|error| error.to_string().chars().take(ERROR_CHARS_MAX).collect()),
         };
 
         let known = self.report.state.problems();

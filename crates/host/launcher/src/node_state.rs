@@ -53,9 +53,10 @@ pub(crate) async fn prepare_network(plan: &HostPlan, ctx: &Context) -> anyhow::R
     // Without the DNS server, its address is left for the Service of another one.
     let dns_address = plan.settings.cluster.dns_address();
     match plan.dns {
-        Some(_) => routes::add_loopback_address(dns_address, ctx).await,
-        None => routes::remove_loopback_address(dns_address, ctx).await,
+        Some(_) => routes::add_loopback_address(dns_address, ctx).await?,
+        None => routes::remove_loopback_address(dns_address, ctx).await?,
     }
+    Ok(())
 }
 
 /// Removes the proxy's rules, and the routes and addresses that [`record`] has noted.

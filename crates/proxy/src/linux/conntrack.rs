@@ -10,7 +10,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use daemon::Context;
 use netlink_packet_core::{DefaultNla, NLM_F_ACK, NLM_F_DUMP};
 use netlink_packet_netfilter::conntrack::{
@@ -20,6 +19,7 @@ use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::error::{Result, ResultExt as _};
 use crate::linux::netlink::{self, NETLINK_NETFILTER};
 use crate::model::{ANY_PORT, Address, Frontend, Protocol, ServiceEndpoint, ServiceModel};
 
@@ -111,7 +111,7 @@ pub fn is_stale<A: Address>(
 pub fn clear_stale_udp<A: Address>(
     frontends: &[Frontend<A>],
     model: &ServiceModel<A>,
-) -> anyhow::Result<usize> {
+) -> Result<usize> {
     if frontends.is_empty() {
         return Ok(0);
     }
@@ -142,7 +142,7 @@ impl<A: Address> TcpCleaner<A> {
                 if let Ok(Err(error)) = tasks.spawn_blocking(move || delete_unanswered(&pods)).await
                 {
                     tracing::warn!(
-                        error = format!("{error:#}"),
+                        %error,
                         "failed to delete unanswered conntrack entries"
                     );
                 }
@@ -168,7 +168,7 @@ impl<A: Address> TcpCleaner<A> {
 ///
 /// A SYN that was sent before any rule existed has such an entry, without DNAT. For two minutes, that
 /// entry would also capture each new connection from the same source port.
-pub(crate) fn clear_untranslated_tcp<A: Address>(model: &ServiceModel<A>) -> anyhow::Result<usize> {
+pub(crate) fn clear_untranslated_tcp<A: Address>(model: &ServiceModel<A>) -> Result<usize> {
     let address = |frontend: &Frontend<A>| match frontend {
         Frontend::Address(address, Protocol::Tcp, _) => Some(*address),
         _ => None,
@@ -199,7 +199,7 @@ pub(crate) fn removed_tcp_endpoints<A: Address>(
 }
 
 /// Deletes the unreplied TCP entries for `pods` and returns their number.
-fn delete_unanswered<A: Address>(pods: &BTreeSet<A>) -> anyhow::Result<usize> {
+fn delete_unanswered<A: Address>(pods: &BTreeSet<A>) -> Result<usize> {
     const CTA_STATUS_MASK: u16 = 26;
 
     // Linux 5.15 and later apply this filter in the kernel.
@@ -220,7 +220,7 @@ fn delete_unanswered<A: Address>(pods: &BTreeSet<A>) -> anyhow::Result<usize> {
 fn delete_entries<A: Address>(
     filter: Vec<ConntrackAttribute>,
     mut select: impl FnMut(&[ConntrackAttribute]) -> Option<ConntrackEntry<A>>,
-) -> anyhow::Result<usize> {
+) -> Result<usize> {
     let message =
         |inner| NetfilterMessage::new::<ConntrackMessage>(netlink::netfilter_header::<A>(), inner);
 

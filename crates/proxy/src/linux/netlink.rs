@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
 use netlink_packet_core::{
     DefaultNla, Emitable as _, ErrorBuffer, NLA_HEADER_SIZE, NLM_F_ACK, NLM_F_REQUEST,
     NLMSG_ALIGNTO, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkDeserializable, NetlinkHeader,
@@ -18,6 +17,7 @@ use netlink_sys::{Socket, SocketAddr};
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::TimeVal;
 
+use crate::error::{Error, Result, ResultExt as _};
 use crate::model::Address;
 
 /// Receive timeout for kernel responses.
@@ -81,7 +81,7 @@ pub(crate) fn find_attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
 ///
 /// # Errors
 /// Fails if the socket cannot be opened or all port IDs are in use.
-pub(crate) fn open_with_own_port(protocol: isize) -> anyhow::Result<Socket> {
+pub(crate) fn open_with_own_port(protocol: isize) -> Result<Socket> {
     let mut socket = Socket::new(protocol).context("cannot open netlink")?;
     for number in 0..=u16::MAX {
         let port = u32::from(OWN_PORT_PREFIX) << 16 | u32::from(number);
@@ -91,18 +91,14 @@ pub(crate) fn open_with_own_port(protocol: isize) -> anyhow::Result<Socket> {
         }
     }
 
-    bail!("cannot bind netlink: all port IDs are in use")
+    Err(Error::NoNetlinkPort)
 }
 
 /// Sends `count` messages on a new socket and returns it for reading the responses.
 ///
 /// # Errors
 /// Fails if the socket cannot be opened or the send fails.
-pub(crate) fn send_request(
-    protocol: isize,
-    messages: &[u8],
-    count: usize,
-) -> anyhow::Result<Socket> {
+pub(crate) fn send_request(protocol: isize, messages: &[u8], count: usize) -> Result<Socket> {
     let mut socket = Socket::new(protocol).context("cannot open netlink")?;
     socket.bind_auto().context("cannot bind netlink")?;
     send_on(socket, messages, count)
@@ -112,7 +108,7 @@ pub(crate) fn send_request(
 ///
 /// # Errors
 /// Fails if the send fails.
-pub(crate) fn send_on(socket: Socket, messages: &[u8], count: usize) -> anyhow::Result<Socket> {
+pub(crate) fn send_on(socket: Socket, messages: &[u8], count: usize) -> Result<Socket> {
     // A response that overflows the buffer is dropped, which would hide the batch's outcome.
     let receive_bytes = count * ACKNOWLEDGEMENT_BYTES + RESPONSE_BUFFER_BYTES;
     let send_bytes = messages.len() + RESPONSE_BUFFER_BYTES;
@@ -141,7 +137,7 @@ pub(crate) fn query<R: NetlinkDeserializable, T>(
     request: impl NetlinkSerializable,
     flags: u16,
     mut select: impl FnMut(R) -> Option<T>,
-) -> anyhow::Result<Vec<T>> {
+) -> Result<Vec<T>> {
     let socket = send_request(protocol, &encode_request(request, flags), 1)?;
     let mut selected = Vec::new();
 
@@ -161,7 +157,7 @@ pub(crate) fn query<R: NetlinkDeserializable, T>(
 ///
 /// # Errors
 /// Fails if the kernel has no such family.
-pub fn resolve_generic_family(name: &str) -> anyhow::Result<u16> {
+pub fn resolve_generic_family(name: &str) -> Result<u16> {
     let nlas = vec![GenlCtrlAttrs::FamilyName(name.to_owned())];
     let request = GenlMessage::from_payload(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas });
 
@@ -171,14 +167,14 @@ pub fn resolve_generic_family(name: &str) -> anyhow::Result<u16> {
             _ => None,
         })
     })?;
-    ids.pop().context("the kernel returned no family ID")
+    ids.pop().ok_or(Error::NoFamilyId)
 }
 
 /// Waits for `remaining` acknowledgements.
 ///
 /// # Errors
 /// Fails with the errno and sequence number of the first rejected message.
-pub(crate) fn wait_for_acks(socket: &Socket, mut remaining: usize) -> anyhow::Result<()> {
+pub(crate) fn wait_for_acks(socket: &Socket, mut remaining: usize) -> Result<()> {
     while remaining > 0 {
         let (datagram, _) = socket.recv_from_full().context("cannot receive from netlink")?;
         for message in split_messages(&datagram) {
@@ -193,14 +189,12 @@ pub(crate) fn wait_for_acks(socket: &Socket, mut remaining: usize) -> anyhow::Re
 }
 
 /// Converts an `NLMSG_ERROR` message into a result. Its code is 0 for an acknowledgement.
-fn check_ack(message: &NetlinkBuffer<&[u8]>) -> anyhow::Result<()> {
+fn check_ack(message: &NetlinkBuffer<&[u8]>) -> Result<()> {
     let ack =
         ErrorBuffer::new_checked(message.payload()).context("cannot decode a netlink error")?;
     if let Some(code) = ack.code() {
-        let error = std::io::Error::from_raw_os_error(-code.get());
-        let is_missing = error.kind() == std::io::ErrorKind::NotFound;
-        let hint = if is_missing { ". A kernel module may be missing" } else { "" };
-        bail!("the kernel rejected message {}: {error}{hint}", message.sequence_number());
+        let cause = std::io::Error::from_raw_os_error(-code.get());
+        return Err(Error::Rejected { sequence: message.sequence_number(), cause });
     }
 
     Ok(())

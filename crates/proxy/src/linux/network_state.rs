@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use anyhow::Context as _;
 use futures::TryStreamExt as _;
 use ipnet::IpNet;
 use nix::net::if_::{InterfaceFlags, if_nametoindex};
@@ -12,6 +11,7 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage}
 use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::routes::socket_address;
+use crate::error::{Result, ResultExt as _};
 
 /// The ID of the main routing table.
 pub(crate) const MAIN_TABLE: u32 = 254;
@@ -79,7 +79,7 @@ impl NetworkState {
     ///
     /// # Errors
     /// Fails if the kernel cannot list interfaces or routes.
-    pub(crate) async fn read(handle: &Handle) -> anyhow::Result<Self> {
+    pub(crate) async fn read(handle: &Handle) -> Result<Self> {
         let routes = list_routes(handle).await?.iter().filter_map(Route::parse).collect();
         Ok(Self { interfaces: list_interfaces()?, routes })
     }
@@ -94,7 +94,7 @@ impl NetworkState {
 }
 
 /// Lists the interfaces by name.
-pub(crate) fn list_interfaces() -> anyhow::Result<BTreeMap<String, Interface>> {
+pub(crate) fn list_interfaces() -> Result<BTreeMap<String, Interface>> {
     let mut interfaces = BTreeMap::<String, Interface>::new();
     for entry in nix::ifaddrs::getifaddrs().context("cannot list addresses")? {
         let interface = interfaces.entry(entry.interface_name).or_default();
@@ -117,7 +117,7 @@ pub(crate) fn list_interfaces() -> anyhow::Result<BTreeMap<String, Interface>> {
 }
 
 /// Lists the IPv4 and IPv6 routes of all tables.
-pub(crate) async fn list_routes(handle: &Handle) -> anyhow::Result<Vec<RouteMessage>> {
+pub(crate) async fn list_routes(handle: &Handle) -> Result<Vec<RouteMessage>> {
     let ipv4 = RouteMessageBuilder::<Ipv4Addr>::new();
     let ipv6 = RouteMessageBuilder::<Ipv6Addr>::new();
     let mut listed = Vec::new();

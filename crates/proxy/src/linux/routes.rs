@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use daemon::Context;
 use futures::TryStreamExt as _;
 use ipnet::IpNet;
@@ -14,6 +13,7 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, Cac
 use rtnetlink::packet_route::route::RouteAttribute;
 use rtnetlink::{Handle, RouteMessageBuilder};
 
+use crate::error::{Error, Result, ResultExt as _};
 use crate::model::{Address, Cidr, parse_ip_net};
 
 /// The dummy interface that holds Service IPs in IPVS mode. It has kube-proxy's name, which other
@@ -27,17 +27,17 @@ pub(crate) const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Fails if the text is malformed, or the prefix length is 0 or out of range.
-pub fn parse_cidr(text: &str) -> anyhow::Result<IpNet> {
-    let cidr = parse_ip_net(text)
-        .with_context(|| format!("{text:?} is not a CIDR like 10.96.0.0/16 or fd00:96::/112"))?;
-    let max_prefix = cidr.max_prefix_len();
-    anyhow::ensure!(cidr.prefix_len() > 0, "{text:?}: the prefix must be /1 to /{max_prefix}");
+pub fn parse_cidr(text: &str) -> Result<IpNet> {
+    let cidr = parse_ip_net(text).ok_or_else(|| Error::InvalidCidr(text.to_owned()))?;
+    if cidr.prefix_len() == 0 {
+        return Err(Error::EmptyPrefix(cidr));
+    }
 
     Ok(cidr.trunc())
 }
 
 /// Converts a CIDR to the form used for routes, without host bits.
-pub(crate) fn to_ip_net<A: Address>(cidr: Cidr<A>) -> anyhow::Result<IpNet> {
+pub(crate) fn to_ip_net<A: Address>(cidr: Cidr<A>) -> Result<IpNet> {
     Ok(IpNet::new(cidr.base.into(), cidr.prefix)?.trunc())
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn to_ip_net<A: Address>(cidr: Cidr<A>) -> anyhow::Result<IpNet> {
 ///
 /// # Errors
 /// Fails if that CIDR is invalid.
-pub fn address_at(cidrs: &str, offset: u8) -> anyhow::Result<IpAddr> {
+pub fn address_at(cidrs: &str, offset: u8) -> Result<IpAddr> {
     Ok(match parse_cidr(cidrs.split(',').next().unwrap_or(cidrs))?.addr() {
         IpAddr::V4(base) => Ipv4Addr::from(u32::from(base) + u32::from(offset)).into(),
         IpAddr::V6(base) => Ipv6Addr::from(u128::from(base) + u128::from(offset)).into(),
@@ -53,7 +53,7 @@ pub fn address_at(cidrs: &str, offset: u8) -> anyhow::Result<IpAddr> {
 }
 
 /// Opens an rtnetlink connection, which stays open until shutdown.
-pub(crate) fn connect_rtnetlink(ctx: &Context) -> anyhow::Result<Handle> {
+pub(crate) fn connect_rtnetlink(ctx: &Context) -> Result<Handle> {
     let (connection, handle, _) =
         rtnetlink::new_connection().context("cannot open route netlink")?;
     ctx.tasks.spawn(connection);
@@ -67,12 +67,12 @@ pub(crate) async fn link_index(handle: &Handle, name: &str) -> Option<u32> {
     links.try_next().await.ok().flatten().map(|link| link.header.index)
 }
 
-async fn loopback_index(handle: &Handle) -> anyhow::Result<u32> {
-    link_index(handle, "lo").await.context("there is no lo")
+async fn loopback_index(handle: &Handle) -> Result<u32> {
+    link_index(handle, "lo").await.ok_or_else(|| Error::NoInterface("lo".to_owned()))
 }
 
 /// Returns this host's addresses, except IPVS Service IPs and IPv6 link-local addresses.
-pub(crate) fn local_addresses<A: Address>() -> anyhow::Result<BTreeSet<A>> {
+pub(crate) fn local_addresses<A: Address>() -> Result<BTreeSet<A>> {
     let interfaces = nix::ifaddrs::getifaddrs().context("cannot list addresses")?;
     let addresses = interfaces.filter(|interface| interface.interface_name != DUMMY_INTERFACE);
     let addresses =
@@ -92,13 +92,13 @@ pub(crate) fn socket_address(address: &SockaddrStorage) -> Option<SocketAddr> {
 ///
 /// # Errors
 /// Fails if the sysctl cannot be set.
-pub fn enable_ipv4_forwarding() -> anyhow::Result<()> {
+pub fn enable_ipv4_forwarding() -> Result<()> {
     write_sysctl("net/ipv4/ip_forward", "1")
 }
 
 /// Enables IPv6 forwarding. That normally disables router advertisements, so interfaces that accept
 /// them are set to keep doing so.
-pub(crate) fn enable_ipv6_forwarding() -> anyhow::Result<()> {
+pub(crate) fn enable_ipv6_forwarding() -> Result<()> {
     const ACCEPT_RA: &str = "1";
     const ACCEPT_RA_WHILE_FORWARDING: &str = "2";
 
@@ -126,7 +126,7 @@ pub(crate) fn read_sysctl(name: &str) -> Option<String> {
 }
 
 /// Writes a sysctl.
-pub(crate) fn write_sysctl(name: &str, value: &str) -> anyhow::Result<()> {
+pub(crate) fn write_sysctl(name: &str, value: &str) -> Result<()> {
     let path = format!("/proc/sys/{name}");
     std::fs::write(&path, value).with_context(|| format!("cannot write {value} to {path}"))
 }
@@ -140,23 +140,25 @@ pub(crate) async fn add_service_route(
     handle: &Handle,
     cidr: IpNet,
     source: Option<IpAddr>,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let index = loopback_index(handle).await?;
     let mut route = RouteMessageBuilder::<IpAddr>::new()
-        .destination_prefix(cidr.addr(), cidr.prefix_len())?
+        .destination_prefix(cidr.addr(), cidr.prefix_len())
+        .map_err(Error::invalid_route)?
         .output_interface(index);
 
     if let Some(source) = source {
-        route = route.pref_source(source)?;
+        route = route.pref_source(source).map_err(Error::invalid_route)?;
     }
 
     handle.route().add(route.build()).replace().execute().await.context("route the Service CIDR")
 }
 
 /// Removes the route that `add_service_route` added, and leaves other routes to `cidr` alone.
-pub(crate) async fn remove_loopback_route(handle: &Handle, cidr: IpNet) -> anyhow::Result<()> {
+pub(crate) async fn remove_loopback_route(handle: &Handle, cidr: IpNet) -> Result<()> {
     let route = RouteMessageBuilder::<IpAddr>::new()
-        .destination_prefix(cidr.addr(), cidr.prefix_len())?
+        .destination_prefix(cidr.addr(), cidr.prefix_len())
+        .map_err(Error::invalid_route)?
         .output_interface(loopback_index(handle).await?);
 
     match handle.route().del(route.build()).execute().await {
@@ -169,12 +171,13 @@ pub(crate) async fn remove_loopback_route(handle: &Handle, cidr: IpNet) -> anyho
 ///
 /// # Errors
 /// Fails if an existing route cannot be removed.
-pub async fn remove_service_routes(cidrs: &str, ctx: &Context) -> anyhow::Result<()> {
+pub async fn remove_service_routes(cidrs: &str, ctx: &Context) -> Result<()> {
     let handle = connect_rtnetlink(ctx)?;
     for cidr in cidrs.split(',') {
         let cidr = parse_cidr(cidr)?;
         let route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(cidr.addr(), cidr.prefix_len())?
+            .destination_prefix(cidr.addr(), cidr.prefix_len())
+            .map_err(Error::invalid_route)?
             .build();
         match handle.route().del(route).execute().await {
             Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::ESRCH => {}
@@ -190,10 +193,7 @@ pub async fn remove_service_routes(cidrs: &str, ctx: &Context) -> anyhow::Result
 ///
 /// # Errors
 /// Fails if the pod has no route.
-pub(crate) async fn enable_route_localnet(
-    handle: &Handle,
-    pod: Ipv4Addr,
-) -> anyhow::Result<String> {
+pub(crate) async fn enable_route_localnet(handle: &Handle, pod: Ipv4Addr) -> Result<String> {
     let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(pod, 32).build();
     let mut routes = handle.route().get(route).execute();
     let route = routes.try_next().await.context("cannot look up the pod's route")?;
@@ -203,7 +203,7 @@ pub(crate) async fn enable_route_localnet(
         _ => None,
     });
 
-    let name = if_indextoname(output_index.context("the pod has no route")?)?;
+    let name = if_indextoname(output_index.ok_or(Error::NoRouteToPod)?)?;
     let sysctl = format!("net/ipv4/conf/{}/route_localnet", name.to_string_lossy());
     write_sysctl(&sysctl, "1")?;
     Ok(sysctl)
@@ -218,7 +218,7 @@ pub(crate) fn host_prefix_len(address: IpAddr) -> u8 {
 ///
 /// # Errors
 /// Fails if the kernel rejects the change.
-pub async fn add_loopback_address(address: IpAddr, ctx: &Context) -> anyhow::Result<()> {
+pub async fn add_loopback_address(address: IpAddr, ctx: &Context) -> Result<()> {
     let handle = connect_rtnetlink(ctx)?;
     let index = loopback_index(&handle).await?;
     add_host_address(&handle, index, address).await?;
@@ -226,11 +226,7 @@ pub async fn add_loopback_address(address: IpAddr, ctx: &Context) -> anyhow::Res
 }
 
 /// Adds a single address, without a subnet, to an interface.
-pub(crate) async fn add_host_address(
-    handle: &Handle,
-    index: u32,
-    address: IpAddr,
-) -> anyhow::Result<()> {
+pub(crate) async fn add_host_address(handle: &Handle, index: u32, address: IpAddr) -> Result<()> {
     let mut request = handle.address().add(index, address, host_prefix_len(address)).replace();
     // The proxy's addresses are unique on their links, so skip duplicate address detection.
     request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
@@ -243,7 +239,7 @@ pub(crate) async fn lease_loopback_address(
     handle: &Handle,
     address: IpAddr,
     lifetime_seconds: u32,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let mut lifetimes = CacheInfo::default();
     lifetimes.ifa_preferred = lifetime_seconds;
     lifetimes.ifa_valid = lifetime_seconds;
@@ -256,7 +252,7 @@ pub(crate) async fn lease_loopback_address(
 }
 
 /// Brings an interface up.
-pub(crate) async fn set_link_up(handle: &Handle, index: u32) -> anyhow::Result<()> {
+pub(crate) async fn set_link_up(handle: &Handle, index: u32) -> Result<()> {
     let up = rtnetlink::LinkUnspec::new_with_index(index).up().build();
     handle.link().set(up).execute().await.context("cannot bring the interface up")
 }
@@ -265,15 +261,12 @@ pub(crate) async fn set_link_up(handle: &Handle, index: u32) -> anyhow::Result<(
 ///
 /// # Errors
 /// Fails if it exists and cannot be removed.
-pub async fn remove_loopback_address(address: IpAddr, ctx: &Context) -> anyhow::Result<()> {
+pub async fn remove_loopback_address(address: IpAddr, ctx: &Context) -> Result<()> {
     delete_loopback_address(&connect_rtnetlink(ctx)?, address).await
 }
 
 /// Like `remove_loopback_address`, on an open connection.
-pub(crate) async fn delete_loopback_address(
-    handle: &Handle,
-    address: IpAddr,
-) -> anyhow::Result<()> {
+pub(crate) async fn delete_loopback_address(handle: &Handle, address: IpAddr) -> Result<()> {
     let index = loopback_index(handle).await?;
     let mut addresses = handle.address().get().set_link_index_filter(index).execute();
 

@@ -15,7 +15,6 @@ use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use daemon::Context;
 use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
@@ -24,6 +23,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 
+use crate::error::{Result, ResultExt as _};
 use crate::model::{Address, Cidr};
 
 /// Interval between the owner's announcements.
@@ -102,7 +102,7 @@ pub(crate) trait NeighborProtocol: Address + Hash {
     type Requester: Debug + Copy + PartialEq + Eq + Send + Sync;
 
     /// Opens a non-blocking raw socket.
-    fn open() -> anyhow::Result<std::net::UdpSocket>;
+    fn open() -> Result<std::net::UdpSocket>;
 
     /// Returns the subnet of an interface with this address and netmask.
     fn network(address: &SockaddrStorage, mask: &SockaddrStorage) -> Option<Cidr<Self>>;
@@ -284,7 +284,7 @@ impl<A: NeighborProtocol> Claims<A> {
 type Links<A> = BTreeMap<A, (LinkAddr, Mac)>;
 
 /// Finds the interface and MAC address for each IP that is on a local subnet.
-fn find_links<A: NeighborProtocol>(addresses: &BTreeSet<A>) -> anyhow::Result<Links<A>> {
+fn find_links<A: NeighborProtocol>(addresses: &BTreeSet<A>) -> Result<Links<A>> {
     let mut link_addresses = BTreeMap::new();
     let mut networks = Vec::new();
     for interface in getifaddrs().context("cannot list interfaces")? {

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Node;
 
 use super::{ROUTE_PROTOCOL, WIREGUARD_ROUTE_PROTOCOL, gateway_address, pod_cidrs};
+use crate::error::{Error, Result, ResultExt as _};
 use crate::linux::network_state::NetworkState;
 use crate::linux::ping::{Ping, ping_all};
 
@@ -19,19 +19,23 @@ const ATTEMPTS: usize = 3;
 ///
 /// # Errors
 /// Says why this host cannot run the test.
-pub async fn unreachable_nodes(local: &Node, peers: &[&Node]) -> anyhow::Result<BTreeSet<String>> {
-    anyhow::ensure!(nix::unistd::geteuid().is_root(), "it needs root");
+pub async fn unreachable_nodes(local: &Node, peers: &[&Node]) -> Result<BTreeSet<String>> {
+    if !nix::unistd::geteuid().is_root() {
+        return Err(Error::NotRoot);
+    }
     let (connection, handle, _) =
         rtnetlink::new_connection().context("cannot open route netlink")?;
     let state = tokio::select! {
         state = NetworkState::read(&handle) => state?,
-        () = connection => anyhow::bail!("route netlink was closed"),
+        () = connection => return Err(Error::NetlinkClosed),
     };
 
     // The tunnel and the interface of each pod have the gateway address.
     let mut sources: Vec<_> = pod_cidrs(local).into_iter().map(gateway_address).collect();
     sources.retain(|ip| state.interfaces.values().any(|link| link.addresses.contains(ip)));
-    anyhow::ensure!(!sources.is_empty(), "this node has no pods");
+    if sources.is_empty() {
+        return Err(Error::NoPods);
+    }
 
     let mut unreachable = BTreeSet::new();
     let mut pending = Vec::new();

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use anyhow::Context as _;
 use futures::TryStreamExt as _;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::{NeighbourAttribute, NeighbourState};
@@ -12,6 +11,7 @@ use rtnetlink::packet_route::rule::RuleAttribute;
 use rtnetlink::{Handle, IpVersion};
 
 use super::{POD_TABLE, ROUTE_PROTOCOL, VXLAN_INTERFACE, VXLAN_RP_FILTER};
+use crate::error::{Result, ResultExt as _};
 use crate::linux::network_state::{NetworkState, Route};
 use crate::linux::routes::read_sysctl;
 use crate::repairs::{RepairKind, Repairs};
@@ -43,7 +43,7 @@ pub(super) struct Inventory(BTreeSet<KernelObject>);
 
 impl Inventory {
     /// Takes the objects from `state`, and lists the tunnel's other objects if there is a tunnel.
-    pub(super) async fn read(state: &NetworkState, handle: &Handle) -> anyhow::Result<Self> {
+    pub(super) async fn read(state: &NetworkState, handle: &Handle) -> Result<Self> {
         let routes = state.routes.iter().filter(|route| route.protocol == u8::from(ROUTE_PROTOCOL));
         let mut objects: BTreeSet<_> = routes.copied().map(KernelObject::Route).collect();
         let Some(tunnel) = state.interfaces.get(VXLAN_INTERFACE) else { return Ok(Self(objects)) };
@@ -78,7 +78,7 @@ impl Inventory {
 }
 
 /// Lists an interface's permanent neighbor and FDB entries.
-async fn list_neighbors(handle: &Handle, index: u32) -> anyhow::Result<Vec<KernelObject>> {
+async fn list_neighbors(handle: &Handle, index: u32) -> Result<Vec<KernelObject>> {
     let mut objects = Vec::new();
     for family in [AddressFamily::Unspec, AddressFamily::Bridge] {
         let mut entries = handle.neighbours().get().set_address_family(family).execute();

@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use anyhow::Context as _;
 use ipnet::IpNet;
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, RouteMessageBuilder};
 
+use crate::error::{Error, Result, ResultExt as _};
 use crate::linux::network_state::{Interface, NetworkState};
 use crate::linux::routes::{add_host_address, set_link_up};
 use crate::repairs::{RepairKind, Repairs};
@@ -45,7 +45,7 @@ impl PodLink {
         interface: &Interface,
         handle: &Handle,
         repairs: &Repairs,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         if !interface.is_up && !self.routes.is_empty() {
             set_link_up(handle, interface.index).await?;
             repairs.record(RepairKind::Link, name);
@@ -58,7 +58,8 @@ impl PodLink {
 
         for pod in self.routes.difference(&current.routes) {
             let route = RouteMessageBuilder::<IpAddr>::new()
-                .destination_prefix(pod.addr(), pod.prefix_len())?
+                .destination_prefix(pod.addr(), pod.prefix_len())
+                .map_err(Error::invalid_route)?
                 .output_interface(interface.index)
                 .scope(RouteScope::Link);
 
@@ -92,8 +93,7 @@ impl PodLinks {
             let mut known = previous.remove(&interface.index).unwrap_or_default();
             if let Err(error) = known.restore(&current, name, interface, handle, repairs).await {
                 // Usually the pod was deleted after the state was read.
-                let error = format!("{error:#}");
-                tracing::debug!(error, interface = name, "failed to restore a pod's interface");
+                tracing::debug!(%error, interface = name, "failed to restore a pod's interface");
             }
 
             known.gateways.extend(current.gateways);

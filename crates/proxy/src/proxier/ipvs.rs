@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use anyhow::Context as _;
 use daemon::Context;
 use futures::TryStreamExt as _;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::{Handle, LinkDummy};
 
+use crate::error::{Error, Result, ResultExt as _};
 use crate::linux::network_state::list_interfaces;
 use crate::linux::routes::{self, DUMMY_INTERFACE, connect_rtnetlink, link_index};
 use crate::model::{Frontend, Protocol, ServiceEndpoint, ServiceModel};
@@ -176,7 +176,7 @@ pub(crate) struct IpvsProxier<A> {
 
 impl<A: IpFamily> IpvsProxier<A> {
     /// Sets the sysctls and creates the dummy interface, keeping existing virtual servers.
-    pub(crate) async fn new(scheduler: &str, ctx: &Context) -> anyhow::Result<Self> {
+    pub(crate) async fn new(scheduler: &str, ctx: &Context) -> Result<Self> {
         netlink::family_id()?;
         for (path, value) in SYSCTLS {
             routes::write_sysctl(path, value)?;
@@ -196,7 +196,7 @@ impl<A: IpFamily> IpvsProxier<A> {
 
     /// Checks the sysctls, the dummy interface and the virtual servers. What only `sync` can
     /// restore becomes pending work.
-    pub(crate) async fn repair(&mut self, repairs: &Repairs, ctx: &Context) -> anyhow::Result<()> {
+    pub(crate) async fn repair(&mut self, repairs: &Repairs, ctx: &Context) -> Result<()> {
         for (name, value) in SYSCTLS {
             repairs.restore_sysctl(name, value)?;
         }
@@ -240,8 +240,8 @@ impl<A: IpFamily> IpvsProxier<A> {
         &mut self,
         model: &ServiceModel<A>,
         nodes: &BTreeSet<A>,
-        rules: impl Future<Output = anyhow::Result<()>>,
-    ) -> anyhow::Result<()> {
+        rules: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
         let local_ips = routes::local_addresses()?;
         let old = match self.current.take() {
             Some(current) => current,
@@ -279,7 +279,7 @@ impl<A: IpFamily> IpvsProxier<A> {
     }
 
     /// Makes `addresses` the dummy interface's only addresses of this family.
-    async fn sync_service_ips(&self, mut addresses: BTreeSet<A>) -> anyhow::Result<()> {
+    async fn sync_service_ips(&self, mut addresses: BTreeSet<A>) -> Result<()> {
         let mut existing =
             self.handle.address().get().set_link_index_filter(self.dummy_index).execute();
         while let Some(message) =
@@ -312,7 +312,7 @@ impl<A: IpFamily> IpvsProxier<A> {
 }
 
 /// Creates the dummy interface if needed, and returns its index.
-async fn ensure_dummy_interface(handle: &Handle) -> anyhow::Result<u32> {
+async fn ensure_dummy_interface(handle: &Handle) -> Result<u32> {
     if link_index(handle, DUMMY_INTERFACE).await.is_none() {
         let created = handle.link().add(LinkDummy::new(DUMMY_INTERFACE).build()).execute().await;
         created.with_context(|| format!("cannot create {DUMMY_INTERFACE}"))?;
@@ -320,11 +320,11 @@ async fn ensure_dummy_interface(handle: &Handle) -> anyhow::Result<u32> {
 
     link_index(handle, DUMMY_INTERFACE)
         .await
-        .with_context(|| format!("{DUMMY_INTERFACE} disappeared"))
+        .ok_or_else(|| Error::NoInterface(DUMMY_INTERFACE.to_owned()))
 }
 
 /// Removes the virtual servers and the dummy interface, if it exists.
-pub(crate) async fn remove(handle: &Handle) -> anyhow::Result<()> {
+pub(crate) async fn remove(handle: &Handle) -> Result<()> {
     let Some(dummy_index) = link_index(handle, DUMMY_INTERFACE).await else { return Ok(()) };
     netlink::apply(&diff(&netlink::list_table::<Ipv4Addr>()?, &IpvsTable::new()))?;
     netlink::apply(&diff(&netlink::list_table::<Ipv6Addr>()?, &IpvsTable::new()))?;

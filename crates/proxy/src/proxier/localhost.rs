@@ -11,6 +11,7 @@ use daemon::Context;
 
 use super::nftables::IpFamily;
 use super::userspace::UserspaceProxy;
+use crate::error::{Error, Result};
 use crate::model::{Backend, Frontend, ServiceModel};
 
 /// The loopback listeners of one IP family.
@@ -21,8 +22,11 @@ pub(super) struct LocalhostNodePorts<A> {
 }
 
 impl<A: IpFamily> LocalhostNodePorts<A> {
-    pub(super) fn new(ctx: &Context) -> anyhow::Result<Self> {
-        Ok(Self { proxy: UserspaceProxy::on_host(ctx)?, model: ServiceModel::default() })
+    pub(super) fn new(ctx: &Context) -> Result<Self> {
+        Ok(Self {
+            proxy: UserspaceProxy::on_host(ctx).map_err(Error::Userspace)?,
+            model: ServiceModel::default(),
+        })
     }
 
     /// Replaces the NodePorts of `old` with those of `new`, or all of them if `old` is `None`.
@@ -30,7 +34,7 @@ impl<A: IpFamily> LocalhostNodePorts<A> {
         &mut self,
         old: Option<&ServiceModel<A>>,
         new: &ServiceModel<A>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let mut is_changed = old.is_none();
         match old {
             None => self.model.frontends.clear(),
@@ -47,7 +51,10 @@ impl<A: IpFamily> LocalhostNodePorts<A> {
         }
 
         if is_changed || self.has_failed_listeners() {
-            self.proxy.sync(self.model.clone(), &BTreeSet::new()).await?;
+            self.proxy
+                .sync(self.model.clone(), &BTreeSet::new())
+                .await
+                .map_err(Error::Userspace)?;
         }
         Ok(())
     }

@@ -13,11 +13,11 @@ use std::ffi::{CStr, CString, c_void};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ptr::NonNull;
 
-use anyhow::Context as _;
 use nftnl::expr::Expression;
 use nftnl::{Batch, Chain, ChainType, Hook, MsgType, NlMsg, Policy, ProtoFamily, Rule, Table};
 use nftnl_sys as sys;
 
+use crate::error::{Result, ResultExt as _};
 use crate::linux::netlink;
 use crate::model::ruleset::{
     self, EndpointSlot, FrontendSet, Ruleset, RulesetOp, STATIC_RULE_ENDPOINTS_MAX, Verdict,
@@ -308,7 +308,7 @@ impl Set {
         Self::named::<A>(c"nodes", 14, A::TYPE, None)
     }
 
-    fn affinity_clients<A: IpFamily>(name: &str, timeout_s: u32, id: u32) -> anyhow::Result<Self> {
+    fn affinity_clients<A: IpFamily>(name: &str, timeout_s: u32, id: u32) -> Result<Self> {
         let name = CString::new(name).context("name of a set")?;
         let flags = NFT_SET_TIMEOUT | NFT_SET_EVAL;
         Ok(Self { flags, timeout_s, ..Self::named::<A>(&name, id, A::TYPE, None) })
@@ -639,7 +639,7 @@ pub fn rebuild<A: IpFamily>(
     rules: &Ruleset<A>,
     networks: &ClusterCidrs<A>,
     nodes: &NodeSets<A>,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     base_chains::replace_table::<A>(TABLE, |batch, table| {
         fill(Transaction::new(batch, table), rules, networks)?;
         write_node_sets(batch, &NodeSets::default(), nodes);
@@ -649,7 +649,7 @@ pub fn rebuild<A: IpFamily>(
 
 /// Replaces the contents of the table of an IP family that the cluster does not use. Pods have no
 /// address of that family, so they may send from none.
-pub(crate) fn rebuild_unused<A: IpFamily>() -> anyhow::Result<()> {
+pub(crate) fn rebuild_unused<A: IpFamily>() -> Result<()> {
     base_chains::replace_table::<A>(TABLE, |batch, table| {
         perimeter::add_source_check(batch, table);
         Ok(())
@@ -661,7 +661,7 @@ fn fill<A: IpFamily>(
     mut transaction: Transaction,
     rules: &Ruleset<A>,
     networks: &ClusterCidrs<A>,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let verdict_maps =
         [FrontendKind::ServiceIp, FrontendKind::NodePort].into_iter().flat_map(|kind| {
             [Serving::HasEndpoints, Serving::NoEndpoints]
@@ -699,7 +699,7 @@ fn fill<A: IpFamily>(
 ///
 /// # Errors
 /// Fails with the errno if the kernel rejects the transaction, in which case nothing changes.
-pub fn apply<A: IpFamily>(ops: &[RulesetOp<A>]) -> anyhow::Result<()> {
+pub fn apply<A: IpFamily>(ops: &[RulesetOp<A>]) -> Result<()> {
     if ops.is_empty() {
         return Ok(());
     }
@@ -713,10 +713,7 @@ pub fn apply<A: IpFamily>(ops: &[RulesetOp<A>]) -> anyhow::Result<()> {
 }
 
 /// Applies the difference between two sets of nodes in one transaction.
-pub(crate) fn update_node_sets<A: IpFamily>(
-    old: &NodeSets<A>,
-    new: &NodeSets<A>,
-) -> anyhow::Result<()> {
+pub(crate) fn update_node_sets<A: IpFamily>(old: &NodeSets<A>, new: &NodeSets<A>) -> Result<()> {
     let mut batch = Batch::new();
     write_node_sets(&mut batch, old, new);
     commit_batch(&batch.finalize())
@@ -750,7 +747,7 @@ impl<'a> Transaction<'a> {
         self.batch.add(&SetMessage(set, op), MsgType::Add);
     }
 
-    fn write<A: IpFamily>(&mut self, op: &RulesetOp<A>) -> anyhow::Result<()> {
+    fn write<A: IpFamily>(&mut self, op: &RulesetOp<A>) -> Result<()> {
         let chain_name = |name: &str| CString::new(name).context("name of a chain");
         match op {
             RulesetOp::AddSet(name, timeout_s) => {
@@ -845,7 +842,7 @@ impl<'a> Transaction<'a> {
         &mut self,
         chain: &Chain<'_>,
         service_rule: &ruleset::Rule<A>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let mut rule: Vec<Expr> = Vec::new();
         match service_rule {
             ruleset::Rule::SourceRanges(ranges) => {
@@ -921,7 +918,7 @@ fn dnat_to<A: IpFamily>(target: &ServiceEndpoint<A>) -> [Expr; 3] {
 ///
 /// # Errors
 /// Fails if the kernel rejects the transaction.
-pub fn cleanup() -> anyhow::Result<()> {
+pub fn cleanup() -> Result<()> {
     let mut batch = Batch::new();
     let ipv4 = ProtoFamily::Ipv4;
     let ipv6 = ProtoFamily::Ipv6;
@@ -938,7 +935,7 @@ pub fn cleanup() -> anyhow::Result<()> {
 }
 
 /// Sends a batch and waits until every message of it is acknowledged.
-pub(crate) fn commit_batch(batch: &nftnl::FinalizedBatch) -> anyhow::Result<()> {
+pub(crate) fn commit_batch(batch: &nftnl::FinalizedBatch) -> Result<()> {
     thread_local! {
         /// Reuse the socket, because closing it waits about 10 ms for the kernel to free deleted
         /// objects.
@@ -963,7 +960,7 @@ pub(crate) fn commit_batch(batch: &nftnl::FinalizedBatch) -> anyhow::Result<()> 
 fn commit_batch_on(
     socket: netlink_sys::Socket,
     batch: &nftnl::FinalizedBatch,
-) -> anyhow::Result<netlink_sys::Socket> {
+) -> Result<netlink_sys::Socket> {
     let mut bytes = Vec::new();
     for page in batch {
         bytes.extend_from_slice(page);

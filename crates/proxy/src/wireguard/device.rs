@@ -11,7 +11,6 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
 use hex::FromHex;
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
@@ -23,6 +22,7 @@ use netlink_packet_wireguard::{
 use well_known::wireguard::SOCKET_DIR;
 
 use super::keys::{PrivateKey, PublicKey};
+use crate::error::{Error, Result, ResultExt as _};
 use crate::linux::netlink::{self, NETLINK_GENERIC};
 
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
@@ -118,7 +118,7 @@ pub(super) enum Device {
 }
 
 impl Device {
-    pub(super) fn kernel(index: u32) -> anyhow::Result<Self> {
+    pub(super) fn kernel(index: u32) -> Result<Self> {
         Ok(Self::Kernel { family_id: netlink::resolve_generic_family("wireguard")?, index })
     }
 
@@ -126,7 +126,7 @@ impl Device {
         Self::Userspace { socket: Path::new(SOCKET_DIR).join(format!("{interface}.sock")) }
     }
 
-    pub(super) fn read(&self) -> anyhow::Result<DeviceState> {
+    pub(super) fn read(&self) -> Result<DeviceState> {
         match self {
             Self::Kernel { family_id, index } => {
                 let attributes = vec![WireguardAttribute::IfIndex(*index)];
@@ -134,7 +134,7 @@ impl Device {
             }
             Self::Userspace { socket } => {
                 let lines = exchange(socket, "get=1\n")?;
-                parse_lines(&lines).context("cannot parse the response of wireguard-go")
+                parse_lines(&lines).ok_or(Error::WireguardGoResponse)
             }
         }
     }
@@ -146,7 +146,7 @@ impl Device {
         key: PrivateKey,
         port: u16,
         peers: &BTreeMap<PublicKey, PeerConfig>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let mut outcome = Ok(());
         if state.private_key != Some(key) {
             let line = format!("private_key={}\n", hex::encode(key.0));
@@ -164,7 +164,7 @@ impl Device {
         outcome
     }
 
-    fn set_port(&self, port: u16) -> anyhow::Result<()> {
+    fn set_port(&self, port: u16) -> Result<()> {
         // wireguard-go may bind the port later, and would then only log the failure.
         UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))
             .with_context(|| format!("cannot use UDP port {port}; set proxy.wireguard_port"))?;
@@ -172,7 +172,7 @@ impl Device {
     }
 
     /// Sends one change, which is given in the formats of both implementations.
-    fn set(&self, attribute: WireguardAttribute, lines: &str) -> anyhow::Result<()> {
+    fn set(&self, attribute: WireguardAttribute, lines: &str) -> Result<()> {
         match self {
             Self::Kernel { family_id, index } => {
                 let attributes = vec![WireguardAttribute::IfIndex(*index), attribute];
@@ -188,7 +188,7 @@ fn request(
     family_id: u16,
     cmd: WireguardCmd,
     attributes: Vec<WireguardAttribute>,
-) -> anyhow::Result<Vec<WireguardAttribute>> {
+) -> Result<Vec<WireguardAttribute>> {
     let mut message = GenlMessage::from_payload(WireguardMessage { cmd, attributes });
     message.set_resolved_family_id(family_id);
 
@@ -282,7 +282,7 @@ fn peer_attributes(key: PublicKey, update: &PeerUpdate) -> WireguardPeer {
 }
 
 /// Sends a request to wireguard-go, and returns the `KEY=VALUE` lines of its response.
-fn exchange(socket: &Path, request: &str) -> anyhow::Result<Vec<String>> {
+fn exchange(socket: &Path, request: &str) -> Result<Vec<String>> {
     let mut stream = UnixStream::connect(socket)
         .with_context(|| format!("cannot connect to wireguard-go at {}", socket.display()))?;
     stream.set_read_timeout(Some(SOCKET_TIMEOUT))?;
@@ -293,12 +293,14 @@ fn exchange(socket: &Path, request: &str) -> anyhow::Result<Vec<String>> {
     for line in BufReader::new(stream).lines() {
         let line = line.context("wireguard-go does not respond")?;
         if let Some(errno) = line.strip_prefix("errno=") {
-            ensure!(errno == "0", "wireguard-go rejected the request with error {errno}");
+            if errno != "0" {
+                return Err(Error::WireguardGoRejected(errno.to_owned()));
+            }
             return Ok(lines);
         }
         lines.push(line);
     }
-    bail!("wireguard-go closed the connection")
+    Err(Error::WireguardGoClosed)
 }
 
 fn parse_lines(lines: &[String]) -> Option<DeviceState> {

@@ -5,13 +5,14 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, anyhow};
 use aws_lc_rs::agreement;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use well_known::wireguard::{REPORT_FILE, Report};
+
+use crate::error::{Error, Result, ResultExt as _};
 
 const KEY_FILE: &str = "keys.json";
 
@@ -39,19 +40,19 @@ pub(super) struct PrivateKey(pub(super) [u8; 32]);
 
 impl PrivateKey {
     /// Generates a key in the clamped form (RFC 7748, section 5) in which WireGuard returns it.
-    pub(super) fn generate() -> anyhow::Result<Self> {
+    pub(super) fn generate() -> Result<Self> {
         let mut bytes = [0; 32];
-        aws_lc_rs::rand::fill(&mut bytes).map_err(|_| anyhow!("cannot get random bytes"))?;
+        aws_lc_rs::rand::fill(&mut bytes).map_err(|_| Error::NoRandomBytes)?;
         bytes[0] &= 0b1111_1000;
         bytes[31] = bytes[31] & 0b0111_1111 | 0b0100_0000;
         Ok(Self(bytes))
     }
 
-    pub(super) fn public_key(self) -> anyhow::Result<PublicKey> {
+    pub(super) fn public_key(self) -> Result<PublicKey> {
         let key = agreement::PrivateKey::from_private_key(&agreement::X25519, &self.0).ok();
         let public = key.and_then(|key| key.compute_public_key().ok());
         let bytes = public.and_then(|public| public.as_ref().try_into().ok());
-        bytes.map(PublicKey).context("cannot derive the public key")
+        bytes.map(PublicKey).ok_or(Error::InvalidKey)
     }
 }
 
@@ -78,7 +79,7 @@ impl StateDir {
 
     /// Returns the saved keys. Damaged ones are reported and count as missing: a key protects no
     /// stored data, and the peers accept a new one.
-    pub(super) fn read_keys(&self) -> anyhow::Result<Option<NodeKeys>> {
+    pub(super) fn read_keys(&self) -> Result<Option<NodeKeys>> {
         let file = self.0.join(KEY_FILE);
         let bytes = match fs::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -92,7 +93,7 @@ impl StateDir {
         Ok(keys)
     }
 
-    pub(super) fn write_keys(&self, keys: &NodeKeys) -> anyhow::Result<()> {
+    pub(super) fn write_keys(&self, keys: &NodeKeys) -> Result<()> {
         self.write(KEY_FILE, &serde_json::to_vec(keys)?)
     }
 
@@ -101,11 +102,11 @@ impl StateDir {
         self.0.join(ENFORCED_FILE).try_exists().unwrap_or(true)
     }
 
-    pub(super) fn mark_enforced(&self) -> anyhow::Result<()> {
+    pub(super) fn mark_enforced(&self) -> Result<()> {
         self.write(ENFORCED_FILE, &[])
     }
 
-    pub(super) fn clear_enforced(&self) -> anyhow::Result<()> {
+    pub(super) fn clear_enforced(&self) -> Result<()> {
         self.remove(ENFORCED_FILE)
     }
 
@@ -113,20 +114,20 @@ impl StateDir {
         serde_json::from_slice(&fs::read(self.0.join(REPORT_FILE)).ok()?).ok()
     }
 
-    pub(super) fn write_report(&self, report: &Report) -> anyhow::Result<()> {
+    pub(super) fn write_report(&self, report: &Report) -> Result<()> {
         self.write(REPORT_FILE, &serde_json::to_vec(report)?)
     }
 
-    pub(super) fn remove_report(&self) -> anyhow::Result<()> {
+    pub(super) fn remove_report(&self) -> Result<()> {
         self.remove(REPORT_FILE)
     }
 
-    pub(super) fn remove_keys(&self) -> anyhow::Result<()> {
+    pub(super) fn remove_keys(&self) -> Result<()> {
         self.remove(KEY_FILE)
     }
 
     /// Replaces a file atomically and durably, unless it has these `contents`.
-    fn write(&self, name: &str, contents: &[u8]) -> anyhow::Result<()> {
+    fn write(&self, name: &str, contents: &[u8]) -> Result<()> {
         let file = self.0.join(name);
         if fs::read(&file).is_ok_and(|existing| existing == contents) {
             return Ok(());
@@ -147,7 +148,7 @@ impl StateDir {
         write().with_context(|| format!("cannot write {}", file.display()))
     }
 
-    fn remove(&self, name: &str) -> anyhow::Result<()> {
+    fn remove(&self, name: &str) -> Result<()> {
         let file = self.0.join(name);
         match fs::remove_file(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

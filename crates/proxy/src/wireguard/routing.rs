@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use anyhow::Context as _;
 use futures::TryStreamExt as _;
 use ipnet::IpNet;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
@@ -15,6 +14,7 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{Handle, LinkUnspec, LinkWireguard, RouteMessageBuilder, RuleAddRequest};
 use well_known::wireguard::INTERFACE_PREFIX;
 
+use crate::error::{Error, Result, ResultExt as _};
 use crate::linux::network_state::{MAIN_TABLE, Route, list_interfaces, list_routes};
 use crate::linux::routes::{read_sysctl, write_sysctl};
 use crate::pod_network::{WIREGUARD_ROUTE_PROTOCOL, add_tunnel_addresses, gateway_address};
@@ -61,15 +61,15 @@ impl Link {
     }
 
     /// Creates the interface. Returns `None` if the kernel has no WireGuard.
-    pub(super) async fn create(handle: &Handle, name: &str) -> anyhow::Result<Option<Self>> {
+    pub(super) async fn create(handle: &Handle, name: &str) -> Result<Option<Self>> {
         match handle.link().add(LinkWireguard::new(name).build()).execute().await {
             Err(error) if has_errno(&error, libc::EOPNOTSUPP) => return Ok(None),
             created => created.context("cannot create the interface")?,
         }
-        Self::find(handle, name).await.context("the interface disappeared").map(Some)
+        Self::find(handle, name).await.ok_or_else(|| Error::NoInterface(name.to_owned())).map(Some)
     }
 
-    pub(super) async fn bring_up(&self, handle: &Handle, mtu: u32) -> anyhow::Result<()> {
+    pub(super) async fn bring_up(&self, handle: &Handle, mtu: u32) -> Result<()> {
         let message = LinkUnspec::new_with_index(self.index).mtu(mtu).up().build();
         handle.link().set(message).execute().await.context("cannot bring the interface up")
     }
@@ -115,10 +115,11 @@ impl OwnRoute {
     }
 
     /// Adds the route. It replaces a plaintext route to the same destination atomically.
-    async fn add(self, handle: &Handle) -> anyhow::Result<()> {
+    async fn add(self, handle: &Handle) -> Result<()> {
         let Self { destination, table, next_hop } = self;
         let route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(destination.addr(), destination.prefix_len())?
+            .destination_prefix(destination.addr(), destination.prefix_len())
+            .map_err(Error::invalid_route)?
             .protocol(WIREGUARD_ROUTE_PROTOCOL)
             .table_id(table);
 
@@ -168,7 +169,7 @@ impl Routes {
     }
 
     /// Adds the routes, and keeps all others.
-    pub(super) async fn add_all(&self, handle: &Handle) -> anyhow::Result<()> {
+    pub(super) async fn add_all(&self, handle: &Handle) -> Result<()> {
         for route in &self.0 {
             route.add(handle).await?;
         }
@@ -177,7 +178,7 @@ impl Routes {
 
     /// Adds the missing routes and deletes our other ones. Returns a destination that was missing.
     /// A route that is rejected does not hold up the others.
-    pub(super) async fn sync(&self, handle: &Handle) -> anyhow::Result<Option<IpNet>> {
+    pub(super) async fn sync(&self, handle: &Handle) -> Result<Option<IpNet>> {
         let existing = list_own_routes(handle).await?;
         let present: BTreeSet<OwnRoute> = existing.iter().filter_map(OwnRoute::parse).collect();
 
@@ -202,7 +203,7 @@ impl Routes {
     }
 }
 
-async fn list_own_routes(handle: &Handle) -> anyhow::Result<Vec<RouteMessage>> {
+async fn list_own_routes(handle: &Handle) -> Result<Vec<RouteMessage>> {
     let mut routes = list_routes(handle).await?;
     routes.retain(|route| route.header.protocol == WIREGUARD_ROUTE_PROTOCOL);
     Ok(routes)
@@ -214,7 +215,7 @@ pub(super) async fn sync_addresses(
     name: &str,
     index: u32,
     local_cidrs: &[IpNet],
-) -> anyhow::Result<()> {
+) -> Result<()> {
     const RP_FILTER_LOOSE: &str = "2";
 
     // Packets arrive here from node addresses, which the main table routes elsewhere.
@@ -239,7 +240,7 @@ pub(super) async fn sync_addresses(
 }
 
 /// Adds the rules that look up marked packets in `NODE_TABLE`.
-pub(super) async fn add_rules(handle: &Handle, cluster_cidrs: &[IpNet]) -> anyhow::Result<()> {
+pub(super) async fn add_rules(handle: &Handle, cluster_cidrs: &[IpNet]) -> Result<()> {
     for cidr in cluster_cidrs {
         let mut rule = node_rule(handle).fw_mark(TO_NODE_MARK);
         rule.message_mut().attributes.push(RuleAttribute::FwMask(TO_NODE_MARK));
@@ -262,12 +263,12 @@ fn node_rule(handle: &Handle) -> RuleAddRequest {
 
 /// Returns whether encryption has left anything on this host. The routes are added first and
 /// removed last.
-pub(super) async fn has_leftovers(handle: &Handle) -> anyhow::Result<bool> {
+pub(super) async fn has_leftovers(handle: &Handle) -> Result<bool> {
     Ok(!list_own_routes(handle).await?.is_empty())
 }
 
 /// Removes the rules, the interface and the routes. wireguard-go exits with its interface.
-pub(super) async fn remove(handle: &Handle) -> anyhow::Result<()> {
+pub(super) async fn remove(handle: &Handle) -> Result<()> {
     let mut ipv4 = node_rule(handle).v4();
     let mut ipv6 = node_rule(handle).v6();
     for rule in [ipv4.message_mut().clone(), ipv6.message_mut().clone()] {

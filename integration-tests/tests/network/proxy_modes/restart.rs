@@ -83,7 +83,7 @@ pub(super) fn no_packet_bypasses_policy() {
 
 /// Calls `send` repeatedly while another thread calls `replace`. Each packet overlaps at most one
 /// replacement, as with real proxy restarts.
-fn send_while_replacing(replace: impl Fn() -> anyhow::Result<()> + Send, send: impl Fn()) {
+fn send_while_replacing(replace: impl Fn() -> Result<(), proxy::Error> + Send, send: impl Fn()) {
     std::thread::scope(|threads| {
         let (trigger, triggers) = sync_channel(0);
         threads.spawn(move || triggers.iter().take(REPLACEMENTS).for_each(|()| replace().unwrap()));

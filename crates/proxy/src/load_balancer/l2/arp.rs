@@ -3,12 +3,12 @@
 use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd as _;
 
-use anyhow::Context as _;
 use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrStorage, recvfrom, sendto};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, eth, socket_with};
 use tokio::net::UdpSocket;
 
 use super::{Mac, NeighborMessage, NeighborProtocol, ReceivedMessage, Speaker};
+use crate::error::{Result, ResultExt as _};
 use crate::model::Cidr;
 
 const ARPOP_REQUEST: u8 = 1;
@@ -75,7 +75,7 @@ fn parse_frame(frame: &[u8], interface: usize) -> Option<ReceivedMessage<Ipv4Add
 impl NeighborProtocol for Ipv4Addr {
     type Requester = Host;
 
-    fn open() -> anyhow::Result<std::net::UdpSocket> {
+    fn open() -> Result<std::net::UdpSocket> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, Some(eth::ARP));
         Ok(socket.context("cannot open a socket for ARP")?.into())

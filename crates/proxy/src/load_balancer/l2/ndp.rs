@@ -3,12 +3,12 @@
 use std::net::{Ipv6Addr, SocketAddrV6};
 use std::os::fd::AsRawFd as _;
 
-use anyhow::Context as _;
 use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrIn6, SockaddrStorage, recvfrom, sendto};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with, sockopt};
 use tokio::net::UdpSocket;
 
 use super::{NeighborMessage, NeighborProtocol, ReceivedMessage, Speaker};
+use crate::error::{Result, ResultExt as _};
 use crate::model::Cidr;
 
 const ND_NEIGHBOR_SOLICIT: u8 = 135;
@@ -77,7 +77,7 @@ fn parse_message(message: &[u8], from: &SockaddrIn6) -> Option<ReceivedMessage<I
 impl NeighborProtocol for Ipv6Addr {
     type Requester = Self;
 
-    fn open() -> anyhow::Result<std::net::UdpSocket> {
+    fn open() -> Result<std::net::UdpSocket> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let protocol = Some(ipproto::ICMPV6);
         let socket = socket_with(AddressFamily::INET6, SocketType::RAW, flags, protocol)

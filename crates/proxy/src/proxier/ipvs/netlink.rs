@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::Context as _;
 use netlink_packet_core::{DecodeError, Emitable, NLM_F_ACK, NLM_F_DUMP, ParseableParametrized};
 use netlink_packet_generic::{GenlFamily, GenlHeader, GenlMessage};
 
 use super::{IpvsOp, IpvsTable, VirtualServer, VirtualServerConfig};
+use crate::error::{Error, Result, ResultExt as _};
 use crate::linux::netlink::{self, NETLINK_GENERIC, encode_attribute, find_attribute};
 use crate::model::ServiceEndpoint;
 use crate::proxier::nftables::IpFamily;
@@ -108,9 +108,8 @@ struct RealServer<A> {
 }
 
 /// Resolves the generic netlink family ID of IPVS, which makes the kernel load the module.
-pub(super) fn family_id() -> anyhow::Result<u16> {
-    let id = netlink::resolve_generic_family(IpvsMessage::family_name()).ok();
-    id.context("this kernel has no IPVS: load the module ip_vs, or set `mode` to \"nftables\"")
+pub(super) fn family_id() -> Result<u16> {
+    netlink::resolve_generic_family(IpvsMessage::family_name()).map_err(|_| Error::NoIpvs)
 }
 
 /// Sends a dump request and collects what `parse` returns for each item's attributes.
@@ -118,13 +117,13 @@ fn dump<T>(
     family_id: u16,
     request: IpvsMessage,
     parse: impl Fn(&[u8]) -> Option<T>,
-) -> anyhow::Result<Vec<T>> {
+) -> Result<Vec<T>> {
     let parse = |item: GenlMessage<IpvsMessage>| parse(&item.payload.attributes);
     netlink::query(NETLINK_GENERIC, request.into_generic(family_id), NLM_F_DUMP, parse)
 }
 
 /// Lists the virtual servers of one IP family with their real servers.
-pub(super) fn list_table<A: IpFamily>() -> anyhow::Result<IpvsTable<A>> {
+pub(super) fn list_table<A: IpFamily>() -> Result<IpvsTable<A>> {
     let request = IpvsMessage { command: IPVS_CMD_GET_SERVICE, attributes: Vec::new() };
     let mut table: IpvsTable<A> = dump(family_id()?, request, parse_virtual_server)
         .context("cannot list virtual servers")?
@@ -144,7 +143,7 @@ pub(super) fn list_table<A: IpFamily>() -> anyhow::Result<IpvsTable<A>> {
 /// Returns the real servers of `servers` that have connections.
 pub(super) fn active_real_servers<'a, A: IpFamily>(
     servers: impl Iterator<Item = &'a VirtualServer<A>>,
-) -> anyhow::Result<BTreeSet<(VirtualServer<A>, ServiceEndpoint<A>)>> {
+) -> Result<BTreeSet<(VirtualServer<A>, ServiceEndpoint<A>)>> {
     let mut active = BTreeSet::new();
     for server in servers {
         let busy = list_real_servers(server)?.into_iter().filter(|real| real.connections > 0);
@@ -155,14 +154,14 @@ pub(super) fn active_real_servers<'a, A: IpFamily>(
 }
 
 /// Lists a virtual server's real servers with their weights and connection counts.
-fn list_real_servers<A: IpFamily>(server: &VirtualServer<A>) -> anyhow::Result<Vec<RealServer<A>>> {
+fn list_real_servers<A: IpFamily>(server: &VirtualServer<A>) -> Result<Vec<RealServer<A>>> {
     let attributes = encode_attribute(IPVS_CMD_ATTR_SERVICE, &encode_server_key(server));
     dump(family_id()?, IpvsMessage { command: IPVS_CMD_GET_DEST, attributes }, parse_real_server)
         .context("cannot list the real servers of a virtual server")
 }
 
 /// Sends the operations as one batch of netlink messages.
-pub(super) fn apply<A: IpFamily>(ops: &[IpvsOp<A>]) -> anyhow::Result<()> {
+pub(super) fn apply<A: IpFamily>(ops: &[IpvsOp<A>]) -> Result<()> {
     if ops.is_empty() {
         return Ok(());
     }

@@ -12,6 +12,7 @@ use super::{
     Batch, Chain, ChainType, Hook, IpFamily, MsgType, NUMBER, Policy, Rule, Set, SetMessage, SetOp,
     Table, add_rule, commit_batch,
 };
+use crate::error::Result;
 
 /// Name prefix of base chains.
 const BASE_CHAIN_PREFIX: &str = "hook.";
@@ -58,8 +59,8 @@ pub(crate) fn add_double_pass_chain<'a>(
 /// Replaces a table's contents with what `fill` adds, in one transaction.
 pub(crate) fn replace_table<A: IpFamily>(
     name: &'static CStr,
-    fill: impl Fn(&mut Batch, &Table) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
+    fill: impl Fn(&mut Batch, &Table) -> Result<()>,
+) -> Result<()> {
     let table = Table::new(name, A::PROTOCOL);
     let write = |keep_hooks: bool| {
         let mut batch = Batch::new();
@@ -80,15 +81,14 @@ pub(crate) fn replace_table<A: IpFamily>(
     // also have added objects that `clear` does not handle.
     write(true).or_else(|_| write(true)).or_else(|error| {
         write(false)?;
-        let error = format!("{error:#}");
-        tracing::warn!(error, table = ?name, "failed to flush the nftables table, so it was recreated");
+        tracing::warn!(%error, table = ?name, "failed to flush the nftables table, so it was recreated");
         Ok(())
     })
 }
 
 /// Deletes the rules, then the sets, then the regular chains, because referenced objects cannot be
 /// deleted.
-fn clear<A: IpFamily>(batch: &mut Batch, table: &Table, name: &'static CStr) -> anyhow::Result<()> {
+fn clear<A: IpFamily>(batch: &mut Batch, table: &Table, name: &'static CStr) -> Result<()> {
     let chains = dump::chain_names(A::PROTOCOL, name)?;
     for chain in &chains {
         batch.add(&Rule::new(&Chain::new(chain, table)), MsgType::Del);

@@ -13,6 +13,7 @@ use netlink_packet_netfilter::nftables::{
 use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage};
 
 use super::ProtoFamily;
+use crate::error::Result;
 use crate::linux::netlink;
 
 /// The attribute that names the table. It has this number in every kind of object.
@@ -56,7 +57,7 @@ fn dump<T>(
     family: ProtoFamily,
     request: NfTablesMessage,
     select: impl FnMut(RawObject) -> Option<T>,
-) -> anyhow::Result<Vec<T>> {
+) -> Result<Vec<T>> {
     let request = NetfilterMessage::new(NetfilterHeader::new((family as u8).into(), 0, 0), request);
     netlink::query(netlink::NETLINK_NETFILTER, request, NLM_F_DUMP, select)
 }
@@ -65,7 +66,7 @@ fn dump<T>(
 pub(super) fn chains<T>(
     family: ProtoFamily,
     select: impl FnMut(RawObject) -> Option<T>,
-) -> anyhow::Result<Vec<T>> {
+) -> Result<Vec<T>> {
     dump(family, NfTablesMessage::GetChain(ChainMessage { attributes: Vec::new() }), select)
 }
 
@@ -75,7 +76,7 @@ pub(super) fn rules<T>(
     table: &CStr,
     chain: Option<&CStr>,
     select: impl FnMut(RawObject) -> Option<T>,
-) -> anyhow::Result<Vec<T>> {
+) -> Result<Vec<T>> {
     let filter = |kind, name: &CStr| {
         RuleAttribute::Other(DefaultNla::new(kind, name.to_bytes_with_nul().to_vec()))
     };
@@ -86,12 +87,12 @@ pub(super) fn rules<T>(
 }
 
 /// Lists the names of a table's chains.
-pub(super) fn chain_names(family: ProtoFamily, table: &CStr) -> anyhow::Result<Vec<CString>> {
+pub(super) fn chain_names(family: ProtoFamily, table: &CStr) -> Result<Vec<CString>> {
     chains(family, |chain| name_in_table(&chain, NFTA_CHAIN_NAME, table))
 }
 
 /// Lists the names of a table's sets.
-pub(super) fn set_names(family: ProtoFamily, table: &CStr) -> anyhow::Result<Vec<CString>> {
+pub(super) fn set_names(family: ProtoFamily, table: &CStr) -> Result<Vec<CString>> {
     let request = NfTablesMessage::GetSet(SetMessage { attributes: Vec::new() });
     dump(family, request, |set| name_in_table(&set, NFTA_SET_NAME, table))
 }

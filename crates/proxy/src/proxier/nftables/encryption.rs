@@ -20,6 +20,7 @@ use super::{
     register_after_address, sys,
 };
 use crate::config::{Config, DualStackCidrs, first_of_family};
+use crate::error::Result;
 use crate::linux::netlink::{self, NETLINK_NETFILTER};
 use crate::model::{Cidr, Protocol};
 
@@ -51,7 +52,7 @@ pub(crate) enum Plaintext {
 }
 
 /// Replaces the table's contents, in one transaction for each IP family.
-pub(crate) fn rebuild(config: &Config, plaintext: Plaintext) -> anyhow::Result<()> {
+pub(crate) fn rebuild(config: &Config, plaintext: Plaintext) -> Result<()> {
     let cidrs = DualStackCidrs::new(&config.pod_cidr)?;
     cidrs.ipv4.map_or(Ok(()), |pods| rebuild_family(config, pods, plaintext))?;
     cidrs.ipv6.map_or(Ok(()), |pods| rebuild_family(config, pods, plaintext))
@@ -66,7 +67,7 @@ pub(crate) fn exists(config: &Config) -> bool {
 }
 
 /// Deletes the tables.
-pub(crate) fn remove() -> anyhow::Result<()> {
+pub(crate) fn remove() -> Result<()> {
     let mut batch = Batch::new();
     for family in [ProtoFamily::Ipv4, ProtoFamily::Ipv6] {
         let table = Table::new(TABLE, family);
@@ -84,7 +85,7 @@ pub(crate) struct FlushGuard {
 
 impl FlushGuard {
     /// Loads the rules. Fails before Linux 5.12, and while another process has them.
-    pub(crate) fn load(config: &Config) -> anyhow::Result<Self> {
+    pub(crate) fn load(config: &Config) -> Result<Self> {
         let cidrs = DualStackCidrs::new(&config.pod_cidr)?;
         let mut batch = Batch::new();
         if let Some(pods) = cidrs.ipv4 {
@@ -108,11 +109,7 @@ fn add_guard_table<A: IpFamily>(batch: &mut Batch, pods: Cidr<A>) {
     add_routing_mark(batch, &table, pods);
 }
 
-fn rebuild_family<A: IpFamily>(
-    config: &Config,
-    pods: Cidr<A>,
-    plaintext: Plaintext,
-) -> anyhow::Result<()> {
+fn rebuild_family<A: IpFamily>(config: &Config, pods: Cidr<A>, plaintext: Plaintext) -> Result<()> {
     base_chains::replace_table::<A>(TABLE, |batch, table| {
         add_routing_mark(batch, table, pods);
         add_masquerade(batch, table, pods);

@@ -14,7 +14,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use daemon::Context;
 use tokio::sync::Notify;
 
@@ -30,6 +29,7 @@ use super::{
     USERSPACE_VETH, commit_batch, encryption, match_cidr, network_policy,
 };
 use crate::config::{Config, DualStackCidrs, ProxyMode};
+use crate::error::{Error, Result, ResultExt as _};
 use crate::linux::netlink::{find_attribute, find_attributes};
 use crate::model::Cidr;
 use crate::repairs::{RepairKind, Repairs};
@@ -55,7 +55,7 @@ pub(crate) struct ClusterTraffic {
 impl ClusterTraffic {
     /// # Errors
     /// Fails if the configuration is invalid.
-    pub(crate) fn new(config: &Config) -> anyhow::Result<Self> {
+    pub(crate) fn new(config: &Config) -> Result<Self> {
         if !config.firewall_rules {
             return Ok(Self::default());
         }
@@ -212,7 +212,7 @@ impl FilterChain {
 
     /// Brings the proxy's rules in this chain in line with `traffic`. Returns whether any of them
     /// was missing.
-    fn sync(&self, traffic: &ClusterTraffic) -> anyhow::Result<bool> {
+    fn sync(&self, traffic: &ClusterTraffic) -> Result<bool> {
         let existing = dump::rules(self.family, &self.table, Some(&self.name), |rule| {
             ListedRule::parse(&rule)
         })?;
@@ -241,7 +241,7 @@ impl FilterChain {
     }
 
     /// Deletes and adds rules in one transaction.
-    fn apply(&self, update: &ChainUpdate, rules: Vec<AcceptRule>) -> anyhow::Result<()> {
+    fn apply(&self, update: &ChainUpdate, rules: Vec<AcceptRule>) -> Result<()> {
         let table = Table::new(&self.table, self.family);
         let chain = Chain::new(&self.name, &table);
         let mut batch = Batch::new();
@@ -258,7 +258,7 @@ impl FilterChain {
             {
                 rule.add_expr(&expression);
             }
-            rule.set_comment(CString::new(comment)?).map_err(anyhow::Error::msg)?;
+            rule.set_comment(CString::new(comment)?).map_err(Error::InvalidRule)?;
 
             match update.add {
                 None => {}
@@ -402,7 +402,7 @@ impl ChainUpdate {
 ///
 /// # Errors
 /// Returns the first failure, after trying all chains.
-fn sync_chains(traffic: &ClusterTraffic, on_added: impl Fn(&FilterChain)) -> anyhow::Result<()> {
+fn sync_chains(traffic: &ClusterTraffic, on_added: impl Fn(&FilterChain)) -> Result<()> {
     let mut outcome = Ok(());
     for chain in dump::chains(ProtoFamily::Unspec, |chain| FilterChain::parse(&chain))? {
         match chain.sync(traffic) {
@@ -418,7 +418,7 @@ fn sync_chains(traffic: &ClusterTraffic, on_added: impl Fn(&FilterChain)) -> any
 }
 
 /// Removes the proxy's rules from the host's firewall.
-pub(super) fn remove() -> anyhow::Result<()> {
+pub(super) fn remove() -> Result<()> {
     sync_chains(&ClusterTraffic::default(), |_| {})
 }
 
@@ -452,10 +452,8 @@ pub(crate) async fn run(
         };
 
         let result = ctx.tasks.spawn_blocking(move || sync_chains(&traffic, on_added)).await;
-        let error = result
-            .unwrap_or_else(|panic| Err(panic.into()))
-            .err()
-            .map(|error| format!("{error:#}"));
+        let error =
+            result.unwrap_or_else(|panic| Err(panic.into())).err().map(|error| error.to_string());
         if error.is_some() && error != last_error {
             tracing::warn!(
                 error,

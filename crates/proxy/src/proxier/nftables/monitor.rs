@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use daemon::Context;
 use netlink_sys::Socket;
 use nix::sys::socket::{setsockopt, sockopt};
@@ -23,6 +22,7 @@ use tokio::sync::{Notify, watch};
 use super::dump::{self, NFTA_TABLE, RawObject};
 use super::{ProtoFamily, TABLE, encryption, network_policy};
 use crate::config::DualStackCidrs;
+use crate::error::{Result, ResultExt as _};
 use crate::linux::netlink::{self, NETLINK_NETFILTER, OWN_PORT_PREFIX};
 use crate::repairs::{RepairKind, Repairs};
 
@@ -191,7 +191,7 @@ impl NftablesMonitor {
         let listen = async {
             let Err(error) = self.listen().await;
             tracing::warn!(
-                error = format!("{error:#}"),
+                %error,
                 "failed to listen for nftables changes; relying on periodic checks"
             );
         };
@@ -207,7 +207,7 @@ impl NftablesMonitor {
     }
 
     /// Handles notifications until the socket fails.
-    async fn listen(&self) -> anyhow::Result<std::convert::Infallible> {
+    async fn listen(&self) -> Result<std::convert::Infallible> {
         let socket = subscribe()?;
         self.firewall.notify_one();
 
@@ -252,7 +252,7 @@ impl NftablesMonitor {
 }
 
 /// Opens a non-blocking socket that receives the nftables changes of other software.
-fn subscribe() -> anyhow::Result<UdpSocket> {
+fn subscribe() -> Result<UdpSocket> {
     const NFNLGRP_NFTABLES: u32 = 7;
 
     let mut socket = Socket::new(NETLINK_NETFILTER).context("cannot open netlink")?;

@@ -3,9 +3,8 @@
 
 use std::ffi::{CStr, CString};
 
-use anyhow::Context as _;
-
 use crate::config::ProxyMode;
+use crate::error::{Result, ResultExt as _};
 use crate::model::Cidr;
 use crate::network_policy::{
     self, AllowRule, CompiledPolicies, Direction, LOCAL_PODS_SET, Peers, PolicyOp,
@@ -40,7 +39,7 @@ pub(crate) fn is_established() -> [Expr; 3] {
     [expr(c"ct", &state), mask(R0, &bits), compare(R0, &0_u32.to_ne_bytes(), Cmp::Ne)]
 }
 
-fn pod_set<A: IpFamily>(name: &str) -> anyhow::Result<Set> {
+fn pod_set<A: IpFamily>(name: &str) -> Result<Set> {
     let name = CString::new(name).context("name of a set")?;
     Ok(Set { table: TABLE, ..Set::named::<A>(&name, 0, A::TYPE, None) })
 }
@@ -111,7 +110,7 @@ pub fn rebuild<A: IpFamily>(
     policies: &CompiledPolicies<A>,
     local_pods: Option<LocalPods<A>>,
     mode: ProxyMode,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     base_chains::replace_table::<A>(TABLE, |batch, table| {
         add_static_rules(batch, table, local_pods, mode)?;
         let ops = network_policy::diff(&CompiledPolicies::default(), policies);
@@ -126,7 +125,7 @@ fn add_static_rules<A: IpFamily>(
     table: &Table,
     local_pods: Option<LocalPods<A>>,
     mode: ProxyMode,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     const NF_IP_PRI_RAW: i32 = -300;
     const AFTER_SERVICE_FILTER_PRIORITY: i32 = 10;
 
@@ -200,7 +199,7 @@ fn add_static_rules<A: IpFamily>(
 ///
 /// # Errors
 /// Fails if the kernel rejects the transaction.
-pub fn remove<A: IpFamily>() -> anyhow::Result<()> {
+pub fn remove<A: IpFamily>() -> Result<()> {
     let table = Table::new(TABLE, A::PROTOCOL);
     let mut batch = Batch::new();
     batch.add(&table, MsgType::Add);
@@ -212,7 +211,7 @@ pub fn remove<A: IpFamily>() -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails with the errno if the kernel rejects the transaction, in which case nothing changes.
-pub fn apply<A: IpFamily>(ops: &[PolicyOp<A>]) -> anyhow::Result<()> {
+pub fn apply<A: IpFamily>(ops: &[PolicyOp<A>]) -> Result<()> {
     if ops.is_empty() {
         return Ok(());
     }
@@ -227,7 +226,7 @@ pub fn apply<A: IpFamily>(ops: &[PolicyOp<A>]) -> anyhow::Result<()> {
 }
 
 /// Adds the netlink messages for one operation to `batch`.
-fn write_op<A: IpFamily>(batch: &mut Batch, table: &Table, op: &PolicyOp<A>) -> anyhow::Result<()> {
+fn write_op<A: IpFamily>(batch: &mut Batch, table: &Table, op: &PolicyOp<A>) -> Result<()> {
     let chain_name = |name: &str| CString::new(name).context("name of a chain");
     match op {
         PolicyOp::AddSet(name) => {
@@ -295,7 +294,7 @@ fn write_op<A: IpFamily>(batch: &mut Batch, table: &Table, op: &PolicyOp<A>) -> 
 fn match_allow_rule<A: IpFamily>(
     allow_rule: &AllowRule<A>,
     direction: Direction,
-) -> anyhow::Result<Vec<Expr>> {
+) -> Result<Vec<Expr>> {
     let load_peer_address = peer_address_loader::<A>(direction);
     let mut rule = Vec::new();
     match &allow_rule.peers {
