@@ -216,7 +216,8 @@ async fn replicate(
 
         let destination = &node.name;
         let put = |data| async move {
-            blob.on(cluster, destination).put_copy(&blob.digest, data).await.map_err(node_error)
+            let copied = blob.on(cluster, destination).put_copy(&blob.digest, data).await;
+            copied.map_err(|status| anyhow::Error::from(node_error(status)))
         };
         let copied = match &archived {
             Some((archive, name)) if holders.is_empty() => {

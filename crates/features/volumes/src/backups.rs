@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 
 use crate::cluster::VolumeClient;
 use crate::config::Config;
+use crate::error::Result;
 use crate::targets::Targets;
 
 /// A tenant with slow backups delays only its own. One permit per namespace also keeps a prune
@@ -88,7 +89,7 @@ impl Backups {
         );
     }
 
-    fn cluster_id(&self) -> anyhow::Result<String> {
+    fn cluster_id(&self) -> Result<String> {
         Ok(store_backup::writer::Identity::read(&self.config.data_dir)?.cluster_id)
     }
 

@@ -18,6 +18,7 @@ use volume_inventory::Volume;
 use wire::apiserver::GetVolumeCapacityRequest;
 
 use crate::cluster::{VolumeClient, cached_volumes, node_error};
+use crate::error::{Error, Result};
 
 const NAMESPACE: &str = "kube-system";
 
@@ -72,7 +73,7 @@ impl Operation for Capacity {
     type Revision = Vec<ClassOnNode>;
     type Observed = Observed;
     type Step = Update;
-    type Error = anyhow::Error;
+    type Error = Error;
 
     fn outstanding(&self) -> BTreeMap<String, Vec<ClassOnNode>> {
         let volumes = self.unfilled_images();
@@ -80,7 +81,7 @@ impl Operation for Capacity {
         nodes.map(|node| (node.clone(), self.classes_on(&node, &volumes))).collect()
     }
 
-    async fn observe(&self, node: &String) -> anyhow::Result<Observed> {
+    async fn observe(&self, node: &String) -> Result<Observed> {
         let labels = format!("{NODE_LABEL}={node}");
         let scope = Scope { namespace: NAMESPACE.to_owned(), labels, ..Scope::default() };
         let (published, _) = self.cluster.client.list(&scope).await?;
@@ -118,7 +119,7 @@ impl Operation for Capacity {
         }
     }
 
-    async fn perform(&self, observed: &Observed, update: Update) -> anyhow::Result<()> {
+    async fn perform(&self, observed: &Observed, update: Update) -> Result<()> {
         for (class, bytes) in update.changed {
             apply(&self.cluster, &observed.node, &class, bytes).await?;
         }
@@ -171,7 +172,7 @@ pub(crate) fn nodes_with_driver(cache: &Cache) -> Vec<String> {
     nodes.iter().filter_map(|node| node.metadata.name.clone()).collect()
 }
 
-async fn apply(cluster: &VolumeClient, node: &str, class: &str, bytes: i64) -> anyhow::Result<()> {
+async fn apply(cluster: &VolumeClient, node: &str, class: &str, bytes: i64) -> Result<()> {
     let uid = cluster.client.get::<Node>("", node).await?.metadata.uid;
     let digest =
         aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, format!("{node}/{class}").as_bytes());

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
 use client::client::{DeleteOptions, Object, Scope};
 use client::local_volumes::{ERROR_ANNOTATION, PROGRESS_ANNOTATION};
 use client::{Cache, Client, EventType, Key, Patch, Recorder, local_volumes};
@@ -27,6 +26,7 @@ use wire::apiserver::transfer_input::Input;
 use wire::apiserver::volumes_client::VolumesClient;
 
 use crate::claims::is_outside;
+use crate::error::{Error, Result};
 
 /// The name of the controller in managed fields and events.
 pub(crate) const COMPONENT: &str = "volume-controller";
@@ -57,21 +57,16 @@ pub struct VolumeClient {
     pub(crate) data: Channel,
 }
 
-/// A call to a node has ended because a daemon on the way has stopped.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct Disconnected(String);
-
 /// Keeps only the message of a failed call to a node.
 #[must_use]
-pub fn node_error(status: tonic::Status) -> anyhow::Error {
+pub fn node_error(status: tonic::Status) -> Error {
     use tonic::Code::{Aborted, Cancelled, Unavailable, Unknown};
 
     match status.code() {
         Aborted | Cancelled | Unavailable | Unknown => {
-            Disconnected(status.message().to_owned()).into()
+            Error::Disconnected(status.message().to_owned())
         }
-        _ => anyhow!("{}", status.message()),
+        _ => Error::Node(status.message().to_owned()),
     }
 }
 
@@ -99,11 +94,7 @@ impl VolumeClient {
     }
 
     /// Reads an object that may not exist.
-    pub(crate) async fn find<T: Object>(
-        &self,
-        namespace: &str,
-        name: &str,
-    ) -> anyhow::Result<Option<T>> {
+    pub(crate) async fn find<T: Object>(&self, namespace: &str, name: &str) -> Result<Option<T>> {
         match self.client.get(namespace, name).await {
             Err(error) if error.is_not_found() => Ok(None),
             result => Ok(Some(result?)),
@@ -111,12 +102,12 @@ impl VolumeClient {
     }
 
     /// Lists the objects of a namespace, or of all if that is empty.
-    pub(crate) async fn list<T: Object>(&self, namespace: &str) -> anyhow::Result<Vec<T>> {
+    pub(crate) async fn list<T: Object>(&self, namespace: &str) -> Result<Vec<T>> {
         let scope = Scope { namespace: namespace.to_owned(), ..Scope::default() };
         Ok(self.client.list(&scope).await?.0)
     }
 
-    pub(crate) async fn create_if_missing<T: Object>(&self, object: &T) -> anyhow::Result<()> {
+    pub(crate) async fn create_if_missing<T: Object>(&self, object: &T) -> Result<()> {
         match self.client.create(object).await {
             Err(error) if !error.is_already_exists() => Err(error.into()),
             _ => Ok(()),
@@ -124,7 +115,7 @@ impl VolumeClient {
     }
 
     /// Deletes an object, unless it is gone or has been recreated.
-    pub(crate) async fn delete<T: Object>(&self, metadata: &ObjectMeta) -> anyhow::Result<()> {
+    pub(crate) async fn delete<T: Object>(&self, metadata: &ObjectMeta) -> Result<()> {
         let key = Key::from_meta(metadata);
         let options = DeleteOptions {
             uid: metadata.uid.clone().unwrap_or_default(),
@@ -141,14 +132,14 @@ impl VolumeClient {
         &self,
         metadata: &ObjectMeta,
         status: Value,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let key = Key::from_meta(metadata);
         let patch = Patch::Merge(json!({"metadata": {"uid": metadata.uid}, "status": status}));
         Ok(self.client.patch_status::<T>(&key.namespace, &key.name, patch).await.map(drop)?)
     }
 
     /// Returns a connection with the rights of `user`.
-    pub(crate) fn impersonating(&self, user: &Requester) -> anyhow::Result<Self> {
+    pub(crate) fn impersonating(&self, user: &Requester) -> Result<Self> {
         let mut headers = HeaderMap::new();
         headers.insert("impersonate-user", user.username.as_bytes().try_into()?);
         for group in &user.groups {
@@ -175,17 +166,16 @@ impl VolumeClient {
     ///
     /// # Errors
     /// If the PersistentVolume does not exist, or belongs to another driver.
-    pub async fn volume(&self, name: &str) -> anyhow::Result<Volume> {
+    pub async fn volume(&self, name: &str) -> Result<Volume> {
         let object = self.client.get::<PersistentVolume>("", name).await?;
-        Volume::new(&object)
-            .with_context(|| format!("PersistentVolume {name} is not a local volume"))
+        Volume::new(&object).ok_or_else(|| Error::NotLocal(name.to_owned()))
     }
 
     /// Lists the local volumes that are bound or waiting to be.
     ///
     /// # Errors
     /// If the request fails.
-    pub async fn volumes(&self) -> anyhow::Result<Vec<Volume>> {
+    pub async fn volumes(&self) -> Result<Vec<Volume>> {
         Ok(volume_inventory::list(&self.client).await?)
     }
 
@@ -193,42 +183,44 @@ impl VolumeClient {
     ///
     /// # Errors
     /// If the claim does not exist, or is not bound to a local volume.
-    pub async fn volume_of(&self, key: &Key) -> anyhow::Result<Volume> {
+    pub async fn volume_of(&self, key: &Key) -> Result<Volume> {
         let claim = self.client.get::<PersistentVolumeClaim>(&key.namespace, &key.name).await?;
         let name = claim.spec.and_then(|spec| spec.volume_name).filter(|name| !name.is_empty());
-        let volume =
-            self.volume(&name.with_context(|| format!("claim {key} has no volume yet"))?).await?;
+        let volume = self.volume(&name.ok_or_else(|| Error::Unbound(key.clone()))?).await?;
 
         // A tenant's claim can name any volume.
         if volume.claim_uid() != claim.metadata.uid.as_deref() {
-            bail!("claim {key} is not bound to PersistentVolume {}", volume.name());
+            return Err(Error::BoundElsewhere {
+                claim: key.clone(),
+                volume: volume.name().to_owned(),
+            });
         }
         Ok(volume)
     }
 
     /// Returns the pods of a namespace that have not finished.
-    pub(crate) async fn active_pods(&self, namespace: &str) -> anyhow::Result<Vec<Pod>> {
+    pub(crate) async fn active_pods(&self, namespace: &str) -> Result<Vec<Pod>> {
         let fields = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
         let scope = Scope { namespace: namespace.to_owned(), fields, ..Scope::default() };
         Ok(self.client.list::<Pod>(&scope).await?.0)
     }
 
     /// Returns the pods that use a claim and have not finished.
-    pub(crate) async fn pods_using(&self, claim: &Key) -> anyhow::Result<Vec<Pod>> {
+    pub(crate) async fn pods_using(&self, claim: &Key) -> Result<Vec<Pod>> {
         let mut pods = self.active_pods(&claim.namespace).await?;
         pods.retain(|pod| local_volumes::claim_names(pod).contains(&claim.name));
         Ok(pods)
     }
 
     /// Deletes the pods of a claim that are bound to another node than `node`, which may be dead.
-    pub(crate) async fn delete_stranded_pods(&self, claim: &Key, node: &str) -> anyhow::Result<()> {
+    pub(crate) async fn delete_stranded_pods(&self, claim: &Key, node: &str) -> Result<()> {
         for pod in self.pods_using(claim).await?.iter().filter(|pod| is_outside(pod, node)) {
             self.force_delete_pod(pod).await?;
         }
         Ok(())
     }
 
-    pub(crate) async fn force_delete_pod(&self, pod: &Pod) -> anyhow::Result<()> {
+    pub(crate) async fn force_delete_pod(&self, pod: &Pod) -> Result<()> {
         let key = Key::from_meta(&pod.metadata);
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         let options =
@@ -240,11 +232,7 @@ impl VolumeClient {
         }
     }
 
-    pub(crate) async fn inspect(
-        &self,
-        volume: &Volume,
-        node: &str,
-    ) -> anyhow::Result<pb::VolumeState> {
+    pub(crate) async fn inspect(&self, volume: &Volume, node: &str) -> Result<pb::VolumeState> {
         Ok(self.nodes().inspect(volume.request(node, "")).await.map_err(node_error)?.into_inner())
     }
 
@@ -252,14 +240,14 @@ impl VolumeClient {
         &self,
         request: pb::VolumeRequest,
         source: Option<pb::VolumeSource>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let pb::VolumeRequest { node, volume, operation } = request;
         let request = pb::PrepareVolumeRequest { node, volume, operation, source };
         self.nodes().prepare(request).await.map(drop).map_err(node_error)
     }
 
     /// Sets annotations of a volume. A `null` removes one.
-    pub(crate) async fn annotate(&self, volume: &Volume, annotations: Value) -> anyhow::Result<()> {
+    pub(crate) async fn annotate(&self, volume: &Volume, annotations: Value) -> Result<()> {
         let patch =
             json!({"metadata": {"uid": volume.object.metadata.uid, "annotations": annotations}});
         self.client.patch::<PersistentVolume>("", volume.name(), Patch::Merge(patch)).await?;
@@ -297,7 +285,7 @@ impl VolumeClient {
         &self,
         object: &T,
         mut patch: Value,
-    ) -> anyhow::Result<T> {
+    ) -> Result<T> {
         let key = Key::from_meta(object.metadata());
         patch["metadata"]["resourceVersion"] = json!(object.metadata().resource_version);
         Ok(self.client.patch(&key.namespace, &key.name, Patch::Merge(patch)).await?)
@@ -321,7 +309,7 @@ impl VolumeClient {
         start: pb::TransferStart,
         peer: DuplexStream,
         bytes: &Arc<AtomicU64>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let (from_peer, mut to_peer) = tokio::io::split(peer);
         let counter = bytes.clone();
         let data = ReaderStream::with_capacity(from_peer, CHUNK_BYTES).map(move |data| {
@@ -342,7 +330,7 @@ impl VolumeClient {
             bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
             let _peer_has_finished = to_peer.write_all(&data).await;
         }
-        bail!(Disconnected("the connection to the node was lost".to_owned()))
+        Err(Error::Disconnected("the connection to the node was lost".to_owned()))
     }
 
     /// Copies data from one node to another, and adds what passes to `bytes`.
@@ -351,7 +339,7 @@ impl VolumeClient {
         sender: pb::TransferStart,
         receiver: pb::TransferStart,
         bytes: &Arc<AtomicU64>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let (sender_end, receiver_end) = tokio::io::duplex(CHUNK_BYTES);
         let uncounted = Arc::default();
 
@@ -362,7 +350,7 @@ impl VolumeClient {
 
         // One failure causes the other, and either may be reported first.
         match tokio::time::timeout(PEER_ERROR_TIMEOUT, other).await {
-            Ok(Err(other)) => Err(anyhow!("{error}; {other}")),
+            Ok(Err(other)) => Err(Error::BothSides(Box::new(error), Box::new(other))),
             _ => Err(error),
         }
     }

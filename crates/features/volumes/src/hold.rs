@@ -7,6 +7,7 @@ use volume_inventory::Volume;
 use well_known::annotations::RECOVERY;
 
 use crate::cluster::{VolumeClient, node_error};
+use crate::error::Result;
 use crate::moves;
 
 /// Returns what holds a volume: the UID of a restore, or [`RECOVERY_HOLD`].
@@ -43,7 +44,7 @@ pub(crate) async fn take_for_switch(
     volume: &Volume,
     node: &str,
     uid: &str,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let mut patch = assignment(volume, node, Some(uid));
     let annotations = &mut patch["metadata"]["annotations"];
     annotations[local_volumes::CREATE_ANNOTATION] = json!(null);
@@ -52,21 +53,14 @@ pub(crate) async fn take_for_switch(
 }
 
 /// Holds a volume that has no data, so that no pod starts on an empty one meanwhile.
-pub(crate) async fn take_while_empty(
-    cluster: &VolumeClient,
-    volume: &Volume,
-) -> anyhow::Result<()> {
+pub(crate) async fn take_while_empty(cluster: &VolumeClient, volume: &Volume) -> Result<()> {
     let patch = json!({"metadata": {"annotations": {POPULATE_ANNOTATION: RECOVERY_HOLD}}});
     cluster.patch_unchanged(&volume.object, patch).await.map(drop)
 }
 
 /// Lets pods use what `node` has of a volume. Pods on another node are deleted without waiting for
 /// it. What that node has is never deleted.
-pub(crate) async fn release(
-    cluster: &VolumeClient,
-    volume: &Volume,
-    node: &str,
-) -> anyhow::Result<()> {
+pub(crate) async fn release(cluster: &VolumeClient, volume: &Volume, node: &str) -> Result<()> {
     cluster.nodes().unseal(volume.request(node, "")).await.map_err(node_error)?;
 
     let mut object = volume.object.clone();
@@ -81,7 +75,7 @@ pub(crate) async fn release(
 }
 
 /// Ends the hold on a volume whose data nothing has changed, without asking its node.
-pub(crate) async fn cancel(cluster: &VolumeClient, volume: &Volume) -> anyhow::Result<()> {
+pub(crate) async fn cancel(cluster: &VolumeClient, volume: &Volume) -> Result<()> {
     let annotations =
         json!({POPULATE_ANNOTATION: null, RECOVERY: null, local_volumes::ERROR_ANNOTATION: null});
     cluster

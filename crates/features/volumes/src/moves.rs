@@ -26,7 +26,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
 use client::local_volumes::LocalVolume;
 use client::operation::{Next, Operation};
 use client::{Cache, Key};
@@ -45,6 +44,8 @@ use cause::Cause;
 pub(crate) use lock::without_locks;
 use plan::Plan;
 use steps::{FINALIZER, Observed, ObservedVolume, Step};
+
+use crate::error::{Error, Result};
 
 /// How many first copies run at once. The last copy never waits, because its pods are stopped.
 const COPY_LIMITS: Limits = Limits::queued(4, 2);
@@ -89,7 +90,7 @@ impl<B: Backend> Operation for Moves<B> {
     type Revision = Request;
     type Observed = Option<Observed>;
     type Step = Step;
-    type Error = anyhow::Error;
+    type Error = Error;
 
     fn outstanding(&self) -> BTreeMap<Key, Request> {
         let mut moves = self.cache.list::<VolumeMove>();
@@ -99,7 +100,7 @@ impl<B: Backend> Operation for Moves<B> {
         moves.iter().map(|object| (Key::from_meta(&object.metadata), Request::of(object))).collect()
     }
 
-    async fn observe(&self, key: &Key) -> anyhow::Result<Option<Observed>> {
+    async fn observe(&self, key: &Key) -> Result<Option<Observed>> {
         let Some(object) = self.backend.read_move(key).await? else { return Ok(None) };
         let created = object.metadata.creation_timestamp.as_ref().map(|time| time.0);
         let is_from_backup = created < self.restored_at;
@@ -130,7 +131,7 @@ impl<B: Backend> Operation for Moves<B> {
         matches!(step, Step::CopyWhileRunning).then_some((&self.copies, namespace))
     }
 
-    async fn perform(&self, observed: &Option<Observed>, step: Step) -> anyhow::Result<()> {
+    async fn perform(&self, observed: &Option<Observed>, step: Step) -> Result<()> {
         let Some(observed) = observed else { return Ok(()) };
         let reason = match &step {
             Step::Stall(cause) => cause.reason,
@@ -149,7 +150,7 @@ impl<B: Backend> Operation for Moves<B> {
 
         let result = self.perform_step(observed, step).await;
         if let Err(error) = &result {
-            let cause = Cause::new(reason, format!("{error:#}"));
+            let cause = Cause::new(reason, error.to_string());
             let stall = |status: &mut VolumeMoveStatus| {
                 status.progress = None;
                 self.set_condition(status, STALLED, &cause);
@@ -174,7 +175,7 @@ impl<B: Backend> Moves<B> {
         &self,
         object: &VolumeMove,
         moved: &MovedVolume,
-    ) -> anyhow::Result<ObservedVolume> {
+    ) -> Result<ObservedVolume> {
         let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
         let claim_key = Key::new(namespace, &moved.claim_name);
         let volume = self.backend.read_volume(&moved.volume_name).await?;
@@ -200,7 +201,7 @@ impl<B: Backend> Moves<B> {
         })
     }
 
-    async fn perform_step(&self, observed: &Observed, step: Step) -> anyhow::Result<()> {
+    async fn perform_step(&self, observed: &Observed, step: Step) -> Result<()> {
         let object = &observed.object;
         let target = &object.status.target_node;
 
@@ -267,12 +268,12 @@ impl<B: Backend> Moves<B> {
                 self.backend.write_move(&object).await
             }
 
-            Step::Stall(cause) => bail!(cause.message),
+            Step::Stall(cause) => Err(Error::Stalled(cause.message)),
             Step::ClearStall => self.update_status(object, clear_stall).await,
         }
     }
 
-    async fn start(&self, object: &VolumeMove, plan: Plan) -> anyhow::Result<()> {
+    async fn start(&self, object: &VolumeMove, plan: Plan) -> Result<()> {
         let mut latest = self.read_unchanged(object).await?;
         if !steps::has_finalizer(&latest) {
             latest.metadata.finalizers.get_or_insert_default().push(FINALIZER.to_owned());
@@ -294,7 +295,7 @@ impl<B: Backend> Moves<B> {
         self.update_status(object, record).await
     }
 
-    async fn copy_all(&self, observed: &Observed, pass: CopyPass) -> anyhow::Result<()> {
+    async fn copy_all(&self, observed: &Observed, pass: CopyPass) -> Result<()> {
         let object = &observed.object;
         let target = &object.status.target_node;
 
@@ -331,7 +332,7 @@ impl<B: Backend> Moves<B> {
     }
 
     /// Afterwards, the replacements of the pods are scheduled to the target, and wait there.
-    async fn seal_source(&self, observed: &Observed) -> anyhow::Result<()> {
+    async fn seal_source(&self, observed: &Observed) -> Result<()> {
         let object = &observed.object;
         for (moved, volume) in observed.locked() {
             self.backend
@@ -342,7 +343,7 @@ impl<B: Backend> Moves<B> {
         self.enter(object, MovePhase::Sealed).await
     }
 
-    async fn switch_to_target(&self, observed: &Observed) -> anyhow::Result<()> {
+    async fn switch_to_target(&self, observed: &Observed) -> Result<()> {
         let target = &observed.object.status.target_node;
         let mut switched = Vec::new();
 
@@ -363,7 +364,7 @@ impl<B: Backend> Moves<B> {
         self.update_status(&observed.object, record).await
     }
 
-    async fn unseal_source(&self, observed: &Observed) -> anyhow::Result<()> {
+    async fn unseal_source(&self, observed: &Observed) -> Result<()> {
         let object = &observed.object;
         for volume in observed.volumes.iter().filter(|volume| volume.is_locked) {
             let source = &volume.moved.source_node;
@@ -384,12 +385,7 @@ impl<B: Backend> Moves<B> {
         self.update_status(object, record).await
     }
 
-    async fn fail(
-        &self,
-        object: &VolumeMove,
-        phase: MovePhase,
-        cause: &Cause,
-    ) -> anyhow::Result<()> {
+    async fn fail(&self, object: &VolumeMove, phase: MovePhase, cause: &Cause) -> Result<()> {
         let record = |status: &mut VolumeMoveStatus| {
             set_phase(status, phase);
             self.set_condition(status, FAILED, cause);
@@ -401,7 +397,7 @@ impl<B: Backend> Moves<B> {
         self.update_status(object, record).await
     }
 
-    async fn finish(&self, object: &VolumeMove) -> anyhow::Result<()> {
+    async fn finish(&self, object: &VolumeMove) -> Result<()> {
         let record = |status: &mut VolumeMoveStatus| {
             set_phase(status, MovePhase::Finished);
             if status.result == Some(MoveResult::Moved) {
@@ -412,7 +408,7 @@ impl<B: Backend> Moves<B> {
         self.update_status(object, record).await
     }
 
-    async fn enter(&self, object: &VolumeMove, phase: MovePhase) -> anyhow::Result<()> {
+    async fn enter(&self, object: &VolumeMove, phase: MovePhase) -> Result<()> {
         self.update_status(object, |status| set_phase(status, phase)).await
     }
 
@@ -422,14 +418,14 @@ impl<B: Backend> Moves<B> {
     }
 
     /// Reads a move again. Fails if its request or its phase has changed.
-    async fn read_unchanged(&self, observed: &VolumeMove) -> anyhow::Result<VolumeMove> {
+    async fn read_unchanged(&self, observed: &VolumeMove) -> Result<VolumeMove> {
         let latest = self.backend.read_move(&Key::from_meta(&observed.metadata)).await?;
-        let latest = latest.context("the VolumeMove was deleted")?;
-        ensure!(
-            Request::of(&latest) == Request::of(observed)
-                && latest.status.phase == observed.status.phase,
-            "the VolumeMove has changed"
-        );
+        let latest = latest.ok_or(Error::MoveDeleted)?;
+        if Request::of(&latest) != Request::of(observed)
+            || latest.status.phase != observed.status.phase
+        {
+            return Err(Error::MoveChanged);
+        }
         Ok(latest)
     }
 
@@ -438,7 +434,7 @@ impl<B: Backend> Moves<B> {
         &self,
         observed: &VolumeMove,
         change: impl Fn(&mut VolumeMoveStatus),
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let mut retries = 0;
         loop {
             let mut latest = self.read_unchanged(observed).await?;

@@ -3,7 +3,6 @@
 
 use std::io::{BufReader, Write as _};
 
-use anyhow::{Context as _, ensure};
 use apimachinery::history::UNDELETED_FROM_ANNOTATION;
 use client::client::Scope;
 use client::{Key, Kind};
@@ -25,6 +24,7 @@ use wire::apiserver::ResourceKind;
 
 use crate::catalog::{Point, sha256};
 use crate::cluster::VolumeClient;
+use crate::error::{Error, Result, ResultExt as _};
 use crate::passwords::Password;
 use crate::reconnects::Reconnects;
 use crate::repository::check_free_space;
@@ -62,7 +62,7 @@ pub(crate) async fn back_up(
     target: &Target,
     password: &Password,
     point: &mut Point,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let scope = Scope {
         namespace: point.namespace_name().to_owned(),
         managed_fields: true,
@@ -102,7 +102,9 @@ pub(crate) async fn back_up(
                 && (object.name == PASSWORD_SECRET || object.name.starts_with(SECRET_PREFIX));
             if !opens_backups {
                 bytes += object.json.len();
-                ensure!(bytes <= MAX_BYTES, "they exceed {} MiB", MAX_BYTES >> 20);
+                if bytes > MAX_BYTES {
+                    return Err(Error::ObjectsTooLarge { max_mib: MAX_BYTES >> 20 });
+                }
                 compressed.write_all(&object.json)?;
                 tokio::task::yield_now().await;
             }
@@ -123,9 +125,9 @@ pub(crate) async fn read(
     target: &Target,
     password: &Password,
     point: &Point,
-) -> anyhow::Result<Vec<Value>> {
+) -> Result<Vec<Value>> {
     let path = point.objects_path();
-    let encrypted = target.read(&path).await?.with_context(|| format!("{path} is missing"))?;
+    let encrypted = target.read(&path).await?.ok_or_else(|| Error::MissingFile(path.clone()))?;
     let compressed = age::decrypt(&password.age_identity(KEY_PURPOSE)?, &encrypted)
         .with_context(|| format!("{path} is damaged"))?;
 
@@ -244,7 +246,7 @@ pub async fn create_missing(
     origin: Origin<'_>,
     objects: &[Value],
     outcome: &mut Outcome,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let resources = cluster.client.resources().await?;
     let namespaces = cluster.list::<Namespace>("").await?;
 
@@ -275,9 +277,9 @@ pub async fn create_missing(
             Ok(false) => outcome.notes.push(format!("{label} exists, and is unchanged")),
             Ok(true) => outcome.notes.push(format!("{label} created")),
             Err(error) if matches!(kind, "Namespace" | "PersistentVolumeClaim") => {
-                return Err(error.context(format!("cannot create {label}")));
+                return Err(error).with_context(|| format!("cannot create {label}"));
             }
-            Err(error) => outcome.failures.push(format!("{label} failed: {error:#}")),
+            Err(error) => outcome.failures.push(format!("{label} failed: {error}")),
         }
     }
     Ok(())
@@ -305,14 +307,15 @@ pub async fn check_confinement(
     cluster: &VolumeClient,
     saved: &ObjectMeta,
     name: &str,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let Some(live) = cluster.find::<Namespace>("", name).await? else { return Ok(()) };
-    ensure!(
-        confined_label(saved).is_none() || confined_label(&live.metadata).is_some(),
-        "a deployer could write the objects of this backup, and namespace {name} is not confined. \
-         Restore to a new namespace, or check and confine this one first with {}",
-        shell::command!("ironclad access grant NAME --role deployer -n {}", name).in_sentence()
-    );
+    if confined_label(saved).is_some() && confined_label(&live.metadata).is_none() {
+        let remedy = shell::command!("ironclad access grant NAME --role deployer -n {}", name);
+        return Err(Error::NotConfined {
+            namespace: name.to_owned(),
+            remedy: remedy.in_sentence(),
+        });
+    }
     Ok(())
 }
 
@@ -330,7 +333,7 @@ async fn reason_to_leave_out(
     object: &Value,
     origin: Origin<'_>,
     namespaces: &[Namespace],
-) -> anyhow::Result<Option<Omission>> {
+) -> Result<Option<Omission>> {
     if object["kind"] != "RoleBinding" || object["apiVersion"] != "rbac.authorization.k8s.io/v1" {
         return Ok(None);
     }
@@ -375,7 +378,7 @@ async fn was_revoked(
     binding: &RoleBinding,
     saved: &ObjectMeta,
     namespaces: &[Namespace],
-) -> anyhow::Result<bool> {
+) -> Result<bool> {
     if !namespaces.iter().any(|namespace| namespace.metadata.uid == saved.uid) {
         return Ok(false);
     }
@@ -395,7 +398,7 @@ async fn was_revoked(
 }
 
 /// Returns whether a restored object is a claim that still names its old volume, and so gets no empty one.
-async fn lacks_data(cluster: &VolumeClient, object: &Value, is_new: bool) -> anyhow::Result<bool> {
+async fn lacks_data(cluster: &VolumeClient, object: &Value, is_new: bool) -> Result<bool> {
     if object["kind"] != "PersistentVolumeClaim" || !object["spec"]["volumeName"].is_string() {
         return Ok(false);
     }
@@ -439,7 +442,7 @@ pub async fn create_workloads(
     others: &[Value],
     workloads: &[Value],
     outcome: &mut Outcome,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let Some(first) = workloads.first() else { return Ok(()) };
     let name = text(&first["metadata"]["namespace"]);
     let live: Namespace = cluster.client.get("", name).await?;
@@ -475,7 +478,7 @@ async fn added_binding_for_pods(
     cluster: &VolumeClient,
     namespace: &str,
     restored: &[Value],
-) -> anyhow::Result<Option<String>> {
+) -> Result<Option<String>> {
     let saved = NamespaceRbac { roles: of_kind(restored), bindings: of_kind(restored) };
     let live = NamespaceRbac {
         roles: cluster.list(namespace).await?,
@@ -530,7 +533,7 @@ async fn unchecked_workload_rights(
     live: &Namespace,
     others: &[Value],
     workloads: &[Value],
-) -> anyhow::Result<Option<String>> {
+) -> Result<Option<String>> {
     let name = live.metadata.name.as_deref().unwrap_or_default();
 
     // With any other value, `access grant` or an administrator has accepted the bindings.
@@ -559,16 +562,14 @@ async fn unchecked_workload_rights(
     Ok(None)
 }
 
-fn served_kind(resources: &[ResourceKind], object: &Value) -> anyhow::Result<Kind> {
+fn served_kind(resources: &[ResourceKind], object: &Value) -> Result<Kind> {
     let (group, version) = text(&object["apiVersion"]).rsplit_once('/').unwrap_or(("", "v1"));
 
     let mut served = resources
         .iter()
         .filter(|served| object["kind"] == served.kind)
         .filter_map(|served| served.resource.as_ref());
-    let served = served
-        .find(|served| served.group == group)
-        .context("the cluster does not serve this kind. Install its CRD")?;
+    let served = served.find(|served| served.group == group).ok_or(Error::KindNotServed)?;
     Ok(Kind {
         group: group.to_owned(),
         version: version.to_owned(),
@@ -582,7 +583,7 @@ async fn create(
     author: &VolumeClient,
     resources: &[ResourceKind],
     object: &Value,
-) -> anyhow::Result<bool> {
+) -> Result<bool> {
     let key = Key::new(text(&object["metadata"]["namespace"]), text(&object["metadata"]["name"]));
     let kind = served_kind(resources, object)?;
 

@@ -2,8 +2,8 @@
 #![allow(deprecated)] // age prefers post-quantum keys, but these are never shared.
 
 use age::x25519::Identity;
-use anyhow::{Context as _, anyhow, ensure};
 use aws_lc_rs::hmac;
+use client::Key;
 use client::client::Scope;
 use host::settings::BackupConfig;
 use k8s_openapi::api::core::v1::Secret;
@@ -14,6 +14,7 @@ use store_backup::target::Target;
 
 use crate::catalog::CatalogReader;
 use crate::cluster::VolumeClient;
+use crate::error::{Error, Result};
 
 const PASSWORD_KEY: &str = "password";
 
@@ -44,27 +45,29 @@ impl Password {
     ///
     /// # Errors
     /// Only if age changes its format.
-    pub fn age_identity(&self, purpose: &str) -> anyhow::Result<Identity> {
+    pub fn age_identity(&self, purpose: &str) -> Result<Identity> {
         let prefix = bech32::Hrp::parse("AGE-SECRET-KEY-")?;
         let encoded =
             bech32::encode_upper::<bech32::Bech32>(prefix, self.derive(purpose).as_ref())?;
-        encoded.parse().map_err(|reason| anyhow!("{reason}"))
+        encoded.parse().map_err(Error::AgeIdentity)
     }
 
-    fn from_secret(secret: Secret) -> anyhow::Result<Self> {
+    fn from_secret(secret: Secret) -> Result<Self> {
         let value = secret.data.and_then(|mut data| data.remove(PASSWORD_KEY)).unwrap_or_default();
         let text = String::from_utf8(value.0).unwrap_or_default();
         let name = secret.metadata.name.unwrap_or_default();
 
-        ensure!(
-            !text.trim().is_empty(),
-            "Secret {SECRET_NAMESPACE}/{name} has no text in {PASSWORD_KEY:?}"
-        );
+        if text.trim().is_empty() {
+            return Err(Error::EmptyPassword {
+                secret: Key::new(SECRET_NAMESPACE, &name),
+                key: PASSWORD_KEY,
+            });
+        }
         Ok(text.trim().into())
     }
 
     /// Keeps a Secret of this name that exists already.
-    async fn store(&self, cluster: &VolumeClient, name: &str) -> anyhow::Result<()> {
+    async fn store(&self, cluster: &VolumeClient, name: &str) -> Result<()> {
         let secret = json!({
             "metadata": {"namespace": SECRET_NAMESPACE, "name": name},
             "stringData": {PASSWORD_KEY: self.0},
@@ -84,27 +87,26 @@ impl From<&str> for Password {
 ///
 /// # Errors
 /// If the Secret has been deleted since a backup was taken.
-pub async fn own(cluster: &VolumeClient, config: &BackupConfig) -> anyhow::Result<Password> {
+pub async fn own(cluster: &VolumeClient, config: &BackupConfig) -> Result<Password> {
     if let Some(secret) = cluster.find(SECRET_NAMESPACE, PASSWORD_SECRET).await? {
         return Password::from_secret(secret);
     }
 
-    ensure!(
-        !has_backups(cluster, config).await?,
-        "the password of the volume backups is missing. Run '{}' with your copy of it",
-        command!(
+    if has_backups(cluster, config).await? {
+        let remedy = command!(
             "kubectl create secret generic -n {} {} --from-file {}=FILE",
             SECRET_NAMESPACE,
             PASSWORD_SECRET,
             PASSWORD_KEY
-        )
-    );
+        );
+        return Err(Error::PasswordMissing { remedy: remedy.to_string() });
+    }
     Password(hex::encode(rand::random::<[u8; 32]>())).store(cluster, PASSWORD_SECRET).await?;
     Password::from_secret(cluster.client.get(SECRET_NAMESPACE, PASSWORD_SECRET).await?)
 }
 
 /// Returns whether an existing volume has a backup.
-async fn has_backups(cluster: &VolumeClient, config: &BackupConfig) -> anyhow::Result<bool> {
+async fn has_backups(cluster: &VolumeClient, config: &BackupConfig) -> Result<bool> {
     let volumes = cluster.volumes().await?;
     if volumes.is_empty() {
         return Ok(false);
@@ -117,7 +119,7 @@ async fn has_backups(cluster: &VolumeClient, config: &BackupConfig) -> anyhow::R
 }
 
 /// Returns the cluster's password and the imported ones.
-pub(crate) async fn all(cluster: &VolumeClient) -> anyhow::Result<Vec<Password>> {
+pub(crate) async fn all(cluster: &VolumeClient) -> Result<Vec<Password>> {
     let scope = Scope {
         namespace: SECRET_NAMESPACE.to_owned(),
         fields: "type=Opaque".to_owned(),
@@ -135,7 +137,7 @@ pub(crate) async fn all(cluster: &VolumeClient) -> anyhow::Result<Vec<Password>>
 ///
 /// # Errors
 /// If an API request fails.
-pub async fn import(cluster: &VolumeClient, password: &Password) -> anyhow::Result<()> {
+pub async fn import(cluster: &VolumeClient, password: &Password) -> Result<()> {
     if all(cluster).await?.iter().any(|known| known.id() == password.id()) {
         return Ok(());
     }
@@ -146,12 +148,11 @@ pub async fn import(cluster: &VolumeClient, password: &Password) -> anyhow::Resu
 ///
 /// # Errors
 /// If the backup is older than the password.
-pub async fn in_archive(backup: &store_backup::archive::Backup) -> anyhow::Result<Password> {
+pub async fn in_archive(backup: &store_backup::archive::Backup) -> Result<Password> {
     let objects = store_backup::namespace::read_objects(backup, SECRET_NAMESPACE).await?;
     let secret = objects
         .into_iter()
         .find(|object| object["kind"] == "Secret" && object["metadata"]["name"] == PASSWORD_SECRET);
-    let secret = secret
-        .context("this backup is older than the password of the volume backups. Use a later one")?;
+    let secret = secret.ok_or(Error::BackupWithoutPassword)?;
     Password::from_secret(client::json::from_value(secret)?)
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use anyhow::{Context as _, ensure};
 use client::local_volumes::{
     ERROR_ANNOTATION, FROM_DATA_SOURCE, POPULATE_ANNOTATION, PROGRESS_ANNOTATION, VolumeFormat,
 };
@@ -17,6 +16,7 @@ use volume_inventory::Volume;
 use wire::apiserver::transfer_start::Kind;
 
 use crate::cluster::{DataSource, VolumeClient, cached_volumes, node_error, transfer_start};
+use crate::error::{Error, Result};
 use crate::snapshots;
 
 const OPERATION: &str = "populate";
@@ -64,7 +64,7 @@ impl Operation for Populator {
     type Revision = String;
     type Observed = Observed;
     type Step = Step;
-    type Error = anyhow::Error;
+    type Error = Error;
 
     fn outstanding(&self) -> BTreeMap<String, String> {
         let mut volumes = cached_volumes(&self.cache);
@@ -72,7 +72,7 @@ impl Operation for Populator {
         volumes.into_iter().map(|volume| (volume.local.id, volume.node)).collect()
     }
 
-    async fn observe(&self, name: &String) -> anyhow::Result<Observed> {
+    async fn observe(&self, name: &String) -> Result<Observed> {
         let volume = self.cluster.volume(name).await?;
         let has_data = self.cluster.inspect(&volume, &volume.node).await?.has_data;
         Ok(Observed { volume, has_data })
@@ -90,7 +90,7 @@ impl Operation for Populator {
             .then(|| (&self.clones, observed.volume.claim.namespace.clone()))
     }
 
-    async fn perform(&self, Observed { volume, .. }: &Observed, step: Step) -> anyhow::Result<()> {
+    async fn perform(&self, Observed { volume, .. }: &Observed, step: Step) -> Result<()> {
         let cluster = &self.cluster;
         match step {
             Step::CopyDataSource => copy_data_source(cluster, volume).await?,
@@ -122,20 +122,23 @@ fn awaits_data_source(volume: &Volume) -> bool {
     volume.annotation(POPULATE_ANNOTATION) == Some(FROM_DATA_SOURCE)
 }
 
-async fn find_data_source(cluster: &VolumeClient, volume: &Volume) -> anyhow::Result<DataSource> {
+async fn find_data_source(cluster: &VolumeClient, volume: &Volume) -> Result<DataSource> {
     let Key { namespace, name } = &volume.claim;
     let claim = cluster.client.get::<PersistentVolumeClaim>(namespace, name).await?;
-    ensure!(claim.metadata.uid.as_deref() == volume.claim_uid(), "the claim has been deleted");
+    if claim.metadata.uid.as_deref() != volume.claim_uid() {
+        return Err(Error::ClaimDeleted);
+    }
 
-    let reference =
-        claim.spec.and_then(|spec| spec.data_source_ref).context("the claim has no data source")?;
+    let reference = claim.spec.and_then(|spec| spec.data_source_ref).ok_or(Error::NoDataSource)?;
     let key = Key::new(namespace, reference.name);
     if reference.kind == "VolumeSnapshot" {
         return snapshots::as_data_source(cluster, &key).await;
     }
 
     let origin = cluster.volume_of(&key).await?;
-    ensure!(origin.has_data(), "claim {key} has no data yet");
+    if !origin.has_data() {
+        return Err(Error::NoData(key));
+    }
     Ok(DataSource {
         source: origin.as_source(),
         capacity_bytes: origin.local.capacity_bytes,
@@ -144,17 +147,15 @@ async fn find_data_source(cluster: &VolumeClient, volume: &Volume) -> anyhow::Re
     })
 }
 
-async fn copy_data_source(cluster: &VolumeClient, volume: &Volume) -> anyhow::Result<()> {
+async fn copy_data_source(cluster: &VolumeClient, volume: &Volume) -> Result<()> {
     let DataSource { node, source, capacity_bytes, is_block } =
         find_data_source(cluster, volume).await?;
-    ensure!(
-        is_block.is_none_or(|is_block| is_block == (volume.local.format() == VolumeFormat::Block)),
-        "the claim and its data source have different volumeModes"
-    );
-    ensure!(
-        capacity_bytes <= volume.local.capacity_bytes,
-        "the claim requests less than the {capacity_bytes} bytes of its data source. Request more"
-    );
+    if is_block.is_some_and(|is_block| is_block != (volume.local.format() == VolumeFormat::Block)) {
+        return Err(Error::SourceVolumeMode);
+    }
+    if capacity_bytes > volume.local.capacity_bytes {
+        return Err(Error::SmallerThanSource { capacity_bytes });
+    }
 
     let request = volume.request(&volume.node, OPERATION);
     if node == volume.node {

@@ -3,17 +3,11 @@
 
 use std::time::Duration;
 
-use crate::cluster::Disconnected;
+use crate::error::{Error, Result};
 
 /// These outlast a clean restart of a node agent or an API server.
 const MAX_RECONNECTS: u32 = 4;
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
-
-/// Returns whether a node or the API server could not be reached.
-pub(crate) fn is_disconnection(error: &anyhow::Error) -> bool {
-    let mut api_errors = error.chain().filter_map(|cause| cause.downcast_ref());
-    error.is::<Disconnected>() || api_errors.any(client::Error::is_unavailable)
-}
 
 /// The further attempts that some steps share.
 pub(crate) struct Reconnects {
@@ -39,14 +33,14 @@ impl Reconnects {
     }
 
     /// Runs `step`, and again after each disconnection.
-    pub(crate) async fn repeat<T, E, F>(&mut self, mut step: impl FnMut() -> F) -> anyhow::Result<T>
+    pub(crate) async fn repeat<T, E, F>(&mut self, mut step: impl FnMut() -> F) -> Result<T>
     where
         F: Future<Output = Result<T, E>>,
-        E: Into<anyhow::Error>,
+        E: Into<Error>,
     {
         loop {
             let result = step().await.map_err(Into::into);
-            if !result.as_ref().is_err_and(is_disconnection) || !self.wait().await {
+            if !result.as_ref().is_err_and(Error::is_disconnection) || !self.wait().await {
                 return result;
             }
         }
@@ -59,10 +53,11 @@ mod tests {
 
     use super::*;
     use crate::cluster::node_error;
+    use crate::error::ResultExt as _;
 
     #[tokio::test]
     async fn step_is_repeated_only_while_a_daemon_may_be_restarting() {
-        let api_error: fn(Status) -> anyhow::Error = |status| client::Error::from(status).into();
+        let api_error: fn(Status) -> Error = |status| client::Error::from(status).into();
 
         for to_error in [api_error, node_error] {
             for (code, failures, succeeds) in [
@@ -70,13 +65,13 @@ mod tests {
                 (Code::Unavailable, MAX_RECONNECTS + 1, false),
                 (Code::PermissionDenied, 1, false),
             ] {
-                let mut errors = (0..failures)
-                    .map(|_| to_error(Status::new(code, "")).context("cannot back up"));
+                let mut errors = (0..failures).map(|_| {
+                    Err(to_error(Status::new(code, ""))).with_context(|| "cannot back up".into())
+                });
                 let mut reconnects = Reconnects { delay: Duration::ZERO, ..Reconnects::default() };
 
-                let result = reconnects
-                    .repeat(|| std::future::ready(errors.next().map_or(Ok(()), Err)))
-                    .await;
+                let result =
+                    reconnects.repeat(|| std::future::ready(errors.next().unwrap_or(Ok(())))).await;
                 assert_eq!(result.is_ok(), succeeds, "{code}, {failures} times");
             }
         }

@@ -4,7 +4,6 @@ pub(crate) mod rest_server;
 
 use std::collections::BTreeSet;
 
-use anyhow::ensure;
 use jiff::Timestamp;
 use local_storage::tools::Tool;
 use store_backup::target::Target;
@@ -13,8 +12,9 @@ use crate::catalog::{
     self, CHECKS_DIR, CheckRecord, REPOSITORIES_DIR, RepositoryState, TOMBSTONES_DIR,
 };
 use crate::cluster::CHUNK_BYTES;
+use crate::error::{Error, Result};
 use crate::passwords::Password;
-use rest_server::{Access, LostFile};
+use rest_server::Access;
 
 /// Checks that writing `bytes` to a directory leaves the host enough space, and its trash alone.
 ///
@@ -52,23 +52,23 @@ impl Repository {
         hex::encode(self.password.derive(&self.name))
     }
 
-    async fn state(&self) -> anyhow::Result<RepositoryState> {
+    async fn state(&self) -> Result<RepositoryState> {
         catalog::read_repository(&self.target, &self.name).await
     }
 
     /// Runs restic on this host.
-    async fn run(&self, access: Access, tool: Tool<'_>) -> anyhow::Result<()> {
+    async fn run(&self, access: Access, tool: Tool<'_>) -> Result<()> {
         let (tool_end, server_end) = tokio::io::duplex(CHUNK_BYTES);
         let client = async { Ok(tool.run(&std::env::temp_dir(), tool_end).await?) };
         Box::pin(rest_server::serve(self, access, server_end, Box::pin(client))).await.map(drop)
     }
 
-    async fn restic(&self, arguments: &[&str]) -> anyhow::Result<()> {
+    async fn restic(&self, arguments: &[&str]) -> Result<()> {
         self.run(Access::Full, Tool::restic(self.password.text(), arguments)).await
     }
 
     /// Runs restic with the password and the access that a restore has.
-    async fn read_only_restic(&self, arguments: &[&str]) -> anyhow::Result<()> {
+    async fn read_only_restic(&self, arguments: &[&str]) -> Result<()> {
         self.run(
             Access::Read,
             Tool::restic(&self.node_password(), &[arguments, &["--no-lock"]].concat()),
@@ -82,13 +82,15 @@ impl Repository {
     }
 
     /// Creates the repository if it does not exist, or finishes an interrupted creation.
-    pub(crate) async fn prepare(&self) -> anyhow::Result<()> {
+    pub(crate) async fn prepare(&self) -> Result<()> {
         let files = self.state().await?.files;
         let mut keys = Vec::from_iter(files.keys().filter(|path| path.starts_with("keys/")));
 
         if !files.contains_key("config") {
             // restic writes the key first.
-            ensure!(keys.len() == files.len(), LostFile("config".to_owned()));
+            if keys.len() != files.len() {
+                return Err(Error::LostFile("config".to_owned()));
+            }
             for key in keys.drain(..) {
                 self.target.delete(&self.path(key)).await?;
             }
@@ -104,7 +106,7 @@ impl Repository {
         self.remove_stale_locks().await
     }
 
-    async fn remove_stale_locks(&self) -> anyhow::Result<()> {
+    async fn remove_stale_locks(&self) -> Result<()> {
         if self.target.list_files(&self.path("locks")).await?.is_empty() {
             return Ok(());
         }
@@ -115,19 +117,15 @@ impl Repository {
         self.restic(if was_interrupted { &["unlock", "--remove-all"] } else { &["unlock"] }).await
     }
 
-    pub(crate) async fn write_record(&self, record: &CheckRecord) -> anyhow::Result<()> {
-        self.target.write(&self.record_path(), serde_json::to_vec(record)?.into()).await
+    pub(crate) async fn write_record(&self, record: &CheckRecord) -> Result<()> {
+        Ok(self.target.write(&self.record_path(), serde_json::to_vec(record)?.into()).await?)
     }
 
     /// Checks the structure, reads about `budget_bytes` of the files back, and records the result.
     ///
     /// # Errors
     /// If that cannot be done. Damage is part of the result.
-    pub(crate) async fn check(
-        &self,
-        budget_bytes: u64,
-        now: Timestamp,
-    ) -> anyhow::Result<RepositoryState> {
+    pub(crate) async fn check(&self, budget_bytes: u64, now: Timestamp) -> Result<RepositoryState> {
         let mut state = self.state().await?;
         if state.record.files.is_empty()
             && let Err(error) = self.remove_stale_locks().await
@@ -151,7 +149,7 @@ impl Repository {
     }
 
     /// restic names each file after the digest of its contents.
-    async fn find_corrupt_file(&self, paths: BTreeSet<String>) -> anyhow::Result<Option<String>> {
+    async fn find_corrupt_file(&self, paths: BTreeSet<String>) -> Result<Option<String>> {
         for path in paths {
             let data = self.target.read(&self.path(&path)).await?.unwrap_or_default();
             if !path.ends_with(&catalog::sha256(&data)) {
@@ -161,26 +159,26 @@ impl Repository {
         Ok(None)
     }
 
-    async fn find_structural_damage(&self) -> anyhow::Result<Option<String>> {
+    async fn find_structural_damage(&self) -> Result<Option<String>> {
         let Err(error) = self.read_only_restic(&["check"]).await else { return Ok(None) };
 
         // A restic that was killed has printed nothing, and has found nothing.
-        let is_damage = match error.downcast_ref() {
-            Some(local_storage::Error::ToolFailed { output, .. }) => !output.is_empty(),
-            _ => error.is::<LostFile>(),
+        let is_damage = match &error {
+            Error::Storage(local_storage::Error::ToolFailed { output, .. }) => !output.is_empty(),
+            Error::LostFile(_) => true,
+            _ => false,
         };
         if is_damage { Ok(Some(error.to_string())) } else { Err(error) }
     }
 
     /// Notes that a snapshot has expired. That outlasts a crash after its manifest is deleted.
-    pub(crate) async fn add_tombstone(&self, snapshot: &str) -> anyhow::Result<()> {
-        self.target
-            .write(&self.path(&format!("{TOMBSTONES_DIR}/{snapshot}")), bytes::Bytes::new())
-            .await
+    pub(crate) async fn add_tombstone(&self, snapshot: &str) -> Result<()> {
+        let path = self.path(&format!("{TOMBSTONES_DIR}/{snapshot}"));
+        Ok(self.target.write(&path, bytes::Bytes::new()).await?)
     }
 
     /// Deletes snapshots, the data that only they need, and their tombstones. Check it afterwards.
-    pub(crate) async fn forget(&self, snapshots: &[String]) -> anyhow::Result<()> {
+    pub(crate) async fn forget(&self, snapshots: &[String]) -> Result<()> {
         let mut arguments = vec!["forget", "--prune", "--"];
         arguments.extend(snapshots.iter().map(String::as_str));
 
@@ -195,21 +193,21 @@ impl Repository {
     }
 
     /// Deletes the data of failed backups. It would let the next one resume.
-    pub(crate) async fn prune(&self) -> anyhow::Result<()> {
+    pub(crate) async fn prune(&self) -> Result<()> {
         self.restic(&["unlock", "--remove-all"]).await?;
         self.expect_deletions().await?;
         self.restic(&["prune"]).await
     }
 
     /// Marks the repository as unchecked, so that the files that restic deletes do not count as lost.
-    async fn expect_deletions(&self) -> anyhow::Result<()> {
+    async fn expect_deletions(&self) -> Result<()> {
         let mut record = self.state().await?.record;
         record.files.clear();
         self.write_record(&record).await
     }
 
     /// Deletes all of restic's files. The tombstones are last, so that a crash repeats this.
-    pub(crate) async fn delete(&self) -> anyhow::Result<()> {
+    pub(crate) async fn delete(&self) -> Result<()> {
         let state = self.state().await?;
         for path in state.files.keys() {
             self.target.delete(&self.path(path)).await?;
@@ -226,7 +224,7 @@ impl Repository {
     ///
     /// # Errors
     /// If anything is missing or damaged.
-    pub async fn read_all_data(&self) -> anyhow::Result<()> {
+    pub async fn read_all_data(&self) -> Result<()> {
         self.read_only_restic(&["check", "--read-data"]).await
     }
 }
@@ -310,7 +308,7 @@ mod tests {
 
         let is_locked = || locks.read_dir().is_ok_and(|files| files.count() > 0);
         let locked = async || {
-            ensure!(is_locked());
+            anyhow::ensure!(is_locked());
             Ok(())
         };
         eventually("restic takes a lock", locked).await.unwrap();

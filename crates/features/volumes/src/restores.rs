@@ -29,6 +29,7 @@ use well_known::annotations::RECOVERY;
 
 use crate::cluster::VolumeClient;
 use crate::config::Config;
+use crate::error::{Error, Result};
 use crate::hold;
 use crate::targets::Targets;
 use execution::Execution;
@@ -76,7 +77,7 @@ impl Restores {
         &self,
         restore: &Restore,
         planned: &RestoredVolume,
-    ) -> anyhow::Result<Option<ObservedVolume>> {
+    ) -> Result<Option<ObservedVolume>> {
         let Some(volume) = execution::find_volume(&self.cluster, restore, planned).await? else {
             return Ok(None);
         };
@@ -108,7 +109,7 @@ impl Operation for Restores {
     type Revision = String;
     type Observed = Observed;
     type Step = Step;
-    type Error = anyhow::Error;
+    type Error = Error;
 
     /// Lists one restore per namespace, so that a tenant's queue costs nothing.
     fn outstanding(&self) -> BTreeMap<Key, String> {
@@ -129,7 +130,7 @@ impl Operation for Restores {
             .collect()
     }
 
-    async fn observe(&self, key: &Key) -> anyhow::Result<Observed> {
+    async fn observe(&self, key: &Key) -> Result<Observed> {
         let restore = Restore::read(&self.cluster, key).await?;
         let namespace = restore.target_namespace();
         let mut observed = Observed { now: self.clock.now(), ..Observed::default() };
@@ -172,7 +173,7 @@ impl Operation for Restores {
         Some((limiter, observed.restore.target_namespace()))
     }
 
-    async fn perform(&self, Observed { restore, .. }: &Observed, step: Step) -> anyhow::Result<()> {
+    async fn perform(&self, Observed { restore, .. }: &Observed, step: Step) -> Result<()> {
         let Self { cluster, config, targets, clock, .. } = self;
         let author = restore
             .requester

@@ -8,7 +8,6 @@
 pub(crate) mod jobs;
 pub(crate) mod resources;
 
-use anyhow::{Context as _, bail, ensure};
 use client::client::{DeleteOptions, Object, Scope};
 use client::local_volumes::{self, DRIVER, VolumeFormat};
 use client::{Cache, Key, Kind, Patch};
@@ -19,6 +18,7 @@ use volume_inventory::Volume;
 use wire::apiserver::{VolumeSnapshotRequest, VolumeSource, volume_source};
 
 use crate::cluster::{DataSource, VolumeClient, node_error};
+use crate::error::{Error, Result, ResultExt as _};
 use resources::{
     CustomResourceDefinition, VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent,
 };
@@ -184,7 +184,7 @@ fn next_step(
 }
 
 /// Creates the default VolumeSnapshotClass of the driver.
-pub(crate) async fn create_class(cluster: &VolumeClient) -> anyhow::Result<()> {
+pub(crate) async fn create_class(cluster: &VolumeClient) -> Result<()> {
     let class = json!({
         "apiVersion": API_VERSION, "kind": "VolumeSnapshotClass",
         "metadata": {"name": "local", "annotations": {IS_DEFAULT_CLASS: "true"}},
@@ -203,7 +203,7 @@ pub(crate) async fn set_finalizer<T: Object>(
     object: T,
     finalizer: &str,
     is_set: bool,
-) -> anyhow::Result<T> {
+) -> Result<T> {
     if has_finalizer(&object, finalizer) == is_set {
         return Ok(object);
     }
@@ -214,11 +214,7 @@ pub(crate) async fn set_finalizer<T: Object>(
     cluster.patch_unchanged(&object, json!({"metadata": {"finalizers": finalizers}})).await
 }
 
-async fn patch_status<T: Object>(
-    cluster: &VolumeClient,
-    object: &T,
-    status: Value,
-) -> anyhow::Result<()> {
+async fn patch_status<T: Object>(cluster: &VolumeClient, object: &T, status: Value) -> Result<()> {
     let key = Key::from_meta(object.metadata());
     let patch = json!({"metadata": {"uid": object.metadata().uid}, "status": status});
     cluster.client.patch_status::<T>(&key.namespace, &key.name, Patch::Merge(patch)).await?;
@@ -230,10 +226,10 @@ async fn report_error<T: Object, R>(
     cluster: &VolumeClient,
     object: &T,
     shown: Option<&String>,
-    result: anyhow::Result<R>,
+    result: Result<R>,
     now: Timestamp,
-) -> anyhow::Result<R> {
-    let message = result.as_ref().err().map(|error| format!("{error:#}"));
+) -> Result<R> {
+    let message = result.as_ref().err().map(|error| error.to_string());
     if message.is_some() && message.as_ref() != shown {
         let error = json!({"message": message, "time": apimachinery::time::format(now)});
         patch_status(cluster, object, json!({"readyToUse": false, "error": error})).await?;
@@ -242,11 +238,7 @@ async fn report_error<T: Object, R>(
 }
 
 /// Binds a VolumeSnapshot to its content, and copies the content's status.
-pub(crate) async fn sync_snapshot(
-    cluster: &VolumeClient,
-    key: &Key,
-    now: Timestamp,
-) -> anyhow::Result<()> {
+pub(crate) async fn sync_snapshot(cluster: &VolumeClient, key: &Key, now: Timestamp) -> Result<()> {
     let Some(snapshot) = cluster.find::<VolumeSnapshot>(&key.namespace, &key.name).await? else {
         return Ok(());
     };
@@ -286,10 +278,7 @@ fn format_bytes(bytes: i64) -> String {
     unit.map_or(bytes.to_string(), |(shift, suffix)| format!("{}{suffix}", bytes >> shift))
 }
 
-async fn bind(
-    cluster: &VolumeClient,
-    snapshot: &VolumeSnapshot,
-) -> anyhow::Result<VolumeSnapshotContent> {
+async fn bind(cluster: &VolumeClient, snapshot: &VolumeSnapshot) -> Result<VolumeSnapshotContent> {
     let name = snapshot.content_name();
     let content = match cluster.find::<VolumeSnapshotContent>("", &name).await? {
         Some(content) => content,
@@ -300,11 +289,11 @@ async fn bind(
     }
 
     // A tenant's snapshot can name any content, so the content must name the snapshot too.
-    ensure!(
-        content.spec.volume_snapshot_ref.uid.is_empty()
-            && content.snapshot_key() == Key::from_meta(&snapshot.metadata),
-        "VolumeSnapshotContent {name} belongs to another VolumeSnapshot"
-    );
+    if !content.spec.volume_snapshot_ref.uid.is_empty()
+        || content.snapshot_key() != Key::from_meta(&snapshot.metadata)
+    {
+        return Err(Error::ForeignContent(name.clone()));
+    }
     cluster
         .patch_unchanged(
             &content,
@@ -316,11 +305,11 @@ async fn bind(
 async fn create_content(
     cluster: &VolumeClient,
     snapshot: &VolumeSnapshot,
-) -> anyhow::Result<VolumeSnapshotContent> {
+) -> Result<VolumeSnapshotContent> {
     let key = Key::from_meta(&snapshot.metadata);
     let claim = snapshot.spec.source.persistent_volume_claim_name.as_ref();
     let claim = claim.filter(|_| snapshot.status.bound_volume_snapshot_content_name.is_none());
-    let claim = claim.context("the VolumeSnapshotContent does not exist")?;
+    let claim = claim.ok_or(Error::NoContent)?;
     let volume = cluster.volume_of(&Key::new(&key.namespace, claim)).await?;
 
     let class = match &snapshot.spec.volume_snapshot_class_name {
@@ -333,11 +322,11 @@ async fn create_content(
             };
             let class =
                 classes.into_iter().find(|class| class.driver == DRIVER && is_default(class));
-            class.with_context(|| format!("the driver {DRIVER} has no default VolumeSnapshotClass. Set volumeSnapshotClassName"))?
+            class.ok_or(Error::NoDefaultClass { driver: DRIVER })?
         }
     };
     if let Some(parameter) = class.parameters.keys().next() {
-        bail!("the VolumeSnapshotClass has the unknown parameter {parameter:?}");
+        return Err(Error::UnknownParameter(parameter.clone()));
     }
 
     let is_block = volume.local.format() == VolumeFormat::Block;
@@ -368,11 +357,7 @@ async fn create_content(
 }
 
 /// Takes or deletes the snapshot of a VolumeSnapshotContent.
-pub(crate) async fn sync_content(
-    cluster: &VolumeClient,
-    name: &str,
-    now: Timestamp,
-) -> anyhow::Result<()> {
+pub(crate) async fn sync_content(cluster: &VolumeClient, name: &str, now: Timestamp) -> Result<()> {
     let Some(content) = cluster.find::<VolumeSnapshotContent>("", name).await? else {
         return Ok(());
     };
@@ -411,7 +396,7 @@ async fn take_snapshot(
     cluster: &VolumeClient,
     content: &VolumeSnapshotContent,
     now: Timestamp,
-) -> anyhow::Result<Value> {
+) -> Result<Value> {
     let status = |handle: &str, created_seconds: i64, bytes: i64| {
         json!({
             "snapshotHandle": handle, "readyToUse": true, "error": null,
@@ -419,13 +404,15 @@ async fn take_snapshot(
         })
     };
     if let Some(handle) = &content.spec.source.snapshot_handle {
-        content.location().context("snapshotHandle must have the form NODE/ID")?;
+        content.location().ok_or(Error::InvalidHandle)?;
         return Ok(status(handle, now.as_second(), 0));
     }
 
     let volume =
         cluster.volume(content.spec.source.volume_handle.as_deref().unwrap_or_default()).await?;
-    ensure!(volume.has_data(), "claim {} has no data yet", volume.claim);
+    if !volume.has_data() {
+        return Err(Error::NoData(volume.claim.clone()));
+    }
     let snapshot_id = content.metadata.uid.clone().unwrap_or_default();
     let handle = format!("{}/{snapshot_id}", volume.node);
 
@@ -435,10 +422,7 @@ async fn take_snapshot(
     Ok(status(&handle, reply.created_seconds, reply.capacity_bytes))
 }
 
-async fn delete_data(
-    cluster: &VolumeClient,
-    content: &VolumeSnapshotContent,
-) -> anyhow::Result<()> {
+async fn delete_data(cluster: &VolumeClient, content: &VolumeSnapshotContent) -> Result<()> {
     let (node, snapshot_id) = match content.location() {
         Some((node, id)) => (node.to_owned(), id.to_owned()),
         // The node may have finished the snapshot without the controller learning of it.
@@ -459,20 +443,16 @@ async fn delete_data(
 }
 
 /// Finds the data of a VolumeSnapshot that is ready.
-pub(crate) async fn as_data_source(
-    cluster: &VolumeClient,
-    key: &Key,
-) -> anyhow::Result<DataSource> {
+pub(crate) async fn as_data_source(cluster: &VolumeClient, key: &Key) -> Result<DataSource> {
     let snapshot = cluster.client.get::<VolumeSnapshot>(&key.namespace, &key.name).await;
     let snapshot = snapshot.with_context(|| format!("cannot read VolumeSnapshot {key}"))?;
     let content = cluster.find::<VolumeSnapshotContent>("", &snapshot.content_name()).await?;
     let content =
         content.filter(|content| content.is_bound_to(&snapshot) && content.status.ready_to_use);
-    let content = content.with_context(|| format!("VolumeSnapshot {key} is not ready"))?;
+    let content = content.ok_or_else(|| Error::SnapshotNotReady(key.clone()))?;
 
     let location = content.location().filter(|_| content.spec.driver == DRIVER);
-    let (node, id) =
-        location.with_context(|| format!("VolumeSnapshot {key} belongs to another driver"))?;
+    let (node, id) = location.ok_or_else(|| Error::ForeignSnapshot(key.clone()))?;
     Ok(DataSource {
         node: node.to_owned(),
         source: VolumeSource { source: Some(volume_source::Source::SnapshotId(id.to_owned())) },

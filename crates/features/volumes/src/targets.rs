@@ -7,6 +7,7 @@ use store_backup::writer;
 
 use crate::catalog::{Catalog, CatalogReader};
 use crate::config::Config;
+use crate::error::Result;
 
 /// Opens and reads targets.
 pub(crate) struct Targets {
@@ -20,14 +21,14 @@ impl Targets {
     }
 
     /// Returns the configured target, if this cluster is its writer now.
-    pub(crate) async fn writable(&self) -> anyhow::Result<Target> {
+    pub(crate) async fn writable(&self) -> Result<Target> {
         let target = Target::open(&self.config.backup)?;
         writer::require(&target, &self.config.data_dir).await?;
         Ok(target)
     }
 
     /// Returns the configured target, and then the directories that may have other backups.
-    pub(crate) fn readable(&self, directory: Option<&Path>) -> anyhow::Result<Vec<Target>> {
+    pub(crate) fn readable(&self, directory: Option<&Path>) -> Result<Vec<Target>> {
         let default_dir = self.config.data_dir.dir().join(host::data_dir::BACKUP_DIRECTORY);
         let mut targets = vec![Target::open(&self.config.backup)?];
 
@@ -40,7 +41,7 @@ impl Targets {
     }
 
     /// Reads what `target` has of a namespace, or of all if that is empty.
-    pub(crate) async fn read(&self, target: &Target, namespace: &str) -> anyhow::Result<Catalog> {
+    pub(crate) async fn read(&self, target: &Target, namespace: &str) -> Result<Catalog> {
         let mut catalog = self.reader.read(target, namespace).await?;
         if !target.is_off_host() {
             catalog.location = format!("{}:{}", self.config.node_name, target.location);

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
 use apimachinery::quantity::Quantity;
 use client::local_volumes::{self, CREATE_ANNOTATION, VolumeFormat};
 use client::operation::{Next, OnChange, Operation};
@@ -21,6 +20,7 @@ use k8s_openapi::apimachinery::pkg::api::resource;
 use volume_inventory::trash::{TrashAction, TrashEntry, TrashReport, ask_nodes};
 
 use crate::cluster::{VolumeClient, cached_volumes};
+use crate::error::{Error, Result};
 
 /// A search asks every node, and tenants can start one, so there is a pause after each.
 const SEARCH_PAUSE: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ impl Operation for Undeleter {
     type Revision = BTreeSet<String>;
     type Observed = Vec<WaitingClaim>;
     type Step = ();
-    type Error = anyhow::Error;
+    type Error = Error;
 
     fn outstanding(&self) -> BTreeMap<(), BTreeSet<String>> {
         let waiting = waiting_claims(&self.cache);
@@ -86,7 +86,7 @@ impl Operation for Undeleter {
             .into()
     }
 
-    async fn observe(&self, (): &()) -> anyhow::Result<Vec<WaitingClaim>> {
+    async fn observe(&self, (): &()) -> Result<Vec<WaitingClaim>> {
         Ok(waiting_claims(&self.cache))
     }
 
@@ -94,7 +94,7 @@ impl Operation for Undeleter {
         if waiting.is_empty() { Next::Wait(RETRY_INTERVAL) } else { Next::Step(()) }
     }
 
-    async fn perform(&self, claims: &Vec<WaitingClaim>, (): ()) -> anyhow::Result<()> {
+    async fn perform(&self, claims: &Vec<WaitingClaim>, (): ()) -> Result<()> {
         let Self { cluster, events, .. } = self;
 
         // A node that learned which claims are wanted could offer them, and attract their pods.
@@ -104,7 +104,7 @@ impl Operation for Undeleter {
         let mut failures = 0;
         for waiting in claims {
             if let Err(error) = recreate_volume(cluster, waiting, &report).await {
-                let message = undeleted_claims::failure_message(format_args!("{error:#}"));
+                let message = undeleted_claims::failure_message(&error);
                 events.record(
                     object_reference(&*waiting.claim),
                     EventType::Warning,
@@ -116,7 +116,9 @@ impl Operation for Undeleter {
         }
 
         tokio::time::sleep(SEARCH_PAUSE).await;
-        ensure!(failures == 0, "{failures} undeleted claims have not got their volumes back");
+        if failures != 0 {
+            return Err(Error::NotUndeleted { failures });
+        }
         Ok(())
     }
 
@@ -129,24 +131,16 @@ async fn recreate_volume(
     cluster: &VolumeClient,
     WaitingClaim { claim, class }: &WaitingClaim,
     report: &TrashReport,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let key = Key::from_meta(&claim.metadata);
     let namespace = cluster.client.get::<Namespace>("", &key.namespace).await?;
     let is_wanted = |entry: &&TrashEntry| entry.former_claim().is_undeleted_as(claim, &namespace);
 
     let Some(entry) = report.entries.iter().rfind(is_wanted) else {
         if let Some(error) = report.errors.first() {
-            bail!(
-                "the data may be in the trash of a node that cannot be asked: {error:#}. Bring the \
-                 node back, and the claim is bound within a minute"
-            );
+            return Err(Error::TrashUnknown(error.to_string()));
         }
-        bail!(
-            "the volume is not in the trash: it has expired, its disk was needed, or it belonged \
-             to another claim or namespace. If a PersistentVolume with the policy Retain was \
-             deleted, undelete that. If it has a backup, delete this claim and run 'ironclad volume \
-             restore'"
-        );
+        return Err(Error::NotInTrash);
     };
 
     cluster.client.create(&build_volume(claim, class, entry)?).await?;
@@ -159,34 +153,30 @@ fn build_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     TrashEntry { node, volume: trashed }: &TrashEntry,
-) -> anyhow::Result<PersistentVolume> {
+) -> Result<PersistentVolume> {
     // Each class has its own quota, and may be on its own disk.
     let former_class = &trashed.storage_class;
-    ensure!(
-        former_class.is_empty() || class.metadata.name.as_ref() == Some(former_class),
-        "the deleted volume has the StorageClass {former_class:?}. Recreate the claim with that \
-         storageClassName"
-    );
+    if !former_class.is_empty() && class.metadata.name.as_ref() != Some(former_class) {
+        return Err(Error::DeletedClass(former_class.clone()));
+    }
 
     let mut volume = local_volumes::build_volume(&trashed.id, claim, class, node, None)?;
     let annotations = volume.metadata.annotations.get_or_insert_default();
     annotations.remove(CREATE_ANNOTATION);
     annotations.insert(NAMESPACE_UID_ANNOTATION.to_owned(), trashed.namespace_uid.clone());
 
-    let requested = local_volumes::describe(&volume).context("the volume is not local")?;
-    ensure!(
-        requested.format() == trashed.format(),
-        "the deleted volume has another file system or volumeMode than the claim's StorageClass \
-         provides. Recreate the StorageClass as it was"
-    );
+    let requested =
+        local_volumes::describe(&volume).ok_or_else(|| Error::NotLocal(trashed.id.clone()))?;
+    if requested.format() != trashed.format() {
+        return Err(Error::DeletedFormat);
+    }
 
     // An image that is too small is expanded like any other. A larger one would evade the quota.
     let size = Quantity::parse(&trashed.capacity_bytes.to_string()).unwrap_or(Quantity::ZERO);
     if trashed.format() != VolumeFormat::Directory && size.value() != requested.capacity_bytes {
-        ensure!(
-            size.value() < requested.capacity_bytes,
-            "the deleted volume has {size} bytes. Recreate the claim with at least that request"
-        );
+        if size.value() >= requested.capacity_bytes {
+            return Err(Error::DeletedSize(size.to_string()));
+        }
         let capacity = [("storage".to_owned(), resource::Quantity(size.to_string()))];
         volume.spec.get_or_insert_default().capacity = Some(capacity.into());
     }

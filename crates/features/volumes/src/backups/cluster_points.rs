@@ -16,6 +16,7 @@ use serde_json::json;
 use store_backup::target::Target;
 
 use super::{Backups, health};
+use crate::error::{Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -40,7 +41,7 @@ impl Operation for ClusterPoints {
     type Revision = Option<String>;
     type Observed = Observed;
     type Step = Step;
-    type Error = anyhow::Error;
+    type Error = Error;
 
     fn outstanding(&self) -> BTreeMap<String, Option<String>> {
         let mut objects = self.0.requests.list::<ClusterRecoveryPoint>();
@@ -51,7 +52,7 @@ impl Operation for ClusterPoints {
             .collect()
     }
 
-    async fn observe(&self, name: &String) -> anyhow::Result<Observed> {
+    async fn observe(&self, name: &String) -> Result<Observed> {
         let client = &self.0.cluster.client;
         let object: ClusterRecoveryPoint = client.get("", name).await?;
         let scope =
@@ -74,7 +75,7 @@ impl Operation for ClusterPoints {
         }
     }
 
-    async fn perform(&self, observed: &Observed, step: Step) -> anyhow::Result<()> {
+    async fn perform(&self, observed: &Observed, step: Step) -> Result<()> {
         let mut status = observed.object.status.clone();
         let result = match step {
             Step::RequestPoints => self.request_points(&observed.object, &mut status).await,
@@ -83,7 +84,7 @@ impl Operation for ClusterPoints {
 
         if let Err(error) = result {
             status.phase = PointPhase::Failed;
-            status.message = printable(&format!("{error:#}"));
+            status.message = printable(&error.to_string());
         }
         self.0
             .cluster
@@ -107,7 +108,7 @@ impl ClusterPoints {
         &self,
         object: &ClusterRecoveryPoint,
         status: &mut ClusterRecoveryPointStatus,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let Backups { cluster, config, .. } = &*self.0;
         if object.spec.take_over {
             store_backup::writer::take_over(&Target::open(&config.backup)?, &config.data_dir)
@@ -151,7 +152,7 @@ impl ClusterPoints {
         &self,
         observed: &Observed,
         status: &mut ClusterRecoveryPointStatus,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         if !observed.object.spec.skip_state {
             store_backup::schedule::take_manual(&self.0.config.data_dir).await?;
         }

@@ -12,6 +12,7 @@ use volume_inventory::Volume;
 use super::Backups;
 use super::retention::{Step, Upkeep};
 use crate::catalog::{Catalog, CheckRecord, Point};
+use crate::error::{Error, Result};
 use crate::passwords::{self, Password};
 use crate::repository::Repository;
 use crate::restores::request::{Restore, unfinished_points};
@@ -38,7 +39,7 @@ pub(super) fn find_step(
     catalog: &Catalog,
     volumes: &[Volume],
     password: &Password,
-) -> anyhow::Result<Option<Step>> {
+) -> Result<Option<Step>> {
     let volumes =
         Vec::from_iter(volumes.iter().filter(|volume| volume.claim.namespace == namespace));
     let restores = Restore::cached(&backups.requests);
@@ -69,13 +70,13 @@ impl Operation for Maintenance {
     type Revision = ();
     type Observed = Observed;
     type Step = Arc<Step>;
-    type Error = anyhow::Error;
+    type Error = Error;
 
     fn outstanding(&self) -> BTreeMap<String, ()> {
         self.0.needing_maintenance.lock().iter().map(|namespace| (namespace.clone(), ())).collect()
     }
 
-    async fn observe(&self, namespace: &String) -> anyhow::Result<Observed> {
+    async fn observe(&self, namespace: &String) -> Result<Observed> {
         let Backups { cluster, config, targets, .. } = &*self.0;
         let target = targets.writable().await?;
         let password = passwords::own(cluster, &config.backup).await?;
@@ -102,7 +103,7 @@ impl Operation for Maintenance {
         Some((&self.0.limiter, observed.namespace.clone()))
     }
 
-    async fn perform(&self, observed: &Observed, step: Arc<Step>) -> anyhow::Result<()> {
+    async fn perform(&self, observed: &Observed, step: Arc<Step>) -> Result<()> {
         let Observed { target, password, catalog, .. } = observed;
         let open = |name: &str| Repository::new(target, name, password);
         let budget_bytes = self.0.verify_budget_bytes();
@@ -123,16 +124,15 @@ impl Operation for Maintenance {
                 for backup in expired {
                     open(&backup.repository).add_tombstone(&backup.snapshot).await?;
                 }
-                target
-                    .write(&point.manifest_path(), serde_json::to_vec_pretty(&point)?.into())
-                    .await
+                let manifest = serde_json::to_vec_pretty(&point)?;
+                Ok(target.write(&point.manifest_path(), manifest.into()).await?)
             }
             Step::ExpirePoint(point) => {
                 for backup in &point.volumes {
                     open(&backup.repository).add_tombstone(&backup.snapshot).await?;
                 }
                 target.delete(&point.manifest_path()).await?;
-                target.delete(&point.objects_path()).await
+                Ok(target.delete(&point.objects_path()).await?)
             }
             Step::Forget { repository, snapshots } => {
                 let forgotten = open(repository).forget(snapshots).await;

@@ -23,6 +23,7 @@ use super::views::{Views, Write};
 use super::{BackupTimes, Backups, maintenance};
 use crate::catalog::Catalog;
 use crate::cluster::{VolumeClient, cached_volumes};
+use crate::error::{Error, Result};
 use crate::hold;
 use crate::passwords::{self, Password};
 use crate::restores::request::Restore;
@@ -45,8 +46,8 @@ pub(super) async fn run(backups: &Backups, core: &Cache, times: &BackupTimes) {
     loop {
         let seen = inputs(core, &backups.requests);
         let result = tokio::time::timeout(PASS_TIMEOUT, pass(backups, times)).await;
-        let delay = result.map_err(anyhow::Error::from).flatten().unwrap_or_else(|error| {
-            tracing::info!(error = format!("{error:#}"), "failed to check the backups, will retry");
+        let delay = result.map_err(Error::from).flatten().unwrap_or_else(|error| {
+            tracing::info!(%error, "failed to check the backups, will retry");
             RETRY_DELAY
         });
 
@@ -89,7 +90,7 @@ fn inputs(core: &Cache, requests: &Cache) -> BTreeSet<String> {
 }
 
 /// Returns the time until the next pass.
-async fn pass(backups: &Backups, times: &BackupTimes) -> anyhow::Result<Duration> {
+async fn pass(backups: &Backups, times: &BackupTimes) -> Result<Duration> {
     let cluster = &backups.cluster;
     let report = cluster.find::<BackupReport>("", backup_report::NAME).await?;
     let mut pass = Pass::observe(backups).await?;
@@ -127,7 +128,7 @@ async fn publish(
     cluster: &VolumeClient,
     report: Option<BackupReport>,
     status: BackupReportStatus,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let report = match report {
         Some(report) => report,
         None if status.checks.is_empty() => return Ok(()),
@@ -172,7 +173,7 @@ impl Finding {
 }
 
 impl<'a> Pass<'a> {
-    async fn observe(backups: &'a Backups) -> anyhow::Result<Self> {
+    async fn observe(backups: &'a Backups) -> Result<Self> {
         let Backups { cluster, config, targets, .. } = backups;
         let now = backups.clock.now();
 
@@ -192,13 +193,12 @@ impl<'a> Pass<'a> {
         let access = async {
             catalogs.push(targets.read(&readable[0], "").await?);
             let permission = writer::permission(&readable[0], &config.data_dir).await?;
-            anyhow::ensure!(
-                permission != Permission::Read,
-                writer::read_only_message(&readable[0])
-            );
+            if permission == Permission::Read {
+                return Err(Error::ReadOnlyTarget(writer::read_only_message(&readable[0])));
+            }
             password
         };
-        let access = access.await.map_err(|error| format!("{error:#}"));
+        let access = access.await.map_err(|error| error.to_string());
         for former in &readable[1..] {
             catalogs.extend(targets.read(former, "").await);
         }
@@ -326,7 +326,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    async fn request_maintenance(&self) -> anyhow::Result<()> {
+    async fn request_maintenance(&self) -> Result<()> {
         let mut needing = BTreeSet::new();
 
         if let Ok(password) = &self.access {
@@ -467,7 +467,7 @@ async fn request_point(
     cluster.client.create(&point).await.map(drop)
 }
 
-async fn perform(cluster: &VolumeClient, write: Write) -> anyhow::Result<()> {
+async fn perform(cluster: &VolumeClient, write: Write) -> Result<()> {
     let object = match write {
         Write::Delete(object) => return cluster.delete::<RecoveryPoint>(&object.metadata).await,
         Write::Create(object) => {

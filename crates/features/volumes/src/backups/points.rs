@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use anyhow::{Context as _, bail, ensure};
 use client::local_volumes::is_backed_up;
 use client::operation::{Next, OnChange, Operation};
 use client::{Key, Recorder};
@@ -30,9 +29,10 @@ use super::{Backups, views};
 use crate::catalog::{Catalog, FailedVolume, Integrity, Point, VolumeBackup};
 use crate::claims::connected_claims;
 use crate::cluster::{CHUNK_BYTES, VolumeClient, node_error, report_progress, transfer_start};
+use crate::error::{Error, Result};
 use crate::objects;
 use crate::passwords::{self, Password};
-use crate::reconnects::{Reconnects, is_disconnection};
+use crate::reconnects::Reconnects;
 use crate::repository::rest_server::{self, Access};
 use crate::repository::{Repository, check_free_space};
 
@@ -53,11 +53,11 @@ impl Subject {
         BACKUP_LIVE.is_enabled(&self.claim.metadata)
     }
 
-    fn failure(&self, error: &anyhow::Error) -> FailedVolume {
+    fn failure(&self, error: &Error) -> FailedVolume {
         FailedVolume {
             claim: self.volume.claim.name.clone(),
             volume: self.volume.name().to_owned(),
-            message: printable(&format!("{error:#}")),
+            message: printable(&error.to_string()),
         }
     }
 }
@@ -71,9 +71,9 @@ struct GroupResult {
 }
 
 impl GroupResult {
-    fn add_failure(&mut self, subject: &Subject, error: &anyhow::Error) {
+    fn add_failure(&mut self, subject: &Subject, error: &Error) {
         self.failed.push(subject.failure(error));
-        self.was_disconnected |= is_disconnection(error);
+        self.was_disconnected |= error.is_disconnection();
     }
 }
 
@@ -85,7 +85,7 @@ impl Operation for Points {
     type Revision = String;
     type Observed = Option<RecoveryPoint>;
     type Step = ();
-    type Error = anyhow::Error;
+    type Error = Error;
 
     fn outstanding(&self) -> BTreeMap<Key, String> {
         let mut points = self.backups.requests.list::<RecoveryPoint>();
@@ -96,7 +96,7 @@ impl Operation for Points {
             .collect()
     }
 
-    async fn observe(&self, key: &Key) -> anyhow::Result<Option<RecoveryPoint>> {
+    async fn observe(&self, key: &Key) -> Result<Option<RecoveryPoint>> {
         self.backups.cluster.find(&key.namespace, &key.name).await
     }
 
@@ -112,7 +112,7 @@ impl Operation for Points {
         Some((&self.backups.limiter, request.as_ref()?.metadata.namespace.clone()?))
     }
 
-    async fn perform(&self, request: &Option<RecoveryPoint>, (): ()) -> anyhow::Result<()> {
+    async fn perform(&self, request: &Option<RecoveryPoint>, (): ()) -> Result<()> {
         let Some(request) = request else { return Ok(()) };
         let cluster = &self.backups.cluster;
         let namespace = request.metadata.namespace.as_deref().unwrap_or_default();
@@ -127,7 +127,7 @@ impl Operation for Points {
             Ok(status) => status,
             Err(error) => RecoveryPointStatus {
                 phase: PointPhase::Failed,
-                message: printable(&format!("{error:#}")),
+                message: printable(&error.to_string()),
                 time: Some(self.backups.clock.now().into()),
                 volumes: subjects
                     .iter()
@@ -154,7 +154,7 @@ impl Operation for Points {
 }
 
 /// Returns the volumes of a namespace that have or await data, and have not opted out.
-async fn find_subjects(cluster: &VolumeClient, namespace: &str) -> anyhow::Result<Vec<Subject>> {
+async fn find_subjects(cluster: &VolumeClient, namespace: &str) -> Result<Vec<Subject>> {
     let claims = cluster.list::<PersistentVolumeClaim>(namespace).await?;
     let subject = |volume: Volume| {
         let claim =
@@ -171,7 +171,7 @@ impl Points {
         &self,
         request: &RecoveryPoint,
         subjects: &[Subject],
-    ) -> anyhow::Result<RecoveryPointStatus> {
+    ) -> Result<RecoveryPointStatus> {
         let backups = &*self.backups;
         let namespace = request.metadata.namespace.as_deref().unwrap_or_default();
         let target = backups.targets.writable().await?;
@@ -197,8 +197,7 @@ impl Points {
         }
 
         let point = catalog.points.iter().find(|point| point.id == request.id());
-        let point =
-            point.with_context(|| format!("{} does not return the manifest", target.location))?;
+        let point = point.ok_or_else(|| Error::ManifestUnreadable(target.location.clone()))?;
         Ok(views::status(point, &catalog, &backups.config.backup, backups.clock.now()))
     }
 }
@@ -214,26 +213,25 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    async fn run(mut self, subjects: &[Subject]) -> anyhow::Result<()> {
+    async fn run(mut self, subjects: &[Subject]) -> Result<()> {
         let Backups { cluster, config, targets, .. } = self.backups;
         let namespace = self.point.namespace_name().to_owned();
-        ensure!(
-            self.point.namespace.deletion_timestamp.is_none(),
-            "the namespace is being deleted"
-        );
+        if self.point.namespace.deletion_timestamp.is_some() {
+            return Err(Error::NamespaceDeleted);
+        }
         self.point.namespace.managed_fields = None;
 
         if let Err(error) =
             objects::back_up(cluster, self.target, &self.password, &mut self.point).await
         {
-            self.point.errors.push(format!("cannot back up the objects: {error:#}"));
+            self.point.errors.push(format!("cannot back up the objects: {error}"));
         }
         let back_up_images =
             || config.images.back_up(cluster, self.target, &self.password, &namespace);
         match Reconnects::default().repeat(back_up_images).await {
             Ok(images) => self.point.images = images,
             Err(error) => {
-                self.point.errors.push(format!("cannot back up the pushed images: {error:#}"))
+                self.point.errors.push(format!("cannot back up the pushed images: {error}"))
             }
         }
 
@@ -333,15 +331,19 @@ impl Attempt<'_> {
         outcome
     }
 
-    async fn capture(&self, node: &str, group: &[&Subject]) -> anyhow::Result<Vec<CapturedVolume>> {
+    async fn capture(&self, node: &str, group: &[&Subject]) -> Result<Vec<CapturedVolume>> {
         let cluster = &self.backups.cluster;
         let mut request = CaptureRequest { node: node.to_owned(), ..CaptureRequest::default() };
 
         // The groups before this one may have taken hours.
         for subject in group {
             let volume = cluster.volume(subject.volume.name()).await?;
-            ensure!(!volume.is_populating(), "{} is being restored", volume.claim);
-            ensure!(volume.node == node, "{} has just moved", volume.claim);
+            if volume.is_populating() {
+                return Err(Error::BeingRestored(volume.claim.clone()));
+            }
+            if volume.node != node {
+                return Err(Error::JustMoved(volume.claim.clone()));
+            }
 
             let volumes =
                 if subject.is_live() { &mut request.live_volumes } else { &mut request.volumes };
@@ -355,8 +357,10 @@ impl Attempt<'_> {
         &mut self,
         subject: &Subject,
         captured: &CapturedVolume,
-    ) -> anyhow::Result<VolumeBackup> {
-        ensure!(captured.error.is_empty(), "{}", captured.error);
+    ) -> Result<VolumeBackup> {
+        if !captured.error.is_empty() {
+            return Err(Error::Node(captured.error.clone()));
+        }
         let volume = &subject.volume;
         let now = self.backups.clock.now();
 
@@ -402,7 +406,7 @@ impl Attempt<'_> {
 
             repository.add_tombstone(&backup.snapshot).await?;
             if is_new || !self.catalog.repositories[&backup.repository].is_damaged() {
-                bail!("the backup cannot be read back: {damage}");
+                return Err(Error::DamagedBackup(damage.to_string()));
             }
         }
     }
@@ -413,7 +417,7 @@ impl Attempt<'_> {
         subject: &Subject,
         captured: &CapturedVolume,
         repository: &Repository,
-    ) -> anyhow::Result<String> {
+    ) -> Result<String> {
         let cluster = &self.backups.cluster;
         let volume = &subject.volume;
         let start = if subject.is_live() {
@@ -452,6 +456,6 @@ impl Attempt<'_> {
         {
             let _reported_by_the_next_backup = repository.prune().await;
         }
-        snapshot?.context("restic saved no snapshot")
+        snapshot?.ok_or(Error::NoSnapshotSaved)
     }
 }

@@ -17,6 +17,7 @@ use super::{
     CHECKS_DIR, Catalog, CheckRecord, FileInfo, IMAGES_DIR, LEGACY_INDEX_DIR, POINTS_DIR, Point,
     REPOSITORIES_DIR, RepositoryState, TOMBSTONES_DIR, VolumeBackup,
 };
+use crate::error::Result;
 
 /// A larger file beside the manifests is not ours.
 const MAX_FILE_BYTES: u64 = 256 << 20;
@@ -91,7 +92,7 @@ impl CatalogReader {
     ///
     /// # Errors
     /// If the target fails. A stray or damaged file is part of the result.
-    pub async fn read(&self, target: &Target, namespace: &str) -> anyhow::Result<Catalog> {
+    pub async fn read(&self, target: &Target, namespace: &str) -> Result<Catalog> {
         let catalog = self.read_once(target, namespace).await?;
 
         // Retention may have deleted files between two listings.
@@ -100,7 +101,7 @@ impl CatalogReader {
     }
 
     /// A file is read before those that were written before it, so a running backup loses none.
-    async fn read_once(&self, target: &Target, namespace: &str) -> anyhow::Result<Catalog> {
+    async fn read_once(&self, target: &Target, namespace: &str) -> Result<Catalog> {
         let mut catalog = Catalog { location: target.location.clone(), ..Catalog::default() };
         for dir in [POINTS_DIR, LEGACY_INDEX_DIR] {
             for file in target.list_files(&format!("{dir}/{namespace}")).await? {
@@ -138,7 +139,7 @@ impl CatalogReader {
         catalog: &mut Catalog,
         target: &Target,
         file: StoredFile,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let path = file.location.to_string();
         match self.contents(target, &file).await? {
             None => {}
@@ -167,11 +168,7 @@ impl CatalogReader {
     }
 
     /// Returns `None` if the file has just been deleted.
-    async fn contents(
-        &self,
-        target: &Target,
-        file: &StoredFile,
-    ) -> anyhow::Result<Option<Contents>> {
+    async fn contents(&self, target: &Target, file: &StoredFile) -> Result<Option<Contents>> {
         let path = file.location.as_ref();
         let extension = file.location.extension();
         if file.size > MAX_FILE_BYTES || !matches!(extension, Some("json" | "objects")) {
@@ -207,10 +204,7 @@ impl CatalogReader {
 }
 
 /// Lists one repository.
-pub(crate) async fn read_repository(
-    target: &Target,
-    name: &str,
-) -> anyhow::Result<RepositoryState> {
+pub(crate) async fn read_repository(target: &Target, name: &str) -> Result<RepositoryState> {
     let record = read_record(target, name).await?;
     let mut catalog = Catalog::default();
     add_repositories(&mut catalog, target, name).await?;
@@ -218,16 +212,12 @@ pub(crate) async fn read_repository(
 }
 
 /// A missing or damaged record only causes another check.
-async fn read_record(target: &Target, name: &str) -> anyhow::Result<CheckRecord> {
+async fn read_record(target: &Target, name: &str) -> Result<CheckRecord> {
     let json = target.read(&format!("{CHECKS_DIR}/{name}.json")).await?;
     Ok(serde_json::from_slice(&json.unwrap_or_default()).unwrap_or_default())
 }
 
-async fn add_repositories(
-    catalog: &mut Catalog,
-    target: &Target,
-    prefix: &str,
-) -> anyhow::Result<()> {
+async fn add_repositories(catalog: &mut Catalog, target: &Target, prefix: &str) -> Result<()> {
     for file in target.list_files(&format!("{REPOSITORIES_DIR}/{prefix}")).await? {
         let parts = Vec::from_iter(file.location.as_ref().split('/').skip(1));
         let (name, inner) = parts.split_at(parts.len().min(3));

@@ -13,6 +13,7 @@ use super::backend::{Backend, NodeCall};
 use super::lock;
 use crate::claims::is_outside;
 use crate::cluster::{VolumeClient, cached_volumes};
+use crate::error::{Error, Result};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -31,14 +32,14 @@ impl Operation for AbandonedLocks {
     /// The volume, if its lock is abandoned.
     type Observed = Option<Volume>;
     type Step = ();
-    type Error = anyhow::Error;
+    type Error = Error;
 
     fn outstanding(&self) -> BTreeMap<String, ()> {
         let locked = cached_volumes(&self.cache).into_iter().filter(Volume::is_locked);
         locked.map(|volume| (volume.name().to_owned(), ())).collect()
     }
 
-    async fn observe(&self, name: &String) -> anyhow::Result<Option<Volume>> {
+    async fn observe(&self, name: &String) -> Result<Option<Volume>> {
         find(&self.cluster, name).await
     }
 
@@ -46,7 +47,7 @@ impl Operation for AbandonedLocks {
         if abandoned.is_some() { Next::Step(()) } else { Next::Wait(CHECK_INTERVAL) }
     }
 
-    async fn perform(&self, abandoned: &Option<Volume>, (): ()) -> anyhow::Result<()> {
+    async fn perform(&self, abandoned: &Option<Volume>, (): ()) -> Result<()> {
         match abandoned {
             Some(volume) => release(&self.cluster, volume).await,
             None => Ok(()),
@@ -55,7 +56,7 @@ impl Operation for AbandonedLocks {
 }
 
 /// Returns the volume `name` if its lock is abandoned.
-pub(super) async fn find(backend: &impl Backend, name: &str) -> anyhow::Result<Option<Volume>> {
+pub(super) async fn find(backend: &impl Backend, name: &str) -> Result<Option<Volume>> {
     let Some(volume) = backend.read_volume(name).await? else { return Ok(None) };
     let Some(uid) = lock::holder(&volume) else { return Ok(None) };
 
@@ -67,7 +68,7 @@ pub(super) async fn find(backend: &impl Backend, name: &str) -> anyhow::Result<O
 }
 
 /// Takes one step toward letting pods use the authoritative copy. It deletes no data.
-pub(super) async fn release(backend: &impl Backend, volume: &Volume) -> anyhow::Result<()> {
+pub(super) async fn release(backend: &impl Backend, volume: &Volume) -> Result<()> {
     let Some(uid) = lock::holder(volume) else { return Ok(()) };
 
     // No further pod may be scheduled to the target while those that wait there are deleted. This

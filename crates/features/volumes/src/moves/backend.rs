@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use anyhow::bail;
 use client::client::Scope;
 use client::local_volumes::LocalVolume;
 use client::{Key, Subresource};
@@ -18,6 +17,7 @@ use wire::apiserver::{VolumeRequest, VolumeSource, volume_source};
 use super::plan::{self, Survey};
 use super::steps::CopyState;
 use crate::cluster::{VolumeClient, is_ready, node_error, transfer_start};
+use crate::error::{Result, ResultExt as _};
 
 /// How long a node may take to describe a copy. A silent target must not hold up a cancellation.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,25 +44,25 @@ pub(crate) enum CopyPass {
 /// The API server and the nodes. Each write fails if its object has changed since it was read.
 #[tonic::async_trait]
 pub(crate) trait Backend: Send + Sync + 'static {
-    async fn read_move(&self, key: &Key) -> anyhow::Result<Option<VolumeMove>>;
+    async fn read_move(&self, key: &Key) -> Result<Option<VolumeMove>>;
     /// The list must be up to date.
-    async fn list_moves(&self, namespace: &str) -> anyhow::Result<Vec<VolumeMove>>;
-    async fn write_move(&self, object: &VolumeMove) -> anyhow::Result<()>;
+    async fn list_moves(&self, namespace: &str) -> Result<Vec<VolumeMove>>;
+    async fn write_move(&self, object: &VolumeMove) -> Result<()>;
     async fn write_status(&self, object: &VolumeMove) -> Result<(), client::Error>;
 
-    async fn read_claim(&self, key: &Key) -> anyhow::Result<Option<PersistentVolumeClaim>>;
-    async fn read_volume(&self, name: &str) -> anyhow::Result<Option<Volume>>;
-    async fn write_volume(&self, object: &PersistentVolume) -> anyhow::Result<()>;
-    async fn survey(&self, object: &VolumeMove) -> anyhow::Result<Survey>;
+    async fn read_claim(&self, key: &Key) -> Result<Option<PersistentVolumeClaim>>;
+    async fn read_volume(&self, name: &str) -> Result<Option<Volume>>;
+    async fn write_volume(&self, object: &PersistentVolume) -> Result<()>;
+    async fn survey(&self, object: &VolumeMove) -> Result<Survey>;
 
     /// Returns the pods that use a claim and have not finished.
-    async fn pods(&self, claim: &Key) -> anyhow::Result<Vec<Pod>>;
+    async fn pods(&self, claim: &Key) -> Result<Vec<Pod>>;
     /// Respects PodDisruptionBudgets.
-    async fn evict(&self, pod: &Pod) -> anyhow::Result<()>;
+    async fn evict(&self, pod: &Pod) -> Result<()>;
     /// Does not wait for the pod's node.
-    async fn force_delete(&self, pod: &Pod) -> anyhow::Result<()>;
+    async fn force_delete(&self, pod: &Pod) -> Result<()>;
 
-    async fn inspect(&self, volume: &LocalVolume, node: &str) -> anyhow::Result<CopyState>;
+    async fn inspect(&self, volume: &LocalVolume, node: &str) -> Result<CopyState>;
     /// `operation` is the UID of the move.
     async fn call(
         &self,
@@ -70,7 +70,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         volume: &LocalVolume,
         node: &str,
         operation: &str,
-    ) -> anyhow::Result<()>;
+    ) -> Result<()>;
     /// Copies into a prepared volume, and adds what it sends to `bytes`.
     async fn copy(
         &self,
@@ -79,7 +79,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         source: &str,
         target: &str,
         bytes: &Arc<AtomicU64>,
-    ) -> anyhow::Result<()>;
+    ) -> Result<()>;
 }
 
 fn request(volume: &LocalVolume, node: &str, operation: &str) -> VolumeRequest {
@@ -89,16 +89,16 @@ fn request(volume: &LocalVolume, node: &str, operation: &str) -> VolumeRequest {
 
 #[tonic::async_trait]
 impl Backend for VolumeClient {
-    async fn read_move(&self, key: &Key) -> anyhow::Result<Option<VolumeMove>> {
+    async fn read_move(&self, key: &Key) -> Result<Option<VolumeMove>> {
         self.find(&key.namespace, &key.name).await
     }
 
-    async fn list_moves(&self, namespace: &str) -> anyhow::Result<Vec<VolumeMove>> {
+    async fn list_moves(&self, namespace: &str) -> Result<Vec<VolumeMove>> {
         let scope = Scope { namespace: namespace.to_owned(), ..Scope::default() };
         Ok(self.client.list(&scope).await?.0)
     }
 
-    async fn write_move(&self, object: &VolumeMove) -> anyhow::Result<()> {
+    async fn write_move(&self, object: &VolumeMove) -> Result<()> {
         let patch = json!({"metadata": {"finalizers": object.metadata.finalizers}});
         self.patch_unchanged(object, patch).await.map(drop)
     }
@@ -107,27 +107,27 @@ impl Backend for VolumeClient {
         self.client.update_subresource(object, Subresource::Status).await.map(drop)
     }
 
-    async fn read_claim(&self, key: &Key) -> anyhow::Result<Option<PersistentVolumeClaim>> {
+    async fn read_claim(&self, key: &Key) -> Result<Option<PersistentVolumeClaim>> {
         self.find(&key.namespace, &key.name).await
     }
 
-    async fn read_volume(&self, name: &str) -> anyhow::Result<Option<Volume>> {
+    async fn read_volume(&self, name: &str) -> Result<Option<Volume>> {
         Ok(self.find::<PersistentVolume>("", name).await?.as_ref().and_then(Volume::new))
     }
 
-    async fn write_volume(&self, object: &PersistentVolume) -> anyhow::Result<()> {
+    async fn write_volume(&self, object: &PersistentVolume) -> Result<()> {
         Ok(self.client.update(object).await.map(drop)?)
     }
 
-    async fn survey(&self, object: &VolumeMove) -> anyhow::Result<Survey> {
+    async fn survey(&self, object: &VolumeMove) -> Result<Survey> {
         plan::survey(self, object).await
     }
 
-    async fn pods(&self, claim: &Key) -> anyhow::Result<Vec<Pod>> {
+    async fn pods(&self, claim: &Key) -> Result<Vec<Pod>> {
         self.pods_using(claim).await
     }
 
-    async fn evict(&self, pod: &Pod) -> anyhow::Result<()> {
+    async fn evict(&self, pod: &Pod) -> Result<()> {
         let key = Key::from_meta(&pod.metadata);
         let eviction = json!({
             "apiVersion": "policy/v1", "kind": "Eviction",
@@ -139,17 +139,17 @@ impl Backend for VolumeClient {
         let body = eviction.to_string().into();
         match self.client.post_raw(&kind, &key, Subresource::Eviction, body).await {
             Err(error) if !error.is_not_found() && !error.is_conflict() => {
-                bail!("cannot evict pod {key}: {error}")
+                Err(error).with_context(|| format!("cannot evict pod {key}"))
             }
             _ => Ok(()),
         }
     }
 
-    async fn force_delete(&self, pod: &Pod) -> anyhow::Result<()> {
+    async fn force_delete(&self, pod: &Pod) -> Result<()> {
         self.force_delete_pod(pod).await
     }
 
-    async fn inspect(&self, volume: &LocalVolume, node: &str) -> anyhow::Result<CopyState> {
+    async fn inspect(&self, volume: &LocalVolume, node: &str) -> Result<CopyState> {
         match self.find::<Node>("", node).await? {
             None => return Ok(CopyState::NodeRemoved),
             Some(object) if is_ready(&object) => {}
@@ -173,7 +173,7 @@ impl Backend for VolumeClient {
         volume: &LocalVolume,
         node: &str,
         operation: &str,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let request = request(volume, node, operation);
         let mut nodes = self.nodes();
         let reply = match call {
@@ -193,7 +193,7 @@ impl Backend for VolumeClient {
         source: &str,
         target: &str,
         bytes: &Arc<AtomicU64>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let subject = VolumeSource { source: Some(volume_source::Source::Volume(volume.clone())) };
         let receiving = match pass {
             CopyPass::WhileRunning => Kind::ReceiveStorage,

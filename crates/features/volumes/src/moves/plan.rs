@@ -24,6 +24,7 @@ use super::cause::Cause;
 use super::lock;
 use crate::claims::connected_claims;
 use crate::cluster::{VolumeClient, is_ready};
+use crate::error::Result;
 
 /// How many nodes are asked for their free space at once, and how long each may take.
 const NODE_CONCURRENCY: usize = 32;
@@ -289,7 +290,7 @@ fn controller_of(pod: &Pod) -> Option<&OwnerReference> {
 }
 
 /// Reads what [`plan`] needs.
-pub(super) async fn survey(cluster: &VolumeClient, object: &VolumeMove) -> anyhow::Result<Survey> {
+pub(super) async fn survey(cluster: &VolumeClient, object: &VolumeMove) -> Result<Survey> {
     let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
     let claim = cluster.find::<PersistentVolumeClaim>(namespace, &object.spec.claim_name).await?;
     let Some(claim) = claim else { return Ok(Survey::default()) };
@@ -318,7 +319,7 @@ pub(super) async fn survey(cluster: &VolumeClient, object: &VolumeMove) -> anyho
     Ok(survey)
 }
 
-async fn survey_volumes(cluster: &VolumeClient, volumes: Vec<Volume>) -> anyhow::Result<Survey> {
+async fn survey_volumes(cluster: &VolumeClient, volumes: Vec<Volume>) -> Result<Survey> {
     let mut pods = Vec::new();
     for volume in volumes.iter().take(MAX_VOLUMES) {
         for pod in cluster.pods_using(&volume.claim).await? {
@@ -360,7 +361,7 @@ async fn is_pinned(cluster: &VolumeClient, pod: &Pod) -> bool {
 }
 
 /// Returns `volume` and the other local volumes of its pods, which can only move together.
-async fn with_companions(cluster: &VolumeClient, volume: Volume) -> anyhow::Result<Vec<Volume>> {
+async fn with_companions(cluster: &VolumeClient, volume: Volume) -> Result<Vec<Volume>> {
     let pods = cluster.active_pods(&volume.claim.namespace).await?;
     Ok(group(volume, cluster.volumes().await?, &pods))
 }

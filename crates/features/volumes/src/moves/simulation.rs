@@ -20,6 +20,7 @@ use testkit::sim::Rng;
 use super::cause::Cause;
 use super::steps::{self, Observed, Step};
 use super::{Moves, abandoned};
+use crate::error::Result;
 use model::{Model, NODES, VOLUMES};
 
 type Decide = fn(&Observed) -> Next<Step>;
@@ -35,7 +36,7 @@ const MAX_MOVES: usize = 3;
 
 #[derive(Default)]
 struct Leader {
-    work: Option<Pin<Box<dyn Future<Output = anyhow::Result<()>>>>>,
+    work: Option<Pin<Box<dyn Future<Output = Result<()>>>>>,
     frozen_ticks: u64,
 }
 
@@ -69,7 +70,7 @@ impl Simulation {
         world.check_safety()
     }
 
-    fn next_work(&mut self) -> Pin<Box<dyn Future<Output = anyhow::Result<()>>>> {
+    fn next_work(&mut self) -> Pin<Box<dyn Future<Output = Result<()>>>> {
         let names = self.model.world().outstanding_moves();
         let name = self.rng.pick(&names).cloned();
         let volume = VOLUMES[self.rng.index(VOLUMES.len())];

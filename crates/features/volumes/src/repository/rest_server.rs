@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 
 use super::{Repository, check_free_space};
 use crate::catalog::{REPOSITORIES_DIR, is_digest, sha256};
+use crate::error::{Error, Result};
 
 /// restic aims for files of 16 MiB. The index of one huge directory can be larger.
 pub(crate) const MAX_FILE_BYTES: usize = 128 << 20;
@@ -35,11 +36,6 @@ pub(crate) enum Access {
     Append,
     Full,
 }
-
-/// restic has asked for a file that is gone. It would retry that for many minutes.
-#[derive(Debug, thiserror::Error)]
-#[error("the repository has lost its file {0}")]
-pub(crate) struct LostFile(pub(super) String);
 
 /// What a request names.
 #[derive(Debug, PartialEq, Eq)]
@@ -111,11 +107,11 @@ pub(crate) async fn serve(
     repository: &Repository,
     access: Access,
     stream: DuplexStream,
-    client: impl Future<Output = anyhow::Result<()>>,
-) -> anyhow::Result<Option<String>> {
+    client: impl Future<Output = Result<()>>,
+) -> Result<Option<String>> {
     let session =
         Arc::new(Session { repository: repository.clone(), access, snapshot: Mutex::default() });
-    let (failure_tx, mut failures) = mpsc::channel::<anyhow::Error>(1);
+    let (failure_tx, mut failures) = mpsc::channel::<Error>(1);
 
     let service = hyper::service::service_fn(|request| {
         let session = session.clone();
@@ -138,9 +134,10 @@ pub(crate) async fn serve(
 
     tokio::select! {
         biased;
-        Some(error) = failures.recv() => {
-            Err(if error.is::<LostFile>() { error } else { repository.target.explain(&error) })
-        }
+        Some(error) = failures.recv() => match error {
+            Error::LostFile(_) => Err(error),
+            _ => Err(repository.target.explain(&error.into()).into()),
+        },
         result = client => result.map(|()| session.snapshot.lock().take()),
         never = connection => never,
     }
@@ -156,7 +153,7 @@ impl Session {
     async fn handle(
         &self,
         request: Request<hyper::body::Incoming>,
-    ) -> anyhow::Result<Response<Full<Bytes>>> {
+    ) -> Result<Response<Full<Bytes>>> {
         let (parts, body) = request.into_parts();
         let Some(resource) = Resource::parse(parts.uri.path()) else {
             return Ok(empty(StatusCode::NOT_FOUND));
@@ -197,7 +194,7 @@ impl Session {
 
         match result {
             Err(object_store::Error::NotFound { .. }) if self.access == Access::Read => {
-                Err(LostFile(resource.path()).into())
+                Err(Error::LostFile(resource.path()))
             }
             Err(object_store::Error::NotFound { .. }) => Ok(empty(StatusCode::NOT_FOUND)),
             result => Ok(result?),
@@ -228,11 +225,7 @@ impl Session {
         Ok(empty(StatusCode::PARTIAL_CONTENT).map(|_| data.into()))
     }
 
-    async fn save(
-        &self,
-        resource: &Resource<'_>,
-        data: Bytes,
-    ) -> anyhow::Result<Response<Full<Bytes>>> {
+    async fn save(&self, resource: &Resource<'_>, data: Bytes) -> Result<Response<Full<Bytes>>> {
         // So a file can only be replaced by itself.
         if let Resource::File { name, .. } = resource
             && sha256(&data) != *name

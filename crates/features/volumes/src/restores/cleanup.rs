@@ -10,6 +10,7 @@ use wire::apiserver::VolumeRequest;
 
 use super::request::{Restore, STAGING_PREFIX};
 use crate::cluster::VolumeClient;
+use crate::error::Result;
 
 /// How long the object of a finished operation stays.
 const RETENTION: SignedDuration = SignedDuration::from_hours(24);
@@ -23,7 +24,7 @@ pub(crate) async fn run(
     restores: &[Restore],
     copies: &NodeCopies,
     now: Timestamp,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     for (node, copy) in copies.iter() {
         let Some((uid, _)) =
             copy.volume_id.strip_prefix(STAGING_PREFIX).and_then(|rest| rest.rsplit_once('-'))

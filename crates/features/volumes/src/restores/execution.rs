@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context as _, bail, ensure};
 use apimachinery::history::UNDELETED_FROM_ANNOTATION;
 use client::local_volumes::{self, LocalVolume, VolumeFormat};
 use client::undeleted_claims::NAMESPACE_UID_ANNOTATION;
@@ -33,6 +32,7 @@ use crate::catalog::{Point, VolumeBackup, lineage};
 use crate::claims::actual_bytes;
 use crate::cluster::{CHUNK_BYTES, VolumeClient, node_error, report_progress, transfer_start};
 use crate::config::Config;
+use crate::error::{Error, Result};
 use crate::hold;
 use crate::objects::{self, BINDING_ANNOTATIONS, Destination, Origin, Outcome};
 use crate::passwords::{self, Password};
@@ -65,7 +65,7 @@ pub(super) async fn find_volume(
     cluster: &VolumeClient,
     restore: &Restore,
     planned: &RestoredVolume,
-) -> anyhow::Result<Option<Volume>> {
+) -> Result<Option<Volume>> {
     let volume = cluster
         .find::<PersistentVolume>("", &planned.volume_name)
         .await?
@@ -76,7 +76,7 @@ pub(super) async fn find_volume(
 }
 
 impl Execution<'_> {
-    pub(super) async fn perform(&self, step: Step) -> anyhow::Result<()> {
+    pub(super) async fn perform(&self, step: Step) -> Result<()> {
         let Self { cluster, restore, .. } = self;
         let volumes = &restore.status.volumes;
 
@@ -127,7 +127,7 @@ impl Execution<'_> {
         }
     }
 
-    async fn enter(&self, phase: RestorePhase) -> anyhow::Result<()> {
+    async fn enter(&self, phase: RestorePhase) -> Result<()> {
         self.restore.update_status(self.cluster, |status| self.set_phase(status, phase)).await
     }
 
@@ -159,7 +159,7 @@ impl Execution<'_> {
         );
     }
 
-    async fn plan(&self) -> anyhow::Result<()> {
+    async fn plan(&self) -> Result<()> {
         let Self { cluster, config, targets, restore, .. } = self;
         let mut plan = plan::plan(restore, &Survey::take(cluster, config, targets, restore).await?);
 
@@ -173,9 +173,8 @@ impl Execution<'_> {
                 self.check_sources(&plan.volumes).await
             })
             .await;
-            plan.obstacle = checked
-                .err()
-                .map(|error| Cause::new(RestoreReason::Unsuitable, format!("{error:#}")));
+            plan.obstacle =
+                checked.err().map(|error| Cause::new(RestoreReason::Unsuitable, error.to_string()));
         }
 
         let dry_run = restore
@@ -198,7 +197,7 @@ impl Execution<'_> {
     }
 
     /// The controller switches the data itself, so the user must be able to destroy it anyway.
-    async fn check_rights(&self) -> anyhow::Result<()> {
+    async fn check_rights(&self) -> Result<()> {
         let kind = client::Kind {
             group: "authorization.k8s.io".to_owned(),
             version: "v1".to_owned(),
@@ -212,17 +211,16 @@ impl Execution<'_> {
                 self.author.client.create_raw(&kind, "", review.to_string().into()).await?;
 
             let status = serde_json::from_slice::<SelfSubjectAccessReview>(&response.json)?.status;
-            ensure!(
-                status.is_some_and(|status| status.allowed),
-                "restoring an existing claim needs the permission to delete {resource}"
-            );
+            if status.is_none_or(|status| !status.allowed) {
+                return Err(Error::MayNotReplace { resource });
+            }
         }
         Ok(())
     }
 
     /// Checks that the objects of `point` may be created, before any volume is changed. A rehearsal
     /// has a new namespace.
-    async fn check_destination(&self, point: Option<&str>) -> anyhow::Result<()> {
+    async fn check_destination(&self, point: Option<&str>) -> Result<()> {
         let Self { cluster, restore, .. } = self;
         if point.is_none() || restore.spec.rehearsal || !restore.spec.options.has_objects() {
             return Ok(());
@@ -233,7 +231,7 @@ impl Execution<'_> {
     }
 
     /// Checks the rights, passwords and StorageClasses before anything is created.
-    async fn check_sources(&self, volumes: &[RestoredVolume]) -> anyhow::Result<()> {
+    async fn check_sources(&self, volumes: &[RestoredVolume]) -> Result<()> {
         if self.restore.requester.is_some()
             && volumes.iter().any(|planned| planned.previous_node.is_some())
         {
@@ -259,9 +257,9 @@ impl Execution<'_> {
     }
 
     /// Finds a point. Of several copies of it, an undamaged one is preferred.
-    async fn locate(&self, id: Option<&str>) -> anyhow::Result<LocatedPoint> {
+    async fn locate(&self, id: Option<&str>) -> Result<LocatedPoint> {
         let spec = &self.restore.spec;
-        let mut result = Err(anyhow::anyhow!("the recovery point is no longer in the target"));
+        let mut result = Err(Error::PointGone);
 
         for target in self.targets.readable(spec.directory.as_deref().map(Path::new))? {
             let catalog = match self.targets.read(&target, &spec.namespace).await {
@@ -282,10 +280,7 @@ impl Execution<'_> {
         result
     }
 
-    async fn password(
-        &self,
-        LocatedPoint { point, target }: &LocatedPoint,
-    ) -> anyhow::Result<Password> {
+    async fn password(&self, LocatedPoint { point, target }: &LocatedPoint) -> Result<Password> {
         for password in passwords::all(self.cluster).await? {
             let opens = match (&point.key_id, point.volumes.first()) {
                 (None, Some(backup)) => {
@@ -298,19 +293,15 @@ impl Execution<'_> {
             }
         }
 
-        bail!(
-            "this cluster lacks the password of the recovery point {}. Pass a backup file of the \
-             cluster that took it to 'ironclad backup restore FILE --namespace'",
-            point.name
-        )
+        Err(Error::UnknownPassword(point.name.clone()))
     }
 
-    async fn volume(&self, planned: &RestoredVolume) -> anyhow::Result<Volume> {
+    async fn volume(&self, planned: &RestoredVolume) -> Result<Volume> {
         let volume = find_volume(self.cluster, self.restore, planned).await?;
-        volume.with_context(|| format!("claim {} has lost its volume", planned.claim_name))
+        volume.ok_or_else(|| Error::VolumeLost(planned.claim_name.clone()))
     }
 
-    async fn prepare(&self) -> anyhow::Result<()> {
+    async fn prepare(&self) -> Result<()> {
         let Self { cluster, restore, .. } = self;
         if cluster.find::<Namespace>("", &restore.target_namespace()).await?.is_none() {
             let located = self.locate(restore.status.recovery_point.as_deref()).await?;
@@ -382,7 +373,7 @@ impl Execution<'_> {
     }
 
     /// Creates a claim with a volume that is on hold. An unbound claim of that name is used as it is.
-    async fn create_claim(&self, planned: &RestoredVolume) -> anyhow::Result<()> {
+    async fn create_claim(&self, planned: &RestoredVolume) -> Result<()> {
         let located = self.locate(planned.recovery_point.as_deref()).await?;
         let new = self.new_claim(planned, &located.point)?;
         let key = Key::from_meta(&new.metadata);
@@ -399,11 +390,7 @@ impl Execution<'_> {
         self.cluster.create_if_missing(&self.new_volume(planned, &claim).await?).await
     }
 
-    fn new_claim(
-        &self,
-        planned: &RestoredVolume,
-        point: &Point,
-    ) -> anyhow::Result<PersistentVolumeClaim> {
+    fn new_claim(&self, planned: &RestoredVolume, point: &Point) -> Result<PersistentVolumeClaim> {
         let old = backup_for(planned, point)?.claim.clone();
         let mut claim =
             PersistentVolumeClaim { spec: old.spec, ..PersistentVolumeClaim::default() };
@@ -437,7 +424,7 @@ impl Execution<'_> {
         &self,
         planned: &RestoredVolume,
         claim: &PersistentVolumeClaim,
-    ) -> anyhow::Result<PersistentVolume> {
+    ) -> Result<PersistentVolume> {
         let name = claim
             .spec
             .as_ref()
@@ -445,9 +432,7 @@ impl Execution<'_> {
             .unwrap_or_default();
         let class = self.cluster.find::<StorageClass>("", name).await?;
         let class = class.filter(|class| local_volumes::is_built_in(&class.provisioner));
-        let mut class = class.with_context(|| {
-            format!("{name:?} is not a StorageClass of local volumes. Pass --storage-class")
-        })?;
+        let mut class = class.ok_or_else(|| Error::ForeignClass(name.to_owned()))?;
 
         if self.restore.spec.rehearsal {
             class.reclaim_policy = None;
@@ -468,7 +453,7 @@ impl Execution<'_> {
         LocalVolume { id, directory, ..volume }
     }
 
-    async fn fill(&self, index: usize) -> anyhow::Result<()> {
+    async fn fill(&self, index: usize) -> Result<()> {
         let Self { cluster, restore, .. } = self;
         let planned = &restore.status.volumes[index];
         let located = self.locate(planned.recovery_point.as_deref()).await?;
@@ -513,7 +498,9 @@ impl Execution<'_> {
 
         let identity =
             cluster.nodes().finish(request).await.map_err(node_error)?.into_inner().identity;
-        ensure!(!identity.is_empty(), "node {} cannot restore volumes. Upgrade it", planned.node);
+        if identity.is_empty() {
+            return Err(Error::NodeTooOld(planned.node.clone()));
+        }
 
         let record = |status: &mut RestoreStatus| {
             status.volumes[index].identity = Some(identity);
@@ -523,22 +510,16 @@ impl Execution<'_> {
     }
 
     /// Checks the volume's mode. It may also have been expanded after the backup of the cluster.
-    async fn fit_volume(
-        &self,
-        planned: &RestoredVolume,
-        backup: &VolumeBackup,
-    ) -> anyhow::Result<Volume> {
+    async fn fit_volume(&self, planned: &RestoredVolume, backup: &VolumeBackup) -> Result<Volume> {
         let volume = self.volume(planned).await?;
         let was_block = backup
             .claim
             .spec
             .as_ref()
             .is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"));
-        ensure!(
-            was_block == (volume.local.format() == VolumeFormat::Block),
-            "{} and its backup have different volumeModes",
-            volume.claim
-        );
+        if was_block != (volume.local.format() == VolumeFormat::Block) {
+            return Err(Error::BackupVolumeMode(volume.claim.clone()));
+        }
 
         // A tenant gets no more space than its claim has.
         if self.restore.requester.is_some()
@@ -553,10 +534,7 @@ impl Execution<'_> {
         self.volume(planned).await
     }
 
-    async fn replace_request(
-        &self,
-        planned: &RestoredVolume,
-    ) -> anyhow::Result<ReplaceVolumeRequest> {
+    async fn replace_request(&self, planned: &RestoredVolume) -> Result<ReplaceVolumeRequest> {
         let volume = self.volume(planned).await?;
         Ok(ReplaceVolumeRequest {
             node: planned.node.clone(),
@@ -572,7 +550,7 @@ impl Execution<'_> {
         })
     }
 
-    async fn create_objects(&self) -> anyhow::Result<()> {
+    async fn create_objects(&self) -> Result<()> {
         let restore = self.restore;
         let mut outcome = Outcome::default();
         if restore.spec.options.has_objects() && restore.status.recovery_point.is_some() {
@@ -596,7 +574,7 @@ impl Execution<'_> {
         restore.update_status(self.cluster, record).await
     }
 
-    async fn restore_objects(&self, outcome: &mut Outcome) -> anyhow::Result<()> {
+    async fn restore_objects(&self, outcome: &mut Outcome) -> Result<()> {
         let Self { cluster, author, config, restore, .. } = self;
         let namespace = restore.target_namespace();
         let located = self.locate(restore.status.recovery_point.as_deref()).await?;
@@ -642,7 +620,7 @@ impl Execution<'_> {
             .await
     }
 
-    async fn clean_up(&self) -> anyhow::Result<()> {
+    async fn clean_up(&self) -> Result<()> {
         let Self { cluster, restore, .. } = self;
         for (index, planned) in restore.status.volumes.iter().enumerate() {
             let volume = Some(self.staging(index, LocalVolume::default()));
@@ -668,8 +646,8 @@ impl Execution<'_> {
     }
 }
 
-fn backup_for<'a>(planned: &RestoredVolume, point: &'a Point) -> anyhow::Result<&'a VolumeBackup> {
-    point.backup_of(&planned.source_claim_name).context("the backup has expired")
+fn backup_for<'a>(planned: &RestoredVolume, point: &'a Point) -> Result<&'a VolumeBackup> {
+    point.backup_of(&planned.source_claim_name).ok_or(Error::BackupExpired)
 }
 
 /// Keeps at most [`MAX_LISTED`] lines. The last one then says how many are missing.

@@ -25,6 +25,7 @@ use super::request::Restore;
 use super::survey::{Survey, VolumeInfo};
 use super::{Restores, plan};
 use crate::cluster::cached_volumes;
+use crate::error::{Error, Result};
 use crate::hold;
 
 /// How soon a volume that waits is looked at again: at first, when nodes are still connecting, and later.
@@ -219,7 +220,7 @@ impl Recovery {
         namespace: &str,
         volumes: Vec<Volume>,
         finished: &[Restore],
-    ) -> anyhow::Result<Vec<(Volume, Decision)>> {
+    ) -> Result<Vec<(Volume, Decision)>> {
         let Restores { cluster, config, targets, clock, .. } = &*self.restores;
         let options_of = |volume: &Volume| {
             serde_json::from_str::<RecoveryOptions>(volume.annotation(RECOVERY)?).ok()
@@ -277,7 +278,7 @@ impl Operation for Recovery {
     type Observed = Observed;
     /// An index of the decisions.
     type Step = usize;
-    type Error = anyhow::Error;
+    type Error = Error;
 
     fn outstanding(&self) -> BTreeMap<String, bool> {
         let held = cached_volumes(&self.cache)
@@ -296,7 +297,7 @@ impl Operation for Recovery {
         namespaces
     }
 
-    async fn observe(&self, namespace: &String) -> anyhow::Result<Observed> {
+    async fn observe(&self, namespace: &String) -> Result<Observed> {
         let cluster = &self.restores.cluster;
         let is_starting = self.restores.clock.now() < self.started_at + STARTUP_PERIOD;
         let retry_delay = if is_starting { FIRST_RETRY_DELAY } else { LATER_RETRY_DELAY };
@@ -325,7 +326,7 @@ impl Operation for Recovery {
             .map_or(Next::Wait(observed.retry_delay), Next::Step)
     }
 
-    async fn perform(&self, observed: &Observed, index: usize) -> anyhow::Result<()> {
+    async fn perform(&self, observed: &Observed, index: usize) -> Result<()> {
         let cluster = &self.restores.cluster;
         let (volume, decision) = &observed.decisions[index];
         let set_error = |message: Option<String>| {

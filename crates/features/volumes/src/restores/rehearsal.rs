@@ -22,6 +22,7 @@ use well_known::labels::REHEARSAL;
 use super::request::Restore;
 use crate::catalog::Point;
 use crate::cluster::VolumeClient;
+use crate::error::{Error, Result};
 use crate::objects::{Outcome, is_workload, items_mut, remove_keys, text};
 
 /// The only kinds in a rehearsal. Any other may route traffic, grant rights, or make an operator act.
@@ -96,7 +97,7 @@ pub(super) fn namespace(restore: &Restore, original: &ObjectMeta) -> Namespace {
 }
 
 /// Returns the policy that lets the pods of a namespace reach only each other.
-pub(super) fn network_policy(namespace: &str) -> anyhow::Result<NetworkPolicy> {
+pub(super) fn network_policy(namespace: &str) -> Result<NetworkPolicy> {
     let own_pods = json!([{"podSelector": {}}]);
     Ok(client::json::from_value(json!({
         "metadata": {"namespace": namespace, "name": "rehearsal"},
@@ -189,7 +190,7 @@ pub(super) async fn unready(
     cluster: &VolumeClient,
     namespace: &str,
     now: Timestamp,
-) -> anyhow::Result<Vec<String>> {
+) -> Result<Vec<String>> {
     let mut unready = Vec::new();
     let mut check = |kind: &str, metadata: ObjectMeta, wanted: Option<i32>, ready: Option<i32>| {
         if ready.unwrap_or(0) < wanted.unwrap_or(1) {
@@ -259,7 +260,7 @@ pub(super) async fn unready(
 }
 
 /// Deletes the scratch namespace, and its volumes from the trash, where they would displace others.
-pub(super) async fn remove(cluster: &VolumeClient, restore: &Restore) -> anyhow::Result<()> {
+pub(super) async fn remove(cluster: &VolumeClient, restore: &Restore) -> Result<()> {
     let name = restore.target_namespace();
     if let Some(Namespace { metadata, .. }) = cluster.find("", &name).await? {
         if !metadata.owner_references.iter().flatten().any(|owner| owner.uid == restore.uid()) {
@@ -275,7 +276,7 @@ pub(super) async fn remove(cluster: &VolumeClient, restore: &Restore) -> anyhow:
         while cluster.list("").await?.iter().any(is_scratch) {
             tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
         }
-        anyhow::Ok(())
+        Ok::<_, Error>(())
     };
     let _expires_from_the_trash = tokio::time::timeout(REMOVAL_TIMEOUT, volumes_are_gone).await;
 

@@ -1,6 +1,5 @@
 //! One type for a `VolumeRestore` and a `NamespaceRestore`.
 
-use anyhow::ensure;
 use client::{Cache, Key, Patch};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -9,6 +8,7 @@ use kinds::{NamespaceRestore, VolumeRestore};
 use serde_json::json;
 
 use crate::cluster::VolumeClient;
+use crate::error::{Error, Result};
 
 /// How the ID starts under which a node keeps restored data until the switch. The UID follows.
 pub(super) const STAGING_PREFIX: &str = "pvc-restore-";
@@ -70,7 +70,7 @@ impl Restore {
     }
 
     /// Lists all restores, oldest first.
-    pub(crate) async fn list(cluster: &VolumeClient) -> anyhow::Result<Vec<Self>> {
+    pub(crate) async fn list(cluster: &VolumeClient) -> Result<Vec<Self>> {
         let mut restores =
             Vec::from_iter(cluster.list::<VolumeRestore>("").await?.into_iter().map(Self::from));
         restores.extend(cluster.list::<NamespaceRestore>("").await?.into_iter().map(Self::from));
@@ -78,14 +78,14 @@ impl Restore {
         Ok(restores)
     }
 
-    pub(super) async fn read(cluster: &VolumeClient, key: &Key) -> anyhow::Result<Self> {
+    pub(super) async fn read(cluster: &VolumeClient, key: &Key) -> Result<Self> {
         if key.namespace.is_empty() {
             return Ok(cluster.client.get::<NamespaceRestore>("", &key.name).await?.into());
         }
         Ok(cluster.client.get::<VolumeRestore>(&key.namespace, &key.name).await?.into())
     }
 
-    pub(super) async fn delete(&self, cluster: &VolumeClient) -> anyhow::Result<()> {
+    pub(super) async fn delete(&self, cluster: &VolumeClient) -> Result<()> {
         match self.requester {
             Some(_) => cluster.delete::<VolumeRestore>(&self.metadata).await,
             None => cluster.delete::<NamespaceRestore>(&self.metadata).await,
@@ -97,13 +97,12 @@ impl Restore {
         &self,
         cluster: &VolumeClient,
         change: impl FnOnce(&mut RestoreStatus),
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let key = Key::from_meta(&self.metadata);
         let mut latest = Self::read(cluster, &key).await?;
-        ensure!(
-            latest.uid() == self.uid() && latest.status.phase == self.status.phase,
-            "the restore has changed"
-        );
+        if latest.uid() != self.uid() || latest.status.phase != self.status.phase {
+            return Err(Error::RestoreChanged);
+        }
 
         change(&mut latest.status);
         let version = latest.metadata.resource_version;

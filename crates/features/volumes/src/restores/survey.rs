@@ -17,6 +17,7 @@ use super::request::Restore;
 use crate::catalog::Catalog;
 use crate::cluster::{VolumeClient, is_ready};
 use crate::config::Config;
+use crate::error::{Error, Result};
 use crate::hold;
 use crate::targets::Targets;
 
@@ -104,7 +105,7 @@ impl Survey {
         config: &Config,
         targets: &Targets,
         restore: &Restore,
-    ) -> anyhow::Result<Self> {
+    ) -> Result<Self> {
         let source = &restore.spec.namespace;
         let destination = restore.target_namespace();
         let mut survey = Self {
@@ -120,10 +121,10 @@ impl Survey {
 
         for target in targets.readable(restore.spec.directory.as_deref().map(Path::new))? {
             let read = tokio::time::timeout(TARGET_TIMEOUT, targets.read(&target, source)).await;
-            match read.map_err(anyhow::Error::from).flatten() {
+            match read.map_err(Error::from).flatten() {
                 Ok(catalog) => survey.catalogs.push(catalog),
                 Err(error) => {
-                    drop(survey.unreadable_targets.insert(target.location, format!("{error:#}")))
+                    drop(survey.unreadable_targets.insert(target.location, error.to_string()))
                 }
             }
         }
@@ -138,7 +139,7 @@ impl Survey {
         &mut self,
         cluster: &VolumeClient,
         namespaces: &BTreeSet<&str>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let mut claim_uids = BTreeSet::new();
         for namespace in namespaces {
             for claim in cluster.list::<PersistentVolumeClaim>(namespace).await? {
@@ -175,7 +176,7 @@ impl Survey {
         cluster: &VolumeClient,
         config: &Config,
         namespaces: &BTreeSet<&str>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         for namespace in namespaces {
             let found = copies::ask_nodes(&cluster.client, &cluster.data, Some(namespace)).await?;
             self.nodes.unreachable.extend(found.unreachable);

@@ -14,6 +14,7 @@ use volume_inventory::Volume;
 
 use super::resources::{VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent};
 use crate::cluster::{VolumeClient, cached_volumes};
+use crate::error::{Error, Result};
 
 /// Keeps a claim while a snapshot or clone of it is being taken.
 const SOURCE_FINALIZER: &str = "ironclad.io/data-source-protection";
@@ -98,7 +99,7 @@ impl Operation for Snapshots {
     type Revision = ();
     type Observed = Job;
     type Step = ();
-    type Error = anyhow::Error;
+    type Error = Error;
 
     fn outstanding(&self) -> BTreeMap<Job, ()> {
         let sources = self.snapshots.iter().flat_map(super::source_claims).collect();
@@ -107,7 +108,7 @@ impl Operation for Snapshots {
         jobs.into_iter().map(|job| (job, ())).collect()
     }
 
-    async fn observe(&self, job: &Job) -> anyhow::Result<Job> {
+    async fn observe(&self, job: &Job) -> Result<Job> {
         Ok(job.clone())
     }
 
@@ -121,7 +122,7 @@ impl Operation for Snapshots {
         Some((&self.limiter, namespace.clone()))
     }
 
-    async fn perform(&self, job: &Job, (): ()) -> anyhow::Result<()> {
+    async fn perform(&self, job: &Job, (): ()) -> Result<()> {
         let cluster = &self.cluster;
         match job {
             Job::CreateClass => super::create_class(cluster).await,

@@ -21,6 +21,7 @@ use testkit::sim::Rng;
 use volume_inventory::Volume;
 
 use super::Outcome;
+use crate::error::Result;
 use crate::moves::backend::{Backend, CopyPass, NodeCall};
 use crate::moves::lock;
 use crate::moves::plan::{Survey, tests as fixtures};
@@ -142,23 +143,25 @@ impl Model {
         self.0.lock()
     }
 
-    async fn read<T>(&self, read: impl FnOnce(&mut World) -> T) -> anyhow::Result<T> {
+    async fn read<T>(&self, read: impl FnOnce(&mut World) -> T) -> Result<T> {
         pause().await;
         Ok(read(&mut self.world()))
     }
 
     /// The request or the response may be lost.
-    async fn change(
-        &self,
-        change: impl FnOnce(&mut World) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
+    async fn change(&self, change: impl FnOnce(&mut World) -> anyhow::Result<()>) -> Result<()> {
         pause().await;
-        ensure!(!self.world().fault(2), "the request was lost");
+        self.deliver("request")?;
         let result = change(&mut self.world());
 
         pause().await;
-        ensure!(!self.world().fault(2), "the response was lost");
-        result
+        self.deliver("response")?;
+        Ok(result?)
+    }
+
+    fn deliver(&self, message: &str) -> anyhow::Result<()> {
+        ensure!(!self.world().fault(2), "the {message} was lost");
+        Ok(())
     }
 }
 
@@ -487,7 +490,7 @@ impl Writer {
 
 #[tonic::async_trait]
 impl Backend for Model {
-    async fn read_move(&self, key: &Key) -> anyhow::Result<Option<VolumeMove>> {
+    async fn read_move(&self, key: &Key) -> Result<Option<VolumeMove>> {
         self.read(|world| {
             let is_stale = world.fault(5);
             let versions =
@@ -498,11 +501,11 @@ impl Backend for Model {
         .await
     }
 
-    async fn list_moves(&self, _: &str) -> anyhow::Result<Vec<VolumeMove>> {
+    async fn list_moves(&self, _: &str) -> Result<Vec<VolumeMove>> {
         self.read(|world| world.moves.values().cloned().collect()).await
     }
 
-    async fn write_move(&self, object: &VolumeMove) -> anyhow::Result<()> {
+    async fn write_move(&self, object: &VolumeMove) -> Result<()> {
         self.change(|world| world.write_move(object)).await
     }
 
@@ -511,7 +514,7 @@ impl Backend for Model {
         written.map_err(|error| client::Error::Transport(error.to_string()))
     }
 
-    async fn read_claim(&self, key: &Key) -> anyhow::Result<Option<PersistentVolumeClaim>> {
+    async fn read_claim(&self, key: &Key) -> Result<Option<PersistentVolumeClaim>> {
         self.read(|world| {
             let mut claim = PersistentVolumeClaim::default();
             claim.metadata.uid =
@@ -521,7 +524,7 @@ impl Backend for Model {
         .await
     }
 
-    async fn read_volume(&self, name: &str) -> anyhow::Result<Option<Volume>> {
+    async fn read_volume(&self, name: &str) -> Result<Option<Volume>> {
         self.read(|world| {
             let is_stale = world.fault(5);
             let versions =
@@ -534,11 +537,11 @@ impl Backend for Model {
         .await
     }
 
-    async fn write_volume(&self, object: &PersistentVolume) -> anyhow::Result<()> {
+    async fn write_volume(&self, object: &PersistentVolume) -> Result<()> {
         self.change(|world| world.write_volume(object)).await
     }
 
-    async fn survey(&self, _: &VolumeMove) -> anyhow::Result<Survey> {
+    async fn survey(&self, _: &VolumeMove) -> Result<Survey> {
         self.read(|world| {
             if world.are_claims_recreated {
                 return Survey::default();
@@ -549,11 +552,11 @@ impl Backend for Model {
         .await
     }
 
-    async fn pods(&self, _: &Key) -> anyhow::Result<Vec<Pod>> {
+    async fn pods(&self, _: &Key) -> Result<Vec<Pod>> {
         self.read(|world| world.pod.iter().map(Writer::to_pod).collect()).await
     }
 
-    async fn evict(&self, pod: &Pod) -> anyhow::Result<()> {
+    async fn evict(&self, pod: &Pod) -> Result<()> {
         self.change(|world| {
             if let Some(writer) = world.pod_with_uid(pod) {
                 writer.is_terminating = true;
@@ -563,7 +566,7 @@ impl Backend for Model {
         .await
     }
 
-    async fn force_delete(&self, pod: &Pod) -> anyhow::Result<()> {
+    async fn force_delete(&self, pod: &Pod) -> Result<()> {
         self.change(|world| {
             if world.pod_with_uid(pod).is_some() {
                 world.pod = None;
@@ -573,7 +576,7 @@ impl Backend for Model {
         .await
     }
 
-    async fn inspect(&self, volume: &LocalVolume, node: &str) -> anyhow::Result<CopyState> {
+    async fn inspect(&self, volume: &LocalVolume, node: &str) -> Result<CopyState> {
         self.read(|world| {
             match world.copies.get(&copy_key(&volume.id, node)).map(|copy| copy.state) {
                 _ if world.fault(2) => CopyState::Unknown("the node does not respond".into()),
@@ -591,7 +594,7 @@ impl Backend for Model {
         volume: &LocalVolume,
         node: &str,
         operation: &str,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         self.change(|world| world.call(call, &volume.id, node, operation)).await
     }
 
@@ -602,7 +605,7 @@ impl Backend for Model {
         source: &str,
         target: &str,
         _: &Arc<AtomicU64>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         self.change(|world| world.copy(&volume.id, source, target)).await
     }
 }
