@@ -10,8 +10,8 @@ use auth::pki::CertKeyPair;
 use client::client::Scope;
 use integration_tests::host::Trial;
 use integration_tests::{Cluster, binary_path, expect_error, host};
-use k8s_openapi::api::core::v1::{ConfigMap, Node, Secret, Service, ServiceAccount};
-use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service, ServiceAccount};
+use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding};
 use serde_json::json;
 use tempfile::TempDir;
 use testkit::wait::eventually;
@@ -28,6 +28,9 @@ pub(crate) fn trials() -> Vec<Trial> {
         host::trial("revocation_lasts_for_each_kind_of_credential", || host::block_on(lasts())),
         host::trial("revocation_of_a_ca_or_a_binding_outlasts_a_restore", || {
             host::block_on(rotation_and_binding_last())
+        }),
+        host::trial("revocation_outlasts_the_deletion_of_its_namespace", || {
+            host::block_on(outlasts_its_namespace())
         }),
     ]
 }
@@ -176,7 +179,18 @@ async fn lasts() -> anyhow::Result<()> {
     }
 
     let trusting = restore_on_new_host(&file, &["--keep-credentials"])?;
-    kept.expect(&trusting, &ALL, "with --keep-credentials").await
+    kept.expect(&trusting, &ALL, "with --keep-credentials").await?;
+    run(&trusting, "down")?;
+
+    // A store that has undone revocations is no witness against a backup that has them.
+    fixture.cluster.up()?;
+    let newer = revoked.scratch.path().join("newer").display().to_string();
+    run(&fixture, &format!("backup create --output {newer}"))?;
+    run(&fixture, "down")?;
+    run(&fixture, &format!("restore {file} --allow-older --keep-credentials"))?;
+    run(&fixture, &format!("restore {newer} --allow-older"))?;
+    fixture.cluster.up()?;
+    revoked.expect(&fixture, &[], "after --keep-credentials was undone").await
 }
 
 async fn rotation_and_binding_last() -> anyhow::Result<()> {
@@ -215,4 +229,49 @@ async fn rotation_and_binding_last() -> anyhow::Result<()> {
     let new_host = restore_on_new_host(file, &["--allow-older"])?;
     ensure!(keys_of(&new_host.cluster) == rotated, "a retired key is back on the new host");
     run(&new_host, "get secrets").map(drop)
+}
+
+async fn outlasts_its_namespace() -> anyhow::Result<()> {
+    let fixture = Fixture::start()?;
+    let admin = &fixture.admin;
+    create::<Namespace>(admin, json!({"metadata": {"name": "shop"}})).await?;
+    for user in ["ann", "dave"] {
+        let binding = json!({
+            "metadata": {"namespace": "shop", "name": user},
+            "roleRef": {"kind": "ClusterRole", "name": "admin"},
+            "subjects": [{"kind": "User", "name": user}],
+        });
+        create::<RoleBinding>(admin, binding).await?;
+    }
+
+    // A token can be bound to this Secret, and a ConfigMap depends on it.
+    create::<Secret>(admin, json!({"metadata": {"namespace": "shop", "name": "anchor"}})).await?;
+    let uid = admin.get::<Secret>("shop", "anchor").await?.metadata.uid;
+    let owner = json!({"apiVersion": "v1", "kind": "Secret", "name": "anchor", "uid": uid});
+    let metadata = json!({"namespace": "shop", "name": "dependent", "ownerReferences": [owner]});
+    create::<ConfigMap>(admin, json!({"metadata": metadata})).await?;
+
+    let created = run(&fixture, "backup create")?;
+    let file = created.lines().find_map(|line| line.strip_prefix("Wrote ")).context("no file")?;
+    run(&fixture, "delete -n shop rolebinding/dave")?;
+    run(&fixture, "delete namespace/shop")?;
+    eventually("the namespace is gone", async || {
+        expect_error(run(&fixture, "get namespace/shop"), "not found")
+    })
+    .await?;
+
+    run(&fixture, &format!("restore {file} -n shop --skip-bindings"))?;
+    run(&fixture, "get -n shop rolebinding/ann")?;
+    expect_error(run(&fixture, "get -n shop rolebinding/dave"), "not found")?;
+
+    run(&fixture, "down")?;
+    let restore = format!("restore {file} --allow-older");
+    expect_error(run(&fixture, &restore), "rolebinding/dave in shop")?;
+    run(&fixture, &format!("{restore} --skip-bindings"))?;
+    fixture.cluster.up()?;
+
+    let new_uid = run(&fixture, "get -n shop secret/anchor -o jsonpath={.metadata.uid}")?;
+    ensure!(uid.as_deref() != Some(new_uid.trim()), "the tokens of the Secret work again");
+    ensure!(run(&fixture, "get -n shop configmap/dependent -o json")?.contains(new_uid.trim()));
+    Ok(())
 }

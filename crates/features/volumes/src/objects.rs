@@ -1,6 +1,8 @@
 //! Backs up the API objects of a namespace, and creates those that are missing again.
 #![allow(deprecated)] // See `passwords`.
 
+mod revocations;
+
 use std::io::{BufReader, Write as _};
 
 use apimachinery::history::UNDELETED_FROM_ANNOTATION;
@@ -9,6 +11,7 @@ use client::{Key, Kind};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -230,6 +233,8 @@ pub enum Destination {
 pub struct Origin<'a> {
     /// The namespace that was backed up.
     pub saved: &'a ObjectMeta,
+    /// The time of the backup.
+    pub saved_at: Timestamp,
     /// Whether RoleBindings that could give a revoked right back may stay missing.
     pub skip_bindings: bool,
 }
@@ -349,7 +354,7 @@ async fn reason_to_leave_out(
             return Ok(Some(Omission { reason: risk.to_string(), is_grant: true }));
         }
         Some(risk) => risk.to_string(),
-        None if was_revoked(cluster, &binding, origin.saved, namespaces).await? => {
+        None if revocations::was_revoked(cluster, &binding, origin, namespaces).await? => {
             "names a user or a group that has lost it since the backup".to_owned()
         }
         None => return Ok(None),
@@ -369,32 +374,6 @@ async fn reason_to_leave_out(
         subjects.join(", ")
     );
     Ok(Some(Omission { reason, is_grant: false }))
-}
-
-/// Returns whether the namespace that was `saved` still exists, and no longer gives a user or a group
-/// what `binding` did.
-async fn was_revoked(
-    cluster: &VolumeClient,
-    binding: &RoleBinding,
-    saved: &ObjectMeta,
-    namespaces: &[Namespace],
-) -> Result<bool> {
-    if !namespaces.iter().any(|namespace| namespace.metadata.uid == saved.uid) {
-        return Ok(false);
-    }
-
-    let namespace = saved.name.as_deref().unwrap_or_default();
-    let name = binding.metadata.name.as_deref().unwrap_or_default();
-    let current = cluster.find::<RoleBinding>(namespace, name).await?;
-    let current = current.filter(|current| current.role_ref == binding.role_ref);
-    let remaining = current.and_then(|current| current.subjects).unwrap_or_default();
-
-    let mut subjects = binding.subjects.iter().flatten();
-    Ok(subjects.any(|subject| {
-        subject.kind != "ServiceAccount"
-            && !subject.name.starts_with("system:serviceaccount")
-            && !remaining.contains(subject)
-    }))
 }
 
 /// Returns whether a restored object is a claim that still names its old volume, and so gets no empty one.

@@ -605,6 +605,7 @@ impl Execution<'_> {
             objects.split_at(objects.partition_point(|object| !objects::is_workload(object)));
         let origin = Origin {
             saved: &point.namespace,
+            saved_at: point.created_at,
             skip_bindings: restore.spec.options.skip_bindings || restore.spec.rehearsal,
         };
         objects::create_missing(cluster, author, origin, others, outcome).await?;

@@ -91,9 +91,11 @@ pub fn run(
     options.volumes.replaced_node = (!is_configured).then(|| backup.manifest.node.clone());
     daemon::block_on(volumes::hold(&mut backup, &options.volumes))?;
     let revoked_grants = grants::revoke_all(&mut backup.state)?;
-    let revocations = match options.keep_credentials {
-        true => None,
-        false => Some(keep_revocations(data_dir, &host, &others, &mut backup, &options)?),
+    let revocations = if options.keep_credentials {
+        revocations::begin_trust_epoch(&mut backup.state)?;
+        None
+    } else {
+        Some(keep_revocations(data_dir, &host, &others, &mut backup, &options)?)
     };
 
     daemon::block_on(notifications::withdraw_all(&mut backup))?;

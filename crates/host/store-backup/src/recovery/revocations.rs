@@ -13,6 +13,8 @@ use std::path::Path;
 use host::data_dir::DataDir;
 use host::settings::Settings;
 use pki::key_rotation::{ROTATED_FILES, SERIAL_FILE};
+use serde_json::Value;
+use storage_format::encryption::offline::OfflineEncryption;
 use store::offline::StoreState;
 
 use super::stored_object::{decode, edit_object, encode};
@@ -21,6 +23,10 @@ use crate::contents::{self, PKI_DIR};
 use crate::namespace::load_keys;
 pub use plan::Revocations;
 use plan::{Change, Objects};
+
+/// Has a new random value after each restore that has undone revocations on purpose. A store knows all
+/// that a backup does only if both have the same.
+const TRUST_EPOCH_KEY: &[u8] = b"/ironclad/trust-epoch";
 
 /// Returns the state that a restore of `backup` replaces, if it is known to be a later state of the
 /// same cluster. It is not on a new host, in another copy of the cluster, or if the store is damaged.
@@ -36,8 +42,18 @@ pub(super) fn read_current(
     let state = StoreState::read_member(store_dir).ok()?;
     let current = contents::collect(data_dir, &Settings::load(data_dir).ok()?, state).ok()?;
     let is_later = current.manifest.restore_id == backup.manifest.restore_id
-        && current.manifest.revision >= backup.manifest.revision;
+        && current.manifest.revision >= backup.manifest.revision
+        && trust_epoch(&current.state) == trust_epoch(&backup.state);
     is_later.then_some(current)
+}
+
+fn trust_epoch(state: &StoreState) -> Option<&[u8]> {
+    state.entries().find(|(key, _)| *key == TRUST_EPOCH_KEY).map(|(_, value)| value)
+}
+
+/// Records that `state` is restored with all its credentials, whichever were revoked later.
+pub(super) fn begin_trust_epoch(state: &mut StoreState) -> anyhow::Result<()> {
+    state.write(TRUST_EPOCH_KEY.into(), Some(uuid::Uuid::new_v4().to_string().into()))
 }
 
 /// Gives `backup` the CA and the service account key of the last rotation that this host or the
@@ -92,7 +108,7 @@ pub(super) async fn apply(
                 Some(encode(key.as_bytes(), object, encryption.as_ref())?)
             }
             (Change::Metadata(field, value), Some(stored)) => {
-                let edit = |object: &mut serde_json::Value| {
+                let edit = |object: &mut Value| {
                     object["metadata"][field] = value.clone();
                 };
                 Some(edit_object(key.as_bytes(), stored, encryption.as_ref(), edit).await?)
@@ -105,7 +121,38 @@ pub(super) async fn apply(
     for (key, value) in writes {
         backup.state.write(key.into(), value)?;
     }
+
+    if !plan.new_uids.is_empty() {
+        update_owners(&mut backup.state, &plan.new_uids, encryption.as_ref()).await?;
+    }
     Ok(plan.revocations)
+}
+
+/// Gives owner references the `new_uids`, so that the garbage collector deletes no dependent.
+async fn update_owners(
+    state: &mut StoreState,
+    new_uids: &BTreeMap<String, Value>,
+    encryption: Option<&OfflineEncryption>,
+) -> anyhow::Result<()> {
+    let update = |object: &mut Value| {
+        let owners = object.pointer_mut("/metadata/ownerReferences").and_then(Value::as_array_mut);
+        for owner in owners.into_iter().flatten() {
+            if let Some(new) = owner["uid"].as_str().and_then(|old| new_uids.get(old)) {
+                owner["uid"] = new.clone();
+            }
+        }
+    };
+
+    // Some keys hold no object.
+    let mut writes = Vec::new();
+    for (key, stored) in state.entries() {
+        if let Ok(value) = edit_object(key, stored, encryption, update).await
+            && value != stored
+        {
+            writes.push((key.to_vec(), value));
+        }
+    }
+    writes.into_iter().try_for_each(|(key, value)| state.write(key.into(), Some(value)))
 }
 
 /// Returns the objects that decide which credentials are valid.

@@ -19,7 +19,6 @@ const CLUSTER_CONFIGS: &str = "/registry/ironclad.io/clusterconfigs/";
 const CLUSTER_ROLE_BINDINGS: &str = "/registry/clusterrolebindings/";
 const CLUSTER_ROLES: &str = "/registry/clusterroles/";
 const HOSTS: &str = "/registry/ironclad.io/hosts/";
-const NAMESPACES: &str = "/registry/namespaces/";
 const NODES: &str = "/registry/minions/";
 const PODS: &str = "/registry/pods/";
 const ROLE_BINDINGS: &str = "/registry/rolebindings/";
@@ -60,7 +59,6 @@ impl Objects {
             CLUSTER_ROLE_BINDINGS,
             CLUSTER_ROLES,
             HOSTS,
-            NAMESPACES,
             NODES,
             PODS,
             ROLE_BINDINGS,
@@ -74,16 +72,13 @@ impl Objects {
     /// Keeps what the plan reads of an object. There may be very many pods and Secrets.
     pub(super) fn insert(&mut self, key: &str, object: Option<Value>) {
         let mut object = object.unwrap_or_default();
-        if key.starts_with(PODS) && !object.is_null() {
-            object = json!({"metadata": {"uid": uid(&object)}});
-        }
-
         let is_other_secret = key.starts_with(SECRETS)
             && !key.starts_with(SYSTEM_SECRETS)
             && object["type"] != TOKEN_SECRET_TYPE;
-        if !is_other_secret {
-            self.0.insert(key.to_owned(), object);
+        if (key.starts_with(PODS) || is_other_secret) && !object.is_null() {
+            object = json!({"metadata": {"uid": uid(&object)}});
         }
+        self.0.insert(key.to_owned(), object);
     }
 
     /// Returns the objects whose keys start with `prefix`.
@@ -123,6 +118,8 @@ type Changes = BTreeMap<String, Change>;
 
 pub(super) struct Plan {
     pub(super) changes: Changes,
+    /// The UIDs that the changes give to objects, by their former ones.
+    pub(super) new_uids: BTreeMap<String, Value>,
     pub(super) revocations: Revocations,
 }
 
@@ -151,7 +148,24 @@ pub(super) fn plan(saved: &Objects, current: Option<&Objects>, has_later_keys: b
             Revocations::Unknown { workers: revoke_workers(saved, &mut changes) }
         }
     };
-    Plan { changes, revocations }
+    Plan { new_uids: new_uids(saved, &changes), changes, revocations }
+}
+
+fn new_uids(saved: &Objects, changes: &Changes) -> BTreeMap<String, Value> {
+    let mut uids = BTreeMap::new();
+    for (key, change) in changes {
+        let new = match change {
+            Change::Replace(object) => uid(object),
+            Change::Metadata("uid", new) => new,
+            Change::Metadata(..) | Change::Delete => continue,
+        };
+        if let Some(old) = saved.get(key).and_then(|object| uid(object).as_str())
+            && new != old
+        {
+            uids.insert(old.to_owned(), new.clone());
+        }
+    }
+    uids
 }
 
 fn uid(object: &Value) -> &Value {
@@ -240,17 +254,30 @@ fn with_wireguard_key_of(saved: &Value, current: Option<&Value>) -> Option<Chang
     Some(Change::Metadata("annotations", annotations.into()))
 }
 
-/// A token names the UIDs of its ServiceAccount and its pod, so a deleted one returns with another.
+/// A token names the UIDs of its ServiceAccount and of the pod, Secret or Node that it is bound to. So
+/// a deleted one returns with another.
 fn carry_over_uids(saved: &Objects, current: &Objects, changes: &mut Changes) {
-    for (key, object) in saved.under(ACCOUNTS).chain(saved.under(PODS)) {
-        if object.is_null() || current.get_same(key, object).is_some() {
-            continue;
-        }
+    for prefix in [ACCOUNTS, NODES, PODS, SECRETS] {
+        for (key, object) in saved.under(prefix) {
+            if object.is_null() || current.get_same(key, object).is_some() {
+                continue;
+            }
 
-        // The tokens of a recreated account stay valid. A node must not take two pods for one.
-        let recreated = if key.starts_with(ACCOUNTS) { current.get(key) } else { None };
-        let uid = recreated.map_or_else(new_uid, |account| uid(account).clone());
-        changes.insert(key.to_owned(), Change::Metadata("uid", uid));
+            // The tokens of a recreated object stay valid. But a node must not take two pods for one.
+            let recreated = if prefix == PODS { None } else { current.get(key) };
+            let uid = recreated.map_or_else(new_uid, |recreated| uid(recreated).clone());
+            let change = match changes.remove(key) {
+                None => Change::Metadata("uid", uid),
+                Some(Change::Metadata(field, value)) => {
+                    let mut edited = object.clone();
+                    edited["metadata"][field] = value;
+                    edited["metadata"]["uid"] = uid;
+                    Change::Replace(edited)
+                }
+                Some(deleted_or_replaced) => deleted_or_replaced,
+            };
+            changes.insert(key.to_owned(), change);
+        }
     }
 }
 

@@ -96,7 +96,7 @@ fn token_secret_survives_only_if_it_still_exists() {
 }
 
 #[test]
-fn deleted_account_or_pod_returns_with_another_uid() {
+fn deleted_object_that_a_token_can_name_returns_with_another_uid() {
     for (path, current_uid, is_kept, has_current_uid) in [
         ("serviceaccounts/ci/bot", Some("saved"), true, false),
         ("serviceaccounts/ci/bot", Some("recreated"), false, true),
@@ -104,6 +104,9 @@ fn deleted_account_or_pod_returns_with_another_uid() {
         ("pods/ci/job", Some("saved"), true, false),
         ("pods/ci/job", Some("recreated"), false, false),
         ("pods/ci/job", None, false, false),
+        ("secrets/ci/anchor", Some("saved"), true, false),
+        ("secrets/ci/anchor", None, false, false),
+        ("minions/n2", None, false, false),
     ] {
         let current = objects(current_uid.map(|uid| (path, with_uid(uid))).as_slice());
         let plan = plan(&objects(&[(path, with_uid("saved"))]), Some(&current), false);
@@ -112,6 +115,7 @@ fn deleted_account_or_pod_returns_with_another_uid() {
             None => assert!(is_kept, "{path} {current_uid:?}"),
             Some(Change::Metadata("uid", uid)) => {
                 assert!(!is_kept && uid != "saved", "{path} {current_uid:?}");
+                assert_eq!(&plan.new_uids["saved"], uid, "{path} {current_uid:?}");
                 assert_eq!(uid == "recreated", has_current_uid, "{path} {current_uid:?}");
             }
             other => panic!("{other:?}"),
@@ -120,28 +124,59 @@ fn deleted_account_or_pod_returns_with_another_uid() {
 }
 
 #[test]
-fn binding_that_a_user_has_lost_is_named_unless_its_namespace_was_deleted() {
+fn binding_that_a_user_has_lost_is_named() {
     let path = "rolebindings/shop/team";
     let team = |role, users| Some(binding(Some("shop"), role, users));
-    let saved = objects(&[
-        ("namespaces/shop", with_uid("shop")),
-        (path, binding(Some("shop"), "edit", &["ann", "bob"])),
-    ]);
+    let saved = objects(&[(path, binding(Some("shop"), "edit", &["ann", "bob"]))]);
+    let mut built_in = binding(Some("shop"), "edit", &["ann"]);
+    built_in["metadata"]["annotations"] =
+        json!({"rbac.authorization.kubernetes.io/autoupdate": "true"});
 
-    for (namespace_uid, binding, is_lost) in [
-        ("shop", team("edit", &["bob", "ann", "eve"]), false),
-        ("shop", team("edit", &["ann"]), true),
-        ("shop", team("view", &["ann", "bob"]), true),
-        ("shop", None, true),
-        ("recreated", None, false),
+    for (binding, is_lost) in [
+        (team("edit", &["bob", "ann", "eve"]), false),
+        (team("edit", &["ann"]), true),
+        (team("view", &["ann", "bob"]), true),
+        (Some(built_in), true),
+        (None, true),
     ] {
-        let mut current = vec![("namespaces/shop", with_uid(namespace_uid))];
-        current.extend(binding.clone().map(|binding| (path, binding)));
+        let current = binding.clone().map(|binding| (path, binding));
+        let plan = plan(&saved, Some(&objects(current.as_slice())), false);
 
-        let plan = plan(&saved, Some(&objects(&current)), false);
         let lost_rights = Vec::from_iter(is_lost.then(|| "rolebinding/team in shop".to_owned()));
         assert_eq!(plan.revocations, Revocations::CarriedOver { lost_rights }, "{binding:?}");
         assert_eq!(change(&plan, path).is_some(), is_lost, "{binding:?}");
+    }
+}
+
+#[test]
+fn role_that_is_no_longer_aggregated_is_named() {
+    let rules = json!([{"verbs": ["get"], "resources": ["secrets"]}]);
+    let part = |labels: Value| {
+        (
+            "clusterroles/part",
+            json!({"metadata": {"name": "part", "labels": labels}, "rules": rules}),
+        )
+    };
+    let view = |label: &str, rules: &Value| {
+        let selection = json!({"clusterRoleSelectors": [{"matchLabels": {label: "true"}}]});
+        let role =
+            json!({"metadata": {"name": "view"}, "aggregationRule": selection, "rules": rules});
+        ("clusterroles/view", role)
+    };
+    let selected = part(json!({"to-view": "true"}));
+    let saved = objects(&[view("to-view", &rules), selected.clone()]);
+
+    let none = json!([]);
+    for (current, lost) in [
+        (vec![view("to-view", &rules), selected.clone()], None),
+        (vec![view("to-view", &none)], Some("clusterrole/part")),
+        (vec![view("to-view", &none), part(json!({}))], Some("clusterrole/part")),
+        (vec![view("other", &none), selected], Some("clusterrole/view")),
+    ] {
+        let plan = plan(&saved, Some(&objects(&current)), false);
+        let lost_rights = Vec::from_iter(lost.map(str::to_owned));
+        assert_eq!(plan.revocations, Revocations::CarriedOver { lost_rights }, "{current:?}");
+        assert_eq!(change(&plan, "clusterroles/view").is_some(), lost.is_some(), "{current:?}");
     }
 }
 

@@ -63,7 +63,11 @@ pub(super) async fn restore(
     let mut outcome = Outcome::default();
     let (others, workloads) =
         objects.split_at(objects.partition_point(|object| !objects::is_workload(object)));
-    let origin = Origin { saved: &former, skip_bindings: spec.options.skip_bindings };
+    let origin = Origin {
+        saved: &former,
+        saved_at: archive.manifest.created_at,
+        skip_bindings: spec.options.skip_bindings,
+    };
     objects::create_missing(&cluster, &cluster, origin, others, &mut outcome).await?;
     if has_kind("Image") {
         let images = ImageController(data_dir.clone());

@@ -2,56 +2,51 @@
 
 use std::collections::BTreeSet;
 
+use apimachinery::selector::LabelSelector;
 use serde_json::Value;
 
 use super::{
-    ACCOUNTS, CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, Change, Changes, NAMESPACES, Objects,
-    ROLE_BINDINGS, ROLES,
+    ACCOUNTS, CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, Change, Changes, Objects, ROLE_BINDINGS, ROLES,
 };
 use crate::recovery::grants;
 
-/// The API server adds the rules and subjects of its release to an object with this annotation.
-const AUTO_UPDATE_ANNOTATION: &str = "rbac.authorization.kubernetes.io/autoupdate";
-
 /// Keeps the current version of each binding and role that gives fewer rights now, and names those.
+///
+/// That includes the bindings of a deleted namespace, because one may have been revoked before.
 pub(super) fn carry_over(saved: &Objects, current: &Objects, changes: &mut Changes) -> Vec<String> {
     let mut lost = Vec::new();
 
     for prefix in [CLUSTER_ROLE_BINDINGS, ROLE_BINDINGS, CLUSTER_ROLES, ROLES] {
         for (key, object) in saved.under(prefix) {
             let existing = current.get(key);
-            let is_reconciled = existing.is_some_and(|existing| {
-                existing["metadata"]["annotations"][AUTO_UPDATE_ANNOTATION] == "true"
-            });
             let has_lost = match prefix {
-                CLUSTER_ROLES | ROLES => has_lost_a_rule(key, object, current),
+                CLUSTER_ROLES => {
+                    has_lost_a_rule(key, object, current)
+                        || is_less_aggregated(key, object, current)
+                }
+                ROLES => has_lost_a_rule(key, object, current),
                 _ => has_lost_a_subject(object, existing, current),
             };
-
-            let namespace = object["metadata"]["namespace"].as_str();
-            let went_with_namespace =
-                namespace.is_some_and(|name| was_deleted(name, saved, current));
-            if !has_lost || is_reconciled || went_with_namespace || changes.contains_key(key) {
+            if !has_lost || changes.contains_key(key) {
                 continue;
             }
 
             changes.insert(key.to_owned(), Change::to_version(existing));
+
+            // Its rules only follow from those of the roles that it selects, which are named.
+            if existing.is_some_and(|existing| has_same_selectors(object, existing)) {
+                continue;
+            }
+
             let kind = prefix.trim_start_matches("/registry/").trim_end_matches("s/");
             let name = text(&object["metadata"]["name"]);
-            lost.push(match namespace {
+            lost.push(match object["metadata"]["namespace"].as_str() {
                 Some(namespace) => format!("{kind}/{name} in {namespace}"),
                 None => format!("{kind}/{name}"),
             });
         }
     }
     lost
-}
-
-/// Deleting a whole namespace is not meant as a revocation.
-fn was_deleted(namespace: &str, saved: &Objects, current: &Objects) -> bool {
-    let key = format!("{NAMESPACES}{namespace}");
-    let existing = saved.get(&key).and_then(|saved| current.get_same(&key, saved));
-    existing.is_none_or(|existing| existing["metadata"]["deletionTimestamp"].is_string())
 }
 
 fn has_lost_a_subject(saved: &Value, existing: Option<&Value>, current: &Objects) -> bool {
@@ -98,14 +93,41 @@ fn subjects(binding: &Value) -> BTreeSet<Subject<'_>> {
     subjects.collect()
 }
 
-/// An aggregated role gets its rules from others. A deleted one matters only if it is still bound.
+/// A deleted role matters only if it is still bound.
 fn has_lost_a_rule(key: &str, saved: &Value, current: &Objects) -> bool {
     let Some(existing) = current.get(key) else { return is_bound(saved, current) };
     let is_kept = |rule: &Value| {
         let remaining = items(&existing["rules"]);
         permissions(rule).iter().all(|wanted| remaining.iter().any(|rule| allows(rule, wanted)))
     };
-    existing["aggregationRule"].is_null() && !items(&saved["rules"]).iter().all(is_kept)
+    !items(&saved["rules"]).iter().all(is_kept)
+}
+
+/// Returns whether an aggregated role would select the `saved` ClusterRole, but not its current version.
+fn is_less_aggregated(key: &str, saved: &Value, current: &Objects) -> bool {
+    current.under(CLUSTER_ROLES).any(|(_, aggregated)| {
+        selects(aggregated, saved)
+            && !current.get(key).is_some_and(|role| selects(aggregated, role))
+    })
+}
+
+fn selects(aggregated: &Value, role: &Value) -> bool {
+    let labels = &role["metadata"]["labels"];
+    selectors(aggregated).iter().any(|selector| {
+        let selector = apimachinery::codec::json::parse(selector.to_string().as_bytes());
+        let selector = selector.and_then(|selector| LabelSelector::from_object(&selector));
+        selector.is_ok_and(|selector| selector.matches_with(|key| labels[key].as_str()))
+    })
+}
+
+/// Returns whether an aggregated role has kept all its selectors.
+fn has_same_selectors(saved: &Value, existing: &Value) -> bool {
+    let remaining = selectors(existing);
+    !selectors(saved).is_empty() && selectors(saved).iter().all(|old| remaining.contains(old))
+}
+
+fn selectors(role: &Value) -> &[Value] {
+    items(&role["aggregationRule"]["clusterRoleSelectors"])
 }
 
 fn is_bound(role: &Value, current: &Objects) -> bool {
