@@ -151,10 +151,13 @@ impl Settings {
             warnings.extend(cluster_warnings(&overridden, &shared));
             ignored_keys.extend(overridden.iter().map(Entry::key));
             entries.extend(shared.entries(&entries, data_dir)?);
-        } else if data_dir.restored_settings_file().exists() && !overrides.set.is_empty() {
+        } else if data_dir.restored_settings_file().exists()
+            && let Ok(restored) = SharedValues::from_entries(&recorded.entries)
+        {
             // The restored store will give the host these values once it runs.
-            let restored = SharedValues::from_entries(&recorded.entries)?;
-            check_new_flags(&shared::overridden(&entries, &restored)?, overrides, &saved_flags)?;
+            let overridden = shared::overridden(&entries, &restored)?;
+            check_new_flags(&overridden, overrides, &saved_flags)?;
+            warnings.extend(cluster_warnings(&overridden, &restored));
         }
 
         let cluster = build_cluster(data_dir, &entries)?;

@@ -62,8 +62,9 @@ pub(crate) fn allow_unencrypted_file(
 fn missing_key(location: &str) -> PermanentError {
     PermanentError(format!(
         "backups in {location} need a recovery key that encrypts them, because they contain the \
-         CA's key and all Secrets. Pass --new-recovery-key to 'ironclad config set', or set \
-         backup.recipients to your own age public key. To do without, start this host with --set \
+         CA's key and all Secrets. While the cluster runs, pass --new-recovery-key to 'ironclad \
+         config set', or set backup.recipients to your own age public key. If it is stopped for an \
+         upgrade, start it with the previous release first. To do without a key, start this host with --set \
          backup.allow_unencrypted=true"
     ))
 }

@@ -161,8 +161,10 @@ async fn set(args: &SetArgs) -> anyhow::Result<()> {
     // A script that runs again must not replace the key that its user has put away.
     let client = Session::open(&args.change.cluster).await?.client;
     let stored: ClusterConfig = client.get("", NAME).await.map_err(explain)?;
+    let in_effect = stored.status.current.iter().map(|current| &current.settings);
+    let has_key = in_effect.chain([&stored.spec]).any(|spec| !spec.backup.recipients.is_empty());
     ensure!(
-        stored.spec.backup.recipients.is_empty() || values.contains_key(RECIPIENTS_KEY),
+        !has_key || values.contains_key(RECIPIENTS_KEY),
         "the cluster has a recovery key already. To replace it, also pass {RECIPIENTS_KEY}="
     );
 

@@ -235,6 +235,12 @@ fn print_data(source: &str, is_new_host: bool, recovered: &Recovered) {
             dir.display()
         );
     }
+    if is_new_host && s3::is_url(source) && source.ends_with(".tar.gz") {
+        outln!(
+            "This backup is not encrypted, and new ones reach a bucket only with a recovery key. Once \
+             the cluster runs, create one with 'ironclad config set --new-recovery-key'."
+        );
+    }
     if let Some(path) = &recovered.encryption_config {
         outln!(
             "The backup's EncryptionConfiguration is in {}. If you have removed keys since, add them \
