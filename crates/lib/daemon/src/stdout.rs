@@ -13,7 +13,12 @@ macro_rules! outln {
 pub fn print_stdout(text: &str) {
     let mut out = std::io::stdout().lock();
     if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        let reader_closed = error.kind() == std::io::ErrorKind::BrokenPipe;
-        std::process::exit(i32::from(!reader_closed));
+        if error.kind() == std::io::ErrorKind::BrokenPipe {
+            std::process::exit(0);
+        }
+
+        let _nowhere_to_report =
+            writeln!(std::io::stderr(), "error: cannot write to standard output: {error}");
+        std::process::exit(1);
     }
 }
