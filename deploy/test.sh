@@ -14,6 +14,9 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source deploy/packages.sh
 
+# The most machine code that the unoptimized binary may have, on x86-64. Lower it when you have saved some.
+MAX_CODE_MIB=171
+
 is_ci() { [ -n "${CI:-}" ]; }
 can_run_root_tests() { is_root && root_is_privileged; }
 step() { printf '\n== [%d:%02d] %s\n' $((SECONDS / 60)) $((SECONDS % 60)) "$*"; }
@@ -155,6 +158,16 @@ check_shell_scripts() {
   git ls-files -z '*.sh' .ci/run deploy/debian/{postinst,prerm} | xargs -0 -n 20 -P "$(nproc)" shellcheck
 }
 
+check_code_size() {
+  # Incremental builds have more copies of inlined functions.
+  [ "$(uname -m) ${CARGO_INCREMENTAL-}" = "x86_64 0" ] || return 0
+
+  local mib
+  mib=$(size -A "$target_dir/debug/ironclad" | awk '$1 == ".text" { print int($2 / 2 ^ 20) }')
+  echo "The binary has $mib MiB of code, and may have $MAX_CODE_MIB. See 'Keep the binary small' in CONTRIBUTING.md."
+  [ "$mib" -le $MAX_CODE_MIB ]
+}
+
 configure_cargo() {
   # In CI, keep the target directory in the cache so that a fresh checkout reuses the dependencies.
   if is_ci; then
@@ -269,6 +282,7 @@ lint formatting cargo fmt --all --check
 # All tiers build the same targets with the same features, so that none recompiles what another has built.
 step "lint and build"
 cargo build --workspace --all-targets --locked
+lint "the size of the code" check_code_size
 
 finish_installation
 if $install && [ "$tier" = full ]; then
