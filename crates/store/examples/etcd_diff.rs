@@ -43,6 +43,9 @@ const MAX_DIFFERENCES: usize = 25;
 /// Time allowed for a historical watch to catch up. etcd syncs watchers every 100 ms.
 const CATCH_UP_DELAY: Duration = Duration::from_millis(250);
 
+/// How many such delays a compaction waits for the watches of the slower server.
+const MAX_CATCH_UP_ROUNDS: usize = 20;
+
 /// How many hashes are compared.
 const HASH_SAMPLES: i64 = 50;
 
@@ -258,6 +261,7 @@ impl ServerPair {
                 let physical = self.random.random();
                 let request = CompactionRequest { revision, physical };
 
+                self.wait_for_equal_watches().await;
                 if both!(self, kv.compact, request).is_some() {
                     self.compacted = revision;
                 }
@@ -316,6 +320,18 @@ impl ServerPair {
     async fn watch(&mut self, request: WatchCreateRequest) {
         self.send_watch_request(RequestUnion::CreateRequest(request)).await;
         if self.watches {
+            tokio::time::sleep(CATCH_UP_DELAY).await;
+        }
+    }
+
+    /// etcd reads the previous value of an event when it sends that, and omits one that is compacted.
+    /// A difference that lasts is reported at the end.
+    async fn wait_for_equal_watches(&self) {
+        let are_equal = || *self.left.watch_log.lock() == *self.right.watch_log.lock();
+        for _ in 0..MAX_CATCH_UP_ROUNDS {
+            if are_equal() {
+                return;
+            }
             tokio::time::sleep(CATCH_UP_DELAY).await;
         }
     }
