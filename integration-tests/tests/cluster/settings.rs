@@ -42,7 +42,8 @@ async fn apply_and_flags_persist() -> anyhow::Result<()> {
     let file = "[cluster]\ncluster_domain = \"corp.internal\"\n[apiserver]\nnode_ports = \"80-90\"";
     std::fs::write(cluster.dir().join("ironclad.toml"), file)?;
     cluster.up()?;
-    expect_error(cluster.run_cli(&["up", "--detach", "--disable", "dns"]), "with other flags")?;
+    let again = cluster.run_cli(&["up", "--detach", "--set", "log.filter=warn"]);
+    expect_error(again, "with other flags")?;
 
     // Without its saved flags, this start would run a node and listen on another port.
     cluster.run_cli(&["down"])?;
