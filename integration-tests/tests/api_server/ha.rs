@@ -350,8 +350,8 @@ async fn wait_for_close(
     description: &str,
 ) -> anyhow::Result<()> {
     let mut discarded = Vec::new();
-    // A reset counts as closed. Partial headers may last for the idle timeout of 90 s.
-    let end = tokio::time::timeout(2 * WAIT_TIMEOUT, io.read_to_end(&mut discarded)).await;
+    // A reset counts as closed.
+    let end = tokio::time::timeout(WAIT_TIMEOUT, io.read_to_end(&mut discarded)).await;
     end.map(drop).with_context(|| format!("{description} is still open"))
 }
 
@@ -396,15 +396,12 @@ async fn partial_requests_are_bounded() -> anyhow::Result<()> {
     ensure!(after < before + GROWTH_MIB_MAX, "{before} MiB became {after} MiB");
     println!("{before} MiB before, {after} MiB with {STALLED_CONNECTIONS} of each kind");
 
-    // The server closes the stalled connections eventually.
+    // The server closes stalled handshakes. A unit test of `daemon` has the 90 s of a partial header.
     for connection in handshakes {
         wait_for_close(connection, "a partial handshake").await?;
     }
-    for connection in partial_headers {
-        wait_for_close(connection, "a partial header").await?;
-    }
 
-    drop(bodies);
+    drop((partial_headers, bodies));
     ensure_responsive(&rest, "after").await
 }
 

@@ -490,6 +490,7 @@ where
 
 #[cfg(test)]
 mod tests {
+    use hyper::rt::{Sleep, Timer};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio_util::sync::CancellationToken;
 
@@ -501,6 +502,45 @@ mod tests {
         let flags = 0x4 | 0x1;
         let head = [0, 0, length, 1, flags, 0, 0, 0, stream, 0x83, 0x86, 0x84];
         [&head[..], authority].concat()
+    }
+
+    /// A timer that runs a thousand times as fast as the clock.
+    struct FastTimer;
+
+    impl Timer for FastTimer {
+        fn sleep(&self, duration: Duration) -> std::pin::Pin<Box<dyn Sleep>> {
+            TokioTimer::new().sleep(duration / 1000)
+        }
+
+        fn sleep_until(&self, deadline: std::time::Instant) -> std::pin::Pin<Box<dyn Sleep>> {
+            self.sleep(deadline.saturating_duration_since(self.now()))
+        }
+    }
+
+    #[tokio::test]
+    async fn connection_with_partial_header_is_closed() {
+        let ctx = Context::new(CancellationToken::new());
+        let handler = |_: Request<Incoming>| async { Ok::<_, Infallible>(Response::default()) };
+        let (mut client, server) = tokio::io::duplex(1 << 16);
+        client.write_all(b"GET /api HTTP/1.1\r\nHost: x\r\nX-Half: x").await.unwrap();
+
+        let (executor, _driver) = inline_executor::inline_executor();
+        let mut builder = Builder::new(executor);
+        configure_for_apis(&mut builder);
+        builder.http1().timer(FastTimer);
+
+        let connection = serve_http::<_, String>(
+            Box::new(server),
+            hyper_util::service::TowerToHyperService::new(tower::service_fn(handler)),
+            builder,
+            std::future::pending(),
+            ctx.shutdown.clone(),
+            ctx.sockets.clone(),
+        );
+        let ended = tokio::time::timeout(Duration::from_secs(30), connection).await;
+
+        let error = ended.expect("the connection is still open").unwrap_err();
+        assert!(error.to_string().contains("timeout"), "{error}");
     }
 
     #[tokio::test]
