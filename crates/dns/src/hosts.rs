@@ -6,14 +6,9 @@ use std::net::IpAddr;
 
 use client::{Cache, InformerSpec};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use well_known::dns_hosts::{self, CONFIG_MAP, NAMESPACE, is_host_name};
 
-use crate::zone::is_host_name;
-
-/// The ConfigMap with the administrator's entries. Each value has the format of `/etc/hosts`.
-const NAMESPACE: &str = "kube-system";
-const CONFIG_MAP: &str = "ironclad-dns";
-
-/// Names those entries as a source. Any other source is the name of a node, which has no slash.
+/// The source of the administrator's entries. Any other is the name of a node, which has no slash.
 pub(crate) const CUSTOM_SOURCE: &str = "configmap/ironclad-dns";
 
 pub(crate) fn node_informer() -> InformerSpec<Node> {
@@ -53,23 +48,14 @@ fn node_hosts(node: &Node, domain: &str) -> Vec<(String, IpAddr)> {
 
 /// Parses `ADDRESS NAME...`, and warns of anything else but a comment.
 fn parse_line(line: &str) -> Vec<(String, IpAddr)> {
-    let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
-    let Some(address) = words.next() else { return Vec::new() };
-    let names = Vec::from_iter(words.map(|name| name.trim_end_matches('.').to_ascii_lowercase()));
-
-    match address.parse() {
-        Ok(address) if !names.is_empty() && names.iter().all(|name| is_host_name(name)) => {
-            names.into_iter().map(|name| (name, address)).collect()
-        }
-        _ => {
-            tracing::warn!(
-                line,
-                config_map = CONFIG_MAP,
-                "ignoring a host entry that is not ADDRESS NAME..."
-            );
-            Vec::new()
-        }
-    }
+    dns_hosts::parse_line(line).unwrap_or_else(|| {
+        tracing::warn!(
+            line,
+            config_map = CONFIG_MAP,
+            "ignoring a host entry that is not ADDRESS NAME..."
+        );
+        Vec::new()
+    })
 }
 
 #[cfg(test)]
@@ -89,13 +75,5 @@ mod tests {
 
         assert_eq!(names("n1"), ["n1.node.cluster.local", "n1"]);
         assert_eq!(names("bank.example"), ["bank.example.node.cluster.local"]);
-    }
-
-    #[test]
-    fn invalid_lines_have_no_entries() {
-        assert_eq!(parse_line("192.0.2.1 NAS.lan. nas # storage").len(), 2);
-        for line in ["", "# 192.0.2.1 a", "192.0.2.1", "nas 192.0.2.1", "192.0.2.1 *.lan"] {
-            assert_eq!(parse_line(line), [], "{line}");
-        }
     }
 }

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use serde::{Deserialize, Serialize};
 use well_known::annotations::DNS_ALIASES;
+use well_known::dns_hosts::is_host_name;
 
 /// The version of the specification, as `dns-version.<domain>` states it.
 const SPEC_VERSION: &str = "1.1.0";
@@ -24,10 +25,6 @@ const SRV_TARGETS_MAX: usize = 16_384;
 
 /// The most aliases of one Service.
 const ALIASES_MAX: usize = 64;
-
-/// The limits of RFC 1035, 2.3.4.
-const MAX_LABEL_BYTES: usize = 63;
-const MAX_NAME_BYTES: usize = 253;
 
 /// The data of a DNS record. Names are lowercase and have no trailing dot.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -500,15 +497,6 @@ fn service_records(
     };
 
     records.into_iter().collect()
-}
-
-/// Returns whether a name can be in the zone. Unlike Kubernetes' names, it may have underscores.
-pub(crate) fn is_host_name(name: &str) -> bool {
-    let is_label = |label: &str| {
-        (1..=MAX_LABEL_BYTES).contains(&label.len())
-            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-    };
-    name.len() <= MAX_NAME_BYTES && name.split('.').all(is_label)
 }
 
 /// Returns a CNAME in the Service's namespace for each alias in its annotation.

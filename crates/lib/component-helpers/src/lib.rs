@@ -4,6 +4,7 @@
 //! - [`pod_resources`] computes a pod's effective requests and limits, and [`qos`] its QoS class.
 //! - [`quota`] computes ResourceQuota usage.
 //! - [`pod_defaults`] applies the defaults of pods, including static pods.
+//! - [`dns_policy`] selects a pod's resolver.
 //! - [`node_affinity`] validates node affinities and node selectors.
 //! - [`label_selector`] evaluates label selectors, and [`network_policy`] NetworkPolicies.
 //! - [`rollout`] decides whether a rollout is complete.
@@ -14,6 +15,7 @@
 //! Upstream: `k8s.io/component-helpers`.
 
 pub mod cron;
+pub mod dns_policy;
 pub mod ingress_annotations;
 pub mod label_selector;
 pub mod network_policy;

@@ -3,6 +3,7 @@
 //!
 //! - [`annotations`] is the table of all annotations in the domain `ironclad.io`.
 //! - [`labels`] has the labels that several daemons read.
+//! - [`dns_hosts`] is the ConfigMap with additional names for the cluster DNS.
 //! - [`ingress_nodes`] names the nodes that run the built-in Ingress controller.
 //! - [`wireguard`] defines what nodes publish to encrypt pod traffic.
 //! - [`workloads`] is the table of the kinds that run containers.
@@ -10,6 +11,7 @@
 //! Almost every crate depends on this one. Rules about objects belong in `component_helpers`.
 
 pub mod annotations;
+pub mod dns_hosts;
 pub mod ingress_nodes;
 pub mod labels;
 pub mod wireguard;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use component_helpers::dns_policy::PodDnsType;
 use k8s_openapi::api::core::v1::{
     Container, Pod, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext, VolumeMount,
 };
@@ -375,28 +376,21 @@ fn supplemental_groups(context: &PodSecurityContext) -> Vec<i64> {
 
 /// Builds a pod's resolver settings from its `dnsPolicy` and `dnsConfig`.
 fn dns_settings(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> DnsSettings {
-    let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
-    let uses_cluster_dns = match policy {
-        "ClusterFirst" => !host_network(pod),
-        "ClusterFirstWithHostNet" => true,
-        _ => false,
-    };
+    let mut dns = match PodDnsType::of(spec) {
+        PodDnsType::None => DnsSettings::default(),
+        PodDnsType::Cluster if !node.cluster_dns.is_empty() => {
+            let domain = &node.cluster_domain;
+            let mut searches = vec![
+                format!("{}.svc.{domain}", namespace(pod)),
+                format!("svc.{domain}"),
+                domain.clone(),
+            ];
+            searches.extend(node.resolver.current().searches);
 
-    let mut dns = if policy == "None" {
-        DnsSettings::default()
-    } else if uses_cluster_dns && !node.cluster_dns.is_empty() {
-        let domain = &node.cluster_domain;
-        let mut searches = vec![
-            format!("{}.svc.{domain}", namespace(pod)),
-            format!("svc.{domain}"),
-            domain.clone(),
-        ];
-        searches.extend(node.resolver.current().searches);
-
-        let servers = vec![node.cluster_dns.clone()];
-        DnsSettings { servers, searches, options: vec!["ndots:5".to_owned()] }
-    } else {
-        host_dns_settings(pod, node)
+            let servers = vec![node.cluster_dns.clone()];
+            DnsSettings { servers, searches, options: vec!["ndots:5".to_owned()] }
+        }
+        PodDnsType::Cluster | PodDnsType::Host => host_dns_settings(pod, node),
     };
 
     if let Some(dns_config) = &spec.dns_config {

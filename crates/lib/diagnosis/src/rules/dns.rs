@@ -3,9 +3,11 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 
+use component_helpers::dns_policy::PodDnsType;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, PodSpec, Service, ServiceSpec};
 use serde_json::json;
 use well_known::annotations::DNS_ALIASES;
+use well_known::dns_hosts;
 
 use crate::cluster::{CachedCluster, Lookup};
 use crate::command;
@@ -136,13 +138,15 @@ fn find_service(
 
 /// Returns whether the pod's own host name, a node or a host entry has this name.
 fn is_other_name(cluster: &CachedCluster, pod: &Object, name: &str) -> bool {
-    let maps = cluster.list_if_allowed(&GroupKind::of::<ConfigMap>(), "kube-system");
-    let entries = maps.iter().find(|map| map.name() == "ironclad-dns");
-    let entries: Labels = entries.map(|config_map| config_map.field(&["data"])).unwrap_or_default();
+    let maps = cluster.list_if_allowed(&GroupKind::of::<ConfigMap>(), dns_hosts::NAMESPACE);
+    let config_map = maps.iter().find(|map| map.name() == dns_hosts::CONFIG_MAP);
+    let files: Labels = config_map.map(|map| map.field(&["data"])).unwrap_or_default();
+    let lines = files.values().flat_map(|text| text.lines());
+    let mut entries = lines.filter_map(dns_hosts::parse_line).flatten();
 
     name == pod.name()
         || name == pod.field::<String>(&["spec", "hostname"])
-        || entries.values().any(|hosts| hosts.split_whitespace().any(|word| word == name))
+        || entries.any(|(host, _)| host == name.trim_end_matches('.'))
         || cluster.exists_if_allowed(&ObjectRef::new::<Node>("", name))
 }
 
@@ -381,6 +385,7 @@ fn cluster_domain(cluster: &CachedCluster) -> Option<String> {
 fn check_resolver(cluster: &CachedCluster, pod: &Object, host: &str) -> Vec<Finding> {
     let spec: PodSpec = pod.spec();
     let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
+    let dns_type = PodDnsType::of(&spec);
     let uses_host_network = spec.host_network == Some(true);
 
     let system_services = cluster.list_if_allowed(&GroupKind::of::<Service>(), "kube-system");
@@ -394,14 +399,13 @@ fn check_resolver(cluster: &CachedCluster, pod: &Object, host: &str) -> Vec<Find
             .flatten()
             .any(|domain| domain.contains("cluster") || domain.contains("svc"));
 
-    let uses_cluster_dns = match policy {
-        "Default" => false,
-        "ClusterFirst" => !uses_host_network,
-        "None" => {
+    let uses_cluster_dns = match dns_type {
+        PodDnsType::Cluster => true,
+        PodDnsType::Host => false,
+        PodDnsType::None => {
             can_expand
                 && server.is_none_or(|s| nameservers.contains(&s.field(&["spec", "clusterIP"])))
         }
-        _ => true,
     };
     if uses_cluster_dns {
         let server = server.map(|server| cluster.assess(&server.reference));
