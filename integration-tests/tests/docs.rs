@@ -199,9 +199,6 @@ fn metrics_reference_is_up_to_date() {
     check_golden_file("docs/metrics.md", &text).unwrap();
 }
 
-/// The names in the domain `ironclad.io` that are not annotations of objects.
-const OTHER_NAMES: &str = include_str!("docs/other-names.md");
-
 #[test]
 fn annotation_reference_is_up_to_date_and_complete() {
     let table = |entries: &[annotations::Entry]| {
@@ -213,13 +210,17 @@ fn annotation_reference_is_up_to_date_and_complete() {
         String::from_iter(entries.iter().map(row))
     };
 
+    // The last section has the names that no table of the code declares, so it is edited in place.
+    let page = std::fs::read_to_string(repo_path("docs/annotations.md")).unwrap();
+    let other_names = &page[page.find("## Other names").unwrap()..];
+
     let text = format!(
-        "# Annotations and labels\n\n{GENERATED_NOTICE}\n\n## Annotations that you set\n\n\
+        "# Annotations and labels\n\n{GENERATED_NOTICE} The last section is edited in place.\n\n## Annotations that you set\n\n\
          The API server warns about an unknown name, an invalid value, or an annotation on the wrong kind. \
          To make that an error, pass `--warnings-as-errors` to kubectl. An invalid value counts as absent.\n\n\
          | Name | On | Value | Effect |\n|---|---|---|---|\n{}\n\
          ## Annotations that Ironclad writes\n\n\
-         | Name | On | Meaning |\n|---|---|---|\n{}\n{OTHER_NAMES}",
+         | Name | On | Meaning |\n|---|---|---|\n{}\n{other_names}",
         table(annotations::OPTIONS),
         table(annotations::RECORDS),
     );
@@ -236,6 +237,9 @@ fn annotation_reference_is_up_to_date_and_complete() {
 
 #[test]
 fn resource_reference_is_up_to_date() {
+    const ALL_VERBS: [&str; 8] =
+        ["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
+
     let packaged = kinds::DEFINITIONS.iter().map(|definition| {
         let crd = definition.to_crd().to_string();
         let crd = apimachinery::codec::json::parse(crd.as_bytes()).unwrap();
@@ -251,6 +255,10 @@ fn resource_reference_is_up_to_date() {
                 .join(", ")
         };
 
+        let verbs = join(&resource.verbs);
+        let mut sorted_verbs = Vec::from_iter(verbs.split(", "));
+        sorted_verbs.sort_unstable();
+
         let subresources: Vec<String> =
             resource.subresources.iter().map(|s| s.name.to_string()).collect();
         rows.push(format!(
@@ -260,14 +268,16 @@ fn resource_reference_is_up_to_date() {
             resource.kind,
             if resource.namespaced { "yes" } else { "no" },
             join(&resource.short_names),
-            join(&resource.verbs),
+            if sorted_verbs == ALL_VERBS { "all" } else { verbs.as_str() },
             subresources.join(", ")
         ));
     }
 
     let text = format!(
-        "# Resources\n\n{GENERATED_NOTICE}\n\n| version | resource | kind | in a namespace | short | verbs | subresources |\n\
+        "# Resources\n\n{GENERATED_NOTICE} \"All\" verbs are {}.\n\n\
+         | version | resource | kind | in a namespace | short | verbs | subresources |\n\
          |---|---|---|---|---|---|---|\n{}\n",
+        ALL_VERBS.join(", "),
         rows.join("\n")
     );
     check_golden_file("docs/resources.md", &text).unwrap();
