@@ -17,6 +17,7 @@ use apimachinery::value::Value;
 use config_file::null_as_default;
 use serde::Deserialize;
 use tonic::async_trait;
+use well_known::workloads::WORKLOADS;
 
 use super::ValidatingPlugin;
 use crate::admission::AdmissionAttributes;
@@ -227,15 +228,15 @@ impl Exemptions {
 
 /// Returns the pod template of a workload resource.
 fn pod_template<'a>(attrs: &'a AdmissionAttributes<'_>) -> Option<&'a Value> {
-    let path: &[&str] = match (attrs.resource.group.as_ref(), attrs.resource.plural.as_ref()) {
-        ("", "podtemplates") => &["template"],
-        ("", "replicationcontrollers")
-        | ("apps", "deployments" | "replicasets" | "statefulsets" | "daemonsets")
-        | ("batch", "jobs") => &["spec", "template"],
-        ("batch", "cronjobs") => &["spec", "jobTemplate", "spec", "template"],
-        _ => return None,
-    };
-    attrs.object.at(path)
+    let resource = (attrs.resource.group.as_ref(), attrs.resource.plural.as_ref());
+    if resource == ("", "podtemplates") {
+        return attrs.object.at(&["template"]);
+    }
+
+    let workload = WORKLOADS
+        .iter()
+        .find(|kind| kind.has_template() && (kind.group(), kind.plural()) == resource)?;
+    attrs.object.at(workload.pod_path)
 }
 
 fn format_violations(violations: &[Violation]) -> String {
