@@ -3,7 +3,7 @@
 
 mod warnings;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use integration_tests::imports;
 use integration_tests::processes::repo_path;
@@ -306,10 +306,6 @@ const CONFINED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// The import cycles between nested modules that remain. Remove a row with its cycle, and add none.
-const KNOWN_CYCLES: &[&str] =
-    &["crates/apiserver: registry::{create delete resources subresource update}"];
-
 /// Module names that are too generic.
 const GENERIC_NAMES: &[&str] = &["common", "core", "util", "utils", "helpers", "misc", "types"];
 
@@ -397,7 +393,7 @@ fn targets_that_disable_tests_have_none() {
 }
 
 #[test]
-fn modules_have_no_new_import_cycles() {
+fn modules_have_no_import_cycles() {
     let sources = sources();
     let mut crates: BTreeMap<&str, Vec<&Source>> = BTreeMap::new();
     for source in sources.iter().filter(|source| source.is_production()) {
@@ -406,19 +402,14 @@ fn modules_have_no_new_import_cycles() {
         }
     }
 
-    let mut violations = BTreeSet::new();
+    let mut violations = Vec::new();
     for (name, sources) in crates {
         for cycle in imports::cycles(&sources) {
-            violations.insert(format!("{name}: {cycle}"));
+            violations.push(format!("{name}: {cycle}"));
         }
     }
 
-    let known = BTreeSet::from_iter(KNOWN_CYCLES.iter().map(|cycle| (*cycle).to_owned()));
-    let new = Vec::from_iter(violations.difference(&known).cloned());
-    assert_no_violations("import cycles; move the shared items to a lower module", &new);
-
-    let gone = Vec::from_iter(known.difference(&violations).cloned());
-    assert_no_violations("rows of KNOWN_CYCLES to remove", &gone);
+    assert_no_violations("import cycles; move the shared items to a lower module", &violations);
 }
 
 #[test]

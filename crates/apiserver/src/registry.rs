@@ -36,6 +36,7 @@ pub(crate) mod conversion;
 pub(crate) mod create;
 pub(crate) mod decode;
 pub(crate) mod delete;
+pub(crate) mod field_tracking;
 pub(crate) mod list;
 pub(crate) mod resources;
 pub(crate) mod subresource;

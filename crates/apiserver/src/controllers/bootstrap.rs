@@ -19,7 +19,7 @@ use crate::controllers::own_objects::{
     unless_undecodable,
 };
 use crate::registry::Registry;
-use crate::registry::create::FieldTracking;
+use crate::registry::field_tracking::FieldTracking;
 use crate::registry::resources::service::repair_allocations;
 use crate::registry::update::UpdatedObject;
 use crate::storage::etcd::StoreError;

@@ -7,7 +7,7 @@ use apimachinery::value::{Map, Value};
 use storage_format::codec::is_storage_read_error;
 
 use crate::registry::Registry;
-use crate::registry::create::FieldTracking;
+use crate::registry::field_tracking::FieldTracking;
 use crate::registry::update::UpdatedObject;
 use crate::request::{Action, MANAGER, Request, WriteOptions};
 

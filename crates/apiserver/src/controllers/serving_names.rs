@@ -24,7 +24,7 @@ use crate::controllers::own_objects::{
     ensure_exists, internal_request, internal_write_options, new_object,
 };
 use crate::registry::Registry;
-use crate::registry::create::FieldTracking;
+use crate::registry::field_tracking::FieldTracking;
 use crate::registry::update::UpdatedObject;
 
 const SYNC_PERIOD: Duration = Duration::from_secs(10);

@@ -1,13 +1,14 @@
 //! The `create` verb.
 
 use api::disabled_fields::drop_disabled_fields;
-use api::managedfields::{Converter, FieldManager};
+use api::managedfields::Converter;
 use api::resource::Resource;
 use api::strategy::{self, CreateContext};
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
 use super::commit::CommitResult;
+use super::field_tracking::FieldTracking;
 use super::{Registry, decode};
 use crate::admission;
 use crate::history::Mutation;
@@ -255,35 +256,6 @@ impl Registry {
         request.warnings.add(api::validation::collect_warnings(resource, attrs.object, None));
         request.warnings.add(well_known::annotations::warnings(&resource.kind, attrs.object, None));
         Ok(object)
-    }
-}
-
-/// How a write is recorded in `managedFields`.
-#[derive(Debug)]
-pub(crate) enum FieldTracking<'a> {
-    /// As an update by the given field manager.
-    Update(&'a WriteOptions),
-    /// As a server-side apply, which updates `managedFields` itself and uses this converter.
-    Apply(&'a Converter<'a>),
-    /// Not recorded, like upstream's binding. A write to `scale` has updated `managedFields` itself.
-    None,
-}
-
-impl FieldTracking<'_> {
-    /// Records the write in `managedFields`. Call this after defaulting and before admission.
-    pub(crate) fn record(
-        &self,
-        old: Option<&Value>,
-        new: &mut Value,
-        request: &Request,
-        converter: &Converter<'_>,
-        now: jiff::Timestamp,
-    ) {
-        if let Self::Update(options) = self {
-            let subresource = request.subresource;
-            let writer = FieldManager { manager: &options.manager, subresource, now };
-            api::managedfields::track_update(old, new, converter, writer);
-        }
     }
 }
 

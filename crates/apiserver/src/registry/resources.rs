@@ -1,4 +1,4 @@
-//! The resources and subresources that need more than a pure strategy: they allocate from shared
+//! The resources that need more than a pure strategy: they allocate from shared
 //! state, or are computed instead of stored.
 //!
 //! `Resource::backend` and `Resource::strategy` select them. Upstream: the `storage` packages in
@@ -14,11 +14,9 @@ use crate::storage::etcd::Write;
 use crate::storage::txn::TxnExtras;
 
 pub(crate) mod component_status;
-pub(crate) mod eviction;
 pub(crate) mod resource_metrics;
 pub(crate) mod reviews;
 pub(crate) mod service;
-pub(crate) mod token_request;
 
 /// Allocates the object's cluster IPs and node ports, and returns the operations to add to its
 /// transaction.

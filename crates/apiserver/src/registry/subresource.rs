@@ -1,5 +1,8 @@
 //! Dispatches subresource requests, and implements `binding` and `scale`.
 
+mod eviction;
+mod token_request;
+
 use std::sync::Arc;
 
 use api::managedfields::{self, Converter, FieldManager};
@@ -8,11 +11,11 @@ use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
 
-use super::create::FieldTracking;
+use super::field_tracking::FieldTracking;
 use super::update::UpdatedObject;
 use super::{Registry, decode};
 use crate::admission::plugins::pod_topology_labels;
-use crate::registry::{Outcome, resources};
+use crate::registry::Outcome;
 use crate::request::{Action, Format, Object, PatchType, Request, WriteOptions};
 
 /// Returns the resource that describes a subresource's body kind: from the catalog if it is there,
@@ -50,7 +53,7 @@ impl Registry {
         match subresource {
             Subresource::Binding => self.create_binding(request).await,
             Subresource::Eviction => self.evict(request).await,
-            Subresource::Token => resources::token_request::create(self, request).await,
+            Subresource::Token => token_request::create(self, request).await,
             Subresource::Scale => self.scale(request).await,
             Subresource::Approval
             | Subresource::EphemeralContainers
@@ -493,7 +496,7 @@ fn selector_text(selector: &Value) -> String {
     api::printers::format_label_selector(selector)
 }
 
-pub(super) fn created_status() -> Value {
+fn created_status() -> Value {
     let mut status = Value::Object(Map::default());
     status.set("kind", "Status");
     status.set("apiVersion", "v1");

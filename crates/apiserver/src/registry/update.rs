@@ -14,7 +14,7 @@ use apimachinery::value::Value;
 use parking_lot::Mutex;
 
 use super::commit::CommitResult;
-use super::create::FieldTracking;
+use super::field_tracking::FieldTracking;
 use super::{Registry, decode};
 use crate::admission;
 use crate::history::Mutation;

@@ -30,7 +30,7 @@ pub(crate) async fn create_review(
 
     let now = registry.clock.now();
     let converter = api::managedfields::Converter::new(&request.resource);
-    crate::registry::create::FieldTracking::Update(options).record(
+    crate::registry::field_tracking::FieldTracking::Update(options).record(
         None,
         &mut object,
         request,

@@ -7,9 +7,9 @@ use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
+use super::{created_status, resource_for_kind};
 use crate::admission::plugins::node_restriction;
-use crate::registry::create::FieldTracking;
-use crate::registry::subresource::{created_status, resource_for_kind};
+use crate::registry::field_tracking::FieldTracking;
 use crate::registry::update::UpdatedObject;
 use crate::registry::{Outcome, Registry, decode, delete};
 use crate::request::{Action, DeleteOptions, Request, WriteOptions};

@@ -243,12 +243,7 @@ fn effective_audiences(registry: &Registry, token_request: &Value) -> Vec<String
 
 /// Returns the resource that describes the TokenRequest kind.
 fn token_request_resource(registry: &Registry) -> std::sync::Arc<api::resource::Resource> {
-    crate::registry::subresource::resource_for_kind(
-        registry,
-        "authentication.k8s.io",
-        "v1",
-        "TokenRequest",
-    )
+    super::resource_for_kind(registry, "authentication.k8s.io", "v1", "TokenRequest")
 }
 
 fn validate_expiration(token_request: &Value) -> Result<(), ApiError> {
