@@ -8,15 +8,12 @@
 
 use std::sync::Arc;
 
-use futures::FutureExt as _;
 use tonic::service::Routes;
 use tower::ServiceExt as _;
 
 pub(crate) mod aggregator;
 mod audit_details;
 pub(crate) mod discovery;
-mod distribution;
-mod distribution_path;
 pub(crate) mod encryption;
 mod errors;
 pub(crate) mod filters;
@@ -55,9 +52,13 @@ pub(crate) fn handler(
             match &*RequestInfo::for_request(&request) {
                 RequestInfo::Rest(RestRequestInfo {
                     target: RequestTarget::Distribution(path),
-                    query,
                     ..
-                }) => Ok(distribution::serve(&images, request, path, query).boxed().await),
+                }) => {
+                    let (parts, mut body) = request.into_parts();
+                    let response = oci_distribution::serve(&*images, path, &parts, &mut body).await;
+                    message::drain(&parts.headers, body).await;
+                    Ok(response)
+                }
                 RequestInfo::Rest(info) => Ok(rest.serve(request, info).await),
                 RequestInfo::Grpc(_) => Routes::clone(&grpc).oneshot(request).await,
             }

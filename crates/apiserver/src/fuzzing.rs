@@ -1,13 +1,10 @@
 //! Entry points for the fuzz targets. They exercise the parsers of untrusted input, and must not
 //! panic on any input.
 
-use std::io::Cursor;
-
 use bytes::Bytes;
 use config_file::ConfigFile;
-use futures::StreamExt as _;
-use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::protocol::Role;
+pub use stream_protocols::fuzzing::{spdy, websocket};
+use stream_protocols::portforward;
 
 use crate::admission::plugins::configuration::PluginConfigurations;
 use crate::authentication::configuration::{CompiledConfiguration, ServerSettings};
@@ -17,7 +14,6 @@ use crate::endpoints::negotiation;
 use crate::endpoints::query::Query;
 use crate::endpoints::request_info;
 use crate::endpoints::rest::options;
-use crate::endpoints::streaming::{portforward, remotecommand, spdy, upgrade};
 use crate::registry::list;
 
 /// Fuzzes request parsing. The input is three lines (path with query, `Accept`, `Content-Type`)
@@ -41,7 +37,7 @@ pub fn request(data: &[u8]) {
     let query = Query::new(parts.uri.query().unwrap_or_default());
     let _write = options::write_options(&parts, &query, None);
     let _delete = options::delete_options(&query, body, Some(content_type));
-    let _ports = portforward::parse_ports(&query);
+    let _ports = portforward::parse_ports(&query.all("ports"));
 
     if let Ok(watch) = options::watch_options(&query) {
         let _validated = list::validate_list_options(&watch.list);
@@ -111,43 +107,10 @@ pub fn audit_policy(data: &[u8]) {
     let _error = file.invalid("rules[1].resources[0].group", "");
 }
 
-/// Fuzzes WebSocket framing and remote command messages.
-pub fn websocket(data: &[u8]) {
-    block_on(async {
-        let config = Some(upgrade::websocket_config());
-        let mut socket =
-            WebSocketStream::from_raw_socket(replay_connection(data), Role::Server, config).await;
-
-        while let Some(Ok(message)) = socket.next().await {
-            let _input = remotecommand::parse_client_message(&message);
-        }
-    });
-}
-
 /// Fuzzes encryption at rest. The input is an `EncryptionConfiguration`, a zero byte and a stored
 /// value.
 pub fn encryption(data: &[u8]) {
     block_on(storage_format::encryption::fuzz(data));
-}
-
-/// Fuzzes SPDY framing.
-pub fn spdy(data: &[u8]) {
-    block_on(async {
-        let handle = async |mut streams: tokio::sync::mpsc::Receiver<spdy::Stream>| {
-            let mut readers = tokio::task::JoinSet::new();
-            while let Some(mut stream) = streams.recv().await {
-                let _kind = stream.header("streamtype");
-                readers.spawn(async move { while stream.input.recv().await.is_some() {} });
-            }
-        };
-
-        let _end = spdy::serve(replay_connection(data), handle).await;
-    });
-}
-
-/// Returns a connection that yields `data` and then EOF, and discards all writes.
-fn replay_connection(data: &[u8]) -> tokio::io::Join<Cursor<&[u8]>, tokio::io::Sink> {
-    tokio::io::join(Cursor::new(data), tokio::io::sink())
 }
 
 fn block_on(task: impl Future<Output = ()>) {

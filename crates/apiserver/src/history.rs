@@ -3,12 +3,10 @@
 //!
 //! A write that is worth recording also overwrites one marker key with its `record`, in the same
 //! transaction. On every API server, the `recorder` watches that key, reads the object's `versions`
-//! at the marker's revision, and appends both to its own `journal`.
+//! at the marker's revision, and appends both to its own [`Journal`].
 
-mod journal;
 mod record;
 mod recorder;
-pub(crate) mod summary;
 mod versions;
 
 use std::sync::Arc;
@@ -24,13 +22,14 @@ use apimachinery::value::Value;
 use auth::User;
 use daemon::Context;
 use daemon::keyed_limiter::{KeyedLimiter, Limits, Permit};
+use history_journal::{Journal, JournalError, Record, Scan, bounded, scope_of};
 use prost::Message as _;
 use storage_format::keys;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, Gap, ListChangesRequest, ObjectKey};
 
-pub(crate) use record::{Mutation, Record, field_manager, is_automatic, scope_of};
+pub(crate) use record::{Mutation, field_manager, is_automatic};
 pub(crate) use versions::Versions;
 
 use crate::config::HistoryConfig;
@@ -38,7 +37,6 @@ use crate::flow_control::flow_schema::owner;
 use crate::request::Request;
 use crate::storage::Storage;
 use crate::storage::etcd::{TxnResult, Write, store_error};
-use journal::{Journal, JournalError, Scan};
 use recorder::{Command, MARKER_KEY, PURGED_PREFIX, Recorder, State};
 
 /// The verb on namespaces that undeleting one needs, and reading the history of a deleted one.
@@ -247,8 +245,8 @@ impl History {
         let permit = self.scans.clone().acquire_owned().await;
         let page = self.ctx.tasks.spawn_blocking(move || {
             let _permit = permit;
-            let records =
-                journal.scan(&scan, |record| matches(&request, record) && is_visible(record))?;
+            let records = journal
+                .scan(&scan, &mut |record| matches(&request, record) && is_visible(record))?;
             Ok(Page { records, gaps: journal.gaps(&scan)? })
         });
         page.await.map_err(|panic| HistoryError::Failed(panic.to_string()))?
@@ -330,7 +328,7 @@ impl History {
         let change = Change {
             operation: Operation::Purge.into(),
             time_millis: self.ctx.clock.now().as_millisecond(),
-            user: record::bounded(&user.name),
+            user: bounded(&user.name),
             field_manager: String::new(),
             automatic: false,
             controller: String::new(),

@@ -1,11 +1,9 @@
 //! The cluster's image registry: `Image` objects in the store, and blobs on the storage nodes.
 //!
 //! The API server keeps no data of its own. It passes blobs through to the nodes, so a client may
-//! send each request to another API server. `endpoints::distribution` has the HTTP API, and
+//! send each request to another API server. `oci_distribution` has the HTTP API, and
 //! [`sources`] serves the nodes. See ADR 37.
 
-mod blobs;
-mod error;
 pub(crate) mod sources;
 
 use std::sync::Arc;
@@ -13,11 +11,14 @@ use std::time::Duration;
 
 use api::resource::Resource;
 use apimachinery::error::ApiError;
+use daemon::Channel;
 use daemon::keyed_limiter::{KeyedLimiter, Limits, Permit};
+use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Namespace;
 use kinds::image::{self, Image, ImageSpec};
 use kinds::{GROUP, VERSION};
 use oci::registry::{Repository, Version};
+use oci_distribution::{ErrorCode, NamespaceBlobs, NodeChannels, RegistryBackend, RegistryError};
 use parking_lot::Mutex;
 use serde_json::json;
 use well_known::annotations::{Bytes, IMAGE_QUOTA};
@@ -29,9 +30,6 @@ use crate::egress::node_client::NodeConnections;
 use crate::registry::Registry;
 use crate::request::{Action, Body, DeleteOptions, Format, PatchType, Request};
 use crate::storage::cacher::entry::Entry;
-
-pub(crate) use blobs::NamespaceBlobs;
-pub(crate) use error::{ErrorCode, RegistryError};
 
 const DEFAULT_QUOTA: Bytes = Bytes(10 << 30);
 
@@ -95,14 +93,6 @@ impl ImageRegistry {
         }
     }
 
-    /// Waits until a request for `namespace` may run. It must hold the permit while it sends data.
-    pub(crate) async fn admit(&self, namespace: &str) -> Result<Permit, RegistryError> {
-        self.transfers.acquire(namespace).await.map_err(|_| {
-            ErrorCode::TooManyRequests
-                .with("too many image transfers are running in this namespace")
-        })
-    }
-
     /// Returns the Ready nodes, in the order in which they keep blobs.
     fn storage_nodes(&self) -> Arc<[String]> {
         let nodes = self.objects.storage.cache.resource("minions");
@@ -118,41 +108,8 @@ impl ImageRegistry {
         cached.1.clone()
     }
 
-    /// Returns the blobs of a namespace. Reads of its images are consistent afterwards.
-    pub(crate) async fn open(&self, namespace: &str) -> Result<NamespaceBlobs, RegistryError> {
-        let storage = &self.objects.storage;
-        storage.wait_until_fresh().await?;
-
-        let entry = storage.cache.resource("namespaces").get(namespace);
-        let object = entry
-            .and_then(|entry| typed_objects::json::from_slice::<Namespace>(&entry.json()).ok());
-        let metadata = object.map(|namespace| namespace.metadata).ok_or_else(|| {
-            ErrorCode::NameUnknown.with(format!(
-                "namespace {namespace:?} was not found. A repository is named NAMESPACE/NAME"
-            ))
-        })?;
-
-        let quota = if IMAGE_QUOTA.is_set(&metadata) {
-            IMAGE_QUOTA.get(&metadata)
-        } else {
-            Some(DEFAULT_QUOTA)
-        };
-        Ok(NamespaceBlobs {
-            connections: self.nodes.clone(),
-            nodes: self.storage_nodes(),
-            store: oci::registry::store_name(&metadata),
-            quota_bytes: quota.map(|Bytes(bytes)| bytes),
-        })
-    }
-
     fn resource(&self) -> Arc<Resource> {
         self.objects.storage.resource(GROUP, VERSION, image::DEFINITION.plural)
-    }
-
-    /// Returns a tag or a manifest.
-    pub(crate) fn find(&self, repository: &Repository, version: &Version) -> Option<ImageSpec> {
-        let key = format!("{}/{}", repository.namespace, repository.object_name(version));
-        spec_of(&*self.objects.storage.resource_cache(&self.resource()).get(&key)?)
     }
 
     fn entries(&self, namespace: &str) -> Vec<Arc<Entry>> {
@@ -161,70 +118,127 @@ impl ImageRegistry {
             self.objects.storage.resource_cache(&resource).list(&format!("{namespace}/"), "");
         entries.into_iter().map(|(_, entry)| entry).collect()
     }
+}
 
-    /// Returns the tags and manifests of a repository.
-    pub(crate) fn list(&self, repository: &Repository) -> impl Iterator<Item = ImageSpec> {
-        let specs =
-            self.entries(&repository.namespace).into_iter().filter_map(|entry| spec_of(&entry));
-        specs.filter(|spec| spec.repository == repository.name)
+impl RegistryBackend for ImageRegistry {
+    fn admit<'a>(&'a self, namespace: &'a str) -> BoxFuture<'a, Result<Permit, RegistryError>> {
+        Box::pin(async move {
+            self.transfers.acquire(namespace).await.map_err(|_| {
+                ErrorCode::TooManyRequests
+                    .with("too many image transfers are running in this namespace")
+            })
+        })
     }
 
-    /// Returns the current time, for [`ImageSpec::pushed_at`].
-    pub(crate) fn now(&self) -> String {
+    fn open<'a>(
+        &'a self,
+        namespace: &'a str,
+    ) -> BoxFuture<'a, Result<NamespaceBlobs, RegistryError>> {
+        Box::pin(async move {
+            let storage = &self.objects.storage;
+            storage.wait_until_fresh().await?;
+
+            let entry = storage.cache.resource("namespaces").get(namespace);
+            let object = entry
+                .and_then(|entry| typed_objects::json::from_slice::<Namespace>(&entry.json()).ok());
+            let metadata = object.map(|namespace| namespace.metadata).ok_or_else(|| {
+                ErrorCode::NameUnknown.with(format!(
+                    "namespace {namespace:?} was not found. A repository is named NAMESPACE/NAME"
+                ))
+            })?;
+
+            let quota = if IMAGE_QUOTA.is_set(&metadata) {
+                IMAGE_QUOTA.get(&metadata)
+            } else {
+                Some(DEFAULT_QUOTA)
+            };
+            Ok(NamespaceBlobs {
+                connections: self.nodes.clone(),
+                nodes: self.storage_nodes(),
+                store: oci::registry::store_name(&metadata),
+                quota_bytes: quota.map(|Bytes(bytes)| bytes),
+            })
+        })
+    }
+
+    fn find(&self, repository: &Repository, version: &Version) -> Option<ImageSpec> {
+        let key = format!("{}/{}", repository.namespace, repository.object_name(version));
+        spec_of(&*self.objects.storage.resource_cache(&self.resource()).get(&key)?)
+    }
+
+    fn list(&self, repository: &Repository) -> Vec<ImageSpec> {
+        let specs =
+            self.entries(&repository.namespace).into_iter().filter_map(|entry| spec_of(&entry));
+        specs.filter(|spec| spec.repository == repository.name).collect()
+    }
+
+    fn now(&self) -> String {
         apimachinery::time::format(self.objects.clock.now())
     }
 
-    /// Creates or replaces a tag or a manifest.
-    pub(crate) async fn put(
-        &self,
-        repository: &Repository,
-        spec: &ImageSpec,
-    ) -> Result<(), RegistryError> {
-        let version = match &spec.tag {
-            Some(tag) => Version::Tag(tag.clone()),
-            None => Version::Digest(spec.manifest.digest.clone()),
-        };
-        let namespace = &repository.namespace;
-        if self.find(repository, &version).is_none() {
-            let entries = self.entries(namespace);
-            let bytes: usize = entries.iter().map(|entry| entry.json().len()).sum();
+    fn put<'a>(
+        &'a self,
+        repository: &'a Repository,
+        spec: &'a ImageSpec,
+    ) -> BoxFuture<'a, Result<(), RegistryError>> {
+        Box::pin(async move {
+            let version = match &spec.tag {
+                Some(tag) => Version::Tag(tag.clone()),
+                None => Version::Digest(spec.manifest.digest.clone()),
+            };
+            let namespace = &repository.namespace;
+            if self.find(repository, &version).is_none() {
+                let entries = self.entries(namespace);
+                let bytes: usize = entries.iter().map(|entry| entry.json().len()).sum();
 
-            if entries.len() >= MAX_IMAGES || bytes > MAX_METADATA_BYTES {
-                let message = "the namespace has too many tags and manifests. Delete some";
-                return Err(ErrorCode::Denied.with(message));
+                if entries.len() >= MAX_IMAGES || bytes > MAX_METADATA_BYTES {
+                    let message = "the namespace has too many tags and manifests. Delete some";
+                    return Err(ErrorCode::Denied.with(message));
+                }
             }
-        }
 
-        let name = repository.object_name(&version);
-        let object = json!({
-            "apiVersion": format!("{GROUP}/v1"), "kind": "Image", "metadata": {"name": name}, "spec": spec,
-        });
-        let apply = Action::Patch {
-            kind: PatchType::Apply,
-            body: Body { bytes: object.to_string().into(), format: Format::Yaml },
-            force: true,
-            options: internal_write_options(),
-        };
+            let name = repository.object_name(&version);
+            let object = json!({
+                "apiVersion": format!("{GROUP}/v1"), "kind": "Image", "metadata": {"name": name}, "spec": spec,
+            });
+            let apply = Action::Patch {
+                kind: PatchType::Apply,
+                body: Body { bytes: object.to_string().into(), format: Format::Yaml },
+                force: true,
+                options: internal_write_options(),
+            };
 
-        let request = Request::internal(self.resource(), None, namespace, &name, apply);
-        self.objects.run(&request).await?;
-        Ok(())
+            let request = Request::internal(self.resource(), None, namespace, &name, apply);
+            self.objects.run(&request).await?;
+            Ok(())
+        })
     }
 
-    /// Deletes a tag or a manifest, if it exists.
-    pub(crate) async fn delete(
-        &self,
-        repository: &Repository,
-        version: &Version,
-    ) -> Result<(), RegistryError> {
-        let name = repository.object_name(version);
-        let delete = Action::Delete(DeleteOptions::default());
+    fn delete<'a>(
+        &'a self,
+        repository: &'a Repository,
+        version: &'a Version,
+    ) -> BoxFuture<'a, Result<(), RegistryError>> {
+        Box::pin(async move {
+            let name = repository.object_name(version);
+            let delete = Action::Delete(DeleteOptions::default());
 
-        let request =
-            Request::internal(self.resource(), None, &repository.namespace, &name, delete);
-        match self.objects.run(&request).await {
-            Ok(_) | Err(ApiError::NotFound { .. }) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+            let request =
+                Request::internal(self.resource(), None, &repository.namespace, &name, delete);
+            match self.objects.run(&request).await {
+                Ok(_) | Err(ApiError::NotFound { .. }) => Ok(()),
+                Err(error) => Err(error.into()),
+            }
+        })
+    }
+}
+
+impl NodeChannels for NodeConnections {
+    fn shared(&self, node: &str) -> Result<Channel, ApiError> {
+        self.channel(node)
+    }
+
+    fn dedicated(&self, node: &str) -> Result<Channel, ApiError> {
+        self.dedicated_channel(node)
     }
 }

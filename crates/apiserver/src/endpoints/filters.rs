@@ -182,7 +182,7 @@ impl ErrorEncoding {
             Self::Rest { accept } => {
                 error_response(error, accept.as_ref().and_then(|accept| accept.to_str().ok()))
             }
-            Self::Distribution => super::distribution::error_response(&error.clone().into()),
+            Self::Distribution => oci_distribution::error_response(&error.clone().into()),
             Self::Grpc => {
                 // This tells the client that the call did not run, and may be repeated.
                 let mut response: HttpResponse = to_grpc_status(error).into_http();

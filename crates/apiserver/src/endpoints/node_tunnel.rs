@@ -10,9 +10,9 @@ use daemon::{Context, Metrics};
 use http::StatusCode;
 use http::request::Parts;
 use prometheus_client::metrics::gauge::Gauge;
+use stream_protocols::upgrade;
 
 use super::message::HttpResponse;
-use super::streaming::upgrade;
 use crate::authorization::removed_nodes::wait_until_removed;
 use crate::egress::node_dialer::NodeDialer;
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use apimachinery::Subresource;
 use http::{HeaderMap, Method, Uri, header};
+use oci_distribution::DistributionPath;
 
-use super::distribution_path::DistributionPath;
 use super::query::Query;
 use crate::authorization::rbac::Attributes;
 

@@ -1,12 +1,11 @@
 //! The streaming subresources, which connect to a node agent or a pod: `log`, `exec`, `attach`,
 //! `portforward` and `proxy`.
 
+mod exec;
 pub(crate) mod location;
-pub(crate) mod portforward;
+mod port_forward;
 pub(crate) mod proxy;
-pub(crate) mod remotecommand;
-pub(crate) mod spdy;
-pub(crate) mod upgrade;
+pub(crate) mod session;
 
 use std::sync::Arc;
 
@@ -17,6 +16,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
+use stream_protocols::upgrade;
 use tonic::body::Body as HttpBody;
 use wire::apiserver::LogsRequest;
 
@@ -67,14 +67,13 @@ impl StreamingHandler {
                 serve_logs(storage, nodes, ctx, parts, request, query).await
             }
             StreamingSubresource::PortForward => {
-                portforward::serve_port_forward(storage, nodes, ctx, parts, request, query).await
+                port_forward::serve_port_forward(storage, nodes, ctx, parts, request, query).await
             }
             StreamingSubresource::Proxy => {
                 proxy::serve_proxy(storage, nodes, ctx, parts, body, request).await
             }
             StreamingSubresource::Exec | StreamingSubresource::Attach => {
-                remotecommand::serve_remote_command(storage, nodes, ctx, parts, request, query)
-                    .await
+                exec::serve_remote_command(storage, nodes, ctx, parts, request, query).await
             }
         }
     }
@@ -159,7 +158,7 @@ async fn serve_logs(
 
     if upgrade::is_websocket(parts) {
         let chunks = tokio_stream::StreamExt::map_while(chunks, Result::ok);
-        return upgrade::stream_over_websocket(ctx, parts, |protocol| {
+        return session::stream_over_websocket(ctx, parts, |protocol| {
             chunks.map(|chunk| upgrade::encode_message(protocol, None, &chunk.data))
         });
     }

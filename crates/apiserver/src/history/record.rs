@@ -6,14 +6,11 @@ use apimachinery::history::{has_tracked_change, is_replica_resource};
 use apimachinery::meta;
 use apimachinery::value::Value;
 use auth::identity::MASTERS;
-use bytes::Bytes;
+use history_journal::bounded;
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, ObjectKey};
 
 use crate::request::{Action, Request};
-
-/// A longer name of an object, a user or a field manager is cut to this many characters.
-const MAX_NAME_CHARS: usize = 256;
 
 /// The field manager of the volume controller, which has the host agent's credentials.
 const VOLUME_CONTROLLER: &str = "volume-controller";
@@ -21,69 +18,6 @@ const VOLUME_CONTROLLER: &str = "volume-controller";
 /// The labels of the Endpoints and EndpointSlices that a controller maintains.
 const MANAGED_BY_LABELS: [&str; 2] =
     ["endpoints.kubernetes.io/managed-by", "endpointslice.kubernetes.io/managed-by"];
-
-/// A change without its versions. The store and the journal hold it in this encoding.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Record {
-    /// Its `id` is set once the write has a revision.
-    #[prost(message, required, tag = "1")]
-    pub(crate) change: Change,
-    /// The object's key in the store, which also selects the key that encrypts its versions.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub(crate) storage_key: Bytes,
-    /// Whether an earlier write of this API server was committed without a record.
-    #[prost(bool, tag = "3")]
-    pub(crate) follows_gap: bool,
-    /// The size of the versions in the journal.
-    #[prost(uint64, tag = "4")]
-    pub(crate) versions_bytes: u64,
-}
-
-impl Record {
-    pub(crate) fn object(&self) -> &ObjectKey {
-        static NONE: ObjectKey = ObjectKey {
-            group: String::new(),
-            resource: String::new(),
-            namespace: String::new(),
-            name: String::new(),
-        };
-        self.change.object.as_ref().unwrap_or(&NONE)
-    }
-
-    /// Returns the namespace whose history has this change.
-    pub(crate) fn scope(&self) -> &str {
-        scope_of(self.object())
-    }
-
-    /// Cuts a name that is too long, such as a Role may have, and returns whether it did. With a few
-    /// hundred of those, a tenant would displace all other records.
-    pub(super) fn cut_long_name(&mut self) -> bool {
-        let Some(object) = &mut self.change.object else { return false };
-        let name = bounded(&object.name);
-        if name == object.name {
-            return false;
-        }
-
-        object.name = name;
-        self.storage_key = Bytes::new();
-        true
-    }
-
-    /// Returns whether this change is of little value, and must not displace the others.
-    pub(super) fn is_routine(&self) -> bool {
-        let Change { automatic, controller, .. } = &self.change;
-        let ObjectKey { group, resource, .. } = self.object();
-
-        (!controller.is_empty() && is_replica_resource(group, resource))
-            || (*automatic && self.change.operation() != Operation::Delete)
-    }
-}
-
-/// Returns an object's namespace or, for a Namespace, its name.
-pub(crate) fn scope_of(object: &ObjectKey) -> &str {
-    let is_namespace = object.group.is_empty() && object.resource == "namespaces";
-    if is_namespace { &object.name } else { &object.namespace }
-}
 
 /// A write that is about to be committed.
 #[derive(Debug, Clone, Copy)]
@@ -133,10 +67,6 @@ pub(super) fn describe(request: &Request, mutation: Mutation<'_>) -> Option<Chan
         controller: bounded(&controller.unwrap_or_default()),
         ..Change::default()
     })
-}
-
-pub(super) fn bounded(name: &str) -> String {
-    name.chars().take(MAX_NAME_CHARS).collect()
 }
 
 pub(crate) fn field_manager(request: &Request) -> &str {

@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use daemon::{Backoff, Context};
 use futures::future::OptionFuture;
+use history_journal::{Batch, Checkpoint, Journal, JournalError, Record, Scan};
 use prost::Message as _;
 use storage_format::keys::prefix_range_end;
 use tokio::runtime::Handle;
@@ -16,8 +17,6 @@ use wire::apiserver::change::Operation;
 use wire::apiserver::{Gap, gap};
 use wire::mvccpb::KeyValue;
 
-use super::journal::{Batch, Checkpoint, Journal, JournalError, Scan};
-use super::record::Record;
 use super::versions::{self, Versions};
 use crate::config::HistoryConfig;
 use crate::storage::Storage;
@@ -391,7 +390,7 @@ impl Recorder {
     ) -> anyhow::Result<()> {
         let rewritten = self.with_journal(move |journal| {
             let any = Scan { namespace: None, ids: 0..i64::MAX, since_millis: 0, limit: 1 };
-            if journal.scan(&any, &is_dropped)?.is_empty() {
+            if journal.scan(&any, &mut &is_dropped)?.is_empty() {
                 return Ok(None);
             }
             journal.rewrite(|record, sealed| Ok((!is_dropped(record)).then_some(sealed))).map(Some)

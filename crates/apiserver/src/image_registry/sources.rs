@@ -14,11 +14,11 @@ use memchr::memmem;
 use oci::blob_store::BlobStream;
 use oci::reference::canonical_reference;
 use oci::registry::{HOST, PushedImage};
+use oci_distribution::{ErrorCode, RegistryBackend as _, RegistryError};
 use rand::seq::SliceRandom as _;
 use wire::apiserver::image_cache_client::ImageCacheClient;
 use wire::apiserver::{FindImageRequest, ImageLocation, PodImage, ReadImageRequest};
 
-use super::error::{ErrorCode, RegistryError};
 use super::{ImageRegistry, attributes};
 use crate::authorization::removed_nodes::{REMOVED_MESSAGE, is_removed};
 

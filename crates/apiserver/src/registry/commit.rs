@@ -7,11 +7,12 @@ use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use bytes::Bytes;
+use history_journal::Record;
 use parking_lot::Mutex;
 use storage_format::keys;
 
 use super::Registry;
-use crate::history::{self, Record};
+use crate::history;
 use crate::storage::cacher::entry::Entry;
 use crate::storage::etcd::{Precondition, StoreError, TxnResult, Write, store_error};
 use crate::storage::txn::{TxnExtras, encode_for_storage_version};

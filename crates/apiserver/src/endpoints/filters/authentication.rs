@@ -10,14 +10,14 @@ use auth::User;
 use auth::identity::UNAUTHENTICATED;
 use daemon::net::tls::Peer;
 use http::Extensions;
+use oci_distribution::use_password_as_token;
+use stream_protocols::upgrade::extract_websocket_token;
 
 use super::{Filter, HttpRequest, HttpResponse, Next, reject};
 use crate::admission::plugins::node_addresses::with_source_address;
 use crate::authentication::Authenticator;
 use crate::authentication::revocation::Revocation;
-use crate::endpoints::distribution::use_password_as_token;
 use crate::endpoints::request_info::RequestInfo;
-use crate::endpoints::streaming::upgrade::extract_websocket_token;
 
 pub(super) struct Authentication {
     pub(super) authenticator: Arc<Authenticator>,

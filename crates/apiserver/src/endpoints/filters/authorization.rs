@@ -10,11 +10,11 @@ use std::sync::Arc;
 use apimachinery::error::ApiError;
 use auth::User;
 use auth::identity::UNAUTHENTICATED;
+use oci_distribution::DistributionPath;
 
 use super::{Filter, HttpRequest, HttpResponse, Next, reject, request_user};
 use crate::authorization::Authorizer;
 use crate::authorization::rbac::Attributes;
-use crate::endpoints::distribution_path::DistributionPath;
 use crate::endpoints::request_info::{GrpcMethodKind, RequestInfo, RequestTarget, RestRequestInfo};
 
 pub(super) struct Authorization {

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use apimachinery::codec::json;
 use apimachinery::error::ApiError;
 use auth::User;
+use history_journal::summary::{ChangedField, Values, changed_fields, summarize};
+use history_journal::{Record, scope_of};
 use tokio::runtime::Handle;
 use tonic::{Request as Call, Response as Reply, Status};
 use wire::apiserver::change::Operation;
@@ -19,8 +21,7 @@ use crate::audit;
 use crate::authorization::backup_secrets;
 use crate::authorization::rbac::Attributes;
 use crate::endpoints::audit_details;
-use crate::history::summary::{ChangedField, Values, changed_fields, summarize};
-use crate::history::{HISTORY_VERB, History, HistoryError, Record, UNDELETE_VERB, scope_of};
+use crate::history::{HISTORY_VERB, History, HistoryError, UNDELETE_VERB};
 
 const PURGE_VERB: &str = "purge";
 

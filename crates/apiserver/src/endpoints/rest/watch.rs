@@ -14,6 +14,7 @@ use http::request::Parts;
 use http_body::Frame;
 use http_body_util::StreamBody;
 use parking_lot::Mutex;
+use stream_protocols::upgrade;
 use tokio::time::{Interval, Sleep};
 use tokio_tungstenite::tungstenite::Message;
 
@@ -21,7 +22,7 @@ use super::response::{self, IncludeObject};
 use super::{HttpBody, HttpResponse};
 use crate::endpoints::negotiation::{Accepted, ResponseTransform};
 use crate::endpoints::query::Query;
-use crate::endpoints::streaming::upgrade;
+use crate::endpoints::streaming::session::stream_over_websocket;
 use crate::flow_control::WatchMemory;
 use crate::registry::watch::{WatchEvent, Watcher};
 use crate::request::Format;
@@ -96,7 +97,7 @@ pub(crate) fn watch_response(
                 _ => Message::text(String::from_utf8_lossy(&event).into_owned()),
             }
         };
-        return upgrade::stream_over_websocket(ctx, parts, |_| chunks.map(to_message));
+        return stream_over_websocket(ctx, parts, |_| chunks.map(to_message));
     }
 
     let body = StreamBody::new(chunks.map(Frame::data).map(Ok::<_, std::convert::Infallible>));

@@ -17,12 +17,13 @@ use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use stream_protocols::upgrade;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body as HttpBody;
 use wire::apiserver::system_logs_client::SystemLogsClient;
 use wire::apiserver::{StatsRequest, SystemLogRequest};
 
-use super::upgrade;
+use super::session::spawn_session;
 use crate::egress::node_client::{NodeConnections, agent_error};
 use crate::egress::node_dialer::NodeDialer;
 use crate::egress::service_resolver::{self, Backend, is_finished, items_at, join_host_port};
@@ -371,11 +372,7 @@ pub(crate) async fn proxy_request(
         parts.extensions.get::<OnUpgrade>().filter(|_| upgraded_protocol.is_some())
     {
         let server = hyper::upgrade::on(&mut response);
-        upgrade::spawn_session(
-            ctx,
-            &parts.extensions,
-            relay(client.clone(), server, ctx.shutdown.clone()),
-        );
+        spawn_session(ctx, &parts.extensions, relay(client.clone(), server, ctx.shutdown.clone()));
     }
 
     let (mut head, body) = response.into_parts();

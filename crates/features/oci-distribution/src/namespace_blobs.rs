@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use apimachinery::error::ApiError;
 use bytes::{Bytes, BytesMut};
+use daemon::Channel;
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 use oci::Digest;
@@ -14,24 +16,34 @@ use tonic::{Code, Status};
 use wire::apiserver::WriteBlobOptions;
 
 use super::error::{ErrorCode, RegistryError};
-use crate::egress::node_client::NodeConnections;
 
 /// How long a node may take to say whether it has a blob.
 const STAT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The connections to node agents. Both methods fail if the node has no address.
+pub trait NodeChannels: Send + Sync {
+    /// Returns a shared connection, for short calls.
+    fn shared(&self, node: &str) -> Result<Channel, ApiError>;
+
+    /// Returns a connection that no other call uses.
+    fn dedicated(&self, node: &str) -> Result<Channel, ApiError>;
+}
+
 /// The blobs of one namespace.
 #[derive(Clone)]
-pub(crate) struct NamespaceBlobs {
-    pub(super) connections: Arc<NodeConnections>,
+pub struct NamespaceBlobs {
+    /// Reaches the storage nodes.
+    pub connections: Arc<dyn NodeChannels>,
     /// The Ready nodes, in the order in which they keep blobs.
-    pub(super) nodes: Arc<[String]>,
-    pub(super) store: String,
+    pub nodes: Arc<[String]>,
+    /// The name of the namespace's blob store on each node.
+    pub store: String,
     /// `None` if the namespace's annotation is invalid.
-    pub(super) quota_bytes: Option<u64>,
+    pub quota_bytes: Option<u64>,
 }
 
 /// A copy of a blob.
-pub(crate) struct FoundBlob {
+pub struct FoundBlob {
     node: String,
     digest: Digest,
     pub(crate) bytes: u64,
@@ -50,12 +62,12 @@ fn node_error(node: &str, status: &Status) -> RegistryError {
 
 impl NamespaceBlobs {
     fn on_node(&self, node: &str) -> Result<BlobStore, RegistryError> {
-        Ok(BlobStore::new(self.connections.channel(node)?, node, &self.store))
+        Ok(BlobStore::new(self.connections.shared(node)?, node, &self.store))
     }
 
     /// Has a connection of its own, so that a slow client holds up no other.
     fn for_transfer(&self, node: &str) -> Result<BlobStore, RegistryError> {
-        Ok(BlobStore::new(self.connections.dedicated_channel(node)?, node, &self.store))
+        Ok(BlobStore::new(self.connections.dedicated(node)?, node, &self.store))
     }
 
     async fn stat(&self, node: &str, digest: &Digest) -> Result<Option<FoundBlob>, RegistryError> {
@@ -72,7 +84,7 @@ impl NamespaceBlobs {
     }
 
     /// Finds a copy of a blob, and marks it as used. Fails with `BlobUnknown`.
-    pub(crate) async fn find(&self, digest: &Digest) -> Result<FoundBlob, RegistryError> {
+    pub async fn find(&self, digest: &Digest) -> Result<FoundBlob, RegistryError> {
         let searched = &self.nodes[..self.nodes.len().min(SEARCHED_NODES)];
         let (usual, others) = searched.split_at(searched.len().min(REPLICAS));
         let mut message = format!("no Ready node has the blob {digest}");
@@ -98,7 +110,7 @@ impl NamespaceBlobs {
     }
 
     /// Reads `length` bytes from `offset`, or the whole blob if both are zero.
-    pub(crate) async fn read(
+    pub async fn read(
         &self,
         blob: &FoundBlob,
         offset: u64,

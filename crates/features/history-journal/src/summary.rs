@@ -25,22 +25,24 @@ const MAX_MATCHED_ITEMS: usize = 200;
 
 /// One field that an update changed.
 #[derive(Debug)]
-pub(crate) struct ChangedField {
+pub struct ChangedField {
     /// Such as `spec.template.spec.containers[web].image`.
-    pub(crate) path: String,
+    pub path: String,
     /// Such as `image: web:1 → web:2`.
     description: String,
 }
 
 /// Whether a reader gets the values that an object has had.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Values {
+pub enum Values {
+    /// A description has the old and the new value.
     Shown,
+    /// A description only names the field.
     Withheld,
 }
 
 /// Returns the fields in which two versions differ. The values of a Secret are always left out.
-pub(crate) fn changed_fields(before: &Value, after: &Value, values: Values) -> Vec<ChangedField> {
+pub fn changed_fields(before: &Value, after: &Value, values: Values) -> Vec<ChangedField> {
     let shows_values = values == Values::Shown && meta::type_meta(after) != ("v1", "Secret");
     let mut walk = Walk { fields: Vec::new(), shows_values };
     walk.compare("", "", Some(&tracked(before)), Some(&tracked(after)));
@@ -48,7 +50,7 @@ pub(crate) fn changed_fields(before: &Value, after: &Value, values: Values) -> V
 }
 
 /// Joins the first few fields.
-pub(crate) fn summarize(fields: &[ChangedField]) -> String {
+pub fn summarize(fields: &[ChangedField]) -> String {
     let named = fields.iter().take(MAX_NAMED_FIELDS).map(|field| field.description.as_str());
     let named = named.collect::<Vec<_>>().join(", ");
 

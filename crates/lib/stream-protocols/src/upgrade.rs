@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::{Buf as _, Bytes};
 use futures::stream::{SplitSink, SplitStream};
-use futures::{Sink as _, Stream, StreamExt as _, TryStreamExt as _};
+use futures::{Sink as _, Stream as _};
 use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
@@ -19,44 +19,48 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
-
-use crate::authentication::revocation::Revocation;
-use crate::endpoints::message::{HttpResponse, full_response};
+use tonic::body::Body as HttpBody;
 
 /// Maximum size of a WebSocket message. Clients normally send about 32 KiB at a time.
 const MAX_MESSAGE_BYTES: usize = 4 << 20;
 const STREAM_PROTOCOL_HEADER: &str = "x-stream-protocol-version";
 const TOKEN_PROTOCOL_PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
 
-/// The WebSocket subprotocols for logs and watches.
-const ONE_WAY_PROTOCOLS: [&str; 3] = ["binary.k8s.io", "base64.binary.k8s.io", ""];
-
 /// How long a client may take to read the rest of a finished session's output. This is the default
 /// of the kubelet's `streamingConnectionIdleTimeout`.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
 
-/// How long a session may continue after shutdown has begun, to tell its client why it ends.
-const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(3);
-
-pub(crate) type Io = TokioIo<hyper::upgrade::Upgraded>;
-pub(crate) type Socket = WebSocketStream<Io>;
+/// An upgraded connection.
+pub type Io = TokioIo<hyper::upgrade::Upgraded>;
+/// An upgraded connection that speaks WebSocket.
+pub type Socket = WebSocketStream<Io>;
 
 /// The negotiated transport and subprotocol.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum UpgradeProtocol {
-    WebSocket { key: String, protocol: &'static str },
-    Spdy { protocol: &'static str },
+pub enum UpgradeProtocol {
+    /// WebSocket (RFC 6455).
+    WebSocket {
+        /// The client's `Sec-WebSocket-Key`.
+        key: String,
+        /// The subprotocol, or empty if the client offered none.
+        protocol: &'static str,
+    },
+    /// SPDY/3.1.
+    Spdy {
+        /// The `X-Stream-Protocol-Version`.
+        protocol: &'static str,
+    },
 }
 
 /// Returns whether the request asks for a WebSocket upgrade.
-pub(crate) fn is_websocket(parts: &Parts) -> bool {
+pub fn is_websocket(parts: &Parts) -> bool {
     let upgrade = parts.headers.get(header::UPGRADE).and_then(|upgrade| upgrade.to_str().ok());
     upgrade.is_some_and(|upgrade| upgrade.eq_ignore_ascii_case("websocket"))
 }
 
 /// Moves a bearer token from the WebSocket subprotocol list, the only header that browsers can set,
 /// to `Authorization`. It is then stripped from proxied requests like any other token.
-pub(crate) fn extract_websocket_token(parts: &mut Parts) {
+pub fn extract_websocket_token(parts: &mut Parts) {
     let offered = parts.headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
     let offered = offered.filter_map(|line| line.to_str().ok()).flat_map(|line| line.split(','));
     let (tokens, others): (Vec<_>, Vec<_>) =
@@ -74,7 +78,7 @@ pub(crate) fn extract_websocket_token(parts: &mut Parts) {
 
 /// Negotiates the upgrade from the request headers. The protocol lists are in the server's order of
 /// preference, and the empty protocol matches clients that offer none.
-pub(crate) fn negotiate_upgrade(
+pub fn negotiate_upgrade(
     parts: &Parts,
     websocket: &[&'static str],
     spdy: &[&'static str],
@@ -109,64 +113,6 @@ pub(crate) fn negotiate_upgrade(
     }
 }
 
-/// Upgrades to a send-only WebSocket and streams `messages`, built for the negotiated subprotocol,
-/// until either side finishes.
-///
-/// # Errors
-///
-/// Returns 400 if no subprotocol matches.
-pub(crate) fn stream_over_websocket<S: Stream<Item = Message> + Send + 'static>(
-    ctx: &daemon::Context,
-    parts: &mut Parts,
-    messages: impl FnOnce(&'static str) -> S,
-) -> Result<HttpResponse, ApiError> {
-    let negotiated = negotiate_upgrade(parts, &ONE_WAY_PROTOCOLS, &[])?;
-    let (UpgradeProtocol::WebSocket { protocol, .. } | UpgradeProtocol::Spdy { protocol }) =
-        negotiated;
-    let on_upgrade = take_upgrade(parts)?;
-    let messages = messages(protocol);
-
-    spawn_session(ctx, &parts.extensions, async move {
-        let Some(io) = wait_for_upgrade(on_upgrade).await else { return };
-        let (mut sink, mut source) = accept_websocket(io).await.split();
-        tokio::select! {
-            // The client may have disconnected.
-            _disconnected = messages.map(Ok).forward(&mut sink) => {}
-            _disconnected = (&mut source).try_for_each(async |_| Ok(())) => {}
-        }
-
-        close_websocket(sink, source).await;
-    });
-
-    Ok(negotiated.response())
-}
-
-/// Runs an upgraded connection in a task that ends shortly after shutdown begins, at the latest.
-pub(crate) fn spawn_session(
-    ctx: &daemon::Context,
-    request: &http::Extensions,
-    session: impl Future<Output = ()> + Send + 'static,
-) {
-    let revoked = Revocation::of_request(request);
-    let shutdown = ctx.shutdown.clone();
-    let grace_period_over = async move {
-        shutdown.cancelled().await;
-        tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await;
-    };
-
-    // The audit log records the request as complete when the session ends.
-    let audit_context = crate::audit::current();
-
-    ctx.tasks.spawn(async move {
-        tokio::select! {
-            () = session => {}
-            () = revoked => {}
-            () = grace_period_over => {}
-        }
-        drop(audit_context);
-    });
-}
-
 /// Runs `finish_writing`, and discards input until the client closes the connection.
 ///
 /// The kernel may still hold megabytes of output for a slow client. If the socket were closed now,
@@ -185,7 +131,7 @@ pub(crate) async fn linger(
 }
 
 /// Closes a WebSocket's connection after its last message, without losing unread output.
-pub(crate) async fn close_websocket(sink: SplitSink<Socket, Message>, source: SplitStream<Socket>) {
+pub async fn close_websocket(sink: SplitSink<Socket, Message>, source: SplitStream<Socket>) {
     let Ok(mut socket) = sink.reunite(source) else { return };
     let (input, mut output) = tokio::io::split(socket.get_mut());
 
@@ -195,13 +141,13 @@ pub(crate) async fn close_websocket(sink: SplitSink<Socket, Message>, source: Sp
 }
 
 /// Takes the request's pending connection upgrade.
-pub(crate) fn take_upgrade(parts: &mut Parts) -> Result<OnUpgrade, ApiError> {
+pub fn take_upgrade(parts: &mut Parts) -> Result<OnUpgrade, ApiError> {
     let upgrade = parts.extensions.remove::<OnUpgrade>();
     upgrade.ok_or_else(|| ApiError::BadRequest("this connection cannot be upgraded".into()))
 }
 
 /// Waits for the upgrade to complete. Returns `None` if the client disconnects first.
-pub(crate) async fn wait_for_upgrade(upgrade: OnUpgrade) -> Option<Io> {
+pub async fn wait_for_upgrade(upgrade: OnUpgrade) -> Option<Io> {
     match upgrade.await {
         Ok(upgraded) => Some(TokioIo::new(upgraded)),
         Err(error) => {
@@ -211,7 +157,8 @@ pub(crate) async fn wait_for_upgrade(upgrade: OnUpgrade) -> Option<Io> {
     }
 }
 
-pub(crate) async fn accept_websocket(io: Io) -> Socket {
+/// Starts the server side of a WebSocket whose handshake is complete.
+pub async fn accept_websocket(io: Io) -> Socket {
     WebSocketStream::from_raw_socket(io, Role::Server, Some(websocket_config())).await
 }
 
@@ -223,11 +170,10 @@ pub(crate) fn websocket_config() -> WebSocketConfig {
 
 impl UpgradeProtocol {
     /// Builds the `101 Switching Protocols` response.
-    pub(crate) fn response(&self) -> HttpResponse {
-        let mut response =
-            full_response(StatusCode::SWITCHING_PROTOCOLS, "text/plain", Bytes::new());
+    pub fn response(&self) -> http::Response<HttpBody> {
+        let mut response = http::Response::new(HttpBody::empty());
+        *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
         let headers = response.headers_mut();
-        headers.remove(header::CONTENT_TYPE);
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
 
         match self {
@@ -253,7 +199,7 @@ impl UpgradeProtocol {
 }
 
 /// Encodes data as a binary message, or as text under a base64 subprotocol.
-pub(crate) fn encode_message(protocol: &str, channel: Option<u8>, data: &[u8]) -> Message {
+pub fn encode_message(protocol: &str, channel: Option<u8>, data: &[u8]) -> Message {
     if protocol.contains("base64.") {
         let channel = channel.map(|channel| char::from(b'0' + channel));
         let text = channel.into_iter().chain(STANDARD.encode(data).chars()).collect::<String>();

@@ -1,19 +1,20 @@
-//! The `pods/exec` and `pods/attach` subresources: Kubernetes' remote command protocol.
+//! Kubernetes' remote command protocol, which `pods/exec` and `pods/attach` speak.
 //!
 //! Over WebSocket (`v5.channel.k8s.io`, KEP-4006, and older versions) each message starts with its
 //! channel number. Older clients use SPDY, with one stream per channel.
 
 use std::time::Duration;
 
-use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use daemon::Channel;
+use futures::future::BoxFuture;
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt as _, StreamExt as _};
-use http::request::Parts;
+use hyper::upgrade::OnUpgrade;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,16 +23,11 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 use wire::apiserver::exec_input::{Input, Resize, Start};
 use wire::apiserver::exec_output::Output;
+use wire::apiserver::node_client::NodeClient;
 use wire::apiserver::{ExecInput, ExecOutput};
 
 use super::spdy::{self, Stream};
 use super::upgrade::{self, Socket, UpgradeProtocol};
-use crate::egress::node_client::{AgentClient, NodeConnections};
-use crate::endpoints::message::HttpResponse;
-use crate::endpoints::query::Query;
-use crate::endpoints::streaming::location::locate_container;
-use crate::request::Request;
-use crate::storage::Storage;
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -57,7 +53,7 @@ const MAX_RESIZE_BYTES: usize = 4 << 10;
 
 /// The supported WebSocket subprotocols, in order of preference. Before v4, success is not reported
 /// and errors are plain text.
-const WEBSOCKET_PROTOCOLS: [&str; 6] = [
+pub const WEBSOCKET_PROTOCOLS: [&str; 6] = [
     "v5.channel.k8s.io",
     "v4.channel.k8s.io",
     "v4.base64.channel.k8s.io",
@@ -65,62 +61,38 @@ const WEBSOCKET_PROTOCOLS: [&str; 6] = [
     "base64.channel.k8s.io",
     "",
 ];
-const SPDY_PROTOCOLS: [&str; 1] = ["v4.channel.k8s.io"];
+
+/// The supported protocols over SPDY.
+pub const SPDY_PROTOCOLS: [&str; 1] = ["v4.channel.k8s.io"];
 
 /// An exec or attach request and the client for the node agent that serves it.
-struct RemoteCommand {
-    agent: AgentClient,
-    start: Start,
-    is_exec: bool,
-}
-
-/// Upgrades the connection and relays it to the node agent in a background task.
-pub(crate) async fn serve_remote_command(
-    storage: &Storage,
-    nodes: &NodeConnections,
-    ctx: &daemon::Context,
-    parts: &mut Parts,
-    request: &Request,
-    query: &Query,
-) -> Result<HttpResponse, ApiError> {
-    let location = locate_container(storage, request, Some(&query.text("container"))).await?;
-    let negotiated = upgrade::negotiate_upgrade(parts, &WEBSOCKET_PROTOCOLS, &SPDY_PROTOCOLS)?;
-    let start = Start {
-        namespace: request.namespace.clone(),
-        pod: request.name.clone(),
-        uid: location.uid,
-        container: location.container,
-        command: query.all("command"),
-        stdin: query.flag("stdin"),
-        stdout: query.flag("stdout"),
-        stderr: query.flag("stderr"),
-        tty: query.flag("tty"),
-        ..Start::default()
-    };
-
-    let is_exec = request.subresource == Some(Subresource::Exec);
-    if is_exec && start.command.is_empty() {
-        return Err(ApiError::BadRequest("you must specify at least 1 command".into()));
-    }
-
-    let remote = RemoteCommand { agent: nodes.dedicated_client(&location.node)?, start, is_exec };
-    let on_upgrade = upgrade::take_upgrade(parts)?;
-    let response = negotiated.response();
-
-    upgrade::spawn_session(ctx, &parts.extensions, async move {
-        let Some(io) = upgrade::wait_for_upgrade(on_upgrade).await else { return };
-        match negotiated {
-            UpgradeProtocol::WebSocket { protocol, .. } => {
-                serve_websocket(upgrade::accept_websocket(io).await, protocol, remote).await;
-            }
-            UpgradeProtocol::Spdy { .. } => serve_spdy(io, remote).await,
-        }
-    });
-
-    Ok(response)
+pub struct RemoteCommand {
+    /// The agent of the pod's node.
+    pub agent: NodeClient<Channel>,
+    /// The container, the command and the streams that the client wants.
+    pub start: Start,
+    /// Whether to run a command, or else attach to the container's main process.
+    pub is_exec: bool,
 }
 
 impl RemoteCommand {
+    /// Relays the upgraded connection until the command exits or the client disconnects.
+    pub fn serve(
+        self,
+        negotiated: UpgradeProtocol,
+        on_upgrade: OnUpgrade,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Some(io) = upgrade::wait_for_upgrade(on_upgrade).await else { return };
+            match negotiated {
+                UpgradeProtocol::WebSocket { protocol, .. } => {
+                    serve_websocket(upgrade::accept_websocket(io).await, protocol, self).await;
+                }
+                UpgradeProtocol::Spdy { .. } => serve_spdy(io, self).await,
+            }
+        })
+    }
+
     /// Starts the session on the node agent. Returns the sender for its input and the stream of its
     /// output.
     async fn run(mut self) -> Result<(mpsc::Sender<ExecInput>, Outputs), tonic::Status> {

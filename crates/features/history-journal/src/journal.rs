@@ -50,12 +50,16 @@ const TRIMMED: TableDefinition<&str, i64> = TableDefinition::new("trimmed");
 
 const CHECKPOINT: TableDefinition<(), (i64, i64, i64)> = TableDefinition::new("checkpoint");
 
+/// Why the journal cannot be read or written.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum JournalError {
+pub enum JournalError {
+    /// redb failed.
     #[error(transparent)]
     Database(Box<redb::Error>),
+    /// A stored [`Record`] is not valid protobuf.
     #[error("a record is damaged: {0}")]
     Decode(#[from] prost::DecodeError),
+    /// An operation on the directory or its files failed.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -95,30 +99,37 @@ type Result<T> = std::result::Result<T, JournalError>;
 
 /// The last marker that the journal has seen.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Checkpoint {
-    pub(super) revision: i64,
+pub struct Checkpoint {
+    /// The store's revision of the marker.
+    pub revision: i64,
     /// The number of times that the marker has been written.
-    pub(super) version: i64,
-    pub(super) time_millis: i64,
+    pub version: i64,
+    /// The time of the marker's change, in Unix milliseconds.
+    pub time_millis: i64,
 }
 
 /// What one transaction adds to the journal.
 #[derive(Debug, Default)]
-pub(super) struct Batch {
+pub struct Batch {
     /// Each record with its sealed versions, which may be empty.
-    pub(super) changes: Vec<(Record, Bytes)>,
-    pub(super) gaps: Vec<Gap>,
-    pub(super) checkpoint: Checkpoint,
+    pub changes: Vec<(Record, Bytes)>,
+    /// The periods in which changes were not recorded.
+    pub gaps: Vec<Gap>,
+    /// The last marker that the batch covers.
+    pub checkpoint: Checkpoint,
 }
 
 /// The bounds of a scan.
 #[derive(Debug, Clone)]
-pub(super) struct Scan {
+pub struct Scan {
     /// `None` selects all namespaces and the cluster-scoped objects.
-    pub(super) namespace: Option<String>,
-    pub(super) ids: std::ops::Range<i64>,
-    pub(super) since_millis: i64,
-    pub(super) limit: usize,
+    pub namespace: Option<String>,
+    /// The IDs of the changes, which are their revisions.
+    pub ids: std::ops::Range<i64>,
+    /// The earliest time, in Unix milliseconds.
+    pub since_millis: i64,
+    /// Maximum number of records.
+    pub limit: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -195,7 +206,7 @@ type Usage = BTreeMap<Partition, PartitionSize>;
 
 /// An open journal. One task writes to it, and any number read.
 #[derive(Debug)]
-pub(super) struct Journal {
+pub struct Journal {
     database: Database,
     /// `None` if the journal is in memory.
     dir: Option<PathBuf>,
@@ -204,7 +215,7 @@ pub(super) struct Journal {
 
 impl Journal {
     /// Opens the journal, or creates it. A damaged file is renamed, and a new one is created.
-    pub(super) fn open(dir: Option<&Path>) -> Result<Self> {
+    pub fn open(dir: Option<&Path>) -> Result<Self> {
         let Some(dir) = dir else { return Self::load(None, FILE_NAME) };
         daemon::private_files::create_dir(dir)?;
         remove_file(&dir.join(NEW_FILE_NAME))?;
@@ -222,7 +233,7 @@ impl Journal {
     }
 
     /// Deletes the journal's files.
-    pub(super) fn delete(dir: &Path) -> io::Result<()> {
+    pub fn delete(dir: &Path) -> io::Result<()> {
         let names = [FILE_NAME, NEW_FILE_NAME, DAMAGED_FILE_NAME];
         names.iter().try_for_each(|name| remove_file(&dir.join(name)))
     }
@@ -258,7 +269,7 @@ impl Journal {
     }
 
     /// Returns `None` if the journal is new.
-    pub(super) fn checkpoint(&self) -> Result<Option<Checkpoint>> {
+    pub fn checkpoint(&self) -> Result<Option<Checkpoint>> {
         let table = self.database.begin_read()?.open_table(CHECKPOINT)?;
         let stored = table.get(())?.map(|stored| stored.value());
         Ok(stored.map(|(revision, version, time_millis)| Checkpoint {
@@ -269,7 +280,7 @@ impl Journal {
     }
 
     /// Adds a batch, and trims the journal to `max_bytes`.
-    pub(super) fn append(&self, batch: Batch, max_bytes: u64) -> Result<()> {
+    pub fn append(&self, batch: Batch, max_bytes: u64) -> Result<()> {
         self.write(|tables| {
             for (mut record, versions) in batch.changes {
                 // The versions cannot be decrypted without the whole name.
@@ -287,7 +298,7 @@ impl Journal {
     }
 
     /// Drops what is older than `oldest_millis`. It writes nothing if there is no such change.
-    pub(super) fn expire(&self, oldest_millis: i64) -> Result<()> {
+    pub fn expire(&self, oldest_millis: i64) -> Result<()> {
         let is_expired = |record: &Record| record.change.time_millis < oldest_millis;
 
         let mut expired = self.partitions(None);
@@ -314,12 +325,12 @@ impl Journal {
 
     /// Copies the journal to a new file, which replaces it, so that no trace of the old contents
     /// remains. `convert` returns the versions to keep with a record, or `None` to drop both.
-    pub(super) fn rewrite<E: From<JournalError>>(
+    pub fn rewrite<E: From<JournalError>>(
         &self,
         mut convert: impl FnMut(&Record, Bytes) -> std::result::Result<Option<Bytes>, E>,
     ) -> std::result::Result<Self, E> {
         let mut failure = None;
-        let copy = self.copy(|record, versions| {
+        let copy = self.copy(&mut |record, versions| {
             convert(record, versions).map_err(|error| {
                 failure = Some(error);
                 io::Error::from(io::ErrorKind::Interrupted).into()
@@ -330,7 +341,7 @@ impl Journal {
 
     fn copy(
         &self,
-        mut convert: impl FnMut(&Record, Bytes) -> Result<Option<Bytes>>,
+        convert: &mut dyn FnMut(&Record, Bytes) -> Result<Option<Bytes>>,
     ) -> Result<Self> {
         if let Some(dir) = &self.dir {
             remove_file(&dir.join(NEW_FILE_NAME))?;
@@ -371,10 +382,10 @@ impl Journal {
     }
 
     /// Returns the newest records within `scan` that `accept` selects, newest first.
-    pub(super) fn scan(
+    pub fn scan(
         &self,
         scan: &Scan,
-        mut accept: impl FnMut(&Record) -> bool,
+        accept: &mut dyn FnMut(&Record) -> bool,
     ) -> Result<Vec<Record>> {
         let records = self.database.begin_read()?.open_table(RECORDS)?;
         let mut found = BTreeMap::new();
@@ -401,14 +412,14 @@ impl Journal {
     }
 
     /// Returns the sealed versions of a record, unless it has none or was dropped meanwhile.
-    pub(super) fn versions(&self, record: &Record) -> Result<Option<Bytes>> {
+    pub fn versions(&self, record: &Record) -> Result<Option<Bytes>> {
         let versions = self.database.begin_read()?.open_table(VERSIONS)?;
         let sealed = versions.get(Partition::of(record).key(record.change.id))?;
         Ok(sealed.map(|sealed| Bytes::copy_from_slice(sealed.value())))
     }
 
     /// Returns the gaps that may hide changes within `scan`.
-    pub(super) fn gaps(&self, scan: &Scan) -> Result<Vec<Gap>> {
+    pub fn gaps(&self, scan: &Scan) -> Result<Vec<Gap>> {
         let transaction = self.database.begin_read()?;
         let mut gaps = Vec::new();
         for entry in transaction.open_table(GAPS)?.iter()? {
@@ -594,7 +605,7 @@ mod tests {
     }
 
     fn ids(journal: &Journal, scan: &Scan) -> Vec<i64> {
-        journal.scan(scan, |_| true).unwrap().iter().map(|record| record.change.id).collect()
+        journal.scan(scan, &mut |_| true).unwrap().iter().map(|record| record.change.id).collect()
     }
 
     #[test]
@@ -639,7 +650,7 @@ mod tests {
             }
 
             let all = scan(Some("a"), usize::MAX);
-            let records = journal.scan(&all, |_| true).unwrap();
+            let records = journal.scan(&all, &mut |_| true).unwrap();
             assert_eq!(records.last().unwrap().change.id, 1);
             assert_eq!(records.len() > count as usize, keeps_all_records);
             assert_eq!(journal.gaps(&all).unwrap().is_empty(), keeps_all_records);

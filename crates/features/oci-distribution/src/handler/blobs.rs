@@ -14,7 +14,7 @@ use tonic::body::Body as HttpBody;
 use wire::apiserver::WriteBlobOptions;
 
 use super::{DIGEST_HEADER, HttpResponse, RepositoryRequest, Result, response, set_header};
-use crate::image_registry::ErrorCode;
+use crate::error::ErrorCode;
 
 /// How long a client may send nothing during an upload.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -74,7 +74,7 @@ impl RepositoryRequest<'_> {
 
     pub(super) async fn start_upload(&self, body: &mut HttpBody) -> Result<HttpResponse> {
         // Only the namespace's own blobs can be mounted, so `from` does not matter.
-        if let Some(digest) = self.query.get("mount").map(str::parse).transpose()?
+        if let Some(digest) = self.parameter("mount").map(str::parse).transpose()?
             && self.blobs.on_usual_nodes().find(&digest).await.is_ok()
         {
             return Ok(self.blob_created(&digest));
@@ -91,7 +91,7 @@ impl RepositoryRequest<'_> {
         body: &mut HttpBody,
     ) -> Result<HttpResponse> {
         let may_commit = matches!(self.parts.method, Method::POST | Method::PUT);
-        let digest = self.query.get("digest").filter(|_| may_commit);
+        let digest = self.parameter("digest").filter(|_| may_commit);
         let digest: Option<Digest> = digest.map(str::parse).transpose()?;
         if self.parts.method == Method::PUT && digest.is_none() {
             return Err(ErrorCode::DigestInvalid.with("the parameter digest is required"));

@@ -17,7 +17,7 @@ use wire::apiserver::WriteBlobOptions;
 use super::{
     DIGEST_HEADER, HttpResponse, RepositoryRequest, Result, json_response, response, set_header,
 };
-use crate::image_registry::{ErrorCode, RegistryError};
+use crate::error::{ErrorCode, RegistryError};
 
 /// Limits the size of an `Image` object: the blobs or entries of a manifest, and a referrer's
 /// annotations.
@@ -164,6 +164,7 @@ impl RepositoryRequest<'_> {
             let same = self
                 .registry
                 .list(self.repository)
+                .into_iter()
                 .filter(|other| other.manifest.digest == image.manifest.digest);
             versions.extend(same.filter_map(|other| other.tag).map(Version::Tag));
             versions.push(Version::Digest(image.manifest.digest));
@@ -176,15 +177,15 @@ impl RepositoryRequest<'_> {
     }
 
     pub(super) fn list_tags(&self) -> Result<HttpResponse> {
-        let mut images = self.registry.list(self.repository).peekable();
+        let mut images = self.registry.list(self.repository).into_iter().peekable();
         if images.peek().is_none() {
             return Err(ErrorCode::NameUnknown.with(format!("{} has no images", self.repository)));
         }
 
-        let last = self.query.get("last").unwrap_or_default();
+        let last = self.parameter("last").unwrap_or_default();
         let tags: BTreeSet<String> =
             images.filter_map(|image| image.tag).filter(|tag| **tag > *last).collect();
-        let limit = self.query.get("n").and_then(|n| n.parse().ok()).unwrap_or(usize::MAX);
+        let limit = self.parameter("n").and_then(|n| n.parse().ok()).unwrap_or(usize::MAX);
         let page = Vec::from_iter(tags.iter().take(limit));
 
         let mut response = json_response(
@@ -200,7 +201,7 @@ impl RepositoryRequest<'_> {
 
     pub(super) fn list_referrers(&self, subject: &str) -> Result<HttpResponse> {
         let subject: Digest = subject.parse()?;
-        let wanted_type = self.query.get("artifactType");
+        let wanted_type = self.parameter("artifactType");
 
         let describe = |image: ImageSpec| {
             let referrer = image
@@ -218,7 +219,8 @@ impl RepositoryRequest<'_> {
             }
             is_wanted.then_some(descriptor)
         };
-        let manifests = Vec::from_iter(self.registry.list(self.repository).filter_map(describe));
+        let manifests =
+            Vec::from_iter(self.registry.list(self.repository).into_iter().filter_map(describe));
 
         let index = json!({"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": manifests});
         let mut response = json_response(INDEX_TYPE, &index);

@@ -5,7 +5,7 @@ use oci::registry::Repository;
 
 /// What a request to the registry refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum DistributionPath {
+pub enum DistributionPath {
     /// `/v2/`, with which clients check their credentials.
     Base,
     /// `/v2/NAMESPACE/NAME/…`
@@ -16,7 +16,7 @@ pub(crate) enum DistributionPath {
 
 /// The part of a path after the repository. The strings are not validated yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Endpoint {
+pub enum Endpoint {
     /// `manifests/TAG` or `manifests/DIGEST`
     Manifest(String),
     /// `blobs/DIGEST`
@@ -33,7 +33,7 @@ pub(crate) enum Endpoint {
 
 impl DistributionPath {
     /// Parses the segments after `v2`.
-    pub(crate) fn parse(segments: &[&str]) -> Self {
+    pub fn parse(segments: &[&str]) -> Self {
         let (name, endpoint) = match *segments {
             [] => return Self::Base,
             [ref name @ .., "manifests", version] => (name, Endpoint::Manifest(version.to_owned())),
@@ -50,7 +50,7 @@ impl DistributionPath {
     }
 
     /// Returns the RBAC verb that a request needs.
-    pub(crate) fn verb(&self, method: &Method) -> &'static str {
+    pub fn verb(&self, method: &Method) -> &'static str {
         match *method {
             _ if matches!(self, Self::Repository(_, Endpoint::Uploads | Endpoint::Upload(_))) => {
                 "push"
@@ -62,7 +62,7 @@ impl DistributionPath {
     }
 
     /// Returns whether a request may carry a blob, and so take any time.
-    pub(crate) fn is_transfer(&self) -> bool {
+    pub fn is_transfer(&self) -> bool {
         matches!(
             self,
             Self::Repository(_, Endpoint::Blob(_) | Endpoint::Uploads | Endpoint::Upload(_))

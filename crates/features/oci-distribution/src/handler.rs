@@ -1,4 +1,4 @@
-//! The HTTP API of the cluster's registry, below `/v2/`. The filter chain has authorized each request.
+//! Serves the requests below `/v2/`. The caller has authorized each request.
 //!
 //! It implements the [OCI distribution specification] 1.1. As an extension, the data of an upload may
 //! have `Content-Encoding: gzip`.
@@ -9,33 +9,42 @@ mod blobs;
 mod manifests;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use http_body_util::Full;
 use oci::registry::Repository;
 use serde_json::json;
 use tonic::body::Body as HttpBody;
 
-use super::distribution_path::{DistributionPath, Endpoint};
-use super::message::{HttpRequest, HttpResponse, drain, full_response};
-use super::query::Query;
-use crate::image_registry::{ErrorCode, ImageRegistry, NamespaceBlobs, RegistryError};
+use crate::backend::RegistryBackend;
+use crate::error::{ErrorCode, RegistryError};
+use crate::namespace_blobs::NamespaceBlobs;
+use crate::path::{DistributionPath, Endpoint};
 
 const DIGEST_HEADER: &str = "docker-content-digest";
 
+type HttpResponse = http::Response<HttpBody>;
 type Result<T> = std::result::Result<T, RegistryError>;
 
 /// A request for one repository.
 struct RepositoryRequest<'a> {
-    registry: &'a ImageRegistry,
+    registry: &'a dyn RegistryBackend,
     repository: &'a Repository,
     blobs: NamespaceBlobs,
     parts: &'a Parts,
-    query: &'a Query,
+    query: Vec<(String, String)>,
 }
 
 impl RepositoryRequest<'_> {
     fn header(&self, name: header::HeaderName) -> Option<&str> {
         self.parts.headers.get(name)?.to_str().ok()
+    }
+
+    /// Returns the first value of a query parameter.
+    fn parameter(&self, name: &str) -> Option<&str> {
+        self.query.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
     /// Returns the path of something in the repository, such as `blobs/DIGEST`.
@@ -44,38 +53,39 @@ impl RepositoryRequest<'_> {
     }
 }
 
-/// Serves one request.
-pub(super) async fn serve(
-    registry: &ImageRegistry,
-    request: HttpRequest,
-    path: &DistributionPath,
-    query: &Query,
-) -> HttpResponse {
-    let (parts, mut body) = request.into_parts();
-    let result = match path {
-        DistributionPath::Base => Ok(json_response("application/json", &json!({}))),
-        DistributionPath::Invalid => {
-            Err(ErrorCode::NameInvalid.with("a repository is named NAMESPACE/NAME, in lowercase"))
-        }
-        DistributionPath::Repository(repository, endpoint) => {
-            route(registry, repository, endpoint, &parts, query, &mut body).await
-        }
-    };
+/// Serves one request. If it fails, a part of `body` may remain unread.
+pub fn serve<'a>(
+    registry: &'a dyn RegistryBackend,
+    path: &'a DistributionPath,
+    parts: &'a Parts,
+    body: &'a mut HttpBody,
+) -> BoxFuture<'a, HttpResponse> {
+    Box::pin(async move {
+        let result =
+            match path {
+                DistributionPath::Base => Ok(json_response("application/json", &json!({}))),
+                DistributionPath::Invalid => Err(ErrorCode::NameInvalid
+                    .with("a repository is named NAMESPACE/NAME, in lowercase")),
+                DistributionPath::Repository(repository, endpoint) => {
+                    route(registry, repository, endpoint, parts, body).await
+                }
+            };
 
-    drain(&parts.headers, body).await;
-    result.map_or_else(|error| error_response(&error), with_version)
+        result.map_or_else(|error| error_response(&error), with_version)
+    })
 }
 
 async fn route(
-    registry: &ImageRegistry,
+    registry: &dyn RegistryBackend,
     repository: &Repository,
     endpoint: &Endpoint,
     parts: &Parts,
-    query: &Query,
     body: &mut HttpBody,
 ) -> Result<HttpResponse> {
     let permit = registry.admit(&repository.namespace).await?;
     let blobs = registry.open(&repository.namespace).await?;
+    let query = parts.uri.query().unwrap_or_default();
+    let query = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
     let request = RepositoryRequest { registry, repository, blobs, parts, query };
 
     match (endpoint, parts.method.clone()) {
@@ -119,7 +129,8 @@ fn set_header(response: &mut HttpResponse, name: &'static str, value: &str) {
 }
 
 fn json_response(content_type: &'static str, body: &serde_json::Value) -> HttpResponse {
-    full_response(StatusCode::OK, content_type, body.to_string())
+    let body = HttpBody::new(Full::new(Bytes::from(body.to_string())));
+    response(StatusCode::OK, &[("content-type", content_type)]).map(|_| body)
 }
 
 fn with_version(mut response: HttpResponse) -> HttpResponse {
@@ -132,10 +143,11 @@ fn with_version(mut response: HttpResponse) -> HttpResponse {
 }
 
 /// Renders an error as the specification requires.
-pub(super) fn error_response(error: &RegistryError) -> HttpResponse {
+pub fn error_response(error: &RegistryError) -> HttpResponse {
     let (status, code) = error.code.describe();
     let body = json!({"errors": [{"code": code, "message": error.message}]});
-    let mut response = full_response(status, "application/json", body.to_string());
+    let mut response = json_response("application/json", &body);
+    *response.status_mut() = status;
 
     if status == StatusCode::UNAUTHORIZED {
         set_header(&mut response, "www-authenticate", "Basic realm=\"Ironclad\"");
@@ -144,7 +156,7 @@ pub(super) fn error_response(error: &RegistryError) -> HttpResponse {
 }
 
 /// Turns the password of HTTP basic authentication into a bearer token. The user name is ignored.
-pub(super) fn use_password_as_token(headers: &mut HeaderMap) {
+pub fn use_password_as_token(headers: &mut HeaderMap) {
     let bearer = || {
         let encoded = headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Basic ")?;
         let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;

@@ -1,4 +1,4 @@
-//! The `pods/portforward` subresource. Each forwarded connection uses one data stream and one error
+//! The protocol of `pods/portforward`. Each forwarded connection uses one data stream and one error
 //! stream.
 //!
 //! Three transports are supported: SPDY tunnelled through a WebSocket (current kubectl, KEP-4006),
@@ -8,27 +8,30 @@ use std::collections::HashMap;
 
 use apimachinery::error::ApiError;
 use bytes::Bytes;
+use daemon::Channel;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{SinkExt as _, StreamExt as _};
-use http::request::Parts;
+use hyper::upgrade::OnUpgrade;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::tungstenite::Message;
 use wire::apiserver::PortForwardInput;
+use wire::apiserver::node_client::NodeClient;
 use wire::apiserver::port_forward_input::{Input, Start};
 
 use super::spdy::{self, Stream};
 use super::upgrade::{self, Socket, Tunnel, UpgradeProtocol};
-use crate::egress::node_client::{AgentClient, NodeConnections};
-use crate::endpoints::message::HttpResponse;
-use crate::endpoints::query::Query;
-use crate::endpoints::streaming::location::{ContainerLocation, locate_container};
-use crate::request::Request;
-use crate::storage::Storage;
 
 const TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
-const WEBSOCKET_PROTOCOLS: [&str; 3] = [TUNNEL_PROTOCOL, "v4.channel.k8s.io", "portforward.k8s.io"];
-const SPDY_PROTOCOLS: [&str; 1] = ["portforward.k8s.io"];
+
+/// The supported WebSocket subprotocols, in order of preference.
+pub const WEBSOCKET_PROTOCOLS: [&str; 3] =
+    [TUNNEL_PROTOCOL, "v4.channel.k8s.io", "portforward.k8s.io"];
+
+/// The supported protocols over SPDY.
+pub const SPDY_PROTOCOLS: [&str; 1] = ["portforward.k8s.io"];
+
 const MAX_QUEUED_FRAMES: usize = 16;
 
 /// Maximum number of ports on a channel-based WebSocket. Each port needs two channel numbers.
@@ -36,64 +39,61 @@ const MAX_PORTS: usize = 100;
 
 /// The target pod and the client for its node agent.
 #[derive(Clone)]
-struct ForwardTarget {
-    agent: AgentClient,
-    namespace: String,
-    pod: String,
-    uid: String,
+pub struct ForwardTarget {
+    /// The agent of the pod's node.
+    pub agent: NodeClient<Channel>,
+    /// The pod's namespace.
+    pub namespace: String,
+    /// The pod's name.
+    pub pod: String,
+    /// The pod's UID, which tells it from a successor of the same name.
+    pub uid: String,
 }
 
-/// Upgrades the connection and serves port forwarding in a background task.
-pub(crate) async fn serve_port_forward(
-    storage: &Storage,
-    nodes: &NodeConnections,
-    ctx: &daemon::Context,
-    parts: &mut Parts,
-    request: &Request,
-    query: &Query,
-) -> Result<HttpResponse, ApiError> {
-    let ContainerLocation { node, uid, .. } = locate_container(storage, request, None).await?;
-    let negotiated = upgrade::negotiate_upgrade(parts, &WEBSOCKET_PROTOCOLS, &SPDY_PROTOCOLS)?;
-    let target = ForwardTarget {
-        agent: nodes.dedicated_client(&node)?,
-        namespace: request.namespace.clone(),
-        pod: request.name.clone(),
-        uid,
-    };
+impl ForwardTarget {
+    /// Forwards connections until the client disconnects. `ports` is only for [`uses_channels`].
+    pub fn serve(
+        self,
+        negotiated: UpgradeProtocol,
+        on_upgrade: OnUpgrade,
+        ports: Vec<u16>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Some(io) = upgrade::wait_for_upgrade(on_upgrade).await else { return };
+            let result = match negotiated {
+                UpgradeProtocol::Spdy { .. } => {
+                    spdy::serve(io, |streams| serve_stream_pairs(self, streams)).await
+                }
+                UpgradeProtocol::WebSocket { protocol: TUNNEL_PROTOCOL, .. } => {
+                    let tunnel = Tunnel::new(upgrade::accept_websocket(io).await);
+                    spdy::serve(tunnel, |streams| serve_stream_pairs(self, streams)).await
+                }
+                UpgradeProtocol::WebSocket { .. } => {
+                    serve_channels(upgrade::accept_websocket(io).await, &ports, &self).await;
+                    Ok(())
+                }
+            };
 
-    let uses_channels = matches!(&negotiated, UpgradeProtocol::WebSocket { protocol, .. } if *protocol != TUNNEL_PROTOCOL);
-    let ports = if uses_channels { parse_ports(query)? } else { Vec::new() };
-    let on_upgrade = upgrade::take_upgrade(parts)?;
-    let response = negotiated.response();
-
-    upgrade::spawn_session(ctx, &parts.extensions, async move {
-        let Some(io) = upgrade::wait_for_upgrade(on_upgrade).await else { return };
-        let result = match negotiated {
-            UpgradeProtocol::Spdy { .. } => {
-                spdy::serve(io, |streams| serve_stream_pairs(target, streams)).await
+            if let Err(error) = result {
+                tracing::debug!(%error, "port-forward session failed");
             }
-            UpgradeProtocol::WebSocket { protocol: TUNNEL_PROTOCOL, .. } => {
-                let tunnel = Tunnel::new(upgrade::accept_websocket(io).await);
-                spdy::serve(tunnel, |streams| serve_stream_pairs(target, streams)).await
-            }
-            UpgradeProtocol::WebSocket { .. } => {
-                serve_channels(upgrade::accept_websocket(io).await, &ports, &target).await;
-                Ok(())
-            }
-        };
-
-        if let Err(error) = result {
-            tracing::debug!(%error, "port-forward session failed");
-        }
-    });
-
-    Ok(response)
+        })
+    }
 }
 
-pub(crate) fn parse_ports(query: &Query) -> Result<Vec<u16>, ApiError> {
-    let port_strings = query.all("ports");
+/// Returns whether the transport is WebSocket channels, for which the query names the ports.
+pub fn uses_channels(negotiated: &UpgradeProtocol) -> bool {
+    matches!(negotiated, UpgradeProtocol::WebSocket { protocol, .. } if *protocol != TUNNEL_PROTOCOL)
+}
+
+/// Parses the values of the `ports` query parameter. Each may be a comma-separated list.
+///
+/// # Errors
+///
+/// Returns 400 if a port is invalid, or if there are none or too many.
+pub fn parse_ports(values: &[String]) -> Result<Vec<u16>, ApiError> {
     let port_strings: Vec<&str> =
-        port_strings.iter().flat_map(|t| t.split(',')).filter(|t| !t.is_empty()).collect();
+        values.iter().flat_map(|t| t.split(',')).filter(|t| !t.is_empty()).collect();
 
     if port_strings.is_empty() || port_strings.len() > MAX_PORTS {
         return Err(ApiError::BadRequest(format!(
@@ -310,10 +310,14 @@ mod tests {
 
     #[test]
     fn ports_parse_from_repeated_or_comma_separated_values() {
-        let read = |text: &str| parse_ports(&Query::new(text)).map_err(|error| error.status().0);
-        assert_eq!(read("ports=80&ports=81,82"), Ok(vec![80, 81, 82]));
-        for invalid_port in ["", "ports=", "ports=0", "ports=x", "ports=70000"] {
-            assert_eq!(read(invalid_port), Err(400), "{invalid_port}");
+        let read = |values: &[&str]| {
+            let values = Vec::from_iter(values.iter().map(ToString::to_string));
+            parse_ports(&values).map_err(|error| error.status().0)
+        };
+
+        assert_eq!(read(&["80", "81,82"]), Ok(vec![80, 81, 82]));
+        for invalid_ports in [&[][..], &[""], &["0"], &["x"], &["70000"]] {
+            assert_eq!(read(invalid_ports), Err(400), "{invalid_ports:?}");
         }
     }
 }

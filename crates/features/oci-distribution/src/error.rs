@@ -4,8 +4,9 @@ use apimachinery::error::ApiError;
 use http::StatusCode;
 
 /// The kind of a failure.
+#[allow(missing_docs)] // The specification defines the codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ErrorCode {
+pub enum ErrorCode {
     BlobUnknown,
     UploadUnknown,
     UploadInvalid,
@@ -25,7 +26,8 @@ pub(crate) enum ErrorCode {
 }
 
 impl ErrorCode {
-    pub(crate) fn with(self, message: impl Into<String>) -> RegistryError {
+    /// Returns an error of this kind.
+    pub fn with(self, message: impl Into<String>) -> RegistryError {
         RegistryError { code: self, message: message.into() }
     }
 
@@ -55,7 +57,7 @@ impl ErrorCode {
 /// A failed request to the registry.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct RegistryError {
+pub struct RegistryError {
     pub(crate) code: ErrorCode,
     pub(crate) message: String,
 }
