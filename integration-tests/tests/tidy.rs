@@ -19,6 +19,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("api", &["apimachinery", "cel", "component-helpers"]),
     ("well-known", &["apimachinery"]),
     ("typed-objects", &[]),
+    ("collect-btree", &[]),
     ("shell", &[]),
     ("wire", &[]),
     ("auth", &[]),
@@ -287,7 +288,7 @@ const CRATES: &[(&str, &[&str])] = &[
 
 /// The crates that every other one may depend on: the quoting of commands, and Ironclad's own kinds,
 /// labels and annotations.
-const SHARED_CRATES: [&str; 3] = ["shell", "kinds", "well-known"];
+const SHARED_CRATES: [&str; 4] = ["collect-btree", "shell", "kinds", "well-known"];
 
 /// Third-party types, and the only files that may use them.
 const CONFINED_DEPENDENCIES: &[(&str, &[&str])] = &[

@@ -11,6 +11,7 @@ mod simulation;
 
 use client::Client;
 use client::informer::{Cache, CacheBuilder, InformerSpec};
+use collect_btree::CollectBTree as _;
 use daemon::Channel;
 use host::settings::shared::SharedValues;
 use k8s_openapi::ByteString;
@@ -64,7 +65,7 @@ async fn write_with_secret(
             ..ObjectMeta::default()
         },
         data: Some(
-            data.map(|(key, text)| (key.clone(), ByteString(text.clone().into()))).collect(),
+            data.map(|(key, text)| (key.clone(), ByteString(text.clone().into()))).collect_map(),
         ),
         ..Secret::default()
     };

@@ -2,6 +2,7 @@
 //!
 //! The local Ingress controller names the address and gives the verdict, so no API server is needed.
 
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use host::settings::{ClusterSection, Component};
 use ingress_verdict::Report;
@@ -44,7 +45,7 @@ pub fn start(
 /// The controller faces the internet, so it cannot make this host take an address outside the pools.
 fn candidacy(report: &Report, cluster: &ClusterSection) -> Candidacy {
     let allowed = report.pool_addresses.iter().filter(|address| cluster.is_pool_address(**address));
-    allowed.map(|address| (*address, report.verdict as Penalty)).collect()
+    allowed.map(|address| (*address, report.verdict as Penalty)).collect_map()
 }
 
 #[cfg(test)]

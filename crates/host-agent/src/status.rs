@@ -1,9 +1,9 @@
 //! Probes this host's daemons, and writes the result to the status of its Host.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use client::{Cache, Client, Patch};
+use collect_btree::CollectBTree as _;
 use daemon::{Clock, jitter};
 use host::component_status::{ComponentStatus, State};
 use host::data_dir::DataDir;
@@ -267,12 +267,13 @@ fn has_changed(old: &HostStatus, new: &HostStatus) -> bool {
         let daemons = status.daemons.iter().map(|daemon| (daemon.name.clone(), daemon.state));
         (Vec::from_iter(conditions), Vec::from_iter(daemons), status.store_role)
     };
-    let failing_routes =
-        |status: &HostStatus| {
-            BTreeSet::from_iter(status.routes.iter().filter_map(|traffic| {
-                Some((traffic.route.clone(), traffic.failure.as_ref()?.kind))
-            }))
-        };
+    let failing_routes = |status: &HostStatus| {
+        status
+            .routes
+            .iter()
+            .filter_map(|traffic| Some((traffic.route.clone(), traffic.failure.as_ref()?.kind)))
+            .collect_set()
+    };
 
     essentials(old) != essentials(new)
         || failing_routes(old) != failing_routes(new)

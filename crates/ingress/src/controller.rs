@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use client::ingress_ports::is_selected_worker;
 use client::{Cache, Client, InformerSpec, Recorder};
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use k8s_openapi::api::core::v1::Node;
 use tokio::sync::watch;
@@ -180,7 +181,7 @@ async fn serve(
 
             // The writes must not send traffic to a port that another process has.
             if !serving.bind_errors.keys().eq(&compiler.unbound) {
-                compiler.unbound = serving.bind_errors.keys().copied().collect();
+                compiler.unbound = serving.bind_errors.keys().copied().collect_set();
                 continue;
             }
             if !serving.bind_errors.is_empty() || !serving.may_listen {
@@ -255,7 +256,7 @@ impl Serving {
     }
 
     fn set_table(&mut self, table: RoutingTable) {
-        let wanted = table.ports.keys().copied().collect();
+        let wanted = table.ports.keys().copied().collect_set();
         self.plane.set_table(table);
 
         self.may_listen |= self.reachability.borrow().has_pod_network

@@ -1,5 +1,6 @@
 //! Entry points for the fuzz targets of the private parsers.
 
+use collect_btree::CollectBTree as _;
 use component_helpers::ingress_annotations::NGINX_DOMAIN;
 use futures::FutureExt as _;
 
@@ -11,7 +12,7 @@ use crate::routing::htpasswd::Htpasswd;
 pub fn annotations(text: &str) {
     let pairs = text.lines().filter_map(|line| line.split_once('='));
     let all = pairs.map(|(name, value)| (format!("{NGINX_DOMAIN}/{name}"), value.to_owned()));
-    Annotations::parse(&all.collect(), "ns");
+    Annotations::parse(&all.collect_map(), "ns");
 }
 
 /// Parses an htpasswd file, and checks a wrong password of the users `a` and `b`.

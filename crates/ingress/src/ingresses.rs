@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use client::Key;
+use collect_btree::CollectBTree as _;
 use component_helpers::ingress_annotations::{AccessScope, NGINX_DOMAIN, UnsupportedAnnotations};
 use http::{HeaderName, StatusCode};
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressSpec};
@@ -385,7 +386,7 @@ impl<'a> ParsedIngress<'a> {
     }
 
     fn hosts(&self) -> BTreeSet<&'a str> {
-        self.rules().map(|(host, _)| host).filter(|host| !host.is_empty()).collect()
+        self.rules().map(|(host, _)| host).filter(|host| !host.is_empty()).collect_set()
     }
 
     /// Returns the protocol of a backend. An annotation wins over the Service's port.

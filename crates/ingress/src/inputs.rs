@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use client::{Cache, Key};
+use collect_btree::CollectBTree as _;
 use daemon::net::tls::ClientIdentity;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service, ServicePort, ServiceSpec};
@@ -330,7 +331,7 @@ impl<'a> Inputs<'a> {
                 let data = config_map.data.clone().into_iter().flatten();
                 let data = data.map(|(key, text)| (key, ByteString(text.into_bytes())));
                 let data =
-                    data.chain(config_map.binary_data.clone().into_iter().flatten()).collect();
+                    data.chain(config_map.binary_data.clone().into_iter().flatten()).collect_map();
                 Some(Arc::new(Secret { data: Some(data), ..Secret::default() }))
             }
             (Role::ControlPlane, _) => {

@@ -14,6 +14,7 @@ use std::time::Duration;
 use apimachinery::quantity::Quantity;
 use client::client::Patch;
 use client::{Cache, Client, Error, peer_report};
+use collect_btree::CollectBTree as _;
 use daemon::{Backoff, Context, jitter};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -165,7 +166,7 @@ fn node_labels(settings: &NodeSettings) -> BTreeMap<String, String> {
     ];
 
     let well_known = well_known.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    well_known.into_iter().chain(settings.labels.clone()).collect()
+    well_known.into_iter().chain(settings.labels.clone()).collect_map()
 }
 
 /// The observed state that goes into the node status.
@@ -319,7 +320,7 @@ fn capacity_and_allocatable(settings: &NodeSettings, machine: &MachineInfo) -> N
         .into_iter()
         .map(|(name, value)| (name.to_owned(), Text(value)))
         .chain(huge_pages.clone())
-        .collect()
+        .collect_map()
     };
 
     let [cpu, memory, disk] = settings.allocatable_config.allocatable(machine);
@@ -698,7 +699,7 @@ impl NodeStatusUpdater {
         let missing: BTreeMap<String, String> = node_labels(&self.settings)
             .into_iter()
             .filter(|(name, value)| current.get(name) != Some(value))
-            .collect();
+            .collect_map();
 
         if missing.is_empty() {
             return Ok(());

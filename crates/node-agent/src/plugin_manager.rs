@@ -15,6 +15,7 @@ use std::{fs, io};
 
 use anyhow::{Context as _, anyhow};
 use client::Client;
+use collect_btree::CollectBTree as _;
 use daemon::{Backoff, Context};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::net::unix::pipe;
@@ -208,7 +209,7 @@ fn list_sockets(registry: &Path) -> BTreeSet<PluginSocket> {
         let metadata = entry.metadata().ok().filter(|metadata| metadata.file_type().is_socket())?;
         Some(PluginSocket { path: entry.path(), modified: metadata.modified().ok()? })
     });
-    sockets.collect()
+    sockets.collect_set()
 }
 
 /// Watches a directory with inotify. The descriptor is wrapped as a pipe for non-blocking reads.

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use collect_btree::CollectBTree as _;
 use futures::future::try_join_all;
 use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
@@ -300,7 +301,7 @@ impl Runtime {
         Ok(RuntimeStatus {
             version,
             not_ready_reason: not_ready_reason.join("; "),
-            handlers: handlers.collect(),
+            handlers: handlers.collect_map(),
             strict_groups: status
                 .features
                 .is_some_and(|features| features.supplemental_groups_policy),

@@ -9,6 +9,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use well_known::annotations::{SECRET_ARGUMENT_PREFIX, SECRET_ARGUMENTS};
 
@@ -40,7 +41,7 @@ impl SecretArguments {
         }
 
         let taken = env.extract_if(.., |(name, _)| name.starts_with(SECRET_ARGUMENT_PREFIX));
-        let arguments = Self(taken.collect());
+        let arguments = Self(taken.collect_map());
         check_count(arguments.0.len(), MAX_ARGUMENTS, "secret arguments in one container")?;
         Ok(arguments)
     }

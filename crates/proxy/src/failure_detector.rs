@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use client::Cache;
 use client::peer_report::{self, PeerReport};
+use collect_btree::CollectBTree as _;
 use daemon::{Context, Disk as _, SystemDisk};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Node;
@@ -297,7 +298,7 @@ impl MissCounter {
     fn restore(known: &KnownPeers) -> Self {
         let reachable = known.reachable.iter().map(|node| (*node, 0));
         let unreachable = known.unreachable.iter().map(|node| (*node, MISSES_MAX));
-        Self { counts: reachable.chain(unreachable).collect(), cursor: 0 }
+        Self { counts: reachable.chain(unreachable).collect_map(), cursor: 0 }
     }
 
     fn known_peers(&self) -> KnownPeers {
@@ -311,7 +312,7 @@ impl MissCounter {
         self.cursor = (self.cursor + ROUND_NODES_MAX) % nodes.len().max(1);
         let rotation = nodes.keys().cycle().skip(self.cursor).take(ROUND_NODES_MAX);
         let suspected = self.counts.iter().filter(|(_, count)| (1..MISSES_MAX).contains(*count));
-        rotation.chain(suspected.map(|(node, _)| node)).copied().collect()
+        rotation.chain(suspected.map(|(node, _)| node)).copied().collect_set()
     }
 
     /// Records the outcome of one ping. A reply resets the node's count.

@@ -21,6 +21,7 @@ use anyhow::Context as _;
 use client::informer::service_key_index;
 use client::plan::object_reference;
 use client::{Cache, Client, EventType, InformerSpec, Key, Recorder, ingress_ports};
+use collect_btree::CollectBTree as _;
 use daemon::{Backoff, Channel, Context, DaemonFuture, ListenAddress};
 use ingress_verdict::reservation::is_address_reservation;
 use ipnet::IpNet;
@@ -336,8 +337,8 @@ fn node_sets<A: Address>(
     on_link: &[IpAddr],
 ) -> NodeSets<A> {
     NodeSets {
-        all: node_addresses(cache).into_iter().chain(protector.remote_addresses()).collect(),
-        on_link: on_link.iter().copied().filter_map(A::from_ip).collect(),
+        all: node_addresses(cache).into_iter().chain(protector.remote_addresses()).collect_set(),
+        on_link: on_link.iter().copied().filter_map(A::from_ip).collect_set(),
     }
 }
 
@@ -459,7 +460,7 @@ impl DualStackDataPlane {
             .health_checks()
             .into_iter()
             .chain(self.ipv4.frontends.health_checks())
-            .collect()
+            .collect_map()
     }
 
     fn has_pending_work(&self) -> bool {

@@ -16,6 +16,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 use std::sync::Arc;
 
+use collect_btree::CollectBTree as _;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
@@ -519,7 +520,7 @@ fn granted_ports(service: &Service) -> Option<BTreeSet<(Protocol, i32)>> {
     Some(
         granted
             .filter_map(|port| Some((Protocol::parse(Some(&port.protocol))?, port.port)))
-            .collect(),
+            .collect_set(),
     )
 }
 
@@ -593,7 +594,7 @@ fn select_endpoints<A: Address>(
     }
 
     let candidates: BTreeSet<ServiceEndpoint<A>> =
-        candidates.into_iter().map(|(_, target)| target).collect();
+        candidates.into_iter().map(|(_, target)| target).collect_set();
     candidates.into_iter().collect()
 }
 
@@ -675,7 +676,7 @@ impl<A: Address> ServiceModel<A> {
             let local_endpoints = local_endpoints
                 .filter(|e| is_ready(e) && e.node_name.as_deref() == Some(local_node.node));
             let pods: BTreeSet<&String> =
-                local_endpoints.flat_map(|e| e.addresses.first()).collect();
+                local_endpoints.flat_map(|e| e.addresses.first()).collect_set();
             self.health_checks
                 .insert(node_port, HealthCheck { namespace, name, local_endpoints: pods.len() });
         }

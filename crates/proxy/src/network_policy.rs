@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use client::Key;
 use client::plan::object_reference;
+use collect_btree::CollectBTree as _;
 use component_helpers::label_selector;
 pub use component_helpers::network_policy::Direction;
 use component_helpers::network_policy::{Rule, isolates, port_range, rules, selects_pod};
@@ -276,7 +277,7 @@ impl<A: Address> CompiledPolicies<A> {
         // Another CNI plugin may give the address of a stand-in to a pod.
         let real_pods =
             pods.iter().filter(|pod| !is_ingress_controller(pod.pod) && !is_node(pod.pod));
-        let assigned: BTreeSet<A> = real_pods.map(|pod| pod.address).collect();
+        let assigned: BTreeSet<A> = real_pods.map(|pod| pod.address).collect_set();
         pods.retain(|pod| {
             !(is_ingress_controller(pod.pod) || is_node(pod.pod))
                 || !assigned.contains(&pod.address)
@@ -417,8 +418,8 @@ impl<A: Address> CompiledPolicies<A> {
         }
 
         let numbers: BTreeSet<u16> = match direction {
-            Direction::Ingress => target.resolve_port(port).into_iter().collect(),
-            Direction::Egress => pods.iter().filter_map(|pod| pod.resolve_port(port)).collect(),
+            Direction::Ingress => target.resolve_port(port).into_iter().collect_set(),
+            Direction::Egress => pods.iter().filter_map(|pod| pod.resolve_port(port)).collect_set(),
         };
 
         for number in numbers {
@@ -461,7 +462,7 @@ impl<A: Address> CompiledPolicies<A> {
             }
             (Direction::Ingress, Some(TRAFFIC_FROM_NODES)) => {
                 let nodes = pods.iter().filter(|pod| is_node(pod.pod)).map(|pod| pod.address);
-                self.sets.entry(NODES_SET.to_owned()).or_insert_with(|| nodes.collect());
+                self.sets.entry(NODES_SET.to_owned()).or_insert_with(|| nodes.collect_set());
                 return Some(Peers::Set(NODES_SET.to_owned()));
             }
             _ => {}
@@ -482,7 +483,7 @@ impl<A: Address> CompiledPolicies<A> {
                 Some(peer) if peer.namespace_selector.is_none() => BTreeSet::from([namespace]),
                 _ => {
                     let matching = namespaces.iter().filter(is_selected);
-                    matching.filter_map(|selected| selected.metadata.name.as_deref()).collect()
+                    matching.filter_map(|selected| selected.metadata.name.as_deref()).collect_set()
                 }
             };
 
@@ -493,7 +494,7 @@ impl<A: Address> CompiledPolicies<A> {
                     && peer.is_none_or(|peer| selects_pod(peer, pod.pod.metadata.labels.as_ref()))
                     && named_port.is_none_or(|(port, number)| pod.resolve_port(port) == Some(number))
             });
-            self.sets.insert(name.clone(), selected.map(|pod| pod.address).collect());
+            self.sets.insert(name.clone(), selected.map(|pod| pod.address).collect_set());
         }
 
         Some(Peers::Set(name))

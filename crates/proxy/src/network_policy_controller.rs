@@ -14,6 +14,7 @@ use std::time::Duration;
 use client::client::Scope;
 use client::ingress_ports::is_ingress_node;
 use client::{Cache, Client, EventType, InformerSpec, Recorder};
+use collect_btree::CollectBTree as _;
 use daemon::{Backoff, Context};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -116,7 +117,7 @@ impl PolicySource {
             .iter()
             .filter(|pod| is_on_node(pod, node))
             .filter_map(|pod| pod.metadata.namespace.as_deref())
-            .collect();
+            .collect_set();
 
         let mut policies = Vec::new();
         for namespace in namespaces {

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Cache, Client, InformerSpec};
+use collect_btree::CollectBTree as _;
 use daemon::{Backoff, Context};
 use futures::TryStreamExt as _;
 use ipnet::{IpAdd as _, IpNet};
@@ -220,7 +221,7 @@ impl PodRoutes {
             NextHop::Direct(_) => None,
         });
         let on_link = self.on_link.iter().map(|(cidr, node)| (cidr.addr(), node.tunnel_endpoint));
-        tunnels.chain(on_link).collect()
+        tunnels.chain(on_link).collect_set()
     }
 
     /// Returns whether any pod traffic uses the tunnel.
@@ -462,7 +463,8 @@ async fn apply_routes(
     }
 
     // Delete the routes to nodes that no longer exist, then add or replace the others.
-    let vteps: BTreeSet<IpNet> = routing.on_link.keys().map(|cidr| cidr.addr().into()).collect();
+    let vteps: BTreeSet<IpNet> =
+        routing.on_link.keys().map(|cidr| cidr.addr().into()).collect_set();
     let is_desired = |to: IpNet| {
         routing.remote_cidrs.contains_key(&to)
             || routing.tunneled.contains_key(&to.addr())

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Cache, EventType, Key, Recorder, ingress_ports};
+use collect_btree::CollectBTree as _;
 use daemon::{Clock, ServerUrls};
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -87,8 +88,8 @@ impl PortProtector {
     ) -> anyhow::Result<Self> {
         let configured = ProtectedPorts {
             ports: config.protected_ports()?,
-            hosts: config.protected_addresses.iter().copied().collect(),
-            local: config.node_ip.iter().copied().collect(),
+            hosts: config.protected_addresses.iter().copied().collect_set(),
+            local: config.node_ip.iter().copied().collect_set(),
             listeners: resolve_all(&config.server).await,
             dns: config.dns_server(),
             ingress: BTreeSet::new(),
@@ -277,7 +278,7 @@ pub(crate) enum Change {
 fn interface_addresses() -> Result<BTreeSet<IpAddr>> {
     let ipv4 = local_addresses::<Ipv4Addr>()?.into_iter().map(IpAddr::from);
     let ipv6 = local_addresses::<Ipv6Addr>()?.into_iter().map(IpAddr::from);
-    Ok(ipv4.chain(ipv6).collect())
+    Ok(ipv4.chain(ipv6).collect_set())
 }
 
 /// Returns the socket addresses of all `servers`. API servers that join later are protected through
@@ -297,7 +298,7 @@ async fn resolve(url: &str) -> BTreeSet<SocketAddr> {
     let address = format!("{host}:{}", uri.port_u16().unwrap_or(HTTPS_PORT));
 
     match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(address)).await {
-        Ok(Ok(addresses)) => addresses.collect(),
+        Ok(Ok(addresses)) => addresses.collect_set(),
         Ok(Err(_)) | Err(_) => {
             tracing::warn!(
                 host,

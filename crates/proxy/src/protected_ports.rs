@@ -8,6 +8,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use collect_btree::CollectBTree as _;
+
 use crate::model::port::Port;
 use crate::model::{Address, DNS_PORT, Frontend, Protocol, ServiceModel};
 
@@ -66,7 +68,7 @@ impl ProtectedPorts {
         let listeners =
             self.listeners.iter().chain(&self.ingress).chain(&self.dns).map(SocketAddr::port);
         let redirected = self.dns.map(|_| DNS_PORT);
-        self.ports.iter().map(|port| port.number).chain(listeners).chain(redirected).collect()
+        self.ports.iter().map(|port| port.number).chain(listeners).chain(redirected).collect_set()
     }
 
     /// Removes the frontends and health checks that would take a protected port, and adds them to

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use futures::FutureExt as _;
 use rtnetlink::Handle;
@@ -88,7 +89,7 @@ async fn elect<A: NeighborProtocol>(
             Ok(()) = candidacy.changed() => {
                 let all = candidacy.borrow_and_update().clone().into_iter();
                 let of_family = all.filter_map(|(ip, penalty)| Some((A::from_ip(ip)?, penalty)));
-                candidates.send_replace(of_family.collect());
+                candidates.send_replace(of_family.collect_map());
             }
             Ok(()) = owned.changed() => {}
             () = tokio::time::sleep(RENEW_INTERVAL), if !held.is_empty() => {}

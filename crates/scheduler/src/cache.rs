@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use client::Key;
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolume, PersistentVolumeClaim, Service,
 };
@@ -330,7 +331,7 @@ impl SchedulerCache {
         let status = pdb.status.clone().unwrap_or_default();
         let selector = pdb.spec.as_ref().and_then(|s| s.selector.as_ref());
         let disrupted: BTreeSet<String> =
-            status.disrupted_pods.unwrap_or_default().into_keys().collect();
+            status.disrupted_pods.unwrap_or_default().into_keys().collect_set();
 
         let pdb = PdbInfo {
             namespace: key.namespace.clone(),

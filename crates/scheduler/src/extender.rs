@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use collect_btree::CollectBTree as _;
 use daemon::net::tls::ClientTls;
 use k8s_openapi::api::core::v1::Node;
 use serde::Deserialize;
@@ -374,7 +375,7 @@ impl Extender {
             (preemption.node.clone(), json!({"Pods": pods, "NumPDBViolations": violations}))
         });
 
-        let by_node: BTreeMap<String, Value> = by_node.collect();
+        let by_node: BTreeMap<String, Value> = by_node.collect_map();
         let name =
             if self.node_cache_capable { "NodeNameToMetaVictims" } else { "NodeNameToVictims" };
         json!({"Pod": pod, name: by_node})

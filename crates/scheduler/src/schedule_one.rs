@@ -13,6 +13,7 @@ use std::time::Duration;
 use client::client::{DeleteOptions, Patch, status_patch};
 use client::plan::{controller_ref, object_reference};
 use client::{Cache, Client, EventType, Key, Kind, Recorder};
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -148,7 +149,7 @@ pub(crate) async fn run(
 ) {
     let names = configuration.profiles.iter().map(|profile| profile.name.clone());
     let recorder = |name: String| (name.clone(), Recorder::start(client.clone(), &name, "", &ctx));
-    let recorders = names.map(recorder).collect();
+    let recorders = names.map(recorder).collect_map();
     let state =
         Arc::new(Mutex::new(SchedulerCache::new(configuration.profiles, configuration.backoff)));
     let wakeup = Notify::new();

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use apimachinery::value::Value;
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use tunnel::ServerId;
 
@@ -49,7 +50,7 @@ pub(crate) async fn start(
     let reconciler = EndpointReconciler { registry: registry.clone(), advertised };
     reconciler.register().await?;
     reconciler
-        .publish(&reconciler.live_servers().into_iter().chain([advertised.ip()]).collect())
+        .publish(&reconciler.live_servers().into_iter().chain([advertised.ip()]).collect_set())
         .await?;
     ctx.tasks.spawn_critical("endpoint reconciler", reconciler.run(ctx.clone()));
 
@@ -71,7 +72,7 @@ pub(crate) async fn announce_to_nodes(dialer: Arc<NodeDialer>, port: u16) {
     let mut changes = dialer.cache.resource(MASTER_LEASES_PREFIX).subscribe();
     loop {
         let servers = live_servers(&dialer.cache).into_iter();
-        dialer.tunnels.set_servers(servers.map(|ip| server_id((ip, port).into())).collect());
+        dialer.tunnels.set_servers(servers.map(|ip| server_id((ip, port).into())).collect_set());
 
         if changes.changed().await.is_err() {
             return;
@@ -82,7 +83,7 @@ pub(crate) async fn announce_to_nodes(dialer: Arc<NodeDialer>, port: u16) {
 /// Returns the addresses of all servers that hold a lease.
 fn live_servers(cache: &WatchCache) -> BTreeSet<IpAddr> {
     let keys = cache.resource(MASTER_LEASES_PREFIX).list("", "");
-    keys.iter().filter_map(|(key, _)| key.parse().ok()).collect()
+    keys.iter().filter_map(|(key, _)| key.parse().ok()).collect_set()
 }
 
 /// Maintains this server's lease and the endpoints of the `kubernetes` Service.

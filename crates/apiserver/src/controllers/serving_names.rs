@@ -14,6 +14,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use apimachinery::value::Value;
 use auth::serving_names::{CONFIG_MAP_NAME, CONFIG_MAP_NAMESPACE};
+use collect_btree::CollectBTree as _;
 use daemon::{Channel, Context};
 use wire::etcdserverpb::MemberListRequest;
 use wire::etcdserverpb::cluster_client::ClusterClient;
@@ -70,7 +71,7 @@ pub(crate) fn start(
             let control_plane = ControlPlane {
                 own_address,
                 own_names: own_names.clone(),
-                running: leases.iter().filter_map(|(key, _)| key.parse().ok()).collect(),
+                running: leases.iter().filter_map(|(key, _)| key.parse().ok()).collect_set(),
                 store_members: store_members(store.clone()).await,
             };
 
@@ -93,7 +94,7 @@ async fn store_members(store: Channel) -> BTreeSet<IpAddr> {
 
     let address = |url: String| Some(url.split_once("://")?.1.parse::<SocketAddr>().ok()?.ip());
     let members = response.into_inner().members;
-    members.into_iter().flat_map(|member| member.peer_ur_ls).filter_map(address).collect()
+    members.into_iter().flat_map(|member| member.peer_ur_ls).filter_map(address).collect_set()
 }
 
 async fn sync(registry: &Arc<Registry>, control_plane: &ControlPlane) -> anyhow::Result<()> {
@@ -105,7 +106,7 @@ async fn sync(registry: &Arc<Registry>, control_plane: &ControlPlane) -> anyhow:
 
         let mut object = stored.clone();
         object.remove("data");
-        for (key, names) in control_plane.desired_entries(entries.collect()) {
+        for (key, names) in control_plane.desired_entries(entries.collect_map()) {
             object.set_at(&["data", &key], names);
         }
         object

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use auth::User;
+use collect_btree::CollectBTree as _;
 use http::HeaderValue;
 use k8s_openapi::api::flowcontrol::v1::{FlowSchema, FlowSchemaSpec, PriorityLevelConfiguration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -76,7 +77,7 @@ where
 
     let defaults = BOOTSTRAP_MANIFEST.lines().filter_map(|line| parse(line.as_bytes()));
     let mandatory = defaults.filter(|(name, _)| MANDATORY.contains(&name.as_str()));
-    mandatory.chain(stored.iter().filter_map(|json| parse(json.as_ref()))).collect()
+    mandatory.chain(stored.iter().filter_map(|json| parse(json.as_ref()))).collect_map()
 }
 
 impl Configuration {

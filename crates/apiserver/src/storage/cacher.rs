@@ -19,6 +19,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use apimachinery::compressed_json::Compressor;
+use collect_btree::CollectBTree as _;
 use compact_str::CompactString;
 use parking_lot::{Mutex, RwLock};
 use storage_format::keys;
@@ -312,7 +313,11 @@ impl ResourceCache {
     pub(crate) fn list_by_node(&self, node: &str, scope: &str) -> Snapshot {
         let state = self.state.read();
         let by_node = state.by_node.get_or_init(|| {
-            state.objects.iter().flat_map(|(key, entry)| node_index_entries(key, entry)).collect()
+            state
+                .objects
+                .iter()
+                .flat_map(|(key, entry)| node_index_entries(key, entry))
+                .collect_set()
         });
         let first: NodeIndexEntry = (node.into(), scope.into());
         let is_prefix = scope.is_empty() || scope.ends_with('/');

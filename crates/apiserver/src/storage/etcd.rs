@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use apimachinery::error::ApiError;
 use bytes::Bytes;
+use collect_btree::CollectBTree as _;
 use daemon::net::channel::FirstServerOnly;
 use daemon::{Channel, Context};
 use futures::future::BoxFuture;
@@ -475,7 +476,7 @@ impl Etcd {
 
         Ok(members
             .map(|member| (member.id, member.peer_ur_ls.into_iter().next().unwrap_or_default()))
-            .collect())
+            .collect_map())
     }
 
     /// Extends the lease of `key`, which writes nothing to disk. Returns `false` if the key or its

@@ -15,6 +15,7 @@ use cel::admission::{PolicyScope, Role, builtin_object_type};
 use cel::schema::DeclType;
 use cel::{CompileError, Type};
 use client::{Cache, Client, Error, Executor, Kind, Plan};
+use collect_btree::CollectBTree as _;
 use daemon::Backoff;
 use k8s_openapi::api::admissionregistration::v1::{
     ExpressionWarning, NamedRuleWithOperations, ValidatingAdmissionPolicy,
@@ -112,7 +113,7 @@ async fn served_kinds(client: &Client) -> Result<BTreeSet<ServedKind>, Error> {
             plural: id.resource,
         })
     });
-    Ok(kinds.collect())
+    Ok(kinds.collect_set())
 }
 
 fn is_param_kind(spec: &ValidatingAdmissionPolicySpec, served: &ServedKind) -> bool {

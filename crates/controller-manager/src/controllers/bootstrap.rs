@@ -11,6 +11,7 @@ use auth::bootstrap::{SECRET_PREFIX, SECRET_TYPE, sign_detached};
 use client::{
     Action, Cache, Client, Controller, Executor, InformerSpec, Key, Plan, Trigger, controller,
 };
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -138,7 +139,7 @@ impl Controller for BootstrapSigner {
                 let created = sign_detached(kubeconfig.as_bytes(), id, secret);
                 Some((format!("{SIGNATURE_PREFIX}{id}"), created.ok()?))
             })
-            .collect();
+            .collect_map();
 
         // Remove the signatures of tokens that no longer sign, then add new and changed ones.
         let mut data_patch = serde_json::Map::new();

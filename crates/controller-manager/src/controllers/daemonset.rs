@@ -11,6 +11,7 @@ use std::time::Duration;
 use client::plan::controller_ref;
 use client::scheduling_helpers::{matches_node_selector_and_affinity, tolerates};
 use client::{Action, Cache, Controller, Error, EventType, Key, Plan, Trigger};
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
 use k8s_openapi::api::core::v1::{
@@ -158,7 +159,7 @@ impl Controller for DaemonSetController {
 
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         let revisions = cache.by_index::<ControllerRevision>("owner", uid);
-        let owned_uids: BTreeSet<_> = revisions.iter().map(|r| r.metadata.uid.clone()).collect();
+        let owned_uids = revisions.iter().map(|r| r.metadata.uid.clone()).collect_set();
         let others = cache.by_index::<ControllerRevision>("namespace", &key.namespace);
         let others = others.iter().filter(|r| !owned_uids.contains(&r.metadata.uid));
 
@@ -173,7 +174,7 @@ impl Controller for DaemonSetController {
                 })
                 .cloned()
                 .collect(),
-            other_revision_names: others.filter_map(|r| r.metadata.name.clone()).collect(),
+            other_revision_names: others.filter_map(|r| r.metadata.name.clone()).collect_set(),
             revisions,
             set,
             backoffs,
@@ -261,8 +262,11 @@ impl Controller for DaemonSetController {
             plan = plan.requeue_after(wait);
         }
 
-        let live_hashes =
-            owned.iter().map(|pod| pod_revision_hash(pod)).chain([newest.hash.as_str()]).collect();
+        let live_hashes = owned
+            .iter()
+            .map(|pod| pod_revision_hash(pod))
+            .chain([newest.hash.as_str()])
+            .collect_set();
         plan = history::prune(plan, &state.revisions, &live_hashes, spec.revision_history_limit);
         update_status(plan, state, &by_node, &newest.hash, now)
     }
@@ -293,7 +297,7 @@ fn relabel_duplicate_revision_pods(
     newest: &UpdateRevision,
 ) -> Plan {
     let newest_revision = history.iter().find(|r| r.metadata.name.as_ref() == Some(&newest.name));
-    let in_use: BTreeSet<&str> = owned.iter().map(|pod| pod_revision_hash(pod)).collect();
+    let in_use: BTreeSet<&str> = owned.iter().map(|pod| pod_revision_hash(pod)).collect_set();
     let is_duplicate = |revision: &&Arc<ControllerRevision>| {
         history::hash(revision) != newest.hash
             && in_use.contains(history::hash(revision))

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use client::informer::Delta;
 use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service,
@@ -216,7 +217,7 @@ fn published_pods(endpoints: &Endpoints) -> PublishedPods {
         let ready = subset.addresses.iter().flatten().map(move |a| (uid(a), true));
         ready.chain(subset.not_ready_addresses.iter().flatten().map(move |a| (uid(a), false)))
     });
-    pods.collect()
+    pods.collect_set()
 }
 
 /// Maintains the Endpoints object of each Service with a selector.
@@ -269,7 +270,7 @@ impl Controller for EndpointController {
             let truncated = truncated.then(|| (OVER_CAPACITY.to_owned(), "truncated".to_owned()));
             let trigger_time = trigger_time.map(|time| (TRIGGER_TIME_ANNOTATION.to_owned(), time));
             let annotations: BTreeMap<String, String> =
-                truncated.into_iter().chain(trigger_time).collect();
+                truncated.into_iter().chain(trigger_time).collect_map();
             endpoints.metadata.annotations = Some(annotations).filter(|a| !a.is_empty());
             endpoints.subsets = Some(subsets);
             return Plan::new().push(Action::create(&endpoints));

@@ -6,13 +6,14 @@
 //!
 //! Upstream: `pkg/controller/endpointslice`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use client::client::Object;
 use client::informer::Delta;
 use client::plan::{Op, controller_ref};
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
@@ -192,7 +193,7 @@ fn trigger_time(state: &EndpointSliceState) -> Option<String> {
             let ready = endpoint.conditions.as_ref().and_then(|c| c.ready);
             (uid, ready == Some(true))
         })
-        .collect();
+        .collect_set();
 
     let published = (!state.slices.is_empty()).then_some(&published);
     let pods = state.pods.iter().filter(|SelectedPod { pod, .. }| !is_terminal(pod));
@@ -311,7 +312,7 @@ fn reconcile_slices(
     let mut unmatched: Vec<&Arc<EndpointSlice>> = slices.iter().collect();
     let mut plan = Plan::new();
     for group in desired {
-        let group_ports: BTreeSet<_> = group.ports.iter().map(port_key).collect();
+        let group_ports = group.ports.iter().map(port_key).collect_set();
         let matches_group = |slice: &EndpointSlice| {
             let ports = slice.ports.as_deref().unwrap_or_default();
             slice.address_type == group.family
@@ -351,8 +352,11 @@ fn distribute_endpoints(
     group: EndpointGroup,
     template: &EndpointSlice,
 ) -> Plan {
-    let mut new: BTreeMap<_, Endpoint> =
-        group.endpoints.into_iter().map(|endpoint| (endpoint_key(&endpoint), endpoint)).collect();
+    let mut new: BTreeMap<_, Endpoint> = group
+        .endpoints
+        .into_iter()
+        .map(|endpoint| (endpoint_key(&endpoint), endpoint))
+        .collect_map();
     // Each slice with the endpoints that it keeps, and whether that already changes it.
     let mut existing: Vec<(&Arc<EndpointSlice>, Vec<Endpoint>, bool)> = Vec::new();
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use client::client::{DeleteOptions, Scope};
 use client::{Client, EventType, Key, Kind, Patch, Recorder};
+use collect_btree::CollectBTree as _;
 use daemon::{Backoff, Context};
 use futures::StreamExt as _;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -485,7 +486,7 @@ pub async fn run(
             () = tokio::time::sleep_until(next_discovery) => match gc.client.resources().await {
                 Ok(kinds) => {
                     gc.kinds.set(&kinds);
-                    let kinds = collectable(kinds).into_keys().collect();
+                    let kinds = collectable(kinds).into_keys().collect_set();
                     sync_monitors(&gc, kinds, &mut monitors, &ctx, &leading);
                     gc.graph.lock().requeue_unknown_owner_kinds();
                     gc.work_available.notify_one();
@@ -576,7 +577,7 @@ fn collectable(kinds: Vec<pb::ResourceKind>) -> BTreeMap<Kind, i64> {
         .map(|(r, revision)| {
             (Kind { group: r.group, version: r.version, resource: r.resource }, revision)
         })
-        .collect()
+        .collect_map()
 }
 
 /// Processes all dirty objects. Returns the UIDs that failed.

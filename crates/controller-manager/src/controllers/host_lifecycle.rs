@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use client::client::DeleteOptions;
 use client::{Cache, Client, InformerSpec, Patch};
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
@@ -120,7 +121,7 @@ fn plan(
     let real_nodes = nodes.iter().map(|node| &node.metadata).filter(|metadata| {
         !metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(FLEET))
     });
-    let mut without_host = BTreeSet::from_iter(real_nodes.filter_map(|node| node.name.as_deref()));
+    let mut without_host = real_nodes.filter_map(|node| node.name.as_deref()).collect_set();
     let mut actions = Vec::new();
 
     for host in hosts {

@@ -13,6 +13,7 @@ use std::time::Duration;
 use client::client::DeleteOptions;
 use client::plan::controller_ref;
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, Namespace, ObjectFieldSelector, Pod};
@@ -581,7 +582,7 @@ impl<'a> JobSync<'a> {
             .iter()
             .filter(|p| !is_terminal(p) && !self.has_failed(p))
             .filter_map(|p| indexes::completion_index(p))
-            .collect();
+            .collect_set();
 
         let finished = counts.completed.union(&counts.failed_indexes);
         let pending = finished

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
+use collect_btree::CollectBTree as _;
 use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
@@ -123,7 +124,7 @@ impl Controller for NodeIpamController {
             waiting.push(node);
         }
 
-        let in_use = cache.index_values::<Node>("pod-cidr").into_iter().collect();
+        let in_use = cache.index_values::<Node>("pod-cidr").into_iter().collect_set();
         Some(NodeIpamState { cluster, waiting, in_use, exhausted: false })
     }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use client::client::DeleteOptions;
 use client::{Action, Cache, Client, Executor, Plan};
+use collect_btree::CollectBTree as _;
 use daemon::{Context, jitter};
 use futures::StreamExt as _;
 use jiff::{SignedDuration, Timestamp};
@@ -100,7 +101,8 @@ fn gc_candidates(cache: &Cache) -> GcCandidates {
         pods.extend(cache.by_index("gc-stage", TERMINATED));
     }
 
-    let existing: BTreeSet<String> = cache.keys("Node").into_iter().map(|key| key.name).collect();
+    let existing: BTreeSet<String> =
+        cache.keys("Node").into_iter().map(|key| key.name).collect_set();
     for node in cache.index_values::<Pod>("node").iter().filter(|node| !existing.contains(*node)) {
         pods.extend(cache.by_index("node", node));
     }
@@ -121,12 +123,12 @@ fn expired_quarantines(
     now: Timestamp,
 ) -> Vec<String> {
     let existing: BTreeSet<&str> =
-        nodes.iter().filter_map(|node| node.metadata.name.as_deref()).collect();
+        nodes.iter().filter_map(|node| node.metadata.name.as_deref()).collect_set();
     let absent: BTreeSet<&str> = pods
         .iter()
         .map(|pod| node_name_of(pod))
         .filter(|n| !n.is_empty() && !existing.contains(n))
-        .collect();
+        .collect_set();
     missing.retain(|name, _| absent.contains(name.as_str()));
 
     for name in absent {
@@ -150,8 +152,11 @@ fn plan_deletions(
 ) -> Vec<Plan> {
     let out_of_service =
         |node: &&Arc<Node>| ready_status(node) != "True" && is_out_of_service(node);
-    let out_of_service: BTreeSet<&str> =
-        nodes.iter().filter(out_of_service).filter_map(|n| n.metadata.name.as_deref()).collect();
+    let out_of_service: BTreeSet<&str> = nodes
+        .iter()
+        .filter(out_of_service)
+        .filter_map(|n| n.metadata.name.as_deref())
+        .collect_set();
     let mut plans = Vec::new();
     let mut terminated: Vec<&Arc<Pod>> = Vec::new();
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use client::client::Object;
 use client::{Action, Cache, Client, EventType, Executor, InformerSpec, Plan};
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, PodSpec, Secret};
@@ -108,7 +109,7 @@ fn references(pod: &PodSpec) -> BTreeSet<String> {
     }
 
     let config_maps = config_maps.into_iter().map(|name| format!("configmap/{name}"));
-    config_maps.chain(secrets.into_iter().map(|name| format!("secret/{name}"))).collect()
+    config_maps.chain(secrets.into_iter().map(|name| format!("secret/{name}"))).collect_set()
 }
 
 /// Returns the objects whose changes restart a workload.
@@ -144,7 +145,7 @@ fn reconcile<T: Workload>(workload: &T, hash_of: impl Fn(&str) -> Option<String>
     let with_hash =
         |name: String| Some((hash_of(&name).or_else(|| recorded.get(&name).cloned())?, name));
     let current = watched_objects(metadata, pod).into_iter().filter_map(with_hash);
-    let current: Hashes = current.map(|(hash, name)| (name, hash)).collect();
+    let current: Hashes = current.map(|(hash, name)| (name, hash)).collect_map();
     if current == recorded {
         return Plan::new();
     }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use client::informer::Delta;
 use client::plan::controller_ref;
 use client::{Action, Cache, Controller, EventType, Key, Patch, Plan, Trigger};
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{
@@ -180,7 +181,7 @@ impl Controller for ResourceClaimController {
             .unwrap_or_default()
             .iter()
             .filter_map(|s| Some((s.name.as_str(), s.resource_claim_name.as_deref()?)))
-            .collect();
+            .collect_map();
         if generated_names.iter().any(|(name, claim)| in_status.get(name) != Some(claim)) {
             let list = generated_names
                 .iter()
@@ -307,7 +308,7 @@ impl Controller for ResourceClaimReleaseController {
         let names = names.chain(owners.map(|owner| &owner.name));
         let pods =
             names.filter_map(|name| Some((name.clone(), cache.get::<Pod>(&key.namespace, name)?)));
-        let pods = pods.collect();
+        let pods = pods.collect_map();
 
         Some(ClaimReleaseState { claim, pods })
     }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use apimachinery::value::Value;
 use client::client::Scope;
 use client::{Cache, Client, Kind, Subresource};
+use collect_btree::CollectBTree as _;
 use component_helpers::quota::{Usage, matches_scopes, object_usage, tracked_resource};
 use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service,
@@ -133,7 +134,8 @@ async fn sync_quota(client: &Client, quota: &ResourceQuota) -> Result<(), client
     let mut latest: ResourceQuota = client.get(namespace, name).await?;
     let hard = latest.spec.as_ref().and_then(|s| s.hard.clone()).unwrap_or_default();
     let mut listed = Vec::new();
-    let kinds: BTreeSet<(&str, &str)> = hard.keys().map(|name| tracked_resource(name)).collect();
+    let kinds: BTreeSet<(&str, &str)> =
+        hard.keys().map(|name| tracked_resource(name)).collect_set();
     let api_resources = client.resources().await?;
 
     for (group, plural) in kinds {
@@ -167,8 +169,10 @@ fn calculate_status(
 ) -> Option<ResourceQuotaStatus> {
     let hard = quota.spec.as_ref().and_then(|s| s.hard.clone()).unwrap_or_default();
     let tree = to_api_value(quota);
-    let mut sum: Usage =
-        hard.keys().map(|name| (name.clone(), apimachinery::quantity::Quantity::ZERO)).collect();
+    let mut sum: Usage = hard
+        .keys()
+        .map(|name| (name.clone(), apimachinery::quantity::Quantity::ZERO))
+        .collect_map();
 
     for (group, plural, objects) in listed {
         for object in objects {
@@ -179,7 +183,7 @@ fn calculate_status(
         }
     }
 
-    let used = sum.into_iter().map(|(name, q)| (name, Quantity(q.to_string()))).collect();
+    let used = sum.into_iter().map(|(name, q)| (name, Quantity(q.to_string()))).collect_map();
     let has_limits = !hard.is_empty();
     let status =
         ResourceQuotaStatus { hard: has_limits.then_some(hard), used: has_limits.then_some(used) };

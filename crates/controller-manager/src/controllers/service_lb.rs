@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger, ingress_ports};
+use collect_btree::CollectBTree as _;
 use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeAddress, PortStatus, Service};
@@ -255,7 +256,7 @@ fn is_traffic_policy_local(service: &Service) -> bool {
 fn ingress_ips(service: &Service) -> BTreeSet<String> {
     let status = service.status.as_ref().and_then(|s| s.load_balancer.as_ref());
     let ingress = status.into_iter().flat_map(|s| s.ingress.iter().flatten());
-    ingress.filter_map(|i| i.ip.clone()).collect()
+    ingress.filter_map(|i| i.ip.clone()).collect_set()
 }
 
 /// Returns the ports in the Service's status.
@@ -285,7 +286,7 @@ fn age(service: &Service) -> (&Option<Time>, &Option<String>) {
 
 fn spec_ports(service: &Service) -> BTreeSet<Port> {
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    ports.map(|port| Port::new(port.port, port.protocol.as_deref())).collect()
+    ports.map(|port| Port::new(port.port, port.protocol.as_deref())).collect_set()
 }
 
 /// Returns the ports that the API server has allocated to the Service on all nodes.
@@ -293,7 +294,7 @@ fn node_ports(service: &Service) -> BTreeSet<Port> {
     let Some(spec) = &service.spec else { return BTreeSet::new() };
     let ports = spec.ports.iter().flatten();
     let ports = ports.filter_map(|port| Some(Port::new(port.node_port?, port.protocol.as_deref())));
-    ports.chain(spec.health_check_node_port.map(|number| Port::new(number, None))).collect()
+    ports.chain(spec.health_check_node_port.map(|number| Port::new(number, None))).collect_set()
 }
 
 /// Returns the ports that a Service asks for, and those that its status still has.
@@ -301,8 +302,7 @@ fn port_claims(service: &Service) -> BTreeMap<Port, Tenure> {
     let statuses = port_statuses(service);
     let is_presumed = statuses.is_empty() && !ingress_ips(service).is_empty();
     let tenure = if is_presumed { Tenure::Presumed } else { Tenure::Requested };
-    let mut claims =
-        BTreeMap::from_iter(spec_ports(service).into_iter().map(|port| (port, tenure)));
+    let mut claims = spec_ports(service).into_iter().map(|port| (port, tenure)).collect_map();
 
     for status in statuses.into_iter().filter(|status| status.error.is_none()) {
         claims.insert(Port::new(status.port, Some(&status.protocol)), Tenure::Recorded);
@@ -462,7 +462,7 @@ fn node_ips(
             |family: &String| internal.iter().find(|a| ip_family(&a.address) == family).copied();
         families.iter().filter_map(first_of_family).map(|a| a.address.clone()).collect::<Vec<_>>()
     });
-    ips.collect()
+    ips.collect_set()
 }
 
 /// Returns the node's addresses if it is Ready and not excluded, without those that rest on its own
@@ -595,7 +595,7 @@ impl Controller for ServiceLbController {
                         .iter()
                         .flat_map(|slice| slice.endpoints.iter().flatten())
                         .filter(|e| e.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true));
-                    ready.filter_map(|endpoint| endpoint.node_name.clone()).collect()
+                    ready.filter_map(|endpoint| endpoint.node_name.clone()).collect_set()
                 });
 
                 let families = ip_families(&service);

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use client::plan::controller_ref;
 use client::{Action, Cache, Controller, Error, Key, Plan, Trigger};
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{
@@ -100,7 +101,7 @@ impl Controller for StatefulSetController {
         let set = cache.get_by_key::<StatefulSet>(key)?;
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         let revisions = cache.by_index::<ControllerRevision>("owner", uid);
-        let owned_uids: BTreeSet<_> = revisions.iter().map(|r| r.metadata.uid.clone()).collect();
+        let owned_uids = revisions.iter().map(|r| r.metadata.uid.clone()).collect_set();
         let others = cache.by_index::<ControllerRevision>("namespace", &key.namespace);
         let others = others.iter().filter(|r| !owned_uids.contains(&r.metadata.uid));
 
@@ -132,7 +133,7 @@ impl Controller for StatefulSetController {
                 })
                 .cloned()
                 .collect(),
-            other_revision_names: others.filter_map(|r| r.metadata.name.clone()).collect(),
+            other_revision_names: others.filter_map(|r| r.metadata.name.clone()).collect_set(),
             revisions,
             set,
             backoff,
@@ -197,9 +198,13 @@ impl Controller for StatefulSetController {
             pods_by_ordinal: owned
                 .iter()
                 .filter_map(|pod| Some((ordinal(set, pod)?, &**pod)))
-                .collect(),
+                .collect_map(),
             claims: &state.claims,
-            claim_names: state.claims.iter().filter_map(|c| c.metadata.name.as_deref()).collect(),
+            claim_names: state
+                .claims
+                .iter()
+                .filter_map(|c| c.metadata.name.as_deref())
+                .collect_set(),
             current: Revision { name: &current, template: &template },
             update: Revision { name: &update.name, template: &spec.template },
             backoff: state.backoff.filter(|backoff| backoff.remaining(now).is_some()),
@@ -209,7 +214,7 @@ impl Controller for StatefulSetController {
         let names =
             owned.iter().map(|pod| pod_revision_hash(pod)).chain([current.as_str(), &update.name]);
         let prefix = format!("{}-", sync.name());
-        let live_hashes = names.filter_map(|name| name.strip_prefix(&prefix)).collect();
+        let live_hashes = names.filter_map(|name| name.strip_prefix(&prefix)).collect_set();
         let mut plan =
             history::prune(plan, &state.revisions, &live_hashes, spec.revision_history_limit);
 
@@ -232,7 +237,7 @@ fn templates(set: &StatefulSet) -> impl Iterator<Item = (&str, &PersistentVolume
 }
 
 fn template_names(set: &StatefulSet) -> BTreeSet<&str> {
-    templates(set).map(|(name, _)| name).collect()
+    templates(set).map(|(name, _)| name).collect_set()
 }
 
 /// A ControllerRevision from which pods are created.
@@ -381,7 +386,7 @@ impl<'a> StatefulSetSync<'a> {
 
         let mut batch = CreationBatch::default();
         let ordinals: BTreeSet<i32> =
-            self.desired_pods().map(|(ordinal, _)| ordinal).chain(missing).collect();
+            self.desired_pods().map(|(ordinal, _)| ordinal).chain(missing).collect_set();
         for pod_ordinal in ordinals {
             let Some(pod) = self.pod(pod_ordinal) else {
                 plan = self.create_pod(plan, pod_ordinal, &mut batch);
@@ -666,7 +671,7 @@ impl<'a> StatefulSetSync<'a> {
 
             let owners = self.claim_owners(claim, condemned);
             let identities = |owners: &[OwnerReference]| -> BTreeSet<_> {
-                owners.iter().map(|o| (o.uid.clone(), o.controller)).collect()
+                owners.iter().map(|o| (o.uid.clone(), o.controller)).collect_set()
             };
             let existing = claim.metadata.owner_references.clone().unwrap_or_default();
 
@@ -692,7 +697,7 @@ impl<'a> StatefulSetSync<'a> {
 
         // Pods that this plan deletes count towards neither revision.
         let being_deleted: BTreeSet<String> =
-            plan.actions.iter().filter_map(deleted_name).collect();
+            plan.actions.iter().filter_map(deleted_name).collect_set();
         for pod in self.pods.iter().filter(|p| !is_terminal(p)) {
             replicas += 1;
             ready += i32::from(is_ready(pod));

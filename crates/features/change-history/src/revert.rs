@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use apimachinery::history::{content, item_names, tracked};
 use apimachinery::value::Value;
+use collect_btree::CollectBTree as _;
 use serde_json::json;
 
 /// The result of [`revert`].
@@ -62,7 +63,7 @@ impl<'a> Versions<'a> {
 
     fn revert_map(self, path: &str, conflicts: &mut Vec<String>) -> Value {
         let members = [self.before, self.current].into_iter().flatten().flat_map(Value::members);
-        let keys: BTreeSet<&str> = members.map(|(key, _)| key).collect();
+        let keys: BTreeSet<&str> = members.map(|(key, _)| key).collect_set();
 
         let members = keys.into_iter().filter_map(|key| {
             let member = self.select(|map| map.get(key));
@@ -123,7 +124,7 @@ pub(super) fn json_patch(current: &Value, wanted: &Value) -> serde_json::Value {
     let escape = |key: &str| key.replace('~', "~0").replace('/', "~1");
 
     let fields = content(current).chain(content(wanted)).map(|(key, _)| key);
-    for field in fields.collect::<BTreeSet<_>>() {
+    for field in fields.collect_set() {
         replace(format!("/{}", escape(field)), current.get(field), wanted.get(field));
     }
 
@@ -137,7 +138,7 @@ pub(super) fn json_patch(current: &Value, wanted: &Value) -> serde_json::Value {
         }
 
         let keys = old.members().chain(new.members()).map(|(key, _)| key);
-        for key in keys.collect::<BTreeSet<_>>() {
+        for key in keys.collect_set() {
             replace(format!("/metadata/{map}/{}", escape(key)), old.get(key), new.get(key));
         }
     }

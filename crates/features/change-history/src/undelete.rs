@@ -14,6 +14,7 @@ use apimachinery::meta;
 use apimachinery::value::Value;
 use client::client::Scope;
 use client::{Client, Key, Kind, Patch};
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim};
 use serde_json::json;
 use shell::command;
@@ -433,7 +434,7 @@ fn dependents(owner: &Change, deletions: Vec<Change>) -> Vec<Change> {
 /// without any, because the garbage collector would have deleted them again.
 async fn restore_owners(client: &Client, objects: &[&Restoration]) -> Result<(), client::Error> {
     let by_old_uid: BTreeMap<&str, &Restoration> =
-        objects.iter().map(|object| (meta::uid(&object.deleted), *object)).collect();
+        objects.iter().map(|object| (meta::uid(&object.deleted), *object)).collect_map();
 
     for object in objects {
         let mut references = Vec::new();

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use apimachinery::history::{item_names, tracked};
 use apimachinery::meta;
 use apimachinery::value::Value;
+use collect_btree::CollectBTree as _;
 
 use super::record::bounded;
 
@@ -85,7 +86,7 @@ impl Walk {
             .all(|value| is_plain_map(value) || (is_on_both_sides && value.as_object().is_some()))
         {
             let keys: BTreeSet<&str> =
-                present().flat_map(Value::members).map(|member| member.0).collect();
+                present().flat_map(Value::members).map(|member| member.0).collect_set();
             let count = self.fields.len();
 
             for key in keys {
@@ -99,7 +100,7 @@ impl Walk {
 
         let is_short = |list: &Value| list.items().len() <= MAX_MATCHED_ITEMS;
         if present().all(|list| is_short(list) && item_names(list).is_some()) {
-            let names: BTreeSet<&str> = present().filter_map(item_names).flatten().collect();
+            let names: BTreeSet<&str> = present().filter_map(item_names).flatten().collect_set();
             let count = self.fields.len();
 
             for name in names {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use age::x25519::Identity;
 use anyhow::ensure;
 use bytes::Bytes;
+use collect_btree::CollectBTree as _;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::{SignedDuration, Timestamp};
@@ -50,13 +51,13 @@ impl Contents {
     /// Returns the path and size of the file of each of `blobs` that the target has.
     pub(crate) fn files_of(&self, blobs: &BTreeSet<BlobId>) -> BTreeMap<String, u64> {
         let files = blobs.iter().filter_map(|blob| self.files.get(blob));
-        files.map(|file| (file.location.to_string(), file.size)).collect()
+        files.map(|file| (file.location.to_string(), file.size)).collect_map()
     }
 
     /// Returns the blobs whose files have these `paths`.
     pub(crate) fn blobs_at(&self, paths: &BTreeSet<&str>) -> BTreeSet<BlobId> {
         let files = self.files.iter().filter(|(_, file)| paths.contains(file.location.as_ref()));
-        files.map(|(blob, _)| blob.clone()).collect()
+        files.map(|(blob, _)| blob.clone()).collect_set()
     }
 
     /// Returns some of `blobs` at random, of about `budget_bytes` together. Each file that is smaller
@@ -96,13 +97,13 @@ async fn list_dir(target: &Target, dir: &str) -> anyhow::Result<BTreeMap<BlobId,
         let digest = parts.next()?.replace('-', ":").parse().ok()?;
         Some((BlobId { store: parts.next()?.to_owned(), digest }, file.clone()))
     };
-    Ok(files.map_err(|error| target.explain(&error.into()))?.iter().filter_map(parse).collect())
+    Ok(files.map_err(|error| target.explain(&error.into()))?.iter().filter_map(parse).collect_map())
 }
 
 pub(crate) async fn list(target: &Target) -> anyhow::Result<Contents> {
     let files = list_dir(target, IMAGES_DIR).await?;
     let unused_markers = list_dir(target, UNUSED_DIR).await?;
-    Ok(Contents { blobs: files.keys().cloned().collect(), files, unused_markers })
+    Ok(Contents { blobs: files.keys().cloned().collect_set(), files, unused_markers })
 }
 
 /// Collects what age writes, until it is taken out.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use client::client::{DeleteOptions, Scope};
 use client::{Key, Kind};
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use kinds::image::{Image, ImageSpec};
@@ -116,7 +117,7 @@ fn unused_manifests(
 
     let unused =
         images.iter().filter(|(key, spec)| !kept.contains(&id(key, &spec.manifest.digest)));
-    unused.map(|(key, _)| key.clone()).collect()
+    unused.map(|(key, _)| key.clone()).collect_set()
 }
 
 /// Returns the pushed images that pods run, or that workloads, revisions and releases name by digest.

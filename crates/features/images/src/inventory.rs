@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use client::Kind;
 use client::client::Scope;
+use collect_btree::CollectBTree as _;
 use futures::TryStreamExt as _;
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use kinds::Image;
@@ -84,7 +85,7 @@ async fn list_node(cluster: &VolumeClient, name: String) -> Option<NodeBlobs> {
     let blobs = blobs.filter_map(|listed| {
         Some((BlobId { store: listed.store, digest: listed.digest.parse().ok()? }, listed.bytes))
     });
-    Some(NodeBlobs { name, blobs: blobs.collect() })
+    Some(NodeBlobs { name, blobs: blobs.collect_map() })
 }
 
 impl Inventory {
@@ -97,10 +98,10 @@ impl Inventory {
     /// `images` must be all of them.
     pub(crate) async fn of(cluster: &VolumeClient, images: Vec<Image>) -> anyhow::Result<Self> {
         let (namespaces, _) = cluster.client().list::<Namespace>(&Scope::default()).await?;
-        let stores: BTreeMap<_, _> = namespaces
+        let stores = namespaces
             .iter()
             .map(|namespace| (&namespace.metadata.name, store_name(&namespace.metadata)))
-            .collect();
+            .collect_map();
 
         let is_scratch = |namespace: &&Namespace| {
             namespace
@@ -113,7 +114,7 @@ impl Inventory {
             .iter()
             .filter(is_scratch)
             .map(|namespace| store_name(&namespace.metadata))
-            .collect();
+            .collect_set();
 
         let mut needed = BTreeSet::new();
         for Image { metadata, spec } in images {
@@ -145,7 +146,7 @@ impl Inventory {
             .iter()
             .filter(|blob| !self.scratch_stores.contains(&blob.store))
             .cloned()
-            .collect()
+            .collect_set()
     }
 
     /// Returns the names of the nodes that have a blob.

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use client::{Cache, InformerSpec};
+use collect_btree::CollectBTree as _;
 use daemon::{Backoff, Context};
 use host::component_status::{ComponentStatus, State};
 use host::data_dir::DataDir;
@@ -289,7 +290,7 @@ async fn archive_all(
 
     let catalog = CatalogReader::default().read(&target, "").await?;
     let in_points = catalog.points.iter().flat_map(|point| point.images.keys());
-    needed.extend(contents.blobs_at(&in_points.map(String::as_str).collect()));
+    needed.extend(contents.blobs_at(&in_points.map(String::as_str).collect_set()));
 
     store_backup::writer::require(&target, data_dir).await?;
     archive.expire(&contents, &needed, daemon::Clock::system().now()).await?;

@@ -23,6 +23,7 @@ use client::leader_election::{LeaderElectionConfig, run_as_leader};
 use client::operation::{self, Next, OnChange, Operation};
 use client::plan::object_reference;
 use client::{Cache, Client, EventType, InformerSpec, Key, Kind, Patch, Recorder};
+use collect_btree::CollectBTree as _;
 use daemon::keyed_limiter::Limits;
 use daemon::{Backoff, Channel, Clock, Context, KeyedLimiter};
 use k8s_openapi::api::core::v1::Namespace;
@@ -227,7 +228,7 @@ impl Operation for Controller {
         let charts: BTreeMap<Key, Trigger> = charts
             .iter()
             .map(|chart| (Key::from_meta(&chart.metadata), Trigger::of(chart, &self.charts)))
-            .collect();
+            .collect_map();
 
         self.last_syncs.lock().retain(|key, _| charts.contains_key(key));
         charts

@@ -11,6 +11,7 @@ use apimachinery::meta;
 use apimachinery::value::Value;
 use client::client::{DeleteOptions, Scope};
 use client::{Client, EventType, Key, Kind, Patch, Recorder};
+use collect_btree::CollectBTree as _;
 use well_known::annotations::CREATED_FROM_MANIFEST;
 use well_known::annotations::PRUNE;
 use wire::apiserver::ResourceKind;
@@ -121,7 +122,7 @@ impl Syncer {
             }
 
             // Record the objects before creating them, so that a crash cannot orphan one.
-            let recorded = inventory.own.iter().chain(listed.keys()).cloned().collect();
+            let recorded = inventory.own.iter().chain(listed.keys()).cloned().collect_set();
             inventory.save(&self.client, recorded).await?;
 
             for object in desired {
@@ -134,7 +135,7 @@ impl Syncer {
 
         // After an error, an object that seems removed may be in the broken file, or misspelled.
         if errors.is_empty() {
-            errors = self.prune(&mut inventory, listed.into_keys().collect()).await?;
+            errors = self.prune(&mut inventory, listed.into_keys().collect_set()).await?;
         }
         Ok(errors.iter().map(|error| error.replace('\n', " ")).collect())
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use client::client::DeleteOptions;
 use client::{Cache, Client, Key, Kind, Patch};
+use collect_btree::CollectBTree as _;
 use daemon::{Channel, Clock};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -151,7 +152,7 @@ impl Recorder {
         active
             .filter_map(|namespace| namespace.metadata.name.clone())
             .chain([String::new()])
-            .collect()
+            .collect_set()
     }
 
     async fn scan(&self, namespace: String) -> FinishedScan {
@@ -180,7 +181,7 @@ impl Recorder {
     /// Returns whether the API now has the `wanted` Problems, and no others.
     async fn write_all(&self, wanted: &Problems) -> bool {
         let stored = stored_problems(&self.cache);
-        let keys = BTreeSet::from_iter(stored.keys().chain(wanted.keys()));
+        let keys = stored.keys().chain(wanted.keys()).collect_set();
         let mut is_current = true;
 
         for key in keys {

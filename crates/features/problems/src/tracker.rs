@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use client::Key;
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use kinds::problem::{Fix, MAX_AFFECTED, ObjectName, ProblemSpec, Severity};
 use sha2::{Digest as _, Sha256};
@@ -135,7 +136,7 @@ impl Tracker {
                 },
             )
         });
-        Self { scopes: BTreeMap::new(), sightings: sightings.collect() }
+        Self { scopes: BTreeMap::new(), sightings: sightings.collect_map() }
     }
 
     /// Sets the namespaces that are scanned. The empty name stands for the cluster.
@@ -190,7 +191,7 @@ impl Tracker {
         let is_new = |key| self.sightings.get(key).is_some_and(|sighting| sighting.open.is_none());
         let successors =
             found.iter().filter(|(key, spec)| is_new(*key) && spec.severity == Severity::Failing);
-        let still_failing = BTreeSet::from_iter(successors.flat_map(|(_, spec)| &spec.affected));
+        let still_failing = successors.flat_map(|(_, spec)| &spec.affected).collect_set();
 
         // Not having looked is no reason to close a Problem.
         let has_looked = |namespace: &str| {
@@ -219,7 +220,7 @@ impl Tracker {
         self.sightings
             .iter()
             .filter_map(|(key, sighting)| Some((key.clone(), sighting.open.clone()?)))
-            .collect()
+            .collect_map()
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use client::operation::{Next, Operation};
 use client::{Cache, Client, Subresource};
+use collect_btree::CollectBTree as _;
 use daemon::Clock;
 use host::data_dir::DataDir;
 use jiff::{SignedDuration, Timestamp};
@@ -73,7 +74,7 @@ impl Operation for Coordinator {
             let name = upgrade.metadata.name.clone().unwrap_or_default();
             (name, (upgrade.uid().to_owned(), upgrade.metadata.generation, upgrade.status.phase))
         };
-        self.upgrades.list::<ClusterUpgrade>().into_iter().map(revision).collect()
+        self.upgrades.list::<ClusterUpgrade>().into_iter().map(revision).collect_map()
     }
 
     async fn observe(&self, name: &String) -> anyhow::Result<Option<Observed>> {
@@ -92,7 +93,7 @@ impl Operation for Coordinator {
         let hosts = self.hosts.list::<Host>().into_iter();
         Ok(Some(Observed {
             upgrade,
-            hosts: hosts.map(|host| (host.name().to_owned(), host)).collect(),
+            hosts: hosts.map(|host| (host.name().to_owned(), host)).collect_map(),
             voters,
             store_id: self.store_id.clone(),
             elapsed,
@@ -194,7 +195,7 @@ fn start(observed: &Observed) -> Next<ClusterUpgradeStatus> {
         },
     };
 
-    let problems = BTreeSet::from_iter(status.problems.iter().map(|problem| printable(problem)));
+    let problems = status.problems.iter().map(|problem| printable(problem)).collect_set();
     let more = problems.len().saturating_sub(MAX_PROBLEMS);
     status.problems = problems.into_iter().take(MAX_PROBLEMS).collect();
     if more > 0 {
@@ -310,7 +311,7 @@ fn unavailable_hosts(observed: &Observed, goal: &Goal) -> Vec<String> {
     // A single member may be registered under a former address.
     let Voters { up, down } = &observed.voters;
     let known = observed.hosts.values().filter_map(|host| host.spec.member_address);
-    let known = BTreeSet::from_iter(known.map(|address| address.to_string()));
+    let known = known.map(|address| address.to_string()).collect_set();
     if up.len() + down.len() > 1 {
         let unknown = up.iter().chain(down).filter(|address| !known.contains(*address));
         problems.extend(unknown.map(|address| format!("{address}: {NO_REPORT}")));

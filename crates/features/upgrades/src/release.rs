@@ -7,6 +7,7 @@ use std::str::FromStr;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use collect_btree::CollectBTree as _;
 use kinds::cluster_upgrade::{Package, SignedRelease};
 use kinds::host::{HostRelease, PackageFormat};
 use serde::{Deserialize, Serialize};
@@ -111,7 +112,7 @@ pub(crate) fn version(release: &SignedRelease) -> Result<Version, ReleaseError> 
         rest.split(['_', '-']).next()?.parse().ok()
     };
 
-    let mut versions: BTreeSet<Version> = files(release).filter_map(version_of).collect();
+    let mut versions: BTreeSet<Version> = files(release).filter_map(version_of).collect_set();
     match versions.pop_first() {
         Some(version) if versions.is_empty() => Ok(version),
         _ => Err(ReleaseError::NoVersion),

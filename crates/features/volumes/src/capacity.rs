@@ -11,6 +11,7 @@ use client::client::{DeleteOptions, Scope};
 use client::local_volumes::{ClassParameters, DRIVER, HOSTNAME_LABEL, NODE_LABEL, VolumeFormat};
 use client::operation::{Next, Operation};
 use client::{Cache, Key, Kind, Patch};
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSIStorageCapacity, StorageClass};
 use serde_json::json;
@@ -78,7 +79,7 @@ impl Operation for Capacity {
     fn outstanding(&self) -> BTreeMap<String, Vec<ClassOnNode>> {
         let volumes = self.unfilled_images();
         let nodes = nodes_with_driver(&self.nodes).into_iter();
-        nodes.map(|node| (node.clone(), self.classes_on(&node, &volumes))).collect()
+        nodes.map(|node| (node.clone(), self.classes_on(&node, &volumes))).collect_map()
     }
 
     async fn observe(&self, node: &String) -> Result<Observed> {

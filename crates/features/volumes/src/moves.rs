@@ -29,6 +29,7 @@ use std::time::Duration;
 use client::local_volumes::LocalVolume;
 use client::operation::{Next, Operation};
 use client::{Cache, Key};
+use collect_btree::CollectBTree as _;
 use daemon::keyed_limiter::Limits;
 use daemon::{Clock, KeyedLimiter};
 use jiff::Timestamp;
@@ -97,7 +98,10 @@ impl<B: Backend> Operation for Moves<B> {
         moves.retain(|object| {
             object.status.phase != MovePhase::Finished || steps::has_finalizer(object)
         });
-        moves.iter().map(|object| (Key::from_meta(&object.metadata), Request::of(object))).collect()
+        moves
+            .iter()
+            .map(|object| (Key::from_meta(&object.metadata), Request::of(object)))
+            .collect_map()
     }
 
     async fn observe(&self, key: &Key) -> Result<Option<Observed>> {

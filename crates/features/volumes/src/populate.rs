@@ -8,6 +8,7 @@ use client::local_volumes::{
 };
 use client::operation::{Next, Operation};
 use client::{Cache, Key, Recorder};
+use collect_btree::CollectBTree as _;
 use daemon::KeyedLimiter;
 use daemon::keyed_limiter::Limits;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
@@ -69,7 +70,7 @@ impl Operation for Populator {
     fn outstanding(&self) -> BTreeMap<String, String> {
         let mut volumes = cached_volumes(&self.cache);
         volumes.retain(|volume| awaits_data_source(volume) && !volume.is_deleted());
-        volumes.into_iter().map(|volume| (volume.local.id, volume.node)).collect()
+        volumes.into_iter().map(|volume| (volume.local.id, volume.node)).collect_map()
     }
 
     async fn observe(&self, name: &String) -> Result<Observed> {

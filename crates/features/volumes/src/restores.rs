@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use client::operation::{Next, Operation};
 use client::{Cache, Key};
+use collect_btree::CollectBTree as _;
 use daemon::keyed_limiter::Limits;
 use daemon::{Backoff, Clock, KeyedLimiter};
 use kinds::restore::{RestorePhase, RestoreReason, RestoreStatus, RestoredVolume, STALLED};
@@ -127,7 +128,7 @@ impl Operation for Restores {
         restores
             .iter()
             .map(|restore| (Key::from_meta(&restore.metadata), restore.uid().to_owned()))
-            .collect()
+            .collect_map()
     }
 
     async fn observe(&self, key: &Key) -> Result<Observed> {

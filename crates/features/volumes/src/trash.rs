@@ -13,6 +13,7 @@ use client::operation::{Next, OnChange, Operation};
 use client::plan::object_reference;
 use client::undeleted_claims::{self, FAILED_REASON, NAMESPACE_UID_ANNOTATION};
 use client::{Cache, EventType, Key, Recorder};
+use collect_btree::CollectBTree as _;
 use daemon::Backoff;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -45,8 +46,10 @@ fn waiting_claims(cache: &Cache) -> Vec<WaitingClaim> {
     }
 
     let volumes = cached_volumes(cache);
-    let claims_with_volumes: BTreeSet<(&Key, &str)> =
-        volumes.iter().filter_map(|volume| Some((&volume.claim, volume.claim_uid()?))).collect();
+    let claims_with_volumes: BTreeSet<(&Key, &str)> = volumes
+        .iter()
+        .filter_map(|volume| Some((&volume.claim, volume.claim_uid()?)))
+        .collect_set();
 
     let waiting = |claim: Arc<PersistentVolumeClaim>| {
         let class = claim.spec.as_ref()?.storage_class_name.as_deref()?;
@@ -82,8 +85,11 @@ impl Operation for Undeleter {
 
     fn outstanding(&self) -> BTreeMap<(), BTreeSet<String>> {
         let waiting = waiting_claims(&self.cache);
-        [((), waiting.iter().filter_map(|waiting| waiting.claim.metadata.uid.clone()).collect())]
-            .into()
+        [(
+            (),
+            waiting.iter().filter_map(|waiting| waiting.claim.metadata.uid.clone()).collect_set(),
+        )]
+        .into()
     }
 
     async fn observe(&self, (): &()) -> Result<Vec<WaitingClaim>> {

@@ -3,13 +3,14 @@
 //! New values are checked, recorded as an [`Attempt`], and started with. If the daemons then run,
 //! the host accepts them. If this agent never gets to run, the launcher rejects them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use client::informer::Cache;
 use client::operation::{self, Next, Operation};
 use client::{Client, Patch};
+use collect_btree::CollectBTree as _;
 use daemon::{Backoff, Context};
 use host::data_dir::DataDir;
 use host::facts::Role;
@@ -174,7 +175,7 @@ impl Observed {
     pub(super) fn attempting(&self, values: SharedValues, start_time: Timestamp) -> SharedRecord {
         let names_of = |state: DaemonState| {
             let daemons = self.daemons.iter().filter(|daemon| daemon.state == state);
-            BTreeSet::from_iter(daemons.map(|daemon| daemon.name.clone()))
+            daemons.map(|daemon| daemon.name.clone()).collect_set()
         };
 
         // A daemon that was only starting must still start.

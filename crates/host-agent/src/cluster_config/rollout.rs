@@ -10,6 +10,7 @@ use std::time::Duration;
 use client::informer::{Cache, InformerSpec};
 use client::operation::{self, Next, OnChange, Operation};
 use client::{Client, Subresource};
+use collect_btree::CollectBTree as _;
 use daemon::{Clock, Context};
 use host::data_dir::DataDir;
 use host::data_dir::join_config::JoinConfig;
@@ -277,7 +278,7 @@ impl Rollout {
 
         let hosts = self.cache.list::<Host>();
         let members = hosts.iter().filter(|host| !host.has_left());
-        members.map(|host| (host.name().to_owned(), view(host))).collect()
+        members.map(|host| (host.name().to_owned(), view(host))).collect_map()
     }
 
     /// Returns the values of a new object. A host that has a copy saw the object before a restore.

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use collect_btree::CollectBTree as _;
 use wire::etcdserverpb::Member;
 
 use crate::data_dir::join_config::JoinConfig;
@@ -53,7 +54,7 @@ pub fn record(data_dir: &DataDir, members: &[Member]) {
 #[must_use]
 pub fn recorded_members(data_dir: &DataDir) -> BTreeSet<String> {
     if let Ok(addresses) = std::fs::read_to_string(data_dir.store_members_file()) {
-        return addresses.lines().map(str::to_owned).collect();
+        return addresses.lines().map(str::to_owned).collect_set();
     }
 
     // The file is missing before the first start. The API servers run on the same hosts as the
@@ -64,7 +65,7 @@ pub fn recorded_members(data_dir: &DataDir) -> BTreeSet<String> {
     let peer_urls = initial_cluster.split(',').filter_map(|entry| entry.split_once('='));
     urls.extend(peer_urls.map(|(_name, url)| url.to_owned()));
 
-    urls.iter().map(|url| host(url).to_owned()).collect()
+    urls.iter().map(|url| host(url).to_owned()).collect_set()
 }
 
 /// Returns the file from which this host's API server learns about the members on other hosts.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use change_history::{History, HistoryError};
 use client::Client;
 use client::client::Scope;
+use collect_btree::CollectBTree as _;
 use daemon::{Channel, Clock};
 use host::cluster_summary::NodeSummary;
 use host::data_dir::DataDir;
@@ -87,7 +88,7 @@ impl HostChecker {
             let measured = directories.into_iter().rev().filter_map(|path| {
                 Some((path.metadata().ok()?.dev(), (disk_usage(&path, time)?, path)))
             });
-            BTreeMap::from_iter(measured)
+            measured.collect_map()
         };
 
         let mut shortages = Vec::new();

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use collect_btree::CollectBTree as _;
 use daemon::config::{FullConfig, HealthListen, entry};
 use host::data_dir::write_if_changed;
 use host::layout::{Layout, SINGLE_SERVICE, UNIT_DIR};
@@ -208,7 +209,7 @@ impl HostPlan {
         let untrusted_dir = self.data_dir().pki().join("encryption");
         let files = paths.filter(|path| path.is_absolute() && !path.starts_with(&untrusted_dir));
         let files = files.filter(is_small_file);
-        Ok(files.filter_map(|path| path.canonicalize().ok()).collect())
+        Ok(files.filter_map(|path| path.canonicalize().ok()).collect_set())
     }
 }
 

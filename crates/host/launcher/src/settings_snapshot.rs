@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use collect_btree::CollectBTree as _;
 use host::data_dir::{DataDir, write_if_changed};
 use host::layout::Layout;
 use host::settings::{Overrides, Settings};
@@ -31,7 +32,7 @@ fn applied_file(data_dir: &DataDir) -> PathBuf {
 }
 
 fn read_all(files: impl IntoIterator<Item = PathBuf>) -> Contents {
-    files.into_iter().map(|file| (file.clone(), std::fs::read_to_string(file).ok())).collect()
+    files.into_iter().map(|file| (file.clone(), std::fs::read_to_string(file).ok())).collect_map()
 }
 
 /// Records that the host works with `settings`. A failure only means that they cannot be restored.

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
+use collect_btree::CollectBTree as _;
 use daemon::Channel;
 use host::data_dir::DataDir;
 use host::recorded_members::{self, member_host, recorded_members};
@@ -78,7 +79,7 @@ pub async fn remove_member(data_dir: &DataDir, address: IpAddr) -> anyhow::Resul
 async fn leave(data_dir: &DataDir, own_address: &str, departing: &str) -> anyhow::Result<bool> {
     // A running store knows the membership even without a quorum.
     let mut others = match list_members(data_dir, own_address, Consistency::Local).await {
-        Ok(members) => members.iter().map(|member| member_host(member).to_owned()).collect(),
+        Ok(members) => members.iter().map(|member| member_host(member).to_owned()).collect_set(),
         Err(_) => recorded_members(data_dir),
     };
     others.remove(departing);

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use auth::pki::Subject;
+use collect_btree::CollectBTree as _;
 use daemon::net::tls::{ClientIdentity, ClientTls};
 use daemon::{Backoff, Channel, Context};
 use host::apiserver_endpoints;
@@ -95,7 +96,7 @@ pub async fn poll_members(store: Channel, data_dir: DataDir) {
 pub async fn addresses(store: Channel) -> anyhow::Result<BTreeSet<IpAddr>> {
     let request = MemberListRequest { linearizable: true };
     let members = ClusterClient::new(store).member_list(request).await?.into_inner().members;
-    Ok(members.iter().filter_map(|member| member_host(member).parse().ok()).collect())
+    Ok(members.iter().filter_map(|member| member_host(member).parse().ok()).collect_set())
 }
 
 /// Returns a membership client for the store at `address`.
@@ -374,8 +375,8 @@ pub async fn member_reports(data_dir: &DataDir) -> anyhow::Result<Vec<MemberRepo
 
     // If no member serves clients, use the members that this host knew last.
     let addresses: BTreeSet<String> = match listed.await {
-        Ok(members) => members.iter().map(|member| member_host(member).to_owned()).collect(),
-        Err(_) => recorded_members(data_dir).into_iter().chain(own_address(data_dir)).collect(),
+        Ok(members) => members.iter().map(|member| member_host(member).to_owned()).collect_set(),
+        Err(_) => recorded_members(data_dir).into_iter().chain(own_address(data_dir)).collect_set(),
     };
 
     let probes = addresses.into_iter().map(|address| probe(data_dir, address));

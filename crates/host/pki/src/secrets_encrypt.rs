@@ -9,6 +9,7 @@ mod servers;
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, bail, ensure};
+use collect_btree::CollectBTree as _;
 use host::data_dir::DataDir;
 pub use servers::ServerReport;
 use servers::{ApiServer, ControlPlane};
@@ -89,8 +90,11 @@ pub async fn run(data_dir: &DataDir, goal: Goal) -> anyhow::Result<()> {
     let control_plane = ControlPlane::open(data_dir)?;
     let (servers, statuses) = control_plane.all_working().await?;
     let first = statuses.first().context("the cluster lists no API server")?;
-    let rotation =
-        Rotation { control_plane, servers, members: first.store_members.keys().copied().collect() };
+    let rotation = Rotation {
+        control_plane,
+        servers,
+        members: first.store_members.keys().copied().collect_set(),
+    };
 
     ensure!(
         statuses.iter().all(|status| status.source == first.source),

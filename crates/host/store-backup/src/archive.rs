@@ -13,6 +13,7 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Component, Path};
 
 use anyhow::{Context as _, bail, ensure};
+use collect_btree::CollectBTree as _;
 use daemon::PermanentError;
 use flate2::Compression;
 use flate2::read::GzDecoder;
@@ -100,7 +101,8 @@ pub(super) fn write(
     encryption: &Encryption,
 ) -> anyhow::Result<Manifest> {
     let Backup { mut manifest, files, state } = backup;
-    manifest.digests = files.iter().map(|(path, bytes)| (path.clone(), digest(bytes))).collect();
+    manifest.digests =
+        files.iter().map(|(path, bytes)| (path.clone(), digest(bytes))).collect_map();
 
     // A tar header holds the entry's size, so the snapshot is serialized before it is added.
     let mut snapshot = Vec::new();

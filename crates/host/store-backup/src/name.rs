@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use collect_btree::CollectBTree as _;
 use host::settings::BackupConfig;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -139,7 +140,7 @@ pub(super) fn expired(
         .iter()
         .map(|backup| backup.name.created_at.min(newest.created_at))
         .chain([newest.created_at]);
-    let kept = retention::kept(&times.collect(), config);
+    let kept = retention::kept(&times.collect_set(), config);
 
     backups.truncate(backups.len().saturating_sub(config.keep.saturating_sub(1)));
     if newest.trigger == Trigger::Scheduled {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use collect_btree::CollectBTree as _;
 use host::settings::BackupConfig;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -19,7 +20,7 @@ pub fn kept(times: &BTreeSet<Timestamp>, config: &BackupConfig) -> BTreeSet<Time
         (config.keep_monthly, month),
     ];
 
-    let mut kept = BTreeSet::from_iter(times.iter().rev().take(config.keep).copied());
+    let mut kept = times.iter().rev().take(config.keep).copied().collect_set();
     for (count, period) in rules {
         let mut last_of_each = Vec::from_iter(times.iter().rev().copied());
         last_of_each.dedup_by_key(|time| period(*time));

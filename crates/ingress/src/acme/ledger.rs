@@ -9,6 +9,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use client::Client;
+use collect_btree::CollectBTree as _;
 use daemon::Clock;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -178,13 +179,13 @@ impl Ledger {
             let data = config_map.data.take().into_iter().flatten();
             let mut entries = data
                 .filter_map(|(key, json)| Some((key, serde_json::from_str(&json).ok()?)))
-                .collect();
+                .collect_map();
             let result = change(&mut entries, self.clock.now().as_second())?;
             config_map.data = Some(
                 entries
                     .into_iter()
                     .map(|(key, entry)| (key, serde_json::json!(entry).to_string()))
-                    .collect(),
+                    .collect_map(),
             );
 
             config_map.metadata.namespace = Some(NAMESPACE.to_owned());

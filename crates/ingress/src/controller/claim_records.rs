@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use client::Cache;
+use collect_btree::CollectBTree as _;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -43,7 +44,7 @@ fn contents(secret: &Secret) -> Option<&[u8]> {
 
 pub(super) fn read(core: &Cache) -> Records {
     let parse = |secret: &Secret| serde_json::from_slice(contents(secret)?).ok();
-    stored(core).filter_map(|(namespace, secret)| Some((namespace, parse(&secret)?))).collect()
+    stored(core).filter_map(|(namespace, secret)| Some((namespace, parse(&secret)?))).collect_map()
 }
 
 /// Returns the writes after which the records say what is `held`.

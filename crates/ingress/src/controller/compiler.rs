@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use client::{Cache, Key};
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, IngressLoadBalancerIngress};
@@ -207,7 +208,7 @@ impl Compiler {
             .iter()
             .flat_map(|service| outside_addresses(service))
             .chain(addresses.all.iter().copied())
-            .collect();
+            .collect_set();
         let api_service = core.get::<Service>("default", "kubernetes");
         output.table.cluster_id =
             api_service.and_then(|service| service.metadata.uid.clone()).unwrap_or_default();
@@ -231,8 +232,11 @@ impl Compiler {
         }
 
         if self.role == Role::Worker {
-            output.missing_copies =
-                data.into_iter().filter(|(_, copy)| copy.is_none()).map(|entry| entry.0).collect();
+            output.missing_copies = data
+                .into_iter()
+                .filter(|(_, copy)| copy.is_none())
+                .map(|entry| entry.0)
+                .collect_set();
             return output;
         }
 

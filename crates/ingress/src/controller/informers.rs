@@ -7,6 +7,7 @@ use std::sync::Arc;
 use client::client::Object;
 use client::informer::{CacheBuilder, service_key_index};
 use client::{Cache, Client, InformerSpec, Key, ingress_ports};
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -277,7 +278,10 @@ impl Informers {
     /// Returns the names of the hosts on which `daemon` does not work.
     pub(super) fn hosts_with_failing(&self, daemon: &str) -> BTreeSet<String> {
         let hosts = self.hosts.iter().flat_map(Cache::list::<Host>);
-        hosts.filter(|host| is_failing(host, daemon)).map(|host| host.name().to_owned()).collect()
+        hosts
+            .filter(|host| is_failing(host, daemon))
+            .map(|host| host.name().to_owned())
+            .collect_set()
     }
 
     fn start_hosts(&self) -> Cache {

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use daemon::net::health_endpoints::{not_found, response};
 use daemon::net::optional_listener::OptionalListener;
@@ -176,11 +177,11 @@ impl Monitor {
         let remote = results.iter().map(|result| result.pods).max().unwrap_or(PodPath::NoPods);
 
         let states = results.iter().map(|result| result.state);
-        self.peers = topology.peers.keys().cloned().zip(states).collect();
+        self.peers = topology.peers.keys().cloned().zip(states).collect_map();
         let unreachable = self.peers.iter().filter(|(_, state)| state.is_unreachable());
         Reachability {
             has_pod_network: !is_starting || verdict::has_pod_network(local, remote),
-            unreachable: unreachable.map(|(name, _)| name.clone()).collect(),
+            unreachable: unreachable.map(|(name, _)| name.clone()).collect_set(),
         }
     }
 

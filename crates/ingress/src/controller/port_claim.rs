@@ -8,6 +8,7 @@ use std::time::Duration;
 use client::client::{DeleteOptions, Scope};
 use client::ingress_ports::{NAME, NAMESPACE, claimed_ports, host_addresses, is_ingress_node};
 use client::{Cache, Client, Patch};
+use collect_btree::CollectBTree as _;
 use daemon::Clock;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -89,7 +90,7 @@ impl PortUse {
         let public =
             [config.http, config.https].into_iter().filter(|address| !address.ip().is_loopback());
         Some(Self {
-            ports: public.map(|address| address.port()).collect(),
+            ports: public.map(|address| address.port()).collect_set(),
             since: users.flat_map(|(_, users)| users).map(|origin| origin.created).min()?,
             core: core?.clone(),
         })
@@ -220,7 +221,7 @@ impl PortClaim {
             let by_port = self.ports.iter().filter_map(|&port| {
                 Some((port, pods.iter().filter_map(|pod| pod_usage(pod, port, &hosts)).max()?))
             });
-            self.pod_usage = Some((by_port.collect(), now));
+            self.pod_usage = Some((by_port.collect_map(), now));
         }
 
         Ok(self.pod_usage.as_ref().and_then(|(by_port, _)| by_port.get(&port).copied()))

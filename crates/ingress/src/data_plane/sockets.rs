@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use daemon::sockets::{BindMode, ListenSockets};
 use tokio::net::{TcpListener, UdpSocket};
@@ -109,7 +110,7 @@ impl Sockets {
             }
         }
 
-        self.failed = errors.keys().copied().collect();
+        self.failed = errors.keys().copied().collect_set();
         errors
     }
 

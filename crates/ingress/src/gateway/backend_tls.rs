@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use client::Key;
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -108,7 +109,7 @@ impl BackendPolicies {
         let ancestors = self.ancestors.borrow();
         let updates = self.policies.iter().enumerate().filter_map(|(position, policy)| {
             let gateways = targets(policy).filter_map(|(service, _)| ancestors.get(&service)).flatten();
-            let gateways: BTreeSet<&Key> = gateways.collect();
+            let gateways: BTreeSet<&Key> = gateways.collect_set();
             let old = &policy.status["ancestors"];
 
             let entries = gateways.into_iter().take(ANCESTORS_MAX).map(|gateway| {

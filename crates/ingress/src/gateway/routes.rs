@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use client::client::Object;
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use well_known::annotations::NORMALIZE_PATH;
@@ -158,7 +159,7 @@ fn hostnames<'a>(listener: &Listener<'a>, route: &'a RouteSpec) -> BTreeSet<&'a 
     if route.hostnames.is_empty() {
         return [own].into();
     }
-    route.hostnames.iter().filter_map(|name| hostname::intersection(own, name)).collect()
+    route.hostnames.iter().filter_map(|name| hostname::intersection(own, name)).collect_set()
 }
 
 /// Adds a route's rules to the table, if the listener is served.

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use collect_btree::CollectBTree as _;
+
 use super::nodes::{NodeInfo, Nodes};
 use crate::config::RoutingSettings;
 
@@ -31,7 +33,7 @@ impl HostAddresses {
         reports: HostReports<'_>,
     ) -> Self {
         if !settings.addresses.is_empty() {
-            let all = BTreeSet::from_iter(settings.addresses.iter().copied());
+            let all = settings.addresses.iter().copied().collect_set();
             return Self { floating: BTreeSet::new(), working: all.clone(), all };
         }
 
@@ -62,9 +64,9 @@ impl HostAddresses {
 /// address, it is a public one in front of a NAT, or that of a host without a node and a controller.
 fn working_addresses(nodes: &Nodes, reports: HostReports<'_>) -> BTreeSet<IpAddr> {
     let advertised_by =
-        |node: &NodeInfo| &BTreeSet::from_iter(node.addresses.iter().copied()) & &nodes.api_servers;
+        |node: &NodeInfo| &node.addresses.iter().copied().collect_set() & &nodes.api_servers;
     let of_nodes = nodes.by_name.values().filter(|node| node.is_ingress).flat_map(advertised_by);
-    let of_no_node = &nodes.api_servers - &of_nodes.collect();
+    let of_no_node = &nodes.api_servers - &of_nodes.collect_set();
 
     let mut working = BTreeSet::new();
     for (name, node) in &nodes.by_name {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use client::{Cache, ingress_ports};
+use collect_btree::CollectBTree as _;
 use ipnet::{IpAdd as _, IpNet};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -76,9 +77,9 @@ impl Nodes {
             .flat_map(|endpoint| &endpoint.addresses)
             .filter_map(|address| address.parse().ok());
         Self {
-            by_name: by_name.collect(),
+            by_name: by_name.collect_map(),
             local_name: local_name.to_owned(),
-            api_servers: api_servers.collect(),
+            api_servers: api_servers.collect_set(),
         }
     }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use client::Cache;
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::Namespace;
 use well_known::labels::CONFINED;
 
@@ -132,7 +133,7 @@ impl ConfinedNamespaces {
             namespace.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(CONFINED))
         });
         let names = namespaces.iter().filter_map(|namespace| namespace.metadata.name.clone());
-        Self(Arc::new(names.collect()))
+        Self(Arc::new(names.collect_set()))
     }
 
     pub(crate) fn is_empty(&self) -> bool {

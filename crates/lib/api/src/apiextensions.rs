@@ -12,6 +12,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
+use collect_btree::CollectBTree as _;
+
 use crate::resource::{
     Backend, Column, CustomConversion, DeclaredSchema, Generation, NameRule, Resource, ScalePaths,
     SelectableField, ServedSubresource, Strategy,
@@ -78,7 +80,8 @@ fn resources_with_flag(crd: &Value, flag: &str) -> Vec<Resource> {
     // Objects may be stored in any version, so conversion needs all schemas.
     let resources: Vec<Resource> =
         versions.iter().map(|v| build_resource(spec, names, v, storage_version)).collect();
-    let schemas = Arc::new(resources.iter().map(|r| (r.api_version(), r.schema.clone())).collect());
+    let schemas =
+        Arc::new(resources.iter().map(|r| (r.api_version(), r.schema.clone())).collect_map());
 
     std::iter::zip(versions, resources)
         .filter(|(version, _)| version[flag].as_bool() == Some(true))
@@ -115,7 +118,7 @@ fn custom_conversion(
     });
 
     Some(Arc::new(CustomConversion {
-        replicas_paths: replicas_paths.collect(),
+        replicas_paths: replicas_paths.collect_map(),
         has_defaults,
         crd_revision,
         generation,
@@ -130,7 +133,7 @@ fn finalizer_warnings(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
     let mut accepted = vec!["orphan", "foregroundDeletion", "kubernetes"];
     accepted.extend(old.into_iter().flat_map(apimachinery::meta::finalizers));
 
-    let names: BTreeSet<&str> = apimachinery::meta::finalizers(new).collect();
+    let names: BTreeSet<&str> = apimachinery::meta::finalizers(new).collect_set();
     for name in names.into_iter().filter(|f| !f.contains('/') && !accepted.contains(f)) {
         let path_hint = if name.contains('.') { " including a path (/)" } else { "" };
         out.push(format!(

@@ -16,6 +16,7 @@ pub(crate) mod versions;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use collect_btree::CollectBTree as _;
 use fieldpath::{FieldSet, covers, disjoint};
 use typed::{Comparison, MergeKind};
 pub use versions::{Converter, WebhookCall};
@@ -451,7 +452,7 @@ fn cap_update_managers(owners: &mut Vec<ManagedFieldsEntry>) {
         .extract_if(.., |o| o.operation == Operation::Update && o.manager != ANCIENT_CHANGES)
         .collect();
     let ancient = owners.extract_if(.., |owner| owner.operation == Operation::Update);
-    let mut ancient: BTreeMap<_, _> = ancient.map(|o| (o.api_version.clone(), o)).collect();
+    let mut ancient = ancient.map(|o| (o.api_version.clone(), o)).collect_map();
 
     oldest_first.sort_by(|a, b| (&a.time, &a.manager).cmp(&(&b.time, &b.manager)));
     for mut old in oldest_first {

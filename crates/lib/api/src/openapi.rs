@@ -12,6 +12,8 @@ mod routes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use collect_btree::CollectBTree as _;
+
 use self::builtin::Definitions;
 use self::routes::{ResourceRoutes, Route};
 use crate::catalog::Catalog;
@@ -116,7 +118,7 @@ impl<'a> OpenApiGenerator<'a> {
         routes_by_path
             .iter()
             .map(|(path, routes)| (path.clone(), operations::path_item(path, routes, dialect)))
-            .collect()
+            .collect_map()
     }
 }
 

@@ -5,6 +5,7 @@
 //! `k8s.io/pod-security-admission/policy`.
 
 use apimachinery::value::Value;
+use collect_btree::CollectBTree as _;
 
 /// A Pod Security level, ordered from least to most strict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -173,7 +174,7 @@ fn describe_offenders(on_pod: bool, containers: &[&str]) -> Option<String> {
 }
 
 fn sorted_unique<'a>(values: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
-    let set: std::collections::BTreeSet<&str> = values.collect();
+    let set: std::collections::BTreeSet<&str> = values.collect_set();
     set.into_iter().collect()
 }
 
@@ -264,7 +265,7 @@ fn check_capabilities(spec: &Value, level: Level) -> Option<Violation> {
     let adding = container_names_where(spec, |c| !excess(c).is_empty());
     if !adding.is_empty() {
         let forbidden: std::collections::BTreeSet<String> =
-            all_containers(spec).flat_map(excess).collect();
+            all_containers(spec).flat_map(excess).collect_set();
         let forbidden: Vec<String> = forbidden.into_iter().collect();
 
         details.push(format!(
@@ -384,7 +385,7 @@ fn check_proc_mount(spec: &Value) -> Option<Violation> {
     }
 
     let proc_mounts: std::collections::BTreeSet<String> =
-        all_containers(spec).map(proc_mount_of).filter(forbidden).collect();
+        all_containers(spec).map(proc_mount_of).filter(forbidden).collect_set();
     let proc_mounts: Vec<String> = proc_mounts.into_iter().collect();
 
     let detail = format!(

@@ -29,6 +29,8 @@ pub mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use collect_btree::CollectBTree as _;
+
 use crate::resource::Resource;
 use apimachinery::error::{FieldErrors, FieldPath, add_invalid};
 use apimachinery::value::Value;
@@ -193,12 +195,12 @@ pub(crate) fn validate_enum(
 
 /// Indexes the items of a list by `name`. The first duplicate wins.
 pub fn index_by_name(list: &Value) -> BTreeMap<&str, &Value> {
-    list.items().iter().rev().map(|item| (item["name"].text(), item)).collect()
+    list.items().iter().rev().map(|item| (item["name"].text(), item)).collect_map()
 }
 
 /// Collects the string values of `key` across a list.
 pub(crate) fn field_values<'v>(list: &'v [Value], key: &str) -> BTreeSet<&'v str> {
-    list.iter().map(|item| item[key].text()).collect()
+    list.iter().map(|item| item[key].text()).collect_set()
 }
 
 /// Validates that an integer is not negative.

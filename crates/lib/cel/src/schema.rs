@@ -10,6 +10,7 @@ use apimachinery::value::Value;
 use apimachinery::{json, strfmt};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
+use collect_btree::CollectBTree as _;
 
 use crate::escaping::{escape_field_name, is_reserved_word, unescape_field_name};
 use crate::type_system::Type;
@@ -67,8 +68,10 @@ impl DeclType {
 
     /// Declares an object. The field names are not escaped.
     pub fn object<'a>(name: &str, fields: impl IntoIterator<Item = (&'a str, Self)>) -> Self {
-        let fields: BTreeMap<_, _> =
-            fields.into_iter().map(|(name, field)| (name.to_owned(), Arc::new(field))).collect();
+        let fields = fields
+            .into_iter()
+            .map(|(name, field)| (name.to_owned(), Arc::new(field)))
+            .collect_map();
         let types = fields.iter().map(|(name, field)| (escape_field_name(name), field.ty.clone()));
 
         let ty = Type::object(name, types);
@@ -157,7 +160,7 @@ impl DeclType {
             .map(Value::text)
             .filter(|key| properties[*key]["default"].is_null())
             .filter_map(|key| Some((key, object.property(key)?.min_json_bytes)))
-            .collect();
+            .collect_map();
         let content: u64 = required.iter().map(|(key, value)| key.len() as u64 + value + 4).sum();
         Some(Self { min_json_bytes: 2 + content, ..object })
     }

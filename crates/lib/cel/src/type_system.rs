@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use collect_btree::CollectBTree as _;
+
 use crate::escaping::{escape_field_name, is_reserved_word};
 
 /// The type of an expression. `Display` gives the name that error messages use.
@@ -111,7 +113,7 @@ impl Type {
         name: &str,
         fields: impl IntoIterator<Item = (K, Self)>,
     ) -> Self {
-        let fields = fields.into_iter().map(|(name, ty)| (name.into(), ty)).collect();
+        let fields = fields.into_iter().map(|(name, ty)| (name.into(), ty)).collect_map();
         Self::Object(Arc::new(ObjectType { name: name.to_owned(), fields: Some(fields) }))
     }
 

@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use apimachinery::url::Url;
+use collect_btree::CollectBTree as _;
 use ipnet::IpNet;
 use semver::Version;
 
@@ -251,7 +252,7 @@ impl Val {
         kind: MapKind,
     ) -> Self {
         let entries = entries.into_iter().map(|(key, value)| (MapKey::from(key.as_ref()), value));
-        Self::map_of_kind(entries.collect(), kind)
+        Self::map_of_kind(entries.collect_map(), kind)
     }
 
     /// Returns the name of the value's type, as `type()` and error messages show it.

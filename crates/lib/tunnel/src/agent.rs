@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
+use collect_btree::CollectBTree as _;
 use daemon::net::dialer::{Dialer, Duplex};
 use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::TlsFiles;
@@ -211,10 +212,10 @@ impl State {
                 let last = self.attempts.get(url).and_then(|attempts| attempts.last.as_ref());
                 matches!(last, Some(Outcome::Reached(server)) if self.connected.contains(server))
             };
-            return configured.iter().filter(|url| !is_connected(url)).cloned().collect();
+            return configured.iter().filter(|url| !is_connected(url)).cloned().collect_set();
         }
 
-        let mut urls: BTreeSet<String> = self.missing_servers().map(url_of).collect();
+        let mut urls: BTreeSet<String> = self.missing_servers().map(url_of).collect_set();
         if !urls.is_empty() {
             let is_advertised = |url: &String| self.servers.iter().any(|id| url_of(id) == *url);
             urls.extend(configured.iter().filter(|url| !is_advertised(url)).cloned());

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use collect_btree::CollectBTree as _;
 use http::{HeaderMap, HeaderValue, Request};
 use tokio_util::sync::CancellationToken;
 
@@ -98,7 +99,7 @@ pub(crate) fn encode_ids<'a>(ids: impl IntoIterator<Item = &'a ServerId>) -> Hea
 
 pub(crate) fn decode_ids(headers: &HeaderMap, name: &str) -> BTreeSet<ServerId> {
     let ids = header_text(headers, name).split(',');
-    ids.filter(|id| !id.is_empty()).map(str::to_owned).collect()
+    ids.filter(|id| !id.is_empty()).map(str::to_owned).collect_set()
 }
 
 /// Returns a header's value, or an empty string.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use k8s_openapi::api::core::v1::{Pod, ResourceHealth, ResourceStatus};
 use parking_lot::Mutex;
@@ -90,7 +91,7 @@ impl DeviceManager {
             std::fs::read_to_string(dir.join(KNOWN_RESOURCES_FILE)).unwrap_or_default();
         let plugins =
             known_resources.lines().map(|resource| (resource.to_owned(), DevicePlugin::default()));
-        Self { plugins: Mutex::new(plugins.collect()), dir, ..Self::default() }
+        Self { plugins: Mutex::new(plugins.collect_map()), dir, ..Self::default() }
     }
 
     /// Serves plugin registrations until shutdown.
@@ -123,13 +124,13 @@ impl DeviceManager {
             .map(|(name, p)| {
                 (name.clone(), DeviceCount { total: p.devices.len(), healthy: healthy_count(p) })
             })
-            .collect()
+            .collect_map()
     }
 
     /// Returns all devices, by resource.
     pub(crate) fn all_devices(&self) -> topology_manager::DevicesByResource {
         let plugins = self.plugins.lock();
-        plugins.iter().map(|(name, plugin)| (name.clone(), plugin.devices.clone())).collect()
+        plugins.iter().map(|(name, plugin)| (name.clone(), plugin.devices.clone())).collect_map()
     }
 
     /// Returns the devices that plugins may assign to `pod`. That excludes an extended resource
@@ -172,7 +173,7 @@ impl DeviceManager {
             assignments.into_iter().filter(|(_, allocation)| !allocation.devices.is_empty());
         with_devices
             .map(|(name, allocation)| (name, allocation.devices.into_iter().map(status).collect()))
-            .collect()
+            .collect_map()
     }
 
     /// Calls `Allocate` for the container's devices and adds the results to `config`.
@@ -279,7 +280,7 @@ impl DeviceManager {
         match plugin.get_preferred_allocation(request).await {
             Ok(reply) => {
                 let preferred = reply.into_inner().container_responses.pop().unwrap_or_default();
-                let preferred: BTreeSet<String> = preferred.device_i_ds.into_iter().collect();
+                let preferred: BTreeSet<String> = preferred.device_i_ds.into_iter().collect_set();
                 if preferred.len() == ids.len() && preferred.iter().all(|id| available.contains(id))
                 {
                     allocations.replace_devices(
@@ -308,7 +309,7 @@ impl DeviceManager {
 
             let mut updates = plugin.list_and_watch(pb::Empty {}).await?.into_inner();
             while let Some(list) = updates.message().await? {
-                let devices = list.devices.into_iter().map(convert_device).collect();
+                let devices = list.devices.into_iter().map(convert_device).collect_map();
                 if !self.update(resource, generation, |plugin| plugin.devices = devices) {
                     return Ok(());
                 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use client::Client;
 use client::client::{Kind, Scope};
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use daemon::keyed_limiter::{KeyedMutex, Permit};
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -276,7 +277,7 @@ impl DraManager {
 
     /// Returns the UIDs of the pods that hold claims.
     pub(crate) fn pod_uids(&self) -> BTreeSet<String> {
-        self.claim_cache.lock().values().flat_map(|claim| claim.pods.iter().cloned()).collect()
+        self.claim_cache.lock().values().flat_map(|claim| claim.pods.iter().cloned()).collect_set()
     }
 
     /// Releases the claims of a terminated pod, unpreparing those that no other pod uses.
@@ -365,7 +366,7 @@ impl DraManager {
             last_seen.extend(reachable.map(|plugin| (plugin.driver, now)));
             last_seen.retain(|_, seen_at| now.saturating_sub(*seen_at) < SLICE_WIPE_DELAY);
 
-            let present: BTreeSet<String> = last_seen.keys().cloned().collect();
+            let present: BTreeSet<String> = last_seen.keys().cloned().collect_set();
             let driver_left = previous_drivers
                 .as_ref()
                 .is_none_or(|previous_drivers| !previous_drivers.is_subset(&present));
@@ -394,7 +395,7 @@ impl DraManager {
         });
 
         let reachable: BTreeMap<PluginSocket, bool> =
-            futures::future::join_all(probes).await.into_iter().collect();
+            futures::future::join_all(probes).await.into_iter().collect_map();
         for plugin in self.plugins.lock().iter_mut() {
             plugin.is_reachable =
                 reachable.get(&plugin.registration).copied().unwrap_or(plugin.is_reachable);

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -83,10 +84,10 @@ impl AssignmentState {
         };
 
         // Reject a checkpoint that was written for other hardware or other reserved CPUs.
-        let host_cpus: CpuSet = machine.cpus.iter().map(|cpu| cpu.id).collect();
+        let host_cpus: CpuSet = machine.cpus.iter().map(|cpu| cpu.id).collect_set();
         let assigned_containers = || assignments.values().flat_map(BTreeMap::values);
         let assigned: CpuSet =
-            assigned_containers().flat_map(|assigned| &assigned.cpus).copied().collect();
+            assigned_containers().flat_map(|assigned| &assigned.cpus).copied().collect_set();
         let nodes = assigned_containers().fold(0, |nodes, assigned| nodes | assigned.nodes);
 
         if !assigned.is_subset(&host_cpus)
@@ -154,7 +155,7 @@ impl AssignmentState {
 
     /// Returns the UIDs of the pods that have assignments.
     pub(crate) fn pod_uids(&self) -> BTreeSet<String> {
-        self.assignments.lock().keys().cloned().collect()
+        self.assignments.lock().keys().cloned().collect_set()
     }
 
     /// Returns the assignments of a pod, by container name.
@@ -172,7 +173,8 @@ impl AssignmentState {
         ids: &BTreeSet<String>,
     ) {
         let result = self.update_checkpoint(|assignments| {
-            let taken: BTreeSet<String> = devices_in_use(assignments, resource).cloned().collect();
+            let taken: BTreeSet<String> =
+                devices_in_use(assignments, resource).cloned().collect_set();
             let assigned =
                 assignments.get_mut(pod_uid).and_then(|containers| containers.get_mut(container));
             let assigned = assigned.and_then(|assigned| assigned.devices.get_mut(resource));
@@ -192,7 +194,7 @@ impl AssignmentState {
 
     /// Returns the assigned devices of a resource.
     pub(crate) fn assigned_devices(&self, resource: &str) -> BTreeSet<String> {
-        devices_in_use(&self.assignments.lock(), resource).cloned().collect()
+        devices_in_use(&self.assignments.lock(), resource).cloned().collect_set()
     }
 
     /// Sets the container's cpuset and memory nodes in `limits`.
@@ -325,7 +327,7 @@ fn discover_memory(
             .iter()
             .map(|(size, total)| (format!("hugepages-{}", format_binary_quantity(*size)), *total));
 
-        Ok((node, pages.chain([("memory".to_owned(), regular)]).collect()))
+        Ok((node, pages.chain([("memory".to_owned(), regular)]).collect_map()))
     };
     node_ids.into_iter().map(node_memory).collect()
 }

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use serde::{Deserialize, Serialize};
 
@@ -104,7 +105,7 @@ struct ResourceRequest {
 /// Converts a mask to a set of NUMA node numbers.
 #[must_use]
 pub fn mask_to_set(nodes: NumaMask) -> CpuSet {
-    (0..NumaMask::BITS).filter(|node| nodes >> node & 1 == 1).collect()
+    (0..NumaMask::BITS).filter(|node| nodes >> node & 1 == 1).collect_set()
 }
 
 /// Returns a hint for each subset of `all_nodes` that `fits_now`. A hint is preferred if it is as
@@ -145,7 +146,7 @@ fn merge_hints(
             };
             hints.iter().map(intersect).collect::<Vec<_>>()
         };
-        merged = merged.iter().flat_map(combine).filter(|(set, _)| *set != 0).collect();
+        merged = merged.iter().flat_map(combine).filter(|(set, _)| *set != 0).collect_set();
     }
 
     // A set that is too narrow for one of the resources ranks below a wider one.
@@ -186,8 +187,8 @@ impl ResourceTopology {
             .flat_map(BTreeMap::values)
             .flat_map(|exclusive| &exclusive.cpus)
             .copied()
-            .collect();
-        self.cpus.iter().map(|cpu| cpu.id).filter(|id| !exclusive.contains(id)).collect()
+            .collect_set();
+        self.cpus.iter().map(|cpu| cpu.id).filter(|id| !exclusive.contains(id)).collect_set()
     }
 
     /// Builds a request. `aggregate` combines a per-container amount for one container or for the
@@ -206,7 +207,7 @@ impl ResourceTopology {
         let amount = |name: &String| (name.clone(), aggregate(&|container| limit(container, name)));
         let is_requested = |(_, amount): &(String, i64)| *amount > 0;
         let cpus = aggregate(&|container| cpu_manager::exclusive_cpu_count(spec, container));
-        let memory = self.memory.values().flat_map(BTreeMap::keys).collect::<BTreeSet<_>>();
+        let memory = self.memory.values().flat_map(BTreeMap::keys).collect_set();
         let pins_memory = self.static_memory_policy && qos_class(spec) == QosClass::Guaranteed;
 
         ResourceRequest {
@@ -216,8 +217,8 @@ impl ResourceTopology {
                 .filter(|_| pins_memory)
                 .map(amount)
                 .filter(is_requested)
-                .collect(),
-            devices: devices.keys().map(amount).filter(is_requested).collect(),
+                .collect_map(),
+            devices: devices.keys().map(amount).filter(is_requested).collect_map(),
         }
     }
 
@@ -301,9 +302,9 @@ impl ResourceTopology {
     /// Returns the CPUs that can still be assigned exclusively.
     fn free_cpus(&self, existing: &[&Assignment]) -> CpuSet {
         let in_use: BTreeSet<&u32> =
-            existing.iter().flat_map(|assignment| &assignment.cpus).collect();
+            existing.iter().flat_map(|assignment| &assignment.cpus).collect_set();
         let cpu_ids = self.cpus.iter().map(|cpu| cpu.id);
-        cpu_ids.filter(|id| !in_use.contains(id) && !self.reserved.contains(id)).collect()
+        cpu_ids.filter(|id| !in_use.contains(id) && !self.reserved.contains(id)).collect_set()
     }
 
     /// Allocates a request, preferring the NUMA nodes in `affinity`.
@@ -319,7 +320,7 @@ impl ResourceTopology {
             let free = self.free_cpus(existing);
             let aligned = self.cpus.iter().filter(|cpu| affinity >> cpu.node & 1 == 1);
             let aligned: CpuSet =
-                aligned.map(|cpu| cpu.id).filter(|id| free.contains(id)).collect();
+                aligned.map(|cpu| cpu.id).filter(|id| free.contains(id)).collect_set();
             let aligned_count = request.cpus.min(aligned.len());
             let taken = cpu_manager::take_by_topology(&aligned, &self.cpus, aligned_count)
                 .unwrap_or_default();
@@ -443,7 +444,7 @@ impl ResourceTopology {
         Ok(allocated
             .into_iter()
             .map(|(_, name, assignment)| (name.to_owned(), assignment))
-            .collect())
+            .collect_map())
     }
 }
 
@@ -461,7 +462,7 @@ fn free_devices<'a>(
         .iter()
         .filter_map(|assignment| assignment.devices.get(resource))
         .flatten()
-        .collect();
+        .collect_set();
 
     devices
         .iter()

@@ -5,6 +5,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use collect_btree::CollectBTree as _;
+
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
@@ -20,7 +22,7 @@ pub(crate) fn disk_usage_by_entry(dir: &Path) -> BTreeMap<String, DiskUsage> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let device = fs::metadata(dir).map_or(0, |metadata| metadata.dev());
     let name = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
-    entries.map(|entry| (name(&entry), disk_usage(&entry.path(), device))).collect()
+    entries.map(|entry| (name(&entry), disk_usage(&entry.path(), device))).collect_map()
 }
 
 /// Returns the disk usage of a tree on one device. Files deleted during the walk and other mounts,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use collect_btree::CollectBTree as _;
 use procfs::sys::kernel::{pid_max, threads_max};
 use procfs::{Current as _, LoadAverage, Meminfo};
 
@@ -121,7 +122,7 @@ pub(crate) fn read_huge_pages(dir: &Path) -> BTreeMap<i64, i64> {
         let count = std::fs::read_to_string(entry.path().join("nr_hugepages")).ok()?;
         Some((kib * 1024, count.trim().parse::<i64>().ok()? * kib * 1024))
     };
-    entries.filter_map(read).collect()
+    entries.filter_map(read).collect_map()
 }
 
 /// Returns a field of a NUMA node's `meminfo` in bytes, or 0 if it is missing.

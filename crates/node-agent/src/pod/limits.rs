@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, VolumeMount};
 use nix::unistd::{SysconfVar, sysconf};
 
@@ -164,7 +165,7 @@ pub fn check_spec(spec: &PodSpec) -> Result<(), LimitError> {
         .iter()
         .filter(|volume| crate::pod::is_projected(volume))
         .map(|volume| volume.name.as_str())
-        .collect();
+        .collect_set();
     let mut sub_paths = 0;
     let mut directories = 0;
     for (_, container) in containers(spec) {
@@ -205,7 +206,7 @@ pub fn sandbox_metadata(entries: Option<&BTreeMap<String, String>>) -> BTreeMap<
         bytes += key.len() + value.len();
         bytes <= SANDBOX_METADATA_BYTES_MAX
     });
-    fitting.map(|(key, value)| (key.clone(), value.clone())).collect()
+    fitting.map(|(key, value)| (key.clone(), value.clone())).collect_map()
 }
 
 /// Checks that `count` is at most `limit`. `what` names the counted things, in the plural.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 use well_known::annotations::{
     DEVICES, FILL_FROM_IMAGE, Format, NETWORK_OF, NODE_NAMES, OWN_NAMES, PATIENT_STARTUP, RESTART,
@@ -129,7 +130,7 @@ pub(crate) fn network_owner_labels(pod: &Pod) -> Result<BTreeMap<String, String>
         let expected = "at least one label, on a pod without hostNetwork";
         return Err(OptionError::Value { option: NETWORK_OF.name, expected });
     }
-    Ok(labels.into_iter().collect())
+    Ok(labels.into_iter().collect_map())
 }
 
 fn check_value<T: Format>(pod: &Pod, option: &UserOption<T>) -> Result<(), OptionError> {

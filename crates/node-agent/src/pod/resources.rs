@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use apimachinery::quantity::Quantity;
+use collect_btree::CollectBTree as _;
 use component_helpers::pod_resources::{ContainerKind, PodTotal};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
@@ -390,7 +391,7 @@ fn sum_resources(spec: &PodSpec, list_of: fn(&Container) -> Option<&ResourceList
             .saturating_add(milli(spec.overhead.as_ref()));
         (name.clone(), format_like(text, sum))
     });
-    sums.collect()
+    sums.collect_map()
 }
 
 /// Returns the limits of the pod cgroup: the pod-level limits, or the sum over the containers if

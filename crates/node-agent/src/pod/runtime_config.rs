@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use collect_btree::CollectBTree as _;
 use component_helpers::dns_policy::PodDnsType;
 use k8s_openapi::api::core::v1::{
     Container, Pod, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext, VolumeMount,
@@ -342,7 +343,7 @@ pub fn sandbox_config(pod: &Pod, node: &NodeInfo, attempt: u32) -> SandboxSpec {
             .iter()
             .flatten()
             .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
-            .collect(),
+            .collect_map(),
         host_network: host_network(pod),
         host_pid: spec.host_pid.unwrap_or(false),
         host_ipc: spec.host_ipc.unwrap_or(false),

@@ -7,6 +7,7 @@ use std::io::{self, ErrorKind};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use collect_btree::CollectBTree as _;
 use daemon::net::http_client::{self, ServerVerification};
 use daemon::net::tls::ClientTls;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -218,7 +219,7 @@ pub(crate) async fn run_probe(
             .map(|v| (v.name.clone(), v.value.clone().unwrap_or_default()));
 
         let variables = literal_env.chain(target.secrets.variables());
-        let variables = Vec::from_iter(std::collections::BTreeMap::from_iter(variables));
+        let variables = Vec::from_iter(variables.collect_map());
         let words = exec.command.as_deref().unwrap_or_default();
         let command = ArgumentExpander::for_growth(&variables, words, PROBE_EXPANSION_BYTES_MAX)
             .expand(words)

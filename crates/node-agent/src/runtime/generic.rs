@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use collect_btree::CollectBTree as _;
 use futures::stream::{self, BoxStream, TryStreamExt as _};
 use wire::apiserver::exec_input::Start;
 
@@ -104,6 +105,6 @@ impl Runtime {
         Ok(containers
             .map(|container| container.id)
             .chain(sandboxes.map(|sandbox| sandbox.id))
-            .collect())
+            .collect_set())
     }
 }

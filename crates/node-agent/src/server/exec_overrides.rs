@@ -1,6 +1,7 @@
 //! The environment, working directory and user of an exec, as in `docker exec`. The OCI runtime
 //! derives `HOME` from the user, unless the environment sets it.
 
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::Pod;
 use tonic::Status;
 use wire::apiserver::exec_input::Start;
@@ -66,7 +67,7 @@ fn resolve_user(text: &str, passwd: &str, groups: &str) -> Result<ExecUser, Unkn
     let memberships = accounts(groups)
         .filter(|group| group.membership.split(',').any(|member| member == account.name))
         .map(|group| group.id);
-    Ok(ExecUser { uid, gid, additional_gids: memberships.chain([gid]).collect() })
+    Ok(ExecUser { uid, gid, additional_gids: memberships.chain([gid]).collect_set() })
 }
 
 impl NodeService {

@@ -10,6 +10,7 @@
 use std::collections::HashMap;
 
 use client::Client;
+use collect_btree::CollectBTree as _;
 use futures::TryStreamExt as _;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{Full, StreamBody};
@@ -215,7 +216,7 @@ impl NodeService {
                 pod: pod.name,
                 namespace: pod.namespace,
                 sandbox: sandbox.id.clone(),
-                interfaces: interfaces.into_iter().collect(),
+                interfaces: interfaces.into_iter().collect_map(),
             });
         }
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 
+use collect_btree::CollectBTree as _;
 use containerd_client::services::v1 as containerd;
 use containerd_client::services::v1::content_client::ContentClient;
 use daemon::Context;
@@ -215,7 +216,7 @@ async fn active_downloads(channel: &Channel) -> Result<BTreeMap<String, Download
     let downloads = layers.map(|layer| {
         (layer.r#ref, Download { bytes_done: bytes(layer.offset), bytes_total: bytes(layer.total) })
     });
-    Ok(downloads.collect())
+    Ok(downloads.collect_map())
 }
 
 /// The progress of each layer seen since a pull began. Layers of concurrent pulls are included,

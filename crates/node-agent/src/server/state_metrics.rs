@@ -1,9 +1,9 @@
 //! The kubelet metrics that describe the node at the time of a scrape: its pods, containers and
 //! volumes.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use collect_btree::CollectBTree as _;
 use daemon::Metrics;
 use daemon::metrics::{GaugeVec, Sample, SampledGauge};
 use k8s_openapi::api::core::v1::Pod;
@@ -61,7 +61,7 @@ pub(super) fn register_containers(registry: &Metrics, states: &[RuntimeState]) {
 pub(super) fn register_claims(registry: &Metrics, claims: &[(String, Value)]) {
     let gauge = |field: &str| {
         // Report each PVC once, even if several pods mount it.
-        let values: BTreeMap<_, _> = claims
+        let values = claims
             .iter()
             .filter_map(|(_, stats)| {
                 let claim = &stats["pvcRef"];
@@ -70,7 +70,7 @@ pub(super) fn register_claims(registry: &Metrics, claims: &[(String, Value)]) {
                     stats[field].as_f64()?,
                 ))
             })
-            .collect();
+            .collect_map();
 
         let samples = Vec::from_iter(values.into_iter().map(|((namespace, name), value)| {
             Sample::new(value).label("namespace", namespace).label("persistentvolumeclaim", name)

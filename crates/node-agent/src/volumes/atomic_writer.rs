@@ -11,6 +11,8 @@ use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::path::{Component, Path};
 use std::{fs, io};
 
+use collect_btree::CollectBTree as _;
+
 /// The symlink to the current set of files.
 pub const DATA_LINK: &str = "..data";
 const NEW_DATA_LINK: &str = "..data_tmp";
@@ -44,7 +46,7 @@ pub fn has_data(dir: &Path) -> bool {
 pub fn write(dir: &Path, files: &Payload, group: Option<u32>, timestamp: &str) -> io::Result<bool> {
     let normalize = |path: &str| path.trim_start_matches("./").to_owned();
     let files: &Payload =
-        &files.iter().map(|(path, file)| (normalize(path), file.clone())).collect();
+        &files.iter().map(|(path, file)| (normalize(path), file.clone())).collect_map();
 
     for path in files.keys() {
         let stays_inside =
@@ -207,7 +209,7 @@ pub(super) fn create_nested_mount_points(
 /// Creates and removes the top-level symlinks through `..data` to match `files`.
 fn update_visible_links(dir: &Path, files: &Payload) -> io::Result<()> {
     let visible: BTreeSet<&str> =
-        files.keys().map(|path| path.split('/').next().unwrap_or(path)).collect();
+        files.keys().map(|path| path.split('/').next().unwrap_or(path)).collect_set();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();

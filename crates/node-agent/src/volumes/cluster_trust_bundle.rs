@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use apimachinery::selector::LabelSelector;
 use client::Client;
 use client::client::Scope;
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::certificates::v1beta1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::ClusterTrustBundleProjection;
 
@@ -67,7 +68,7 @@ fn matches_projection(
 fn merge_pem<'a>(bundles: impl Iterator<Item = &'a str>) -> String {
     let blocks = bundles.flat_map(|text| text.split(PEM_BEGIN).skip(1));
     let bodies: BTreeSet<&str> =
-        blocks.filter_map(|b| b.split(PEM_END).next()).map(str::trim).collect();
+        blocks.filter_map(|b| b.split(PEM_END).next()).map(str::trim).collect_set();
     bodies.into_iter().map(|body| format!("{PEM_BEGIN}\n{body}\n{PEM_END}\n")).collect()
 }
 

@@ -7,13 +7,14 @@
 
 pub mod registry;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
 use client::Client;
+use collect_btree::CollectBTree as _;
 use daemon::Backoff;
 use k8s_openapi::api::core::v1::{
     PersistentVolume, Pod, Secret, SecretReference, ServiceAccountTokenProjection, Volume,
@@ -508,7 +509,7 @@ impl VolumeManager {
             .filter_map(|volume_dir| read_volume_data(&volume_dir).ok())
             .filter(|r| !r.is_inline());
 
-        records.map(|record| record.unique_name()).collect::<BTreeSet<_>>().into_iter().collect()
+        records.map(|record| record.unique_name()).collect_set().into_iter().collect()
     }
 }
 

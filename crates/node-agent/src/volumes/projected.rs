@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use collect_btree::CollectBTree as _;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{
     ClusterTrustBundleProjection, ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret,
@@ -204,8 +205,10 @@ fn page_size(pod: &Pod, medium: &str) -> Result<String, VolumeError> {
         .flatten()
         .flat_map(|r| r.requests.iter());
 
-    let requested_sizes: BTreeSet<&str> =
-        lists.flat_map(|list| list.keys()).filter_map(|n| n.strip_prefix("hugepages-")).collect();
+    let requested_sizes: BTreeSet<&str> = lists
+        .flat_map(|list| list.keys())
+        .filter_map(|n| n.strip_prefix("hugepages-"))
+        .collect_set();
     let medium_size = medium.strip_prefix("HugePages-");
     let mut matching = requested_sizes
         .into_iter()

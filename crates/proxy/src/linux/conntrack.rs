@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use netlink_packet_core::{DefaultNla, NLM_F_ACK, NLM_F_DUMP};
 use netlink_packet_netfilter::conntrack::{
@@ -174,7 +175,7 @@ pub(crate) fn clear_untranslated_tcp<A: Address>(model: &ServiceModel<A>) -> Res
         _ => None,
     };
 
-    delete_unanswered(&model.frontends.keys().filter_map(address).collect())
+    delete_unanswered(&model.frontends.keys().filter_map(address).collect_set())
 }
 
 /// Returns the endpoints that were removed from TCP frontends.
@@ -188,7 +189,7 @@ pub(crate) fn removed_tcp_endpoints<A: Address>(
             frontend
         {
             let after = new.frontends.get(frontend).into_iter().flat_map(|after| &after.endpoints);
-            let remaining: BTreeSet<A> = after.map(|target| target.address).collect();
+            let remaining: BTreeSet<A> = after.map(|target| target.address).collect_set();
             removed.extend(
                 before.endpoints.iter().map(|t| t.address).filter(|pod| !remaining.contains(pod)),
             );

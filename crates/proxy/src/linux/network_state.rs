@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use collect_btree::CollectBTree as _;
 use futures::TryStreamExt as _;
 use ipnet::IpNet;
 use nix::net::if_::{InterfaceFlags, if_nametoindex};
@@ -89,7 +90,7 @@ impl NetworkState {
         let routes = self.routes.iter();
         let routes =
             routes.filter(|route| route.table == MAIN_TABLE && route.interface == Some(index));
-        routes.map(|route| route.destination).collect()
+        routes.map(|route| route.destination).collect_set()
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use futures::TryStreamExt as _;
 use ipnet::IpNet;
@@ -79,7 +80,7 @@ pub(crate) fn local_addresses<A: Address>() -> Result<BTreeSet<A>> {
         addresses.filter_map(|interface| Some(socket_address(&interface.address?)?.ip()));
     let addresses =
         addresses.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
-    Ok(addresses.filter_map(A::from_ip).collect())
+    Ok(addresses.filter_map(A::from_ip).collect_set())
 }
 
 /// Converts a socket address, if it is IPv4 or IPv6.

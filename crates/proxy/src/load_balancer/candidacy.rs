@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::Cache;
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use ingress_verdict::{Report, Verdict};
 use k8s_openapi::api::core::v1::Node;
@@ -55,7 +56,7 @@ impl Candidacy {
         let is_isolated = 2 * local.unreachable.len() >= cache.keys("Node").len();
         ips.into_iter()
             .map(|(address, ip)| (address, verdict(ip, is_isolated, controller) as Penalty))
-            .collect()
+            .collect_map()
     }
 }
 
@@ -78,7 +79,7 @@ pub(crate) fn node_addresses<A: Address>(cache: &Cache) -> BTreeSet<A> {
     let nodes = cache.list::<Node>();
     let statuses = nodes.iter().flat_map(|node| &node.status);
     let addresses = statuses.flat_map(|status| status.addresses.iter().flatten());
-    addresses.filter_map(|address| address.address.parse().ok()).collect()
+    addresses.filter_map(|address| address.address.parse().ok()).collect_set()
 }
 
 #[cfg(test)]

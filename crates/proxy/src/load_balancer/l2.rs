@@ -15,6 +15,7 @@ use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::time::Duration;
 
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
@@ -306,7 +307,7 @@ fn find_links<A: NeighborProtocol>(addresses: &BTreeSet<A>) -> Result<Links<A>> 
 
         Some((*address, (find_link, find_link.addr()?)))
     };
-    Ok(addresses.iter().filter_map(find_link).collect())
+    Ok(addresses.iter().filter_map(find_link).collect_map())
 }
 
 /// Returns whether an IP is on a local subnet.
@@ -367,7 +368,7 @@ async fn run<A: NeighborProtocol>(
             send_message(&socket, &links, address, local, NeighborMessage::Announce);
         }
         if !owned_ips.is_closed() && !claims.owned().eq(owned_ips.borrow().iter().copied()) {
-            owned_ips.send_replace(claims.owned().collect());
+            owned_ips.send_replace(claims.owned().collect_set());
         }
 
         let wait =
@@ -391,7 +392,7 @@ async fn run<A: NeighborProtocol>(
         };
 
         // Leave the multicast groups of removed IPs, and join those of new ones.
-        let new_links = find_links(&candidates.keys().copied().collect())?;
+        let new_links = find_links(&candidates.keys().copied().collect_set())?;
         let old_links = std::mem::replace(&mut links, new_links);
         for (these, excluded, join) in [(&old_links, &links, false), (&links, &old_links, true)] {
             for (address, (link, _)) in
@@ -404,7 +405,9 @@ async fn run<A: NeighborProtocol>(
         let speakers = links.iter().map(|(address, (_, mac))| {
             (*address, Speaker { penalty: candidates[address], mac: *mac })
         });
-        for (address, local) in claims.set_candidates(&speakers.collect(), ctx.clock.monotonic()) {
+        for (address, local) in
+            claims.set_candidates(&speakers.collect_map(), ctx.clock.monotonic())
+        {
             send_message(&socket, &old_links, address, local, NeighborMessage::Release);
         }
     }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use client::Key;
+use collect_btree::CollectBTree as _;
 
 use crate::model::{Address, Backend, Frontend, HealthCheck, LoadBalancerIp, ServiceModel};
 
@@ -70,7 +71,7 @@ impl<A: Address> FrontendMap<A> {
         for (key, requested) in services {
             let claimed: Vec<Frontend<A>> = requested.frontends.keys().copied().collect();
             let previous = self.by_service.insert(key.clone(), claimed.clone()).unwrap_or_default();
-            let touched: BTreeSet<Frontend<A>> = previous.into_iter().chain(claimed).collect();
+            let touched: BTreeSet<Frontend<A>> = previous.into_iter().chain(claimed).collect_set();
 
             for frontend in touched {
                 before.entry(frontend).or_insert_with(|| self.winning_backend(&frontend).cloned());
@@ -124,7 +125,7 @@ impl<A: Address> FrontendMap<A> {
         let health_checks = self.health_checks();
         let load_balancer_ips = self.load_balancer_ips();
         ServiceModel {
-            frontends: frontends.collect(),
+            frontends: frontends.collect_map(),
             health_checks,
             load_balancer_ips,
             is_truncated: false,
@@ -144,7 +145,11 @@ impl<A: Address> FrontendMap<A> {
     /// Returns the health checks by node port.
     #[must_use]
     pub fn health_checks(&self) -> BTreeMap<u16, HealthCheck> {
-        self.health_checks.values().flatten().map(|(port, check)| (*port, check.clone())).collect()
+        self.health_checks
+            .values()
+            .flatten()
+            .map(|(port, check)| (*port, check.clone()))
+            .collect_map()
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use collect_btree::CollectBTree as _;
 use futures::TryStreamExt as _;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::{NeighbourAttribute, NeighbourState};
@@ -45,7 +46,7 @@ impl Inventory {
     /// Takes the objects from `state`, and lists the tunnel's other objects if there is a tunnel.
     pub(super) async fn read(state: &NetworkState, handle: &Handle) -> Result<Self> {
         let routes = state.routes.iter().filter(|route| route.protocol == u8::from(ROUTE_PROTOCOL));
-        let mut objects: BTreeSet<_> = routes.copied().map(KernelObject::Route).collect();
+        let mut objects = routes.copied().map(KernelObject::Route).collect_set();
         let Some(tunnel) = state.interfaces.get(VXLAN_INTERFACE) else { return Ok(Self(objects)) };
 
         objects.extend(tunnel.is_up.then_some(KernelObject::Tunnel { mac: tunnel.mac }));

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use collect_btree::CollectBTree as _;
 use ipnet::IpNet;
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, RouteMessageBuilder};
@@ -30,7 +31,7 @@ impl PodLink {
     /// Returns the part of an interface's configuration that is inside this node's pod CIDRs.
     fn observe(interface: &Interface, state: &NetworkState, local_cidrs: &[IpNet]) -> Self {
         let is_local = |ip: &IpAddr| local_cidrs.iter().any(|cidr| cidr.contains(ip));
-        let gateways: BTreeSet<_> = interface.addresses.iter().copied().filter(is_local).collect();
+        let gateways = interface.addresses.iter().copied().filter(is_local).collect_set();
 
         let mut routes = state.destinations_via(interface.index);
         routes.retain(|to| is_local(&to.addr()) && !gateways.contains(&to.addr()));

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use futures::TryStreamExt as _;
 use rtnetlink::packet_route::address::AddressAttribute;
@@ -83,7 +84,7 @@ fn desired_table<A: IpFamily>(
         };
 
         let real_servers =
-            backend.endpoints.iter().map(|target| (target.clone(), WEIGHT)).collect();
+            backend.endpoints.iter().map(|target| (target.clone(), WEIGHT)).collect_map();
         let scheduler = scheduler.to_owned();
         let persistence_s = backend.affinity_s.unwrap_or(0);
         let service = VirtualServerConfig { scheduler, persistence_s, real_servers };
@@ -267,7 +268,7 @@ impl<A: IpFamily> IpvsProxier<A> {
         });
 
         self.service_ips =
-            addresses.filter(|a| !local_ips.contains(a) && !nodes.contains(a)).collect();
+            addresses.filter(|a| !local_ips.contains(a) && !nodes.contains(a)).collect_set();
         self.needs_sync = false;
         self.sync_service_ips(self.service_ips.clone()).await
     }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use collect_btree::CollectBTree as _;
 use daemon::Context;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{
@@ -238,7 +239,9 @@ impl<A: IpFamily> UserspaceProxy<A> {
         };
 
         if let Some(netns) = &mut self.netns {
-            netns.sync_addresses(frontends.iter().filter_map(non_local_address).collect()).await?;
+            netns
+                .sync_addresses(frontends.iter().filter_map(non_local_address).collect_set())
+                .await?;
         }
 
         let mut failed = BTreeSet::new();
@@ -362,7 +365,7 @@ fn frontends_to_serve<A: IpFamily>(
     // endpoints.
     frontends
         .filter(|(frontend, backend)| !backend.endpoints.is_empty() && needed(frontend, backend))
-        .collect()
+        .collect_map()
 }
 
 /// Derives the connection limit from the open file limit. Each family needs two descriptors per

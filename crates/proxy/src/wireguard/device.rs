@@ -11,6 +11,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use collect_btree::CollectBTree as _;
 use hex::FromHex;
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
@@ -79,7 +80,8 @@ fn peer_updates(
     current: &BTreeMap<PublicKey, PeerState>,
     wanted: &BTreeMap<PublicKey, PeerConfig>,
 ) -> Vec<(PublicKey, PeerUpdate)> {
-    let all_wanted: BTreeSet<&IpNet> = wanted.values().flat_map(|peer| &peer.allowed_ips).collect();
+    let all_wanted: BTreeSet<&IpNet> =
+        wanted.values().flat_map(|peer| &peer.allowed_ips).collect_set();
     let mut updates = Vec::new();
 
     for (key, config) in wanted {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use collect_btree::CollectBTree as _;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use well_known::annotations::ROTATE_WIREGUARD_KEY;
@@ -154,8 +155,7 @@ impl Members {
             member.next_key = member.next_key.filter(|key| taken.insert(*key));
         }
 
-        let mut others =
-            BTreeMap::from_iter(all.into_iter().map(|(member, _, name)| (name, member)));
+        let mut others = all.into_iter().map(|(member, _, name)| (name, member)).collect_map();
         let local = others.remove(local_name);
         taken_keys
             .extend(others.values().flat_map(|member| [member.key, member.next_key]).flatten());

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use collect_btree::CollectBTree as _;
 use futures::TryStreamExt as _;
 use ipnet::IpNet;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
@@ -150,7 +151,7 @@ impl Routes {
             table: MAIN_TABLE,
             next_hop: None,
         };
-        Self(cluster_cidrs.iter().map(blackhole).collect())
+        Self(cluster_cidrs.iter().map(blackhole).collect_set())
     }
 
     pub(super) fn add_pods(&mut self, destination: IpNet, interface: u32, mtu: u32) {
@@ -180,7 +181,7 @@ impl Routes {
     /// A route that is rejected does not hold up the others.
     pub(super) async fn sync(&self, handle: &Handle) -> Result<Option<IpNet>> {
         let existing = list_own_routes(handle).await?;
-        let present: BTreeSet<OwnRoute> = existing.iter().filter_map(OwnRoute::parse).collect();
+        let present: BTreeSet<OwnRoute> = existing.iter().filter_map(OwnRoute::parse).collect_set();
 
         let mut outcome = Ok(None);
         for route in self.0.difference(&present) {
@@ -190,7 +191,7 @@ impl Routes {
         // A route that differs only in its next hop has just been replaced.
         let identity =
             |route: &OwnRoute| (route.destination, route.table, route.next_hop.is_some());
-        let wanted: BTreeSet<_> = self.0.iter().map(identity).collect();
+        let wanted = self.0.iter().map(identity).collect_set();
         for message in existing {
             if !OwnRoute::parse(&message).is_some_and(|route| wanted.contains(&identity(&route))) {
                 match handle.route().del(message).execute().await {
@@ -227,7 +228,7 @@ pub(super) async fn sync_addresses(
     let wanted = local_cidrs.iter().flat_map(|cidr| [cidr.addr(), gateway_address(*cidr)]);
     let mut present = list_interfaces()?.remove(name).unwrap_or_default().addresses;
     present.retain(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
-    if present == wanted.collect() {
+    if present == wanted.collect_set() {
         return Ok(());
     }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use cel::Val;
 use client::Key;
 use client::scheduling_helpers::selector_matches;
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, CapacityRequirements, Device, DeviceAllocationConfiguration,
@@ -555,7 +556,8 @@ impl Allocator<'_> {
         claim: usize,
         picks: &[&PickedDevice],
     ) -> Vec<DeviceAllocationConfiguration> {
-        let requests: BTreeSet<RequestIndex> = picks.iter().map(|picked| picked.request).collect();
+        let requests: BTreeSet<RequestIndex> =
+            picks.iter().map(|picked| picked.request).collect_set();
         let mut by_class: Vec<(&str, Vec<String>)> = Vec::new();
 
         for index in &requests {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use apimachinery::quantity::Quantity;
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::resource::v1::{
     CapacityRequirements, Device, DeviceCapacity, DeviceRequestAllocationResult, ResourceSlice,
 };
@@ -109,7 +110,7 @@ fn parse_quantity(text: &Text) -> Quantity {
 
 /// Converts consumed capacity to its API representation.
 pub(super) fn to_api_quantities(share: &ConsumedCapacity) -> BTreeMap<String, Text> {
-    share.iter().map(|(name, amount)| (name.clone(), Text(amount.to_string()))).collect()
+    share.iter().map(|(name, amount)| (name.clone(), Text(amount.to_string()))).collect_map()
 }
 
 /// Derives a share's UUID from the claim's UID and the share's index in the claim, which together

@@ -8,6 +8,7 @@ use std::sync::{Arc, LazyLock};
 use apimachinery::selector::{LabelSelector, Op, Requirement};
 use client::Key;
 use client::scheduling_helpers::HostPort;
+use collect_btree::CollectBTree as _;
 use component_helpers::pod_resources::{ContainerKind, PodTotal};
 use k8s_openapi::api::core::v1::{
     NodeSelector, PodAffinityTerm, PreferredSchedulingTerm, Toleration, TopologySpreadConstraint,
@@ -487,7 +488,8 @@ fn pod_signature(pod: &Pod, topology: &mut impl FnMut(&str) -> usize) -> PodSign
     let labels = pod.metadata.labels.clone().unwrap_or_default();
     let mut term = |term: &PodAffinityTerm, weight: i32| {
         let selector = convert_selector(term.label_selector.as_ref());
-        let mut namespaces: BTreeSet<String> = term.namespaces.iter().flatten().cloned().collect();
+        let mut namespaces: BTreeSet<String> =
+            term.namespaces.iter().flatten().cloned().collect_set();
 
         // A term that specifies no namespaces applies to the pod's own namespace.
         if namespaces.is_empty() && term.namespace_selector.is_none() {

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use client::Key;
+use collect_btree::CollectBTree as _;
 
 /// The labels of a pod, or the selector of a Service.
 pub type Labels = BTreeMap<String, String>;
@@ -59,7 +60,7 @@ impl ServiceSelectors {
             .filter_map(|service| self.selectors.get(service))
             .filter(|selector| contains_all_labels(labels, selector))
             .flat_map(Labels::clone)
-            .collect()
+            .collect_map()
     }
 }
 

@@ -12,6 +12,7 @@ use apimachinery::node_features::RESTART_ALL_CONTAINERS;
 use apimachinery::selector::LabelSelector;
 use client::Key;
 use client::scheduling_helpers::HostPort;
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -82,7 +83,7 @@ impl NodeInfo {
         // Drop unneeded entries, because even a one-entry `BTreeMap` allocates about 400 bytes.
         let scalar = std::mem::take(&mut self.allocatable.scalar).into_iter();
         self.allocatable.scalar =
-            scalar.filter(|(name, quantity)| *quantity != 0 && name != "pods").collect();
+            scalar.filter(|(name, quantity)| *quantity != 0 && name != "pods").collect_map();
 
         let mut declared = node.status.iter().flat_map(|s| s.declared_features.iter().flatten());
         self.supports_restart_all = declared.any(|feature| feature == RESTART_ALL_CONTAINERS);

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use apimachinery::quantity::Quantity;
 use apimachinery::selector::LabelSelector;
 use client::Key;
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{
     NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PersistentVolume,
     PersistentVolumeClaim,
@@ -243,7 +244,7 @@ impl StorageCache {
             Some((driver.name.clone(), usize::try_from(limit).unwrap_or(0)))
         });
 
-        let limits: BTreeMap<String, usize> = drivers.collect();
+        let limits: BTreeMap<String, usize> = drivers.collect_map();
         if limits.is_empty() {
             self.attach_limits.remove(name);
         } else {

@@ -9,6 +9,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use collect_btree::CollectBTree as _;
+
 use crate::framework::cycle_state::CycleState;
 use crate::framework::interface::{RejectedNode, format_no_nodes_available};
 use crate::framework::pod_info::{PodInfo, matches_labels};
@@ -217,7 +219,7 @@ struct PdbPartition {
 /// Upstream: `filterPodsWithPDBViolation`.
 fn partition_by_pdb_violation(snapshot: &Snapshot, pods: &[Arc<AssignedPod>]) -> PdbPartition {
     let mut allowed: BTreeMap<&client::Key, i32> =
-        snapshot.pdbs.iter().map(|(key, pdb)| (key, pdb.disruptions_allowed)).collect();
+        snapshot.pdbs.iter().map(|(key, pdb)| (key, pdb.disruptions_allowed)).collect_map();
 
     let (violating, non_violating) = pods.iter().cloned().partition(|pod| {
         let Some(signature) = snapshot.signature(pod).filter(|s| !s.labels.is_empty()) else {

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::Key;
+use collect_btree::CollectBTree as _;
 
 use crate::framework::interface::{FilterPlugin, Rejection};
 use crate::framework::plugin_names::Plugin;
@@ -51,8 +52,7 @@ impl<'a> FilterPlugin<'a> for NodeVolumeLimits<'a> {
     fn filter(&self, node: &NodeInfo) -> Result<(), Rejection> {
         let Some(limits) = self.storage.attach_limits.get(node.name()) else { return Ok(()) };
         let in_use = self.volumes_in_use(node);
-        let to_attach: BTreeSet<_> =
-            self.volumes.iter().filter(|volume| !in_use.contains(volume)).collect();
+        let to_attach = self.volumes.iter().filter(|volume| !in_use.contains(volume)).collect_set();
 
         // Only drivers that would attach another volume can exceed their limit.
         for CsiVolumeHandle { driver, .. } in &to_attach {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use collect_btree::CollectBTree as _;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use well_known::annotations::COMPOSE_VOLUME;
@@ -102,17 +103,16 @@ impl Application {
         let mut waves = Vec::new();
 
         while !pending.is_empty() {
-            let needed = BTreeSet::from_iter(
-                pending
-                    .iter()
-                    .flat_map(|service| &service.dependencies)
-                    .map(|dependency| &dependency.service),
-            );
+            let needed = pending
+                .iter()
+                .flat_map(|service| &service.dependencies)
+                .map(|dependency| &dependency.service)
+                .collect_set();
             // The services of two releases can form a cycle.
             let is_cycle = pending.iter().all(|service| needed.contains(&service.name));
             let wave =
                 pending.extract_if(.., |service| is_cycle || !needed.contains(&service.name));
-            waves.push(wave.map(|service| service.name.clone()).collect());
+            waves.push(wave.map(|service| service.name.clone()).collect_set());
         }
         waves
     }
@@ -131,7 +131,7 @@ impl Application {
     /// Keeps only the named services, and the claims that they use.
     pub fn retain(&mut self, names: &BTreeSet<String>) {
         self.services.retain(|service| names.contains(&service.name));
-        let claims = BTreeSet::from_iter(self.services.iter().flat_map(Service::claims));
+        let claims = self.services.iter().flat_map(Service::claims).collect_set();
         self.shared.retain(|object| {
             object["kind"] != "PersistentVolumeClaim"
                 || object["metadata"]["name"].as_str().is_some_and(|name| claims.contains(name))
@@ -194,7 +194,7 @@ impl Service {
             .filter_map(|mount| mount["mountPath"].as_str());
         paths
             .flat_map(|path| (0..replicas).filter_map(move |ordinal| self.claim_at(path, ordinal)))
-            .collect()
+            .collect_set()
     }
 
     /// Returns the claim that a replica, counted from 0, mounts at `path`.

@@ -19,6 +19,7 @@ mod workload;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use collect_btree::CollectBTree as _;
 use serde_json::Value;
 
 use crate::application::{Application, Condition, Host, Service};
@@ -88,7 +89,7 @@ pub fn convert(project: &Project, options: &Options) -> Result<Application, Reje
         project,
         options,
         definitions: Definitions::read(&top, project, &options.observed),
-        services: items.iter().cloned().collect(),
+        services: items.iter().cloned().collect_map(),
         writable_paths: Vec::new(),
     };
     scope.writable_paths = mounts::writable_paths(&scope);
@@ -152,9 +153,11 @@ pub fn enabled_services<'a>(project: &'a Project, options: &Options) -> BTreeSet
         }
         _ => true,
     };
-    let mut enabled = BTreeSet::from_iter(
-        services.iter().filter(|(_, service)| is_enabled(service)).map(|(name, _)| name.as_str()),
-    );
+    let mut enabled = services
+        .iter()
+        .filter(|(_, service)| is_enabled(service))
+        .map(|(name, _)| name.as_str())
+        .collect_set();
 
     let mut named = Vec::from_iter(&options.services);
     while let Some(name) = named.pop() {
@@ -172,7 +175,7 @@ pub fn enabled_services<'a>(project: &'a Project, options: &Options) -> BTreeSet
 /// Checks `depends_on`, and applies what it and `links` say about the other service.
 fn resolve_dependencies(models: &mut [ServiceModel<'_>], scope: &Scope<'_>) {
     let links = Vec::from_iter(models.iter().flat_map(|model| model.links.clone()));
-    let network_owners = BTreeSet::from_iter(models.iter().filter_map(|model| model.network_owner));
+    let network_owners = models.iter().filter_map(|model| model.network_owner).collect_set();
 
     for link in links {
         let Some(target) = models.iter_mut().find(|model| model.compose_name == link.service)

@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use collect_btree::CollectBTree as _;
+
 use crate::problem::{Location, Problems, Reference, Rejected, SourceFile};
 use document::{Content, Node};
 use merge::{merge, normalize_service};
@@ -221,7 +223,7 @@ impl Project {
         }
 
         problems.check()?;
-        let environment_names = options.environment.keys().cloned().collect();
+        let environment_names = options.environment.keys().cloned().collect_set();
         let trusted_files =
             absolute(&options.env_files).iter().map(|file| real_path(file)).collect();
         Ok(Self {
@@ -243,14 +245,14 @@ impl Project {
     /// Returns the names of the workloads of all services, including those of other profiles.
     #[must_use]
     pub fn service_names(&self) -> BTreeSet<String> {
-        self.services().map(|(name, _)| Self::workload_name(name)).collect()
+        self.services().map(|(name, _)| Self::workload_name(name)).collect_set()
     }
 
     /// Returns the top-level `volumes`, by the names of their claims.
     #[must_use]
     pub fn volume_claims(&self) -> BTreeMap<String, NamedVolume> {
         let volumes = self.document.get("volumes").into_iter().flat_map(Node::entries);
-        volumes.filter_map(|(key, _)| self.volume_claim(key)).collect()
+        volumes.filter_map(|(key, _)| self.volume_claim(key)).collect_map()
     }
 
     pub(crate) fn volume_claim(&self, key: &str) -> Option<(String, NamedVolume)> {
@@ -377,7 +379,7 @@ impl Project {
             ("environment", Some(list(&overrides.environment))),
         ];
         let fields = fields.into_iter().filter_map(|(key, node)| Some((key.to_owned(), node?)));
-        let mut changes = blank.with(Content::Map(fields.collect()));
+        let mut changes = blank.with(Content::Map(fields.collect_map()));
         normalize_service(&mut changes);
         merge(service, "", changes);
     }

@@ -19,6 +19,7 @@ mod timeline;
 
 use std::collections::BTreeMap;
 
+use collect_btree::CollectBTree as _;
 use maud::{Markup, html};
 
 use crate::cluster::FromHost;
@@ -39,7 +40,7 @@ pub(crate) fn render(frame: &mut Frame, route: &Route) -> BTreeMap<&'static str,
         ("outage", navigation::outage_banner(frame)),
     ];
 
-    regions.into_iter().map(|(id, markup)| (id, markup.into_string())).collect()
+    regions.into_iter().map(|(id, markup)| (id, markup.into_string())).collect_map()
 }
 
 fn main_content(frame: &mut Frame, route: &Route) -> Option<Markup> {

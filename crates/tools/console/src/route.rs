@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use collect_btree::CollectBTree as _;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 const ESCAPED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
@@ -68,7 +69,7 @@ impl Route {
         };
 
         let mut parameters: BTreeMap<String, String> =
-            form_urlencoded::parse(query.as_bytes()).into_owned().collect();
+            form_urlencoded::parse(query.as_bytes()).into_owned().collect_map();
         Self { page, namespace: parameters.remove("namespace").unwrap_or_default(), parameters }
     }
 

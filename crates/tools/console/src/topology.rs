@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use apimachinery::meta;
 use apimachinery::value::Value;
+use collect_btree::CollectBTree as _;
 
 use crate::health::{Health, Status};
 use crate::object::Object;
@@ -171,7 +172,7 @@ fn has_terminated(pod: &Vertex) -> bool {
 
 /// Returns the health of a set of replicas or backends. It is only degraded while one works.
 fn combine(parts: impl Iterator<Item = Health>) -> Health {
-    let parts: BTreeSet<Health> = parts.collect();
+    let parts: BTreeSet<Health> = parts.collect_set();
     match parts.last() {
         Some(Health::Failing) if parts.contains(&Health::Healthy) => Health::Degraded,
         worst => worst.copied().unwrap_or(Health::Inactive),
@@ -241,7 +242,7 @@ fn link_service<'a>(service: &'a Object, index: &LabelIndex<'a>) -> Vertex<'a> {
     Vertex {
         object: service,
         status,
-        targets: backends.iter().map(|backend| backend.workload_uid).collect(),
+        targets: backends.iter().map(|backend| backend.workload_uid).collect_set(),
     }
 }
 
@@ -269,7 +270,7 @@ fn link_ingress<'a>(ingress: &'a Object, services: &HashMap<&str, &Vertex<'a>>) 
         None => health.with(host.unwrap_or("Any host")),
     };
 
-    let targets = names.iter().filter_map(|name| Some(services.get(name)?.uid())).collect();
+    let targets = names.iter().filter_map(|name| Some(services.get(name)?.uid())).collect_set();
     Vertex { object: ingress, status, targets }
 }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use apimachinery::error::ApiError;
 use apimachinery::meta;
 use apimachinery::value::Value;
+use collect_btree::CollectBTree as _;
 use tonic::async_trait;
 
 use super::ValidatingPlugin;
@@ -22,7 +23,7 @@ pub(super) struct BackupHooks;
 
 fn hook_annotations(pod: &Value) -> BTreeMap<&str, &Value> {
     let annotations = pod["metadata"]["annotations"].members();
-    annotations.filter(|(key, _)| key.contains(HOOK_DOMAIN)).collect()
+    annotations.filter(|(key, _)| key.contains(HOOK_DOMAIN)).collect_map()
 }
 
 #[async_trait]

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use apimachinery::Subresource;
 use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::value::Value;
+use collect_btree::CollectBTree as _;
 use tonic::async_trait;
 
 use super::ValidatingPlugin;
@@ -156,12 +157,12 @@ async fn authorize_status_update(attrs: &AdmissionAttributes<'_>, errors: &mut F
 fn changed_drivers<'v>(new: &'v Value, old: &'v Value) -> BTreeSet<&'v str> {
     let drivers_only_in = |list: &'v Value, baseline: &'v Value| {
         let baseline_entries: BTreeSet<String> =
-            baseline.items().iter().map(ToString::to_string).collect();
+            baseline.items().iter().map(ToString::to_string).collect_set();
         let changed =
             list.items().iter().filter(move |item| !baseline_entries.contains(&item.to_string()));
         changed.map(|item| item["driver"].text())
     };
-    drivers_only_in(new, old).chain(drivers_only_in(old, new)).collect()
+    drivers_only_in(new, old).chain(drivers_only_in(old, new)).collect_set()
 }
 
 /// Returns the node's name if the allocation is restricted to exactly one node by name.

@@ -9,6 +9,7 @@ use apimachinery::error::ApiError;
 use apimachinery::meta;
 use apimachinery::value::Value;
 use auth::User;
+use collect_btree::CollectBTree as _;
 use tonic::async_trait;
 use well_known::annotations::UNVERIFIED_ADDRESSES;
 
@@ -43,7 +44,7 @@ impl MutatingPlugin for NodeAddresses {
         let reported = internal_ips(if writes_status { &*attrs.object } else { old });
 
         let doubted = meta::annotation(old, UNVERIFIED_ADDRESSES).unwrap_or_default();
-        let verified = &internal_ips(old) - &doubted.split(',').collect::<BTreeSet<_>>();
+        let verified = &internal_ips(old) - &doubted.split(',').collect_set();
         let source =
             user.extra.get(SOURCE_ADDRESS_KEY).and_then(|values| values.first()?.parse().ok());
         let is_shown = |text: &str| {
@@ -67,7 +68,7 @@ impl MutatingPlugin for NodeAddresses {
 fn internal_ips(node: &Value) -> BTreeSet<&str> {
     let addresses = node["status"]["addresses"].items().iter();
     let internal = addresses.filter(|address| address["type"].text() == "InternalIP");
-    internal.map(|address| address["address"].text()).collect()
+    internal.map(|address| address["address"].text()).collect_set()
 }
 
 /// The node of the API server's own host connects through the loopback interface.

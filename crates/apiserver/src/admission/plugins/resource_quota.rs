@@ -13,6 +13,7 @@ use apimachinery::error::ApiError;
 use apimachinery::quantity::Quantity;
 use apimachinery::time::Timestamp;
 use apimachinery::value::Value;
+use collect_btree::CollectBTree as _;
 use component_helpers::quota::{Usage, matches_scopes, missing_requirements, object_usage};
 use storage_format::keys;
 
@@ -183,7 +184,7 @@ fn check_and_add(quota: &Value, used: &Usage, delta: &Usage) -> Result<Usage, Qu
     let used = |key: &str| used.get(key).copied().unwrap_or(Quantity::ZERO);
 
     let total: Usage =
-        delta.iter().map(|(k, increase)| (k.clone(), used(k).plus(*increase))).collect();
+        delta.iter().map(|(k, increase)| (k.clone(), used(k).plus(*increase))).collect_map();
     let exceeded: Vec<&String> = total
         .iter()
         .filter(|(key, sum)| limit(key).is_some_and(|hard| **sum > hard))

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
+use collect_btree::CollectBTree as _;
 use tonic::async_trait;
 
 use super::ValidatingPlugin;
@@ -73,15 +74,15 @@ async fn is_load_balancer_controller(attrs: &AdmissionAttributes<'_>) -> bool {
 }
 
 fn external_ips(service: &Value) -> BTreeSet<&str> {
-    service["spec"]["externalIPs"].items().iter().map(Value::text).collect()
+    service["spec"]["externalIPs"].items().iter().map(Value::text).collect_set()
 }
 
 fn load_balancer_ips(service: &Value) -> BTreeSet<&str> {
     let entries = service["status"]["loadBalancer"]["ingress"].items().iter();
-    entries.map(|entry| entry["ip"].text()).filter(|ip| !ip.is_empty()).collect()
+    entries.map(|entry| entry["ip"].text()).filter(|ip| !ip.is_empty()).collect_set()
 }
 
 fn ports(service: &Value) -> BTreeSet<(&str, Option<i64>)> {
     let ports = service["spec"]["ports"].items().iter();
-    ports.map(|port| (port["protocol"].text(), port["port"].as_int())).collect()
+    ports.map(|port| (port["protocol"].text(), port["port"].as_int())).collect_set()
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
+use collect_btree::CollectBTree as _;
 use daemon::Clock;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
@@ -187,7 +188,7 @@ impl ResourceMetrics {
         };
 
         let nodes: BTreeSet<String> =
-            selected.iter().map(node_of).filter(|n| !n.is_empty()).collect();
+            selected.iter().map(node_of).filter(|n| !n.is_empty()).collect_set();
         let samples = futures::stream::iter(nodes).map(|node| async move {
             let pair = self.sample_node(&node).await?;
             Some((node, pair))

@@ -7,6 +7,7 @@ use apimachinery::error::ApiError;
 use apimachinery::selector::LabelSelector;
 use apimachinery::value::{Map, Value};
 use auth::User;
+use collect_btree::CollectBTree as _;
 
 use crate::authentication::AuthenticatedToken;
 use crate::authorization::rbac::Attributes;
@@ -121,7 +122,7 @@ fn review_subject(object: &Value) -> User {
         groups: object.at(&["spec", "groups"]).map(strings).unwrap_or_default(),
         extra: object
             .at(&["spec", "extra"])
-            .map(|extra| extra.members().map(|(k, v)| (k.to_owned(), strings(v))).collect())
+            .map(|extra| extra.members().map(|(k, v)| (k.to_owned(), strings(v))).collect_map())
             .unwrap_or_default(),
     }
 }

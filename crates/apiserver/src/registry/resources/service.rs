@@ -4,13 +4,13 @@
 //! allocated by creating a key under `/registry/ironclad/nodeports/`. The transaction fails if
 //! either exists, so nothing is allocated twice.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
 use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::value::{Map, Value};
 use bytes::Bytes;
+use collect_btree::CollectBTree as _;
 use daemon::config::value::Cidrs;
 use ipnet::IpNet;
 
@@ -530,8 +530,8 @@ fn assign_node_ports(
     // In a new Service, entries that differ only in protocol share one node port.
     let port_pair =
         |entry: &Value| (entry["port"].as_int(), entry["nodePort"].as_int().unwrap_or(0));
-    let mut node_port_by_port: BTreeMap<_, _> =
-        ports.items().iter().map(port_pair).filter(|(_, node_port)| *node_port != 0).collect();
+    let mut node_port_by_port =
+        ports.items().iter().map(port_pair).filter(|(_, node_port)| *node_port != 0).collect_map();
 
     for entry in ports.items_mut() {
         if let (port, 0) = port_pair(entry) {

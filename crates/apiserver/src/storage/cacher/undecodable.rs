@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use collect_btree::CollectBTree as _;
 use parking_lot::RwLock;
 use rand::seq::IndexedRandom as _;
 use storage_format::codec::{DecodeFailure, UndecodableValue};
@@ -87,7 +88,7 @@ impl UndecodableKeys {
         *self.0.write() = versions
             .into_iter()
             .map(|undecodable| (undecodable.error.key.clone(), undecodable))
-            .collect();
+            .collect_map();
     }
 
     /// Forgets the keys that `changes` have overwritten or deleted.

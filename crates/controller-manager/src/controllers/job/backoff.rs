@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use client::{Action, Patch};
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 use well_known::annotations::RECENT_FAILURES;
@@ -95,7 +96,7 @@ impl JobSync<'_> {
             failures.into_iter().filter(|(_, at)| Some(*at) >= last_success).collect();
         recent.sort_by_key(|(_, at)| *at);
 
-        recent.into_iter().rev().take(FAILURES_MAX).collect()
+        recent.into_iter().rev().take(FAILURES_MAX).collect_map()
     }
 
     /// Returns when the pod finished, in Unix seconds: its last container exit, or the best

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use client::informer::Delta;
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod,
@@ -167,7 +168,7 @@ impl Controller for AttachDetachController {
         let names = attachments.iter().flat_map(|attachment| index_by_volume(attachment));
         let volumes = names
             .filter_map(|name| Some((name.clone(), cache.get::<PersistentVolume>("", &name)?)));
-        let volumes = volumes.collect();
+        let volumes = volumes.collect_map();
 
         Some(AttachDetachState { node_name: key.name.clone(), node, desired, attachments, volumes })
     }
@@ -306,7 +307,7 @@ impl AttachDetachState {
 fn volumes_attached(node: Option<&Node>) -> BTreeSet<String> {
     let status = node.and_then(|node| node.status.as_ref());
     let attached = status.iter().flat_map(|s| s.volumes_attached.iter().flatten());
-    attached.map(|volume| volume.name.clone()).collect()
+    attached.map(|volume| volume.name.clone()).collect_set()
 }
 
 fn volume_of_claim(cache: &Cache, claim: &str) -> Option<Arc<PersistentVolume>> {

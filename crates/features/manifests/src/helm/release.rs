@@ -1,6 +1,6 @@
 //! Turns a `HelmChart` into a command line, and runs Helm.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use client::{Client, Key};
+use collect_btree::CollectBTree as _;
 use daemon::Channel;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use oci::Digest;
@@ -69,11 +70,11 @@ impl Inputs {
         let overrides = overrides.context("invalid HelmChartConfig")?.unwrap_or_default();
 
         let mut secrets = BTreeMap::new();
-        for name in BTreeSet::from_iter(spec.secrets().chain(overrides.secrets())) {
+        for name in spec.secrets().chain(overrides.secrets()).collect_set() {
             if let Some(secret) = optional(client.get::<Secret>(&namespace, name).await)? {
                 protection.protect_input(history, Storage::Secret, &secret.metadata).await?;
                 let data = secret.data.into_iter().flatten().map(|(key, value)| (key, value.0));
-                secrets.insert(name.to_owned(), data.collect());
+                secrets.insert(name.to_owned(), data.collect_map());
             }
         }
 

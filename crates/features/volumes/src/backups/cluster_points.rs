@@ -1,12 +1,13 @@
 //! Carries out a `ClusterRecoveryPoint`: a point in each namespace, and then the cluster's state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use client::Kind;
 use client::client::Scope;
 use client::operation::{Next, Operation};
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::Namespace;
 use kinds::condition::printable;
 use kinds::recovery_point::{
@@ -49,7 +50,7 @@ impl Operation for ClusterPoints {
         objects
             .iter()
             .filter_map(|object| Some((object.metadata.name.clone()?, object.metadata.uid.clone())))
-            .collect()
+            .collect_map()
     }
 
     async fn observe(&self, name: &String) -> Result<Observed> {
@@ -120,7 +121,7 @@ impl ClusterPoints {
             bound.is_backed_up && (bound.volume.has_data() || crate::hold::is_held(&bound.volume))
         });
         let mut with_data =
-            BTreeSet::from_iter(volumes.into_iter().map(|bound| bound.volume.claim.namespace));
+            volumes.into_iter().map(|bound| bound.volume.claim.namespace).collect_set();
         let (images, _) =
             cluster.client.list_raw(&Kind::of::<kinds::Image>(), &Scope::default()).await?;
         with_data.extend(images.into_iter().map(|image| image.namespace));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::operation::{Next, OnChange, Operation};
+use collect_btree::CollectBTree as _;
 use daemon::{Backoff, KeyedLimiter};
 use store_backup::target::Target;
 use volume_inventory::Volume;
@@ -52,7 +53,7 @@ pub(super) fn find_step(
         volumes: &volumes
             .iter()
             .map(|volume| (volume.name().to_owned(), volume.claim.name.clone()))
-            .collect(),
+            .collect_map(),
         is_restoring: is_read || volumes.iter().any(|volume| crate::hold::is_held(volume)),
         unfinished_points: &unfinished_points(&restores, namespace),
         cluster_id: &backups.cluster_id()?,
@@ -73,7 +74,12 @@ impl Operation for Maintenance {
     type Error = Error;
 
     fn outstanding(&self) -> BTreeMap<String, ()> {
-        self.0.needing_maintenance.lock().iter().map(|namespace| (namespace.clone(), ())).collect()
+        self.0
+            .needing_maintenance
+            .lock()
+            .iter()
+            .map(|namespace| (namespace.clone(), ()))
+            .collect_map()
     }
 
     async fn observe(&self, namespace: &String) -> Result<Observed> {

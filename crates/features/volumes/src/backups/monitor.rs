@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use client::{Cache, Subresource};
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -74,7 +75,7 @@ pub(super) async fn run(backups: &Backups, core: &Cache, times: &BackupTimes) {
 fn inputs(core: &Cache, requests: &Cache) -> BTreeSet<String> {
     let volumes = cached_volumes(core).into_iter().filter(|volume| volume.has_data());
     let mut inputs =
-        BTreeSet::from_iter(volumes.map(|volume| format!("{} on {}", volume.name(), volume.node)));
+        volumes.map(|volume| format!("{} on {}", volume.name(), volume.node)).collect_set();
 
     // If one of these is deleted, its claims seem to be backed up until a pass has recreated it.
     let points = requests.list::<RecoveryPoint>();
@@ -230,7 +231,7 @@ impl<'a> Pass<'a> {
             self.points.iter().filter(|point| point.metadata.namespace == namespace.name),
         );
 
-        let names = volumes.iter().map(|bound| bound.volume.name()).collect();
+        let names = volumes.iter().map(|bound| bound.volume.name()).collect_set();
         let views = Views {
             namespace,
             volumes: names,
@@ -333,7 +334,7 @@ impl<'a> Pass<'a> {
             let catalog = &self.catalogs[0];
             let volumes = self.backups.cluster.volumes().await?;
             let mut namespaces =
-                BTreeSet::from_iter(catalog.points.iter().map(|point| point.namespace_name()));
+                catalog.points.iter().map(|point| point.namespace_name()).collect_set();
             namespaces
                 .extend(catalog.repositories.keys().filter_map(|name| name.split('/').next()));
 
@@ -373,9 +374,8 @@ impl<'a> Pass<'a> {
             }
             _ if self.is_off_host => check(VOLUMES_CHECK, *state, message),
             _ => {
-                let mut locations = BTreeSet::from_iter(
-                    self.points.iter().map(|point| point.status.location.as_str()),
-                );
+                let mut locations =
+                    self.points.iter().map(|point| point.status.location.as_str()).collect_set();
                 locations.extend(self.catalogs.first().map(|catalog| catalog.location.as_str()));
                 locations.remove("");
                 let locations = Vec::from_iter(locations).join(" and ");
@@ -399,7 +399,7 @@ impl<'a> Pass<'a> {
         }
 
         let namespaces =
-            self.volumes.iter().map(|bound| bound.volume.claim.namespace.as_str()).collect();
+            self.volumes.iter().map(|bound| bound.volume.claim.namespace.as_str()).collect_set();
         checks.extend(rehearsal::last_result(restores, &namespaces, self.now));
         checks
     }

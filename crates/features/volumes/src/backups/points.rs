@@ -10,6 +10,7 @@ use std::sync::Arc;
 use client::local_volumes::is_backed_up;
 use client::operation::{Next, OnChange, Operation};
 use client::{Key, Recorder};
+use collect_btree::CollectBTree as _;
 use daemon::KeyedLimiter;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim};
@@ -93,7 +94,7 @@ impl Operation for Points {
         points
             .iter()
             .map(|point| (Key::from_meta(&point.metadata), point.id().to_owned()))
-            .collect()
+            .collect_map()
     }
 
     async fn observe(&self, key: &Key) -> Result<Option<RecoveryPoint>> {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use collect_btree::CollectBTree as _;
 use host::settings::BackupConfig;
 use jiff::{SignedDuration, Timestamp};
 use kinds::recovery_point::Trigger;
@@ -116,7 +117,7 @@ impl Upkeep<'_> {
         let found = backups
             .iter()
             .filter_map(|(_, backup)| self.catalog.repositories.get_key_value(&backup.repository));
-        found.map(|(name, state)| (name.as_str(), state)).collect()
+        found.map(|(name, state)| (name.as_str(), state)).collect_map()
     }
 
     fn is_verified(&self, backup: &VolumeBackup) -> bool {
@@ -129,7 +130,7 @@ impl Upkeep<'_> {
 
     fn expire(&self, series: &BTreeMap<&str, Series<'_>>) -> Option<Step> {
         let expired_volumes = self.expired_volumes(series);
-        let mut kept = BTreeSet::from_iter(self.unfinished_points.iter().copied());
+        let mut kept = self.unfinished_points.iter().copied().collect_set();
         for (_, backups) in series.iter().filter(|(volume, _)| !expired_volumes.contains(**volume))
         {
             kept.extend(self.kept_points(backups));
@@ -142,7 +143,7 @@ impl Upkeep<'_> {
                 .iter()
                 .filter(|point| self.is_own(point) && point.trigger != Trigger::Manual),
         );
-        let triggers = BTreeSet::from_iter(points.iter().map(|point| point.trigger));
+        let triggers = points.iter().map(|point| point.trigger).collect_set();
         let last = triggers.into_iter().flat_map(|trigger| {
             points.iter().rev().filter(move |point| point.trigger == trigger).take(self.config.keep)
         });
@@ -171,7 +172,7 @@ impl Upkeep<'_> {
             backups.iter().map(|(point, _)| *point).filter(move |point| point.trigger == trigger)
         };
         let times = store_backup::retention::kept(
-            &points(Trigger::Scheduled).map(|point| point.created_at).collect(),
+            &points(Trigger::Scheduled).map(|point| point.created_at).collect_set(),
             self.config,
         );
 
@@ -213,7 +214,7 @@ impl Upkeep<'_> {
                 .flatten()
                 .any(|(_, backup)| self.is_verified(backup))
         });
-        let unprotected_claims = BTreeSet::from_iter(unprotected.map(|(_, claim)| claim.as_str()));
+        let unprotected_claims = unprotected.map(|(_, claim)| claim.as_str()).collect_set();
 
         let mut expired = BTreeSet::new();
         let mut bytes = 0;

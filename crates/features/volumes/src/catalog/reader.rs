@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use client::Key;
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -129,7 +130,7 @@ impl CatalogReader {
         if catalog.points.iter().any(|point| !point.images.is_empty()) {
             let blobs = target.list_files(IMAGES_DIR).await?;
             catalog.images =
-                blobs.into_iter().map(|file| (file.location.into(), file.size)).collect();
+                blobs.into_iter().map(|file| (file.location.into(), file.size)).collect_map();
         }
         Ok(catalog)
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use client::Cache;
 use client::operation::{Next, Operation};
+use collect_btree::CollectBTree as _;
 use kinds::volume_move::MovePhase;
 use volume_inventory::Volume;
 
@@ -36,7 +37,7 @@ impl Operation for AbandonedLocks {
 
     fn outstanding(&self) -> BTreeMap<String, ()> {
         let locked = cached_volumes(&self.cache).into_iter().filter(Volume::is_locked);
-        locked.map(|volume| (volume.name().to_owned(), ())).collect()
+        locked.map(|volume| (volume.name().to_owned(), ())).collect_map()
     }
 
     async fn observe(&self, name: &String) -> Result<Option<Volume>> {

@@ -1,6 +1,6 @@
 //! Checks a new move, and chooses its volumes and its target.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use apimachinery::selector::LabelSelector;
@@ -8,6 +8,7 @@ use apimachinery::time::human_duration;
 use client::Key;
 use client::client::Scope;
 use client::scheduling_helpers::{matches_node_selector_and_affinity, tolerates};
+use collect_btree::CollectBTree as _;
 use futures::StreamExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
@@ -206,7 +207,7 @@ impl Survey {
                 selector.matches_with(|key| pod.labels.as_ref()?.get(key).map(String::as_str))
             });
 
-            let count = BTreeSet::from_iter(pods.map(|pod| &pod.name)).len();
+            let count = pods.map(|pod| &pod.name).collect_set().len();
             let allowed = pdb
                 .status
                 .as_ref()
@@ -314,7 +315,7 @@ pub(super) async fn survey(cluster: &VolumeClient, object: &VolumeMove) -> Resul
             .map(|name| free_bytes(cluster, name, &survey.volumes))
             .buffer_unordered(NODE_CONCURRENCY);
         let replies: Vec<_> = requests.collect().await;
-        survey.free_bytes = replies.into_iter().flatten().collect();
+        survey.free_bytes = replies.into_iter().flatten().collect_map();
     }
     Ok(survey)
 }

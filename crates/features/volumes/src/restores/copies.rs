@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use client::Key;
+use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::recovery_point::BackupState;
@@ -123,9 +124,9 @@ impl<'a> Tenant<'a> {
         };
 
         let mut uids: BTreeSet<&str> = match (named, &spec.namespace_uid, &survey.namespace) {
-            (Some(point), _, _) if !point.is_legacy() => lineage(&point.namespace).collect(),
+            (Some(point), _, _) if !point.is_legacy() => lineage(&point.namespace).collect_set(),
             (_, Some(uid), _) => [uid.as_str()].into(),
-            (_, _, Some(namespace)) => lineage(namespace).collect(),
+            (_, _, Some(namespace)) => lineage(namespace).collect_set(),
             _ if is_administrator => last_tenant(&all, &spec.options)?,
             _ => BTreeSet::new(),
         };
@@ -170,7 +171,7 @@ impl<'a> Tenant<'a> {
         let own = self.survey.nodes.iter().filter(|(node, copy)| {
             !copy.claim.is_empty() && self.node_copy(&copy.claim, node, copy).is_some()
         });
-        own.map(|(_, copy)| copy.claim.as_str()).collect()
+        own.map(|(_, copy)| copy.claim.as_str()).collect_set()
     }
 
     fn node_copy(&self, claim: &str, node: &'a str, copy: &'a VolumeCopy) -> Option<DataCopy<'a>> {
@@ -302,7 +303,7 @@ fn last_tenant<'a>(
         .filter(|point| !point.is_legacy() && is_in_time(point.created_at, options));
     let Some(last) = points.next() else { return Ok(BTreeSet::new()) };
 
-    let uids = BTreeSet::from_iter(lineage(&last.namespace));
+    let uids = lineage(&last.namespace).collect_set();
     let is_other = |namespace: &ObjectMeta| lineage(namespace).all(|uid| !uids.contains(uid));
     match points.find(|point| is_other(&point.namespace)) {
         Some(former) if options.time.is_none() => Err(Cause::new(

@@ -1,6 +1,5 @@
 //! Performs the steps of a restore.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -8,6 +7,7 @@ use apimachinery::history::UNDELETED_FROM_ANNOTATION;
 use client::local_volumes::{self, LocalVolume, VolumeFormat};
 use client::undeleted_claims::NAMESPACE_UID_ANNOTATION;
 use client::{Key, Patch};
+use collect_btree::CollectBTree as _;
 use daemon::Clock;
 use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
@@ -238,9 +238,9 @@ impl Execution<'_> {
             self.check_rights().await?;
         }
 
-        for id in BTreeSet::from_iter(
-            volumes.iter().filter_map(|planned| planned.recovery_point.as_deref()),
-        ) {
+        for id in
+            volumes.iter().filter_map(|planned| planned.recovery_point.as_deref()).collect_set()
+        {
             let located = self.locate(Some(id)).await?;
             for planned in
                 volumes.iter().filter(|planned| planned.recovery_point.as_deref() == Some(id))

@@ -1,9 +1,10 @@
 //! Chooses the copy that each claim gets, and stops if that passes over a newer one. All of it is pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use client::Key;
 use client::local_volumes::annotation;
+use collect_btree::CollectBTree as _;
 use kinds::restore::{
     CopyKind, CopyVerdict, KnownCopy, RestoreOptions, RestoreReason, RestoredVolume,
 };
@@ -640,8 +641,8 @@ impl<'a> Planner<'a> {
 
 fn check_newer_copies(copies: &[KnownCopy]) -> Result<(), Cause> {
     let newer = copies.iter().filter(|copy| copy.verdict == CopyVerdict::Newer);
-    let descriptions = BTreeSet::from_iter(newer.map(
-        |KnownCopy { claim_name, id, kind, location, .. }| match kind {
+    let descriptions = newer
+        .map(|KnownCopy { claim_name, id, kind, location, .. }| match kind {
             CopyKind::Unreachable => format!("{id} cannot be read, and may have newer data"),
             CopyKind::Trash => {
                 format!("claim {claim_name} has newer data in the trash of {location} ({id})")
@@ -650,8 +651,8 @@ fn check_newer_copies(copies: &[KnownCopy]) -> Result<(), Cause> {
                 format!("claim {claim_name} has newer data on {location} ({id})")
             }
             _ => format!("claim {claim_name} has a newer backup that is damaged or partial ({id})"),
-        },
-    ));
+        })
+        .collect_set();
 
     if descriptions.is_empty() {
         return Ok(());

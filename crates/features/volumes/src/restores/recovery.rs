@@ -11,6 +11,7 @@ use std::time::Duration;
 use client::Cache;
 use client::local_volumes::{ACCEPT_DATA_LOSS, CREATE_ANNOTATION};
 use client::operation::{Next, OnChange, Operation};
+use collect_btree::CollectBTree as _;
 use jiff::{SignedDuration, Timestamp};
 use kinds::NamespaceRestore;
 use kinds::condition::{find_true, printable};
@@ -284,8 +285,7 @@ impl Operation for Recovery {
         let held = cached_volumes(&self.cache)
             .into_iter()
             .filter(|volume| hold::is_held(volume) && !volume.is_deleted());
-        let mut namespaces =
-            BTreeMap::from_iter(held.map(|volume| (volume.claim.namespace, false)));
+        let mut namespaces = held.map(|volume| (volume.claim.namespace, false)).collect_map();
 
         for restore in
             Restore::cached(&self.restores.requests).iter().filter(|restore| restore.is_running())

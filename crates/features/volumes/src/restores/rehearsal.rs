@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use apimachinery::time::human_duration;
 use client::Key;
+use collect_btree::CollectBTree as _;
 use host::settings::BackupConfig;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
@@ -290,7 +291,7 @@ fn last_rehearsals(restores: &[Restore]) -> BTreeMap<&str, &Restore> {
     let finished = restores.iter().filter(|restore| {
         restore.spec.rehearsal && !restore.spec.options.dry_run && !restore.is_running()
     });
-    finished.map(|restore| (restore.spec.namespace.as_str(), restore)).collect()
+    finished.map(|restore| (restore.spec.namespace.as_str(), restore)).collect_map()
 }
 
 /// Returns the scheduled rehearsal to start now. One runs at a time.

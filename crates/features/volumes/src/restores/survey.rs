@@ -7,6 +7,7 @@ use std::time::Duration;
 use client::Key;
 use client::local_volumes::{self, claim_names};
 use client::undeleted_claims::NAMESPACE_UID_ANNOTATION;
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::RecoveryPoint;
@@ -190,12 +191,16 @@ impl Survey {
         // A node that is starting has not registered its driver yet. A new host may have no Node yet.
         let nodes = cluster.list::<Node>("").await?;
         let mut existing =
-            BTreeSet::from_iter(nodes.iter().filter_map(|node| node.metadata.name.as_ref()));
+            nodes.iter().filter_map(|node| node.metadata.name.as_ref()).collect_set();
         existing.extend(config.has_node.then_some(&config.node_name));
 
-        let mut silent = BTreeSet::from_iter(
-            self.volumes.iter().map(|volume| &volume.node).chain([&config.node_name]).cloned(),
-        );
+        let mut silent = self
+            .volumes
+            .iter()
+            .map(|volume| &volume.node)
+            .chain([&config.node_name])
+            .cloned()
+            .collect_set();
         silent.retain(|node| !self.nodes.by_node.contains_key(node));
         silent.extend(self.nodes.unreachable.drain(..));
         self.nodes.unreachable =

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use client::Key;
 use client::operation::Next;
+use collect_btree::CollectBTree as _;
 use host::settings::BackupConfig;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -579,7 +580,7 @@ impl World {
             .volumes
             .iter()
             .map(|volume| (volume.name.clone(), volume.claim.name.clone()))
-            .collect();
+            .collect_map();
 
         for count in 0..steps {
             let upkeep = Upkeep {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use client::local_volumes::DRIVER;
 use client::operation::{self, Next, Operation};
 use client::{Cache, InformerSpec, Key};
+use collect_btree::CollectBTree as _;
 use daemon::keyed_limiter::Limits;
 use daemon::{Backoff, Clock, Context, KeyedLimiter};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
@@ -102,10 +103,10 @@ impl Operation for Snapshots {
     type Error = Error;
 
     fn outstanding(&self) -> BTreeMap<Job, ()> {
-        let sources = self.snapshots.iter().flat_map(super::source_claims).collect();
+        let sources = self.snapshots.iter().flat_map(super::source_claims).collect_set();
         let mut jobs = protection_jobs(&self.core, &cached_volumes(&self.core), sources);
         jobs.extend(self.snapshots.iter().flat_map(|cache| snapshot_jobs(cache, &self.core)));
-        jobs.into_iter().map(|job| (job, ())).collect()
+        jobs.into_iter().map(|job| (job, ())).collect_map()
     }
 
     async fn observe(&self, job: &Job) -> Result<Job> {

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context as _;
+use collect_btree::CollectBTree as _;
 use daemon::config::entry::{Entry, Source};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kinds::cluster_config::{ClusterSettings, Values};
@@ -99,7 +100,7 @@ impl OldSettings {
                 None => !is_target_key(key) || has_target(running),
             },
         };
-        wanted.keys().filter(|key| may_keep(key) && differ(key, running)).cloned().collect()
+        wanted.keys().filter(|key| may_keep(key) && differ(key, running)).cloned().collect_set()
     }
 }
 

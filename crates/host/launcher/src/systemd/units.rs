@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
+use collect_btree::CollectBTree as _;
 use host::layout::{CONTAINERD_SERVICE, Layout, SINGLE_SERVICE};
 
 use crate::plan::{Daemon, HostPlan};
@@ -79,7 +80,7 @@ pub(super) fn render(plan: &HostPlan) -> BTreeMap<String, String> {
     };
 
     let needed = TEMPLATES.into_iter().filter(|(file, _)| is_needed(file));
-    let mut files: BTreeMap<_, _> = needed.map(|(f, text)| (f.to_owned(), fill(f, text))).collect();
+    let mut files = needed.map(|(f, text)| (f.to_owned(), fill(f, text))).collect_map();
 
     for daemon in plan.daemons().into_iter().filter(|_| plan.layout == Layout::UnitPerDaemon) {
         let lines = settings_lines(plan, daemon);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use auth::pki::{CertificateAuthority, Subject};
+use collect_btree::CollectBTree as _;
 use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::{ClientIdentity, ClientTls};
 use host::address::{parse_server, url_host};
@@ -131,9 +132,13 @@ impl ControlPlane {
         })?;
 
         let hosts: BTreeSet<String> = if self.has_external_store {
-            status.api_servers.iter().map(ToString::to_string).collect()
+            status.api_servers.iter().map(ToString::to_string).collect_set()
         } else {
-            status.store_members.values().map(|url| recorded_members::host(url).into()).collect()
+            status
+                .store_members
+                .values()
+                .map(|url| recorded_members::host(url).into())
+                .collect_set()
         };
 
         // All API servers use the same port. One on loopback is not among the advertised ones.

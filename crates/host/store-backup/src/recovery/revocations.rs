@@ -10,6 +10,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use collect_btree::CollectBTree as _;
 use host::data_dir::DataDir;
 use host::settings::Settings;
 use pki::key_rotation::{ROTATED_FILES, SERIAL_FILE};
@@ -69,7 +70,7 @@ pub(super) fn keep_rotated_keys(
     };
 
     let read = |file| Some((entry(file), std::fs::read(data_dir.pki().join(file)).ok()?));
-    let own = BTreeMap::from_iter(ROTATED_FILES.into_iter().filter_map(read));
+    let own = ROTATED_FILES.into_iter().filter_map(read).collect_map();
     let is_complete = |files: &&BTreeMap<String, Vec<u8>>| {
         contents::REQUIRED_FILES.iter().all(|file| files.contains_key(*file))
     };
@@ -100,7 +101,7 @@ pub(super) async fn apply(
     let plan = plan::plan(&read_objects(backup).await, current.as_ref(), has_later_keys);
 
     let encryption = load_keys(backup).await.ok().flatten();
-    let stored = BTreeMap::from_iter(backup.state.entries());
+    let stored = backup.state.entries().collect_map();
     let mut writes = Vec::new();
     for (key, change) in plan.changes {
         let value = match (&change, stored.get(key.as_bytes())) {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use client::client::Object;
 use client::informer::service_key_index;
 use client::{Cache, InformerSpec, Key, ingress_ports};
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
@@ -183,11 +184,11 @@ impl Snapshot {
         }
 
         let partial = compile(&self.restore()?);
-        self.only_hosts = Some(partial.unaffected_sockets(&complete).collect());
+        self.only_hosts = Some(partial.unaffected_sockets(&complete).collect_set());
 
         let mut hosts = partial.unaffected_hosts(&complete);
         let list_bytes = |names: &BTreeSet<&str>| json!(names).to_string().len();
-        let sizes = hosts.iter().map(|(owner, names)| (*owner, list_bytes(names))).collect();
+        let sizes = hosts.iter().map(|(owner, names)| (*owner, list_bytes(names))).collect_map();
         let free_bytes = max_bytes.saturating_sub(serde_json::to_vec(&self)?.len());
         let unlisted = largest_beyond(sizes, free_bytes);
         hosts.retain(|owner, _| !unlisted.contains(*owner));

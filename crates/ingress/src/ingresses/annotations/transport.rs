@@ -1,8 +1,8 @@
 //! The annotations of ingress-nginx for timeouts, buffering and retries, with its defaults.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use collect_btree::CollectBTree as _;
 use http::{StatusCode, Version};
 use well_known::annotations::TIMEOUT_SECONDS;
 
@@ -84,7 +84,7 @@ fn parse_retry_conditions(text: &str) -> Option<RetryPolicy> {
     let never = RetryPolicy { on_error: false, ..RetryPolicy::default() };
     let mut policy = never.clone();
 
-    for condition in BTreeSet::from_iter(text.split_whitespace()) {
+    for condition in text.split_whitespace().collect_set() {
         match condition {
             "off" => return Some(never),
             "error" | "invalid_header" => policy.on_error = true,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use apimachinery::value::Value;
 use cel::schema::DeclType;
 use cel::{CompileError, Env, Program, Type};
+use collect_btree::CollectBTree as _;
 
 pub(crate) const VALIDATIONS: &str = "x-kubernetes-validations";
 
@@ -110,7 +111,7 @@ impl RuleTree {
             .filter_map(|(name, child)| {
                 Self::compile(&child, compiler).map(|tree| (name.to_owned(), tree))
             })
-            .collect();
+            .collect_map();
         let element =
             node.element().and_then(|child| Self::compile(&child, compiler)).map(Box::new);
         if node.rules().is_empty() && properties.is_empty() && element.is_none() {

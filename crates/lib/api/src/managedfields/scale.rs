@@ -4,6 +4,8 @@
 //!
 //! Upstream: `ScaleHandler` in `k8s.io/apimachinery/pkg/util/managedfields`.
 
+use collect_btree::CollectBTree as _;
+
 use super::fieldpath::{FieldSet, field_element};
 use super::{ManagedFieldsEntry, decode_managed_fields, encode_managed_fields};
 use crate::resource::Resource;
@@ -32,7 +34,7 @@ pub fn copy_owners_to_parent(scale: &Value, parent: &mut Value, resource: &Resou
     };
     let scale_owners = owners_of(scale, &single_field(&SCALE_REPLICAS));
     let mut new_owners: std::collections::BTreeMap<_, _> =
-        scale_owners.into_iter().map(|owner| (identity(&owner), owner)).collect();
+        scale_owners.into_iter().map(|owner| (identity(&owner), owner)).collect_map();
 
     let mut entries = decode_managed_fields(parent);
     for entry in &mut entries {

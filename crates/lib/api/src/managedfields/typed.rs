@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
+use collect_btree::CollectBTree as _;
 use compact_str::CompactString;
 
 use super::fieldpath::{FieldSet, field_element};
@@ -275,7 +276,8 @@ fn compare_lists(
     let kind = merge_kind_of(item);
     let old_groups = group_by_key(list_type, item, old);
     let new_groups = group_by_key(list_type, item, new);
-    let elements: BTreeSet<&CompactString> = old_groups.keys().chain(new_groups.keys()).collect();
+    let elements: BTreeSet<&CompactString> =
+        old_groups.keys().chain(new_groups.keys()).collect_set();
 
     for element in elements {
         let old_items = old_groups.get(element).map(Vec::as_slice).unwrap_or_default();
@@ -447,7 +449,7 @@ fn merge_lists(list_type: &ListType, item: &Field, live: &[Value], config: &[Val
         live_by_key.entry(key).and_modify(|existing| *existing = None).or_insert(Some(old));
     }
 
-    let config_key_set: BTreeSet<&Option<CompactString>> = config_keys.iter().collect();
+    let config_key_set: BTreeSet<&Option<CompactString>> = config_keys.iter().collect_set();
     // The keys that both lists have, in the configuration's order.
     let mut next_shared =
         config_keys.iter().filter(|config_index| live_by_key.contains_key(config_index)).peekable();

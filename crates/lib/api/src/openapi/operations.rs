@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use collect_btree::CollectBTree as _;
+
 use super::Dialect;
 use super::parameters::{self, Location, Parameter};
 use super::routes::Route;
@@ -14,12 +16,12 @@ pub(super) fn path_item(path: &str, routes: &[Route], dialect: Dialect) -> Value
     let shared: BTreeSet<Parameter> = query
         .filter(|parameter| routes.iter().all(|route| route.query.contains(parameter)))
         .chain(parameters::in_path(path))
-        .collect();
+        .collect_set();
 
     let mut item = Value::object();
     set_list(&mut item, "parameters", shared.iter().map(|p| parameter(*p, dialect)));
     for route in routes {
-        let own = route.query.iter().copied().filter(|p| !shared.contains(p)).collect();
+        let own = route.query.iter().copied().filter(|p| !shared.contains(p)).collect_set();
         item.set(route.method, operation(route, &own, dialect));
     }
     item

@@ -8,6 +8,8 @@ pub(crate) mod structural;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use collect_btree::CollectBTree as _;
+
 use super::{FIELD_IMMUTABLE, FieldPath, validate_required_enum};
 use crate::apiextensions::approval::{API_APPROVED_ANNOTATION, ApiApproval};
 use crate::apiextensions::naming;
@@ -277,7 +279,7 @@ impl<'a> VersionFields<'a> {
 
         Self {
             versions,
-            old_versions: old_versions.map(|old| (old["name"].text(), old)).collect(),
+            old_versions: old_versions.map(|old| (old["name"].text(), old)).collect_map(),
             shared: TOP_LEVEL_FIELDS.iter().map(|(field, _)| *field).filter(is_shared).collect(),
         }
     }

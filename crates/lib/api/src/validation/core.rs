@@ -18,6 +18,8 @@ pub(crate) mod volumes;
 
 use std::collections::BTreeSet;
 
+use collect_btree::CollectBTree as _;
+
 use super::{
     FIELD_IMMUTABLE, FieldPath, add_invalid, diff, ip, validate_enum, validate_non_negative,
     validate_required_enum,
@@ -164,7 +166,7 @@ pub fn validate_namespace(new: &Value, _: Option<&Value>, errs: &mut FieldErrors
 /// Validates the finalizers that an update through a Namespace's `finalize` subresource adds.
 pub fn validate_namespace_finalize(new: &Value, old: &Value, errs: &mut FieldErrors) {
     let existing: BTreeSet<&str> =
-        old["spec"]["finalizers"].items().iter().map(Value::text).collect();
+        old["spec"]["finalizers"].items().iter().map(Value::text).collect_set();
     for (i, name) in new["spec"]["finalizers"].items().iter().map(Value::text).enumerate() {
         if !existing.contains(name) {
             let field_path = format_args!("spec.finalizers[{i}]");

@@ -4,6 +4,8 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use collect_btree::CollectBTree as _;
+
 use super::{FIELD_IMMUTABLE, FieldPath, add_invalid, validate_labels};
 use crate::go_format::format_json_in_order;
 use crate::resource::{NameRule, Resource};
@@ -471,11 +473,11 @@ pub fn validate_object_meta_update(new: &Value, old: &Value, errs: &mut FieldErr
     let old_meta = &old["metadata"];
 
     if meta::deletion_timestamp(old).is_some() {
-        let existing: BTreeSet<&str> = meta::finalizers(old).collect();
+        let existing: BTreeSet<&str> = meta::finalizers(old).collect_set();
         let added: BTreeSet<String> = meta::finalizers(new)
             .filter(|f| !existing.contains(f))
             .map(|f| format!("{f:?}"))
-            .collect();
+            .collect_set();
 
         if !added.is_empty() {
             errs.forbidden(

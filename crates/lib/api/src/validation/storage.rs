@@ -4,6 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use collect_btree::CollectBTree as _;
+
 use super::core::volumes::validate_csi_name;
 use super::validate_immutable;
 use super::{
@@ -48,8 +50,8 @@ fn validate_allowed_topologies(terms: &[Value], errs: &mut FieldErrors) {
 
         let values_by_key: BTreeMap<&str, BTreeSet<&str>> = requirements
             .iter()
-            .map(|r| (r["key"].text(), r["values"].items().iter().map(Value::text).collect()))
-            .collect();
+            .map(|r| (r["key"].text(), r["values"].items().iter().map(Value::text).collect_set()))
+            .collect_map();
         let count = counts.entry(values_by_key).or_default();
         for _ in 0..*count {
             if errs.is_full() {
@@ -205,7 +207,7 @@ pub fn validate_csi_driver(new: &Value, old: Option<&Value>, errs: &mut FieldErr
 pub fn validate_csi_node(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let old_driver = old.into_iter().flat_map(|old| old["spec"]["drivers"].items());
     let old_driver: BTreeMap<&str, &Value> =
-        old_driver.map(|driver| (driver["name"].text(), driver)).collect();
+        old_driver.map(|driver| (driver["name"].text(), driver)).collect_map();
     let mut names = BTreeSet::new();
 
     for (i, driver) in new["spec"]["drivers"].items().iter().enumerate() {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use apimachinery::quantity::Quantity;
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::admissionregistration::v1::{
     MutatingWebhookConfiguration, ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
     ValidatingWebhook, ValidatingWebhookConfiguration,
@@ -107,7 +108,7 @@ fn missing_resources(owner: &TemplateOwner, quota: &ObjectRef, demand: &str) -> 
     let parts = demand.split("; ").map(|part| part.split_once(" for: ").unwrap_or((part, "")));
     let fields = text::list(parts.clone().map(|(field, _)| field));
     let names = parts.flat_map(|(_, names)| names.split(',')).filter(|name| !name.is_empty());
-    let containers: BTreeSet<&str> = names.collect();
+    let containers: BTreeSet<&str> = names.collect_set();
 
     let fixes = containers.iter().map(|name| {
         let flags =

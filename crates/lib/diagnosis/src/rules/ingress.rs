@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use collect_btree::CollectBTree as _;
 use component_helpers::ingress_annotations::{AccessScope, UnsupportedAnnotations};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Node, Secret, Service, ServiceSpec, ServiceStatus};
@@ -525,7 +526,8 @@ fn controller_warning(
 
 /// Returns whether another Ingress has one of the same routes, or may have one.
 fn shares_route(cluster: &CachedCluster, ingress: &Object, spec: &IngressSpec) -> bool {
-    let own: BTreeSet<String> = routes(spec).into_iter().map(|route| route.description).collect();
+    let own: BTreeSet<String> =
+        routes(spec).into_iter().map(|route| route.description).collect_set();
 
     cluster.list_kind(&ingress.reference.kind, "").is_none_or(|all| {
         let mut others = all.iter().filter(|other| other.reference != ingress.reference);

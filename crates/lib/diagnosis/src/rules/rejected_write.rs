@@ -1,9 +1,8 @@
 //! Reports the writes that the cluster's daemons keep having rejected. The object itself then looks
 //! fine, or stuck for no reason.
 
-use std::collections::BTreeSet;
-
 use apimachinery::meta::split_api_version;
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::Event;
 
 use super::template::{TemplateOwner, is_workload};
@@ -49,7 +48,7 @@ pub(super) fn with_symptoms_replaced(
     mut rejected: Vec<Finding>,
     others: impl IntoIterator<Item = Finding>,
 ) -> Vec<Finding> {
-    let origins = BTreeSet::from_iter(rejected.iter().filter_map(|f| f.path.last().cloned()));
+    let origins = rejected.iter().filter_map(|f| f.path.last().cloned()).collect_set();
     let is_symptom = |finding: &Finding| {
         finding.severity < Health::Failing
             && finding.path.last().is_some_and(|origin| origins.contains(origin))

@@ -1,8 +1,9 @@
 //! Assesses Services: their selectors, target ports, endpoints and load balancer addresses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{
     ContainerPort, Node, Pod, PodSpec, Service, ServicePort, ServiceSpec, ServiceStatus,
 };
@@ -161,7 +162,7 @@ fn surprises(
         .iter()
         .take(MAX_COMPARED)
         .map(|pod| template::TemplateOwner::of(cluster, pod).reference);
-    let owners = BTreeSet::from_iter(owners.filter(template::is_workload));
+    let owners = owners.filter(template::is_workload).collect_set();
     if owners.len() > 1 {
         let cause =
             format!("The selector of {this} spreads its requests over {}.", text::list(owners));
@@ -171,8 +172,7 @@ fn surprises(
         );
     }
 
-    let hosts =
-        BTreeSet::from_iter(pods.iter().map(|pod| pod.field::<String>(&["spec", "nodeName"])));
+    let hosts = pods.iter().map(|pod| pod.field::<String>(&["spec", "nodeName"])).collect_set();
     let policies = [
         ("internalTrafficPolicy", &spec.internal_traffic_policy),
         ("externalTrafficPolicy", &spec.external_traffic_policy),
@@ -201,7 +201,7 @@ pub(crate) fn unmatched_slice_port(cluster: &CachedCluster, service: &Object) ->
     let slices = slices(cluster, service)?;
 
     let offered = slices.iter().flat_map(|slice| slice.ports.iter().flatten());
-    let offered = BTreeSet::from_iter(offered.map(|port| port.name.as_deref().unwrap_or_default()));
+    let offered = offered.map(|port| port.name.as_deref().unwrap_or_default()).collect_set();
     let mut wanted =
         spec.ports.iter().flatten().map(|port| port.name.as_deref().unwrap_or_default());
     let name = wanted.find(|name| !offered.is_empty() && !offered.contains(name))?;
@@ -298,7 +298,7 @@ pub(crate) fn count_ready(slices: &[EndpointSlice]) -> usize {
         let pod = endpoint.target_ref.as_ref().and_then(|target| target.name.as_ref());
         pod.or(endpoint.addresses.first())
     });
-    identities.collect::<BTreeSet<_>>().len()
+    identities.collect_set().len()
 }
 
 /// Returns the live pods of a Service, or `None` if it has no selector or they cannot be read.
@@ -371,7 +371,7 @@ fn unmatched_selector(cluster: &CachedCluster, service: &Object, selector: &Labe
     }
 
     let distinct: BTreeMap<Labels, _> =
-        pods.iter().map(|pod| (template::stable_labels(pod), pod)).collect();
+        pods.iter().map(|pod| (template::stable_labels(pod), pod)).collect_map();
     let candidates = distinct.iter().take_while(|_| !cluster.is_exhausted());
     let candidates =
         candidates.filter_map(|(labels, pod)| Some((correct(selector, labels)?, labels, pod)));

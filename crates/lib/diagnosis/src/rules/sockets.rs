@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{PodSpec, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
@@ -57,7 +58,7 @@ impl Listeners {
             let matching = sockets
                 .iter()
                 .filter(|socket| socket.ip().to_canonical().is_loopback() == is_loopback);
-            Vec::from_iter(BTreeSet::from_iter(matching.map(|socket| i32::from(socket.port()))))
+            Vec::from_iter(matching.map(|socket| i32::from(socket.port())).collect_set())
         };
         Some(Self { public: ports(false), loopback: ports(true) })
     }

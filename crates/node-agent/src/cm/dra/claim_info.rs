@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{
     Container, Pod, PodExtendedResourceClaimStatus, PodResourceClaim,
 };
@@ -190,7 +191,7 @@ pub fn validate_claim(
     let allocation =
         status.allocation.ok_or_else(|| ClaimError::NotAllocated(claim_name.to_owned()))?;
     let devices = allocation.devices.into_iter().flat_map(|devices| devices.results);
-    let drivers = devices.flatten().map(|device| (device.driver, Vec::new())).collect();
+    let drivers = devices.flatten().map(|device| (device.driver, Vec::new())).collect_map();
 
     Ok(ClaimInfo { uid: claim_uid.to_owned(), drivers, ..ClaimInfo::default() })
 }

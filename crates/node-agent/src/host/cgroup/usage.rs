@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use collect_btree::CollectBTree as _;
+
 use super::{CGROUP_MOUNT, is_v2, pod_cgroup_paths};
 
 /// How often a CPU limit has applied.
@@ -70,7 +72,7 @@ pub fn read_container(root: &str, pod_uid: &str, container_id: &str) -> Option<C
     };
     let mut usage = if is_v2 { parse_v2(read) } else { parse_v1(read) };
 
-    usage.io = usage.io.into_iter().map(|(number, io)| (device_path(&number), io)).collect();
+    usage.io = usage.io.into_iter().map(|(number, io)| (device_path(&number), io)).collect_map();
     Some(usage)
 }
 
@@ -117,7 +119,7 @@ fn parse_v1(read: impl Fn(&str) -> String) -> CgroupUsage {
         throttling: throttling(&cpu, value(&cpu, "throttled_time")),
         cache_bytes: value(&memory, "total_cache"),
         swap_bytes: value(&memory, "total_swap"),
-        io: io.collect(),
+        io: io.collect_map(),
     }
 }
 
@@ -143,7 +145,7 @@ fn parse_v2(read: impl Fn(&str) -> String) -> CgroupUsage {
         throttling: throttling(&cpu, throttled_ns),
         cache_bytes: value(&read("memory.stat"), "file"),
         swap_bytes: read("memory.swap.current").trim().parse().ok(),
-        io: io.collect(),
+        io: io.collect_map(),
     }
 }
 

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use collect_btree::CollectBTree as _;
 use containerd_client::services::v1::containers_client::ContainersClient;
 use containerd_client::services::v1::tasks_client::TasksClient;
 use containerd_client::services::v1::{
@@ -336,7 +337,7 @@ pub(crate) async fn list_network_namespaces(
     };
 
     let listed = reply.into_inner().containers.into_iter();
-    Ok(listed.map(|c| (c.id.clone(), network(&c).unwrap_or_default())).collect())
+    Ok(listed.map(|c| (c.id.clone(), network(&c).unwrap_or_default())).collect_map())
 }
 
 /// Kills and deletes the task of a container that CRI reports as not running. containerd 1.6 leaks

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use collect_btree::CollectBTree as _;
 use daemon::{Backoff, Context};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
@@ -488,7 +489,7 @@ impl EmbeddedContainerd {
         .await?;
 
         let leaked = shims.iter().filter(|(id, _)| !netns_by_id.contains_key(*id));
-        kill_shims(&leaked.map(|(id, pid)| (id.clone(), *pid)).collect()).await;
+        kill_shims(&leaked.map(|(id, pid)| (id.clone(), *pid)).collect_map()).await;
         release_leaked_networks(network_files, &netns_by_id)
     }
 
@@ -501,7 +502,7 @@ impl EmbeddedContainerd {
             let is_our_shim = args[0].contains("containerd-shim") && args.contains(&socket);
             (is_our_shim && self.sees_our_dir(pid)).then_some((id, pid))
         };
-        all_pids().filter_map(shim).collect()
+        all_pids().filter_map(shim).collect_map()
     }
 }
 

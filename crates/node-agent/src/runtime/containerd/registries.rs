@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use anyhow::{Context as _, ensure};
+use collect_btree::CollectBTree as _;
 use daemon::config::value::optional;
 use http::Uri;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -105,8 +106,8 @@ impl HttpProxy {
         inherited: impl Fn(&str) -> Option<String>,
     ) -> BTreeMap<&'static str, String> {
         let variables = ENVIRONMENT_VARIABLES.into_iter();
-        let mut environment: BTreeMap<_, _> =
-            variables.filter_map(|name| Some((name, inherited(name)?))).collect();
+        let mut environment =
+            variables.filter_map(|name| Some((name, inherited(name)?))).collect_map();
 
         if !self.url.is_empty() {
             environment.retain(|name, _| name.starts_with("SSL_"));

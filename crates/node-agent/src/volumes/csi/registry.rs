@@ -11,6 +11,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use client::{Client, Error, Patch};
+use collect_btree::CollectBTree as _;
 use daemon::keyed_limiter::{KeyedMutex, Permit};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::CSINode;
@@ -174,7 +175,7 @@ impl CsiDriverRegistry {
         let topologies =
             drivers_by_name.iter().filter_map(|(_, info)| info.accessible_topology.as_ref());
         let mut labels: BTreeMap<&String, &String> =
-            topologies.flat_map(|topology| &topology.segments).collect();
+            topologies.flat_map(|topology| &topology.segments).collect_map();
 
         // The Node has this label from its registration.
         labels.retain(|name, _| *name != client::local_volumes::HOSTNAME_LABEL);
@@ -210,7 +211,7 @@ impl CsiDriverRegistry {
 /// Returns the CSINode entry for a driver.
 fn csi_node_entry(name: &str, info: &pb::NodeGetInfoResponse) -> Value {
     let segments = info.accessible_topology.iter().flat_map(|topology| topology.segments.keys());
-    let keys: BTreeSet<&String> = segments.collect();
+    let keys: BTreeSet<&String> = segments.collect_set();
     let mut entry = json!({"name": name, "nodeID": info.node_id, "topologyKeys": keys});
 
     if info.max_volumes_per_node > 0 {
@@ -302,8 +303,9 @@ async fn query_driver(info: &PluginInfo) -> Result<CsiDriver, Status> {
     let request = runtime::with_timeout(pb::NodeGetCapabilitiesRequest {}, REGISTRATION_TIMEOUT);
     let capabilities = node.node_get_capabilities(request).await?.into_inner().capabilities;
     let kinds = capabilities.into_iter().filter_map(|capability| capability.r#type);
-    driver.capabilities =
-        kinds.map(|pb::node_service_capability::Type::Rpc(capability)| capability.r#type).collect();
+    driver.capabilities = kinds
+        .map(|pb::node_service_capability::Type::Rpc(capability)| capability.r#type)
+        .collect_set();
 
     Ok(driver)
 }

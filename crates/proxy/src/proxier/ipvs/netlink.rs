@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use collect_btree::CollectBTree as _;
 use netlink_packet_core::{DecodeError, Emitable, NLM_F_ACK, NLM_F_DUMP, ParseableParametrized};
 use netlink_packet_generic::{GenlFamily, GenlHeader, GenlMessage};
 
@@ -128,13 +129,13 @@ pub(super) fn list_table<A: IpFamily>() -> Result<IpvsTable<A>> {
     let mut table: IpvsTable<A> = dump(family_id()?, request, parse_virtual_server)
         .context("cannot list virtual servers")?
         .into_iter()
-        .collect();
+        .collect_map();
 
     for (server, service) in &mut table {
         service.real_servers = list_real_servers(server)?
             .into_iter()
             .map(|real| (real.endpoint, real.weight))
-            .collect();
+            .collect_map();
     }
 
     Ok(table)

@@ -8,6 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::ContainerExtendedResourceRequest as Mapping;
 use k8s_openapi::api::resource::v1::{DeviceRequest, ExactDeviceRequest, ResourceClaim};
 
@@ -67,7 +68,7 @@ pub(crate) fn build_extended_claim(
 
         // One request for each run of devices that the same containers use.
         let boundaries: BTreeSet<i64> =
-            users.iter().flat_map(|user| [user.indices.start, user.indices.end]).collect();
+            users.iter().flat_map(|user| [user.indices.start, user.indices.end]).collect_set();
         for (from, to) in boundaries.iter().zip(boundaries.iter().skip(1)) {
             // Such a claim cannot be allocated anyway, and its mappings grow quadratically.
             if requests.len() > MAX_DEVICES_PER_CLAIM {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use collect_btree::CollectBTree as _;
 use serde_json::{Value, json};
 use well_known::annotations::SECRET_ARGUMENT_PREFIX;
 
@@ -55,14 +56,16 @@ fn read_env_file(entry: &Item<'_>, project: &Project, earlier: &Variables) -> Op
     let file = entry.resolve(path);
     project.check_links(&file, entry)?;
     let known =
-        Variables(earlier.0.clone().into_iter().chain(project.variables.0.clone()).collect());
+        Variables(earlier.0.clone().into_iter().chain(project.variables.0.clone()).collect_map());
     let read = if is_raw {
         apimachinery::text::read_file(&file).map(|text| {
             let entries = text
                 .lines()
                 .filter(|line| !line.starts_with('#'))
                 .filter_map(|line| line.split_once('='));
-            Variables(entries.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+            Variables(
+                entries.map(|(name, value)| (name.to_owned(), value.to_owned())).collect_map(),
+            )
         })
     } else {
         known.read_file(&file, path.trim_start_matches("./").to_owned(), entry.problems)
@@ -117,7 +120,7 @@ impl Environment {
             .iter()
             .enumerate()
             .map(|(index, word)| (format!("{SECRET_ARGUMENT_PREFIX}{index}"), word.clone()));
-        let variables = BTreeMap::from_iter(self.variables.clone().into_iter().chain(words));
+        let variables = self.variables.clone().into_iter().chain(words).collect_map();
         if variables.is_empty() {
             return None;
         }
@@ -126,7 +129,7 @@ impl Environment {
         let key_of =
             |name: &String| if is_valid_key(name) { name.clone() } else { unique_label(name) };
         let data = variables.iter().map(|(name, value)| (key_of(name), value.clone().into_bytes()));
-        let secret = owner.secret(&format!("{}-env", owner.service?), &data.collect());
+        let secret = owner.secret(&format!("{}-env", owner.service?), &data.collect_map());
 
         if variables.keys().all(is_valid_key) {
             container["envFrom"] = json!([{"secretRef": {"name": name_of(&secret)}}]);

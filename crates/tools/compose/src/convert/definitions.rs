@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use collect_btree::CollectBTree as _;
 use serde_json::{Value, json};
 use shell::command;
 use well_known::annotations::COMPOSE_VOLUME;
@@ -100,7 +101,7 @@ fn local_driver_backing<'a>(options: &Fields<'a>) -> Option<Backing<'a>> {
 
 impl<'a> Definitions<'a> {
     pub(super) fn read(top: &Fields<'a>, project: &'a Project, observed: &'a Observed) -> Self {
-        let section = |name| (name, top.entries(name).into_iter().collect());
+        let section = |name| (name, top.entries(name).into_iter().collect_map());
         let sections = ["configs", "networks", "secrets", "volumes"].map(section).into();
         Self { project, observed, sections, used: RefCell::default() }
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use collect_btree::CollectBTree as _;
 use serde_json::{Value, json};
 
 use crate::application::labels;
@@ -78,8 +79,8 @@ impl Owner<'_> {
     /// those who can read the name from testing guesses of a password.
     pub(super) fn secret(self, name: &str, files: &BTreeMap<String, Vec<u8>>) -> Value {
         // An apply cannot remove a key that was written as `stringData`.
-        let data: BTreeMap<_, _> =
-            files.iter().map(|(key, file)| (key, BASE64_STANDARD.encode(file))).collect();
+        let data =
+            files.iter().map(|(key, file)| (key, BASE64_STANDARD.encode(file))).collect_map();
         let body = json!({"data": data});
 
         let hash = self.salt.map(|salt| oci::Digest::of(format!("{salt}{body}").as_bytes()));

@@ -5,6 +5,7 @@ mod bind;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use collect_btree::CollectBTree as _;
 use serde_json::{Value, json};
 
 use super::Scope;
@@ -330,8 +331,7 @@ impl Mounts {
         }
 
         // An override replaces the mount at the same path. A directory precedes what is inside it.
-        let by_target =
-            BTreeMap::from_iter(all.into_iter().map(|mount| (mount.target.clone(), mount)));
+        let by_target = all.into_iter().map(|mount| (mount.target.clone(), mount)).collect_map();
         let is_privileged = fields.is_true("privileged");
         let mut converter = Converter {
             mounts: Self::default(),

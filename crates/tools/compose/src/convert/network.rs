@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::names::validate_dns1035_label;
+use collect_btree::CollectBTree as _;
 use serde_json::{Value, json};
 use well_known::annotations::{ALL_PORTS, DNS_ALIASES, HOST_PORTS, SERVE_UNREADY};
 
@@ -351,8 +352,5 @@ pub(super) fn policies(models: &[ServiceModel<'_>], scope: &Scope<'_>) -> Vec<Va
             json!({"spec": spec}),
         )
     };
-    BTreeSet::from_iter(models.iter().flat_map(|model| &model.networks))
-        .into_iter()
-        .map(policy)
-        .collect()
+    models.iter().flat_map(|model| &model.networks).collect_set().into_iter().map(policy).collect()
 }

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use collect_btree::CollectBTree as _;
+
 use super::Scope;
 
 use crate::application::Host;
@@ -205,7 +207,7 @@ impl<'a> Ports<'a> {
     /// Returns all ports that the service may listen on.
     pub(super) fn known(&self) -> BTreeSet<Port> {
         let routed = self.hosts.iter().filter_map(|host| host.port).map(Port::tcp);
-        routed.chain(self.declared.iter().chain(&self.exposed).copied()).collect()
+        routed.chain(self.declared.iter().chain(&self.exposed).copied()).collect_set()
     }
 
     /// Returns the port for a host name that names none. The user is told if there was a choice.
@@ -222,6 +224,6 @@ impl<'a> Ports<'a> {
 
     /// Returns the ports to which host names lead.
     pub(super) fn routed(&self) -> BTreeSet<Port> {
-        self.hosts.iter().filter_map(|host| host.port.or(self.main())).map(Port::tcp).collect()
+        self.hosts.iter().filter_map(|host| host.port.or(self.main())).map(Port::tcp).collect_set()
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::names;
+use collect_btree::CollectBTree as _;
 use serde_json::Value;
 use well_known::annotations::{
     DEVICES, FILL_FROM_IMAGE, IMAGE_ID, NETWORK_OF, NODE_NAMES, OWN_NAMES, SECRET_ARGUMENTS,
@@ -180,7 +181,7 @@ impl<'a> ServiceModel<'a> {
             annotations: read_annotations(&fields),
             ports: Ports::read(&fields, extension.as_ref(), compose_name, scope),
             networks: BTreeSet::new(),
-            aliases: BTreeSet::from_iter(fields.text("container_name")),
+            aliases: fields.text("container_name").collect_set(),
             links: read_links(&fields),
             network_owner: container::network_owner(&fields),
             shares_network: false,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use collect_btree::CollectBTree as _;
 use serde_json::{Value, json};
 use well_known::annotations::{AUTO_ROLLBACK, PATIENT_STARTUP, RESTART, RestartLimit};
 
@@ -302,7 +303,7 @@ fn add_listen_probe(container: &mut Value, model: &ServiceModel<'_>) -> BTreeSet
         (model.ports.routed(), ROUTED_LISTEN_SECONDS)
     } else if !model.ports.published.is_empty() {
         (
-            model.ports.published.iter().map(|publication| publication.target).collect(),
+            model.ports.published.iter().map(|publication| publication.target).collect_set(),
             PUBLISHED_LISTEN_SECONDS,
         )
     } else {
@@ -324,7 +325,7 @@ fn add_data_affinity(spec: &mut Value, model: &ServiceModel<'_>, scope: &Scope<'
     }
 
     let observed = &scope.options.observed;
-    let home = BTreeSet::from_iter(observed.home_node.clone());
+    let home = observed.home_node.clone().collect_set();
     let nodes = observed.service_nodes.get(&model.name).unwrap_or(&home);
     if nodes.is_empty() {
         return;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use collect_btree::CollectBTree as _;
 use kinds::ComposeRelease;
 use kinds::compose_release::ReleasePhase;
 use maud::{Markup, html};
@@ -94,9 +95,10 @@ fn list(frame: &mut Frame) -> Markup {
 /// Returns the URLs of an Ingress or an HTTPRoute. The scheme of the latter is up to its Gateway.
 fn urls(route: &Object) -> BTreeSet<String> {
     let spec = &route.value["spec"];
-    let mut urls = BTreeSet::from_iter(
-        items(&spec["hostnames"]).iter().map(|host| format!("http://{}/", host.text())),
-    );
+    let mut urls = items(&spec["hostnames"])
+        .iter()
+        .map(|host| format!("http://{}/", host.text()))
+        .collect_set();
 
     let addresses = items(&route.value["status"]["loadBalancer"]["ingress"]);
     let address =

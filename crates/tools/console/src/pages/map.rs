@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::meta;
+use collect_btree::CollectBTree as _;
 use maud::{Markup, html};
 use well_known::workloads::WORKLOADS;
 
@@ -64,7 +65,7 @@ pub(super) fn render(frame: &mut Frame, route: &Route) -> Markup {
 fn namespace_chooser(frame: &mut Frame, pods: &Snapshot, search: &str) -> Markup {
     let namespaces = frame.list("namespaces", "");
     let mut healths: BTreeMap<&str, Vec<Health>> =
-        namespaces.iter().map(|namespace| (namespace.name.as_str(), Vec::new())).collect();
+        namespaces.iter().map(|namespace| (namespace.name.as_str(), Vec::new())).collect_map();
     for pod in pods.iter() {
         healths.entry(&pod.namespace).or_default().push(pod.health());
     }
@@ -154,7 +155,7 @@ fn limit_boxes(applications: &mut Vec<Application>, search: &str) -> usize {
     let shown = columns
         .into_iter()
         .flat_map(|column| least_healthy(column, MAX_BOXES_PER_COLUMN, priority));
-    let shown: BTreeSet<&String> = shown.map(|vertex| &vertex.object.uid).collect();
+    let shown: BTreeSet<&String> = shown.map(|vertex| &vertex.object.uid).collect_set();
 
     applications.retain_mut(|app| {
         app.ingresses.retain(|ingress| shown.contains(&ingress.object.uid));
@@ -245,7 +246,7 @@ fn worst_health(group: &PodGroup) -> Health {
 
 fn pod_group(frame: &Frame, id: &str, group: &PodGroup) -> Markup {
     let total = group.pods.len();
-    let nodes: BTreeSet<&str> = group.pods.iter().map(|pod| pod.object.node_name()).collect();
+    let nodes: BTreeSet<&str> = group.pods.iter().map(|pod| pod.object.node_name()).collect_set();
     let pods = least_healthy(&group.pods, MAX_PODS_PER_GROUP, |pod| pod.status.health);
     let is_dense = total > MAX_NAMED_PODS;
 
@@ -302,8 +303,8 @@ fn node_column(applications: &[Application], nodes: &Snapshot, namespace: &str) 
     pod_counts.remove("");
 
     let unknown = Health::Inactive.with("Unknown");
-    let statuses: BTreeMap<_, _> =
-        nodes.iter().map(|node| (node.name.as_str(), node.status.as_ref())).collect();
+    let statuses =
+        nodes.iter().map(|node| (node.name.as_str(), node.status.as_ref())).collect_map();
     let status_of = |name: &str| statuses.get(name).copied().flatten().unwrap_or(&unknown);
     let shown = least_healthy(&pod_counts, MAX_NODES, |(name, _)| status_of(name).health);
 

@@ -11,6 +11,7 @@ use anyhow::{Context as _, bail, ensure};
 use client::client::{DeleteOptions, Scope};
 use client::local_volumes::claim_key;
 use client::{Client, Patch};
+use collect_btree::CollectBTree as _;
 use daemon::{Clock, outln};
 use ironctl::cmd::node::{DeleteArgs, cordon_all, drain_node};
 use ironctl::context::Session;
@@ -59,7 +60,7 @@ impl ControlPlane {
     async fn observe(session: &Session) -> anyhow::Result<Self> {
         let (hosts, _) = session.client.list::<Host>(&Scope::default()).await?;
         let hosts = hosts.into_iter().filter(Host::is_control_plane);
-        let hosts = hosts.map(|host| (host.name().to_owned(), host.spec)).collect();
+        let hosts = hosts.map(|host| (host.name().to_owned(), host.spec)).collect_map();
         let mut this = Self { hosts, members: BTreeSet::new(), silent_members: BTreeSet::new() };
         let Some(data_dir) = &session.local else { return Ok(this) };
 
@@ -96,7 +97,7 @@ impl ControlPlane {
             return Ok(member);
         }
 
-        let recorded = self.hosts.values().filter_map(|host| host.member_address).collect();
+        let recorded = self.hosts.values().filter_map(|host| host.member_address).collect_set();
         let unrecorded = Vec::from_iter(self.members.difference(&recorded).map(IpAddr::to_string));
         ensure!(
             unrecorded.is_empty(),
@@ -110,7 +111,7 @@ impl ControlPlane {
 
     /// Fails if the members that remain after `removals` would have no quorum.
     fn check_quorum(&self, removals: &[Removal<'_>]) -> anyhow::Result<()> {
-        let departing = BTreeSet::from_iter(removals.iter().filter_map(|removal| removal.member));
+        let departing = removals.iter().filter_map(|removal| removal.member).collect_set();
         let remaining = &self.members - &departing;
         let silent = Vec::from_iter(remaining.intersection(&self.silent_members));
         let Some(address) = silent.first() else { return Ok(()) };

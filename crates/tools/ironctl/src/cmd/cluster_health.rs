@@ -1,12 +1,12 @@
 //! What `ironclad status` and `ironclad cluster status` show from the API alone. The hosts have
 //! probed themselves, so this has no health rule of its own.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use client::Client;
 use client::client::Scope;
+use collect_btree::CollectBTree as _;
 use daemon::{Channel, Clock, outln};
 use host::cluster_summary::{NodeSummary, PodSummary, nodes_line, pods_line, restarts_line};
 use k8s_openapi::api::coordination::v1::Lease;
@@ -219,7 +219,7 @@ impl Report {
         let roots = failing
             .flat_map(|finding| &finding.root)
             .map(|root| printable(&findings::qualified_name(root)));
-        let roots = BTreeSet::from_iter(roots);
+        let roots = roots.collect_set();
         self.listed = roots.len();
         self.problems.extend(roots);
         Ok(())

@@ -30,6 +30,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use collect_btree::CollectBTree as _;
 use compose::{Host, LoadOptions, Options, Project, Rejected};
 use futures::FutureExt as _;
 
@@ -213,7 +214,7 @@ impl Args {
             files: [&self.file, more_files].concat(),
             env_files: self.env_file.clone(),
             name: self.project_name.clone(),
-            environment: variables.collect(),
+            environment: variables.collect_map(),
         };
         Project::load(&options).map_err(report)
     }

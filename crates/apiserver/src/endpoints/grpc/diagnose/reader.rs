@@ -9,6 +9,7 @@ use std::time::Duration;
 use api::resource::Resource;
 use auth::User;
 use bytes::Bytes;
+use collect_btree::CollectBTree as _;
 use diagnosis::{
     Change, ClusterReader, ContainerLog, GroupKind, ObjectRef, ReadError, SchedulingExplanation,
     ServedKind,
@@ -86,7 +87,8 @@ impl CallerReader {
         let catalog = api.registry.storage.catalog.load_full();
         let preferred =
             catalog.all().iter().filter_map(|r| catalog.find_any_version(&r.group, &r.plural));
-        let resources = preferred.map(|r| (GroupKind::new(&r.group, &r.kind), r.clone())).collect();
+        let resources =
+            preferred.map(|r| (GroupKind::new(&r.group, &r.kind), r.clone())).collect_map();
 
         let deadline = api.ctx.clock.monotonic() + DIAGNOSIS_TIMEOUT;
         let runtime = Handle::current();

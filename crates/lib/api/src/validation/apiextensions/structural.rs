@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use collect_btree::CollectBTree as _;
+
 use super::defaults::validate_defaults;
 use crate::apiextensions::schema::all_nodes;
 use crate::validation::schema_path::{PathSyntax, resolve_field};
@@ -628,7 +630,7 @@ fn validate_list_map_keys(field_path: FieldPath<'_>, schema: &Value, errs: &mut 
         return errs.invalid(format!("{field_path}.items.type"), items["type"].text(), detail);
     }
 
-    let required: BTreeSet<&str> = items["required"].items().iter().map(Value::text).collect();
+    let required: BTreeSet<&str> = items["required"].items().iter().map(Value::text).collect_set();
     let mut seen = BTreeSet::new();
     for key in keys {
         // Some of these errors print the whole key list, so stop at the size limit.

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use collect_btree::CollectBTree as _;
+
 use crate::validation::{FieldPath, add_invalid, validate_optional_enum, validate_required_enum};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
@@ -150,9 +152,9 @@ fn validate_match_label_keys(field_path: FieldPath<'_>, term: &Value, errs: &mut
     }
 
     let match_keys = term["matchLabelKeys"].items().iter().map(Value::text).enumerate();
-    let match_keys: BTreeMap<&str, usize> = match_keys.map(|(i, key)| (key, i)).collect();
+    let match_keys: BTreeMap<&str, usize> = match_keys.map(|(i, key)| (key, i)).collect_map();
     let mut selector_keys: BTreeSet<&str> =
-        selector["matchLabels"].members().map(|(key, _)| key).collect();
+        selector["matchLabels"].members().map(|(key, _)| key).collect_set();
 
     for expr in selector["matchExpressions"].items() {
         let key = expr["key"].text();
@@ -166,7 +168,7 @@ fn validate_match_label_keys(field_path: FieldPath<'_>, term: &Value, errs: &mut
     }
 
     let mismatch_keys: BTreeSet<&str> =
-        term["mismatchLabelKeys"].items().iter().map(Value::text).collect();
+        term["mismatchLabelKeys"].items().iter().map(Value::text).collect_set();
     for (i, key) in term["matchLabelKeys"].items().iter().enumerate() {
         if mismatch_keys.contains(key.text()) {
             let detail = "exists in both matchLabelKeys and mismatchLabelKeys";
@@ -188,8 +190,8 @@ pub(crate) fn validate_topology_spread_constraints(
         )
     };
 
-    let last_index: BTreeMap<_, _> =
-        list.iter().enumerate().map(|(i, constraint)| (pair(constraint), i)).collect();
+    let last_index =
+        list.iter().enumerate().map(|(i, constraint)| (pair(constraint), i)).collect_map();
     for (i, constraint) in list.iter().enumerate() {
         let field_path = format_args!("{path}[{i}]");
         if constraint["maxSkew"].as_int().unwrap_or(0) <= 0 {

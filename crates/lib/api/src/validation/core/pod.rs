@@ -5,6 +5,8 @@
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
+use collect_btree::CollectBTree as _;
+
 use super::affinity::{
     validate_affinity, validate_tolerations, validate_topology_spread_constraints,
 };
@@ -114,7 +116,7 @@ fn validate_profile_annotations(
     let names = LazyCell::new(|| {
         let lists = ["containers", "initContainers", "ephemeralContainers"];
         let containers = lists.iter().flat_map(|list| spec[*list].items());
-        containers.map(|container| container["name"].text()).collect::<BTreeSet<_>>()
+        containers.map(|container| container["name"].text()).collect_set()
     });
 
     for (key, profile) in pod_or_template["metadata"]["annotations"].members() {

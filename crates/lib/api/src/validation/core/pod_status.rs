@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use collect_btree::CollectBTree as _;
+
 use super::pod::validate_pod_annotation_update;
 use crate::validation::{
     FIELD_IMMUTABLE, FieldPath, add_invalid, field_values, index_by_name, validate_enum,
@@ -134,10 +136,10 @@ fn allocated_resource_names(containers: &Value) -> BTreeMap<&str, BTreeSet<Strin
                 "" => format!("claim:{}", claim["name"].text()),
                 request => format!("claim:{}/{request}", claim["name"].text()),
             });
-        resources["requests"].members().map(|(name, _)| name.to_owned()).chain(claims).collect()
+        resources["requests"].members().map(|(name, _)| name.to_owned()).chain(claims).collect_set()
     };
 
-    containers.items().iter().map(|c| (c["name"].text(), names_of(&c["resources"]))).collect()
+    containers.items().iter().map(|c| (c["name"].text(), names_of(&c["resources"]))).collect_map()
 }
 
 fn validate_resource_status(

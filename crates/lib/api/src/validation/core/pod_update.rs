@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use collect_btree::CollectBTree as _;
+
 use super::pod::{MIRROR_POD_ANNOTATION, validate_pod_annotation_update};
 use crate::validation::FieldPath;
 use apimachinery::error::FieldErrors;
@@ -221,7 +223,7 @@ fn only_adds_tolerations(new_spec: &Value, old_spec: &Value) -> bool {
     };
 
     let current: BTreeSet<String> =
-        new_spec["tolerations"].items().iter().map(without_seconds).collect();
+        new_spec["tolerations"].items().iter().map(without_seconds).collect_set();
     old_spec["tolerations"].items().iter().map(without_seconds).all(|t| current.contains(&t))
 }
 

@@ -1,5 +1,7 @@
 //! Validation of volume sources, for pod volumes and PersistentVolumes.
 
+use collect_btree::CollectBTree as _;
+
 use super::env::ContainerName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -37,7 +39,7 @@ pub(crate) fn validate_volumes<'v>(
     let claim = |volume: &Value| format!("{pod_name}-{}", volume["name"].text());
     let ephemeral =
         v.items().iter().filter(|volume| !pod_name.is_empty() && volume.has("ephemeral"));
-    let generated_claims: BTreeSet<String> = ephemeral.map(claim).collect();
+    let generated_claims: BTreeSet<String> = ephemeral.map(claim).collect_set();
     let mut valid = Volumes::new();
 
     for (i, volume) in v.items().iter().enumerate() {

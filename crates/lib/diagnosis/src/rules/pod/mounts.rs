@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{ConfigMap, KeyToPath, Secret, Volume, VolumeMount};
 use serde_json::json;
 
@@ -72,7 +73,7 @@ impl<'a> Source<'a> {
             let key = Key { object: self.object.clone(), name };
             Some((path, File { key, confidential_content }))
         });
-        Some(files.collect())
+        Some(files.collect_map())
     }
 
     /// Returns the fix that adds the execute bits to the files.

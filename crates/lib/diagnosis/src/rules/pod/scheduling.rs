@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use apimachinery::quantity::Quantity;
+use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{
     Node, NodeSelectorRequirement, NodeSelectorTerm, NodeSpec, PersistentVolume,
     ResourceRequirements, Taint,
@@ -322,12 +323,12 @@ fn unmatched_selector(pod: &PodContext, selector: &Labels, nodes: &[Rc<Object>])
         pod,
         &format!("no eligible node matches its nodeSelector {}", text::labels(selector)),
     );
-    let labels: BTreeSet<_> = nodes.iter().flat_map(|node| &node.metadata.labels).collect();
+    let labels = nodes.iter().flat_map(|node| &node.metadata.labels).collect_set();
     let Some((key, value)) = selector.iter().find(|label| !labels.contains(label)) else {
         return finding;
     };
 
-    let keys: BTreeSet<&str> = labels.iter().map(|(key, _)| key.as_str()).collect();
+    let keys: BTreeSet<&str> = labels.iter().map(|(key, _)| key.as_str()).collect_set();
     let Some(similar_key) = text::near_miss(key, keys) else { return finding };
     let mut values =
         labels.iter().filter(|(key, _)| *key == similar_key).map(|(_, value)| value.as_str());

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use apimachinery::value::Value;
 use client::Key;
+use collect_btree::CollectBTree as _;
 use maud::{Markup, html};
 use wire::apiserver as pb;
 
@@ -177,7 +178,7 @@ fn intermediate_controllers(
         history::entries(&journal).iter().filter(|entry| entry.change.controller == owner);
 
     let deleted = deleted.map(|entry| format!("{}/{}", entry.change.kind, entry.key.name));
-    present.map(|object| format!("{}/{}", object.kind(), object.name)).chain(deleted).collect()
+    present.map(|object| format!("{}/{}", object.kind(), object.name)).chain(deleted).collect_set()
 }
 
 fn wants_previous(route: &Route) -> bool {

@@ -1,9 +1,10 @@
 //! The parts of `ironclad backup` that concern the data of local volumes and pushed images.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::{Context as _, ensure};
 use client::client::Scope;
+use collect_btree::CollectBTree as _;
 use daemon::outln;
 use host::data_dir::DataDir;
 use ironctl::cmd::restore::age;
@@ -137,7 +138,7 @@ pub(super) async fn verify(archive: &Backup, target: &Target) -> anyhow::Result<
         );
     }
 
-    let repositories = BTreeSet::from_iter(catalog.backups().map(|(_, backup)| &backup.repository));
+    let repositories = catalog.backups().map(|(_, backup)| &backup.repository).collect_set();
     for name in &repositories {
         outln!("Reading {}/volumes/{}", target.location, escape_terminal(name));
         let password = passwords::in_archive(archive).await?;

@@ -1,7 +1,7 @@
 //! A grant is a ServiceAccount in the namespace `ironclad-access`, one binding, and a token that the
 //! cluster does not store. The token names the ServiceAccount's UID, so deleting that revokes it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use apimachinery::Subresource;
 use client::client::{DeleteOptions, Scope};
 use client::local_volumes::annotation;
 use client::{Client, Key, Kind};
+use collect_btree::CollectBTree as _;
 use compose::labels::MANAGED_BY;
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::TokenRequest;
@@ -209,7 +210,7 @@ impl Grants {
     pub(super) fn all(&self) -> impl Iterator<Item = Grant<'_>> {
         let accounts = self.accounts.iter().filter(|account| is_managed(&account.metadata));
         let mut names =
-            BTreeSet::from_iter(accounts.filter_map(|account| account.metadata.name.as_deref()));
+            accounts.filter_map(|account| account.metadata.name.as_deref()).collect_set();
         names.extend(self.bindings.iter().filter_map(Binding::grant_name));
         names.into_iter().map(|name| self.find(name))
     }

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
 use client::local_volumes;
+use collect_btree::CollectBTree as _;
 use compose::{Placement, Project, VolumeOrigin, labels};
 use daemon::{Clock, outln};
 use serde::Deserialize;
@@ -252,7 +253,7 @@ impl DockerProject {
         self.containers
             .iter()
             .map(|container| (container.service(), container.image.clone()))
-            .collect()
+            .collect_map()
     }
 }
 
@@ -350,7 +351,7 @@ impl Adoption {
     }
 
     pub(super) fn claims(&self) -> BTreeSet<String> {
-        self.sources.keys().cloned().collect()
+        self.sources.keys().cloned().collect_set()
     }
 
     /// Returns the ports of this host that Docker's containers give up.
@@ -365,7 +366,9 @@ impl Adoption {
                 .flatten()
                 .flatten()
         });
-        bindings.filter_map(|binding| binding.host_port.split('-').next()?.parse().ok()).collect()
+        bindings
+            .filter_map(|binding| binding.host_port.split('-').next()?.parse().ok())
+            .collect_set()
     }
 
     pub(super) fn preview(&self) {

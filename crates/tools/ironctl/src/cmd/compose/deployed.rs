@@ -8,6 +8,7 @@ use anyhow::{bail, ensure};
 use apimachinery::quantity::Quantity;
 use client::client::{DeleteOptions, Scope};
 use client::{Client, Key, Kind, Patch};
+use collect_btree::CollectBTree as _;
 use compose::labels;
 use daemon::outln;
 use futures::future::try_join_all;
@@ -95,7 +96,7 @@ pub(super) fn writable_mounts(spec: &Value) -> BTreeMap<String, &str> {
         let sub_path = mount["subPath"].as_str().map(|path| format!("/{path}")).unwrap_or_default();
         Some((format!("{}{sub_path}", source?), mount["mountPath"].as_str()?))
     });
-    with_source.collect()
+    with_source.collect_map()
 }
 
 /// Returns the Compose service of a pod.

@@ -8,6 +8,7 @@ use anyhow::{Context as _, ensure};
 use client::client::Scope;
 use client::local_volumes::{self, VolumeFormat};
 use client::{Kind, Patch};
+use collect_btree::CollectBTree as _;
 use compose::{Application, Placement, Project};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use serde_json::{Value, json};
@@ -184,9 +185,12 @@ pub(super) async fn link(
     dir: &Path,
     node: &str,
 ) -> anyhow::Result<()> {
-    let mut wanted = BTreeSet::from_iter(
-        application.services.iter().flat_map(claim_binds).map(|(path, _)| path.clone()),
-    );
+    let mut wanted = application
+        .services
+        .iter()
+        .flat_map(claim_binds)
+        .map(|(path, _)| path.clone())
+        .collect_set();
     let volume = match wanted.is_empty() {
         true => None,
         false => Some(provision(deployed, &Project::files_claim(&deployed.project), node).await?),
@@ -246,9 +250,10 @@ pub(super) async fn link(
         .iter()
         .flat_map(|service| &service.binds)
         .filter(|bind| bind.is_writable);
-    let mut writable = BTreeSet::from_iter(
-        binds.filter_map(|bind| bind.source.strip_prefix(dir).ok()).map(Path::to_owned),
-    );
+    let mut writable = binds
+        .filter_map(|bind| bind.source.strip_prefix(dir).ok())
+        .map(Path::to_owned)
+        .collect_set();
     writable.extend(linked.iter().flat_map(|linked| linked.writable.clone()));
     let folder = LinkedFolder {
         path: dir.to_owned(),

@@ -8,6 +8,7 @@ use anyhow::{Context as _, ensure};
 use client::client::{DeleteOptions, Scope};
 use client::local_volumes::HOSTNAME_LABEL;
 use client::{Key, Kind};
+use collect_btree::CollectBTree as _;
 use compose::{Service, labels};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use serde_json::{Value, json};
@@ -105,9 +106,10 @@ impl<'a> HelperPod<'a> {
         let shared_by_replicas = users
             .iter()
             .filter(|service| service.workload["spec"]["volumeClaimTemplates"].is_null());
-        let all = BTreeSet::from_iter(
-            shared_by_replicas.flat_map(|service| service.claims()).chain(claims.iter().cloned()),
-        );
+        let all = shared_by_replicas
+            .flat_map(|service| service.claims())
+            .chain(claims.iter().cloned())
+            .collect_set();
 
         let mut volumes = Vec::new();
         let mut mounts = Vec::new();

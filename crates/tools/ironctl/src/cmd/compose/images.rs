@@ -1,9 +1,10 @@
 //! Builds, pushes, pulls, pins and reads the images of a project, before anything is changed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail};
 use client::client::Scope;
+use collect_btree::CollectBTree as _;
 use compose::{Application, Build, Image, ImageSource, PullPolicy};
 use daemon::{Clock, outln};
 use k8s_openapi::api::core::v1::{ContainerStatus, Node};
@@ -203,7 +204,7 @@ pub(super) async fn resolve(
     let of_services = application.services.iter().filter_map(|service| {
         Some((service.name.clone(), images.get(&service.image.name)?.clone()))
     });
-    Ok(of_services.collect())
+    Ok(of_services.collect_map())
 }
 
 impl Resolver<'_> {
@@ -389,9 +390,10 @@ impl Resolver<'_> {
 /// Returns the platform to build for, if no node has this host's architecture.
 async fn foreign_platform(deployed: &Deployed) -> Option<String> {
     let (nodes, _) = deployed.client().list::<Node>(&Scope::default()).await.ok()?;
-    let architectures = BTreeSet::from_iter(
-        nodes.into_iter().filter_map(|node| Some(node.status?.node_info?.architecture)),
-    );
+    let architectures = nodes
+        .into_iter()
+        .filter_map(|node| Some(node.status?.node_info?.architecture))
+        .collect_set();
     if architectures.contains(oci::manifest::host_architecture()) {
         return None;
     }

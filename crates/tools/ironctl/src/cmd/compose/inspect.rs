@@ -1,11 +1,12 @@
 //! `ironclad compose ls`, `ps`, `port` and `logs`, which only read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use client::Kind;
 use client::client::Scope;
+use collect_btree::CollectBTree as _;
 use compose::{Project, labels};
 use daemon::outln;
 use futures::StreamExt as _;
@@ -102,13 +103,12 @@ pub(super) async fn select(
     services: &[String],
 ) -> anyhow::Result<BTreeSet<String>> {
     let objects = deployed.list_public().await?;
-    let all = BTreeSet::from_iter(
-        objects
-            .iter()
-            .filter(|object| object.is_workload() || object.json["kind"] == "Service")
-            .filter_map(|object| object.service())
-            .map(str::to_owned),
-    );
+    let all = objects
+        .iter()
+        .filter(|object| object.is_workload() || object.json["kind"] == "Service")
+        .filter_map(|object| object.service())
+        .map(str::to_owned)
+        .collect_set();
     ensure!(
         !all.is_empty(),
         "the project {} has no services in namespace {}. Start it with 'ironclad compose up'",
@@ -116,7 +116,7 @@ pub(super) async fn select(
         deployed.session.namespace
     );
 
-    let named = BTreeSet::from_iter(services.iter().map(|name| Project::workload_name(name)));
+    let named = services.iter().map(|name| Project::workload_name(name)).collect_set();
     if let Some(unknown) = named.difference(&all).next() {
         anyhow::bail!(
             "there is no service {unknown}. The project has {}",
@@ -218,9 +218,12 @@ pub(super) async fn list_projects(args: &ListArgs) -> anyhow::Result<()> {
     };
     let mut releases = listed?.0;
     releases.sort_by_key(|release| release.spec.number);
-    let mut projects = BTreeMap::from_iter(releases.into_iter().map(|release| {
-        (key_of(&release.metadata), ProjectSummary { running: 0, release: Some(release) })
-    }));
+    let mut projects = releases
+        .into_iter()
+        .map(|release| {
+            (key_of(&release.metadata), ProjectSummary { running: 0, release: Some(release) })
+        })
+        .collect_map();
 
     // A project of 0.2.0 has no release.
     let managed =
@@ -297,7 +300,7 @@ async fn print_earlier_logs(
     });
 
     let live = deployed.pods().await?;
-    let mut covered = BTreeSet::from_iter(live.iter().map(|pod| service_of(pod).to_owned()));
+    let mut covered = live.iter().map(|pod| service_of(pod).to_owned()).collect_set();
     let mut requests = Vec::new();
     for pod in changes.iter().filter_map(|change| {
         client::json::from_value::<Pod>(serde_json::from_slice(&change.before).ok()?).ok()

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
 use client::Kind;
+use collect_btree::CollectBTree as _;
 use compose::{Application, NamedVolume, Options, Project, PullPolicy, VolumeOrigin, labels};
 use daemon::outln;
 use futures::future::try_join_all;
@@ -101,7 +102,7 @@ pub(super) async fn stop_service(
 /// Returns the named services in groups, each of which stops before what it depends on.
 fn waves(application: &Application, names: &BTreeSet<String>) -> Vec<BTreeSet<String>> {
     let unknown =
-        names.iter().filter(|name| application.service(name).is_none()).cloned().collect();
+        names.iter().filter(|name| application.service(name).is_none()).cloned().collect_set();
     [unknown].into_iter().chain(application.stop_order().iter().map(|wave| wave & names)).collect()
 }
 
@@ -256,12 +257,11 @@ async fn remove(
     if flags.volumes {
         let mut named = project.map(Project::volume_claims).unwrap_or_default();
         if !flags.services.is_empty() {
-            let own = BTreeSet::from_iter(
-                names
-                    .iter()
-                    .filter_map(|name| application.service(name))
-                    .flat_map(compose::Service::claims),
-            );
+            let own = names
+                .iter()
+                .filter_map(|name| application.service(name))
+                .flat_map(compose::Service::claims)
+                .collect_set();
             named.retain(|claim, _| own.contains(claim));
         }
 
@@ -315,8 +315,7 @@ async fn update_images(
         ..Options::default()
     };
 
-    let named =
-        BTreeSet::from_iter(selection.services.iter().map(|name| Project::workload_name(name)));
+    let named = selection.services.iter().map(|name| Project::workload_name(name)).collect_set();
     let mut application = compose::convert(&project, &options).map_err(report)?;
     application.services.retain(|service| {
         let source = &service.image;

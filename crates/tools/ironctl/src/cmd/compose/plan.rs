@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use anyhow::ensure;
+use collect_btree::CollectBTree as _;
 use compose::{Application, Host, Inputs, Observed, Options, Placement, Project, VolumeOrigin};
 use kinds::compose_release::ComposeReleaseSpec;
 use well_known::annotations::{RESTORED_FROM, UNDELETED_FROM};
@@ -77,8 +78,7 @@ fn select(
     request: &PlanRequest,
 ) -> anyhow::Result<Application> {
     let mut application = compose::convert(project, options).map_err(report)?;
-    let mut names =
-        BTreeSet::from_iter(options.services.iter().map(|name| Project::workload_name(name)));
+    let mut names = options.services.iter().map(|name| Project::workload_name(name)).collect_set();
     if !request.skips_dependencies {
         names = application.with_dependencies(names);
     }
@@ -282,7 +282,7 @@ impl Plan {
             .filter(|object| object.is_claim() && VolumeOrigin::of(&object.json).is_none());
         Observed {
             images: BTreeMap::new(),
-            legacy_claims: legacy_claims.map(|claim| claim.name().to_owned()).collect(),
+            legacy_claims: legacy_claims.map(|claim| claim.name().to_owned()).collect_set(),
             placement: self.placement,
             binds: self.state.binds.clone(),
             home_node: self.state.home_node.clone(),

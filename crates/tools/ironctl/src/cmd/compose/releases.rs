@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, bail, ensure};
 use client::Patch;
 use client::client::DeleteOptions;
+use collect_btree::CollectBTree as _;
 use compose::{Application, labels};
 use daemon::Clock;
 use kinds::ComposeRelease;
@@ -90,7 +91,11 @@ pub(super) fn with_application(
         };
         (service.name.clone(), image)
     });
-    ComposeReleaseSpec { images: images.collect(), application: json!(public).to_string(), ..spec }
+    ComposeReleaseSpec {
+        images: images.collect_map(),
+        application: json!(public).to_string(),
+        ..spec
+    }
 }
 
 fn current(all: &[ComposeRelease]) -> Option<&ComposeRelease> {
@@ -165,7 +170,7 @@ pub(super) fn snapshot_trigger(all: &[ComposeRelease]) -> Trigger {
 fn expired(all: &[ComposeRelease]) -> BTreeSet<u32> {
     let successes =
         all.iter().rev().filter(|release| may_have_succeeded(release)).take(KEPT_SUCCESSES);
-    let successes = BTreeSet::from_iter(successes.map(|release| release.spec.number));
+    let successes = successes.map(|release| release.spec.number).collect_set();
     let oldest = if successes.len() < KEPT_SUCCESSES { None } else { successes.first() };
 
     // The successor of a release has the snapshot of its data.
@@ -175,7 +180,10 @@ fn expired(all: &[ComposeRelease]) -> BTreeSet<u32> {
             || (index < MAX_RELEASES && oldest.is_none_or(|oldest| number > *oldest))
     };
     let numbers = all.iter().rev().map(|release| release.spec.number).enumerate();
-    numbers.filter(|(index, number)| !is_kept(*index, *number)).map(|(_, number)| number).collect()
+    numbers
+        .filter(|(index, number)| !is_kept(*index, *number))
+        .map(|(_, number)| number)
+        .collect_set()
 }
 
 impl<'a> Releases<'a> {

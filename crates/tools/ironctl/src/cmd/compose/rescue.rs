@@ -1,8 +1,7 @@
 //! Moves the data that 0.2.0 has left in the `VOLUME`s of its containers to claims.
 
-use std::collections::BTreeSet;
-
 use anyhow::Context as _;
+use collect_btree::CollectBTree as _;
 use compose::VolumeOrigin;
 
 use super::deployed::{Deployed, service_of};
@@ -29,15 +28,16 @@ pub(super) async fn find_stranded<'a>(
 
     let mut stranded = Vec::new();
     for service in &plan.application.services {
-        let anonymous =
-            BTreeSet::from_iter(plan.application.claims().filter_map(
-                |claim| match VolumeOrigin::of(claim)? {
-                    VolumeOrigin::Anonymous { service: owner, target } if owner == service.name => {
-                        Some(target)
-                    }
-                    _ => None,
-                },
-            ));
+        let anonymous = plan
+            .application
+            .claims()
+            .filter_map(|claim| match VolumeOrigin::of(claim)? {
+                VolumeOrigin::Anonymous { service: owner, target } if owner == service.name => {
+                    Some(target)
+                }
+                _ => None,
+            })
+            .collect_set();
 
         for (ordinal, pod) in (0..).zip(pods.iter().filter(|pod| service_of(pod) == service.name)) {
             let mounts = Vec::from_iter(
@@ -46,7 +46,7 @@ pub(super) async fn find_stranded<'a>(
                     .flat_map(|spec| &spec.containers)
                     .flat_map(|container| container.volume_mounts.iter().flatten()),
             );
-            let mut targets = BTreeSet::from_iter(anonymous.iter().chain(&service.image_volumes));
+            let mut targets = anonymous.iter().chain(&service.image_volumes).collect_set();
             targets.retain(|target| mounts.iter().all(|mount| mount.mount_path != **target));
 
             for target in targets {
@@ -99,7 +99,7 @@ pub(super) async fn move_to_claims(
 
     for service in services {
         let own = Vec::from_iter(stranded.iter().filter(|volume| volume.service == service.name));
-        let claims = BTreeSet::from_iter(own.iter().map(|volume| volume.claim.clone()));
+        let claims = own.iter().map(|volume| volume.claim.clone()).collect_set();
 
         if !own.is_empty() {
             let helper = HelperPod::with_claims(deployed, &claims, &[service]).await?;

@@ -1,9 +1,10 @@
 //! `ironclad compose rollback`, and the return from a release that has failed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
+use collect_btree::CollectBTree as _;
 use compose::{Application, VolumeOrigin};
 use daemon::outln;
 use kinds::compose_release::{ComposeReleaseSpec, ReleasePhase};
@@ -72,14 +73,13 @@ pub(super) fn unused_objects(
     application: &Application,
 ) -> Vec<LiveObject> {
     let is_applied = |name: &str| application.service(name).is_some();
-    let running = BTreeSet::from_iter(
-        existing
-            .iter()
-            .filter(|object| object.is_workload())
-            .map(|workload| workload.name().to_owned()),
-    );
+    let running = existing
+        .iter()
+        .filter(|object| object.is_workload())
+        .map(|workload| workload.name().to_owned())
+        .collect_set();
     let is_whole_project = running.iter().all(|name| is_applied(name));
-    let wanted = BTreeSet::from_iter(application.objects().map(id));
+    let wanted = application.objects().map(id).collect_set();
 
     // A workload of another kind was deleted before its replacement started.
     existing.retain(|object| {
@@ -154,8 +154,7 @@ async fn check_available(
 ) -> anyhow::Result<()> {
     let number = release.spec.number;
     let existing = deployed.list().await?;
-    let claims =
-        BTreeSet::from_iter(application.services.iter().flat_map(compose::Service::claims));
+    let claims = application.services.iter().flat_map(compose::Service::claims).collect_set();
 
     for manifest in application.objects() {
         let is_used_claim = manifest["kind"] == "PersistentVolumeClaim"
@@ -183,13 +182,12 @@ async fn check_available(
     }
     checks::check_ports(deployed, application, &BTreeSet::new()).await?;
 
-    let requests = BTreeMap::from_iter(
-        release
-            .spec
-            .images
-            .values()
-            .map(|image| (image.image.clone(), PullRequest::if_missing(&image.image))),
-    );
+    let requests = release
+        .spec
+        .images
+        .values()
+        .map(|image| (image.image.clone(), PullRequest::if_missing(&image.image)))
+        .collect_map();
     let state = ProjectState::load(deployed).await?;
     ensure!(
         state.incomplete_claims.is_disjoint(&claims),
@@ -258,7 +256,7 @@ fn claim_mounts(service: &compose::Service) -> impl Iterator<Item = (String, &Va
 fn bind_paths(application: &Application, files: &str) -> BTreeSet<PathBuf> {
     let mounts =
         application.services.iter().flat_map(claim_mounts).filter(|(claim, _)| claim == files);
-    mounts.map(|(_, mount)| mount["subPath"].as_str().unwrap_or_default().into()).collect()
+    mounts.map(|(_, mount)| mount["subPath"].as_str().unwrap_or_default().into()).collect_set()
 }
 
 /// Fails if the snapshot `point` has only part of a later bind mount. The rest would be set aside.
@@ -313,8 +311,7 @@ async fn plan_restores(
             .filter(|(claim, mount)| mount["readOnly"] != true || (is_uploaded && *claim == files));
         used.extend(written.map(|(claim, _)| claim));
     }
-    let saved =
-        BTreeSet::from_iter(point.status.volumes.iter().map(|volume| volume.claim_name.clone()));
+    let saved = point.status.volumes.iter().map(|volume| volume.claim_name.clone()).collect_set();
     let claims = Vec::from_iter(used.intersection(&saved).cloned());
     ensure!(
         !claims.is_empty(),
@@ -336,7 +333,7 @@ async fn plan_restores(
         .iter()
         .flat_map(|service| super::deployed::writable_mounts(service.pod_spec()).into_keys())
         .filter(|source| source.starts_with('/'));
-    for unsaved in BTreeSet::from_iter(used.difference(&saved).cloned().chain(node_paths)) {
+    for unsaved in used.difference(&saved).cloned().chain(node_paths).collect_set() {
         outln!("{unsaved} is not in the snapshot, and keeps today's data.");
     }
 
@@ -429,7 +426,7 @@ async fn roll_back(
     let current = releases.current_application()?;
     let mut existing = deployed.list().await?;
     let mut touched =
-        BTreeSet::from_iter(existing.iter().filter_map(LiveObject::service).map(str::to_owned));
+        existing.iter().filter_map(LiveObject::service).map(str::to_owned).collect_set();
     touched.extend(application.services.iter().map(|service| service.name.clone()));
 
     // The project's folder has not moved back.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use client::Key;
+use collect_btree::CollectBTree as _;
 use component_helpers::rollout::rollout_status;
 use compose::{Application, Condition, Dependency, Service};
 use daemon::Clock;
@@ -154,7 +155,7 @@ impl<'a> Startup<'a> {
     ) -> Self {
         let blocked =
             application.services.iter().map(|service| (service.name.as_str(), Progress::Blocked));
-        Self { deployed, application, replaced, progress: RefCell::new(blocked.collect()) }
+        Self { deployed, application, replaced, progress: RefCell::new(blocked.collect_map()) }
     }
 
     /// Applies the application. It stops at the first service that fails.
@@ -186,7 +187,7 @@ impl<'a> Startup<'a> {
             .iter()
             .filter(|(_, progress)| **progress != Progress::Blocked)
             .map(|(name, _)| (*name).to_owned())
-            .collect()
+            .collect_set()
     }
 
     pub(super) fn has_completed(&self, service: &str) -> bool {
@@ -362,7 +363,7 @@ impl<'a> Startup<'a> {
         }
         Ok(Rollout {
             applied,
-            old_pods: old_pods.into_iter().filter_map(|pod| pod.metadata.uid).collect(),
+            old_pods: old_pods.into_iter().filter_map(|pod| pod.metadata.uid).collect_set(),
             must_listen,
         })
     }

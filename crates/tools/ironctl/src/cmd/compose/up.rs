@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
+use collect_btree::CollectBTree as _;
 use compose::{Application, Host, Options, Placement, Project, PullPolicy};
 use daemon::outln;
 use kinds::compose_release::ReleasePhase;
@@ -192,7 +193,7 @@ impl UpArgs {
                 profiles: args.profile.clone(),
                 services: self.services.clone(),
                 hosts: self.host.clone(),
-                scale: self.scale.iter().cloned().collect(),
+                scale: self.scale.iter().cloned().collect_map(),
                 ..Options::default()
             },
             images: ImageOptions {
@@ -364,8 +365,7 @@ impl Deployment<'_> {
 
         if self.flags.force_recreate {
             let all = application.services.iter().map(|service| service.name.clone());
-            let named =
-                BTreeSet::from_iter(self.named.iter().map(|name| Project::workload_name(name)));
+            let named = self.named.iter().map(|name| Project::workload_name(name)).collect_set();
             changes.replaced.extend(all.filter(|name| named.is_empty() || named.contains(name)));
         }
         Ok(changes)
@@ -397,7 +397,8 @@ impl Deployment<'_> {
             stranded.is_empty() || application.services.len() == plan.application.services.len(),
             "the data in the VOLUMEs of an earlier release must move first. Run 'ironclad compose up' without flags"
         );
-        plan.state.incomplete_claims = stranded.iter().map(|volume| volume.claim.clone()).collect();
+        plan.state.incomplete_claims =
+            stranded.iter().map(|volume| volume.claim.clone()).collect_set();
         plan.state.incomplete_claims.extend(self.adoption.into_iter().flat_map(Adoption::claims));
         plan.state.save(deployed).await?;
         plan.create_claims(deployed).await?;
@@ -410,7 +411,7 @@ impl Deployment<'_> {
             .services
             .iter()
             .filter(|service| upload.iter().any(|upload| upload.replaces_files_of(service)));
-        changes.with_new_files = with_new_files.map(|service| service.name.clone()).collect();
+        changes.with_new_files = with_new_files.map(|service| service.name.clone()).collect_set();
         plan.state.stale_services.extend(changes.with_new_files.clone());
         plan.state.save(deployed).await?;
         changes.replaced.extend(
@@ -461,8 +462,7 @@ impl Deployment<'_> {
         changes: Changes,
     ) -> anyhow::Result<Option<Attempt>> {
         let workloads = plan.existing.iter().filter(|object| object.is_workload());
-        let deployed_names =
-            BTreeSet::from_iter(workloads.map(|workload| workload.name().to_owned()));
+        let deployed_names = workloads.map(|workload| workload.name().to_owned()).collect_set();
         let mut earlier = releases.current_application()?;
         earlier.retain(&deployed_names);
 
@@ -495,7 +495,7 @@ impl Deployment<'_> {
             .existing
             .iter()
             .filter(|object| object.is_claim() && object.json["spec"]["volumeName"].is_string());
-        let claims = BTreeSet::from_iter(bound.map(|claim| claim.name().to_owned()));
+        let claims = bound.map(|claim| claim.name().to_owned()).collect_set();
 
         if changes.needs_snapshot(application) {
             let is_wanted =
@@ -535,7 +535,7 @@ impl Deployment<'_> {
         let Attempt { number, application, changes, .. } = attempt;
         let orphans = if self.flags.remove_orphans { self.orphans(plan) } else { Vec::new() };
         let mut touched =
-            BTreeSet::from_iter(orphans.iter().filter_map(LiveObject::service).map(str::to_owned));
+            orphans.iter().filter_map(LiveObject::service).map(str::to_owned).collect_set();
         deployed.delete_all(orphans).await?;
 
         let startup = Startup::new(deployed, application, &changes.replaced);

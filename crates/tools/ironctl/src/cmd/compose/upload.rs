@@ -9,6 +9,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use collect_btree::CollectBTree as _;
 use compose::{Application, BindLocation, Project, Service};
 use file_transfer::path_of;
 use serde::{Deserialize, Serialize};
@@ -158,7 +159,7 @@ fn compare(
         listed => listed?,
     };
     let key_of = |entry: &FileEntry| join(prefix, entry).display().to_string();
-    let mut remaining = BTreeMap::from_iter(remote.iter().map(|entry| (entry.path.clone(), entry)));
+    let mut remaining = remote.iter().map(|entry| (entry.path.clone(), entry)).collect_map();
 
     let mut changes = Vec::new();
     let mut shares_files = false;
@@ -204,7 +205,7 @@ fn compare(
         entry.kind() != Kind::Directory
             && ledger.get(&key_of(entry)).is_some_and(|earlier| earlier.has_stamp_of(entry))
     };
-    let removed = remaining.into_values().filter(is_untouched).map(key_of).collect();
+    let removed = remaining.into_values().filter(is_untouched).map(key_of).collect_set();
     warn_about(
         &removed,
         "an upload deletes nothing, so the cluster still has",
@@ -278,7 +279,7 @@ impl<'a> Upload<'a> {
         let json = root.join(LEDGER_FILE).read_file().await?.unwrap_or_default();
         let ledger: Ledger = serde_json::from_slice(&json).unwrap_or_default();
 
-        let trees = BTreeMap::from_iter(users.iter().flat_map(|service| claim_binds(service)));
+        let trees = users.iter().flat_map(|service| claim_binds(service)).collect_map();
         let mut changes = Vec::new();
         for (prefix, source) in &trees {
             let is_inside_another = trees.keys().any(|other| {
@@ -321,7 +322,7 @@ impl<'a> Upload<'a> {
                 (change.source.clone(), change.prefix.clone(), change.entry.clone())
             }));
         let conflicts = self.changes.iter().filter(|change| change.action == Action::Conflict);
-        let mut kept = BTreeSet::from_iter(conflicts.map(Change::key));
+        let mut kept = conflicts.map(Change::key).collect_set();
 
         if !sent.is_empty() {
             let bytes =

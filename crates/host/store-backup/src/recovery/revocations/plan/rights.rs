@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use apimachinery::selector::LabelSelector;
+use collect_btree::CollectBTree as _;
 use serde_json::Value;
 
 use super::{
@@ -90,7 +91,7 @@ fn subjects(binding: &Value) -> BTreeSet<Subject<'_>> {
             _ => Subject::UserOrGroup { kind, name },
         }
     });
-    subjects.collect()
+    subjects.collect_set()
 }
 
 /// A deleted role matters only if it is still bound.
