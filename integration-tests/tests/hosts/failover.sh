@@ -13,6 +13,8 @@ read -ra join_flags <<<"$(on n1 ironclad token create --control-plane | sed -n '
 run on n3 /release/ironclad install --one-process "${join_flags[@]}"
 
 use_cluster n1
+# This restarts each host, which changes the leader.
+trust_this_client
 eventually leader
 lost=$(leader)
 read -r from to < <(printf '%s\n' n1 n2 n3 | grep -vx "$lost" | xargs)

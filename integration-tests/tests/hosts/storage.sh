@@ -118,7 +118,7 @@ YAML
 
 # Lets this script connect to pod IPs.
 trust_this_client() {
-    [ -n "$(kubectl get clusterconfig cluster -o 'jsonpath={.spec.trustedNetworks[0]}')" ] ||
+    [ -n "$(kubectl get clusterconfig cluster -o 'jsonpath={.spec.trustedNetworks[*]}')" ] ||
         on "${hosts[0]}" ironclad config set cluster.trusted_networks=10.83.0.254/32 >&2
 }
 
