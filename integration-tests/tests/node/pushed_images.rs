@@ -1,4 +1,4 @@
-//! A pushed image that lies about its layers neither runs nor affects the images of others.
+//! Pushed images on a real node. One that lies about its layers neither runs nor affects others.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -18,9 +18,10 @@ use serde_json::{Value, json};
 use testkit::wait::eventually;
 
 pub(crate) fn trials() -> Vec<Trial> {
-    host::trials(vec![("root_node_verifies_the_layers_of_pushed_images", || {
-        host::block_on(verifies_layers())
-    })])
+    host::trials(vec![
+        ("root_node_verifies_the_layers_of_pushed_images", || host::block_on(verifies_layers())),
+        ("root_node_undeleted_namespace_keeps_its_images", || host::block_on(survives_undelete())),
+    ])
 }
 
 /// Returns a layer that has the demo binary as `/NAME`.
@@ -169,4 +170,34 @@ async fn verifies_layers() -> anyhow::Result<()> {
     let text = format!("{} {}", Digest::of(&web), Digest::of(&extra)).into_bytes();
     let chain = image("tenant/chain", &[&text], &[&text]);
     expect_rejection(&cluster, &watcher, &chain, "cannot unpack the layer").await
+}
+
+/// The second round has the blobs under a UID that is two namespaces old, and the backup has the only copy.
+async fn survives_undelete() -> anyhow::Result<()> {
+    let cluster = Cluster::with_node()?;
+    cluster.up()?;
+    let watcher = cluster.watcher().await?;
+    watcher.create::<Namespace>(json!({"metadata": {"name": "tenant"}})).await?;
+    let web = layer("web")?;
+    push(&cluster, &image("tenant/web", &[&web], &[&web])).await?;
+    cluster.run_cli(&["backup", "create"])?;
+
+    let target = Target::new(&cluster.address(), &cluster.dir().join("pki"), "admin", "h2")?;
+    let rest = target.rest().await?;
+    for is_pruned in [false, true] {
+        cluster.run_cli(&["delete", "namespace", "tenant"])?;
+        if is_pruned {
+            cluster.run_cli(&["image", "prune", "--older-than", "0s"])?;
+        }
+        cluster.run_cli(&["undelete", "namespace", "tenant", "--yes"])?;
+
+        let blob = format!("/v2/tenant/web/blobs/{}", Digest::of(&web));
+        eventually("the registry has the layer", async || {
+            let (code, body) = rest.request(Method::HEAD, &blob, "").await?;
+            ensure!(code == 200, "{code} {body}");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
 }

@@ -18,6 +18,7 @@ use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim};
 use serde_json::json;
 use shell::command;
+use well_known::annotations::IMAGE_STORE;
 use well_known::labels::CONFINED;
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, ListChangesRequest, ObjectKey, gap};
@@ -584,6 +585,11 @@ impl Restoration {
             annotations.retain(|key, _| {
                 !BINDING_ANNOTATION_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
             });
+        }
+
+        // The blobs of its pushed images stay under the UID that they were pushed with.
+        if self.stage == Stage::Namespace && annotations.get(IMAGE_STORE).is_none() {
+            annotations.insert(IMAGE_STORE, meta::uid(&self.deleted));
         }
 
         for path in self.assigned_fields() {
