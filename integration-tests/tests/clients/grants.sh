@@ -37,7 +37,7 @@ eventually() {
 streams=()
 open_stream() {
     local file=$KEYS/stream-$1
-    { "${@:3}" >"$file" 2>&1 || true; touch "$file.closed"; } >/dev/null 2>&1 &
+    { "${@:3}" >"$file" 2>&1 || touch "$file.failed"; touch "$file.closed"; } >/dev/null 2>&1 &
     streams+=("$file")
     eventually prints "$2" cat "$file"
 }
@@ -327,6 +327,7 @@ END
     done
     open_stream forward Forwarding as ci kubectl port-forward web-0 :8080
     revoke_closes_streams ci
+    for file in "$KEYS"/stream-exec-*.closed; do test -e "${file%.closed}.failed"; done
     exec 3>&-
 
     echo "# the advice for a writable folder works, and keeps the data"

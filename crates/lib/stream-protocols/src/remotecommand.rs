@@ -11,9 +11,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use daemon::Channel;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Shared};
 use futures::stream::{SplitSink, SplitStream};
-use futures::{SinkExt as _, StreamExt as _};
+use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
 use hyper::upgrade::OnUpgrade;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot};
@@ -41,6 +41,9 @@ const MAX_QUEUED_MESSAGES: usize = 16;
 
 /// How long a client may take to open its streams.
 const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long the client of an interrupted session has to read the reason.
+const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How many bytes of output are sent between two unsolicited pongs (RFC 6455, section 5.5.3).
 ///
@@ -73,22 +76,34 @@ pub struct RemoteCommand {
     pub start: Start,
     /// Whether to run a command, or else attach to the container's main process.
     pub is_exec: bool,
+    /// Resolves to a reason when the server ends the session. The client gets it as a failure,
+    /// because over SPDY it takes a connection that just closes for a success.
+    pub interruption: Shared<BoxFuture<'static, &'static str>>,
 }
 
 impl RemoteCommand {
-    /// Relays the upgraded connection until the command exits or the client disconnects.
+    /// Relays the upgraded connection until the command exits, the client disconnects or the session
+    /// is interrupted.
     pub fn serve(
         self,
         negotiated: UpgradeProtocol,
         on_upgrade: OnUpgrade,
     ) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
+        let deadline = self.interruption.clone().then(|_| tokio::time::sleep(FINAL_STATUS_TIMEOUT));
+        let relay = async move {
             let Some(io) = upgrade::wait_for_upgrade(on_upgrade).await else { return };
             match negotiated {
                 UpgradeProtocol::WebSocket { protocol, .. } => {
                     serve_websocket(upgrade::accept_websocket(io).await, protocol, self).await;
                 }
                 UpgradeProtocol::Spdy { .. } => serve_spdy(io, self).await,
+            }
+        };
+
+        Box::pin(async move {
+            tokio::select! {
+                () = relay => {}
+                () = deadline => {}
             }
         })
     }
@@ -105,7 +120,12 @@ impl RemoteCommand {
         } else {
             self.agent.attach(stream).await?
         };
-        Ok((input, Outputs { stream: outputs.into_inner(), expects_exit_code: self.is_exec }))
+        let outputs = Outputs {
+            stream: outputs.into_inner(),
+            expects_exit_code: self.is_exec,
+            interruption: self.interruption,
+        };
+        Ok((input, outputs))
     }
 }
 
@@ -118,6 +138,7 @@ struct Outputs {
     stream: tonic::Streaming<ExecOutput>,
     /// An exec session that ends without an exit code was cut short. An attach session has none.
     expects_exit_code: bool,
+    interruption: Shared<BoxFuture<'static, &'static str>>,
 }
 
 /// A piece of output for the client.
@@ -145,7 +166,13 @@ impl OutputChunk {
 /// Returns the next output, or the status with which the session ends.
 async fn next_output(outputs: &mut Outputs) -> OutputChunk {
     loop {
-        return match outputs.stream.next().await {
+        let output = tokio::select! {
+            biased;
+            reason = outputs.interruption.clone() => Some(Err(tonic::Status::aborted(reason))),
+            output = outputs.stream.next() => output,
+        };
+
+        return match output {
             Some(Ok(ExecOutput { output: None })) => continue,
             Some(Ok(ExecOutput { output: Some(Output::Stdout(data)) })) => {
                 OutputChunk::output(STDOUT, data)

@@ -2,13 +2,14 @@
 
 use apimachinery::Subresource;
 use apimachinery::error::ApiError;
+use futures::FutureExt as _;
 use http::request::Parts;
 use stream_protocols::remotecommand::{RemoteCommand, SPDY_PROTOCOLS, WEBSOCKET_PROTOCOLS};
 use stream_protocols::upgrade;
 use wire::apiserver::exec_input::Start;
 
 use super::location::locate_container;
-use super::session::spawn_session;
+use super::session::{interruption, spawn_audited};
 use crate::egress::node_client::NodeConnections;
 use crate::endpoints::message::HttpResponse;
 use crate::endpoints::query::Query;
@@ -44,10 +45,15 @@ pub(crate) async fn serve_remote_command(
         return Err(ApiError::BadRequest("you must specify at least 1 command".into()));
     }
 
-    let remote = RemoteCommand { agent: nodes.dedicated_client(&location.node)?, start, is_exec };
+    let remote = RemoteCommand {
+        agent: nodes.dedicated_client(&location.node)?,
+        start,
+        is_exec,
+        interruption: interruption(ctx, &parts.extensions).shared(),
+    };
     let on_upgrade = upgrade::take_upgrade(parts)?;
     let response = negotiated.response();
 
-    spawn_session(ctx, &parts.extensions, remote.serve(negotiated, on_upgrade));
+    spawn_audited(ctx, remote.serve(negotiated, on_upgrade));
     Ok(response)
 }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use apimachinery::error::ApiError;
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use http::request::Parts;
 use stream_protocols::upgrade::{
@@ -53,12 +54,11 @@ pub(crate) fn stream_over_websocket<S: Stream<Item = Message> + Send + 'static>(
     Ok(negotiated.response())
 }
 
-/// Runs an upgraded connection in a task that ends shortly after shutdown begins, at the latest.
-pub(crate) fn spawn_session(
+/// Resolves to the reason why the session of `request` must end.
+pub(super) fn interruption(
     ctx: &daemon::Context,
     request: &http::Extensions,
-    session: impl Future<Output = ()> + Send + 'static,
-) {
+) -> BoxFuture<'static, &'static str> {
     let revoked = Revocation::of_request(request);
     let shutdown = ctx.shutdown.clone();
     let grace_period_over = async move {
@@ -66,15 +66,37 @@ pub(crate) fn spawn_session(
         tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await;
     };
 
-    // The audit log records the request as complete when the session ends.
-    let audit_context = crate::audit::current();
+    Box::pin(async move {
+        tokio::select! {
+            () = revoked => "the session's credential is no longer valid",
+            () = grace_period_over => "the API server is shutting down",
+        }
+    })
+}
 
-    ctx.tasks.spawn(async move {
+/// Runs an upgraded connection in a task that ends with its [`interruption`], at the latest.
+pub(crate) fn spawn_session(
+    ctx: &daemon::Context,
+    request: &http::Extensions,
+    session: impl Future<Output = ()> + Send + 'static,
+) {
+    let interruption = interruption(ctx, request);
+    spawn_audited(ctx, async move {
         tokio::select! {
             () = session => {}
-            () = revoked => {}
-            () = grace_period_over => {}
+            _reason = interruption => {}
         }
+    });
+}
+
+/// Spawns a session. The audit log records its request as complete when it ends.
+pub(super) fn spawn_audited(
+    ctx: &daemon::Context,
+    session: impl Future<Output = ()> + Send + 'static,
+) {
+    let audit_context = crate::audit::current();
+    ctx.tasks.spawn(async move {
+        session.await;
         drop(audit_context);
     });
 }
