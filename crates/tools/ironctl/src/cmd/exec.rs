@@ -155,15 +155,17 @@ pub(super) async fn stream(session: &Session, start: Start) -> anyhow::Result<i3
         if is_attach { node_client.attach(stream).await } else { node_client.exec(stream).await };
     let outputs = outputs.map_err(client::Error::from)?.into_inner();
     let ctx = daemon::Context::new(tokio_util::sync::CancellationToken::new());
-    if has_stdin {
-        ctx.tasks.spawn(forward_stdin(sender.clone()));
-    }
     if tty {
         ctx.tasks.spawn(forward_terminal_size(sender.clone()));
     }
 
     // Keep the sender open: closing the stream ends the session.
-    let code = copy_output(outputs).await?;
+    let code = tokio::select! {
+        code = copy_output(outputs) => code?,
+        Err(error) = forward_stdin(&sender), if has_stdin => {
+            return Err(error).context("cannot read the standard input");
+        }
+    };
     drop(sender);
 
     code.or(is_attach.then_some(0))
@@ -174,18 +176,18 @@ fn message(input: Input) -> ExecInput {
     ExecInput { input: Some(input) }
 }
 
-async fn forward_stdin(sender: mpsc::Sender<ExecInput>) {
+async fn forward_stdin(sender: &mpsc::Sender<ExecInput>) -> std::io::Result<()> {
     let mut stdin = tokio::io::stdin();
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
-        let input = match stdin.read(&mut buffer).await {
-            Ok(0) | Err(_) => Input::StdinClosed(true),
-            Ok(n) => Input::Stdin(buffer[..n].to_vec().into()),
+        let input = match stdin.read(&mut buffer).await? {
+            0 => Input::StdinClosed(true),
+            n => Input::Stdin(buffer[..n].to_vec().into()),
         };
 
         let is_last = matches!(input, Input::StdinClosed(_));
         if sender.send(message(input)).await.is_err() || is_last {
-            return;
+            return Ok(());
         }
     }
 }
