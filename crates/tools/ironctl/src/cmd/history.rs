@@ -231,8 +231,8 @@ fn print_changes(args: &HistoryArgs, object: &ObjectKey, mut listed: Changes, sh
 
     if changes.is_empty() {
         match object.namespace.as_str() {
-            "" => eprintln!("No changes found."),
-            namespace => eprintln!("No changes found in {namespace} namespace."),
+            "" => eprintln!("No changes found that you may read."),
+            namespace => eprintln!("No changes found in {namespace} namespace that you may read."),
         }
     } else if shows_diffs {
         print(&changes.iter().map(format_with_diff).collect::<Vec<_>>().join("\n"));
