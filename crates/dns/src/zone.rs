@@ -12,6 +12,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use serde::{Deserialize, Serialize};
 use well_known::annotations::DNS_ALIASES;
 use well_known::dns_hosts::is_host_name;
+use well_known::dns_hosts::parse_dashed_ip;
 
 /// The version of the specification, as `dns-version.<domain>` states it.
 const SPEC_VERSION: &str = "1.1.0";
@@ -437,11 +438,6 @@ fn srv_target_addresses(zone: &Zone, answers: &[Record]) -> Vec<Record> {
         records.map(|data| Record { name: target.clone(), data }).collect::<Vec<_>>()
     };
     targets.into_iter().flat_map(records_for).collect()
-}
-
-/// Parses a dashed IP such as `10-244-0-5`, or an IPv6 address with dashes for colons.
-fn parse_dashed_ip(label: &str) -> Option<IpAddr> {
-    [".", ":"].iter().find_map(|separator| label.replace('-', separator).parse().ok())
 }
 
 fn address_record(address: IpAddr) -> RecordValue {

@@ -108,6 +108,8 @@ pub struct Finding {
     pub(crate) log: Option<ContainerLog>,
     /// Whether it rests on what a tenant can forge, so that no command may be added.
     pub(crate) is_advice_only: bool,
+    /// Whether other objects have the same effect as the root, so that deleting it is no fix.
+    pub(crate) outlasts_root: bool,
 }
 
 /// An observation that supports a finding.
@@ -179,6 +181,7 @@ impl Finding {
             failing_route: None,
             log: None,
             is_advice_only: false,
+            outlasts_root: false,
         }
     }
 

@@ -1,5 +1,5 @@
-//! The ConfigMap in which an administrator adds host names to the cluster DNS. The DNS server
-//! answers from it, and the diagnosis reads it to know which names resolve.
+//! The host names in the cluster DNS that are no names of Services: those of a ConfigMap, and
+//! addresses with dashes. The DNS server answers them, and the diagnosis must know that they resolve.
 
 use std::net::IpAddr;
 
@@ -36,6 +36,12 @@ pub fn parse_line(line: &str) -> Option<Vec<(String, IpAddr)>> {
     let entries = Vec::from_iter(names.map(|name| (name, address)));
     let is_valid = !entries.is_empty() && entries.iter().all(|(name, _)| is_host_name(name));
     is_valid.then_some(entries)
+}
+
+/// Parses a label such as `10-244-0-5`, or an IPv6 address with dashes for colons.
+#[must_use]
+pub fn parse_dashed_ip(label: &str) -> Option<IpAddr> {
+    [".", ":"].iter().find_map(|separator| label.replace('-', separator).parse().ok())
 }
 
 #[cfg(test)]

@@ -146,7 +146,7 @@ fn is_relevant(
             let restricts =
                 matches!(&*object.kind.kind, "NetworkPolicy" | "ResourceQuota" | "LimitRange")
                     || object.kind.group == "admissionregistration.k8s.io";
-            restricts && *object == finding.root && !is_missing()
+            restricts && *object == finding.root && !finding.outlasts_root && !is_missing()
         }
         ChangeKind::Updated if finding.reason == "ScaledToZero" => {
             change.fields.iter().any(|field| field == "spec.replicas")

@@ -107,12 +107,8 @@ fn find_service(
         Some(Lookup::Missing) | None => {}
     }
 
-    let services = cluster.list_if_allowed(&GroupKind::of::<Service>(), pod.namespace());
-    let has_alias = |service: &&Rc<Object>| {
-        DNS_ALIASES.get(&***service).iter().flatten().any(|alias| alias.eq_ignore_ascii_case(name))
-    };
-    if let Some(service) = services.iter().find(has_alias) {
-        return Ok(service.clone());
+    if let Some(service) = aliased_service(cluster, pod, name) {
+        return Ok(service);
     }
 
     if let Some(result) = pod_name(cluster, pod, name) {
@@ -134,6 +130,22 @@ fn find_service(
         Some(finding) => Resolution::failed(name, [finding]),
         None => Resolution::unknown(format!("{name} is not the name of a Service in this cluster")),
     }))
+}
+
+/// Returns the Service that has an alias with this name, in the pod's namespace or in the one that
+/// the name ends with.
+fn aliased_service(cluster: &CachedCluster, pod: &Object, name: &str) -> Option<Rc<Object>> {
+    // An alias can have dots, so any of them may be the one before the namespace.
+    let mut splits = name.match_indices('.').map(|(index, _)| index).chain([name.len()]).rev();
+    splits.find_map(|index| {
+        let (alias, suffix) = name.split_at(index);
+        let namespace = service_of(cluster, &format!("alias{suffix}"), pod.namespace())?.namespace;
+
+        let services = cluster.list_if_allowed(&GroupKind::of::<Service>(), &namespace);
+        services.into_iter().find(|service| {
+            DNS_ALIASES.get(&**service).iter().flatten().any(|own| own.eq_ignore_ascii_case(alias))
+        })
+    })
 }
 
 /// Returns whether the pod's own host name, a node or a host entry has this name.
@@ -183,6 +195,13 @@ fn pod_name(
     let service = cluster.get(&reference).found();
 
     let pods = cluster.list_if_allowed(&GroupKind::of::<Pod>(), &reference.namespace);
+    if let Some(address) = dns_hosts::parse_dashed_ip(hostname) {
+        let pod = pods
+            .iter()
+            .find(|pod| pod.field::<Option<IpAddr>>(&["status", "podIP"]) == Some(address))?;
+        return service.filter(|service| is_named_by_address(pod, service)).map(Ok);
+    }
+
     let has_name = |pod: &&Rc<Object>| {
         pod.name() == hostname || pod.field::<String>(&["spec", "hostname"]) == hostname
     };
@@ -205,6 +224,14 @@ fn pod_name(
         None => return None,
     };
     Some(service.filter(|_| findings.is_empty()).ok_or(findings))
+}
+
+/// Returns whether a pod is a ready endpoint of the Service, and has no host name there.
+fn is_named_by_address(pod: &Object, service: &Object) -> bool {
+    let selector = service.spec::<ServiceSpec>().selector;
+    selector.is_some_and(|selector| has_labels(&pod.metadata.labels, &selector))
+        && pod.is_ready()
+        && pod.field::<String>(&["spec", "subdomain"]) != service.name()
 }
 
 fn check_pod_record(

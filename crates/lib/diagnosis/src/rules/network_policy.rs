@@ -16,6 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 use well_known::ingress_nodes;
+use well_known::labels::TRAFFIC_FROM;
 
 use crate::cluster::CachedCluster;
 use crate::command;
@@ -353,9 +354,15 @@ fn near_miss(
             });
         }
 
-        let peer = rule.peers.first().filter(|_| matches_port(rule, flow))?;
-        Some(describe_mismatch(peer, pod))
+        let peer = rule.peers.iter().find(|peer| !stands_for_nodes(peer))?;
+        matches_port(rule, flow).then(|| describe_mismatch(peer, pod))
     })
+}
+
+/// Returns whether a peer has the label that no pod may have, so that its mismatch is no mistake.
+fn stands_for_nodes(peer: &NetworkPolicyPeer) -> bool {
+    let labels = peer.pod_selector.as_ref().and_then(|selector| selector.match_labels.as_ref());
+    labels.is_some_and(|labels| labels.contains_key(TRAFFIC_FROM))
 }
 
 fn describe_mismatch(peer: &NetworkPolicyPeer, pod: &Object) -> String {
@@ -479,7 +486,9 @@ fn blocked(
         .find_map(|policy| Some((near_miss(cluster, direction, flow, policy)?, &policy.reference)));
     let (hint, edited) = hint.unwrap_or(("Change the existing policy".to_owned(), root));
 
-    Finding::new("BlockedByNetworkPolicy", root, cause)
+    let mut finding = Finding::new("BlockedByNetworkPolicy", root, cause);
+    finding.outlasts_root = policies.len() > 1;
+    finding
         .evidence(EvidenceSource::Spec, allowed.take(MAX_RULES_SHOWN))
         .spec(format!(
             "The traffic is {preposition} {remote}, on the target port {}/{}",

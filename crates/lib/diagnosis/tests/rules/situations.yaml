@@ -224,6 +224,9 @@ situations:
 - {alarm: "NameNotResolved … db.example.com", log: "nc: bad address 'db.example.com'", pod: {spec: {dnsPolicy: Default}}}
 - {alarm: HostAliasOverridesService, to: "db:5432", pod: {spec: {hostAliases: [{ip: 10.0.0.1, hostnames: [db]}]}}}
 - {quiet: A DNS alias, to: "my_db:5432", objects: {Service/a/db: {metadata: {annotations: {ironclad.io/dns-aliases: my_db}}}}}
+- {quiet: An alias with its namespace, to: "my_db.a:5432", objects: &aliases {Service/a/db: {metadata: {annotations: {ironclad.io/dns-aliases: "my_db,db.main"}}}}}
+- {quiet: An alias in full, to: "db.main.a.svc.cluster.local:5432", objects: *aliases}
+- {quiet: An endpoint's address, to: "10-1-0-3.db.a:5432", objects: {Service/a/db: {spec: {clusterIP: None}}}}
 - {alarm: 'PodHasNoDNSName … subdomain is ""', log: "nc: bad address 'db-0.db'"}
 - {alarm: it is not headless, to: "db-0.db:5432", objects: {Pod/a/db-0: {spec: {subdomain: db}}}}
 - {quiet: A pod's name, to: "db-0.db:5432", objects: {Pod/a/db-0: {spec: {subdomain: db}}, Service/a/db: {spec: {clusterIP: None}}}}
@@ -233,6 +236,16 @@ situations:
     EndpointSlice.discovery.k8s.io/a/db:
       endpoints: [{addresses: [10.1.0.3], targetRef: {kind: Pod, name: db-0}, conditions: {ready: true, serving: false}}]
     NetworkPolicy.networking.k8s.io/a/deny: {spec: {podSelector: {}, policyTypes: [Ingress]}}
+- &published
+  alarm: BlockedByNetworkPolicy
+  never: Correct the podSelector
+  to: "db:5432"
+  created: NetworkPolicy.networking.k8s.io/a/allow
+  objects:
+    NetworkPolicy.networking.k8s.io/a/allow:
+      spec: {podSelector: {}, ingress: [{from: [{podSelector: {matchLabels: {ironclad.io/traffic-from: nodes}}}]}]}
+    NetworkPolicy.networking.k8s.io/a/deny: {spec: {podSelector: {}, policyTypes: [Ingress]}}
+- {<<: *published, never: ironclad undo}
 - alarm: "they wait for each other … publishNotReadyAddresses"
   log: "nc: bad address 'p.peers'"
   pod: {spec: {subdomain: peers}}
