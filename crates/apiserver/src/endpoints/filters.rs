@@ -10,15 +10,15 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use apimachinery::error::ApiError;
 use daemon::{Clock, Tasks};
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{HeaderValue, header};
 use tonic::body::Body as HttpBody;
 use tower::util::BoxCloneSyncService;
-use tower::{Layer, Service, ServiceBuilder, ServiceExt as _};
+use tower::{Layer, ServiceBuilder, ServiceExt as _};
 
 use super::aggregator::Aggregator;
 use super::errors::{error_response, to_grpc_status};
@@ -80,7 +80,7 @@ impl FilterChain {
             tasks: self.tasks,
         };
 
-        ServiceBuilder::new()
+        let chain: Arc<Next> = ServiceBuilder::new()
             .layer(panic_recovery::PanicRecovery.into_layer())
             .layer(request_id::RequestId.into_layer())
             .layer(request_info::ParseRequestInfo.into_layer())
@@ -93,7 +93,12 @@ impl FilterChain {
             .layer(flow_control.into_layer())
             .layer(authorization::Authorization { authorizer }.into_layer())
             .layer(body_limit::BodyLimit { aggregator }.into_layer())
-            .service(handler)
+            .service(Arc::new(handler) as Arc<Next>);
+
+        Handler::new(tower::service_fn(move |request| {
+            let chain = chain.clone();
+            async move { Ok(chain.run(request).await) }
+        }))
     }
 }
 
@@ -112,50 +117,41 @@ trait Filter: Sized + Send + Sync + 'static {
 }
 
 /// The rest of the chain.
-struct Next(Handler);
+type Next = dyn Chain;
 
-impl Next {
-    async fn run(&self, request: HttpRequest) -> HttpResponse {
-        let Ok(response) = self.0.clone().oneshot(request).await;
-        response
+/// Some filters and the handler. Unlike that of a `tower::Service`, its future borrows it, so a
+/// request costs each filter one allocation and no clone.
+trait Chain: Send + Sync {
+    fn run(&self, request: HttpRequest) -> BoxFuture<'_, HttpResponse>;
+}
+
+impl Chain for Handler {
+    fn run(&self, request: HttpRequest) -> BoxFuture<'_, HttpResponse> {
+        Box::pin(self.clone().oneshot(request).map(|Ok(response)| response))
+    }
+}
+
+/// A filter, and what follows it.
+struct Filtered<F> {
+    filter: Arc<F>,
+    next: Arc<Next>,
+}
+
+impl<F: Filter> Chain for Filtered<F> {
+    fn run(&self, request: HttpRequest) -> BoxFuture<'_, HttpResponse> {
+        Box::pin(self.filter.handle(request, &*self.next))
     }
 }
 
 /// Adapts a [`Filter`] to `tower::Layer`. `None` adds nothing to the chain.
 struct FilterLayer<F>(Option<Arc<F>>);
 
-impl<F: Filter> Layer<Handler> for FilterLayer<F> {
-    type Service = Handler;
+impl<F: Filter> Layer<Arc<Next>> for FilterLayer<F> {
+    type Service = Arc<Next>;
 
-    fn layer(&self, inner: Handler) -> Handler {
-        let Some(filter) = self.0.clone() else { return inner };
-        Handler::new(FilterService { filter, next: Arc::new(Next(inner)) })
-    }
-}
-
-struct FilterService<F> {
-    filter: Arc<F>,
-    next: Arc<Next>,
-}
-
-impl<F> Clone for FilterService<F> {
-    fn clone(&self) -> Self {
-        Self { filter: self.filter.clone(), next: self.next.clone() }
-    }
-}
-
-impl<F: Filter> Service<HttpRequest> for FilterService<F> {
-    type Response = HttpResponse;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<HttpResponse, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: HttpRequest) -> Self::Future {
-        let Self { filter, next } = self.clone();
-        Box::pin(async move { Ok(filter.handle(request, &next).await) })
+    fn layer(&self, next: Arc<Next>) -> Arc<Next> {
+        let Some(filter) = self.0.clone() else { return next };
+        Arc::new(Filtered { filter, next })
     }
 }
 

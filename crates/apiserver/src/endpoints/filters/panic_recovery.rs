@@ -40,7 +40,7 @@ mod tests {
 
     #[tokio::test]
     async fn panic_becomes_an_internal_error_in_the_clients_protocol() {
-        let next = Next(Handler::new(tower::service_fn(panicking_handler)));
+        let next = Handler::new(tower::service_fn(panicking_handler));
 
         let rest = HttpRequest::new(HttpBody::empty());
         assert_eq!(PanicRecovery.handle(rest, &next).await.status(), 500);
