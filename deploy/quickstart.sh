@@ -17,7 +17,7 @@ set -euo pipefail
 source "$(dirname "$0")/packages.sh"
 
 # The CPU time of a first unoptimized build on a cloud VM.
-QUICK_CPU_MINUTES=25
+QUICK_CPU_MINUTES=11
 CONTEXT='ironclad-quickstart'
 EXAMPLE=docs/examples/hello.yaml
 
@@ -178,7 +178,7 @@ build() {
     minutes=$((QUICK_CPU_MINUTES * (cores + 3) / (4 * cores) + 1))
     echo "The first build takes about $QUICK_CPU_MINUTES CPU-minutes: roughly $minutes minutes on $cores core(s)."
   else
-    echo "The first optimized build takes about an hour of CPU time."
+    echo "The first optimized build takes about half an hour of CPU time."
   fi
 
   # jemalloc takes two minutes to compile, and matters only for memory use under load.
