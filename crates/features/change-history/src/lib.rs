@@ -22,9 +22,6 @@ use wire::apiserver::{Change, Gap, ListChangesRequest, ObjectKey, PurgeRequest};
 pub use diff::{Diff, DiffLine};
 pub use undelete::{Outcome, Restoration, Undelete};
 
-/// The field manager of reverted fields. `ironclad apply` takes over its fields.
-pub const UNDO_FIELD_MANAGER: &str = "ironclad-undo";
-
 /// Maximum size of a message, which holds two versions of an object.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
@@ -142,7 +139,7 @@ pub struct History {
 impl History {
     /// Creates a client that acts as the user of `channel`.
     pub fn new(channel: Channel) -> Self {
-        let client = Client::new(channel.clone(), UNDO_FIELD_MANAGER);
+        let client = Client::new(channel.clone(), client::field_ownership::HISTORY_UNDO_MANAGER);
         let service = HistoryClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         Self { service, client }
     }

@@ -6,20 +6,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use client::client::{DeleteOptions, Object, Scope};
+use client::impersonation::impersonating;
 use client::local_volumes::{ERROR_ANNOTATION, PROGRESS_ANNOTATION};
 use client::{Cache, Client, EventType, Key, Patch, Recorder, local_volumes};
 use daemon::Channel;
 use futures::StreamExt as _;
 use futures::future::select;
-use http::{HeaderMap, HeaderName};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::restore::Requester;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tokio::io::{AsyncWriteExt as _, DuplexStream};
 use tokio_util::io::ReaderStream;
-use tower::ServiceExt as _;
 use volume_inventory::Volume;
 use wire::apiserver as pb;
 use wire::apiserver::transfer_input::Input;
@@ -140,25 +138,8 @@ impl VolumeClient {
 
     /// Returns a connection with the rights of `user`.
     pub(crate) fn impersonating(&self, user: &Requester) -> Result<Self> {
-        let mut headers = HeaderMap::new();
-        headers.insert("impersonate-user", user.username.as_bytes().try_into()?);
-        for group in &user.groups {
-            headers.append("impersonate-group", group.as_bytes().try_into()?);
-        }
-        for (key, values) in &user.extra {
-            let name: HeaderName =
-                format!("impersonate-extra-{}", utf8_percent_encode(key, NON_ALPHANUMERIC))
-                    .parse()?;
-            for value in values {
-                headers.append(&name, value.as_bytes().try_into()?);
-            }
-        }
-
-        let channel =
-            Channel::new(self.objects.clone().map_request(move |mut request: http::Request<_>| {
-                request.headers_mut().extend(headers.clone());
-                request
-            }));
+        let Requester { username, groups, extra } = user;
+        let channel = impersonating(self.objects.clone(), username, groups, extra)?;
         Ok(Self::new(channel.clone(), channel))
     }
 

@@ -174,10 +174,6 @@ pub enum Error {
     #[error(transparent)]
     Http(#[from] http::Error),
     #[error(transparent)]
-    HeaderName(#[from] http::header::InvalidHeaderName),
-    #[error(transparent)]
-    HeaderValue(#[from] http::header::InvalidHeaderValue),
-    #[error(transparent)]
     Encrypt(#[from] age::EncryptError),
     #[error(transparent)]
     Decrypt(#[from] age::DecryptError),

@@ -24,6 +24,8 @@ pub mod client;
 pub mod controller;
 mod error;
 pub mod events;
+pub mod field_ownership;
+pub mod impersonation;
 pub mod informer;
 pub mod ingress_ports;
 pub mod leader_election;

@@ -16,9 +16,6 @@ use k8s_openapi::api::apps::v1::{
 use serde_json::json;
 use well_known::annotations;
 
-/// The field manager of rollbacks. `ironclad apply` takes over its fields.
-pub const UNDO_FIELD_MANAGER: &str = "ironclad-rollout-undo";
-
 const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
 const CHANGE_CAUSE_ANNOTATION: &str = "kubernetes.io/change-cause";
 const RESTARTED_AT_ANNOTATION: &str = "kubectl.kubernetes.io/restartedAt";
@@ -176,7 +173,11 @@ impl Workload {
             return Ok(UndoOutcome::AlreadyCurrent(target.revision));
         }
 
-        self.patch(&client.with_field_manager(UNDO_FIELD_MANAGER), target.patch.clone()).await?;
+        self.patch(
+            &client.with_field_manager(client::field_ownership::ROLLOUT_UNDO_MANAGER),
+            target.patch.clone(),
+        )
+        .await?;
         Ok(UndoOutcome::RolledBack(target.revision))
     }
 

@@ -8,10 +8,8 @@ use anyhow::{Context as _, anyhow, bail};
 use apimachinery::text;
 use apimachinery::value::Value;
 use client::client::DeleteOptions as How;
-use client::{Client, Key, Kind, Patch};
-use rollouts::UNDO_FIELD_MANAGER;
-use serde_json::json;
-use well_known::annotations::ROLLED_BACK;
+use client::field_ownership::take_over_manifest_fields;
+use client::{Key, Kind, Patch};
 use wire::apiserver::ResourceKind;
 
 use crate::context::{ClusterFlags, Session, kind_of, qualified_singular};
@@ -20,9 +18,6 @@ use daemon::block_on;
 
 /// Poll interval while waiting for a deletion.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How many times a write is tried while others change the object.
-const CONFLICT_ATTEMPTS: usize = 5;
 
 /// The flags that select manifest files.
 #[derive(Debug, clap::Args)]
@@ -235,91 +230,6 @@ async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Re
     Ok(())
 }
 
-/// Makes this client the owner of the fields that `kubectl apply` or a rollback set, so that the next
-/// apply removes those that are not in the manifest.
-///
-/// Upstream: `k8s.io/client-go/util/csaupgrade`.
-pub(crate) async fn take_over_manifest_fields(
-    client: &Client,
-    kind: &Kind,
-    key: &Key,
-    mut live: wire::apiserver::Object,
-) -> anyhow::Result<()> {
-    for _ in 0..CONFLICT_ATTEMPTS {
-        let object: serde_json::Value = serde_json::from_slice(&live.json)?;
-        let Some(entries) =
-            merge_manifest_entries(&object["metadata"]["managedFields"], client.field_manager())
-        else {
-            return Ok(());
-        };
-
-        let metadata =
-            json!({"managedFields": entries, "resourceVersion": live.revision.to_string()});
-        match client.patch_raw(kind, key, Patch::Merge(json!({"metadata": metadata}))).await {
-            Err(error) if error.is_conflict() => {
-                live = client.get_raw(kind, &key.namespace, &key.name).await?
-            }
-            result => return Ok(result.map(drop)?),
-        }
-    }
-    bail!("{key} keeps changing. Try again")
-}
-
-/// Returns `managed_fields` with the entries of `kubectl apply` and of rollbacks merged into that of
-/// `manager`, or `None` if it has no such entries.
-fn merge_manifest_entries(
-    managed_fields: &serde_json::Value,
-    manager: &str,
-) -> Option<Vec<serde_json::Value>> {
-    let is_by = |entry: &serde_json::Value, manager: &str, operation: &str| {
-        entry["manager"] == manager
-            && entry["operation"] == operation
-            && entry["subresource"].is_null()
-    };
-    let is_from_manifest = |entry: &serde_json::Value| {
-        is_by(entry, "kubectl-client-side-apply", "Update")
-            || is_by(entry, "kubectl", "Apply")
-            || is_by(entry, UNDO_FIELD_MANAGER, "Update")
-            || is_by(entry, change_history::UNDO_FIELD_MANAGER, "Update")
-            || entry["fieldsV1"]["f:metadata"]["f:annotations"][format!("f:{ROLLED_BACK}")]
-                .is_object()
-    };
-
-    let entries = managed_fields.as_array()?;
-    let mut merged = entries.iter().find(|entry| is_from_manifest(entry))?.clone();
-    let (taken, mut others): (Vec<_>, Vec<_>) = entries
-        .iter()
-        .cloned()
-        .partition(|entry| is_from_manifest(entry) || is_by(entry, manager, "Apply"));
-
-    let mut fields = serde_json::Value::Null;
-    for entry in &taken {
-        add_fields(&mut fields, &entry["fieldsV1"]);
-    }
-
-    merged["manager"] = manager.into();
-    merged["operation"] = "Apply".into();
-    merged["fieldsV1"] = fields;
-    others.push(merged);
-    Some(others)
-}
-
-/// Adds one set of fields to another. In `fieldsV1`, an empty object owns its field, and one with
-/// children owns it only if it has the key `.`.
-fn add_fields(set: &mut serde_json::Value, other: &serde_json::Value) {
-    let (Some(children), Some(others)) = (set.as_object_mut(), other.as_object()) else {
-        *set = other.clone();
-        return;
-    };
-
-    if children.is_empty() != others.is_empty() {
-        children.insert(".".to_owned(), serde_json::json!({}));
-    }
-    for (key, child) in others {
-        add_fields(children.entry(key).or_insert(serde_json::Value::Null), child);
-    }
-}
-
 /// Runs `delete`.
 pub(crate) fn delete(args: &DeleteArgs) -> anyhow::Result<()> {
     block_on(async {
@@ -438,19 +348,4 @@ pub(crate) async fn wait_for_deletion(
         })
     };
     findings::explain_stalls(session, findings::key_of(kind, key), wait).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn union_of_field_sets_keeps_the_ownership_of_a_parent() {
-        let mut set = serde_json::json!({"f:a": {}, "f:b": {"f:x": {}}});
-        add_fields(&mut set, &serde_json::json!({"f:a": {"f:y": {}}, "f:b": {"f:z": {}}}));
-
-        let expected =
-            serde_json::json!({"f:a": {".": {}, "f:y": {}}, "f:b": {"f:x": {}, "f:z": {}}});
-        assert_eq!(set, expected);
-    }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use apimachinery::quantity::Quantity;
 use client::client::{DeleteOptions, Scope};
+use client::field_ownership::take_over_manifest_fields;
 use client::{Client, Key, Kind, Patch};
 use collect_btree::CollectBTree as _;
 use compose::labels;
@@ -19,7 +20,7 @@ use well_known::annotations::{FINISHED_AT, HOST_PORTS};
 use wire::apiserver::containers_client::ContainersClient;
 
 use crate::cmd::access::confinement::has_confined_label;
-use crate::cmd::apply::{take_over_manifest_fields, wait_for_deletion};
+use crate::cmd::apply::wait_for_deletion;
 use crate::cmd::restore::poll;
 use crate::context::{Session, kind_of};
 
