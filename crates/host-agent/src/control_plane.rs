@@ -159,6 +159,12 @@ impl ControlPlaneAgent {
             Ok(())
         });
 
+        let runner = releases::run(admin_channel(), host.node_name.clone(), ctx.clone());
+        ctx.tasks.spawn_critical("release runner", async {
+            runner.await;
+            Ok(())
+        });
+
         if cluster.store_endpoints.is_empty() {
             store_backup::schedule::start(&data_dir, &config.backup, ctx);
         }

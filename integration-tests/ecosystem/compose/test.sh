@@ -44,6 +44,14 @@ volumes: {data: }
 networks: {front: , back: }
 secrets: {password: {file: ./password}}
 YAML
+# Only the steps about crashes need to watch new containers for long.
+watching_up() { command ironclad compose up "$@"; }
+ironclad() {
+  case " $* " in
+  *' compose '*' up '* | *' compose up '* | *' compose rollback '*) command ironclad "$@" --monitor 1s ;;
+  *) command ironclad "$@" ;;
+  esac
+}
 from() { kubectl exec -n app "$1" -- timeout 2 wget -qO- "$2"; }
 pods() { field '.items[*].metadata.uid' pods -n app -l '!job-name'; }
 
@@ -65,6 +73,7 @@ before=$(pods)
 restart_control_plane
 ironclad compose up | grep -v job/migrate | (! grep -E 'created|configured|deleted')
 prints "$before" pods
+prints app-1 field '.items[*].metadata.name' composereleases -n app
 echo second >site/index.html
 prints '*deployment/web configured*' ironclad compose up
 eventually prints second curl -sS "$(node_ip):8000"
@@ -77,7 +86,7 @@ eventually prints second curl -sS "$(node_ip):8000"
 
 step "what the cluster would reject changes nothing"
 with() { echo "$1" >extra.yaml && ironclad compose -f compose.yaml -f extra.yaml "${@:2}"; }
-rejected 'so nothing was changed' with 'services: {web: {mem_limit: 1m, mem_reservation: 1g}}' up
+rejected 'no service was changed' with 'services: {web: {mem_limit: 1m, mem_reservation: 1g}}' up
 rejected 'external PersistentVolumeClaim absent' with 'volumes: {data: {external: true, name: absent}}' up
 rejected 'port 8000 cannot be published' ironclad compose -p second up --upload
 rejected 'which something else uses' with 'name: kube-system' up
@@ -102,10 +111,47 @@ VISITOR='sleep 7777' ironclad compose up visitor
 wait $!
 prints '*visitor-*| no configuration*' ironclad compose logs visitor
 
+step "a release ends without its client, and notices a crash that comes late"
+VISITOR='sleep 4; exit 1' watching_up visitor &
+eventually prints '*Deploying*' ironclad compose releases
+pkill -9 -P $!
+eventually prints '*Release * of app has failed*exited with code 1*' ironclad why -n app
+prints second from deployment/visitor web:8081
+
+step "kubectl alone rolls back, which ends a release that hangs, and so does cancel"
+hang() {
+  with 'services: {visitor: {healthcheck: {test: [CMD, "false"], start_period: 1h}}}' up visitor &
+  eventually prints '*Deploying*' ironclad compose releases
+}
+hang
+ironclad compose cancel
+! wait $! || fail "a cancelled release has succeeded"
+hang
+numbers=$(field '.items[*].spec.number' composereleases -n app | xargs -n 1 | sort -n)
+next=app-$(($(tail -n 1 <<<"$numbers") + 1))
+echo "{apiVersion: ironclad.io/v1, kind: ComposeRelease, metadata: {name: $next}, spec: {rollbackTo: 3, monitorSeconds: 1}}" | kubectl create -n app -f -
+kubectl wait -n app "composerelease/$next" --for 'jsonpath={.status.phase}=Succeeded' --timeout 2m
+! wait $! || fail "a release has succeeded after its rollback"
+
+step "a rollback whose pods would be rejected stops nothing"
+before=$(pods)
+kubectl label namespace app pod-security.kubernetes.io/enforce=restricted
+rejected 'no service was changed: the cluster rejects the pods' ironclad compose rollback 1
+kubectl label namespace app pod-security.kubernetes.io/enforce-
+prints "$before" pods
+
+step "a schedule runs on the cluster, and run uses the release rather than the file"
+with 'services: {report: {image: sh, command: [-c, echo released], x-ironclad: {schedule: "0 3 * * *"}}}' up report
+prints released with 'services: {report: {image: sh, command: [-c, echo edited]}}' run report
+kubectl create job -n app --from cronjob/report now
+eventually prints 'now-*| released' ironclad compose logs report
+kubectl delete job -n app now
+ironclad compose down report
+
 step "no migration runs without its snapshot"
 kubectl annotate -n app pod my-store-0 'pre.hook.backup.velero.io/command=["false"]'
 MIGRATION=3 rejected 'its snapshot failed' ironclad compose up
-prints '*RolledBack*no snapshot*' ironclad compose releases
+prints '*Rejected*its snapshot failed*' ironclad compose releases
 kubectl annotate -n app pod my-store-0 pre.hook.backup.velero.io/command-
 
 step "a failed migration stops the release, and a rollback can take the data back too"
@@ -113,6 +159,11 @@ MIGRATION=3 rejected '--with-data' ironclad compose up
 ironclad compose exec my_store touch /data/later
 rejected 'are set aside' ironclad compose rollback --with-data </dev/null
 ironclad compose rollback --with-data --yes
+prints $'password\nstarts' ironclad compose exec my_store ls /data
+
+step "the owner can declare that a failed migration is undone"
+undone='{x-ironclad: {on_failure: rollback-with-data}, services: {migrate: {command: [-c, touch /data/half; exit 1], volumes: [data:/data]}}}'
+rejected 'runs again' with "$undone" up
 prints $'password\nstarts' ironclad compose exec my_store ls /data
 
 step "a missing .env changes nothing"
@@ -214,4 +265,4 @@ ironclad backup create -n local
 kubectl delete namespace local
 ironclad backup restore -n local --decline-newer
 rolled_out -n local statefulset/db
-prints '*a restored copy*' sh -c 'ironclad compose up --remove-orphans 2>&1'
+prints '*a restored copy*' sh -c 'ironclad compose up --remove-orphans --keep-files 2>&1'

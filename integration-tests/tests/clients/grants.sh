@@ -232,12 +232,12 @@ END
 roles() {
     echo "# a deployer takes over an administrator's project"
     project shop ./files:/files:ro "ports: ['8099:8080']"
-    ironclad compose up
+    ironclad compose up --monitor 0s
     prints 'can read .*/shop/files' grant ci --role deployer -n shop
     viewers_read
     project shop ./files:/files:ro "ports: ['8099:8080'], environment: [A=b]"
-    as ci ironclad compose up
-    as ci ironclad compose rollback
+    as ci ironclad compose up --monitor 0s
+    as ci ironclad compose rollback --monitor 0s
     cp -r . ../checkout
     fails 'pass -p' as ci ironclad compose -f ../checkout/compose.yaml up
     fails 'Read-only' as ci ironclad compose exec -T web /demo write /files/planted x
@@ -333,7 +333,7 @@ END
     echo "# the advice for a writable folder works, and keeps the data"
     project blog ./files:/files
     echo kept >files/post
-    ironclad compose up
+    ironclad compose up --monitor 0s
     fails 'can write to .*/blog/files' grant ci --role deployer -n blog
     advice=$(grant ci --role deployer -n blog 2>&1 | sed -n 's/.*keeps its files: //p' || true)
     eval "${advice% && *}"
@@ -341,7 +341,7 @@ END
     eval "${advice##* && }"
     grant ci --role deployer -n blog
     echo uploaded >files/new
-    as ci ironclad compose up
+    as ci ironclad compose up --monitor 0s
     prints kept as ci ironclad compose exec -T web /demo cat /files/post /files/new
     as ci ironclad compose exec -T web /demo write /files/planted x
     test -e files/post
@@ -350,7 +350,7 @@ END
     echo "# an administrator's new project beside a deployer is uploaded"
     grant dev --role deployer -n wiki
     project wiki ./files:/files
-    ironclad compose up
+    ironclad compose up --monitor 0s
     as dev ironclad compose exec -T web /demo write /files/planted x
     test ! -e files/planted
 }

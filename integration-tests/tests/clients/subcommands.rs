@@ -122,13 +122,14 @@ volumes: {data: }";
     std::fs::write(tour.scratch.path().join("compose.yaml"), project)?;
 
     tour.succeeds("compose convert", "kind: StatefulSet")?;
-    tour.succeeds("compose up @", "shop is up")?;
+    tour.succeeds("compose up @ --monitor 0s", "shop is up")?;
     tour.succeeds("compose ps @", "Running")?;
     tour.succeeds("compose logs @", "web-0 | listening")?;
     tour.succeeds("compose ls @", "running(1)")?;
     tour.succeeds("compose port @ web 8080", "0.0.0.0:8099")?;
     tour.succeeds("compose releases @", "Succeeded")?;
     tour.fails("compose rollback @", "no earlier release")?;
+    tour.fails("compose cancel @", "no release is in progress")?;
     tour.succeeds("compose pull @", "web: ironclad/demo")?;
     tour.succeeds("compose build @", "")?;
 

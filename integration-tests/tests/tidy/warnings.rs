@@ -67,11 +67,6 @@ const WARNINGS: &[(&str, &str, &str)] = &[
         "the API server has accepted the object, as with kubectl",
     ),
     (
-        "compose/deployed.rs",
-        "Warning: {warning}",
-        "the API server has accepted the object, as with kubectl",
-    ),
-    (
         "sandbox/src/preload.rs",
         "Warning: {warning}",
         "the API server has accepted the object, as with kubectl",
@@ -91,11 +86,6 @@ const WARNINGS: &[(&str, &str, &str)] = &[
         "backup/restore.rs",
         "this is a copy",
         "that is what a restore without --take-over makes, and `status` fails on it",
-    ),
-    (
-        "compose/snapshot.rs",
-        "lacks the volume",
-        "the claim has opted out of backups, or its driver has its own",
     ),
     // The job is done, and the user should know something else.
     ("cmd/access.rs", "other computers cannot reach", "the kubeconfig works on this computer"),
@@ -141,7 +131,7 @@ const WARNINGS: &[(&str, &str, &str)] = &[
         "the file is deployed as it is written, as in Docker",
     ),
     (
-        "compose/checks.rs",
+        "compose/deployment.rs",
         "is no longer in the file",
         "an orphan stays without --remove-orphans, as in Docker",
     ),
@@ -160,16 +150,20 @@ const WARNINGS: &[(&str, &str, &str)] = &[
         "browsers will not trust",
         "the site is served, and the user has asked for no certificate",
     ),
-    ("compose/up.rs", "the last rollback did not finish", "it is about an earlier command"),
     (
-        "compose/start.rs",
-        "runs nowhere",
-        "a global service runs on all nodes that match, as in Swarm",
+        "compose/requests.rs",
+        "warning: {}",
+        "a release lists only what Docker does not check either",
     ),
     (
-        "compose/start.rs",
-        "listens on none of its ports",
-        "the service did not listen before either, and Docker does not check",
+        "compose/upload.rs",
+        "deletes nothing",
+        "all of the folder's files are deployed, and no data is deleted",
+    ),
+    (
+        "compose/deployed.rs",
+        "admits this one only after",
+        "the project is deployed, and the network is another's to open",
     ),
     // The cluster finishes the job.
     ("cmd/node_delete.rs", "left to the garbage collector", "it deletes the pods within a minute"),
@@ -208,17 +202,6 @@ const WARNINGS: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// The warnings after which `compose up` leaves a part of its job undone. Remove a row with its
-/// warning, and add none.
-const KNOWN_FAULTS: &[(&str, &str)] = &[
-    ("compose/adopt.rs", "the volumes start empty"),
-    ("compose/checks.rs", "cannot tell whether the ports are free"),
-    ("compose/plan.rs", "are a restored copy in the cluster"),
-    ("compose/plan.rs", "the bind mounts are in {} on {}"),
-    ("compose/upload.rs", "is not uploaded, because"),
-    ("compose/upload.rs", "warning: {text} {named}"),
-];
-
 /// Returns the path and the text of each warning in the source.
 fn printed_warnings() -> Vec<(String, String)> {
     let literal = r#"(?s)warning!\(\s*"((?:[^"\\]|\\.)*)"|"( *[wW]arning: (?:[^"\\]|\\.)*)""#;
@@ -243,7 +226,7 @@ fn each_warning_has_a_reason_to_go_on() {
 
     // Each row explains one warning.
     let rows = WARNINGS.iter().map(|(file, part, _reason)| (*file, *part));
-    for (file, part) in rows.chain(KNOWN_FAULTS.iter().copied()) {
+    for (file, part) in rows {
         let matches = |(path, text): &(String, String)| path.ends_with(file) && text.contains(part);
         let shortest = unexplained.iter().enumerate().filter(|(_, warning)| matches(warning));
         match shortest.min_by_key(|(_, (_, text))| text.len()) {

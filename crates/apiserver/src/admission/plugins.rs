@@ -32,6 +32,7 @@ mod certificate_subject_restriction;
 mod cluster_config;
 mod cluster_dns;
 mod cluster_trust_bundle_attest;
+mod compose_operations;
 pub(crate) mod configuration;
 mod default_class;
 mod default_ingress_class;
@@ -168,6 +169,7 @@ impl Plugins {
         );
 
         mutating.push(Arc::new(backup_operations::BackupOperations));
+        mutating.push(Arc::new(compose_operations::ComposeOperations));
         mutating.push(Arc::new(node_addresses::NodeAddresses));
 
         let mut validating = enabled::<dyn ValidatingPlugin>(
@@ -209,6 +211,7 @@ impl Plugins {
         );
         validating.push(Arc::new(backup_hooks::BackupHooks));
         validating.push(Arc::new(backup_operations::BackupOperations));
+        validating.push(Arc::new(compose_operations::ComposeOperations));
         validating.push(Arc::new(cluster_config::ClusterConfigProtection));
         validating.push(Arc::new(ingress_restriction::IngressRestriction));
         validating.push(Arc::new(cluster_dns::ClusterDns));

@@ -514,9 +514,13 @@ impl Restoration {
                 Some("would be a new snapshot, without the old data")
             }
             ("ironclad.io", "volumemoves") => Some("would move its volumes again"),
-            ("ironclad.io", "volumerestores" | "namespacerestores" | "clusterrecoverypoints") => {
-                Some("would run again")
-            }
+            (
+                "ironclad.io",
+                "volumerestores"
+                | "namespacerestores"
+                | "clusterrecoverypoints"
+                | "composecommands",
+            ) => Some("would run again"),
             ("ironclad.io", "recoverypoints") => Some("returns by itself while its backup exists"),
             ("", "persistentvolumes")
                 if object["spec"]["persistentVolumeReclaimPolicy"].text() == "Delete" =>
@@ -590,6 +594,14 @@ impl Restoration {
         // The blobs of its pushed images stay under the UID that they were pushed with.
         if self.stage == Stage::Namespace && annotations.get(IMAGE_STORE).is_none() {
             annotations.insert(IMAGE_STORE, meta::uid(&self.deleted));
+        }
+
+        // A release comes back as a record, and only its status says whether it has been undone.
+        if self.resource() == ("ironclad.io", "composereleases") {
+            object.set("status", self.deleted["status"].clone());
+            if self.deleted["status"].is_null() {
+                object.set_at(&["status", "phase"], "Pending");
+            }
         }
 
         for path in self.assigned_fields() {

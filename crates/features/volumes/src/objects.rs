@@ -40,7 +40,8 @@ const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
 const MAX_BYTES: usize = 128 << 20;
 
 /// The kinds that report or request something, and must not come back.
-const TRANSIENT_KINDS: [&str; 8] = [
+const TRANSIENT_KINDS: [&str; 9] = [
+    "ComposeCommand",
     "Event",
     "Lease",
     "PodMetrics",
@@ -640,7 +641,12 @@ pub(crate) fn prepare_object(mut object: Value) -> Option<Value> {
         object["metadata"]["labels"][CONFINED] = CONFINED_BY_RESTORE.into();
     }
 
-    remove_keys(&mut object, &["status"]);
+    // A release comes back as a record, and only its status says whether it has been undone.
+    if kind != "ComposeRelease" {
+        remove_keys(&mut object, &["status"]);
+    } else if object["status"].is_null() {
+        object["status"] = json!({"phase": "Pending"});
+    }
     let kept = ["name", "namespace", "labels", "annotations", "managedFields"];
     object["metadata"].as_object_mut()?.retain(|key, _| kept.contains(&key.as_str()));
 

@@ -189,7 +189,8 @@ fn build_resource(spec: &Value, names: &Value, version: &Value, storage_version:
         },
         generation: Generation::Spec,
         has_status_subresource: has_status,
-        resets_status_on_create: true,
+        // The record of a release keeps its outcome. Admission removes the status of any other.
+        resets_status_on_create: (group, plural) != ("ironclad.io", "composereleases"),
         backend: Backend::Store,
         strategy: Strategy::KEEP_METADATA_FOR_STATUS,
         create_on_update: false,

@@ -6,6 +6,7 @@
 pub mod backup_report;
 pub mod cluster_config;
 pub mod cluster_upgrade;
+pub mod compose_command;
 pub mod compose_release;
 pub mod condition;
 mod definition;
@@ -23,6 +24,7 @@ pub mod volume_move;
 pub use backup_report::BackupReport;
 pub use cluster_config::ClusterConfig;
 pub use cluster_upgrade::ClusterUpgrade;
+pub use compose_command::ComposeCommand;
 pub use compose_release::ComposeRelease;
 pub use condition::{Condition, ConditionStatus, Time};
 pub use definition::{Column, Definition, Scope};
@@ -44,6 +46,7 @@ pub const DEFINITIONS: &[Definition] = &[
     backup_report::DEFINITION,
     cluster_config::DEFINITION,
     cluster_upgrade::DEFINITION,
+    compose_command::DEFINITION,
     compose_release::DEFINITION,
     host::DEFINITION,
     image::DEFINITION,

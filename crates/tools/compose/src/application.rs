@@ -5,10 +5,12 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use collect_btree::CollectBTree as _;
+use k8s_openapi::api::core::v1::VolumeMount;
+use kinds::compose_release::FailurePolicy;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use well_known::annotations::COMPOSE_VOLUME;
 
+use crate::manifest::{Manifest, ManifestKind};
 use crate::observed::BindLocation;
 use crate::problem::Problem;
 
@@ -21,7 +23,7 @@ pub const OUTSIDE_DIR: &str = ".ironclad-outside";
 /// The labels of all generated objects.
 pub mod labels {
     /// The project.
-    pub const PROJECT: &str = "app.kubernetes.io/part-of";
+    pub const PROJECT: &str = kinds::compose_release::PROJECT_LABEL;
     /// The service. Objects that services share lack it.
     pub const SERVICE: &str = "app.kubernetes.io/name";
     /// The service of a pod. Those of `run` have only this, so that they get no traffic.
@@ -38,11 +40,21 @@ pub mod labels {
 
 /// The manifests of a project. They name no namespace. A release stores this as JSON.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Application {
     /// The objects that do not belong to one service: NetworkPolicies, claims, secrets and configs.
-    pub shared: Vec<Value>,
+    pub shared: Vec<Manifest>,
     /// The enabled services, each after those that it depends on.
     pub services: Vec<Service>,
+    /// Whether the file asks for an `encrypted` network.
+    #[serde(default)]
+    pub needs_encryption: bool,
+    /// What `x-ironclad.on_failure` asks for.
+    #[serde(skip)]
+    pub on_failure: FailurePolicy,
+    /// The `external` networks that services join, as DNS labels.
+    #[serde(skip)]
+    pub external_networks: BTreeSet<String>,
     /// What differs from Docker.
     #[serde(skip)]
     pub warnings: Vec<Problem>,
@@ -53,7 +65,7 @@ pub struct Application {
 
 impl Application {
     /// Returns all objects, in the order in which they should be created.
-    pub fn objects(&self) -> impl Iterator<Item = &Value> {
+    pub fn objects(&self) -> impl Iterator<Item = &Manifest> {
         let services = self
             .services
             .iter()
@@ -124,18 +136,21 @@ impl Application {
     }
 
     /// Returns the manifests of the claims.
-    pub fn claims(&self) -> impl Iterator<Item = &Value> {
-        self.shared.iter().filter(|object| object["kind"] == "PersistentVolumeClaim")
+    pub fn claims(&self) -> impl Iterator<Item = &Manifest> {
+        self.shared.iter().filter(|object| object.is_claim())
+    }
+
+    /// Returns the names of the services.
+    #[must_use]
+    pub fn service_names(&self) -> BTreeSet<String> {
+        self.services.iter().map(|service| service.name.clone()).collect_set()
     }
 
     /// Keeps only the named services, and the claims that they use.
     pub fn retain(&mut self, names: &BTreeSet<String>) {
         self.services.retain(|service| names.contains(&service.name));
         let claims = self.services.iter().flat_map(Service::claims).collect_set();
-        self.shared.retain(|object| {
-            object["kind"] != "PersistentVolumeClaim"
-                || object["metadata"]["name"].as_str().is_some_and(|name| claims.contains(name))
-        });
+        self.shared.retain(|object| !object.is_claim() || claims.contains(object.name()));
     }
 }
 
@@ -145,69 +160,76 @@ impl Application {
 pub struct Service {
     /// The name of its workload, and the value of the label [`labels::SERVICE`].
     pub name: String,
-    /// Its Deployment, StatefulSet, DaemonSet or Job.
-    pub workload: Value,
+    /// Its Deployment, StatefulSet, DaemonSet, Job or CronJob.
+    pub workload: Manifest,
     /// Its Services, Ingress, NetworkPolicies and Secrets.
-    pub objects: Vec<Value>,
+    pub objects: Vec<Manifest>,
     /// What must happen before it starts. The manifests do not express that.
     pub dependencies: Vec<Dependency>,
     /// Whether it can write to a volume or to a path of its node.
     pub has_data: bool,
     /// The seconds after which a container that is not healthy yet has failed.
     pub health_deadline_seconds: Option<u32>,
+    /// Whether the file has an empty `entrypoint`. The container's `command` is then no entrypoint.
+    pub clears_entrypoint: bool,
+    /// How long its new containers must stay ready, if the file says that.
+    pub monitor_seconds: Option<u32>,
     /// Where its image comes from. Build arguments may be secret, so no release has this.
     #[serde(skip)]
     pub image: ImageSource,
     /// Its bind mounts, except for absolute paths and copies in Secrets.
     #[serde(skip)]
     pub binds: Vec<Bind>,
-    /// The entrypoint and command that its container runs, which may have passwords.
-    #[serde(skip)]
-    pub command: Vec<String>,
     /// The paths of its image's `VOLUME`s.
     #[serde(skip)]
     pub image_volumes: Vec<String>,
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
 impl Service {
-    /// Returns the `spec` of its pods.
-    #[must_use]
-    pub fn pod_spec(&self) -> &Value {
-        &self.workload["spec"]["template"]["spec"]
-    }
-
-    /// Returns whether it is a Job, for which `up` waits until it has completed.
+    /// Returns whether it is a Job, for which a release waits until it has completed.
     #[must_use]
     pub fn is_job(&self) -> bool {
-        self.workload["kind"] == "Job"
+        self.workload.kind() == ManifestKind::Job
+    }
+
+    /// Returns whether it is a CronJob.
+    #[must_use]
+    pub fn is_scheduled(&self) -> bool {
+        self.workload.kind() == ManifestKind::CronJob
     }
 
     /// Returns the names of all claims that its pods mount.
     #[must_use]
     pub fn claims(&self) -> BTreeSet<String> {
-        let replicas = self.workload["spec"]["replicas"].as_u64().unwrap_or(1).max(1);
-        let paths = items(&self.pod_spec()["containers"][0]["volumeMounts"])
-            .filter_map(|mount| mount["mountPath"].as_str());
-        paths
-            .flat_map(|path| (0..replicas).filter_map(move |ordinal| self.claim_at(path, ordinal)))
-            .collect_set()
+        self.claim_mounts().map(|(claim, _)| claim).collect_set()
+    }
+
+    /// Returns each claim that one of its replicas mounts, with that mount.
+    pub fn claim_mounts(&self) -> impl Iterator<Item = (String, &VolumeMount)> {
+        let has_own_claims = !self.workload.claim_templates().is_empty();
+        let replicas = if has_own_claims { self.workload.replicas().unwrap_or(1) } else { 1 };
+        self.mounts().flat_map(move |mount| {
+            let ordinals = 0..u64::from(replicas.max(1).unsigned_abs());
+            ordinals.filter_map(move |ordinal| Some((self.claim_of(mount, ordinal)?, mount)))
+        })
     }
 
     /// Returns the claim that a replica, counted from 0, mounts at `path`.
     #[must_use]
     pub fn claim_at(&self, path: &str, ordinal: u64) -> Option<String> {
-        let spec = self.pod_spec();
-        let mount = items(&spec["containers"][0]["volumeMounts"])
-            .find(|mount| mount["mountPath"] == path)?;
-        match items(&spec["volumes"]).find(|volume| volume["name"] == mount["name"]) {
-            Some(volume) => {
-                volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned)
-            }
-            None => Some(format!("{}-{}-{ordinal}", mount["name"].as_str()?, self.name)),
+        self.claim_of(self.mounts().find(|mount| mount.mount_path == path)?, ordinal)
+    }
+
+    fn mounts(&self) -> impl Iterator<Item = &VolumeMount> {
+        let container = self.workload.container().into_iter();
+        container.flat_map(|container| container.volume_mounts.iter().flatten())
+    }
+
+    fn claim_of(&self, mount: &VolumeMount, ordinal: u64) -> Option<String> {
+        let mut volumes = self.workload.pod_spec()?.volumes.iter().flatten();
+        match volumes.find(|volume| volume.name == mount.name) {
+            Some(volume) => Some(volume.persistent_volume_claim.as_ref()?.claim_name.clone()),
+            None => Some(format!("{}-{}-{ordinal}", mount.name, self.name)),
         }
     }
 }
@@ -299,8 +321,8 @@ pub enum VolumeOrigin {
 impl VolumeOrigin {
     /// Reads the origin of a claim. One of 0.2.0 has none.
     #[must_use]
-    pub fn of(claim: &Value) -> Option<Self> {
-        serde_json::from_str(claim["metadata"]["annotations"][COMPOSE_VOLUME].as_str()?).ok()
+    pub fn of(claim: &Manifest) -> Option<Self> {
+        serde_json::from_str(claim.annotation(COMPOSE_VOLUME)?).ok()
     }
 }
 

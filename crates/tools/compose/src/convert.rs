@@ -20,15 +20,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use collect_btree::CollectBTree as _;
+use kinds::compose_release::FailurePolicy;
 use serde_json::Value;
 
 use crate::application::{Application, Condition, Host, Service};
-use crate::item::Item;
+use crate::item::{Fields, Item};
 use crate::load::Project;
 use crate::load::document::{Content, Node};
+use crate::manifest::Manifest;
 use crate::observed::{Image, Observed};
 use crate::problem::Rejected;
 use definitions::Definitions;
+pub use network::NETWORK_MEMBER_DOMAIN;
 use service::ServiceModel;
 
 /// What the command line adds to a project.
@@ -123,9 +126,14 @@ pub fn convert(project: &Project, options: &Options) -> Result<Application, Reje
         in_start_order(&models).into_iter().map(|model| write_service(model, &models, &scope)),
     );
 
+    let networks = models.iter().flat_map(|model| &model.networks);
+    let external = networks.clone().filter(|network| network.is_external);
     let mut application = Application {
-        shared,
+        shared: typed(&shared, &root),
         services,
+        needs_encryption: networks.clone().any(|network| network.is_encrypted),
+        on_failure: read_failure_policy(&top),
+        external_networks: external.map(|network| network.docker_name.clone()).collect_set(),
         warnings: Vec::new(),
         notes: workload::differences(&models),
     };
@@ -133,6 +141,32 @@ pub fn convert(project: &Project, options: &Options) -> Result<Application, Reje
     drop(top);
     application.warnings = problems.check()?;
     Ok(application)
+}
+
+/// Decodes what the converter has written. That fails for a number that is too large for its field.
+fn typed(objects: &[Value], source: &Item<'_>) -> Vec<Manifest> {
+    let decode = |json| {
+        let decoded = Manifest::from_json(json);
+        decoded
+            .inspect_err(|error| {
+                source.error(format_args!("has a value that Kubernetes rejects: {error}"))
+            })
+            .ok()
+    };
+    objects.iter().filter_map(decode).collect()
+}
+
+fn read_failure_policy(top: &Fields<'_>) -> FailurePolicy {
+    let Some(extension) = top.fields("x-ironclad") else { return FailurePolicy::default() };
+    let Some(item) = extension.get("on_failure") else { return FailurePolicy::default() };
+
+    let policy = match item.text().unwrap_or_default() {
+        "rollback" => Some(FailurePolicy::Return),
+        "rollback-with-data" => Some(FailurePolicy::ReturnWithData),
+        "stay" => Some(FailurePolicy::Stay),
+        _ => None,
+    };
+    item.expect(policy, "rollback, rollback-with-data or stay").unwrap_or_default()
 }
 
 /// Returns the services without a profile, those of the enabled ones, and what named ones depend on.
@@ -189,6 +223,9 @@ fn resolve_dependencies(models: &mut [ServiceModel<'_>], scope: &Scope<'_>) {
             continue;
         };
 
+        if target.deploy.schedule.is_some() {
+            link.item.error("that service has a schedule, so nothing can depend on it");
+        }
         target.aliases.extend(link.alias);
         target.shares_network = network_owners.contains(link.service);
         if link.condition == Condition::Healthy
@@ -234,10 +271,11 @@ fn write_service(model: &ServiceModel<'_>, all: &[ServiceModel<'_>], scope: &Sco
             .health_check
             .as_ref()
             .map(health::HealthCheck::deadline_seconds),
-        workload: workload::write(model, scope),
-        objects,
+        clears_entrypoint: model.clears_entrypoint,
+        monitor_seconds: model.deploy.monitor_seconds,
+        workload: typed(&[workload::write(model, scope)], &model.item).pop().unwrap_or_default(),
+        objects: typed(&objects, &model.item),
         image: model.image.clone(),
-        command: model.command.clone(),
         image_volumes: scope
             .image_of(model.compose_name)
             .into_iter()
@@ -251,14 +289,10 @@ fn write_service(model: &ServiceModel<'_>, all: &[ServiceModel<'_>], scope: &Sco
 
 /// Different names in the file can become the same one, such as `my_db` and `my-db`.
 fn check_unique_names(application: &Application, root: &Item<'_>) {
-    let mut seen: BTreeMap<String, &Value> = BTreeMap::new();
-    for object in application.objects() {
-        let id = format!(
-            "{} {}",
-            object["kind"].as_str().unwrap_or_default(),
-            object["metadata"]["name"]
-        );
-        if seen.insert(id.clone(), object).is_some() {
+    let mut seen = BTreeSet::new();
+    for object in application.objects().filter(|object| !object.name().is_empty()) {
+        let id = format!("{} {:?}", object.kind().name(), object.name());
+        if !seen.insert(id.clone()) {
             root.error(format_args!(
                 "two services, aliases or volumes would both become the {id}. Rename one"
             ));

@@ -2,6 +2,7 @@
 //!
 //! - `load` parses the files, interpolates variables, and applies `include`, `extends` and overrides.
 //! - `item` reads the result. It reports each field that nobody has read, so none is dropped silently.
+//! - `manifest` and `application` are the typed result, which a release stores.
 //! - `convert` builds the manifests, from the project and from what `up` has `observed`.
 //!
 //! Each value keeps its file and line, for the [`Problem`]s. No crate for Compose's model does that.
@@ -12,6 +13,7 @@ mod audience;
 mod convert;
 mod item;
 mod load;
+mod manifest;
 mod observed;
 mod problem;
 #[cfg(test)]
@@ -22,7 +24,8 @@ pub use application::{
     OUTSIDE_DIR, PullPolicy, Service, VolumeOrigin, labels,
 };
 pub use audience::close_private_ports;
-pub use convert::{Options, convert, enabled_services};
-pub use load::{Inputs, LoadOptions, NamedVolume, Project, RunOverrides};
+pub use convert::{NETWORK_MEMBER_DOMAIN, Options, convert, enabled_services};
+pub use load::{Inputs, LoadOptions, NamedVolume, Project};
+pub use manifest::{JobOutcome, Manifest, ManifestKind, writable_mounts};
 pub use observed::{BindLocation, Image, ImageConfig, Observed, Placement};
 pub use problem::{Problem, Rejected, Severity};

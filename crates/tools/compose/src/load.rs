@@ -81,21 +81,6 @@ pub struct Inputs {
     pub blank: BTreeSet<String>,
 }
 
-/// What `run` changes about a service.
-#[derive(Debug, Clone, Default)]
-pub struct RunOverrides {
-    /// Replaces `command`, unless it is empty.
-    pub command: Vec<String>,
-    /// Replaces `entrypoint`, and removes `command`.
-    pub entrypoint: Option<String>,
-    /// Replaces `user`.
-    pub user: Option<String>,
-    /// Replaces `working_dir`.
-    pub working_dir: Option<String>,
-    /// Further variables, as `NAME=VALUE` or `NAME`.
-    pub environment: Vec<String>,
-}
-
 /// Turns any name into a DNS label, such as `My_App` into `my-app`.
 pub(crate) fn dns_label(name: &str) -> String {
     let name = name.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
@@ -167,6 +152,13 @@ struct Loader<'a> {
 }
 
 impl Project {
+    /// Returns whether [`Self::load`] would find a file without being given one.
+    #[must_use]
+    pub fn is_in_reach(options: &LoadOptions) -> bool {
+        options.environment.contains_key("COMPOSE_FILE")
+            || !find_files(&options.working_dir).is_empty()
+    }
+
     /// Reads a project.
     ///
     /// # Errors
@@ -355,33 +347,6 @@ impl Project {
             }
         }
         inputs
-    }
-
-    /// Changes a service for one `run`. The new values are treated as secret.
-    pub fn override_service(&mut self, name: &str, overrides: &RunOverrides) {
-        let Some(service) =
-            self.document.get_mut("services").and_then(|services| services.get_mut(name))
-        else {
-            return;
-        };
-        let blank = Node { is_interpolated: true, ..service.with(Content::Null) };
-        let text = |text: &String| blank.with(Content::Text(text.clone()));
-        let list = |items: &[String]| blank.with(Content::List(items.iter().map(text).collect()));
-
-        if overrides.entrypoint.is_some() {
-            service.remove("command");
-        }
-        let fields = [
-            ("command", (!overrides.command.is_empty()).then(|| list(&overrides.command))),
-            ("entrypoint", overrides.entrypoint.as_ref().map(text)),
-            ("user", overrides.user.as_ref().map(text)),
-            ("working_dir", overrides.working_dir.as_ref().map(text)),
-            ("environment", Some(list(&overrides.environment))),
-        ];
-        let fields = fields.into_iter().filter_map(|(key, node)| Some((key.to_owned(), node?)));
-        let mut changes = blank.with(Content::Map(fields.collect_map()));
-        normalize_service(&mut changes);
-        merge(service, "", changes);
     }
 }
 

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 /// The state of a project's surroundings. The default is that of `convert`, which has no cluster.
@@ -48,7 +47,7 @@ pub enum BindLocation {
 }
 
 /// An image that a node has pulled.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Image {
     /// What a pod must name to get exactly this image.
     pub reference: String,
@@ -63,19 +62,21 @@ pub struct Image {
 }
 
 /// The object `config` of the OCI image configuration, with Docker's extension for health checks.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct ImageConfig {
     pub(crate) user: String,
-    pub(crate) entrypoint: Option<Vec<String>>,
-    pub(crate) cmd: Option<Vec<String>>,
-    volumes: Option<BTreeMap<String, IgnoredAny>>,
-    exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
+    /// Its `ENTRYPOINT`.
+    pub entrypoint: Option<Vec<String>>,
+    /// Its `CMD`.
+    pub cmd: Option<Vec<String>>,
+    volumes: Option<BTreeMap<String, serde_json::Value>>,
+    exposed_ports: Option<BTreeMap<String, serde_json::Value>>,
     pub(crate) healthcheck: Option<ImageHealthCheck>,
 }
 
 /// A `HEALTHCHECK`. Times are in nanoseconds, and zero stands for the default.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct ImageHealthCheck {
     pub(crate) test: Option<Vec<String>>,

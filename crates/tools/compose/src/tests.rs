@@ -4,8 +4,8 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 
 use crate::{
-    Application, BindLocation, Image, LoadOptions, Observed, Options, Placement, Project, Rejected,
-    convert,
+    Application, BindLocation, Image, LoadOptions, Manifest, Observed, Options, Placement, Project,
+    Rejected, convert,
 };
 
 /// Creates a project's folder. A text that starts with `-> ` is the target of a link.
@@ -47,7 +47,7 @@ fn convert_web(fields: &str, config: Value) -> Application {
 }
 
 fn pod_annotation(application: &Application, name: &str) -> Value {
-    application.services[0].workload["spec"]["template"]["metadata"]["annotations"]
+    application.services[0].workload.to_json()["spec"]["template"]["metadata"]["annotations"]
         [format!("ironclad.io/{name}")]
     .clone()
 }
@@ -66,11 +66,11 @@ fn variables(application: &Application) -> Value {
 }
 
 fn find(application: &Application, kind: &str, name: &str) -> Value {
-    let object = application.objects().find(|manifest| {
+    let object = application.objects().map(Manifest::to_json).find(|manifest| {
         let own = manifest["metadata"]["name"].as_str().unwrap();
         manifest["kind"] == kind && (own == name || (kind == "Secret" && own.starts_with(name)))
     });
-    object.unwrap_or_else(|| panic!("no {kind} {name}")).clone()
+    object.unwrap_or_else(|| panic!("no {kind} {name}"))
 }
 
 fn container(application: &Application, kind: &str, name: &str) -> Value {
@@ -106,6 +106,9 @@ fn problems_name_their_line_and_an_alternative() {
         ("hostname: '{{.Node.Hostname}}'", "templates are not expanded"),
         ("command: ${A:?set it}", "compose.yaml:4: error: the variable A is required: set it"),
         ("command: [", "invalid YAML"),
+        ("scale: 3000000000", "has a value that Kubernetes rejects"),
+        ("x-ironclad: {schedule: nightly}", "Write a cron schedule"),
+        ("x-ironclad: {schedule: '@daily', host: 'a.example:80'}", "cannot have ports"),
     ] {
         let file = format!("services:\n  web:\n    image: web\n    {field}\n");
         let problems = convert_files(&[("compose.yaml", &file)])
@@ -176,13 +179,9 @@ configs: {settings: {content: $PASSWORD}}";
         convert_observed(&[("compose.yaml", file), (".env", "PASSWORD=hunter2")], observed).unwrap()
     });
     for (object, other) in first.objects().zip(second.objects()) {
-        assert!(!object.to_string().contains("hunter2"), "{object}");
-        assert_eq!(
-            object["kind"] == "Secret",
-            object["metadata"]["name"] != other["metadata"]["name"]
-        );
+        assert!(!object.to_json().to_string().contains("hunter2"), "{object:?}");
+        assert_eq!(object.is_configuration(), object.name() != other.name());
     }
-    assert_eq!(first.services[0].command, ["run", "--password", "hunter2", "hunter2"]);
 }
 
 #[test]
@@ -223,7 +222,7 @@ fn no_link_uploads_a_file_from_outside_the_project() {
         ("conf/a", "-> ../../private"),
     ])
     .unwrap();
-    assert!(application.objects().all(|object| object["kind"] != "Secret"));
+    assert!(application.objects().all(|object| !object.is_configuration()));
 }
 
 #[test]
@@ -285,7 +284,8 @@ fn only_servers_overlap_and_restart_by_default() {
     ] {
         let application = convert_web(fields, json!({"ExposedPorts": {"80/tcp": {}}}));
         assert_eq!(
-            application.services[0].workload["spec"]["strategy"]["type"], strategy,
+            application.services[0].workload.to_json()["spec"]["strategy"]["type"],
+            strategy,
             "{fields}"
         );
         assert_eq!(pod_annotation(&application, "restart"), json!(restart), "{fields}");
@@ -312,15 +312,16 @@ fn stored_release_that_opened_a_private_port_to_everyone_is_migrated() {
     crate::close_private_ports(&mut service);
     assert_eq!(service.objects, current);
 
-    service.objects.push(json!({
+    let stored = json!({
         "kind": "NetworkPolicy",
         "metadata": {"name": "web-ports-e31e5a"},
         "spec": {"ingress": [{"ports": [{"port": 80}, {"port": 90}]}]},
-    }));
+    });
+    service.objects.push(Manifest::from_json(&stored).unwrap());
     crate::close_private_ports(&mut service);
     let nodes = json!([{"podSelector": {"matchLabels": {"ironclad.io/traffic-from": "nodes"}}}]);
     assert_eq!(
-        service.objects.last().unwrap()["spec"]["ingress"],
+        service.objects.last().unwrap().to_json()["spec"]["ingress"],
         json!([{"from": nodes, "ports": [{"port": 80}]}, {"ports": [{"port": 90}]}])
     );
 }
@@ -332,7 +333,7 @@ fn network_gives_its_address_to_the_ports_that_name_none() {
         networks: {default: {driver_opts: {com.docker.network.bridge.host_binding_ipv4: 127.0.0.1}}}";
     let application = convert_files(&[("compose.yaml", file)]).unwrap();
 
-    let mut objects = application.objects();
+    let mut objects = application.objects().map(Manifest::to_json);
     let published = objects.find(|object| object["metadata"]["name"] == "web-published").unwrap();
     assert_eq!(
         published["metadata"]["annotations"]["ironclad.io/host-ports"],
@@ -349,14 +350,11 @@ fn port_on_one_address_is_not_opened_to_other_pods() {
         ("192.0.2.1:81:80", json!(["nodes", "host-ports"])),
     ] {
         let application = convert_web(&format!("ports: ['{mapping}']"), json!({}));
-        let mut objects = application.objects();
-        let is_opening = |object: &&Value| {
-            object["metadata"]["name"].as_str().unwrap().starts_with("web-ports-")
-        };
-        let peers = objects.find(is_opening).unwrap()["spec"]["ingress"][0]["from"]
-            .as_array()
-            .into_iter()
-            .flatten();
+        let mut objects = application.objects().map(Manifest::to_json);
+        let is_opening =
+            |object: &Value| object["metadata"]["name"].as_str().unwrap().starts_with("web-ports-");
+        let policy = objects.find(is_opening).unwrap();
+        let peers = policy["spec"]["ingress"][0]["from"].as_array().into_iter().flatten();
         let sources = peers
             .map(|peer| peer["podSelector"]["matchLabels"]["ironclad.io/traffic-from"].clone());
         assert_eq!(Value::from_iter(sources), expected, "{mapping}");
@@ -389,7 +387,7 @@ fn awaited_service_is_a_job_and_starts_first() {
     let application =
         convert_files(&[("compose.yaml", file), ("Dockerfile", "FROM scratch")]).unwrap();
 
-    assert_eq!(application.services[0].workload["kind"], "Job");
+    assert_eq!(application.services[0].workload.to_json()["kind"], "Job");
     assert_eq!(container(&application, "Job", "z")["image"], "ironclad.internal/shop/z:latest");
 }
 
@@ -461,4 +459,51 @@ fn memory_reservation_is_a_request_and_is_named_as_a_difference() {
             application.notes.iter().any(|note| note.starts_with("web: reserved memory"));
         assert_eq!(has_note, is_named, "{fields}");
     }
+}
+
+#[test]
+fn only_a_swarm_service_that_restarts_is_replaced_when_unhealthy() {
+    for (fields, is_replaced) in [
+        ("restart: always", false),
+        ("deploy: {mode: replicated}", true),
+        ("deploy: {restart_policy: {condition: on-failure}}", true),
+        ("deploy: {restart_policy: {condition: none}}", false),
+    ] {
+        let application = convert_web(&format!("healthcheck: {{test: up}}, {fields}"), json!({}));
+        let container = application.services[0].workload.container().unwrap();
+        assert_eq!(container.liveness_probe.is_some(), is_replaced, "{fields}");
+    }
+}
+
+#[test]
+fn scheduled_service_is_a_cron_job_whose_runs_do_not_overlap() {
+    let application = convert_web("x-ironclad: {schedule: '0 3 * * *'}", json!({}));
+    let spec = &find(&application, "CronJob", "web")["spec"];
+    assert_eq!(spec["schedule"], "0 3 * * *");
+    assert_eq!(spec["concurrencyPolicy"], "Forbid");
+    assert_eq!(spec["jobTemplate"]["spec"]["backoffLimit"], 0);
+}
+
+#[test]
+fn own_network_admits_another_project_only_from_a_namespace_with_its_label() {
+    for (network, name) in [("{name: shared}", "shared"), ("{}", "shop-back")] {
+        let file = format!(
+            "{{services: {{db: {{image: db, networks: [back]}}}}, networks: {{back: {network}}}}}"
+        );
+        let application = convert_files(&[("compose.yaml", &file)]).unwrap();
+
+        let member =
+            json!({"matchLabels": {format!("external-network.ironclad.io/{name}"): "true"}});
+        let policy = find(&application, "NetworkPolicy", "network-back");
+        assert_eq!(
+            policy["spec"]["ingress"][0]["from"][1],
+            json!({"namespaceSelector": member, "podSelector": member})
+        );
+    }
+}
+
+#[test]
+fn encrypted_network_is_a_requirement_of_the_release() {
+    let file = "{services: {db: {image: db}}, networks: {default: {driver_opts: {encrypted: ''}}}}";
+    assert!(convert_files(&[("compose.yaml", file)]).unwrap().needs_encryption);
 }

@@ -1,5 +1,4 @@
-//! Guards the requests for backups and restores, and the records of Compose releases. Kubernetes has
-//! no such plugin.
+//! Guards the requests for backups and restores. Kubernetes has no such plugin.
 //!
 //! The volume controller is an administrator, so a `VolumeRestore` records its creator, whom the
 //! controller impersonates. A CertificateSigningRequest records its creator in the same way.
@@ -7,7 +6,7 @@
 use apimachinery::error::ApiError;
 use kinds::recovery_point::{RecoveryPointSpec, Trigger};
 use kinds::restore::Requester;
-use kinds::{ClusterRecoveryPoint, ComposeRelease, NamespaceRestore, RecoveryPoint, VolumeRestore};
+use kinds::{ClusterRecoveryPoint, NamespaceRestore, RecoveryPoint, VolumeRestore};
 use serde_json::json;
 use tonic::async_trait;
 use typed_objects::Object;
@@ -19,7 +18,7 @@ use crate::admission::AdmissionAttributes;
 #[derive(Debug)]
 pub(super) struct BackupOperations;
 
-fn requester(attrs: &AdmissionAttributes<'_>) -> Requester {
+pub(super) fn requester(attrs: &AdmissionAttributes<'_>) -> Requester {
     let user = &attrs.request.user;
     Requester {
         username: user.name.clone(),
@@ -34,10 +33,6 @@ impl MutatingPlugin for BackupOperations {
         if attrs.is_create_of(kinds::GROUP, "volumerestores") {
             let requester = json!(requester(attrs));
             attrs.object.set_at(&["spec", "requester"], requester);
-        }
-        if attrs.is_create_of(kinds::GROUP, "composereleases") {
-            let user = json!(attrs.request.user.name);
-            attrs.object.set_at(&["spec", "user"], user);
         }
         Ok(())
     }
@@ -73,10 +68,6 @@ impl ValidatingPlugin for BackupOperations {
                     return Err(attrs.forbidden("spec.namespace is required"));
                 }
                 is_new
-            }
-            // The deployer writes the status, and nothing acts on it with other rights.
-            "composereleases" => {
-                return unchanged_spec(attrs, |release: ComposeRelease| release.spec).map(drop);
             }
             _ => return Ok(()),
         };

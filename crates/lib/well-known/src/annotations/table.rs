@@ -147,6 +147,8 @@ records! {
     ACME_DIRECTORY = "ironclad.io/acme-directory", on "Secret";
     /// A digest of what was applied for a Gateway.
     APPLIED_DIGEST = "ironclad.io/applied-digest", on "Service, EndpointSlice";
+    /// The ComposeRelease or ComposeCommand that has applied it last. A step that is repeated runs no migration twice.
+    APPLIED_BY = "ironclad.io/applied-by", on "Deployment, StatefulSet, DaemonSet, Job, CronJob";
     /// Why the last backup of 0.2.0 failed. Later releases write RecoveryPoints.
     BACKUP_ERROR = "ironclad.io/backup-error", on "PersistentVolume";
     /// Identifies the CA bundle that the node runs with.

@@ -154,15 +154,9 @@ fn words(item: &Item<'_>) -> Vec<String> {
     }
 }
 
-/// Returns the whole command line. An entrypoint in the file also replaces the image's command.
-pub(super) fn command_line(fields: &Fields<'_>, image: Option<&Image>) -> Vec<String> {
-    let config = image.map(|image| image.config.clone()).unwrap_or_default();
-    let parts = match ["entrypoint", "command"].map(|key| fields.get(key).map(|item| words(&item)))
-    {
-        [None, command] => [config.entrypoint, command.or(config.cmd)],
-        own => own,
-    };
-    parts.into_iter().flatten().flatten().collect()
+/// Returns whether the file has an empty `entrypoint`.
+pub(super) fn clears_entrypoint(fields: &Fields<'_>) -> bool {
+    fields.get("entrypoint").is_some_and(|item| words(&item).is_empty())
 }
 
 /// Returns the container, without its name, image, ports, variables, mounts and resources.

@@ -42,8 +42,13 @@ pub(super) enum FileKind {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Network {
     pub(super) name: String,
-    /// Other projects can join it.
+    /// What another project's file calls it, as a DNS label.
+    pub(super) docker_name: String,
+    /// The file gives it that name, and has created it.
+    pub(super) has_name: bool,
+    /// It is not the project's own.
     pub(super) is_external: bool,
+    pub(super) is_encrypted: bool,
     /// It gives no access to the outside.
     pub(super) is_internal: bool,
     /// The address on which its services publish the ports that name none.
@@ -290,9 +295,13 @@ impl<'a> Definitions<'a> {
     }
 
     pub(super) fn network(&self, name: &str, user: &Item<'_>) -> Option<Network> {
+        let prefixed_name = dns_label(&format!("{}_{name}", self.project.docker_name));
         if name == "default" && !self.sections["networks"].contains_key(name) {
             return Some(Network {
                 name: name.to_owned(),
+                docker_name: prefixed_name,
+                has_name: false,
+                is_encrypted: false,
                 is_external: false,
                 is_internal: false,
                 host_address: None,
@@ -311,10 +320,13 @@ impl<'a> Definitions<'a> {
         let advice = "Pods get their addresses from the cluster. Connect by the service's name";
         fields.unsupported(Warning, &["enable_ipv4", "enable_ipv6"], advice);
         let mut host_address = None;
+        let mut is_encrypted = false;
         for (option, item) in fields.entries("driver_opts") {
             if option == HOST_ADDRESS_OPTION {
                 let address = item.text().and_then(|text| text.parse::<IpAddr>().ok());
                 host_address = item.expect(address, "an IP address");
+            } else if option == "encrypted" {
+                is_encrypted = item.short_form() != Some("false");
             } else {
                 item.warn(format_args!("has no effect. {advice}"));
             }
@@ -325,8 +337,14 @@ impl<'a> Definitions<'a> {
         if fields.text("driver").is_some_and(|driver| !matches!(driver, "bridge" | "overlay")) {
             fields.unsupported(Error, &["driver"], "Use network_mode: host, or publish the ports");
         }
+
+        let own_name = fields.text("name");
+        let docker_name = if is_external { Some(name) } else { own_name };
         Some(Network {
             name: dns_label(name),
+            docker_name: docker_name.map_or(prefixed_name, dns_label),
+            has_name: !is_external && own_name.is_some(),
+            is_encrypted,
             is_external,
             is_internal: fields.is_true("internal"),
             host_address: host_address.filter(|address| !address.is_unspecified()),

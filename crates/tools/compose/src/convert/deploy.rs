@@ -27,6 +27,12 @@ pub(super) enum Restart {
     Limited(RestartLimit),
 }
 
+/// When a service runs, from `x-ironclad`.
+pub(super) struct Schedule<'a> {
+    pub(super) cron: &'a str,
+    pub(super) time_zone: Option<&'a str>,
+}
+
 #[derive(Default)]
 pub(super) struct Deploy<'a> {
     pub(super) replicas: u32,
@@ -34,6 +40,9 @@ pub(super) struct Deploy<'a> {
     pub(super) is_global: bool,
     /// It runs to completion.
     pub(super) is_one_shot: bool,
+    pub(super) schedule: Option<Schedule<'a>>,
+    /// The file has a field that only Swarm reads.
+    pub(super) is_for_swarm: bool,
     pub(super) restart: Restart,
     /// Its name resolves to its pods.
     pub(super) is_headless: bool,
@@ -50,6 +59,7 @@ pub(super) struct Deploy<'a> {
     pub(super) order: Option<UpdateOrder>,
     pub(super) parallelism: Option<u32>,
     pub(super) delay_seconds: Option<u32>,
+    pub(super) monitor_seconds: Option<u32>,
     pub(super) rolls_back: bool,
     pub(super) annotations: Vec<(&'a str, &'a str)>,
 }
@@ -108,7 +118,7 @@ impl<'a> Deploy<'a> {
                 "limits": {
                     "cpu": service.get("cpus").and_then(|cpus| cpu_quantity(&cpus)),
                     "memory": service.get("mem_limit").and_then(|limit| limit.size()),
-                    GPU_RESOURCE: service.get("gpus").map(|gpus| one_gpu(&gpus)),
+                    GPU_RESOURCE: service.get("gpus").map(|gpus| one_gpu(&gpus).to_string()),
                 },
                 "requests": {"memory": service.get("mem_reservation").and_then(|reservation| reservation.size())},
             }),
@@ -135,6 +145,7 @@ impl<'a> Deploy<'a> {
             deploy.node_requirements.push(requirement);
         }
         service.fields("deploy").iter().for_each(|fields| deploy.read_deploy(fields));
+        extension.iter().for_each(|extension| deploy.read_schedule(extension));
 
         // Kubernetes would reserve the whole limit, which Docker does not.
         for resource in ["cpu", "memory"] {
@@ -145,6 +156,20 @@ impl<'a> Deploy<'a> {
             }
         }
         deploy
+    }
+
+    fn read_schedule(&mut self, extension: &Fields<'a>) {
+        let Some(item) = extension.get("schedule") else { return };
+        let cron = item.text().unwrap_or_default();
+        if let Err(error) = component_helpers::cron::Schedule::parse(cron) {
+            item.error(format_args!("{error}. Write a cron schedule, such as '0 3 * * *'"));
+        }
+        if self.is_global {
+            item.error("a global service cannot have a schedule");
+        }
+
+        self.schedule = Some(Schedule { cron, time_zone: extension.text("time_zone") });
+        self.is_one_shot = true;
     }
 
     /// Returns whether the file has `mem_reservation`, or its equivalent in `deploy.resources`.
@@ -182,6 +207,10 @@ impl<'a> Deploy<'a> {
         if is_for_swarm && !self.is_one_shot && self.restart == Restart::Unspecified {
             self.restart = Restart::Always;
         }
+        self.is_for_swarm = is_for_swarm
+            || ["endpoint_mode", "restart_policy", "rollback_config"]
+                .into_iter()
+                .any(|key| fields.item.has(key));
 
         self.is_headless = fields.text("endpoint_mode") == Some("dnsrr");
         fields.unsupported(Warning, &["rollback_config"], "A rollback uses update_config");
@@ -237,7 +266,7 @@ impl<'a> Deploy<'a> {
 
                 let count = device.text("count").and_then(|count| count.parse().ok());
                 self.resources["limits"][GPU_RESOURCE] =
-                    count.unwrap_or_else(|| one_gpu(&device.item)).into();
+                    count.unwrap_or_else(|| one_gpu(&device.item)).to_string().into();
             }
         }
     }
@@ -269,6 +298,7 @@ impl<'a> Deploy<'a> {
     fn read_update(&mut self, fields: &Fields<'_>) {
         self.parallelism = fields.number("parallelism");
         self.delay_seconds = fields.seconds("delay");
+        self.monitor_seconds = fields.seconds("monitor");
         self.order = fields.get("order").and_then(|item| {
             let orders =
                 [("start-first", UpdateOrder::StartFirst), ("stop-first", UpdateOrder::StopFirst)];
@@ -285,11 +315,7 @@ impl<'a> Deploy<'a> {
                 "An update stops at pods that do not become ready",
             ),
         }
-        fields.unsupported(
-            Warning,
-            &["monitor", "max_failure_ratio"],
-            "An update fails when it makes no progress",
-        );
+        fields.unsupported(Warning, &["max_failure_ratio"], "One container that fails is too many");
     }
 }
 

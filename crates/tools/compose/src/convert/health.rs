@@ -97,19 +97,28 @@ impl HealthCheck {
         self.start_period.saturating_add(checks)
     }
 
-    /// As in Compose, an unhealthy container is not restarted.
-    pub(super) fn add_probes(&self, container: &mut Value) {
-        let probe = |period: u32, failures: u32| {
-            json!({
-                "exec": {"command": self.command},
-                "periodSeconds": period, "timeoutSeconds": self.timeout, "failureThreshold": failures,
-            })
-        };
+    fn probe(&self, period: u32, failures: u32) -> Value {
+        json!({
+            "exec": {"command": self.command},
+            "periodSeconds": period, "timeoutSeconds": self.timeout, "failureThreshold": failures,
+        })
+    }
 
-        container["readinessProbe"] = probe(self.interval, self.retries);
+    /// As in Compose, these restart no container.
+    pub(super) fn add_probes(&self, container: &mut Value) {
+        container["readinessProbe"] = self.probe(self.interval, self.retries);
         if self.interval > self.start_interval {
             let attempts = self.deadline_seconds().div_ceil(self.start_interval);
-            container["startupProbe"] = probe(self.start_interval, attempts);
+            container["startupProbe"] = self.probe(self.start_interval, attempts);
         }
+    }
+
+    /// Replaces an unhealthy container. Call it after [`Self::add_probes`].
+    pub(super) fn add_liveness_probe(&self, container: &mut Value) {
+        let mut probe = self.probe(self.interval, self.retries);
+        if container["startupProbe"].is_null() {
+            probe["initialDelaySeconds"] = self.start_period.into();
+        }
+        container["livenessProbe"] = probe;
     }
 }

@@ -24,19 +24,34 @@ const PLACEHOLDER_PORT: u16 = 9;
 
 const NETWORKING_API: &str = "networking.k8s.io/v1";
 
+/// The domain of the labels of the pods on a network that several projects share, and of the
+/// namespaces that may reach another project's own network.
+pub const NETWORK_MEMBER_DOMAIN: &str = "external-network.ironclad.io";
+
 impl Network {
     /// Returns the key of the label that the network's pods have.
     pub(super) fn label(&self) -> String {
-        let domain = if self.is_external { "external-network" } else { "network" };
-        format!("{domain}.ironclad.io/{}", self.name)
+        let domain = if self.is_external { NETWORK_MEMBER_DOMAIN } else { "network.ironclad.io" };
+        format!("{domain}/{}", self.name)
     }
 
-    /// Returns the peer of a NetworkPolicy that selects those pods.
-    fn peer(&self, project: &str) -> Value {
+    /// Returns the key of the label by which other projects find its pods, if it has a `name`.
+    pub(super) fn public_label(&self) -> Option<String> {
+        self.has_name.then(|| format!("{NETWORK_MEMBER_DOMAIN}/{}", self.docker_name))
+    }
+
+    /// Returns the peers of a NetworkPolicy that select the network's pods.
+    fn peers(&self, project: &str) -> Vec<Value> {
+        let member = json!({"matchLabels": {format!("{NETWORK_MEMBER_DOMAIN}/{}", self.docker_name): "true"}});
         if self.is_external {
-            return json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {self.label(): "true"}}});
+            return vec![json!({"namespaceSelector": {}, "podSelector": member})];
         }
-        json!({"podSelector": {"matchLabels": {labels::PROJECT: project, self.label(): "true"}}})
+
+        // Any tenant can label a pod, but only an administrator can label a namespace.
+        vec![
+            json!({"podSelector": {"matchLabels": {labels::PROJECT: project, self.label(): "true"}}}),
+            json!({"namespaceSelector": member, "podSelector": member}),
+        ]
     }
 }
 
@@ -303,7 +318,7 @@ fn opening_policy(
     let ports = Value::from_iter(
         open.iter().map(|port| json!({"port": port.number, "protocol": protocol_field(*port)})),
     );
-    let peers = audience.peers();
+    let peers = audience.peers().map(|peers| json!(peers));
     let contents = String::from_iter([&ports].into_iter().chain(&peers).map(Value::to_string));
     let name = format!("{}-ports-{:.6}", model.name, oci::Digest::of(contents.as_bytes()).hex());
 
@@ -325,7 +340,7 @@ fn confining_policy(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Option<Value
         json!({"podSelector": {"matchLabels": selector}, "policyTypes": ["Ingress", "Egress"]});
     if !model.networks.is_empty() {
         let peers =
-            Vec::from_iter(model.networks.iter().map(|network| network.peer(owner.project)));
+            Vec::from_iter(model.networks.iter().flat_map(|network| network.peers(owner.project)));
         spec["egress"] =
             json!([{"to": peers}, {"ports": [{"port": 53, "protocol": "UDP"}, {"port": 53}]}]);
     }
@@ -343,7 +358,7 @@ pub(super) fn policies(models: &[ServiceModel<'_>], scope: &Scope<'_>) -> Vec<Va
     let policy = |network: &Network| {
         let spec = json!({
             "podSelector": {"matchLabels": {labels::PROJECT: owner.project, network.label(): "true"}},
-            "ingress": [{"from": [network.peer(owner.project)]}],
+            "ingress": [{"from": network.peers(owner.project)}],
         });
         owner.object(
             NETWORKING_API,

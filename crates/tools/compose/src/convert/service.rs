@@ -88,7 +88,7 @@ pub(super) struct ServiceModel<'a> {
     /// The name of its objects.
     pub(super) name: String,
     pub(super) image: ImageSource,
-    pub(super) command: Vec<String>,
+    pub(super) clears_entrypoint: bool,
 
     /// The parts of the container and the pod's spec that depend on nothing else.
     pub(super) container: Value,
@@ -176,7 +176,7 @@ impl<'a> ServiceModel<'a> {
             item: item.clone(),
             compose_name,
             image: read_image(&fields, &name, scope, earlier),
-            command: container::command_line(&fields, image),
+            clears_entrypoint: container::clears_entrypoint(&fields),
             pod: container::read_pod(&fields, image),
             annotations: read_annotations(&fields),
             ports: Ports::read(&fields, extension.as_ref(), compose_name, scope),
@@ -198,6 +198,12 @@ impl<'a> ServiceModel<'a> {
         for publication in model.ports.published.iter_mut().filter(|port| !port.names_address) {
             publication.address = host_address;
             publication.is_on_own_node &= host_address.is_none();
+        }
+
+        if model.deploy.schedule.is_some() && model.ports.are_declared() {
+            item.error(
+                "a service with a schedule cannot have ports. Give the schedule to another service",
+            );
         }
 
         model.add_node_options(&fields, scope);

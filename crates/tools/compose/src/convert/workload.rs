@@ -1,4 +1,4 @@
-//! Writes the Deployment, StatefulSet, DaemonSet or Job of a service.
+//! Writes the Deployment, StatefulSet, DaemonSet, Job or CronJob of a service.
 
 use std::collections::BTreeSet;
 
@@ -66,6 +66,13 @@ impl ServiceModel<'_> {
                 .map_or(self.takes_traffic(), |order| order == UpdateOrder::StartFirst)
     }
 
+    /// Returns whether an unhealthy container is replaced, as under Swarm.
+    fn is_healed(&self) -> bool {
+        self.deploy.is_for_swarm
+            && !self.deploy.is_one_shot
+            && self.restart_limit() != Some(RestartLimit::Never)
+    }
+
     /// Returns `None` if it is always restarted. Unlike with Docker, that is the default for a server.
     fn restart_limit(&self) -> Option<RestartLimit> {
         match self.deploy.restart {
@@ -97,6 +104,10 @@ pub(super) fn differences(models: &[ServiceModel<'_>]) -> Vec<String> {
         note(
             |model| model.deploy.replicas > 1 && !model.deploy.is_headless,
             "the name has one address for all replicas",
+        ),
+        note(
+            |model| model.item.has("deploy") && model.health_check.is_some() && !model.is_healed(),
+            "if this is a stack: an unhealthy container is replaced only with deploy.restart_policy",
         ),
         note(
             |model| model.mounts.has_anonymous_volumes,
@@ -201,6 +212,15 @@ pub(super) fn write(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
         ));
     }
     spec["template"] = template;
+
+    let mut kind = kind;
+    if let Some(schedule) = &deploy.schedule {
+        kind = "CronJob";
+        spec = json!({
+            "schedule": schedule.cron, "timeZone": schedule.time_zone, "concurrencyPolicy": "Forbid",
+            "suspend": false, "jobTemplate": {"spec": spec},
+        });
+    }
     owner.object(
         api_version,
         kind,
@@ -224,7 +244,11 @@ fn pod_template(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
     let selector = model.owner(scope).selector();
     let mut labels = selector.clone();
     labels[labels::COMPONENT] = model.name.as_str().into();
-    model.networks.iter().for_each(|network| labels[network.label()] = "true".into());
+    for network in &model.networks {
+        for key in network.public_label().into_iter().chain([network.label()]) {
+            labels[key] = "true".into();
+        }
+    }
 
     let mut spec = model.pod.clone();
     let container = container(model, scope);
@@ -266,6 +290,9 @@ fn container(model: &ServiceModel<'_>, scope: &Scope<'_>) -> Value {
     let mut awaited = match &model.health_check {
         Some(check) => {
             check.add_probes(&mut container);
+            if model.is_healed() {
+                check.add_liveness_probe(&mut container);
+            }
             BTreeSet::new()
         }
         None => add_listen_probe(&mut container, model),

@@ -1,15 +1,15 @@
-//! `ironclad compose`: runs a Compose project or a Swarm stack. The `compose` crate converts it.
+//! `ironclad compose`: runs a Compose project or a Swarm stack. The `compose` crate converts it, and
+//! the `releases` crate deploys it, in the cluster.
 
 mod addresses;
 mod adopt;
 mod changes;
-mod checks;
 mod copy;
 mod deployed;
+mod deployment;
 mod exec;
 mod files;
 mod folder;
-mod helper_pod;
 mod identity;
 mod images;
 mod inspect;
@@ -17,28 +17,29 @@ mod legacy;
 mod lifecycle;
 mod lock;
 mod plan;
-mod releases;
+mod requests;
 mod rescue;
 mod rollback;
-mod snapshot;
-mod start;
+mod run;
 mod state;
 mod up;
 mod upload;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
+use client::client::Scope;
 use collect_btree::CollectBTree as _;
-use compose::{Host, LoadOptions, Options, Project, Rejected};
+use compose::{Host, LoadOptions, Manifest, Options, Project, Rejected};
 use futures::FutureExt as _;
+use kinds::ComposeRelease;
+use kinds::compose_command::ServiceAction;
 
 use crate::context::{ClusterFlags, Session};
 use crate::printers::escape_terminal;
 use deployed::Deployed;
-use lifecycle::Transition;
-use releases::Releases;
 
 /// Arguments of `compose`.
 #[derive(Debug, clap::Args)]
@@ -56,6 +57,9 @@ pub struct Args {
     /// Project name, which is also the default namespace [default: from the file, or the directory's]
     #[arg(long, short, value_name = "NAME", global = true)]
     project_name: Option<String>,
+    /// Namespace [default: the project's name]
+    #[arg(long, short)]
+    namespace: Option<String>,
     /// File with variables; repeatable [default: .env]
     #[arg(long, value_name = "FILE", global = true)]
     env_file: Vec<PathBuf>,
@@ -63,17 +67,19 @@ pub struct Args {
     #[arg(long, value_name = "NAME", global = true)]
     profile: Vec<String>,
     #[command(subcommand)]
-    command: ComposeCommand,
+    command: Subcommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum ComposeCommand {
+enum Subcommand {
     /// Build the images, create or update the services, and wait until they are ready
     Up(up::UpArgs),
     /// Delete the services, and keep their volumes
     Down(lifecycle::DownArgs),
     /// Return to an earlier release
     Rollback(rollback::RollbackArgs),
+    /// End the release that is in progress, and return to the one before if that is safe
+    Cancel(ProjectFlags),
     /// List the releases, with their users and outcomes
     #[command(alias = "history")]
     Releases(ProjectFlags),
@@ -86,7 +92,7 @@ enum ComposeCommand {
     /// Run a command in a running container
     Exec(exec::ExecArgs),
     /// Run a command in a new container of a service
-    Run(exec::RunArgs),
+    Run(run::RunArgs),
     /// Copy files to or from a running container
     Cp(copy::CopyArgs),
     /// Pull newer images for the next 'up'
@@ -127,6 +133,19 @@ struct ServiceArgs {
     services: Vec<String>,
 }
 
+#[derive(Debug, Default, clap::Args)]
+struct MonitorFlag {
+    /// How long new containers must stay ready [default: 10s, or 15s without a healthcheck or port]
+    #[arg(long, value_name = "DURATION", value_parser = crate::parse_duration)]
+    monitor: Option<Duration>,
+}
+
+impl MonitorFlag {
+    fn seconds(&self) -> Option<u32> {
+        self.monitor.map(|time| time.as_secs().try_into().unwrap_or(u32::MAX))
+    }
+}
+
 #[derive(Debug, clap::Args)]
 struct ConvertArgs {
     /// The namespace in the names of built images [default: the project's name]
@@ -160,36 +179,37 @@ async fn run(args: &Args) -> anyhow::Result<ExitCode> {
     };
 
     match &args.command {
-        ComposeCommand::Convert(flags) => print_manifests(args, flags)?,
-        ComposeCommand::Up(flags) => up::run(args, flags).boxed_local().await?,
-        ComposeCommand::Down(flags) => lifecycle::down(args, flags).boxed_local().await?,
-        ComposeCommand::Rollback(flags) => {
+        Subcommand::Convert(flags) => print_manifests(args, flags)?,
+        Subcommand::Up(flags) => up::run(args, flags).boxed_local().await?,
+        Subcommand::Down(flags) => lifecycle::down(args, flags).boxed_local().await?,
+        Subcommand::Rollback(flags) => {
             rollback::run(&args.open_own(&flags.project).await?, flags).boxed_local().await?
         }
-        ComposeCommand::Releases(flags) => Releases::load(&args.open(flags).await?).await?.print(),
+        Subcommand::Cancel(flags) => {
+            let had_any = requests::cancel_all(&args.open_own(flags).await?).boxed_local().await?;
+            ensure!(
+                had_any,
+                "no release is in progress. To undo the last one, run 'ironclad compose rollback'"
+            );
+        }
+        Subcommand::Releases(flags) => inspect::list_releases(&args.open(flags).await?).await?,
 
-        ComposeCommand::Stop(flags) => transition(flags, Transition::Stop).await?,
-        ComposeCommand::Start(flags) => transition(flags, Transition::Start).await?,
-        ComposeCommand::Restart(flags) => transition(flags, Transition::Restart).await?,
-        ComposeCommand::Pull(flags) => lifecycle::pull(args, flags).boxed_local().await?,
-        ComposeCommand::Build(flags) => lifecycle::build(args, flags).boxed_local().await?,
+        Subcommand::Stop(flags) => transition(flags, ServiceAction::Stop).await?,
+        Subcommand::Start(flags) => transition(flags, ServiceAction::Start).await?,
+        Subcommand::Restart(flags) => transition(flags, ServiceAction::Restart).await?,
+        Subcommand::Pull(flags) => lifecycle::pull(args, flags).boxed_local().await?,
+        Subcommand::Build(flags) => lifecycle::build(args, flags).boxed_local().await?,
 
-        ComposeCommand::Exec(flags) => {
+        Subcommand::Exec(flags) => {
             return exec::exec(&args.open_own(&flags.project).await?, flags).await;
         }
-        ComposeCommand::Run(flags) => return exec::run(args, flags).boxed_local().await,
-        ComposeCommand::Cp(flags) => {
-            copy::run(&args.open_own(&flags.project).await?, flags).await?
-        }
+        Subcommand::Run(flags) => return run::run(args, flags).boxed_local().await,
+        Subcommand::Cp(flags) => copy::run(&args.open_own(&flags.project).await?, flags).await?,
 
-        ComposeCommand::Ls(flags) => inspect::list_projects(flags).await?,
-        ComposeCommand::Ps(flags) => inspect::ps(&args.open(&flags.project).await?, flags).await?,
-        ComposeCommand::Port(flags) => {
-            inspect::port(&args.open(&flags.project).await?, flags).await?
-        }
-        ComposeCommand::Logs(flags) => {
-            inspect::logs(&args.open(&flags.project).await?, flags).await?
-        }
+        Subcommand::Ls(flags) => inspect::list_projects(flags, args.namespace.as_ref()).await?,
+        Subcommand::Ps(flags) => inspect::ps(&args.open(&flags.project).await?, flags).await?,
+        Subcommand::Port(flags) => inspect::port(&args.open(&flags.project).await?, flags).await?,
+        Subcommand::Logs(flags) => inspect::logs(&args.open(&flags.project).await?, flags).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -204,36 +224,78 @@ fn report(rejected: Rejected) -> anyhow::Error {
 }
 
 impl Args {
-    /// Reads the project. `more_files` were named after the command.
-    fn load(&self, more_files: &[PathBuf]) -> anyhow::Result<Project> {
+    /// `more_files` were named after the command.
+    fn load_options(&self, more_files: &[PathBuf]) -> anyhow::Result<LoadOptions> {
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        let options = LoadOptions {
+        Ok(LoadOptions {
             working_dir: std::env::current_dir().context("cannot read the current directory")?,
             files: [&self.file, more_files].concat(),
             env_files: self.env_file.clone(),
             name: self.project_name.clone(),
             environment: variables.collect_map(),
-        };
-        Project::load(&options).map_err(report)
+        })
     }
 
-    /// Connects to a running project. With `--project-name`, that needs no files.
-    async fn open(&self, flags: &ProjectFlags) -> anyhow::Result<Deployed> {
-        let name = match &self.project_name {
-            Some(name) => Project::normalized_name(name),
-            None => self.load(&flags.file)?.name,
+    fn load(&self, more_files: &[PathBuf]) -> anyhow::Result<Project> {
+        Project::load(&self.load_options(more_files)?).map_err(report)
+    }
+
+    fn namespace<'a>(&'a self, flags: &'a ProjectFlags) -> Option<&'a String> {
+        flags.target.namespace.as_ref().or(self.namespace.as_ref())
+    }
+
+    /// Returns whether the flags alone select the project: its name, or a namespace where no file is.
+    fn needs_no_file(&self, flags: &ProjectFlags) -> anyhow::Result<bool> {
+        let options = self.load_options(&flags.file)?;
+        let has_file = !options.files.is_empty() || Project::is_in_reach(&options);
+        Ok(self.project_name.is_some() || (self.namespace(flags).is_some() && !has_file))
+    }
+
+    /// Without a `project`, it is the only one of the namespace.
+    async fn connect(
+        &self,
+        flags: &ProjectFlags,
+        project: Option<String>,
+    ) -> anyhow::Result<Deployed> {
+        let mut session = Session::open(&flags.target).await?;
+        session.namespace = self.namespace(flags).or(project.as_ref()).cloned().unwrap_or_default();
+        if let Some(project) = project {
+            return Ok(Deployed::new(session, project));
+        }
+
+        let namespace = session.namespace.clone();
+        let scope = Scope {
+            namespace: namespace.clone(),
+            projection: vec!["spec.project".to_owned(), "metadata.name".to_owned()],
+            ..Scope::default()
         };
-        flags.connect(name).await
+        let (releases, _) = session.client.list::<ComposeRelease>(&scope).await?;
+        let mut projects = releases.into_iter().map(|release| release.spec.project).collect_set();
+        ensure!(
+            projects.len() <= 1,
+            "namespace {namespace} has several projects. Name one with -p"
+        );
+        Ok(Deployed::new(session, projects.pop_first().unwrap_or(namespace)))
+    }
+
+    /// Connects to a running project.
+    async fn open(&self, flags: &ProjectFlags) -> anyhow::Result<Deployed> {
+        let name = if self.needs_no_file(flags)? {
+            self.project_name.as_deref().map(Project::normalized_name)
+        } else {
+            Some(self.load(&flags.file)?.name)
+        };
+        self.connect(flags, name).await
     }
 
     /// Like `open`, and fails if the running project is another folder's.
     async fn open_own(&self, flags: &ProjectFlags) -> anyhow::Result<Deployed> {
-        match self.project_name {
-            Some(_) => self.open(flags).await,
-            None => self.connect_to_own(flags, &self.load(&flags.file)?).await,
+        if self.needs_no_file(flags)? {
+            return self.open(flags).await;
         }
+        self.connect_to_own(flags, &self.load(&flags.file)?).await
     }
 
     async fn connect_to_own(
@@ -241,40 +303,46 @@ impl Args {
         flags: &ProjectFlags,
         project: &Project,
     ) -> anyhow::Result<Deployed> {
-        let deployed = flags.connect(project.name.clone()).await?;
+        let deployed = self.connect(flags, Some(project.name.clone())).await?;
         if self.project_name.is_none() {
-            identity::check_origin(project, &Releases::load(&deployed).await?)?;
+            identity::check_origin(project, &deployed.history().await?)?;
         }
         Ok(deployed)
     }
 
-    /// Connects for a command that creates objects. Only the user may choose a namespace that is in use.
+    /// Only the user may choose a namespace that is in use.
+    async fn check_namespace(
+        &self,
+        flags: &ProjectFlags,
+        deployed: &Deployed,
+    ) -> anyhow::Result<()> {
+        if self.project_name.is_none() && self.namespace(flags).is_none() {
+            identity::check_namespace(deployed).await?;
+        }
+        Ok(())
+    }
+
+    /// Connects for a command that creates objects.
     async fn connect_for_changes(
         &self,
         flags: &ProjectFlags,
         project: &Project,
     ) -> anyhow::Result<Deployed> {
         let deployed = self.connect_to_own(flags, project).await?;
-        if self.project_name.is_none() && flags.target.namespace.is_none() {
-            identity::check_namespace(&deployed).await?;
-        }
+        self.check_namespace(flags, &deployed).await?;
         Ok(deployed)
-    }
-}
-
-impl ProjectFlags {
-    async fn connect(&self, project: String) -> anyhow::Result<Deployed> {
-        let mut session = Session::open(&self.target).await?;
-        session.namespace = self.target.namespace.clone().unwrap_or(project.clone());
-        session.client = session.client.with_field_manager(compose::labels::MANAGER);
-        Ok(Deployed::new(session, project))
     }
 }
 
 fn print_manifests(args: &Args, flags: &ConvertArgs) -> anyhow::Result<()> {
     let project = args.load(&flags.file)?;
     let options = Options {
-        namespace: flags.namespace.clone().unwrap_or(project.name.clone()),
+        namespace: flags
+            .namespace
+            .as_ref()
+            .or(args.namespace.as_ref())
+            .unwrap_or(&project.name)
+            .clone(),
         profiles: args.profile.clone(),
         hosts: flags.host.clone(),
         ..Options::default()
@@ -289,8 +357,7 @@ fn print_manifests(args: &Args, flags: &ConvertArgs) -> anyhow::Result<()> {
         );
     }
 
-    let encode =
-        |object: &serde_json::Value| apimachinery::codec::yaml::encode(&object.clone().into());
+    let encode = |object: &Manifest| apimachinery::codec::yaml::encode(&object.to_json().into());
     let documents = Vec::from_iter(application.objects().map(encode));
     daemon::print_stdout(&String::from_utf8_lossy(&documents.join(b"---\n".as_slice())));
     Ok(())

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use client::Key;
+use compose::{Manifest, ManifestKind};
 use daemon::outln;
 use k8s_openapi::api::core::v1::Secret;
-use k8s_openapi::api::networking::v1::Ingress;
+use releases::ports::published_ports;
+use releases::project::resource_of;
 use tokio::time::Instant;
 use wire::apiserver::{Finding, Health, HostPort};
 
-use super::checks::published_ports;
-use super::deployed::{Deployed, LiveObject, id};
+use super::deployed::Deployed;
 use crate::findings;
 use crate::printers::Table;
 
@@ -25,10 +26,25 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const FINAL_REASONS: [&str; 5] =
     ["HostPortConflict", "HostPortUnavailable", "LoadBalancerPending", "PathConflict", "PortTaken"];
 
+/// Returns the IP addresses in the status of an Ingress or a Service, once it has any.
+fn assigned_addresses(object: &Manifest) -> Option<Vec<Option<&str>>> {
+    match object {
+        Manifest::Ingress(ingress) => {
+            let entries = ingress.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref()?;
+            Some(entries.iter().map(|entry| entry.ip.as_deref()).collect())
+        }
+        Manifest::Service(service) => {
+            let entries = service.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref()?;
+            Some(entries.iter().map(|entry| entry.ip.as_deref()).collect())
+        }
+        _ => None,
+    }
+}
+
 /// Returns the URLs of an Ingress, or the public addresses of a Service.
-fn addresses(object: &LiveObject) -> Vec<String> {
-    if let Ok(ingress) = client::json::from_value::<Ingress>(object.json.clone()) {
-        let rules = ingress.spec.into_iter().flat_map(|spec| spec.rules).flatten();
+fn addresses(object: &Manifest) -> Vec<String> {
+    if let Manifest::Ingress(ingress) = object {
+        let rules = ingress.spec.clone().into_iter().flat_map(|spec| spec.rules).flatten();
         let urls = rules.flat_map(|rule| {
             let host = rule.host.unwrap_or_default();
             let paths =
@@ -39,12 +55,12 @@ fn addresses(object: &LiveObject) -> Vec<String> {
     }
 
     let node_address =
-        object.json["status"]["loadBalancer"]["ingress"][0]["ip"].as_str().unwrap_or("<pending>");
+        assigned_addresses(object).and_then(|own| own.into_iter().next()?).unwrap_or("<pending>");
     let address = |port: HostPort| {
         let protocol = if port.protocol == "UDP" { "/udp" } else { "" };
         format!("{}{protocol}", socket_address(&port, node_address))
     };
-    published_ports(&object.json).into_iter().map(address).collect()
+    published_ports(object).into_iter().map(address).collect()
 }
 
 /// Formats a port, with `any_address` if it is not limited to one.
@@ -58,7 +74,7 @@ pub(super) fn socket_address(port: &HostPort, any_address: &str) -> String {
 }
 
 /// Prints a line for each address.
-pub(super) fn print(objects: &[LiveObject]) {
+pub(super) fn print(objects: &[Manifest]) {
     let rows = objects.iter().flat_map(|object| {
         let service = format!("  {}", object.service().unwrap_or_default());
         addresses(object).into_iter().map(move |address| vec![service.clone(), address])
@@ -67,18 +83,14 @@ pub(super) fn print(objects: &[LiveObject]) {
 }
 
 /// Returns whether an Ingress has its certificate, or a published Service its address.
-async fn is_reachable(deployed: &Deployed, object: &LiveObject) -> anyhow::Result<bool> {
-    if let Some(name) = object.json["spec"]["tls"][0]["secretName"].as_str() {
-        return Ok(deployed
-            .session
-            .client
-            .get::<Secret>(&deployed.session.namespace, name)
-            .await
-            .is_ok());
+async fn is_reachable(deployed: &Deployed, object: &Manifest) -> anyhow::Result<bool> {
+    if let Manifest::Ingress(ingress) = object
+        && let Some(name) =
+            ingress.spec.as_ref().and_then(|spec| spec.tls.as_ref()?.first()?.secret_name.as_ref())
+    {
+        return Ok(deployed.client().get::<Secret>(deployed.namespace(), name).await.is_ok());
     }
-
-    let current = deployed.get(&object.json).await?;
-    Ok(current.is_some_and(|ingress| ingress.json["status"]["loadBalancer"]["ingress"].is_array()))
+    Ok(deployed.api.get(object).await?.as_ref().and_then(assigned_addresses).is_some())
 }
 
 /// Waits for certificates and published ports. Fails with the cause if one does not work.
@@ -86,22 +98,22 @@ pub(super) async fn wait(deployed: &Deployed) -> anyhow::Result<()> {
     let started_at = Instant::now();
     let mut failures = String::new();
 
-    let objects = deployed.list().await?;
+    let objects = deployed.api.list_public().await?;
     let is_running = |service: Option<&str>| {
         objects.iter().any(|object| {
             object.is_workload()
                 && object.service() == service
-                && object.json["kind"] != "Job"
-                && object.json["spec"]["replicas"] != 0
+                && object.kind() != ManifestKind::Job
+                && !object.is_stopped()
         })
     };
 
     for object in objects.iter().filter(|object| is_running(object.service())) {
-        if object.json["kind"] != "Ingress" && object.json["spec"]["type"] != "LoadBalancer" {
+        if object.kind() != ManifestKind::Ingress && !object.is_published() {
             continue;
         }
         let key = Key::new(&deployed.session.namespace, object.name());
-        let key = findings::key_of(&object.resource, &key);
+        let key = findings::key_of(&resource_of(object.kind()), &key);
 
         for attempt in 0.. {
             let diagnosis = findings::diagnose(&deployed.session, key.clone()).await;
@@ -129,7 +141,7 @@ pub(super) async fn wait(deployed: &Deployed) -> anyhow::Result<()> {
                 break;
             } else if started_at.elapsed() < deployed.timeout.min(MAX_WAIT) {
                 if attempt == 2 {
-                    outln!("Waiting for {}", id(&object.json));
+                    outln!("Waiting for {}", object.id());
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;

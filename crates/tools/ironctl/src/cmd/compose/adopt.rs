@@ -10,8 +10,9 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, bail, ensure};
 use client::local_volumes;
 use collect_btree::CollectBTree as _;
-use compose::{Placement, Project, VolumeOrigin, labels};
+use compose::{Manifest, Placement, Project, VolumeOrigin, labels};
 use daemon::{Clock, outln};
+use releases::helper_pod;
 use serde::Deserialize;
 use serde_json::json;
 use well_known::annotations::COMPOSE_VOLUME;
@@ -19,10 +20,9 @@ use wire::apiserver::ListCopiesRequest;
 use wire::apiserver::volumes_client::VolumesClient;
 
 use super::deployed::Deployed;
-use super::folder;
-use super::helper_pod::{self, HelperPod};
 use super::plan::Plan;
 use super::state::ProjectState;
+use super::{folder, requests};
 
 const LABEL_PREFIX: &str = "com.docker.compose";
 const RSYNC_FLAGS: [&str; 7] = [
@@ -225,7 +225,7 @@ impl DockerProject {
     }
 
     /// Fails if Docker runs the project, whose folder two databases would then write to.
-    pub(super) fn check_not_running(&self, project: &Project, is_new: bool) -> anyhow::Result<()> {
+    pub(super) fn check_not_running(&self, project: &Project) -> anyhow::Result<()> {
         let is_running = self.containers.iter().any(|container| container.state.running);
         ensure!(
             !is_running,
@@ -233,19 +233,17 @@ impl DockerProject {
              --adopt. Otherwise run 'docker compose stop' first",
             project.name
         );
-
-        let has_volume = || {
-            project
-                .volume_claims()
-                .values()
-                .any(|volume| volume_directory(&volume.docker_name).is_some())
-        };
-        if is_new && (!self.containers.is_empty() || has_volume()) {
-            eprintln!(
-                "warning: the volumes start empty, although Docker has this project. --adopt would copy its data"
-            );
-        }
         Ok(())
+    }
+
+    /// Returns whether Docker has a named or an anonymous volume of the project.
+    pub(super) fn has_volumes(&self, project: &Project) -> bool {
+        let mounts = self.containers.iter().flat_map(|container| &container.mounts);
+        let named = project.volume_claims().into_values().map(|volume| volume.docker_name);
+        mounts
+            .filter_map(|mount| mount.name.clone())
+            .chain(named)
+            .any(|name| volume_directory(&name).is_some())
     }
 
     /// Returns the ID of the image of each service.
@@ -319,8 +317,8 @@ impl Adoption {
                 "the cluster already has the volume {claim}. To keep its data, leave out --adopt. To \
                  delete it, run 'ironclad compose down --volumes'"
             );
-            if plan.application.claims().all(|manifest| manifest["metadata"]["name"] != *claim) {
-                plan.application.shared.push(claim_manifest(&project.name, claim));
+            if plan.application.claims().all(|manifest| manifest.name() != claim) {
+                plan.application.shared.push(claim_manifest(&project.name, claim)?);
             }
         }
 
@@ -391,7 +389,7 @@ impl Adoption {
                     .unwrap_or_default(),
             );
         }
-        HelperPod::with_claims(deployed, &self.claims(), &[]).await?.delete().await?;
+        deployed.mount(&self.claims(), &[]).await?.delete().await?;
 
         let request = ListCopiesRequest { node: node.to_owned(), ..ListCopiesRequest::default() };
         let listed = VolumesClient::new(deployed.session.channel())
@@ -473,9 +471,10 @@ impl Adoption {
 
     /// Removes the project from the cluster, and starts Docker's containers again.
     pub(super) async fn give_back(&self, deployed: &Deployed) -> anyhow::Result<()> {
-        helper_pod::delete_all(deployed).await?;
+        requests::cancel_all(deployed).await?;
+        helper_pod::delete_all(&deployed.api).await?;
         let (claims, others): (Vec<_>, Vec<_>) =
-            deployed.list().await?.into_iter().partition(|object| object.is_claim());
+            deployed.api.list().await?.into_iter().partition(|object| object.is_claim());
         deployed.delete_all(others).await?;
 
         // Docker lists the newest container first, and Compose has created dependencies first.
@@ -515,15 +514,15 @@ async fn start_container(id: &str) -> anyhow::Result<()> {
     }
 }
 
-fn claim_manifest(project: &str, name: &str) -> serde_json::Value {
-    json!({
+fn claim_manifest(project: &str, name: &str) -> serde_json::Result<Manifest> {
+    Manifest::from_json(&json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim",
         "metadata": {
             "name": name, "labels": {labels::PROJECT: project, labels::MANAGED_BY: labels::MANAGER},
             "annotations": {COMPOSE_VOLUME: json!(VolumeOrigin::Named).to_string()},
         },
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": compose::DEFAULT_VOLUME_SIZE}}},
-    })
+    }))
 }
 
 #[cfg(test)]

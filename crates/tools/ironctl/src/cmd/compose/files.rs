@@ -3,9 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
-use client::Key;
 use futures::{Stream, StreamExt as _};
-use k8s_openapi::api::core::v1::Pod;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 use wire::apiserver::file_chunk::Chunk;
@@ -18,11 +16,6 @@ const QUEUED_CHUNKS: usize = 16;
 
 /// Takes the next chunk. It blocks while the network is busy.
 pub(super) type Emit<'a> = &'a mut dyn FnMut(FileChunk) -> io::Result<()>;
-
-pub(super) fn container_of(pod: &Pod, container: &str) -> ContainerRef {
-    let Key { namespace, name } = Key::from_meta(&pod.metadata);
-    ContainerRef { namespace, pod: name, uid: String::new(), container: container.to_owned() }
-}
 
 /// A path in a running container.
 #[derive(Clone)]

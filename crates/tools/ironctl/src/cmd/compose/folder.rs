@@ -9,12 +9,12 @@ use client::client::Scope;
 use client::local_volumes::{self, VolumeFormat};
 use client::{Kind, Patch};
 use collect_btree::CollectBTree as _;
-use compose::{Application, Placement, Project};
+use compose::{Application, Manifest, Placement, Project};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use serde_json::{Value, json};
 use well_known::annotations::{FOLDER, LinkedFolder};
 
-use super::deployed::{Deployed, LiveObject};
+use super::deployed::Deployed;
 use super::state::ProjectState;
 use super::upload::claim_binds;
 use crate::cmd::restore::poll;
@@ -57,10 +57,10 @@ pub(super) async fn own_node(deployed: &Deployed) -> anyhow::Result<Option<Strin
 /// Returns the nodes that have the local volumes of some claims.
 pub(super) async fn volume_nodes(
     deployed: &Deployed,
-    claims: impl Iterator<Item = &LiveObject>,
+    claims: impl Iterator<Item = &Manifest>,
 ) -> anyhow::Result<BTreeSet<String>> {
     let mut nodes = BTreeSet::new();
-    for name in claims.filter_map(|claim| claim.json["spec"]["volumeName"].as_str()) {
+    for name in claims.filter_map(Manifest::volume_name) {
         let volume = deployed.client().get::<PersistentVolume>("", name).await?;
         nodes.extend(local_volumes::node_name(&volume).map(str::to_owned));
     }
@@ -70,9 +70,9 @@ pub(super) async fn volume_nodes(
 /// Returns the folder to which a claim is linked.
 pub(super) async fn linked_folder(
     deployed: &Deployed,
-    claim: &LiveObject,
+    claim: &Manifest,
 ) -> anyhow::Result<Option<LinkedFolder>> {
-    let Some(name) = claim.json["spec"]["volumeName"].as_str() else { return Ok(None) };
+    let Some(name) = claim.volume_name() else { return Ok(None) };
     Ok(FOLDER.get(&deployed.client().get::<PersistentVolume>("", name).await?.metadata))
 }
 
@@ -80,7 +80,7 @@ pub(super) async fn linked_folder(
 /// PersistentVolume, because a deployer can change the project's state.
 pub(super) async fn check_no_new_writes(
     deployed: &Deployed,
-    existing: &[LiveObject],
+    existing: &[Manifest],
     application: &Application,
     dir: &Path,
 ) -> anyhow::Result<()> {
@@ -88,7 +88,8 @@ pub(super) async fn check_no_new_writes(
     let mut writable = Vec::new();
     // A pending claim can name any volume.
     if let Some(claim) = existing.iter().find(|object| object.is_claim() && object.name() == files)
-        && claim.json["status"]["phase"] == "Bound"
+        && let Manifest::PersistentVolumeClaim(typed) = claim
+        && typed.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Bound"))
         && let Some(folder) = linked_folder(deployed, claim).await?
     {
         writable = folder.writable;

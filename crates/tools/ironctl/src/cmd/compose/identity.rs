@@ -8,10 +8,10 @@ use client::client::Scope;
 use compose::{Project, labels};
 use k8s_openapi::api::core::v1::Pod;
 use kinds::compose_release::Origin;
+use releases::history::History;
 use shell::command;
 
 use super::deployed::Deployed;
-use super::releases::Releases;
 use crate::printers::escape_terminal;
 
 pub(super) fn host_name() -> String {
@@ -65,9 +65,16 @@ fn is_other_project(recorded: &Origin, own: &Origin, exists: impl Fn(&str) -> bo
     is_beside || (recorded.repository.is_some() && recorded.repository != own.repository)
 }
 
+/// Returns whether a release from `own` would record nothing new about where the project is.
+pub(super) fn is_same_folder(recorded: &Origin, own: &Origin) -> bool {
+    let is_in_place = recorded.host == own.host && recorded.directory == own.directory;
+    let is_other_checkout = recorded.host != own.host && recorded.repository.is_some();
+    recorded.repository == own.repository && (is_in_place || is_other_checkout)
+}
+
 /// Fails if the project of this name was deployed from another project's folder.
-pub(super) fn check_origin(project: &Project, releases: &Releases<'_>) -> anyhow::Result<()> {
-    let Some(recorded) = releases.current().map(|release| &release.spec.origin) else {
+pub(super) fn check_origin(project: &Project, history: &History) -> anyhow::Result<()> {
+    let Some(recorded) = history.current().map(|release| &release.spec.origin) else {
         return Ok(());
     };
     ensure!(
@@ -95,7 +102,7 @@ pub(super) async fn check_namespace(deployed: &Deployed) -> anyhow::Result<()> {
             labels: format!("!{}", labels::HELPER_OF),
             ..Scope::default()
         };
-        if !deployed.list().await?.is_empty()
+        if !deployed.api.list_public().await?.is_empty()
             || deployed.client().list::<Pod>(&scope).await?.0.is_empty()
         {
             return Ok(());

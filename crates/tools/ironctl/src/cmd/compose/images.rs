@@ -1,27 +1,24 @@
 //! Builds, pushes, pulls, pins and reads the images of a project, before anything is changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
+use client::Kind;
 use client::client::Scope;
 use collect_btree::CollectBTree as _;
 use compose::{Application, Build, Image, ImageSource, PullPolicy};
 use daemon::{Clock, outln};
-use k8s_openapi::api::core::v1::{ContainerStatus, Node};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use oci::reference::{normalize_reference, repository_of};
 use oci::registry::{PushedImage, Repository, Version};
-use serde_json::json;
-use wire::apiserver::InspectImageRequest;
+use releases::images::{ImagePull, PullRequest};
 
 use super::deployed::Deployed;
-use super::helper_pod::{HelperPod, idle_container, preferring};
 use super::identity::host_name;
-use super::start::{containers, is_running, waiting_reason};
 use super::state::{Pin, ProjectState};
 use crate::cmd::image::engine::{Engine, EngineFlag, LocalImage};
 use crate::cmd::image::push::push_image;
 use crate::cmd::image::registry::{Pushed, RepositoryClient};
-use crate::printers::escape_terminal;
 
 /// When an image with `build` is built.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -46,20 +43,10 @@ pub(super) struct ImageOptions {
     pub(super) engine: EngineFlag,
     /// The ID of the image that Docker runs for a service that is being adopted.
     pub(super) adopted: BTreeMap<String, String>,
-}
-
-/// What a node is asked to get.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct PullRequest {
-    reference: String,
-    /// As `imagePullPolicy`.
-    policy: &'static str,
-}
-
-impl PullRequest {
-    pub(super) fn if_missing(reference: &str) -> Self {
-        Self { reference: reference.to_owned(), policy: "IfNotPresent" }
-    }
+    /// The images that some names must stand for.
+    pub(super) fixed: BTreeMap<String, String>,
+    /// The images of the running release, which the nodes need not pull before it is repeated.
+    pub(super) running: BTreeSet<String>,
 }
 
 /// Decides whether a registry is asked what a name stands for. As with Docker, a tag that has moved is
@@ -86,76 +73,6 @@ fn pull_request(
         None if policy == PullPolicy::Never => by_name("Never"),
         None => by_name("IfNotPresent"),
     }
-}
-
-fn has_settled(container: &ContainerStatus) -> bool {
-    is_running(container)
-        || waiting_reason(container).is_some_and(|reason| reason != "ContainerCreating")
-}
-
-/// Has a node pull and read images. It prefers `node`, and sets that if there is none.
-pub(super) async fn inspect(
-    deployed: &Deployed,
-    requests: &BTreeMap<String, PullRequest>,
-    node: &mut Option<String>,
-) -> anyhow::Result<BTreeMap<String, anyhow::Result<Image>>> {
-    let mut results = BTreeMap::new();
-    if requests.is_empty() {
-        return Ok(results);
-    }
-
-    let slots = Vec::from_iter((0..requests.len()).map(|index| format!("image-{index}")));
-    let volumes = slots.iter().zip(requests.values()).map(|(slot, request)| {
-        json!({"name": slot, "image": {"reference": request.reference, "pullPolicy": request.policy}})
-    });
-    let readers = slots
-        .iter()
-        .map(|slot| idle_container(slot, json!([{"name": slot, "mountPath": "/image"}])));
-    let spec = json!({
-        "containers": Vec::from_iter(readers), "volumes": Vec::from_iter(volumes),
-        "affinity": node.as_deref().map(preferring),
-    });
-
-    let mut helper = HelperPod::create(deployed, spec).await?;
-    let timeout = deployed.timeout.saturating_mul(slots.len().try_into()?);
-    let waited = helper.wait(timeout, has_settled).await;
-    for (slot, name) in slots.iter().zip(requests.keys()) {
-        results.insert(name.clone(), read_image(deployed, &helper, slot).await);
-    }
-
-    *node = node.take().or(helper.node());
-    helper.delete().await?;
-    waited.context("cannot pull the images")?;
-    Ok(results)
-}
-
-async fn read_image(
-    deployed: &Deployed,
-    helper: &HelperPod<'_>,
-    slot: &str,
-) -> anyhow::Result<Image> {
-    let status = containers(&helper.pod).find(|container| container.name == slot);
-    if let Some(waiting) = status.and_then(|container| container.state.as_ref()?.waiting.as_ref()) {
-        bail!(escape_terminal(waiting.message.as_deref().unwrap_or_default()));
-    }
-
-    let request =
-        InspectImageRequest { container: Some(helper.container(slot)), volume: slot.to_owned() };
-    let reply = deployed
-        .containers()
-        .inspect_image(request)
-        .await
-        .map_err(client::Error::from)?
-        .into_inner();
-    let config = serde_json::from_str::<Option<_>>(&reply.config_json)
-        .context("its configuration is invalid")?;
-    Ok(Image {
-        reference: reply.pinned_reference,
-        id: reply.id,
-        config: config.unwrap_or_default(),
-        passwd: reply.passwd,
-        group: reply.group,
-    })
 }
 
 struct Resolver<'a> {
@@ -216,6 +133,9 @@ impl Resolver<'_> {
     ) -> anyhow::Result<Option<PullRequest>> {
         let name = &source.name;
         let pin = self.state.pins.get(name).cloned();
+        if let Some(reference) = self.options.fixed.get(name) {
+            return Ok(Some(PullRequest::if_missing(reference)));
+        }
         if let Some(id) = self.options.adopted.get(service) {
             // A pushed copy would count against the quota, and go into every backup.
             let repository = |image: &str| repository_of(&normalize_reference(image)).to_owned();
@@ -263,11 +183,44 @@ impl Resolver<'_> {
         Some((self.engine?, self.engine?.inspect(name)?))
     }
 
+    /// Has the project's node pull and read images. The first pull chooses that node.
+    async fn inspect(
+        &mut self,
+        requests: &BTreeMap<String, PullRequest>,
+    ) -> anyhow::Result<BTreeMap<String, Result<Image, releases::Error>>> {
+        let deployed = self.deployed;
+        let mut results = BTreeMap::new();
+        let mut unknown = BTreeMap::new();
+        for (name, request) in requests {
+            match self.state.images.get(&request.reference) {
+                Some(image) if self.options.running.contains(&request.reference) => {
+                    results.insert(name.clone(), Ok(image.clone()));
+                }
+                _ => drop(unknown.insert(name.clone(), request.clone())),
+            }
+        }
+        if unknown.is_empty() {
+            return Ok(results);
+        }
+
+        let mut pull =
+            ImagePull::start(&deployed.api, &unknown, self.state.home_node.as_deref()).await?;
+        let name = pull.helper.key().name;
+        let waiting = async { Ok(pull.wait(deployed.timeout).await?) };
+        let waited = deployed.explain_stalls(&Kind::of::<Pod>(), &name, waiting).await;
+
+        let node = pull.helper.pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
+        self.state.home_node = self.state.home_node.take().or(node);
+        results.extend(pull.finish().await?);
+        waited.context("cannot pull the images")?;
+        Ok(results)
+    }
+
     async fn pull_all(
         &mut self,
         requests: &BTreeMap<String, PullRequest>,
     ) -> anyhow::Result<BTreeMap<String, Image>> {
-        let mut results = inspect(self.deployed, requests, &mut self.state.home_node).await?;
+        let mut results = self.inspect(requests).await?;
 
         // The engine may have credentials that the cluster lacks, or may have built the image.
         let mut pushed = BTreeMap::new();
@@ -290,12 +243,11 @@ impl Resolver<'_> {
                 pushed.insert(name.clone(), request);
             }
         }
-        results.extend(inspect(self.deployed, &pushed, &mut self.state.home_node).await?);
+        results.extend(self.inspect(&pushed).await?);
 
         let mut images = BTreeMap::new();
         for (name, result) in results {
-            let mut image =
-                result.with_context(|| format!("cannot pull {name}, so no service was changed"))?;
+            let mut image = result.context("no service was changed")?;
             let requested = &pushed.get(&name).unwrap_or(&requests[&name]).reference;
 
             if image.reference.is_empty() {
@@ -309,6 +261,11 @@ impl Resolver<'_> {
             }
             images.insert(name, image);
         }
+
+        // Only a digest stands for the same contents the next time.
+        self.state.images.retain(|reference, _| self.options.running.contains(reference));
+        let pinned = images.values().filter(|image| image.reference.contains('@'));
+        self.state.images.extend(pinned.map(|image| (image.reference.clone(), image.clone())));
         Ok(images)
     }
 

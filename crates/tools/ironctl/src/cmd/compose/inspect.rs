@@ -1,4 +1,4 @@
-//! `ironclad compose ls`, `ps`, `port` and `logs`, which only read.
+//! `ironclad compose ls`, `releases`, `ps`, `port` and `logs`, which only read.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,21 +7,22 @@ use anyhow::{Context as _, ensure};
 use client::Kind;
 use client::client::Scope;
 use collect_btree::CollectBTree as _;
-use compose::{Project, labels};
+use compose::{Manifest, ManifestKind, Project, labels};
 use daemon::outln;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kinds::ComposeRelease;
+use releases::pods::{containers, is_running, service_of, waiting_reason};
+use releases::ports::published_ports;
 use wire::apiserver::{ListChangesRequest, LogsRequest};
 
-use super::checks::published_ports;
-use super::deployed::{Deployed, service_of};
-use super::releases::phase_name;
-use super::start::{containers, is_running};
+use super::deployed::Deployed;
 use super::{ProjectFlags, addresses};
 use crate::cmd::logs::deleted::deletions;
 use crate::cmd::logs::print_with_prefix;
+use crate::cmd::restore::age;
 use crate::context::{ClusterFlags, Session};
 use crate::printers::{Table, escape_terminal};
 
@@ -102,10 +103,10 @@ pub(super) async fn select(
     deployed: &Deployed,
     services: &[String],
 ) -> anyhow::Result<BTreeSet<String>> {
-    let objects = deployed.list_public().await?;
+    let objects = deployed.api.list_public().await?;
     let all = objects
         .iter()
-        .filter(|object| object.is_workload() || object.json["kind"] == "Service")
+        .filter(|object| object.is_workload() || object.kind() == ManifestKind::Service)
         .filter_map(|object| object.service())
         .map(str::to_owned)
         .collect_set();
@@ -128,11 +129,11 @@ pub(super) async fn select(
 
 pub(super) async fn ps(deployed: &Deployed, args: &PsArgs) -> anyhow::Result<()> {
     let services = select(deployed, &args.services).await?;
-    let scope = Scope { cells: true, ..deployed.pod_scope() };
+    let scope = Scope { cells: true, ..deployed.api.scope() };
     let (objects, _) = deployed.session.client.list_raw(&Kind::of::<Pod>(), &scope).await?;
     let pods = objects.iter().map(client::client::parse::<Pod>).collect::<Result<Vec<_>, _>>()?;
 
-    let mut live = deployed.list_public().await?;
+    let mut live = deployed.api.list_public().await?;
     let headings = ["SERVICE", "POD", "READY", "STATUS", "RESTARTS", "AGE", "NODE"];
     let mut rows = vec![headings.map(str::to_owned).to_vec()];
     for service in &services {
@@ -155,7 +156,9 @@ pub(super) async fn ps(deployed: &Deployed, args: &PsArgs) -> anyhow::Result<()>
                 live.iter().find(|object| object.is_workload() && object.name() == service);
             let status = match workload {
                 Some(workload) if workload.has_finished() => "Completed",
-                Some(workload) if workload.json["spec"]["replicas"] != 0 => "Pending",
+                Some(workload) if workload.is_stopped() => "Stopped",
+                Some(Manifest::CronJob(_)) => "Scheduled",
+                Some(_) => "Pending",
                 _ => "Stopped",
             };
             rows.push([service, "<none>", "0/0", status].map(str::to_owned).to_vec());
@@ -170,21 +173,45 @@ pub(super) async fn ps(deployed: &Deployed, args: &PsArgs) -> anyhow::Result<()>
 
 pub(super) async fn port(deployed: &Deployed, args: &PortArgs) -> anyhow::Result<()> {
     let name = Project::workload_name(&args.service);
-    let objects = deployed.list_public().await?;
+    let objects = deployed.api.list_public().await?;
 
     let mut own = objects.iter().filter(|object| object.service() == Some(&name));
-    let published = own.find_map(|service| {
-        let entries = service.json["spec"]["ports"].as_array()?;
-        published_ports(&service.json).into_iter().find(|port| {
+    let published = own.find_map(|object| {
+        let Manifest::Service(service) = object else { return None };
+        let entries = service.spec.as_ref()?.ports.as_ref()?;
+        let target = Some(IntOrString::Int(args.port.into()));
+        published_ports(object).into_iter().find(|port| {
             port.protocol.eq_ignore_ascii_case(&args.protocol)
-                && entries
-                    .iter()
-                    .any(|entry| entry["port"] == port.port && entry["targetPort"] == args.port)
+                && entries.iter().any(|entry| {
+                    entry.port.unsigned_abs() == port.port && entry.target_port == target
+                })
         })
     });
     let published =
         published.with_context(|| format!("{name} does not publish port {}", args.port))?;
     outln!("{}", addresses::socket_address(&published, "0.0.0.0"));
+    Ok(())
+}
+
+pub(super) async fn list_releases(deployed: &Deployed) -> anyhow::Result<()> {
+    let headings = ["RELEASE", "OUTCOME", "AGE", "USER", "COMMIT", "SNAPSHOT", "NOTE"];
+    let mut rows = vec![headings.map(str::to_owned).to_vec()];
+
+    for release in deployed.history().await?.0 {
+        let ComposeRelease { metadata, spec, status } = &release;
+        let rollback = spec.rollback_to.map(|number| format!("rollback to {number}. "));
+        let row = [
+            spec.number.to_string(),
+            release.phase().to_string(),
+            metadata.creation_timestamp.as_ref().map(|time| age(time.0)).unwrap_or_default(),
+            spec.user.clone(),
+            spec.origin.commit.clone().unwrap_or("-".to_owned()),
+            status.recovery_point.clone().unwrap_or("-".to_owned()),
+            format!("{}{}", rollback.unwrap_or_default(), status.message),
+        ];
+        rows.push(row.iter().map(|cell| escape_terminal(cell)).collect());
+    }
+    daemon::print_stdout(&Table::default().format_rows(&rows));
     Ok(())
 }
 
@@ -195,11 +222,14 @@ struct ProjectSummary {
     release: Option<ComposeRelease>,
 }
 
-pub(super) async fn list_projects(args: &ListArgs) -> anyhow::Result<()> {
+pub(super) async fn list_projects(
+    args: &ListArgs,
+    namespace: Option<&String>,
+) -> anyhow::Result<()> {
     let session = Session::open(&args.target).await?;
     let client = &session.client;
     let mut scope = Scope {
-        namespace: args.target.namespace.clone().unwrap_or_default(),
+        namespace: args.target.namespace.as_ref().or(namespace).cloned().unwrap_or_default(),
         labels: labels::PROJECT.to_owned(),
         ..Scope::default()
     };
@@ -248,8 +278,9 @@ pub(super) async fn list_projects(args: &ListArgs) -> anyhow::Result<()> {
         vec![["NAME", "STATUS", "NAMESPACE", "RELEASE", "FOLDER"].map(str::to_owned).to_vec()];
     for (key, ProjectSummary { running, release }) in projects {
         let mut row = vec![key.name, format!("running({running})"), key.namespace];
-        if let Some(ComposeRelease { spec, status, .. }) = release {
-            row.push(format!("{} ({})", spec.number, phase_name(status.phase)));
+        if let Some(release) = release {
+            let spec = &release.spec;
+            row.push(format!("{} ({})", spec.number, release.phase()));
             row.push(escape_terminal(&format!("{}:{}", spec.origin.host, spec.origin.directory)));
         }
         rows.push(row);
@@ -299,7 +330,7 @@ async fn print_earlier_logs(
         Vec::new()
     });
 
-    let live = deployed.pods().await?;
+    let live = deployed.api.pods().await?;
     let mut covered = live.iter().map(|pod| service_of(pod).to_owned()).collect_set();
     let mut requests = Vec::new();
     for pod in changes.iter().filter_map(|change| {
@@ -323,9 +354,8 @@ async fn print_earlier_logs(
     // While a container waits, its own log is that of its last run.
     if args.tail.is_none() {
         let restarted = live.iter().filter(|pod| {
-            containers(pod).any(|container| {
-                container.restart_count > 0 && super::start::waiting_reason(container).is_none()
-            })
+            containers(pod)
+                .any(|container| container.restart_count > 0 && waiting_reason(container).is_none())
         });
         requests.extend(restarted.map(|pod| LogsRequest { previous: true, ..args.request(pod) }));
     }
@@ -345,7 +375,7 @@ pub(super) async fn logs(deployed: &Deployed, args: &LogsArgs) -> anyhow::Result
     print_earlier_logs(deployed, &services, args).await?;
 
     loop {
-        let pods = deployed.pods().await?;
+        let pods = deployed.api.pods().await?;
         let width = pods
             .iter()
             .filter_map(|pod| pod.metadata.name.as_ref())

@@ -1,21 +1,22 @@
 //! Projects that 0.2.0 has deployed, which recorded no releases and did not read images.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use client::client::DeleteOptions;
 use client::{Key, Kind};
-use compose::{Application, Service, labels};
+use compose::{Application, Manifest, ManifestKind, Service, labels};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::apps::v1::{ControllerRevision, ReplicaSet};
-use k8s_openapi::api::core::v1::Pod;
-use kinds::compose_release::{ComposeReleaseSpec, ReleasePhase};
+use k8s_openapi::api::core::v1::{EnvVarSource, Pod, Secret, SecretKeySelector};
+use kinds::ComposeRelease;
+use kinds::compose_release::{ComposeReleaseSpec, ComposeReleaseStatus, ReleasePhase};
 use oci::reference::{normalize_reference, repository_of};
+use releases::history::{History, application_of, with_application};
+use releases::pods::{containers, is_running, service_of};
 use serde_json::{Value, json};
 use well_known::annotations::{COMPOSE_HOSTS, IMAGE_ID};
 
-use super::deployed::{Deployed, LiveObject, service_of, writable_mounts};
-use super::releases::{Releases, application_of, with_application};
-use super::start::{containers, is_running};
+use super::deployed::Deployed;
 use super::state::{Pin, ProjectState};
 
 pub(super) fn is_legacy(pod: &Pod) -> bool {
@@ -31,7 +32,7 @@ pub(super) async fn check_stoppable(
         services.contains(service_of(pod)) && is_legacy(pod) && containers(pod).any(is_running)
     };
     anyhow::ensure!(
-        !deployed.pods().await?.iter().any(is_at_risk),
+        !deployed.api.pods().await?.iter().any(is_at_risk),
         "Ironclad 0.2.0 has started these containers, which would lose the data in their VOLUMEs. Run \
          'ironclad compose up' first, or 'down --force'"
     );
@@ -39,51 +40,52 @@ pub(super) async fn check_stoppable(
 }
 
 /// Returns an object without what the cluster has added.
-fn manifest_of(object: &LiveObject) -> Value {
-    let live = &object.json;
-    let mut annotations = live["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
+fn manifest_of(object: &Manifest) -> Option<Manifest> {
+    let live = object.to_json();
+    let mut annotations = object.metadata().annotations.clone().unwrap_or_default();
     annotations.retain(|name, _| !name.contains(".kubernetes.io/") || name.contains("ingress"));
 
     let mut spec = live["spec"].as_object().cloned().unwrap_or_default();
     spec.retain(|field, value| !field.starts_with("clusterIP") || value == "None");
-    json!({
-        "apiVersion": live["apiVersion"], "kind": live["kind"], "spec": spec,
-        "metadata": {"name": object.name(), "labels": live["metadata"]["labels"], "annotations": annotations},
-    })
+    let metadata = json!({"name": object.name(), "labels": object.metadata().labels, "annotations": annotations});
+    Manifest::from_json(&json!({"kind": object.kind().name(), "spec": spec, "metadata": metadata}))
+        .ok()
+}
+
+/// Returns the `--host` flags of an Ingress. 0.2.0 could find their port in other services' settings.
+fn host_flags(object: &Manifest) -> Option<Vec<String>> {
+    let Manifest::Ingress(ingress) = object else { return None };
+    let path = ingress.spec.as_ref()?.rules.as_ref()?.first()?.http.as_ref()?.paths.first()?;
+    let port = path.backend.service.as_ref()?.port.as_ref()?.number?;
+
+    let with_port =
+        |flag: &str| if flag.contains(':') { flag.to_owned() } else { format!("{flag}:{port}") };
+    Some(object.annotation(COMPOSE_HOSTS)?.split_whitespace().map(with_port).collect())
 }
 
 /// Describes what runs as a release, unless nothing does.
-pub(super) fn release_of(existing: &[LiveObject]) -> Option<ComposeReleaseSpec> {
+pub(super) fn release_of(existing: &[Manifest]) -> Option<ComposeReleaseSpec> {
     let objects_of = |service: Option<&str>| {
         let own =
             existing.iter().filter(|object| object.service() == service && !object.is_workload());
-        Vec::from_iter(own.map(manifest_of))
+        Vec::from_iter(own.filter_map(manifest_of))
     };
     let workloads =
-        existing.iter().filter(|object| object.is_workload() && object.json["kind"] != "Job");
-    let services = Vec::from_iter(workloads.map(|workload| Service {
-        name: workload.name().to_owned(),
-        workload: manifest_of(workload),
-        objects: objects_of(Some(workload.name())),
-        has_data: !writable_mounts(&workload.json["spec"]["template"]["spec"]).is_empty(),
-        ..Service::default()
+        existing.iter().filter(|object| object.is_workload() && object.kind() != ManifestKind::Job);
+    let services = Vec::from_iter(workloads.filter_map(|workload| {
+        Some(Service {
+            name: workload.name().to_owned(),
+            workload: manifest_of(workload)?,
+            objects: objects_of(Some(workload.name())),
+            has_data: !workload.writable_mounts().is_empty(),
+            ..Service::default()
+        })
     }));
     if services.is_empty() {
         return None;
     }
 
-    // 0.2.0 could find the port of a host name in other services' settings.
-    let mut hosts = Vec::new();
-    for object in existing {
-        let flags =
-            object.json["metadata"]["annotations"][COMPOSE_HOSTS].as_str().unwrap_or_default();
-        let port = &object.json["spec"]["rules"][0]["http"]["paths"][0]["backend"]["service"]["port"]
-            ["number"];
-        hosts.extend(flags.split_whitespace().map(|flag| {
-            if flag.contains(':') { flag.to_owned() } else { format!("{flag}:{port}") }
-        }));
-    }
-
+    let hosts = existing.iter().filter_map(host_flags).flatten().collect();
     let application = Application { shared: objects_of(None), services, ..Application::default() };
     Some(with_application(
         ComposeReleaseSpec { hosts, ..ComposeReleaseSpec::default() },
@@ -110,15 +112,34 @@ pub(super) fn pin_running_images(state: &mut ProjectState, pods: &[Pod]) {
     }
 }
 
+/// Creates a release that does not run, because it has a status or a user.
+async fn create_record(
+    deployed: &Deployed,
+    spec: ComposeReleaseSpec,
+    status: ComposeReleaseStatus,
+) -> anyhow::Result<ComposeRelease> {
+    let spec = ComposeReleaseSpec { requester: None, ..spec };
+    let record = ComposeRelease::new(deployed.namespace(), &deployed.project, spec.number, spec);
+    Ok(deployed.client().create(&ComposeRelease { status, ..record }).await?)
+}
+
 /// Records what 0.2.0 has deployed, so that a later release can return to it.
-pub(super) async fn record(deployed: &Deployed, releases: &mut Releases<'_>) -> anyhow::Result<()> {
-    if releases.all.is_empty()
-        && let Some(spec) = release_of(&deployed.list().await?)
+pub(super) async fn record(deployed: &Deployed, history: &mut History) -> anyhow::Result<()> {
+    if history.0.is_empty()
+        && let Some(spec) = release_of(&deployed.api.list().await?)
     {
-        releases.begin(spec).await?;
-        releases.finish(ReleasePhase::Succeeded, "It ran before releases were recorded.").await?;
+        let message = "It ran before releases were recorded.".to_owned();
+        let status =
+            ComposeReleaseStatus { phase: ReleasePhase::Succeeded, message, ..Default::default() };
+        history
+            .0
+            .push(create_record(deployed, ComposeReleaseSpec { number: 1, ..spec }, status).await?);
     }
     Ok(())
+}
+
+fn is_legacy_workload(object: &Manifest) -> bool {
+    object.is_workload() && object.pod_annotation(IMAGE_ID).is_none()
 }
 
 fn is_legacy_template(template: &Value) -> bool {
@@ -127,77 +148,83 @@ fn is_legacy_template(template: &Value) -> bool {
 
 /// Replaces the values of a legacy service's variables with references, and returns the Secret that
 /// has them.
-fn move_variables_to_secret(service: &mut Service, release: &str) -> Option<Value> {
+fn move_variables_to_secret(service: &mut Service, release: &str) -> Option<Manifest> {
     let name = format!("{release}-{}-env", service.name);
-    let template = service.workload.pointer_mut("/spec/template")?;
-    if !is_legacy_template(template) {
+    if !is_legacy_workload(&service.workload) {
         return None;
     }
 
-    let mut data = serde_json::Map::new();
-    for variable in template.pointer_mut("/spec/containers/0/env")?.as_array_mut()? {
-        let Some(value) = variable["value"].as_str() else { continue };
+    let mut data = BTreeMap::new();
+    let container = service.workload.template_mut()?.spec.as_mut()?.containers.first_mut()?;
+    for variable in container.env.iter_mut().flatten() {
+        let Some(value) = variable.value.take() else { continue };
 
         // The name of a variable need not be a valid key. Kubernetes expands no value of a Secret.
         let key = data.len().to_string();
-        data.insert(key.clone(), json!(ByteString(value.replace("$$", "$").into_bytes())));
-        let source = json!({"secretKeyRef": {"name": name, "key": key}});
-        *variable = json!({"name": variable["name"], "valueFrom": source});
+        data.insert(key.clone(), ByteString(value.replace("$$", "$").into_bytes()));
+        let secret_key_ref = Some(SecretKeySelector { name: name.clone(), key, optional: None });
+        variable.value_from = Some(EnvVarSource { secret_key_ref, ..EnvVarSource::default() });
     }
     if data.is_empty() {
         return None;
     }
 
-    let own = &service.workload["metadata"]["labels"];
-    let labels = [labels::PROJECT, labels::SERVICE, labels::MANAGED_BY];
-    let labels = serde_json::Map::from_iter(labels.map(|key| (key.to_owned(), own[key].clone())));
-    let metadata = json!({"name": name, "labels": labels});
-    let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data});
-    service.objects.push(secret.clone());
-    Some(secret)
+    let mut own = service.workload.metadata().labels.clone().unwrap_or_default();
+    own.retain(|key, _| {
+        [labels::PROJECT, labels::SERVICE, labels::MANAGED_BY].contains(&key.as_str())
+    });
+    let mut secret = Secret { data: Some(data), ..Secret::default() };
+    secret.metadata.name = Some(name);
+    secret.metadata.labels = Some(own);
+
+    service.objects.push(Manifest::Secret(Box::new(secret)));
+    service.objects.last().cloned()
 }
 
 /// Takes the variables that 0.2.0 has written into workloads out of the reach of the role `view`. The
 /// releases that have them keep them in Secrets, and the old revisions of the workloads are deleted.
-pub(super) async fn conceal_variables(
-    deployed: &Deployed,
-    releases: &mut Releases<'_>,
-) -> anyhow::Result<()> {
-    for index in 0..releases.all.len() {
-        let release = &releases.all[index];
-        let Ok(mut application) = application_of(release) else { continue };
+pub(super) async fn conceal_variables(deployed: &Deployed) -> anyhow::Result<()> {
+    for release in deployed.history().await?.0.into_iter().filter(|own| own.phase().is_finished()) {
+        let Ok(mut application) = application_of(&release.spec) else { continue };
 
-        let name = release.metadata.name.as_deref().unwrap_or_default();
+        let name = release.metadata.name.unwrap_or_default();
         let services = application.services.iter_mut();
         let secrets =
-            Vec::from_iter(services.filter_map(|service| move_variables_to_secret(service, name)));
+            Vec::from_iter(services.filter_map(|service| move_variables_to_secret(service, &name)));
         if secrets.is_empty() {
             continue;
         }
-
         for secret in &secrets {
             deployed.apply(secret).await?;
         }
-        let spec = with_application(release.spec.clone(), &application);
-        releases.replace(index, spec).await?;
+
+        // A spec is immutable.
+        deployed
+            .client()
+            .delete::<ComposeRelease>(deployed.namespace(), &name, DeleteOptions::default())
+            .await?;
+        create_record(deployed, with_application(release.spec, &application), release.status)
+            .await?;
     }
 
     delete_old_revisions(deployed).await
 }
 
 async fn delete_old_revisions(deployed: &Deployed) -> anyhow::Result<()> {
-    let mut remaining = deployed.list().await?;
-    remaining.retain(|object| is_legacy_template(&object.json["spec"]["template"]));
+    let mut remaining = deployed.api.list_public().await?;
+    remaining.retain(is_legacy_workload);
 
     for (kind, template) in [
         (Kind::of::<ReplicaSet>(), "/spec/template"),
         (Kind::of::<ControllerRevision>(), "/data/spec/template"),
     ] {
-        for listed in deployed.client().list_raw(&kind, &deployed.pod_scope()).await?.0 {
+        for listed in deployed.client().list_raw(&kind, &deployed.api.scope()).await?.0 {
             let revision: Value = serde_json::from_slice(&listed.json)?;
             let owner = &revision["metadata"]["ownerReferences"][0]["uid"];
             let is_needed = revision["spec"]["replicas"].as_u64().is_some_and(|count| count > 0)
-                || remaining.iter().any(|workload| workload.json["metadata"]["uid"] == *owner);
+                || remaining
+                    .iter()
+                    .any(|workload| workload.metadata().uid.as_deref() == owner.as_str());
             if is_needed || !revision.pointer(template).is_some_and(is_legacy_template) {
                 continue;
             }
@@ -219,13 +246,16 @@ mod tests {
     #[test]
     fn variables_of_a_legacy_release_move_to_a_secret() {
         let container = json!({"env": [{"name": "DSN", "value": "a$$(b)"}]});
-        let workload = json!({"spec": {"template": {"spec": {"containers": [container]}}}});
+        let template = json!({"spec": {"containers": [container]}});
+        let workload =
+            Manifest::from_json(&json!({"kind": "Deployment", "spec": {"template": template}}))
+                .unwrap();
         let mut service = Service { name: "db".to_owned(), workload, ..Service::default() };
 
         let secret = move_variables_to_secret(&mut service, "shop-1").unwrap();
-        assert_eq!(secret["data"]["0"], json!(ByteString(b"a$(b)".to_vec())));
+        assert_eq!(secret.to_json()["data"]["0"], json!(ByteString(b"a$(b)".to_vec())));
         assert_eq!(
-            service.pod_spec()["containers"][0]["env"],
+            json!(service.workload.container().unwrap().env),
             json!([{"name": "DSN", "valueFrom": {"secretKeyRef": {"name": "shop-1-db-env", "key": "0"}}}])
         );
         assert_eq!(move_variables_to_secret(&mut service, "shop-1"), None);

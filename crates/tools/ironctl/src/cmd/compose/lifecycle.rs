@@ -2,23 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context as _, ensure};
-use client::Kind;
+use anyhow::Context as _;
+use client::client::DeleteOptions;
+use client::{Key, Kind};
 use collect_btree::CollectBTree as _;
-use compose::{Application, NamedVolume, Options, Project, PullPolicy, VolumeOrigin, labels};
+use compose::{Manifest, NamedVolume, Options, Project, PullPolicy, VolumeOrigin, labels};
 use daemon::outln;
-use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::{Value, json};
+use kinds::compose_command::ServiceAction;
+use kinds::{ComposeCommand, ComposeRelease};
 use shell::command;
 
-use super::deployed::{Deployed, LiveObject, POLL_INTERVAL, is_configuration, service_of};
+use super::deployed::Deployed;
 use super::images::{self, BuildPolicy, ImageOptions};
-use super::lock::locked;
-use super::releases::Releases;
-use super::start::Startup;
+use super::lock::{locked, until_signal};
 use super::state::ProjectState;
-use super::{Args, ProjectFlags, ServiceArgs, checks, report};
+use super::{Args, ProjectFlags, ServiceArgs, report, requests};
 use crate::cmd::image::engine::EngineFlag;
 
 #[derive(Debug, clap::Args)]
@@ -57,115 +56,30 @@ pub(super) struct BuildArgs {
     engine: EngineFlag,
 }
 
-/// Stops the containers of a service, frees its ports, and waits for that.
-pub(super) async fn stop_service(
-    deployed: &Deployed,
-    existing: &[LiveObject],
-    name: &str,
-) -> anyhow::Result<()> {
-    let own = || existing.iter().filter(|object| object.service() == Some(name));
-    for workload in own().filter(|object| object.is_workload()) {
-        match workload.json["kind"].as_str() {
-            Some("Job")
-                if workload.has_condition("Complete") || workload.has_condition("Failed") =>
-            {
-                continue;
-            }
-            Some("Job" | "DaemonSet") => deployed.delete(workload).await?,
-            _ => deployed.merge(workload, json!({"spec": {"replicas": 0}})).await?,
-        }
-
-        let is_active = |pod: &Pod| {
-            service_of(pod) == name
-                && pod.status.as_ref().is_none_or(|status| {
-                    !matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
-                })
-        };
-        let deadline = tokio::time::Instant::now() + deployed.timeout;
-        while deployed.pods().await?.iter().any(is_active) {
-            ensure!(
-                tokio::time::Instant::now() < deadline,
-                "{name} does not stop. Its node may be down"
-            );
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        deployed.say(format_args!("{name} stopped"));
-    }
-
-    deployed
-        .delete_all(
-            own().filter(|object| object.json["spec"]["type"] == "LoadBalancer").cloned().collect(),
-        )
-        .await
-}
-
-/// Returns the named services in groups, each of which stops before what it depends on.
-fn waves(application: &Application, names: &BTreeSet<String>) -> Vec<BTreeSet<String>> {
-    let unknown =
-        names.iter().filter(|name| application.service(name).is_none()).cloned().collect_set();
-    [unknown].into_iter().chain(application.stop_order().iter().map(|wave| wave & names)).collect()
-}
-
-pub(super) async fn stop_all(
-    deployed: &Deployed,
-    application: &Application,
-    names: &BTreeSet<String>,
-) -> anyhow::Result<()> {
-    let existing = deployed.list().await?;
-    for wave in waves(application, names) {
-        try_join_all(wave.iter().map(|name| stop_service(deployed, &existing, name))).await?;
-    }
-    Ok(())
-}
-
-/// What becomes of the services of the current release.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Transition {
-    Stop,
-    Start,
-    Restart,
-}
-
+/// Stops or starts services of the running release.
 pub(super) async fn transition(
     deployed: &Deployed,
     services: &[String],
-    transition: Transition,
+    action: ServiceAction,
 ) -> anyhow::Result<()> {
     let mut names = super::inspect::select(deployed, services).await?;
-    locked(deployed, async {
-        super::legacy::check_stoppable(deployed, &names).await?;
-        let releases = Releases::load(deployed).await?;
-        let mut application = releases.current_application()?;
-        names = match transition {
-            Transition::Stop => return stop_all(deployed, &application, &names).await,
-            Transition::Start => application.with_dependencies(names),
-            Transition::Restart => application.with_restarted_dependants(names),
-        };
+    super::legacy::check_stoppable(deployed, &names).await?;
+    if action == ServiceAction::Stop {
+        return requests::command(deployed, action, names).await;
+    }
 
-        // Starting the services of a failed release would deploy the rest of it.
-        ensure!(
-            releases.current().is_some_and(super::releases::may_have_succeeded),
-            "the last release has not succeeded. Run 'ironclad compose up' or \
-             'ironclad compose rollback'"
-        );
-
-        // A missing claim must not be created empty.
-        application.retain(&names);
-        application.shared.retain(|object| object["kind"] != "PersistentVolumeClaim");
-        checks::check_ports(deployed, &application, &BTreeSet::new()).await?;
-
-        if transition == Transition::Restart {
-            stop_all(deployed, &releases.current_application()?, &names).await?;
-        }
-        Startup::new(deployed, &application, &BTreeSet::new()).run().await?;
-        super::addresses::wait(deployed).await
-    })
-    .await
+    let application = deployed.history().await?.deployed()?;
+    names = match action {
+        ServiceAction::Restart => application.with_restarted_dependants(names),
+        _ => application.with_dependencies(names),
+    };
+    requests::command(deployed, action, names).await?;
+    until_signal(super::addresses::wait(deployed)).await
 }
 
 /// Returns whether `down --volumes` deletes a claim. `services` are those that it removes.
 fn is_deleted_volume(
-    claim: &Value,
+    claim: &Manifest,
     named: &BTreeMap<String, NamedVolume>,
     services: &BTreeSet<String>,
 ) -> bool {
@@ -173,7 +87,7 @@ fn is_deleted_volume(
         Some(VolumeOrigin::Files) => false,
         Some(VolumeOrigin::Anonymous { service, .. }) => services.contains(&service),
         Some(VolumeOrigin::Named) | None => {
-            let volume = claim["metadata"]["name"].as_str().and_then(|name| named.get(name));
+            let volume = named.get(claim.name());
             volume.is_some_and(|volume| !volume.is_external)
         }
     }
@@ -181,16 +95,17 @@ fn is_deleted_volume(
 
 pub(super) async fn down(args: &Args, flags: &DownArgs) -> anyhow::Result<()> {
     // With only a name, the project is whatever has that name.
-    let project = match args.project_name.is_some() && !flags.volumes && args.file.is_empty() {
-        true => None,
-        false => Some(args.load(&flags.project.file)?),
-    };
+    let project =
+        match args.needs_no_file(&flags.project)? && !flags.volumes && args.file.is_empty() {
+            true => None,
+            false => Some(args.load(&flags.project.file)?),
+        };
     let deployed = match &project {
         Some(project) => args.connect_to_own(&flags.project, project).await?,
         None => args.open(&flags.project).await?,
     };
 
-    if deployed.list().await?.is_empty() {
+    if deployed.api.list().await?.is_empty() {
         eprintln!(
             "Namespace {} has nothing of the project {}.",
             deployed.namespace(),
@@ -206,24 +121,24 @@ async fn remove(
     project: Option<&Project>,
     flags: &DownArgs,
 ) -> anyhow::Result<()> {
-    let mut objects = deployed.list().await?;
-    let mut releases = Releases::load(deployed).await?;
+    let mut objects = deployed.api.list().await?;
+    let history = deployed.history().await?;
     let mut names = project.map(Project::service_names).unwrap_or_default();
     if !flags.services.is_empty() {
         names = super::inspect::select(deployed, &flags.services).await?;
     } else if project.is_none() || flags.remove_orphans {
-        names.extend(objects.iter().filter_map(LiveObject::service).map(str::to_owned));
+        names.extend(objects.iter().filter_map(Manifest::service).map(str::to_owned));
     }
 
     if !flags.force && !flags.volumes {
         super::legacy::check_stoppable(deployed, &names).await?;
     }
 
-    let is_named = |object: &LiveObject, names: &BTreeSet<String>| {
+    let is_named = |object: &Manifest, names: &BTreeSet<String>| {
         object.service().is_some_and(|name| names.contains(name)) && !object.is_claim()
     };
-    let application = releases.current_application().unwrap_or_default();
-    for wave in waves(&application, &names) {
+    let application = history.deployed().unwrap_or_default();
+    for wave in releases::stop_waves(&application, &names) {
         deployed
             .delete_all(
                 objects
@@ -235,11 +150,11 @@ async fn remove(
 
     let remaining = Vec::from_iter(objects.iter().filter(|object| object.is_workload()).cloned());
     if remaining.is_empty() {
-        let mut one_offs = deployed.pod_scope();
+        let mut one_offs = deployed.api.scope();
         one_offs.labels += &format!(",{}", labels::ONE_OFF);
         deployed.client().delete_collection_raw(&Kind::of::<Pod>(), &one_offs).await?;
     } else if flags.services.is_empty() {
-        let names = Vec::from_iter(remaining.iter().map(LiveObject::name)).join(", ");
+        let names = Vec::from_iter(remaining.iter().map(Manifest::name)).join(", ");
         eprintln!(
             "warning: the file does not name {names}. Pass --remove-orphans to delete that too"
         );
@@ -247,13 +162,13 @@ async fn remove(
 
     // The releases and their Secrets stay as long as the data that they could run on.
     let is_final = flags.volumes && remaining.is_empty();
-    let is_removed = |object: &mut LiveObject| match is_configuration(&object.json) {
+    let is_removed = |object: &mut Manifest| match object.is_configuration() {
         true => is_final,
         false => !object.is_claim() && (remaining.is_empty() || is_named(object, &names)),
     };
     deployed.delete_all(objects.extract_if(.., is_removed).collect()).await?;
 
-    objects.retain(LiveObject::is_claim);
+    objects.retain(Manifest::is_claim);
     if flags.volumes {
         let mut named = project.map(Project::volume_claims).unwrap_or_default();
         if !flags.services.is_empty() {
@@ -265,25 +180,31 @@ async fn remove(
             named.retain(|claim, _| own.contains(claim));
         }
 
-        let is_in_use = |claim: &LiveObject| {
-            let mut volumes = remaining
-                .iter()
-                .filter_map(|workload| {
-                    workload.json["spec"]["template"]["spec"]["volumes"].as_array()
-                })
-                .flatten();
-            volumes.any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim.name())
+        let is_in_use = |claim: &Manifest| {
+            let specs = remaining.iter().filter_map(Manifest::pod_spec);
+            let volumes = specs.flat_map(|spec| spec.volumes.iter().flatten());
+            let mut sources = volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref());
+            sources.any(|source| source.claim_name == claim.name())
         };
-        let deleted = objects.extract_if(.., |claim| {
-            is_deleted_volume(&claim.json, &named, &names) && !is_in_use(claim)
-        });
+        let deleted = objects
+            .extract_if(.., |claim| is_deleted_volume(claim, &named, &names) && !is_in_use(claim));
         deployed.delete_all(deleted.collect()).await?;
     }
     if is_final {
-        releases.delete(|_| true).await?;
+        let releases =
+            history.0.into_iter().map(|own| (Kind::of::<ComposeRelease>(), own.metadata));
+        let commands = deployed.api.commands().await?.into_iter();
+        for (kind, metadata) in
+            releases.chain(commands.map(|own| (Kind::of::<ComposeCommand>(), own.metadata)))
+        {
+            deployed
+                .client()
+                .delete_raw(&kind, &Key::from_meta(&metadata), DeleteOptions::default())
+                .await?;
+        }
     }
 
-    let kept = Vec::from_iter(objects.iter().map(LiveObject::name)).join(", ");
+    let kept = Vec::from_iter(objects.iter().map(Manifest::name)).join(", ");
     match (kept.is_empty(), flags.volumes) {
         (true, _) if is_final => ProjectState::delete(deployed).await?,
         (true, _) => {}
@@ -329,10 +250,12 @@ async fn update_images(
     deployed.ensure_namespace().await?;
     locked(&deployed, async {
         let mut state = ProjectState::load(&deployed).await?;
+        let known = state.images.clone();
         for (service, image) in images::resolve(&deployed, &mut state, &application, images).await?
         {
             outln!("{service}: {}", image.reference);
         }
+        state.images = known;
         state.save(&deployed).await.context("cannot record the images")
     })
     .await
@@ -360,6 +283,8 @@ pub(super) async fn build(args: &Args, flags: &BuildArgs) -> anyhow::Result<()> 
 
 #[cfg(test)]
 mod tests {
+    use compose::ManifestKind;
+    use serde_json::json;
     use well_known::annotations::COMPOSE_VOLUME;
 
     use super::*;
@@ -383,9 +308,10 @@ mod tests {
             ("own", anonymous("web"), true),
             ("of-an-orphan", anonymous("blog"), false),
         ] {
-            let annotations =
-                json!({COMPOSE_VOLUME: origin.map(|origin| json!(origin).to_string())});
-            let claim = json!({"metadata": {"name": name, "annotations": annotations}});
+            let mut claim = ManifestKind::PersistentVolumeClaim.named(name);
+            origin
+                .iter()
+                .for_each(|origin| claim.annotate(COMPOSE_VOLUME, json!(origin).to_string()));
             assert_eq!(
                 is_deleted_volume(&claim, &named, &["web".to_owned()].into()),
                 expected,

@@ -1,17 +1,18 @@
-//! Lets one command at a time change a project. The lock is a Lease, so it expires if its holder dies.
+//! Lets one client at a time prepare a change of a project. The lock is a Lease, so it expires if its
+//! holder dies. The cluster puts the releases themselves in order.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use client::leader_election::{LeaderElectionConfig, run_as_leader};
 use k8s_openapi::api::coordination::v1::Lease;
+use releases::helper_pod;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::deployed::Deployed;
-use super::releases::Releases;
-use super::{helper_pod, identity};
+use super::{identity, requests};
 
 /// Long enough for an API server to restart.
 const LEASE_SECONDS: u32 = 45;
@@ -24,6 +25,8 @@ pub(super) struct ProjectLock<'a> {
     lost: CancellationToken,
     /// Cancelling it releases the Lease.
     shutdown: CancellationToken,
+    /// The Lease's `holderIdentity`.
+    identity: String,
     holder: JoinHandle<()>,
 }
 
@@ -56,15 +59,9 @@ pub(super) async fn locked<T>(
     result
 }
 
-/// Removes the traces of a command that has ended.
-async fn clean_up(deployed: &Deployed) -> anyhow::Result<()> {
-    helper_pod::delete_all(deployed).await?;
-    Releases::load(deployed).await?.mark_interrupted().await
-}
-
 impl<'a> ProjectLock<'a> {
     pub(super) async fn acquire(deployed: &'a Deployed) -> anyhow::Result<Self> {
-        let name = format!("{}.compose", deployed.project);
+        let name = deployed.api.lock_name();
         let client = deployed.client().clone();
 
         // The election would retry forever.
@@ -97,15 +94,29 @@ impl<'a> ProjectLock<'a> {
                 terms.recv().await
             }
         };
-        Ok(Self { deployed, lost: term.context("cannot lock the project")?, shutdown, holder })
+        Ok(Self {
+            deployed,
+            lost: term.context("cannot lock the project")?,
+            shutdown,
+            identity,
+            holder,
+        })
     }
 
-    /// Runs `work` while the lock is held.
+    pub(super) fn holder(&self) -> &str {
+        &self.identity
+    }
+
+    /// Runs `work` while the lock is held, as soon as no release is in progress.
     pub(super) async fn run<T>(
         &self,
         work: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<T> {
-        clean_up(self.deployed).await?;
+        let work = async {
+            requests::wait_until_idle(self.deployed).await?;
+            helper_pod::delete_all(&self.deployed.api).await?;
+            work.await
+        };
         tokio::select! {
             biased;
             () = self.lost.cancelled() => bail!("the connection to the cluster was lost. Run the command again"),
@@ -115,7 +126,7 @@ impl<'a> ProjectLock<'a> {
 
     pub(super) async fn release(self) {
         if !self.lost.is_cancelled() {
-            let _repeated_by_the_next_command = clean_up(self.deployed).await;
+            let _repeated_by_the_next_command = helper_pod::delete_all(&self.deployed.api).await;
         }
         self.shutdown.cancel();
         let _expires_otherwise = tokio::time::timeout(QUIET_WAIT, self.holder).await;

@@ -6,15 +6,18 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use collect_btree::CollectBTree as _;
-use compose::{Application, Host, Inputs, Observed, Options, Placement, Project, VolumeOrigin};
+use compose::{
+    Application, Host, Inputs, Manifest, Observed, Options, Placement, Project, VolumeOrigin,
+    writable_mounts,
+};
 use kinds::compose_release::ComposeReleaseSpec;
+use releases::history::History;
+use releases::pods::{containers, is_running, service_of};
 use well_known::annotations::{RESTORED_FROM, UNDELETED_FROM};
 
-use super::deployed::{Deployed, LiveObject, service_of, writable_mounts};
+use super::deployed::Deployed;
 use super::folder::{self, Whereabouts};
 use super::images::{self, ImageOptions};
-use super::releases::Releases;
-use super::start::{containers, is_running};
 use super::state::ProjectState;
 use super::{identity, legacy, print_problems, report};
 use crate::printers::escape_terminal;
@@ -33,6 +36,8 @@ pub(super) struct PlanRequest {
     /// The user wants uploads, even on a node.
     pub(super) prefers_upload: bool,
     pub(super) allows_missing_variables: bool,
+    /// An image name stands for what the running release has under it, and not for the last build.
+    pub(super) keeps_running_images: bool,
     /// The namespace is missing, so no image can be read.
     pub(super) skips_images: bool,
 }
@@ -41,7 +46,7 @@ pub(super) struct Plan {
     /// The selected services.
     pub(super) application: Application,
     /// The project's objects before any change.
-    pub(super) existing: Vec<LiveObject>,
+    pub(super) existing: Vec<Manifest>,
     /// With the decisions of this plan. It is not saved yet.
     pub(super) state: ProjectState,
     pub(super) placement: Placement,
@@ -88,15 +93,32 @@ fn select(
     Ok(application)
 }
 
+/// Returns the image that the running release has for each image name in the file.
+fn running_images(
+    project: &Project,
+    options: &Options,
+    history: &History,
+) -> anyhow::Result<BTreeMap<String, String>> {
+    let running = history.deployed()?;
+    let services = compose::convert(project, options).map_err(report)?.services.into_iter();
+    let images = services.filter_map(|service| {
+        Some((
+            service.image.name,
+            running.service(&service.name)?.workload.container()?.image.clone()?,
+        ))
+    });
+    Ok(images.collect_map())
+}
+
 impl Plan {
     pub(super) async fn make(
         deployed: &Deployed,
         project: &Project,
-        releases: &Releases<'_>,
+        history: &History,
         request: &PlanRequest,
     ) -> anyhow::Result<Self> {
-        let existing = deployed.list().await?;
-        let last = releases
+        let existing = deployed.api.list().await?;
+        let last = history
             .current()
             .map(|release| release.spec.clone())
             .or_else(|| legacy::release_of(&existing));
@@ -144,13 +166,21 @@ impl Plan {
             folder::check_no_new_writes(deployed, &plan.existing, &unresolved, &plan.dir).await?;
         }
         if !request.skips_images {
+            let running = history.working().map(|release| &release.spec.images);
+            let mut images = request.images.clone();
+            images.running =
+                running.into_iter().flatten().map(|(_, own)| own.image.clone()).collect_set();
+            if request.keeps_running_images {
+                images.fixed = running_images(project, &options, history)?;
+            }
+
             options.observed.images =
-                images::resolve(deployed, &mut plan.state, &unresolved, &request.images).await?;
+                images::resolve(deployed, &mut plan.state, &unresolved, &images).await?;
             options.observed.home_node.clone_from(&plan.state.home_node);
         }
         plan.application = select(project, &options, request)?;
         print_problems(&plan.application.warnings);
-        if releases.all.is_empty() {
+        if history.0.is_empty() {
             eprintln!("Unlike with Docker:");
             plan.application.notes.iter().for_each(|note| eprintln!("  {}", escape_terminal(note)));
         }
@@ -166,17 +196,14 @@ impl Plan {
         request: &PlanRequest,
     ) -> anyhow::Result<()> {
         let state = &mut self.state;
-        let pods = deployed.pods().await?;
+        let pods = deployed.api.pods().await?;
         legacy::pin_running_images(state, &pods);
 
         let mut writers = BTreeMap::<_, BTreeSet<_>>::new();
         for pod in pods.iter().filter(|pod| !service_of(pod).is_empty()) {
             let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
-            if node.is_some()
-                && writable_mounts(&serde_json::json!(pod.spec))
-                    .keys()
-                    .any(|source| source.starts_with('/'))
-            {
+            let mounts = pod.spec.as_ref().map(writable_mounts).unwrap_or_default();
+            if node.is_some() && mounts.keys().any(|source| source.starts_with('/')) {
                 writers.entry(service_of(pod).to_owned()).or_default().extend(node);
             }
         }
@@ -210,14 +237,13 @@ impl Plan {
             && folder::linked_folder(deployed, claim).await?.is_none()
         {
             // The node remembers the folder of a claim that was undeleted.
-            let annotations = &claim.json["metadata"]["annotations"];
-            is_restored_copy = annotations[RESTORED_FROM].is_string()
-                || (are_files_in_use && annotations[UNDELETED_FROM].is_null());
+            is_restored_copy = claim.annotation(RESTORED_FROM).is_some()
+                || (are_files_in_use && claim.annotation(UNDELETED_FROM).is_none());
         }
         if is_restored_copy && !request.takes_over {
             eprintln!(
-                "warning: the bind mounts are a restored copy in the cluster, so this folder's files are not \
-                 used. To bring them here, run 'stop', move the old ones away, and pass --take-over"
+                "note: the bind mounts are a restored copy in the cluster. To bring them here, run 'stop', move \
+                 the old ones away, and pass --take-over"
             );
             self.placement = Placement::OtherFolder;
             return Ok(());
@@ -265,8 +291,7 @@ impl Plan {
         match (self.placement, &state.folder) {
             (Placement::ThisFolder, _) => state.home_node.clone_from(&request.own_node),
             (Placement::OtherFolder, Some(folder)) => eprintln!(
-                "warning: the bind mounts are in {} on {}, so this folder's files are not used. If the \
-                 project has moved here, pass --take-over",
+                "note: the bind mounts are in {} on {}. If the project has moved here, pass --take-over",
                 escape_terminal(&folder.display().to_string()),
                 escape_terminal(state.home_node.as_deref().unwrap_or_default())
             ),
@@ -279,7 +304,7 @@ impl Plan {
         let legacy_claims = self
             .existing
             .iter()
-            .filter(|object| object.is_claim() && VolumeOrigin::of(&object.json).is_none());
+            .filter(|object| object.is_claim() && VolumeOrigin::of(object).is_none());
         Observed {
             images: BTreeMap::new(),
             legacy_claims: legacy_claims.map(|claim| claim.name().to_owned()).collect_set(),
@@ -304,8 +329,17 @@ impl Plan {
         self.existing.iter().any(|object| object.is_claim() && object.name() == name)
     }
 
-    /// Creates the claims that are missing.
-    pub(super) async fn create_claims(&self, deployed: &Deployed) -> anyhow::Result<()> {
+    pub(super) fn workloads(&self) -> impl Iterator<Item = &Manifest> {
+        self.existing.iter().filter(|object| object.is_workload())
+    }
+
+    /// Creates what a release cannot: its Secrets, which no running pod uses yet, and its claims.
+    pub(super) async fn create_prerequisites(&self, deployed: &Deployed) -> anyhow::Result<()> {
+        for secret in self.application.objects().filter(|object| object.is_configuration()) {
+            deployed.apply(secret).await?;
+        }
+        deployed.join_networks(&self.application.external_networks).await?;
+
         for claim in self.application.claims() {
             // It would be empty, in place of the folder.
             ensure!(
@@ -316,11 +350,8 @@ impl Plan {
             );
             deployed.apply(claim).await?;
         }
-        Ok(())
-    }
 
-    /// Links the claim of the bind mounts to this folder, if that has their data.
-    pub(super) async fn link_folder(&self, deployed: &Deployed) -> anyhow::Result<()> {
+        // The snapshot must have all that this release can write to.
         match (self.placement, &self.state.home_node) {
             (Placement::ThisFolder, Some(node)) => {
                 folder::link(deployed, &self.application, &self.dir, node).await

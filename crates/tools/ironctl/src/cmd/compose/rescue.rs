@@ -1,16 +1,15 @@
 //! Moves the data that 0.2.0 has left in the `VOLUME`s of its containers to claims.
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use collect_btree::CollectBTree as _;
-use compose::VolumeOrigin;
+use compose::{ManifestKind, VolumeOrigin};
+use releases::helper_pod::{FILES_CONTAINER, claim_path, container_of};
+use releases::pods::{containers, is_active, is_running, service_of};
 
-use super::deployed::{Deployed, service_of};
-use super::files::{ReadMode, RemotePath, container_of};
-use super::helper_pod::{FILES_CONTAINER, HelperPod, claim_path};
+use super::deployed::{Deployed, POLL_INTERVAL};
+use super::files::{ReadMode, RemotePath};
 use super::legacy::is_legacy;
-use super::lifecycle::stop_service;
 use super::plan::Plan;
-use super::start::{containers, is_running};
 
 /// Files in a `VOLUME` of a running container, which 0.2.0 would lose with that container.
 pub(super) struct StrandedVolume<'a> {
@@ -23,7 +22,7 @@ pub(super) async fn find_stranded<'a>(
     deployed: &'a Deployed,
     plan: &Plan,
 ) -> anyhow::Result<Vec<StrandedVolume<'a>>> {
-    let mut pods = deployed.pods().await?;
+    let mut pods = deployed.api.pods().await?;
     pods.retain(|pod| is_legacy(pod) && containers(pod).any(is_running));
 
     let mut stranded = Vec::new();
@@ -61,7 +60,9 @@ pub(super) async fn find_stranded<'a>(
                 let is_covered = stranded
                     .iter()
                     .any(|other: &StrandedVolume<'_>| claim.as_ref() == Some(&other.claim));
-                if service.workload["kind"] == "DaemonSet" || source.list().await?.len() <= 1 {
+                if service.workload.kind() == ManifestKind::DaemonSet
+                    || source.list().await?.len() <= 1
+                {
                     continue;
                 }
 
@@ -75,7 +76,7 @@ pub(super) async fn find_stranded<'a>(
                         source,
                         claim,
                     }),
-                    None => anyhow::ensure!(
+                    None => ensure!(
                         anonymous.contains(target),
                         "only the container of {} has the files in {target}. Run 'up' once without the new mount there",
                         service.name
@@ -102,7 +103,7 @@ pub(super) async fn move_to_claims(
         let claims = own.iter().map(|volume| volume.claim.clone()).collect_set();
 
         if !own.is_empty() {
-            let helper = HelperPod::with_claims(deployed, &claims, &[service]).await?;
+            let helper = deployed.mount(&claims, &[service]).await?;
             for StrandedVolume { source, claim, .. } in own {
                 deployed.say(format_args!(
                     "Copying {} of {} to the volume {claim}",
@@ -124,7 +125,26 @@ pub(super) async fn move_to_claims(
             plan.state.incomplete_claims.retain(|claim| !claims.contains(claim));
             plan.state.save(deployed).await?;
         }
-        stop_service(deployed, &plan.existing, &service.name).await?;
+        stop(deployed, plan, &service.name).await?;
     }
+    Ok(())
+}
+
+/// Stops the containers of a service at once. A command would wait for the release that this belongs to.
+async fn stop(deployed: &Deployed, plan: &Plan, name: &str) -> anyhow::Result<()> {
+    let own =
+        plan.workloads().find(|workload| workload.name() == name && workload.replicas().is_some());
+    let Some(workload) = own else { return Ok(()) };
+    deployed.api.stop(workload).await?;
+
+    let deadline = tokio::time::Instant::now() + deployed.timeout;
+    while deployed.api.pods().await?.iter().any(|pod| service_of(pod) == name && is_active(pod)) {
+        ensure!(
+            tokio::time::Instant::now() < deadline,
+            releases::Error::DoesNotStop(name.to_owned())
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    deployed.say(format_args!("{name} stopped"));
     Ok(())
 }

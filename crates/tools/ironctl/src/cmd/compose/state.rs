@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use client::Patch;
 use client::client::DeleteOptions;
-use compose::{BindLocation, labels};
+use compose::{BindLocation, Image, labels};
 use k8s_openapi::api::core::v1::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -29,10 +29,10 @@ pub(super) struct ProjectState {
     pub(super) folder: Option<PathBuf>,
     /// What each image name stands for, as the tags of Docker's image store do.
     pub(super) pins: BTreeMap<String, Pin>,
+    /// What the images of the last plan contain, by their references with a digest.
+    pub(super) images: BTreeMap<String, Image>,
     /// The claims that are getting a copy of data from elsewhere. No service may start on them.
     pub(super) incomplete_claims: BTreeSet<String>,
-    /// The services whose files an upload has replaced, until they have restarted.
-    pub(super) stale_services: BTreeSet<String>,
     /// The containers of Docker that an unfinished adoption has stopped, with their restart policies.
     pub(super) stopped_containers: BTreeMap<String, String>,
 }

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use collect_btree::CollectBTree as _;
 use compose::{Application, BindLocation, Project, Service};
 use file_transfer::path_of;
+use releases::helper_pod::{FILES_CONTAINER, HelperPod, claim_path};
 use serde::{Deserialize, Serialize};
 use wire::apiserver::file_chunk::Chunk;
 use wire::apiserver::file_entry::Kind;
@@ -19,12 +20,12 @@ use wire::apiserver::{FileChunk, FileEntry, FileStamp};
 
 use super::deployed::Deployed;
 use super::files::RemotePath;
-use super::helper_pod::{FILES_CONTAINER, HelperPod, claim_path};
+use super::plan::Plan;
 use crate::printers::escape_terminal;
 
 const LEDGER_FILE: &str = ".ironclad-uploads.json";
 const BUFFER_BYTES: usize = 256 << 10;
-/// How many files a warning names.
+/// How many files a message names.
 const NAMED_FILES: usize = 3;
 
 /// What was last uploaded to each path of the claim.
@@ -93,6 +94,8 @@ enum Action {
     Record,
     /// Both the user and the app have written it.
     Conflict,
+    /// Likewise, and they share no file of its folder, so none of that is sent.
+    Withhold,
 }
 
 fn decide(local: &Uploaded, earlier: Option<&Uploaded>, remote: Option<&FileEntry>) -> Action {
@@ -194,11 +197,9 @@ fn compare(
 
     // Such as the database of a developer, whose other files must not join those of production.
     if !shares_files && changes.iter().any(|change| change.action == Action::Conflict) {
-        eprintln!(
-            "warning: {} is not uploaded, because the app has created other files of the same names",
-            source.display()
-        );
-        return Ok(Vec::new());
+        changes.retain(|change| change.action == Action::Conflict);
+        changes.iter_mut().for_each(|change| change.action = Action::Withhold);
+        return Ok(changes);
     }
 
     let is_untouched = |entry: &&FileEntry| {
@@ -206,11 +207,12 @@ fn compare(
             && ledger.get(&key_of(entry)).is_some_and(|earlier| earlier.has_stamp_of(entry))
     };
     let removed = remaining.into_values().filter(is_untouched).map(key_of).collect_set();
-    warn_about(
-        &removed,
-        "an upload deletes nothing, so the cluster still has",
-        "Use 'ironclad compose exec'",
-    );
+    if !removed.is_empty() {
+        eprintln!(
+            "warning: an upload deletes nothing, so the cluster still has {}. Use 'ironclad compose exec'",
+            name_some(&removed)
+        );
+    }
     Ok(changes)
 }
 
@@ -233,17 +235,61 @@ fn check_mergeable(changes: &[Change]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn warn_about(paths: &BTreeSet<String>, text: &str, advice: &str) {
-    if paths.is_empty() {
-        return;
-    }
+fn name_some(paths: &BTreeSet<String>) -> String {
     let named =
         Vec::from_iter(paths.iter().take(NAMED_FILES).map(|path| escape_terminal(path))).join(", ");
-    let more = match paths.len().saturating_sub(NAMED_FILES) {
-        0 => String::new(),
-        count => format!(" and {count} more"),
+    match paths.len().saturating_sub(NAMED_FILES) {
+        0 => named,
+        count => format!("{named} and {count} more"),
+    }
+}
+
+/// Returns the bind mounts in the project's claim that are inside no other, each with its source.
+fn outermost_binds<'a>(users: &[&'a Service]) -> BTreeMap<&'a PathBuf, &'a PathBuf> {
+    let trees = users.iter().flat_map(|service| claim_binds(service)).collect_map();
+    let is_inside_another = |prefix: &PathBuf| {
+        !prefix.starts_with(compose::OUTSIDE_DIR)
+            && trees.keys().any(|other| *other != prefix && prefix.starts_with(other))
     };
-    eprintln!("warning: {text} {named}{more}. {advice}");
+    trees
+        .iter()
+        .map(|(prefix, source)| (*prefix, *source))
+        .filter(|(prefix, _)| !is_inside_another(prefix))
+        .collect_map()
+}
+
+/// Returns the files of this computer's `source` of which `remote` has another version, or none.
+async fn differing_files(source: &Path, remote: &RemotePath<'_>) -> anyhow::Result<Vec<PathBuf>> {
+    // The data of the app is on the node alone.
+    let local = match file_transfer::list(source) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        listed => listed?,
+    };
+    let listed = remote.list().await?;
+    let stamps =
+        listed.iter().map(|entry| (&entry.path, entry.stamp.unwrap_or_default())).collect_map();
+
+    let mut differing = Vec::new();
+    for entry in local
+        .iter()
+        .filter(|entry| entry.kind() == Kind::File && !path_of(entry).starts_with(".git"))
+    {
+        let own = entry.stamp.unwrap_or_default();
+        let path = join(source, entry);
+        let is_same = match stamps.get(&entry.path) {
+            Some(other) if *other == own => true,
+            Some(other) if other.size_bytes == own.size_bytes => {
+                let file = RemotePath {
+                    path: join(remote.path.as_ref(), entry).display().to_string(),
+                    ..remote.clone()
+                };
+                file.read_file().await? == Some(std::fs::read(&path)?)
+            }
+            _ => false,
+        };
+        differing.extend((!is_same).then_some(path));
+    }
+    Ok(differing)
 }
 
 /// The differences between the project's folder and its claim.
@@ -255,20 +301,66 @@ pub(super) struct Upload<'a> {
 }
 
 impl<'a> Upload<'a> {
-    /// Returns `None` if no service mounts the claim. All their claims must exist.
+    fn users(application: &Application) -> Vec<&Service> {
+        application
+            .services
+            .iter()
+            .filter(|service| claim_binds(service).next().is_some())
+            .collect()
+    }
+
+    /// Fails unless the folder that the project uses elsewhere has the same files as this one.
+    pub(super) async fn check_same(deployed: &'a Deployed, plan: &Plan) -> anyhow::Result<()> {
+        let claim = Project::files_claim(&deployed.project);
+        let mut binds = outermost_binds(&Self::users(&plan.application));
+        binds.retain(|_, source| source.exists());
+        if binds.is_empty() || !plan.has_claim(&claim) {
+            return Ok(());
+        }
+
+        let paths = Vec::from_iter(binds.keys().copied());
+        let mut helper = HelperPod::with_paths(&deployed.api, &claim, &paths).await?;
+        deployed
+            .wait_until_running(&mut helper)
+            .await
+            .context("cannot compare the bind mounts with this folder")?;
+        let root = RemotePath {
+            deployed,
+            container: helper.container(FILES_CONTAINER),
+            path: claim_path(&claim),
+        };
+
+        let mut differing = BTreeSet::new();
+        for (prefix, source) in binds {
+            let files = differing_files(source, &root.join(&prefix.display().to_string())).await?;
+            let relative = files.iter().map(|path| path.strip_prefix(&plan.dir).unwrap_or(path));
+            differing.extend(relative.map(|path| path.display().to_string()));
+        }
+        helper.delete().await?;
+
+        ensure!(
+            differing.is_empty(),
+            "the bind mounts do not use this folder, and have another version of {}, so nothing was changed. \
+             Change the files where they are, or pass --keep-files to deploy without them",
+            name_some(&differing)
+        );
+        Ok(())
+    }
+
+    /// Returns `None` if no service mounts the claim. All their claims must exist. Unless the cluster
+    /// `keeps_files`, it fails for a file that both the user and the app have changed.
     pub(super) async fn plan(
         deployed: &'a Deployed,
         application: &Application,
+        keeps_files: bool,
     ) -> anyhow::Result<Option<Self>> {
-        let users = Vec::from_iter(
-            application.services.iter().filter(|service| claim_binds(service).next().is_some()),
-        );
+        let users = Self::users(application);
         if users.is_empty() {
             return Ok(None);
         }
 
         let claim = Project::files_claim(&deployed.project);
-        let helper = HelperPod::with_claims(deployed, &[claim.clone()].into(), &users).await?;
+        let helper = deployed.mount(&[claim.clone()].into(), &users).await?;
         let root = RemotePath {
             deployed,
             container: helper.container(FILES_CONTAINER),
@@ -279,30 +371,41 @@ impl<'a> Upload<'a> {
         let json = root.join(LEDGER_FILE).read_file().await?.unwrap_or_default();
         let ledger: Ledger = serde_json::from_slice(&json).unwrap_or_default();
 
-        let trees = users.iter().flat_map(|service| claim_binds(service)).collect_map();
         let mut changes = Vec::new();
-        for (prefix, source) in &trees {
-            let is_inside_another = trees.keys().any(|other| {
-                other != prefix
-                    && prefix.starts_with(other)
-                    && !prefix.starts_with(compose::OUTSIDE_DIR)
-            });
-            if !is_inside_another {
-                let remote = root.join(&prefix.display().to_string()).list().await?;
-                changes.extend(
-                    compare(source, prefix, &remote, &ledger)
-                        .with_context(|| format!("cannot upload {}", source.display()))?,
-                );
-            }
+        for (prefix, source) in outermost_binds(&users) {
+            let remote = root.join(&prefix.display().to_string()).list().await?;
+            let compared = compare(source, prefix, &remote, &ledger);
+            changes
+                .extend(compared.with_context(|| format!("cannot upload {}", source.display()))?);
         }
         check_mergeable(&changes)?;
+
+        let kept = changes
+            .extract_if(.., |change| matches!(change.action, Action::Conflict | Action::Withhold));
+        let kept = kept.map(|change| change.key()).collect_set();
+        ensure!(
+            kept.is_empty() || keeps_files,
+            "the app has its own version of {}, so nothing was changed. Move yours away, or pass \
+             --keep-files to deploy without it. To replace the app's, use 'ironclad compose cp'",
+            name_some(&kept)
+        );
         Ok(Some(Self { helper, root, ledger, changes }))
     }
 
-    /// Returns whether a file that the service mounts gets a new version.
-    pub(super) fn replaces_files_of(&self, service: &Service) -> bool {
-        let mut replaced = self.changes.iter().filter(|change| change.action == Action::Replace);
-        replaced.any(|change| {
+    pub(super) fn sends_files(&self) -> bool {
+        self.changes.iter().any(Change::is_sent)
+    }
+
+    pub(super) fn replaces_files(&self) -> bool {
+        self.changes.iter().any(|change| change.action == Action::Replace)
+    }
+
+    /// Returns whether a file that the service mounts gets a new version. For a migration, a new file counts too.
+    pub(super) fn affects(&self, service: &Service, is_one_shot: bool) -> bool {
+        let counts = |change: &&Change| {
+            change.action == Action::Replace || (is_one_shot && change.is_sent())
+        };
+        self.changes.iter().filter(counts).any(|change| {
             claim_binds(service).any(|(path, _)| Path::new(&change.key()).starts_with(path))
         })
     }
@@ -312,7 +415,7 @@ impl<'a> Upload<'a> {
         for change in self.changes.iter().filter(|change| change.is_sent()) {
             daemon::outln!("{} would be uploaded", escape_terminal(&change.key()));
         }
-        self.helper.delete().await
+        Ok(self.helper.delete().await?)
     }
 
     pub(super) async fn send(mut self) -> anyhow::Result<()> {
@@ -321,8 +424,7 @@ impl<'a> Upload<'a> {
             Vec::from_iter(sent.map(|change| {
                 (change.source.clone(), change.prefix.clone(), change.entry.clone())
             }));
-        let conflicts = self.changes.iter().filter(|change| change.action == Action::Conflict);
-        let mut kept = conflicts.map(Change::key).collect_set();
+        let mut kept = BTreeSet::new();
 
         if !sent.is_empty() {
             let bytes =
@@ -354,11 +456,6 @@ impl<'a> Upload<'a> {
                 skipped.await?.iter().map(|path| String::from_utf8_lossy(path).into_owned()),
             );
         }
-        warn_about(
-            &kept,
-            "the app has its own version, which is kept, of",
-            "To replace it, use 'ironclad compose cp'",
-        );
 
         self.changes.retain(|change| !kept.contains(&change.key()));
         if !self.changes.is_empty() {
@@ -366,7 +463,14 @@ impl<'a> Upload<'a> {
                 .extend(self.changes.iter().map(|change| (change.key(), change.uploaded.clone())));
             self.save_ledger().await?;
         }
-        self.helper.delete().await
+        self.helper.delete().await?;
+
+        ensure!(
+            kept.is_empty(),
+            "the app has changed {} during the upload. Run the command again",
+            name_some(&kept)
+        );
+        Ok(())
     }
 
     async fn save_ledger(&self) -> anyhow::Result<()> {
@@ -429,7 +533,7 @@ mod tests {
 
         let changes =
             compare(dir.path(), "db".as_ref(), &[remote_file("control", 9)], &Ledger::new());
-        assert!(changes.unwrap().is_empty());
+        assert!(changes.unwrap().iter().all(|change| change.action == Action::Withhold));
 
         let ledger = [("db/control".to_owned(), version("first", 1))].into();
         let changes = compare(dir.path(), "db".as_ref(), &[remote_file("control", 9)], &ledger);

@@ -1,0 +1,129 @@
+//! Guards each `ComposeRelease` and `ComposeCommand`. Kubernetes has no such plugin.
+//!
+//! The runner is an administrator, so each object records its creator, whom the runner impersonates.
+
+use apimachinery::error::ApiError;
+use apimachinery::meta;
+use kinds::compose_command::ComposeCommandSpec;
+use kinds::compose_release::{ComposeReleaseSpec, PROJECT_LABEL};
+use kinds::{ComposeCommand, ComposeRelease};
+use serde_json::json;
+use tonic::async_trait;
+use typed_objects::Object;
+
+use super::backup_operations::requester;
+use super::host_operations::decode;
+use super::{MutatingPlugin, ValidatingPlugin};
+use crate::admission::AdmissionAttributes;
+
+const IMMUTABLE: &str = "only cancel can be set in the spec. Create another object";
+const NEEDS_ADMINISTRATOR: &str = "this needs the role cluster-admin for the whole cluster";
+
+#[derive(Debug)]
+pub(super) struct ComposeOperations;
+
+#[async_trait]
+impl MutatingPlugin for ComposeOperations {
+    async fn admit(&self, attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        let is_release = attrs.is_create_of(kinds::GROUP, "composereleases");
+        if !is_release && !attrs.is_create_of(kinds::GROUP, "composecommands") {
+            return Ok(());
+        }
+
+        // A copy from a backup or from the history must not run again.
+        let spec = &attrs.object["spec"];
+        let is_record = attrs.object.has("status") || (spec.has("user") && !spec.has("requester"));
+        if is_release && is_record {
+            attrs.object.remove_at(&["spec", "requester"]);
+        } else {
+            let requester = json!(requester(attrs));
+            attrs.object.set_at(&["spec", "requester"], requester);
+        }
+
+        if is_release {
+            let name = meta::name(attrs.object).to_owned();
+            let parts = name.rsplit_once('-');
+            let parts = parts.and_then(|(project, text)| {
+                let number = text.parse::<u32>().ok()?;
+                (number.to_string() == text).then_some((project, number))
+            });
+            let Some((project, number)) = parts else {
+                return Err(attrs.forbidden("the name must be PROJECT-NUMBER, such as shop-7"));
+            };
+
+            let user = json!(attrs.request.user.name);
+            attrs.object.set_at(&["spec", "user"], user);
+            attrs.object.set_at(&["spec", "project"], json!(project));
+            attrs.object.set_at(&["spec", "number"], json!(number));
+            attrs.object.set_at(&["metadata", "labels", PROJECT_LABEL], json!(project));
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl ValidatingPlugin for ComposeOperations {
+    async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        let needs_administrator =
+            match (attrs.resource.group.as_ref(), attrs.resource.plural.as_ref()) {
+                (kinds::GROUP, "composereleases") => check_release(attrs)?,
+                (kinds::GROUP, "composecommands") => check_command(attrs)?,
+                _ => false,
+            };
+
+        if needs_administrator && !attrs.authorizer.is_administrator(&attrs.request.user).await {
+            return Err(attrs.forbidden(NEEDS_ADMINISTRATOR));
+        }
+        Ok(())
+    }
+}
+
+fn old<T: Object>(attrs: &AdmissionAttributes<'_>) -> Option<T> {
+    T::read(&attrs.old?.to_bytes()).ok()
+}
+
+/// Returns whether only the runner may make this write.
+fn check_release(attrs: &AdmissionAttributes<'_>) -> Result<bool, ApiError> {
+    let new = decode::<ComposeRelease>(attrs)?.spec;
+    let Some(ComposeRelease { spec: old, .. }) = old(attrs) else {
+        if new.application.is_empty() && new.rollback_to.is_none() {
+            return Err(attrs.forbidden("spec.application or spec.rollbackTo is required"));
+        }
+        let is_forged = |named| named != requester(attrs) || attrs.object.has("status");
+        return Ok(new.requester.is_some_and(is_forged));
+    };
+
+    // The runner acts on the status, and gives a rollback the manifests of its target.
+    if attrs.request.subresource.is_some() {
+        return Ok(old.requester.is_some());
+    }
+    if old.application.is_empty() && !new.application.is_empty() {
+        return Ok(true);
+    }
+
+    let allowed = ComposeReleaseSpec {
+        cancel: old.cancel || new.cancel,
+        awaited_client: new.awaited_client.clone().and(old.awaited_client.clone()),
+        ..old
+    };
+    if new != allowed {
+        return Err(attrs.forbidden(IMMUTABLE));
+    }
+    Ok(false)
+}
+
+/// Returns whether only the runner may make this write.
+fn check_command(attrs: &AdmissionAttributes<'_>) -> Result<bool, ApiError> {
+    let new = decode::<ComposeCommand>(attrs)?.spec;
+    let Some(ComposeCommand { spec: old, .. }) = old(attrs) else {
+        if !apimachinery::names::validate_dns_label(&new.project).is_empty() {
+            return Err(attrs.forbidden("spec.project must be the name of a project"));
+        }
+        return Ok(new.requester != Some(requester(attrs)));
+    };
+
+    if new != (ComposeCommandSpec { cancel: old.cancel || new.cancel, ..old }) {
+        return Err(attrs.forbidden(IMMUTABLE));
+    }
+    Ok(attrs.request.subresource.is_some())
+}
