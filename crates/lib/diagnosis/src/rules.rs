@@ -26,6 +26,7 @@ mod ports;
 pub(crate) mod published;
 mod rbac;
 pub(crate) mod rejected_write;
+mod release;
 mod restore;
 pub(crate) mod scan;
 mod selector;
@@ -72,6 +73,7 @@ pub(crate) fn assess(cluster: &CachedCluster, object: &Object) -> Assessment {
         ("rbac.authorization.k8s.io", "RoleBinding" | "ClusterRoleBinding") => rbac::assess_binding,
         (kinds::GROUP, "Host") => host::assess,
         (kinds::GROUP, "BackupReport") => backups::assess,
+        (kinds::GROUP, "ComposeRelease") => release::assess,
         (kinds::GROUP, "NotificationReport") => host::assess_notifications,
         (kinds::GROUP, "VolumeRestore" | "NamespaceRestore") => restore::assess,
         ("policy", "PodDisruptionBudget") => disruption::assess,

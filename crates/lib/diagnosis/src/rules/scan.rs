@@ -36,8 +36,14 @@ const ASSESSED_KINDS: &[&str] = &[
 const SKIPPED_KINDS: &[&str] = &["Secret", "Event", "Lease"];
 
 /// The kinds of `ironclad.io` that can describe the present. The others keep the results of past operations.
-const OWN_KINDS: &[&str] =
-    &["Host", "BackupReport", "NotificationReport", "VolumeRestore", "NamespaceRestore"];
+const OWN_KINDS: &[&str] = &[
+    "Host",
+    "BackupReport",
+    "ComposeRelease",
+    "NotificationReport",
+    "VolumeRestore",
+    "NamespaceRestore",
+];
 
 /// Returns the findings that need attention. An empty `namespace` selects the whole cluster or, for
 /// [`Purpose::Record`], only what is in no namespace.
