@@ -27,8 +27,10 @@ pub(super) async fn run() -> anyhow::Result<()> {
     let file = folder.path().join("compose.yaml");
     for version in ["first", "second"] {
         std::fs::write(&file, PROJECT.replace("VERSION", version))?;
-        session
-            .cli(&format!("compose -f {} up --no-snapshot --host web=shop.test", file.display()))?;
+        session.cli(&format!(
+            "compose -f {} up --no-snapshot --monitor 0s --host web=shop.test",
+            file.display()
+        ))?;
     }
     let visit = ["-fsS", "--noproxy", "*", "-H", "Host: shop.test", "http://127.0.0.1/"];
     eventually("the site responds", async || host::output("curl", &visit)).await?;
@@ -38,7 +40,8 @@ pub(super) async fn run() -> anyhow::Result<()> {
     browser.screenshot("apps").await?;
     browser.click("td [href='/apps?namespace=shop']").await?;
 
-    session.confirm("rollback", "Release 1 runs again").await?;
+    session.confirm("rollback", "Release 3 is returning to release 1").await?;
+    browser.sees("tr:has(.chip)", "back to 1").await?;
     ensure!(in_web("env")?.contains("RELEASE=first"));
 
     browser.sees("#recovery-points", "no verified backup").await?;

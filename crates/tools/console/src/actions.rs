@@ -18,8 +18,9 @@ use std::sync::Arc;
 use apimachinery::meta;
 use apimachinery::value::Value;
 use change_history::HistoryError;
-use client::Key;
 use client::client::DeleteOptions;
+use client::{Key, Object as _};
+use kinds::ComposeRelease;
 use maud::{Markup, html};
 use node_drain::DrainError;
 use rollouts::RolloutError;
@@ -41,7 +42,7 @@ pub(crate) const RELEASES: &str = "composereleases.ironclad.io";
 pub(crate) enum Action {
     Shell,
     Forward,
-    /// Stop a port forward.
+    /// Stop a port forward, or cancel a release.
     Stop,
     /// Create a Job from a CronJob.
     RunNow,
@@ -92,7 +93,8 @@ impl Action {
             Self::Forward => is_running_pod || (id == "services" && object["spec"].has("selector")),
             Self::RunNow => id == "cronjobs.batch",
             Self::Scale => resource.has_subresource("scale"),
-            Self::Rollback if id == RELEASES => true,
+            Self::Rollback if id == RELEASES => ComposeRelease::read(&object.to_bytes())
+                .is_ok_and(|own| own.phase().may_have_succeeded()),
             Self::Restart | Self::Rollback => {
                 matches!(id, "deployments.apps" | "statefulsets.apps" | "daemonsets.apps")
             }
@@ -230,10 +232,6 @@ enum ActionError {
     InvalidNumber(&'static str),
     #[error("Type the exact name to confirm.")]
     NameMismatch,
-    #[error("Cannot run the command: {0}")]
-    CannotRun(std::io::Error),
-    #[error("{0}")]
-    CommandFailed(String),
 }
 
 /// One step of an action, with the latest state of its object.
@@ -324,6 +322,7 @@ async fn run_step(
     match action {
         Action::Shell => connect::shell(&context),
         Action::Forward => connect::forward(&context).await,
+        Action::Stop if resource.id == RELEASES => release::cancel(&context).await,
         Action::Stop => connect::stop_forward(&context),
         Action::RunNow => create::run_cron_job(&context).await,
         Action::Scale => workload::scale(&context).await,

@@ -50,9 +50,6 @@ pub struct Connection {
     pub resources: Vec<pb::ResourceKind>,
     /// This host, if it belongs to the cluster's control plane.
     pub host: Option<Arc<dyn Host>>,
-    /// Returns the flags with which this binary connects to the same cluster, or `None` if the kubeconfig
-    /// now selects another.
-    pub cli_flags: Box<dyn Fn() -> Option<Vec<std::ffi::OsString>> + Send + Sync>,
 }
 
 pub(crate) struct ClusterSession {
@@ -138,20 +135,6 @@ impl ClusterSession {
             diagnosis::TRAFFIC_INTERVAL,
             diagnosis::traffic,
         )
-    }
-
-    /// Runs a command of this binary. It goes on if the browser leaves.
-    pub(crate) async fn run_cli(
-        &self,
-        arguments: &[String],
-    ) -> std::io::Result<std::process::Output> {
-        let changed =
-            || std::io::Error::other("the kubeconfig has changed. Restart 'ironclad ui'.");
-        let flags = (self.connection.cli_flags)().ok_or_else(changed)?;
-
-        let mut command = tokio::process::Command::new(std::env::current_exe()?);
-        command.args(arguments).args(flags).stdin(std::process::Stdio::null());
-        self.tasks.spawn(command.output()).await?
     }
 
     pub(crate) fn permission(self: &Arc<Self>, permission: Permission) -> Feed<Polled<bool>> {

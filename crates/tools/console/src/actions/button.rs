@@ -6,7 +6,7 @@ use client::Key;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::Action;
+use super::{Action, RELEASES};
 use crate::cluster::access::Permission;
 use crate::frame::Frame;
 use crate::object::Object;
@@ -62,6 +62,8 @@ impl ActionButton {
 
         Some(match self.action {
             Action::Scale => Permission { subresource: "scale", ..on_object("patch") },
+            Action::Rollback if self.resource == RELEASES => in_namespace("create", RELEASES),
+            Action::Stop if self.resource == RELEASES => on_object("patch"),
             Action::Restart | Action::Rollback | Action::Cordon | Action::Uncordon => {
                 on_object("patch")
             }

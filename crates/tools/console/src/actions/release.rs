@@ -1,13 +1,19 @@
-//! Returns a Compose project to an earlier release. A client drives that, so this runs the CLI.
+//! Returns a Compose project to an earlier release, and cancels one. The cluster carries out both.
 
+use client::Patch;
+use client::client::Scope;
+use kinds::ComposeRelease;
+use kinds::compose_release::{ComposeReleaseSpec, PROJECT_LABEL};
 use maud::html;
+use serde_json::json;
 
 use super::{ActionContext, ActionError, Reply, Step};
 
 pub(super) async fn roll_back(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
-    let spec = &context.object["spec"];
-    let number =
-        spec["number"].as_int().filter(|number| *number > 0).ok_or(ActionError::NotApplicable)?;
+    let client = &context.cluster.client;
+    let namespace = &context.key.namespace;
+    let target = client.get::<ComposeRelease>(namespace, &context.key.name).await?.spec;
+    let number = target.number;
 
     if context.step != Step::Confirm {
         return Ok(context.confirmation(&html! {
@@ -16,20 +22,25 @@ pub(super) async fn roll_back(context: &ActionContext<'_>) -> Result<Reply, Acti
         }));
     }
 
-    // A tenant has written the project's name, so it must not be an argument of its own.
-    let arguments = [
-        "compose".to_owned(),
-        format!("--project-name={}", spec["project"].text()),
-        "rollback".to_owned(),
-        number.to_string(),
-        format!("--namespace={}", context.key.namespace),
-    ];
-    let output = context.cluster.run_cli(&arguments).await.map_err(ActionError::CannotRun)?;
+    let labels = format!("{PROJECT_LABEL}={}", target.project);
+    let scope = Scope { namespace: namespace.clone(), labels, ..Scope::default() };
+    let (all, _) = client.list::<ComposeRelease>(&scope).await?;
+    let next =
+        all.iter().map(|release| release.spec.number).max().unwrap_or(number).saturating_add(1);
 
-    if !output.status.success() {
-        return Err(ActionError::CommandFailed(
-            String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-        ));
+    let spec = ComposeReleaseSpec { rollback_to: Some(number), ..ComposeReleaseSpec::default() };
+    client.create(&ComposeRelease::new(namespace, &target.project, next, spec)).await?;
+    Ok(Reply::Done(format!("Release {next} is returning to release {number}")))
+}
+
+pub(super) async fn cancel(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
+    if context.step != Step::Confirm {
+        return Ok(context.confirmation(&html! {
+            p { "The release fails. The one before it returns, unless this one may have changed data." }
+        }));
     }
-    Ok(Reply::Done(format!("Release {number} runs again")))
+
+    let patch = Patch::Merge(json!({"spec": {"cancel": true}}));
+    context.cluster.client.patch_raw(&context.resource.kind, &context.key, patch).await?;
+    Ok(context.done("is being cancelled"))
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use collect_btree::CollectBTree as _;
 use kinds::ComposeRelease;
-use kinds::compose_release::ReleasePhase;
+use kinds::compose_release::{PROJECT_LABEL, ReleasePhase};
 use maud::{Markup, html};
 use wire::apiserver::get_traffic_reply::Route as Traffic;
 
@@ -212,6 +212,21 @@ fn images(workload: &Object) -> String {
     join(images.map(|image| image.split('@').next().unwrap_or_default().to_owned()), ", ")
 }
 
+/// Returns the Compose projects that have a workload which is not stopped.
+fn running_projects(frame: &mut Frame, namespace: &str) -> BTreeSet<String> {
+    let mut projects = BTreeSet::new();
+    for resource in WORKLOADS {
+        for workload in frame.list_complete(resource, namespace).iter() {
+            let spec = &workload.value["spec"];
+            if spec["replicas"].as_int() != Some(0) && spec["suspend"].as_bool() != Some(true) {
+                projects
+                    .insert(workload.value["metadata"]["labels"][PROJECT_LABEL].text().to_owned());
+            }
+        }
+    }
+    projects
+}
+
 fn releases(frame: &mut Frame, namespace: &str) -> Markup {
     let objects = frame.list_complete(RELEASES, namespace);
     let mut releases = Vec::from_iter(
@@ -221,15 +236,18 @@ fn releases(frame: &mut Frame, namespace: &str) -> Markup {
         std::cmp::Reverse((object.created(), release.spec.number))
     });
 
-    let mut running_projects = BTreeSet::new();
+    let running = running_projects(frame, namespace);
+    let mut seen_projects = BTreeSet::new();
     let rows = html! {
-        @for (object, ComposeRelease { spec, status, .. }) in releases.iter().take(MAX_RELEASES) {
-            @let is_current = status.phase != ReleasePhase::RolledBack && running_projects.insert(&spec.project);
-            @let health = match status.phase {
+        @for (object, release) in releases.iter().take(MAX_RELEASES) {
+            @let ComposeRelease { spec, status, .. } = release;
+            @let phase = release.phase();
+            @let is_current = phase.leaves_changes() && seen_projects.insert(&spec.project) && running.contains(&spec.project);
+            @let health = match phase {
                 ReleasePhase::Succeeded => Health::Healthy,
-                ReleasePhase::Deploying => Health::Progressing,
                 ReleasePhase::Unknown => Health::Inactive,
-                _ => Health::Failing,
+                _ if phase.is_finished() => Health::Failing,
+                _ => Health::Progressing,
             };
             tr id=(object.uid) {
                 td {
@@ -237,15 +255,18 @@ fn releases(frame: &mut Frame, namespace: &str) -> Markup {
                     @if let Some(number) = spec.rollback_to { small.muted { "back to " (number) } }
                 }
                 td.wrap {
-                    (badge(&health.with(object.value["status"]["phase"].as_str().unwrap_or("Unknown"))))
+                    (badge(&health.with(phase.to_string())))
                     small.muted { (status.message) }
                 }
                 td { (spec.user) }
                 td { code { (format!("{:.10}", spec.origin.commit.as_deref().unwrap_or_default())) } }
                 td.muted { (frame.ago(object.created())) }
                 td.actions {
-                    @if is_current { span.chip { "current" } }
-                    @else if health != Health::Failing { (ActionButton::for_object(Action::Rollback, RELEASES, object).render(frame)) }
+                    @if !phase.is_finished() { (ActionButton::new(Action::Stop, RELEASES, object.key()).render(frame)) }
+                    @else if phase.may_have_succeeded() {
+                        @if is_current { span.chip { "current" } }
+                        @else { (ActionButton::for_object(Action::Rollback, RELEASES, object).render(frame)) }
+                    }
                 }
             }
         }

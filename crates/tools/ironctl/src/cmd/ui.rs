@@ -1,6 +1,5 @@
 //! `ironclad ui`: serves the web console on this host.
 
-use std::ffi::OsString;
 use std::io::Write as _;
 use std::process::Stdio;
 
@@ -34,12 +33,6 @@ pub struct Args {
 /// Runs the console until it is interrupted.
 pub(crate) fn main(args: &Args, support: &dyn HostSupport) -> anyhow::Result<()> {
     let cluster = args.target.selection().resolve()?;
-    let target = args.target.clone();
-    let first = target.selection().resolve()?.connection;
-    let cli_flags = Box::new(move || {
-        let now = target.selection().resolve().ok()?.connection;
-        (now.server == first.server && now.tls.ca == first.tls.ca).then(|| cli_flags(&target))
-    });
 
     daemon::runtime()?.block_on(async {
         let (channel, resources) = cluster.open().await?;
@@ -47,8 +40,7 @@ pub(crate) fn main(args: &Args, support: &dyn HostSupport) -> anyhow::Result<()>
         let namespace = args.target.namespace.clone().or(cluster.connection.namespace);
         let namespace = namespace.unwrap_or_else(|| "default".to_owned());
         let host = cluster.local.and_then(|data_dir| support.console_host(data_dir));
-        let connection =
-            Connection { channel, server: server.clone(), namespace, resources, host, cli_flags };
+        let connection = Connection { channel, server: server.clone(), namespace, resources, host };
 
         let tasks = Tasks::new(CancellationToken::new());
         let console = Console::bind(args.port.unwrap_or(0), connection, tasks).await?;
@@ -63,17 +55,6 @@ pub(crate) fn main(args: &Args, support: &dyn HostSupport) -> anyhow::Result<()>
         }
         Ok(())
     })
-}
-
-/// Returns the flags that select the same cluster again.
-fn cli_flags(target: &ClusterFlags) -> Vec<OsString> {
-    let selection = target.selection();
-    let flags = [
-        ("--kubeconfig", selection.kubeconfig.map(OsString::from)),
-        ("--data-dir", selection.data_dir.map(OsString::from)),
-        ("--context", selection.context.map(OsString::from)),
-    ];
-    flags.into_iter().filter_map(|(flag, value)| Some([flag.into(), value?])).flatten().collect()
 }
 
 /// Prints each sign-in link, and opens the first in a browser.
