@@ -44,6 +44,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "apimachinery",
             "store-backup",
             "client",
+            "compose",
             "daemon",
             "host",
             "local-storage",

@@ -6,6 +6,7 @@
 
 mod cluster_points;
 pub(crate) mod health;
+mod host_paths;
 mod maintenance;
 mod monitor;
 mod points;

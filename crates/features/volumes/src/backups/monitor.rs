@@ -21,7 +21,7 @@ use wire::apiserver::volume_copy::State;
 
 use super::health::{self, WantedVolume};
 use super::views::{Views, Write};
-use super::{BackupTimes, Backups, maintenance};
+use super::{BackupTimes, Backups, host_paths, maintenance};
 use crate::catalog::Catalog;
 use crate::cluster::{VolumeClient, cached_volumes};
 use crate::error::{Error, Result};
@@ -105,12 +105,14 @@ async fn pass(backups: &Backups, times: &BackupTimes) -> Result<Duration> {
     pass.request_maintenance().await?;
 
     let restores = Restore::list(cluster).await?;
+    let mut checks = pass.checks(&restores);
+    checks.extend(host_paths::check(cluster).await?);
     let status = BackupReportStatus {
         observed_generation: report.as_ref().and_then(|report| report.metadata.generation),
         check_time: Some(pass.now.into()),
         location: pass.catalogs.first().map(|catalog| catalog.location.clone()).unwrap_or_default(),
         is_target_failing: pass.access.is_err(),
-        checks: pass.checks(&restores),
+        checks,
     };
     publish(cluster, report, status).await?;
 
