@@ -24,7 +24,8 @@ compose() {
 }
 
 up() {
-  [ "$ENGINE" = docker ] || set -- "${IRONCLAD_UP_FLAGS[@]}" "$@"
+  # ecosystem/compose tests crashes that come late.
+  [ "$ENGINE" = docker ] || set -- --monitor 2s "${IRONCLAD_UP_FLAGS[@]}" "$@"
   compose up -d "$@"
 }
 

@@ -201,7 +201,7 @@ ironclad compose down
 kubectl delete service -n app web
 
 ironclad compose up store
-prints '4 /data/starts' kubectl exec -n app store-0 -- wc -l /data/starts
+prints '5 /data/starts' kubectl exec -n app store-0 -- wc -l /data/starts
 ironclad compose down --volumes
 prints persistentvolumeclaim/app.files kubectl get all,pvc -n app -o name
 

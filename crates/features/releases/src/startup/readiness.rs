@@ -107,7 +107,7 @@ impl Pass<'_> {
         }
         if service.is_scheduled() {
             if status.state != ServiceState::Ready {
-                self.announce(status, "is scheduled", writes);
+                writes.log(&format!("{} is scheduled", service.name));
                 self.enter(status, ServiceState::Ready);
             }
             return Ok(());

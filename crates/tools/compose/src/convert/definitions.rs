@@ -44,7 +44,7 @@ pub(super) struct Network {
     pub(super) name: String,
     /// What another project's file calls it, as a DNS label.
     pub(super) docker_name: String,
-    /// The file gives it that name, and has created it.
+    /// It is the project's own, and the file has chosen that name.
     pub(super) has_name: bool,
     /// It is not the project's own.
     pub(super) is_external: bool,
@@ -338,12 +338,12 @@ impl<'a> Definitions<'a> {
             fields.unsupported(Error, &["driver"], "Use network_mode: host, or publish the ports");
         }
 
-        let own_name = fields.text("name");
-        let docker_name = if is_external { Some(name) } else { own_name };
+        let docker_name = if is_external { Some(name) } else { fields.text("name") };
+        let docker_name = docker_name.map_or(prefixed_name.clone(), dns_label);
         Some(Network {
             name: dns_label(name),
-            docker_name: docker_name.map_or(prefixed_name, dns_label),
-            has_name: !is_external && own_name.is_some(),
+            has_name: !is_external && docker_name != prefixed_name,
+            docker_name,
             is_encrypted,
             is_external,
             is_internal: fields.is_true("internal"),

@@ -307,6 +307,7 @@ impl<'a> Request<'a> {
         if let (ReleasePhase::RolledBack, Some(previous)) = (status.phase, history.working()) {
             bail!("{cause}. Release {} runs again", previous.spec.number);
         }
+        ensure!(history.0.last().map(|last| last.spec.number) == self.number, "{cause}");
         bail!("{cause}.\n{}", choices(&history, status))
     }
 }
