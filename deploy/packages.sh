@@ -14,15 +14,15 @@ declare -A TOOLS=(
   # The tutorial shows the output of these versions.
   [clients]='kubernetes-client=1.34.3 kubernetes-helm=4.2.0'
   [deny]=cargo-deny=0.19.0
-  [go]=go-nocgo=1.26.3
+  [go]=go-nocgo=1.27
   [grpcurl]=grpcurl=1.9.3
   [kubernetes]=kubernetes-server=1.34.3
   [lychee]=lychee=0.23.0
   [mdbook]=mdbook=0.5.2
   [nextest]=cargo-nextest=0.9.132
-  [nodejs]=nodejs=22.22.3
+  [nodejs]=nodejs=26.10.0
   [rclone]=rclone=1.73.3
-  [rust]=rust=1.96.0
+  [rust]=rust=1.100
   [shellcheck]=shellcheck=0.11.0
 )
 # The installer of those packages. The hashes are those of its wheels for x86-64 and arm64.

@@ -12,10 +12,6 @@ on:
 permissions:
   contents: read
 
-env:
-  # Lints are errors here. Raise this version together with the fixes for its new lints.
-  RUST_VERSION: 1.95.0
-
 jobs:
   test:
     runs-on: ubuntu-24.04
@@ -28,8 +24,9 @@ jobs:
           fetch-depth: 0
       - name: Install Rust
         run: |
-          rustup toolchain install "$RUST_VERSION" --profile minimal --component clippy,rustfmt
-          rustup default "$RUST_VERSION"
+          source deploy/packages.sh
+          rustup toolchain install "$(minimum_rust)" --profile minimal --component clippy,rustfmt
+          rustup default "$(minimum_rust)"
       - name: Run the tests
         env:
           TIER: ${{ inputs.tier }}

@@ -76,8 +76,8 @@ fn aws_lc_overrides(target: &str) -> Option<Vec<String>> {
     let settings = [
         format!("rustc-link-lib=['static={library}']"),
         format!("rustc-link-search=[{:?}]", format!("native={}", metadata("_LIBDIR")?)),
-        // Selects the pregenerated bindings.
-        "rustc-cfg=['universal']".to_owned(),
+        // What that script says of the bundled sources and their pregenerated bindings.
+        "rustc-cfg=['universal','aws_lc_has_native_private_seed']".to_owned(),
         format!("include={:?}", metadata("_INCLUDE")?),
     ];
     Some(settings.map(|setting| format!("--config=target.{target}.{links}.{setting}")).into())

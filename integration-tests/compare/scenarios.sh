@@ -40,7 +40,7 @@ ironclad:*) echo "Kubernetes has no such command" && exit 1 ;;
 *)
     BUILD=$(readlink -f "$1") && export BUILD
     dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT
-    install -D "$(find "$BUILD/deps" -name 'daemons*' -executable -exec ls -t {} + | head -n 1)" "$dir/deps/daemons"
+    install -D "$(find "$BUILD/build" -name 'daemons-*' -type f -executable -exec ls -t {} + | head -n 1)" "$dir/deps/daemons"
     cp "$0" "$dir/ironclad"
     "$dir/deps/daemons" --include-ignored "root_scenario_${2:-}"
     ;;

@@ -1,6 +1,6 @@
 module ironclad.test/ecosystem
 
-go 1.26.0
+go 1.27.0
 
 // The tests have only been run with v6.4.0.
 exclude sigs.k8s.io/structured-merge-diff/v6 v6.4.2

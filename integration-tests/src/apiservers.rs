@@ -281,7 +281,8 @@ impl Target {
         let chain = file(&format!("{name}.crt"))?;
         let chain = CertificateDer::pem_slice_iter(&chain).collect::<Result<_, _>>()?;
         let key = PrivateKeyDer::from_pem_slice(&file(&format!("{name}.key"))?)?;
-        let mut config = rustls::ClientConfig::builder()
+        let mut config = rustls::ClientConfig::builder_with_provider(daemon::net::tls::provider())
+            .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, key)?;
 

@@ -55,15 +55,12 @@ pub fn binary_path(name: &str) -> anyhow::Result<PathBuf> {
         return multicall_link(name);
     }
 
-    let test_binary = std::env::current_exe()?;
-    let dir = test_binary.ancestors().nth(2).context("the test's directory")?;
-    let path = std::env::var_os("PROGRAMS").map_or(dir.to_owned(), PathBuf::from).join(name);
-
-    if !path.exists() {
-        bail!("{} is not built: cargo build --workspace --bin ironclad --examples", path.display());
-    }
-
-    Ok(path)
+    // Cargo keeps the tests somewhere below the directory of the binaries.
+    let start = std::env::var_os("PROGRAMS").map_or(std::env::current_exe()?, PathBuf::from);
+    let mut candidates = start.ancestors().map(|dir| dir.join(name));
+    candidates
+        .find(|path| path.is_file())
+        .with_context(|| format!("{name} is not built: cargo build --workspace --bins --examples"))
 }
 
 /// Returns the symbolic link `multicall/<name>` beside `ironclad`, and creates it if necessary.

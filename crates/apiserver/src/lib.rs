@@ -138,7 +138,6 @@ impl std::fmt::Debug for Server {
 }
 
 /// The `main` function of `ironclad-apiserver`.
-#[must_use]
 pub fn main() -> std::process::ExitCode {
     daemon::start("apiserver", run)
 }

@@ -278,7 +278,7 @@ fn event_name(request: &Request, subject: &Subject) -> String {
     let Subject { kind, namespace, name, .. } = subject;
     let writer = (&request.user.name, field_manager(request));
     let write = (writer, describe_write(request), kind, namespace, name);
-    format!("{EVENT_NAME_PREFIX}{:.20x}", Sha256::digest(format!("{write:?}")))
+    format!("{EVENT_NAME_PREFIX}{:.20}", hex::encode(Sha256::digest(format!("{write:?}"))))
 }
 
 /// Returns words such as `update pods/status`.

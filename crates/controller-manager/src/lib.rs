@@ -118,7 +118,6 @@ pub const CONTROLLERS: &[ControllerDescriptor] = &[
 ];
 
 /// The `main` function of `ironclad-controller-manager`.
-#[must_use]
 pub fn main() -> std::process::ExitCode {
     daemon::start("controller-manager", run)
 }

@@ -44,7 +44,6 @@ const RESOLV_CONF_INTERVAL: Duration = Duration::from_secs(2);
 const API_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The `main` function of `ironclad-dns`.
-#[must_use]
 pub fn main() -> std::process::ExitCode {
     daemon::start("dns", run)
 }

@@ -465,7 +465,7 @@ fn to_rdata(data: &RecordValue) -> Option<RData> {
         }
         RecordValue::Ptr(name) => RData::PTR(PTR(parse_name(name)?)),
         RecordValue::Cname(name) => RData::CNAME(CNAME(parse_name(name)?)),
-        RecordValue::Txt(text) => RData::TXT(TXT::new(vec![text.clone()])),
+        RecordValue::Txt(text) => RData::TXT(TXT::try_from(text.clone()).ok()?),
         RecordValue::Ns(name) => RData::NS(NS(parse_name(name)?)),
         RecordValue::Soa => return None,
     })

@@ -254,7 +254,7 @@ impl<'a> ParsedIngress<'a> {
         }
 
         match parsed.resolve(inputs) {
-            Ok(route) => parsed.route = Some(route).filter(|_| !is_denied),
+            Ok(route) => parsed.route = (!is_denied).then_some(route),
             Err(error) => problems.add(
                 &origin,
                 "AccessControlInvalid",

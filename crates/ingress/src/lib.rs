@@ -28,7 +28,6 @@ pub use routing::builder::Problem;
 pub use routing::path;
 
 /// The `main` function of `ironclad-ingress`.
-#[must_use]
 pub fn main() -> std::process::ExitCode {
     daemon::start("ingress", run)
 }

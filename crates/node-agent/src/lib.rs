@@ -85,7 +85,6 @@ use volumes::csi::registry;
 const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The `main` function of `ironclad-node-agent`.
-#[must_use]
 pub fn main() -> std::process::ExitCode {
     daemon::start("node-agent", run)
 }

@@ -106,7 +106,6 @@ const PENDING_RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 const BATCH_WINDOW: Duration = Duration::from_millis(5);
 
 /// The `main` function of `ironclad-proxy`.
-#[must_use]
 pub fn main() -> std::process::ExitCode {
     daemon::start("proxy", run)
 }

@@ -40,7 +40,6 @@ use config::kube_scheduler::SchedulerConfiguration;
 use explain::server;
 
 /// The `main` function of `ironclad-scheduler`.
-#[must_use]
 pub fn main() -> std::process::ExitCode {
     daemon::start("scheduler", run)
 }

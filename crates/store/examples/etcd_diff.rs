@@ -537,7 +537,7 @@ impl ServerPair {
             _ => TargetUnion::Lease(self.random.random_range(0..3)),
         };
 
-        let target_union = Some(target_union).filter(|_| !self.random.random_ratio(1, 20));
+        let target_union = (!self.random.random_ratio(1, 20)).then_some(target_union);
         let result = self.random.random_range(0..4);
         Compare { result, target, key, range_end, target_union }
     }

@@ -8,7 +8,6 @@ use std::process::ExitCode;
 
 /// Runs the store, or the `snapshot`, `import` or `member` subcommand, with the arguments of this
 /// process.
-#[must_use]
 pub fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let result = match args.split_first() {

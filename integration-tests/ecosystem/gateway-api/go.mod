@@ -1,7 +1,7 @@
 // The conformance suite has a module of its own, because its go.mod needs a replacement for its parent.
 module ironclad.test/ecosystem/gateway-api
 
-go 1.26.0
+go 1.27.0
 
 replace sigs.k8s.io/gateway-api => sigs.k8s.io/gateway-api v1.6.3
 

@@ -1,7 +1,7 @@
 // metrics-server has a module of its own, because it does not start with newer Kubernetes libraries.
 module ironclad.test/ecosystem/metrics-server
 
-go 1.26.0
+go 1.27.0
 
 tool sigs.k8s.io/metrics-server/cmd/metrics-server
 

@@ -183,7 +183,7 @@ async fn oidc_accepts_only_valid_tokens_of_each_issuer() {
     let modulus = BASE64_URL_SAFE_NO_PAD.decode(rsa.jwk()["n"].as_str().unwrap()).unwrap();
     let hmac = IssuerKey {
         header: Header { alg: Algorithm::HS256, ..rsa.header.clone() },
-        key: EncodingKey::from_secret(&modulus),
+        key: EncodingKey::from_secret(&modulus).unwrap(),
     };
     let forged =
         rsa.sign(&claims).replace(&encode(&claims), &encode(&with(&claims, "sub", json!("b"))));

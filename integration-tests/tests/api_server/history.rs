@@ -92,7 +92,7 @@ fn recorded_write(change: &Change) -> Write {
 
 /// Creates, changes and deletes the shared objects for ever, through servers that may be down.
 async fn write_continuously(targets: Vec<Target>, writer: usize) {
-    for round in 0_usize.. {
+    for round in 0..usize::MAX {
         let Ok(rest) = targets[(writer + round) % targets.len()].rest().await else { continue };
         let name = format!("c{}", (writer * 7 + round) % OBJECTS);
         let path = format!("{PATH}/{name}");

@@ -158,10 +158,7 @@ impl Node for FakeCsiDriver {
         request: Request<pb::NodeUnpublishVolumeRequest>,
     ) -> Result<Response<pb::NodeUnpublishVolumeResponse>, Status> {
         let decrement = |count: u32| count.checked_sub(1);
-        if self
-            .unpublish_failures
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, decrement)
-            .is_ok()
+        if self.unpublish_failures.try_update(Ordering::SeqCst, Ordering::SeqCst, decrement).is_ok()
         {
             return Err(Status::internal("the device is busy"));
         }

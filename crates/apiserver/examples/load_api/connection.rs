@@ -40,7 +40,6 @@ pub(crate) struct ConnectionPool {
 impl Target {
     /// Creates a target at `address` with the certificates that `ironclad-pki` wrote to `pki`.
     pub(crate) fn new(address: &str, pki: &Path, accept: &str) -> anyhow::Result<Self> {
-        daemon::net::tls::install_provider();
         let file = |name: &str| std::fs::read(pki.join(name)).context(name.to_owned());
         let mut roots = rustls::RootCertStore::empty();
 
@@ -52,10 +51,10 @@ impl Target {
             CertificateDer::pem_slice_iter(&file("admin.crt")?).collect::<Result<_, _>>()?;
         let key = PrivateKeyDer::from_pem_slice(&file("admin.key")?)?;
 
-        let mut config =
-            rustls::ClientConfig::builder_with_protocol_versions(&[&rustls::version::TLS13])
-                .with_root_certificates(roots)
-                .with_client_auth_cert(chain, key)?;
+        let mut config = rustls::ClientConfig::builder_with_provider(daemon::net::tls::provider())
+            .with_protocol_versions(&[&rustls::version::TLS13])?
+            .with_root_certificates(roots)
+            .with_client_auth_cert(chain, key)?;
         config.alpn_protocols = vec![b"h2".to_vec()];
 
         Ok(Self {

@@ -137,11 +137,11 @@ impl OpenFile {
         let metadata = file.metadata()?;
 
         // A full disk or a power loss can leave half a line, which must not corrupt the next one.
-        let mut last_byte = [b'\n'];
+        let mut last_byte = *b"\n";
         if metadata.len() > 0 {
             File::open(path)?.read_exact_at(&mut last_byte, metadata.len() - 1)?;
         }
-        if last_byte != [b'\n'] {
+        if last_byte != *b"\n" {
             file.write_all(b"\n")?;
         }
 

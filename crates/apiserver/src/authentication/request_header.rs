@@ -73,9 +73,13 @@ impl RequestHeaderAuthenticator {
             "{SETTING}.username_headers must not be empty"
         );
 
-        daemon::net::tls::install_provider();
         Ok(Some(Self {
-            verifier: WebPkiClientVerifier::builder(Arc::new(roots)).build().context(origin)?,
+            verifier: WebPkiClientVerifier::builder_with_provider(
+                Arc::new(roots),
+                daemon::net::tls::provider(),
+            )
+            .build()
+            .context(origin)?,
             ca,
             allowed_names: config.allowed_names.clone(),
             username_headers: header_names("username_headers", &config.username_headers)?,

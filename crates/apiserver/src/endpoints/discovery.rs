@@ -242,7 +242,7 @@ fn openapi_v3_index(generator: OpenApiGenerator<'_>, remote: &[Arc<RemoteApiServ
             hash.update(resource.conversion.as_ref().map_or("", |conversion| &conversion.id));
         }
 
-        let url = format!("/openapi/v3/{path}?hash={:X}", hash.finalize());
+        let url = format!("/openapi/v3/{path}?hash={}", hex::encode_upper(hash.finalize()));
         index.set_at(&["paths", &path, "serverRelativeURL"], url);
     }
 

@@ -18,7 +18,7 @@ pub(crate) struct Versions {
 
 impl Versions {
     pub(super) fn seal(&self, etcd: &Etcd, storage_key: &[u8]) -> Result<Bytes, StoreError> {
-        let compressed = lz4_flex::compress_prepend_size(&self.encode_to_vec());
+        let compressed = lz4_flex::block::compress_prepend_size(&self.encode_to_vec());
         Ok(etcd.encryption.current().transformers.encrypt(storage_key, compressed.into())?)
     }
 
@@ -28,7 +28,7 @@ impl Versions {
         sealed: Bytes,
     ) -> anyhow::Result<Self> {
         let compressed = etcd.decrypt(storage_key, sealed).await.map_err(|error| error.cause)?;
-        let encoded = lz4_flex::decompress_size_prepended(&compressed.value)?;
+        let encoded = lz4_flex::block::decompress_size_prepended(&compressed.value)?;
         Ok(Self::decode(Bytes::from(encoded))?)
     }
 }

@@ -71,7 +71,8 @@ pub(crate) fn informer<T: Object>() -> InformerSpec<T> {
 /// the UID of a Secret, so they cannot test guesses of its value.
 fn keep_hash(metadata: &mut ObjectMeta, data: &serde_json::Value) {
     let is_ignored = annotation(metadata, &format!("{DOMAIN}ignore")) == Some("true");
-    let hash = format!("{:.16x}", Sha256::digest(json!([metadata.uid, data]).to_string()));
+    let hash =
+        format!("{:.16}", hex::encode(Sha256::digest(json!([metadata.uid, data]).to_string())));
 
     metadata.annotations = (!is_ignored).then(|| [(HASH_KEY.to_owned(), hash)].into());
     metadata.labels = None;

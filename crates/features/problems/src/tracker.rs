@@ -69,7 +69,10 @@ pub(crate) fn key_of(namespace: &str, spec: &ProblemSpec) -> Key {
     let readable = format!("{kind}-{name}")
         .to_ascii_lowercase()
         .replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-    Key::new(namespace, format!("{readable:.48}-{digest:.10x}").trim_start_matches('-'))
+    Key::new(
+        namespace,
+        format!("{readable:.48}-{:.10}", hex::encode(digest)).trim_start_matches('-'),
+    )
 }
 
 /// Adds a finding, or only its affected objects if the Problem has a more severe one.

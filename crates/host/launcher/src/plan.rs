@@ -122,7 +122,7 @@ impl Daemon {
         }
 
         let digest = Sha256::digest(data_dir.dir().as_os_str().as_encoded_bytes());
-        format!("{}-{digest:.16x}", self.binary_name())
+        format!("{}-{:.16}", self.binary_name(), hex::encode(digest))
     }
 }
 

@@ -123,7 +123,7 @@ impl Service {
         for file in files.iter().filter(|file| !missing.contains(file)) {
             digest.update(std::fs::read(file).unwrap_or_default());
         }
-        Ok(format!("{:x}", digest.finalize()))
+        Ok(hex::encode(digest.finalize()))
     }
 }
 

@@ -87,7 +87,7 @@ impl AcmeServer {
 
     /// Each directory has an account of its own.
     fn account_secret(&self) -> String {
-        format!("ironclad-acme-{:.12x}", Sha256::digest(&self.directory))
+        format!("ironclad-acme-{:.12}", hex::encode(Sha256::digest(&self.directory)))
     }
 
     fn builder(&self) -> AccountBuilder {

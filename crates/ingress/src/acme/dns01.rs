@@ -106,7 +106,7 @@ impl DnsUpdater {
     ) -> anyhow::Result<()> {
         let name = challenge_name(&record.host)?;
         let zone = self.zone_of(&name).context("the name is in no zone")?.clone();
-        let data = RData::TXT(TXT::new(vec![record.value.clone()]));
+        let data = RData::TXT(TXT::try_from(record.value.clone())?);
 
         let mut message = build(Record::from_rdata(name, TTL_SECONDS, data).into(), zone);
         let verifier =

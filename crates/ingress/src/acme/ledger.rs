@@ -116,7 +116,7 @@ impl Ledger {
         names: &BTreeSet<String>,
     ) -> Result<Attempt, LedgerError> {
         let all = names.iter().fold(self.directory.clone(), |all, name| all + " " + name);
-        let key = format!("{:.24x}", Sha256::digest(all));
+        let key = format!("{:.24}", hex::encode(Sha256::digest(all)));
         self.modify(|entries, now| begin(entries, &key, namespace, self.namespace_limit, now))
             .await?;
         Ok(Attempt(key))

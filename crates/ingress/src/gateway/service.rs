@@ -251,7 +251,7 @@ fn service_name(gateway: &str) -> String {
     if name.len() <= NAME_BYTES_MAX && !name.contains('.') {
         return name;
     }
-    format!("{:.50}-{:.12x}", name.replace('.', "-"), Sha256::digest(gateway))
+    format!("{:.50}-{:.12}", name.replace('.', "-"), hex::encode(Sha256::digest(gateway)))
 }
 
 /// Returns the write that gives an object the fields of `body`, unless `current` has them.
@@ -260,7 +260,7 @@ fn apply<T: client::client::Object>(
     current: Option<&T>,
     mut body: Value,
 ) -> Option<Write> {
-    let digest = format!("{:.16x}", Sha256::digest(body.to_string()));
+    let digest = format!("{:.16}", hex::encode(Sha256::digest(body.to_string())));
     body["metadata"]["annotations"][APPLIED_DIGEST] = digest.into();
     if current.is_some_and(|current| contains(&current.body(), &body)) {
         return None;

@@ -37,7 +37,10 @@ impl DataRef {
 
     /// Returns the name of the Secret from which workers read it.
     pub(crate) fn copy_name(&self) -> String {
-        format!("ironclad-ingress-{:.32x}", Sha256::digest(format!("{}/{}", self.kind, self.key)))
+        format!(
+            "ironclad-ingress-{:.32}",
+            hex::encode(Sha256::digest(format!("{}/{}", self.kind, self.key)))
+        )
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context as _, ensure};
 use daemon::net::http_client::{ServerVerification, client_tls_config, system_roots};
-use daemon::net::tls::{ClientIdentity, ClientTls, install_provider};
+use daemon::net::tls::{ClientIdentity, ClientTls, provider};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::pem::PemObject as _;
@@ -134,9 +134,12 @@ pub(crate) struct ClientAuth {
 
 impl ClientAuth {
     pub(crate) fn new(settings: ClientAuthSettings) -> anyhow::Result<Self> {
-        install_provider();
         Ok(Self {
-            chain: WebPkiClientVerifier::builder(parse_roots(&settings.ca)?).build()?,
+            chain: WebPkiClientVerifier::builder_with_provider(
+                parse_roots(&settings.ca)?,
+                provider(),
+            )
+            .build()?,
             roots: CertificateDer::pem_slice_iter(settings.ca.as_bytes()).flatten().collect(),
             limits: ChainLimits::new(&settings.ca, settings.depth_max)?,
             settings,
@@ -257,7 +260,7 @@ impl BackendTls {
         if let Some(roots) = roots
             && !(settings.alternative_names.is_empty() && limits.is_unlimited())
         {
-            let chain = WebPkiServerVerifier::builder(roots).build()?;
+            let chain = WebPkiServerVerifier::builder_with_provider(roots, provider()).build()?;
             let verifier =
                 BackendVerifier { chain, limits, names: settings.alternative_names.clone() };
             config.dangerous().set_certificate_verifier(Arc::new(verifier));

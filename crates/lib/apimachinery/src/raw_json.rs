@@ -73,8 +73,8 @@ fn nested_end(text: &[u8], start: usize) -> Option<usize> {
         let in_string = prefix_sums(match_bytes(word, b'"') ^ quoted) & splat(1);
 
         // Brackets and braces differ only in bit 0x20.
-        let [opened, closed] = [b'{', b'}']
-            .map(|brace| prefix_sums(match_bytes(word | splat(0x20), brace) & !in_string));
+        let [opened, closed] =
+            b"{}".map(|brace| prefix_sums(match_bytes(word | splat(0x20), brace) & !in_string));
 
         // Compute the depth after each byte, biased by 8 to prevent borrows between bytes. A depth
         // above 8 cannot reach zero in this word.

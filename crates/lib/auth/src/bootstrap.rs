@@ -35,7 +35,7 @@ pub fn sign_detached(content: &[u8], id: &str, secret: &str) -> anyhow::Result<S
     let header = serde_json::json!({"alg": "HS256", "kid": id}).to_string();
     let header = BASE64_URL_SAFE_NO_PAD.encode(header);
     let signing_input = format!("{header}.{}", BASE64_URL_SAFE_NO_PAD.encode(content));
-    let key = EncodingKey::from_secret(secret.as_bytes());
+    let key = EncodingKey::from_secret(secret.as_bytes())?;
     let signature = jsonwebtoken::crypto::sign(signing_input.as_bytes(), &key, Algorithm::HS256)?;
 
     Ok(format!("{header}..{signature}"))

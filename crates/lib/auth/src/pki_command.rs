@@ -15,7 +15,6 @@ const USAGE: &str = "Generate any missing certificates of an Ironclad cluster\n\
      client and serving certificate for that node";
 
 /// Runs the command with the arguments of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,

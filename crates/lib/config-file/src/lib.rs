@@ -131,27 +131,28 @@ fn find_line(text: &str, field: &str) -> usize {
     let mut stack: Vec<Position> = Vec::new();
     let mut best_line = 1;
 
-    let options = granit_parser::options! { emit_comments: false };
-    for (event, span) in Parser::new_from_str_with_options(text, options).map_while(Result::ok) {
+    for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
         let is_key = matches!(stack.last(), Some(Position::Key));
-        if let (Event::Scalar(key, ..), Some(top @ Position::Key)) = (&event, stack.last_mut()) {
+        if let (Event::Scalar { value: key, .. }, Some(top @ Position::Key)) =
+            (&event, stack.last_mut())
+        {
             *top = Position::Value(key.to_string());
         }
 
         let starts_item = matches!(stack.last(), Some(Position::Item(_)));
-        let ends_collection = matches!(event, Event::MappingEnd | Event::SequenceEnd);
+        let ends_collection = matches!(event, Event::MappingEnd { .. } | Event::SequenceEnd { .. });
         if (is_key || starts_item) && !ends_collection && is_on_path(&stack, field) {
             best_line = span.start.line();
         }
 
         match event {
-            Event::MappingStart(..) => stack.push(Position::Key),
-            Event::SequenceStart(..) => stack.push(Position::Item(0)),
-            Event::MappingEnd | Event::SequenceEnd => {
+            Event::MappingStart { .. } => stack.push(Position::Key),
+            Event::SequenceStart { .. } => stack.push(Position::Item(0)),
+            Event::MappingEnd { .. } | Event::SequenceEnd { .. } => {
                 stack.pop();
                 advance(&mut stack);
             }
-            Event::Scalar(..) | Event::Alias(_) if !is_key => advance(&mut stack),
+            Event::Scalar { .. } | Event::Alias { .. } if !is_key => advance(&mut stack),
             _ => {}
         }
     }

@@ -30,7 +30,6 @@ impl PermanentError {
 }
 
 /// Returns the exit code of a process that failed with `error`: 78 if it is permanent, otherwise 1.
-#[must_use]
 pub fn exit_code(error: &anyhow::Error) -> ExitCode {
     if PermanentError::is_cause_of(error) { ExitCode::from(EXIT_STATUS) } else { ExitCode::FAILURE }
 }

@@ -180,8 +180,7 @@ impl PodCgroupManager {
 
     /// Returns the memory protection settings for a pod's cgroup.
     fn memory_protection(&self, pod: &Pod) -> CgroupLimits {
-        let bytes =
-            Some(standard_requests(pod)[1]).filter(|_| self.node.memory_qos.protect_requests);
+        let bytes = self.node.memory_qos.protect_requests.then(|| standard_requests(pod)[1]);
         match pod.spec.as_ref().map(qos_class) {
             Some(QosClass::Guaranteed) => {
                 CgroupLimits { memory_min: bytes, ..CgroupLimits::default() }

@@ -95,7 +95,7 @@ impl KeyVersion {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeyHistory {
     /// Never empty in the index.
-    pub versions: SmallVec<[KeyVersion; 1]>,
+    pub versions: SmallVec<KeyVersion, 1>,
 }
 
 impl KeyHistory {
@@ -121,14 +121,14 @@ impl KeyHistory {
 
     /// Removes and returns the versions that are invisible at and after revision `main`. A
     /// tombstone at exactly `main` stays for watchers.
-    pub fn compact(&mut self, main: i64) -> SmallVec<[KeyVersion; 1]> {
+    pub fn compact(&mut self, main: i64) -> SmallVec<KeyVersion, 1> {
         let visible = self.versions.partition_point(|v| v.revision.main <= main);
         let Some(last) = visible.checked_sub(1) else { return SmallVec::new() };
         let is_deleted =
             self.versions[last].is_tombstone() && self.versions[last].revision.main < main;
         let keep_from = if is_deleted { visible } else { last };
 
-        let removed: SmallVec<_> = self.versions.drain(..keep_from).collect();
+        let removed: SmallVec<_, 1> = self.versions.drain(..keep_from).collect();
         if !removed.is_empty() {
             self.versions.shrink_to_fit();
         }
@@ -163,7 +163,7 @@ impl KeyIndex {
                 false
             }
             None => {
-                let history = KeyHistory { versions: SmallVec::from_buf([version]) };
+                let history = KeyHistory { versions: SmallVec::from([version]) };
                 self.keys.insert(key.clone(), history);
                 true
             }
@@ -206,7 +206,7 @@ impl KeyIndex {
     }
 
     /// Compacts one key's history and removes the key if no version remains.
-    pub fn compact(&mut self, key: &[u8], main: i64) -> SmallVec<[KeyVersion; 1]> {
+    pub fn compact(&mut self, key: &[u8], main: i64) -> SmallVec<KeyVersion, 1> {
         let Some(history) = self.keys.get_mut(key) else { return SmallVec::new() };
         let removed = history.compact(main);
         if history.versions.is_empty() {

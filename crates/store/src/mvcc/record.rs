@@ -104,7 +104,7 @@ impl MvccMetadata {
     /// Reads what [`MvccMetadata::encode`] wrote.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut numbers = bytes.chunks_exact(8).map(|c| c.try_into().map_or(0, i64::from_le_bytes));
+        let mut numbers = bytes.as_chunks().0.iter().copied().map(i64::from_le_bytes);
         let revision = numbers.next()?;
         let compacted = numbers.next()?;
         let mut leases = Vec::new();

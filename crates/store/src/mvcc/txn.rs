@@ -156,7 +156,7 @@ impl<'a> WriteTxn<'a> {
         self.events.push(Event {
             r#type: EventType::Delete.into(),
             kv: Some(kv),
-            prev_kv: Some(prev).filter(|_| has_value),
+            prev_kv: has_value.then_some(prev),
         });
     }
 

@@ -19,7 +19,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daemon::{Disk as _, SystemDisk};
-use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{
+    MappedRecursiveRwLockReadGuard, Mutex, RecursiveRwLock, RecursiveRwLockReadGuard,
+};
 use prost::Message as _;
 use tokio_util::sync::CancellationToken;
 use wire::mvccpb::Event;
@@ -67,7 +69,7 @@ const BATCH_BYTES: usize = 8 << 20;
 #[derive(Debug)]
 pub struct DiskBackend {
     /// `None` once closed.
-    db: RwLock<Option<sled::Db>>,
+    db: RecursiveRwLock<Option<sled::Db>>,
     dir: PathBuf,
     mark_file: PathBuf,
     deferred: Mutex<DeferredDeletes>,
@@ -130,7 +132,7 @@ impl DiskBackend {
         let integrity = integrity::check(&state_dir, &mark_file);
         integrity::mark_open(&mark_file)?;
         let mut backend = Self {
-            db: RwLock::new(None),
+            db: RecursiveRwLock::new(None),
             dir: state_dir,
             mark_file,
             deferred: Mutex::default(),
@@ -205,8 +207,8 @@ impl DiskBackend {
         self.damaged.cancelled().await;
     }
 
-    fn db(&self) -> sled::Result<MappedRwLockReadGuard<'_, sled::Db>> {
-        RwLockReadGuard::try_map(self.db.read_recursive(), Option::as_ref)
+    fn db(&self) -> sled::Result<MappedRecursiveRwLockReadGuard<'_, sled::Db>> {
+        RecursiveRwLockReadGuard::try_map(self.db.read(), Option::as_ref)
             .map_err(|_| sled::Error::Unsupported("the state is closed".to_owned()))
     }
 

@@ -91,7 +91,7 @@ impl BlockBuilder {
 /// Compresses a block for storage.
 #[must_use]
 pub fn compress(block: &[u8]) -> Vec<u8> {
-    lz4_flex::compress_prepend_size(block)
+    lz4_flex::block::compress_prepend_size(block)
 }
 
 /// Decompresses a stored block. Returns `None` if it is corrupt.
@@ -99,7 +99,7 @@ pub fn compress(block: &[u8]) -> Vec<u8> {
 pub fn decompress(stored: &[u8]) -> Option<Vec<u8>> {
     let (size, compressed) = lz4_flex::block::uncompressed_size(stored).ok()?;
     let is_plausible = size <= compressed.len().saturating_mul(RATIO_MAX);
-    let block = is_plausible.then(|| lz4_flex::decompress(compressed, size).ok())??;
+    let block = is_plausible.then(|| lz4_flex::block::decompress(compressed, size).ok())??;
     (block.len() == size).then_some(block)
 }
 

@@ -65,7 +65,7 @@ pub(crate) async fn explain_stalls(
     let result = tokio::select! {
         result = waiting => result,
         never = async {
-            for checks in 1.. {
+            for checks in 1..=u32::MAX {
                 tokio::time::sleep(STALL_CHECK_INTERVAL).await;
                 report(if checks < PATIENT_CHECKS { Health::Degraded } else { Health::Progressing }).await;
             }

@@ -65,7 +65,6 @@ pub(crate) fn parse(arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
 }
 
 /// Runs the binary.
-#[must_use]
 pub fn main() -> ExitCode {
     daemon::private_files::tighten_umask();
 

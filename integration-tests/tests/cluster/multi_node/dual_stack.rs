@@ -4,7 +4,7 @@ use std::fs::read_to_string;
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use integration_tests::container_status;
 use integration_tests::netns::{addr_add_args, run_in_netns};
 use k8s_openapi::api::core::v1::Pod;

@@ -215,8 +215,7 @@ impl Nemesis<'_> {
 
 /// Appends no-op log entries by deleting a key that does not exist.
 async fn append_noop_entries(mut client: KvClient<Channel>, remaining: Arc<AtomicUsize>) {
-    let take =
-        || remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+    let take = || remaining.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
     while take().is_ok() {
         let delete = DeleteRangeRequest { key: "nothing".into(), ..Default::default() };
         if client.delete_range(delete).await.is_err() {

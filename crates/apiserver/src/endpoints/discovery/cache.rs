@@ -40,7 +40,8 @@ pub(crate) struct EncodedDocument {
 
 impl EncodedDocument {
     fn new(bytes: Vec<u8>) -> Self {
-        let etag = HeaderValue::try_from(format!("\"{:X}\"", Sha256::digest(&bytes)));
+        let etag =
+            HeaderValue::try_from(format!("\"{}\"", hex::encode_upper(Sha256::digest(&bytes))));
         Self { bytes: bytes.into_boxed_slice().into(), etag: etag.expect("hex digits are ASCII") }
     }
 

@@ -89,8 +89,6 @@ async fn yield_through_encoder() {
 
 #[cfg(test)]
 mod tests {
-    use futures::StreamExt as _;
-
     use super::*;
 
     #[tokio::test]

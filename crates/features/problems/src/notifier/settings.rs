@@ -87,7 +87,7 @@ impl Settings {
     /// Identifies the webhook without revealing it.
     pub(super) fn receiver(&self) -> String {
         let url = self.webhook.as_ref().map_or("", Url::as_str);
-        format!("{:.8x}", Sha256::digest(format!("{url} {:?}", self.format)))
+        format!("{:.8}", hex::encode(Sha256::digest(format!("{url} {:?}", self.format))))
     }
 
     /// Sends a message to the webhook, if there is one.

@@ -76,9 +76,8 @@ fn syntax_error(text: impl std::fmt::Display) -> DecodeError {
 
 impl<'a> Reader<'a> {
     fn new(text: &'a str) -> Self {
-        let options = granit_parser::options! { emit_comments: false };
         Self {
-            events: Parser::new_from_str_with_options(text, options),
+            events: Parser::new_from_str(text),
             anchors: BTreeMap::new(),
             budget: ExpansionBudget::new(),
             duplicate_keys: Vec::new(),
@@ -102,9 +101,9 @@ impl<'a> Reader<'a> {
         let mut line = 1;
         let value = loop {
             match self.next_event()? {
-                (Event::StreamEnd, _) => return Ok(None),
-                (Event::StreamStart | Event::DocumentEnd, _) => {}
-                (Event::DocumentStart(..), span) => line = span.start.line(),
+                (Event::StreamEnd { .. }, _) => return Ok(None),
+                (Event::StreamStart { .. } | Event::DocumentEnd { .. }, _) => {}
+                (Event::DocumentStart { .. }, span) => line = span.start.line(),
                 other => break self.read_node(other, 0)?,
             }
         };
@@ -124,17 +123,18 @@ impl<'a> Reader<'a> {
         }
 
         let (value, anchor) = match event {
-            Event::Scalar(text, style, anchor, tag) => {
+            Event::Scalar { value, style, anchor_id, tag, .. } => {
                 let tagged = tag.as_ref().filter(|t| t.handle().contains("yaml.org"));
-                let suffix = tagged.map(|t| t.suffix());
-                (resolve_scalar(&text, style, suffix), anchor)
+                let is_text = !matches!(style, ScalarStyle::Plain { .. })
+                    || matches!(tagged.map(|t| t.suffix()), Some("str" | "binary"));
+                (if is_text { Value::from(&*value) } else { resolve_scalar(&value) }, anchor_id)
             }
-            Event::SequenceStart(_, anchor, _) => (self.read_sequence(depth)?, anchor),
-            Event::MappingStart(_, anchor, _) => (self.read_mapping(depth)?, anchor),
-            Event::Alias(id) => {
+            Event::SequenceStart { anchor_id, .. } => (self.read_sequence(depth)?, anchor_id),
+            Event::MappingStart { anchor_id, .. } => (self.read_mapping(depth)?, anchor_id),
+            Event::Alias { anchor_id, .. } => {
                 let value = self
                     .anchors
-                    .get(&id)
+                    .get(&anchor_id)
                     .ok_or_else(|| syntax_error("unknown anchor referenced"))?;
                 return expand_alias(&mut self.budget, value, depth);
             }
@@ -152,7 +152,7 @@ impl<'a> Reader<'a> {
         let mut out = Vec::new();
         loop {
             match self.next_event()? {
-                (Event::SequenceEnd, _) => return Ok(Value::Array(out)),
+                (Event::SequenceEnd { .. }, _) => return Ok(Value::Array(out)),
                 other => out.push(self.read_node(other, depth + 1)?),
             }
         }
@@ -163,10 +163,12 @@ impl<'a> Reader<'a> {
         let mut merged: Vec<Value> = Vec::new();
         loop {
             let (key, line) = match self.next_event()? {
-                (Event::MappingEnd, _) => break,
+                (Event::MappingEnd { .. }, _) => break,
                 (event, span) => {
-                    let is_merge_key =
-                        matches!(&event, Event::Scalar(t, ScalarStyle::Plain, ..) if t == "<<");
+                    let is_merge_key = matches!(
+                        &event,
+                        Event::Scalar { value, style: ScalarStyle::Plain { .. }, .. } if value == "<<"
+                    );
                     let key = self.read_node((event, span), depth + 1)?;
                     let line = span.start.line();
                     (if is_merge_key { None } else { Some(key_to_string(&key)?) }, line)
@@ -217,12 +219,8 @@ fn key_to_string(key: &Value) -> ReadResult<String> {
     }
 }
 
-/// Resolves a scalar by YAML 1.1 rules, as `sigs.k8s.io/yaml` does: `yes` and `on` are booleans.
-fn resolve_scalar(text: &str, style: ScalarStyle, tag: Option<&str>) -> Value {
-    if style != ScalarStyle::Plain || matches!(tag, Some("str" | "binary")) {
-        return Value::from(text);
-    }
-
+/// Resolves a plain scalar by YAML 1.1 rules, as `sigs.k8s.io/yaml` does: `yes` and `on` are booleans.
+fn resolve_scalar(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
         "y" | "Y" | "true" | "True" | "TRUE" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => {
@@ -430,7 +428,7 @@ fn write_text(s: &str, out: &mut String) {
             || matches!(b, b'/' | b'_' | b'.' | b'-' | b' ' | b'+' | b'=' | b'(' | b')')
     });
 
-    let stays_string = matches!(resolve_scalar(s, ScalarStyle::Plain, None), Value::Str(_));
+    let stays_string = matches!(resolve_scalar(s), Value::Str(_));
     let timelike = s.len() >= 10 && s.as_bytes()[4] == b'-' && s.as_bytes()[0].is_ascii_digit();
 
     // `...` at the start of a line is the document end marker.

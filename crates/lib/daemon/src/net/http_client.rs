@@ -28,7 +28,7 @@ use tower::util::BoxCloneSyncService;
 
 pub use crate::net::dialer::Duplex;
 use crate::net::dialer::{Dialer, connect_tcp};
-use crate::net::tls::{ClientIdentity, ClientTls, install_provider};
+use crate::net::tls::{ClientIdentity, ClientTls, install_provider, provider};
 
 /// Maximum size of a response body.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -231,19 +231,21 @@ pub fn client_tls_config(
     let webpki = match verification {
         ServerVerification::InsecureSkip => None,
         ServerVerification::Verify if ca_certs.is_empty() => {
-            Some(WebPkiServerVerifier::builder(system_roots()).build()?)
+            Some(WebPkiServerVerifier::builder_with_provider(system_roots(), provider()).build()?)
         }
         ServerVerification::Verify => {
             let mut roots = RootCertStore::empty();
             for cert in &ca_certs {
                 roots.add(cert.clone()).context("invalid CA certificate")?;
             }
-            Some(WebPkiServerVerifier::builder(Arc::new(roots)).build()?)
+            Some(WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build()?)
         }
     };
 
     let verifier = Arc::new(Verifier { webpki, ca_certs });
-    let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
+    let builder =
+        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let Some(ClientIdentity { cert, key }) = &tls.identity else {
         return Ok(builder.with_no_client_auth());
     };
@@ -426,7 +428,11 @@ mod tests {
         let verifier = |ca_certs: Vec<CertificateDer<'static>>| {
             let mut roots = RootCertStore::empty();
             roots.add(self_signed.clone()).unwrap();
-            let webpki = Some(WebPkiServerVerifier::builder(Arc::new(roots)).build().unwrap());
+            let webpki = Some(
+                WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
+                    .build()
+                    .unwrap(),
+            );
             Verifier { webpki, ca_certs }
         };
 

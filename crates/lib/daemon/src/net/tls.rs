@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::net::connection_limit::TrackedConnection;
 use crate::value::optional;
 
+pub use super::tls_policy::provider;
+
 /// Paths of the PEM files for one side of a TLS connection. An empty path is unused.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -246,24 +248,17 @@ impl TlsFiles {
     }
 }
 
-/// Installs aws-lc as the process-wide crypto provider. Safe to call repeatedly.
+/// Makes [`provider`] the default of the libraries that take none. Safe to call repeatedly.
 pub fn install_provider() {
-    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
-
-    // Go's TLS also prefers AES-128, which costs about a sixth less than AES-256.
-    let preferred = rustls::CipherSuite::TLS13_AES_128_GCM_SHA256;
-    provider.cipher_suites.sort_by_key(|suite| suite.suite() != preferred);
-
     // Another daemon in this process may have installed it already.
-    let _already_installed = provider.install_default();
+    let _already_installed = Arc::unwrap_or_clone(provider()).install_default();
 }
 
 /// Seeds the crypto provider's random number generator, which takes about 50 ms. Calling this
 /// during startup keeps that delay out of the first handshake.
 pub fn seed_rng() {
     install_provider();
-    let random = rustls::crypto::CryptoProvider::get_default().map(|p| p.secure_random);
-    if let Some(Err(error)) = random.map(|random| random.fill(&mut [0; 1])) {
+    if let Err(error) = provider().secure_random.fill(&mut [0; 1]) {
         tracing::warn!(?error, "failed to seed the random number generator");
     }
 }
@@ -290,7 +285,8 @@ impl ServerTls {
             None => builder.with_no_client_auth(),
             Some(ca) => {
                 let roots = parse_roots(ca).context("invalid client CA")?;
-                let verifier = WebPkiClientVerifier::builder(Arc::new(roots));
+                let verifier =
+                    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
                 let verifier =
                     if self.client_required { verifier } else { verifier.allow_unauthenticated() };
                 builder.with_client_cert_verifier(verifier.build().context("invalid client CA")?)

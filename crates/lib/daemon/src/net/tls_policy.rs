@@ -3,9 +3,9 @@
 //! Upstream: the `--tls-min-version` and `--tls-cipher-suites` flags, in
 //! `k8s.io/component-base/cli/flag`.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use rustls::crypto::CryptoProvider;
 use rustls::{CipherSuite, ConfigBuilder, ServerConfig, SupportedCipherSuite, WantsVerifier};
 use serde::{Deserialize, Serialize};
@@ -137,6 +137,20 @@ fn tls12_suite(name: &str) -> Option<CipherSuite> {
     TLS12_SUITES.iter().find(|(known, _)| *known == name).map(|(_, suite)| *suite)
 }
 
+/// Returns the crypto provider of all TLS connections, which is aws-lc.
+#[must_use]
+pub fn provider() -> Arc<CryptoProvider> {
+    static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+        let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+
+        // Go's TLS also prefers AES-128, which costs about a sixth less than AES-256.
+        let preferred = rustls::CipherSuite::TLS13_AES_128_GCM_SHA256;
+        provider.cipher_suites.sort_by_key(|suite| suite.suite() != preferred);
+        Arc::new(provider)
+    });
+    PROVIDER.clone()
+}
+
 /// Starts the configuration of a listener that follows the installed [`TlsPolicy`].
 ///
 /// # Errors
@@ -144,8 +158,7 @@ fn tls12_suite(name: &str) -> Option<CipherSuite> {
 pub fn server_builder() -> anyhow::Result<ConfigBuilder<ServerConfig, WantsVerifier>> {
     let policy = INSTALLED.get().cloned().unwrap_or_default();
 
-    let provider = CryptoProvider::get_default().context("no crypto provider is installed")?;
-    let mut provider = CryptoProvider::clone(provider);
+    let mut provider = CryptoProvider::clone(&provider());
     provider.cipher_suites.retain(|suite| policy.allows(*suite));
 
     let versions: &[_] = match policy.min_version {

@@ -297,7 +297,7 @@ impl Quota {
         checked.map_err(|error| io::Error::new(ErrorKind::StorageFull, error))?;
 
         let add = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= self.limit_bytes);
-        self.usage.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map(drop).map_err(|_| {
+        self.usage.try_update(Ordering::Relaxed, Ordering::Relaxed, add).map(drop).map_err(|_| {
             let message = format!(
                 "the namespace's images would exceed its quota of {} MiB. Delete images, or raise \
                  the namespace's annotation ironclad.io/image-quota",

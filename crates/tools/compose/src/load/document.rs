@@ -114,16 +114,18 @@ pub(super) fn parse(
     variables: &Variables,
     problems: &Problems,
 ) -> Option<Vec<Node>> {
-    let options = granit_parser::options! { emit_comments: false };
-    let events = Parser::new_from_str_with_options(text.trim_start_matches('\u{feff}'), options);
+    let events = Parser::new_from_str(text.trim_start_matches('\u{feff}'));
     let mut reader =
         Reader { events, file, variables, problems, anchors: BTreeMap::new(), aliased_nodes: 0 };
 
     let mut documents = Vec::new();
     loop {
         match reader.next_event()? {
-            (Event::StreamEnd, _) => return Some(documents),
-            (Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd, _) => {}
+            (Event::StreamEnd { .. }, _) => return Some(documents),
+            (
+                Event::StreamStart { .. } | Event::DocumentStart { .. } | Event::DocumentEnd { .. },
+                _,
+            ) => {}
             (event, location) => documents.push(reader.read_node(event, location, 0)?),
         }
     }
@@ -159,19 +161,19 @@ impl<'a> Reader<'a> {
 
         let mut is_interpolated = false;
         let content = match event {
-            Event::Scalar(text, ScalarStyle::Plain, ..)
+            Event::Scalar { value: text, style: ScalarStyle::Plain { .. }, .. }
                 if matches!(&*text, "" | "~" | "null" | "Null" | "NULL") =>
             {
                 Content::Null
             }
-            Event::Scalar(text, ..) => {
+            Event::Scalar { value: text, .. } => {
                 let value = self.variables.interpolate(&text, &location, self.problems);
                 is_interpolated = value != text.replace("$$", "$");
                 Content::Text(value)
             }
-            Event::SequenceStart(..) => self.read_list(depth)?,
-            Event::MappingStart(..) => self.read_map(depth)?,
-            Event::Alias(id) => return self.expand_alias(id, &location),
+            Event::SequenceStart { .. } => self.read_list(depth)?,
+            Event::MappingStart { .. } => self.read_map(depth)?,
+            Event::Alias { anchor_id, .. } => return self.expand_alias(anchor_id, &location),
             _ => return self.fail(&location, "invalid YAML"),
         };
 
@@ -195,7 +197,7 @@ impl<'a> Reader<'a> {
         let mut items = Vec::new();
         loop {
             match self.next_event()? {
-                (Event::SequenceEnd, _) => return Some(Content::List(items)),
+                (Event::SequenceEnd { .. }, _) => return Some(Content::List(items)),
                 (event, location) => items.push(self.read_node(event, location, depth + 1)?),
             }
         }
@@ -207,8 +209,8 @@ impl<'a> Reader<'a> {
 
         loop {
             let (key, location) = match self.next_event()? {
-                (Event::MappingEnd, _) => break,
-                (Event::Scalar(key, ..), location) => (key.into_owned(), location),
+                (Event::MappingEnd { .. }, _) => break,
+                (Event::Scalar { value: key, .. }, location) => (key.into_owned(), location),
                 (_, location) => return self.fail(&location, "a key must be text"),
             };
             let (event, _) = self.next_event()?;

@@ -66,7 +66,7 @@ pub(crate) fn validate_os_fields(path: FieldPath<'_>, spec: &Value, errs: &mut F
         "windows" => {
             containers(path, spec, FORBIDDEN_ON_WINDOWS[0], errs);
             containers(
-                format_args!("{}", &container_value.0),
+                format_args!("{}", container_value.0),
                 container_value.1,
                 FORBIDDEN_ON_WINDOWS[1],
                 errs,

@@ -44,7 +44,7 @@ pub(super) fn render(containerd: &EmbeddedContainerd) -> Result<String, toml::se
     // With these comments, a change of the environment or the unit is also a change of the file.
     if !containerd.environment.is_empty() {
         let digest = Sha256::digest(format!("{:?}", containerd.environment));
-        text.push_str(&format!("# Digest of the environment: {digest:x}\n"));
+        text.push_str(&format!("# Digest of the environment: {}\n", hex::encode(digest)));
     }
     if let Some(name) = &containerd.unit {
         text.push_str(&unit::render_comments(name, &containerd.binary));
