@@ -63,7 +63,8 @@ const CRATES: &[(&str, &[&str])] = &[
     ("node-drain", &["apimachinery", "client", "daemon", "wire"]),
     ("rollouts", &["apimachinery", "client", "daemon", "wire"]),
     ("change-history", &["tenancy", "apimachinery", "auth", "client", "daemon", "wire"]),
-    ("tenancy", &["client"]),
+    ("tenancy", &["apimachinery", "component-helpers"]),
+    ("access-grants", &["apimachinery", "client", "daemon", "tenancy", "volume-inventory"]),
     ("volume-inventory", &["apimachinery", "client", "daemon", "wire"]),
     (
         "console",
@@ -97,6 +98,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "tunnel",
             "config-file",
             "storage-format",
+            "tenancy",
             "typed-objects",
         ],
     ),
@@ -137,14 +139,17 @@ const CRATES: &[(&str, &[&str])] = &[
     ("proxy", &["client", "component-helpers", "daemon", "ingress-verdict"]),
     ("dns", &["client", "daemon"]),
     ("problems", &["client", "daemon", "wire"]),
-    ("ingress", &["apimachinery", "client", "component-helpers", "daemon", "ingress-verdict"]),
+    (
+        "ingress",
+        &["apimachinery", "client", "component-helpers", "daemon", "ingress-verdict", "tenancy"],
+    ),
     ("simulator", &["apimachinery", "client", "daemon", "wire"]),
     // It also builds as the client binary, so none of these may link a daemon.
     (
         "ironctl",
         &[
+            "access-grants",
             "file-transfer",
-            "api",
             "apimachinery",
             "client",
             "component-helpers",
@@ -186,6 +191,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "pki",
             "sandbox",
             "simulator",
+            "tenancy",
             "upgrades",
             "volumes",
             "wire",
@@ -229,6 +235,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "host-agent",
         &[
+            "access-grants",
             "store-backup",
             "client",
             "daemon",
@@ -275,6 +282,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "sandbox",
         &[
+            "access-grants",
             "apimachinery",
             "apiserver",
             "auth",

@@ -167,6 +167,8 @@ pub(crate) async fn mutate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), Ap
 /// Returns the first rejection.
 pub(crate) async fn admit_subresource(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
     check_inputs_are_decodable(attrs)?;
+    plugins::tenancy::check_connect(attrs).await?;
+
     let mut chain = chain::MutationChain::default();
     if chain.run(attrs).await? {
         chain.reinvoke(attrs).await?;

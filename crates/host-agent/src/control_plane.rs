@@ -165,6 +165,8 @@ impl ControlPlaneAgent {
             Ok(())
         });
 
+        ctx.tasks.spawn_loop("access grants", access_grants::run(admin_channel(), ctx.clone()));
+
         if cluster.store_endpoints.is_empty() {
             store_backup::schedule::start(&data_dir, &config.backup, ctx);
         }

@@ -69,7 +69,7 @@ pub struct Config {
     pub proxy_protocol: bool,
     /// Compress text responses with gzip. ingress-nginx: `use-gzip`.
     pub compression: bool,
-    /// Let only the first namespace that uses a host name add paths to it.
+    /// Keep other namespaces off a host name unless its HostnameClaim shares it. If false, this applies only to those with a deployer.
     pub reserve_hosts: bool,
     /// Namespaces whose routes may answer an `auth-url` of other namespaces that names their host.
     pub auth_namespaces: Vec<String>,
@@ -185,6 +185,8 @@ pub(crate) struct RoutingSettings {
     pub(crate) trusted_proxies: CommaList<IpNet>,
     pub(crate) proxy_protocol: bool,
     pub(crate) compression: bool,
+    /// A worker of 0.3.0 knows no shares, and would stop serving them if it saw this.
+    #[serde(rename = "follow_claims")]
     pub(crate) reserve_hosts: bool,
     pub(crate) auth_namespaces: Vec<String>,
     pub(crate) nginx_class: bool,
@@ -294,7 +296,7 @@ impl Default for Config {
             trusted_proxies: CommaList::default(),
             proxy_protocol: false,
             compression: false,
-            reserve_hosts: false,
+            reserve_hosts: true,
             auth_namespaces: Vec::new(),
             cluster_domain: DEFAULT_CLUSTER_DOMAIN.to_owned(),
             nginx_class: false,

@@ -33,7 +33,6 @@ use crate::routing::builder::{Problems, TableBuilder};
 use crate::routing::filter::Filter;
 use crate::routing::header_rules::{HeaderTemplate, ResponseRules};
 use crate::routing::hostname::parent_wildcard;
-use crate::routing::ownership::Claim;
 use crate::routing::pattern::Dialect;
 use crate::routing::route::{HttpsRedirect, RedirectStyle, Route};
 use crate::routing::template::Variable;
@@ -441,7 +440,7 @@ impl<'a> Compiler<'a> {
         for ingress in mains() {
             for (host, _) in ingress.rules() {
                 self.hosts.insert((&*ingress.origin.namespace, host));
-                if !self.table.is_reserved_against(host, &ingress.origin) {
+                if !self.table.claims.is_reserved_against(host, &ingress.origin.namespace) {
                     rule_hosts.insert(host);
                 }
             }
@@ -456,7 +455,7 @@ impl<'a> Compiler<'a> {
             for alias in &ingress.annotations.aliases {
                 // A host of any namespace beats an alias, unless the alias had the name first.
                 let is_taken = rule_hosts.contains(alias.as_str())
-                    && !self.table.holders.has_held(&Claim::host(alias), namespace);
+                    && self.table.claims.owner(alias) != Some(namespace);
                 if !has_older_aliases && !is_taken && self.hosts.insert((namespace, alias)) {
                     aliases.push(alias);
                 } else if alias != host && !aliases.contains(&alias.as_str()) {
@@ -648,11 +647,7 @@ impl<'a> Compiler<'a> {
                             self.add_rule(host, path, Vec::new(), &scope, denied());
                         }
                     }
-                    None => {
-                        for path in self.denied_paths(ingress, entry, &policy, None) {
-                            self.table.add_invalid_path(host, origin, path);
-                        }
-                    }
+                    None => {}
                 }
             }
 

@@ -21,6 +21,8 @@ pub(crate) mod chain_limits;
 mod claim;
 pub(crate) mod filter;
 pub(crate) mod header_rules;
+pub(crate) mod host_claims;
+pub(crate) mod host_owners;
 pub(crate) mod hostname;
 pub(crate) mod htpasswd;
 mod legacy_certificates;
@@ -28,15 +30,14 @@ pub(crate) mod ownership;
 mod partial;
 pub mod path;
 pub(crate) mod pattern;
-pub(crate) mod reservations;
 pub(crate) mod route;
 pub(crate) mod template;
 pub(crate) mod tls;
 pub(crate) mod transport;
 
 use crate::config::RoutingSettings;
+use host_owners::HostOwners;
 use hostname::HostMap;
-use ownership::{ConfinedNamespaces, HostOwners};
 use path::PathError;
 use pattern::Pattern;
 use route::Route;
@@ -115,8 +116,6 @@ pub(crate) struct Port {
     hosts: HostMap<VirtualHost>,
     /// One for each namespace.
     tls_hosts: HostMap<Vec<Arc<TlsHost>>>,
-    /// Their wildcards and rules for any host do not apply to the hosts of other namespaces.
-    confined: ConfinedNamespaces,
     /// Has the names without a rule on this port too. Empty unless all namespaces share the port.
     owners: Arc<HostOwners>,
 }
@@ -129,12 +128,8 @@ struct VirtualHost {
     /// For each namespace with a [confined](PathMatch::confined) pattern or a
     /// [location](PathMatch::location), all its rules as they were written, best match first.
     written_rules: BTreeMap<Arc<str>, Vec<Arc<Rule>>>,
-    /// What the paths that cannot be served may be meant to match, with their namespaces.
-    invalid_paths: Vec<(Arc<str>, PathMatch)>,
     /// The namespace that owns the host name, on the ports that all namespaces share.
     owner: Option<Arc<str>>,
-    /// Whether the less specific rules of other namespaces are skipped too.
-    is_reserved: bool,
     /// Whether an Ingress of the owner uses the name. See [`Rule::host_user`].
     is_for_ingress: bool,
 }
@@ -289,7 +284,6 @@ impl Port {
             default_certificate: None,
             hosts: HostMap::default(),
             tls_hosts: HostMap::default(),
-            confined: ConfinedNamespaces::default(),
             owners: Arc::default(),
         }
     }
@@ -357,42 +351,26 @@ impl Port {
         key: &str,
         rules_of: impl Fn(&'a VirtualHost) -> Rules,
     ) -> Option<&'a Arc<Rule>> {
-        let mut only_namespace = None::<&str>;
-        let mut only_own_routes = false;
-        for (host, is_nested) in self.hosts.matches(request.host) {
+        self.hosts.matches(request.host).find_map(|(host, is_nested)| {
             let applies = |RuleScope { origin, shadowed_by, .. }: &RuleScope| {
                 !(is_nested && origin.is_ingress())
-                    && only_namespace.is_none_or(|namespace| *origin.namespace == *namespace)
                     && !shadowed_by.iter().any(|other| hostname::covers(other, request.host))
             };
-            let found = rules_of(host).find(|rule| {
+            rules_of(host).find(|rule| {
                 rule.path.matches(key)
                     && applies(&rule.scope)
-                    && !self.violates_confinement(rule, host, request.host)
+                    && !self.violates_claim(rule, host, request.host)
                     && request
                         .only_namespace
                         .is_none_or(|only| *rule.route.origin.namespace == *only)
-                    && (!only_own_routes
-                        || rule.route.origin.namespace == rule.scope.origin.namespace)
                     && rule.conditions.iter().all(|condition| condition.holds(request))
-            });
-
-            if found.is_some() {
-                return found;
-            }
-            if host.is_reserved && !is_nested {
-                only_namespace = only_namespace.or(host.owner.as_deref());
-                only_own_routes |= host.is_for_ingress;
-            }
-        }
-
-        None
+            })
+        })
     }
 
-    /// Returns whether `rule` of `entry` would give a deployer the requests for another's `host`.
-    fn violates_confinement(&self, rule: &Rule, entry: &VirtualHost, host: &str) -> bool {
-        let origin = &rule.route.origin;
-        if !self.confined.contains(origin) || !self.owners.is_foreign(host, &origin.namespace) {
+    /// Returns whether `rule` of `entry` would get the requests for a `host` that is reserved for another.
+    fn violates_claim(&self, rule: &Rule, entry: &VirtualHost, host: &str) -> bool {
+        if !self.owners.excludes(host, &rule.route.origin.namespace) {
             return false;
         }
 
@@ -429,24 +407,21 @@ impl Port {
         let owned = self.owned_host(host);
         let is_own =
             move |tls: &&Arc<TlsHost>| owned.is_none_or(|entry| entry.is_owned_by(&tls.origin));
-        let is_harmless = move |tls: &&Arc<TlsHost>| {
-            let is_allowed =
-                tls.origin.shares_hosts || owned.is_none_or(|entry| !entry.is_reserved);
-            is_allowed && matches!(tls.mode, TlsMode::Https) && tls.client_auth.is_none()
-        };
+        let is_harmless =
+            |tls: &&Arc<TlsHost>| matches!(tls.mode, TlsMode::Https) && tls.client_auth.is_none();
 
         // The builder has checked the entries for the name itself.
-        let violates_confinement = move |tls: &TlsHost| {
-            tls.hostname != host
-                && self.confined.contains(&tls.origin)
-                && self.owners.is_foreign(host, &tls.origin.namespace)
+        let violates_claim = move |TlsHost { hostname, origin, .. }: &TlsHost| {
+            let is_offered =
+                origin.shares_hosts && !self.owners.claims.confined.contains(&*origin.namespace);
+            hostname != host && !is_offered && self.owners.excludes(host, &origin.namespace)
         };
         let all = move || {
             self.tls_hosts.matches(host).flat_map(move |(entries, is_nested)| {
                 entries
                     .iter()
                     .filter(move |tls| !(is_nested && tls.origin.is_ingress()))
-                    .filter(move |tls| !violates_confinement(tls))
+                    .filter(move |tls| !violates_claim(tls))
             })
         };
         all().filter(is_own).chain(all().filter(move |tls| !is_own(tls) && is_harmless(tls)))
@@ -456,14 +431,13 @@ impl Port {
     /// decide that for a reserved host.
     pub(crate) fn expects_tls(&self, host: &str) -> bool {
         let owned = self.owned_host(host);
-        let is_reserved = owned.is_some_and(|entry| entry.is_reserved);
 
         self.tls_hosts(host).filter(|tls| !tls.hostname.is_empty()).any(|tls| {
             let has_certificate = !tls.certificates.is_empty();
             if owned.is_none_or(|entry| entry.is_owned_by(&tls.origin)) {
                 has_certificate || tls.accepts_default_certificate || tls.client_auth.is_some()
             } else {
-                has_certificate && !is_reserved
+                has_certificate && !self.owners.excludes(host, &tls.origin.namespace)
             }
         })
     }

@@ -124,6 +124,7 @@ hang() {
   eventually prints '*Deploying*' ironclad compose releases
 }
 hang
+prints '*still running*' sh -c 'kubectl delete composereleases -n app --all --dry-run=server 2>&1 || true'
 ironclad compose cancel
 ! wait $! || fail "a cancelled release has succeeded"
 hang

@@ -54,6 +54,12 @@ pod() {
         kubectl create -n "$1" -f -
 }
 
+# access_grant NAME FIELDS
+access_grant() {
+    printf '%s\n' 'apiVersion: ironclad.io/v1' 'kind: AccessGrant' "metadata: {name: $1}" \
+        "spec: {expirationTime: '2100-01-01T00:00:00Z', $2}" | kubectl create -f -
+}
+
 life_cycle() {
     echo "# a deployer gets a new namespace, and nothing else"
     "$IRONCTL" access grant ci --role deployer -n shop >"$KEYS/ci"
@@ -66,7 +72,7 @@ life_cycle() {
     fails forbidden as ci kubectl label namespace shop pod-security.kubernetes.io/enforce-
     fails forbidden as ci kubectl create rolebinding stay --clusterrole edit --serviceaccount shop:default
     fails PodSecurity as ci pod shop 'volumes: [{name: v, hostPath: {path: /}}]'
-    fails 'NFS only' as ci pod shop 'volumes: [{name: v, nfs: {server: localhost, path: /}}]'
+    fails 'NFS without' as ci pod shop 'volumes: [{name: v, nfs: {server: localhost, path: /}}]'
     fails PriorityClasses as ci pod shop 'priorityClassName: system-node-critical'
     as ci kubectl create service clusterip web --tcp 80
     fails 'externalips.ironclad.io' as ci kubectl patch service web -p '{"spec": {"externalIPs": ["192.0.2.1"]}}'
@@ -78,6 +84,26 @@ life_cycle() {
     fails 'node ports' as ci kubectl patch service web -p '{"spec": {"type": "LoadBalancer"}}'
     as ci kubectl patch service web -p '{"spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false}}'
     fails host-ports as ci kubectl annotate service web ironclad.io/host-ports-
+
+    echo "# the rules hold for an administrator too"
+    fails allow-host-access kubectl create rolebinding -n default for-shop --clusterrole view --serviceaccount shop:default
+    kubectl label namespace shop --overwrite pod-security.kubernetes.io/enforce=privileged
+    fails 'host namespaces' pod shop 'hostPID: true'
+    kubectl label namespace shop --overwrite pod-security.kubernetes.io/enforce=baseline
+
+    echo "# kubectl alone can grant and revoke"
+    access_grant plain 'role: viewer, namespace: shop'
+    kubectl wait accessgrant/plain --for 'jsonpath={.status.phase}=Active'
+    token=$(kubectl create token -n ironclad-access plain)
+    as ci kubectl --token "$token" get configmaps
+    fails 'cannot be changed' kubectl patch accessgrant plain --type merge -p '{"spec": {"role": "deployer"}}'
+    kubectl delete accessgrant plain
+    eventually fails Unauthorized as ci kubectl --token "$token" get configmaps
+
+    fails 'needs a namespace' access_grant plain 'role: deployer'
+    access_grant plain 'role: deployer, namespace: kube-system'
+    eventually prints 'Denied.*own components' kubectl get accessgrant plain -o 'jsonpath={.status.phase}{.status.risks}'
+    kubectl delete accessgrant plain
 
     echo "# a deployer of the default namespace does not get the API's Service"
     grant local --role deployer -n default
@@ -102,7 +128,7 @@ life_cycle() {
     prints 'No access' ironclad access list
     fails 'has no access' ironclad access revoke ci
     ironclad undelete -n ironclad-access serviceaccount/ci --yes
-    prints '^ci .*revoked' ironclad access list
+    prints 'No access' ironclad access list
     fails Unauthorized as ci kubectl get pods
 
     echo "# a binding that comes back gives nothing to a later grant"
@@ -122,16 +148,12 @@ life_cycle() {
     kubectl delete namespace blog
     grant editor --role deployer -n wiki
     kubectl create rolebinding for-blog --clusterrole edit --serviceaccount blog:default
-    eventually fails 'rights of the RoleBinding "default/for-blog"' ironclad undelete namespace blog --yes
+    eventually fails 'rights of RoleBinding default/for-blog' ironclad undelete namespace blog --yes
     kubectl delete rolebinding for-blog
-    grant ops --role viewer -n shop
-    kubectl create clusterrole undeleter --verb '*' --resource namespaces,rolebindings,serviceaccounts,configmaps
-    kubectl create clusterrolebinding undeleter --clusterrole undeleter --serviceaccount ironclad-access:ops
-    eventually fails 'cannot check whether a deployer' as ops ironclad undelete namespace blog --yes
     fails 'for-wiki names a ServiceAccount' ironclad undelete namespace blog --yes
     [ "$(kubectl get rolebindings -n blog -o 'jsonpath={.items[*].metadata.name}')" = for-bob ]
-    fails forbidden as dev kubectl get secrets
-    prints '^dev .*incomplete' ironclad access list
+    fails Unauthorized as dev kubectl get secrets
+    eventually prints '^dev .*revoked' ironclad access list
     grant dev --role deployer -n blog
     as dev kubectl get secrets
     ironclad undelete -n blog rolebinding/for-dev --yes
@@ -140,6 +162,7 @@ life_cycle() {
     grant ann --role admin
     fails 'cannot replace itself' as ann grant ann --role admin
     kubectl delete serviceaccount -n ironclad-access ann
+    eventually prints '^ann .*revoked' ironclad access list
     grant ann --role viewer
     fails forbidden as ann kubectl get secrets
     fails forbidden as ann kubectl get clusterproblems
@@ -147,7 +170,8 @@ life_cycle() {
     prints by-hand ironclad access revoke ann
     fails by-hand grant ann --role viewer
     kubectl create serviceaccount -n ironclad-access bot
-    fails 'leaves it alone' ironclad access revoke bot
+    fails 'has no access' ironclad access revoke bot
+    fails 'belongs to no grant' grant bot --role viewer
 
     echo "# a risk stops the grant before any change"
     fails 'own components' grant eve --role deployer -n kube-system
@@ -242,25 +266,21 @@ roles() {
     fails 'pass -p' as ci ironclad compose -f ../checkout/compose.yaml up
     fails 'Read-only' as ci ironclad compose exec -T web /demo write /files/planted x
 
-    echo "# a restore brings back no grant, because the namespace may no longer be confined"
+    echo "# a restore brings back no grant"
     ironclad backup create -n shop
     kubectl delete rolebinding -n shop ironclad-access:ci
-    prints 'repeat .ironclad access grant' ironclad backup restore -n shop
-    fails forbidden as ci kubectl get pods
-    kubectl label namespace shop pod-security.kubernetes.io/enforce-
-    fails 'workloads are left out' ironclad backup restore -n shop
+    ironclad backup restore -n shop
+    eventually fails 'logged in' as ci kubectl get pods
     grant ci --role deployer -n shop
 
-    echo "# a deployer's workloads come back with no rights that a grant could not check"
+    echo "# a deployer's workloads come back with no rights that were not accepted"
     kubectl create rolebinding -n default for-copy --clusterrole view --serviceaccount copy:default
-    fails 'rights of the RoleBinding "default/for-copy"' ironclad backup restore -n shop --to copy
+    fails 'rights of RoleBinding default/for-copy' ironclad backup restore -n shop --to copy
     ironclad backup create --output cluster.tar.gz --data-dir "${KUBECONFIG%/*}"
-    fails 'rights of the RoleBinding' ironclad backup restore cluster.tar.gz -n shop --to copy --data-dir "${KUBECONFIG%/*}"
-    prints 'No resources' kubectl get statefulsets -n copy
-    kubectl label namespace copy --overwrite access.ironclad.io/confined=true
+    fails 'rights of RoleBinding' ironclad backup restore cluster.tar.gz -n shop --to copy --data-dir "${KUBECONFIG%/*}"
+    fails NotFound kubectl get namespace copy
+    kubectl annotate rolebinding -n default for-copy ironclad.io/allow-host-access=true
     prints 'statefulset/web created' ironclad backup restore -n shop --to copy
-    kubectl label namespace copy --overwrite access.ironclad.io/confined=restored
-    prints 'statefulset/web exists' ironclad backup restore -n shop --to copy
     kubectl delete namespace copy
 
     echo "# nor do they escape through a namespace that exists"
@@ -271,12 +291,7 @@ roles() {
     done
     prints 'No resources' kubectl get services,persistentvolumeclaims -n open
     kubectl create rolebinding -n open own --clusterrole cluster-admin --serviceaccount open:default
-    kubectl label namespace open access.ironclad.io/confined=restored pod-security.kubernetes.io/enforce=privileged
-    fails 'rights of the RoleBinding "open/own"' ironclad backup restore -n shop --to open
-    kubectl delete rolebinding -n open own
-    fails 'enforce=baseline' ironclad backup restore -n shop --to open
-    kubectl label namespace open --overwrite pod-security.kubernetes.io/enforce=baseline
-    prints 'statefulset/web created' ironclad backup restore -n shop --to open
+    fails 'rights of RoleBinding open/own' kubectl label namespace open access.ironclad.io/confined=true
     kubectl delete namespace open --wait=false
 
     echo "# a restore from a file gives its labels to no other namespace"
@@ -291,7 +306,7 @@ roles() {
 
     echo "# but it confines one that it has created from an older point"
     ironclad backup restore cluster.tar.gz -n shop --to older --data-dir "${KUBECONFIG%/*}"
-    prints older kubectl get namespaces -l access.ironclad.io/confined=restored
+    prints older kubectl get namespaces -l access.ironclad.io/confined
     kubectl delete namespace older --wait=false
 
     echo "# a rehearsal has only the rights that all pods have"
@@ -334,6 +349,9 @@ END
     project blog ./files:/files
     echo kept >files/post
     ironclad compose up --monitor 0s
+    kubectl create rolebinding -n blog eve --clusterrole edit --user eve
+    fails 'only an administrator' kubectl --as eve exec -n blog web-0 -- /demo write /files/planted x
+    fails 'only an administrator' kubectl --as eve set env -n blog statefulset/web A=b
     fails 'can write to .*/blog/files' grant ci --role deployer -n blog
     advice=$(grant ci --role deployer -n blog 2>&1 | sed -n 's/.*keeps its files: //p' || true)
     eval "${advice% && *}"

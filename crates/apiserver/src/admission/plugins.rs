@@ -2,8 +2,8 @@
 //!
 //! Each plugin is one module under its upstream name. `BackupHooks`, `ClusterDns`,
 //! `DeletionProtection`, `DynamicResourceAllocation`, `NamespaceUndelete`, `NodeAddresses`,
-//! `RbacEscalation` and `ServiceAddresses` are checks that upstream lacks or makes elsewhere, so
-//! they always run.
+//! `RbacEscalation`, `ServiceAddresses` and `Tenancy` are checks that upstream lacks or makes
+//! elsewhere, so they always run.
 //! ResourceQuota is in no list, because the registry runs it as part of the write's transaction.
 //! `config::admission` says which plugins are on by default.
 //!
@@ -64,6 +64,7 @@ mod service_account;
 mod service_addresses;
 mod storage_object_in_use_protection;
 mod taint_nodes_by_condition;
+pub(super) mod tenancy;
 
 /// A plugin that may change the object. Upstream: `admission.MutationInterface`.
 #[async_trait]
@@ -134,6 +135,7 @@ impl Plugins {
         }
 
         let pod_security = Arc::new(configurations.pod_security.unwrap_or_default());
+        let tenancy = Arc::new(tenancy::Tenancy { default_level: pod_security.default_level() });
         let node_selector = Arc::new(configurations.pod_node_selector.unwrap_or_default());
         let limits = configurations.event_rate_limits.unwrap_or_default();
         let event_rate_limit =
@@ -171,6 +173,7 @@ impl Plugins {
         mutating.push(Arc::new(backup_operations::BackupOperations));
         mutating.push(Arc::new(compose_operations::ComposeOperations));
         mutating.push(Arc::new(node_addresses::NodeAddresses));
+        mutating.push(tenancy.clone());
 
         let mut validating = enabled::<dyn ValidatingPlugin>(
             config,
@@ -222,6 +225,7 @@ impl Plugins {
         validating.push(Arc::new(rbac_escalation::RbacEscalation));
         validating.push(Arc::new(service_addresses::ServiceAddresses));
         validating.push(Arc::new(host_instructions::HostInstructions));
+        validating.push(tenancy.clone());
 
         let mut validating_deletes = enabled::<dyn ValidatingPlugin>(
             config,
@@ -233,8 +237,10 @@ impl Plugins {
         );
 
         validating_deletes.push(Arc::new(cluster_config::ClusterConfigProtection));
+        validating_deletes.push(Arc::new(compose_operations::ComposeOperations));
         validating_deletes.push(Arc::new(deletion_protection::DeletionProtection));
         validating_deletes.push(Arc::new(host_operations::HostOperations));
+        validating_deletes.push(tenancy);
 
         Ok(Self {
             mutating,

@@ -92,6 +92,7 @@ pub(crate) fn is_ingress_worker_request(user: &User, attributes: &Attributes<'_>
     match (attributes.group, attributes.resource) {
         ("networking.k8s.io", "ingresses" | "ingressclasses")
         | ("gateway.networking.k8s.io", _)
+        | (kinds::GROUP, "hostnameclaims")
         | ("apiextensions.k8s.io", "customresourcedefinitions") => true,
         ("", "secrets") => {
             attributes.namespace == ingress_nodes::NAMESPACE

@@ -148,10 +148,6 @@ fn resource_covers(rule: &str, resource: &str, subresource: &str) -> bool {
     }
 }
 
-/// Ties a binding of `ironclad access grant` to one ServiceAccount. If the binding is restored or
-/// undeleted, it gives nothing to a later holder of the name. Kubernetes binds only names.
-const GRANTEE_UID_ANNOTATION: &str = "access.ironclad.io/uid";
-
 /// A role's rules, with the scope that a binding gives them.
 #[derive(Debug, Clone)]
 struct Grant {
@@ -160,7 +156,7 @@ struct Grant {
     rules: Arc<Vec<PolicyRule>>,
     /// Describes the binding, role and subject, as the reason of a decision.
     source: Arc<str>,
-    /// The value of [`GRANTEE_UID_ANNOTATION`].
+    /// The value of [`kinds::access_grant::UID_ANNOTATION`].
     grantee_uid: Option<String>,
 }
 
@@ -247,8 +243,11 @@ impl RbacPolicy {
                 namespace: namespace.to_owned(),
                 rules: rules.clone(),
                 source: source.into(),
-                grantee_uid: apimachinery::meta::annotation(binding, GRANTEE_UID_ANNOTATION)
-                    .map(str::to_owned),
+                grantee_uid: apimachinery::meta::annotation(
+                    binding,
+                    kinds::access_grant::UID_ANNOTATION,
+                )
+                .map(str::to_owned),
             };
             index.entry(key).or_default().push(grant);
         }

@@ -19,7 +19,6 @@ use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim};
 use serde_json::json;
 use shell::command;
 use well_known::annotations::IMAGE_STORE;
-use well_known::labels::CONFINED;
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, ListChangesRequest, ObjectKey, gap};
 
@@ -27,7 +26,7 @@ use super::{
     Diff, History, HistoryError, OnConflict, display_name, irreversible, key_of, kind_of,
     object_of, parse,
 };
-use tenancy::rbac::{RevivalRisk, outside_binding_for_pods};
+use tenancy::rbac::{Binding, RevivalRisk};
 
 /// The annotations in which controllers record the binding of a claim.
 const BINDING_ANNOTATION_PREFIXES: [&str; 3] =
@@ -185,7 +184,7 @@ impl Undelete {
 
         if is_namespace_deletion(root) {
             let checked = plan.skip_risky_bindings(&history.client).await;
-            checked.map_err(|error| unchecked(root, error, "Ask an administrator"))?;
+            checked.map_err(|error| unchecked(root, error))?;
         }
 
         if on_conflict == OnConflict::Fail {
@@ -196,7 +195,6 @@ impl Undelete {
                 })
             };
             check_claims(history, root, &plan.objects[0].deleted, is_planned).await?;
-            check_pod_rights(&history.client, root, &plan.objects[0].deleted).await?;
         }
 
         plan.objects.sort_by(|a, b| (a.stage, &a.name).cmp(&(b.stage, &b.name)));
@@ -209,7 +207,9 @@ impl Undelete {
             return Ok(());
         }
 
-        let (namespaces, _) = client.list::<Namespace>(&Scope::default()).await?;
+        // The deleted namespace comes back as confined as it was.
+        let (mut namespaces, _) = client.list::<Namespace>(&Scope::default()).await?;
+        namespaces.extend(client::json::from_slice(&self.objects[0].deleted.to_bytes()));
         for object in std::mem::take(&mut self.objects) {
             match object.revival_risk(client, &namespaces).await? {
                 Some(risk @ RevivalRisk::IsGrant) => {
@@ -366,38 +366,14 @@ pub(super) async fn check_claims(
     Ok(())
 }
 
-/// Fails if `object` is a namespace whose pods a deployer could write, and they would have rights
-/// outside it.
-async fn check_pod_rights(
-    client: &Client,
-    change: &Change,
-    object: &Value,
-) -> Result<(), HistoryError> {
-    let had_deployer = !object["metadata"]["labels"][CONFINED].text().is_empty();
-    if !is_namespace_deletion(change) || !had_deployer {
-        return Ok(());
-    }
-
-    let found = outside_binding_for_pods(client, meta::name(object)).await;
-    let found =
-        found.map_err(|error| unchecked(change, error, "Ask an administrator, or add --force"))?;
-    let Some(binding) = found else { return Ok(()) };
-
-    let reason = format!(
-        "its pods, which a deployer could write, would have the rights of {binding}. Delete that, \
-         or add --force"
-    );
-    Err(irreversible(change, reason))
-}
-
 /// Explains why the user needs a permission that the writes themselves do not.
-fn unchecked(change: &Change, error: client::Error, advice: &str) -> HistoryError {
+fn unchecked(change: &Change, error: client::Error) -> HistoryError {
     if !error.is_forbidden() {
         return error.into();
     }
     irreversible(
         change,
-        format!("cannot check whether a deployer would gain rights: {error}. {advice}"),
+        format!("cannot check whether a deployer would gain rights: {error}. Ask an administrator"),
     )
 }
 
@@ -480,9 +456,9 @@ impl Restoration {
             return Ok(None);
         }
 
-        let binding = serde_json::from_slice(&self.deleted.to_bytes())
-            .map_err(|error| client::Error::Codec(error.to_string()))?;
-        let Some(risk) = RevivalRisk::of(&binding, namespaces) else { return Ok(None) };
+        let Some(risk) = RevivalRisk::of(Binding(&self.deleted), namespaces) else {
+            return Ok(None);
+        };
         match self.get(client).await {
             Err(error) if error.is_not_found() => Ok(Some(risk)),
             existing => existing.map(|_| None),

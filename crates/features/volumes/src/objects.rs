@@ -13,15 +13,13 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef};
+use k8s_openapi::api::rbac::v1::RoleBinding;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::cluster_config::{PASSWORD_SECRET, SECRET_NAMESPACE, SECRET_PREFIX};
 use oci::registry::{HOST, STORE_ANNOTATION};
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use store_backup::target::Target;
-use tenancy::rbac::{BindingView, CONFINED_BY_RESTORE, RevivalRisk, outside_binding_for_pods};
-use well_known::labels::CONFINED;
+use tenancy::rbac::{Binding, RevivalRisk};
 use well_known::workloads::WorkloadKind;
 use wire::apiserver::ResourceKind;
 
@@ -33,8 +31,6 @@ use crate::reconnects::Reconnects;
 use crate::repository::check_free_space;
 
 const KEY_PURPOSE: &str = "objects";
-
-const ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
 
 /// The most JSON in one point. A restore holds it in memory.
 const MAX_BYTES: usize = 128 << 20;
@@ -220,15 +216,6 @@ impl Outcome {
     }
 }
 
-/// The kind of namespace that a restore fills.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Destination {
-    /// One that a user has named. Bindings elsewhere may name its ServiceAccounts.
-    Named,
-    /// That of a rehearsal. Its name is new, so it has only the rights that all pods have.
-    Rehearsal,
-}
-
 /// Where the objects of a restore come from, and what the user has accepted.
 #[derive(Debug, Clone, Copy)]
 pub struct Origin<'a> {
@@ -291,19 +278,6 @@ pub async fn create_missing(
     Ok(())
 }
 
-fn confined_label(namespace: &ObjectMeta) -> Option<&str> {
-    namespace.labels.as_ref()?.get(CONFINED).map(String::as_str)
-}
-
-/// Returns whether Pod Security keeps the pods of a namespace from the host.
-fn enforces_baseline(namespace: &ObjectMeta) -> bool {
-    matches!(enforced_level(namespace), Some("baseline" | "restricted"))
-}
-
-fn enforced_level(namespace: &ObjectMeta) -> Option<&str> {
-    namespace.labels.as_ref()?.get(ENFORCE_LABEL).map(String::as_str)
-}
-
 /// Checks that the objects of the namespace that was `saved` can be restored to the namespace `name`.
 ///
 /// # Errors
@@ -315,7 +289,7 @@ pub async fn check_confinement(
     name: &str,
 ) -> Result<()> {
     let Some(live) = cluster.find::<Namespace>("", name).await? else { return Ok(()) };
-    if confined_label(saved).is_some() && confined_label(&live.metadata).is_none() {
+    if tenancy::is_confined(saved) && !tenancy::is_confined(&live.metadata) {
         let remedy = shell::command!("ironclad access grant NAME --role deployer -n {}", name);
         return Err(Error::NotConfined {
             namespace: name.to_owned(),
@@ -350,7 +324,7 @@ async fn reason_to_leave_out(
         return Ok(None);
     }
 
-    let risk = match RevivalRisk::of(&binding, namespaces) {
+    let risk = match RevivalRisk::of(Binding(&object.clone().into()), namespaces) {
         Some(risk @ RevivalRisk::IsGrant) => {
             return Ok(Some(Omission { reason: risk.to_string(), is_grant: true }));
         }
@@ -407,139 +381,6 @@ fn can_bind(volume: &PersistentVolume, namespace: &str, claim_name: &str) -> boo
             holder.namespace.as_deref() == Some(namespace)
                 && holder.name.as_deref() == Some(claim_name)
         })
-}
-
-/// Like [`create_missing`], for workloads. Pod Security rejects only pods,
-/// so a deployer may have left a privileged template among them. `others` has its other objects.
-///
-/// # Errors
-/// If the namespace or the bindings cannot be read.
-pub async fn create_workloads(
-    cluster: &VolumeClient,
-    author: &VolumeClient,
-    origin: Origin<'_>,
-    destination: Destination,
-    others: &[Value],
-    workloads: &[Value],
-    outcome: &mut Outcome,
-) -> Result<()> {
-    let Some(first) = workloads.first() else { return Ok(()) };
-    let name = text(&first["metadata"]["namespace"]);
-    let live: Namespace = cluster.client.get("", name).await?;
-    let saved = origin.saved;
-
-    if destination == Destination::Named
-        && let Some(reason) =
-            unchecked_workload_rights(cluster, saved, &live, others, workloads).await?
-    {
-        outcome.failures.push(reason);
-        return Ok(());
-    }
-
-    if lacks_pod_security(saved, &live.metadata) {
-        outcome.failures.push(format!(
-            "the workloads are left out, because a deployer could write them. Give namespace {name} the label \
-             {ENFORCE_LABEL}=baseline, and repeat the restore"
-        ));
-        return Ok(());
-    }
-    create_missing(cluster, author, origin, workloads, outcome).await
-}
-
-/// Returns whether a deployer's privileged template would run in `live`, although it did not in `saved`.
-fn lacks_pod_security(saved: &ObjectMeta, live: &ObjectMeta) -> bool {
-    let stays_privileged =
-        [saved, live].into_iter().all(|namespace| enforced_level(namespace) == Some("privileged"));
-    confined_label(saved).is_some() && !enforces_baseline(live) && !stays_privileged
-}
-
-/// Names a binding in `namespace` that gives its pods rights which the `restored` objects do not.
-async fn added_binding_for_pods(
-    cluster: &VolumeClient,
-    namespace: &str,
-    restored: &[Value],
-) -> Result<Option<String>> {
-    let saved = NamespaceRbac { roles: of_kind(restored), bindings: of_kind(restored) };
-    let live = NamespaceRbac {
-        roles: cluster.list(namespace).await?,
-        bindings: cluster.list(namespace).await?,
-    };
-
-    let added = live.bindings.iter().find(|binding| {
-        BindingView::from(*binding).empowers_pods_of(namespace)
-            && !saved.grants_like(&live, binding)
-    });
-    Ok(added.map(|binding| {
-        format!("the RoleBinding {:?}", Key::from_meta(&binding.metadata).to_string())
-    }))
-}
-
-fn of_kind<T: k8s_openapi::Resource + DeserializeOwned>(objects: &[Value]) -> Vec<T> {
-    let matching = objects.iter().filter(|object| object["kind"] == T::KIND);
-    matching.filter_map(|object| T::deserialize(object).ok()).collect()
-}
-
-/// The Roles and RoleBindings of one namespace.
-struct NamespaceRbac {
-    roles: Vec<Role>,
-    bindings: Vec<RoleBinding>,
-}
-
-impl NamespaceRbac {
-    /// Returns whether it gives the same subjects the same rules as `binding` of `other` does.
-    fn grants_like(&self, other: &Self, binding: &RoleBinding) -> bool {
-        let is_same = |own: &RoleBinding| {
-            own.role_ref == binding.role_ref && own.subjects == binding.subjects
-        };
-        self.bindings.iter().any(is_same) && self.rules_of(binding) == other.rules_of(binding)
-    }
-
-    /// Returns `None` for a ClusterRole, or a Role that is missing.
-    fn rules_of(&self, binding: &RoleBinding) -> Option<&[PolicyRule]> {
-        let RoleRef { kind, name, .. } = &binding.role_ref;
-        let mut roles = self.roles.iter();
-        roles
-            .find(|role| kind == "Role" && role.metadata.name.as_ref() == Some(name))?
-            .rules
-            .as_deref()
-    }
-}
-
-/// Returns why the missing `workloads` of the namespace that was `saved` must stay missing: a deployer
-/// could write them, and a binding that no grant has checked would give them rights.
-async fn unchecked_workload_rights(
-    cluster: &VolumeClient,
-    saved: &ObjectMeta,
-    live: &Namespace,
-    others: &[Value],
-    workloads: &[Value],
-) -> Result<Option<String>> {
-    let name = live.metadata.name.as_deref().unwrap_or_default();
-
-    // With any other value, `access grant` or an administrator has accepted the bindings.
-    let is_unchecked =
-        confined_label(&live.metadata).is_none_or(|value| value == CONFINED_BY_RESTORE);
-    if confined_label(saved).is_none() || !is_unchecked {
-        return Ok(None);
-    }
-    let binding = match outside_binding_for_pods(&cluster.client, name).await? {
-        None => added_binding_for_pods(cluster, name, others).await?,
-        outside => outside,
-    };
-    let Some(binding) = binding else { return Ok(None) };
-
-    let resources = cluster.client.resources().await?;
-    for workload in workloads {
-        let kind = served_kind(&resources, workload)?;
-        if cluster.client.get_raw(&kind, name, text(&workload["metadata"]["name"])).await.is_err() {
-            return Ok(Some(format!(
-                "the workloads are left out, because a deployer could write them, and they would have the rights \
-                 of {binding}. Delete that, or accept it by overwriting the label {CONFINED} of namespace {name} \
-                 with true. Then repeat the restore"
-            )));
-        }
-    }
-    Ok(None)
 }
 
 fn served_kind(resources: &[ResourceKind], object: &Value) -> Result<Kind> {
@@ -637,10 +478,6 @@ pub(crate) fn prepare_object(mut object: Value) -> Option<Value> {
         object["metadata"]["annotations"][STORE_ANNOTATION] = metadata["uid"].clone();
     }
 
-    if kind == "Namespace" && object["metadata"]["labels"][CONFINED].is_string() {
-        object["metadata"]["labels"][CONFINED] = CONFINED_BY_RESTORE.into();
-    }
-
     // A release comes back as a record, and only its status says whether it has been undone.
     if kind != "ComposeRelease" {
         remove_keys(&mut object, &["status"]);
@@ -673,56 +510,6 @@ pub(crate) fn prepare_object(mut object: Value) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn binding_is_known_only_with_the_same_subjects_and_rules() {
-        let rbac = |user: &str, verb: &str| {
-            let api_version = "rbac.authorization.k8s.io/v1";
-            let objects = [
-                json!({
-                    "apiVersion": api_version, "kind": "Role", "metadata": {"name": "app"},
-                    "rules": [{"verbs": [verb]}],
-                }),
-                json!({
-                    "apiVersion": api_version, "kind": "RoleBinding", "metadata": {"name": "app"},
-                    "roleRef": {"kind": "Role", "name": "app"},
-                    "subjects": [{"kind": "ServiceAccount", "name": user}],
-                }),
-            ];
-            NamespaceRbac { roles: of_kind(&objects), bindings: of_kind(&objects) }
-        };
-
-        let saved = rbac("default", "get");
-        for (user, verb, is_known) in
-            [("default", "get", true), ("default", "*", false), ("other", "get", false)]
-        {
-            let live = rbac(user, verb);
-            assert_eq!(saved.grants_like(&live, &live.bindings[0]), is_known, "{user} {verb}");
-        }
-    }
-
-    #[test]
-    fn deployers_workloads_get_no_more_privileges_than_they_had() {
-        let namespace = |level: Option<&str>| {
-            let labels =
-                [(CONFINED, "true")].into_iter().chain(level.map(|level| (ENFORCE_LABEL, level)));
-            let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
-            ObjectMeta { labels: Some(labels.collect()), ..ObjectMeta::default() }
-        };
-
-        for (saved, live, is_left_out) in [
-            (Some("baseline"), Some("baseline"), false),
-            (Some("baseline"), Some("restricted"), false),
-            (Some("baseline"), Some("privileged"), true),
-            (Some("baseline"), None, true),
-            (None, Some("privileged"), true),
-            (Some("privileged"), Some("privileged"), false),
-        ] {
-            let is_lacking = lacks_pod_security(&namespace(saved), &namespace(live));
-            assert_eq!(is_lacking, is_left_out, "{saved:?} to {live:?}");
-        }
-        assert!(!lacks_pod_security(&ObjectMeta::default(), &namespace(Some("privileged"))));
-    }
 
     #[test]
     fn only_objects_that_nothing_recreates_are_restored() {
@@ -782,12 +569,5 @@ mod tests {
             let volume = serde_json::from_value(volume).unwrap();
             assert_eq!(can_bind(&volume, "copy", "db"), expected, "{phase} {holder}");
         }
-    }
-
-    #[test]
-    fn restored_namespace_stays_confined_but_has_no_deployer() {
-        let namespace = json!({"kind": "Namespace", "metadata": {"labels": {CONFINED: "true"}}});
-        let restored = prepare_object(namespace).unwrap();
-        assert_eq!(restored["metadata"]["labels"], json!({CONFINED: CONFINED_BY_RESTORE}));
     }
 }

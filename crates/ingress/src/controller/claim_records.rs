@@ -1,4 +1,4 @@
-//! Stores what each namespace holds in a Secret of its own in `kube-system`. Tenants cannot write
+//! Stores the paths and ports that each namespace holds in a Secret of its own in `kube-system`. Tenants cannot write
 //! there, all hosts that serve traffic can read it, and no namespace can crowd out another's record.
 
 use std::collections::BTreeSet;
@@ -38,12 +38,11 @@ pub(super) fn holder(record: &ObjectMeta) -> Option<&str> {
     record.name.as_ref()?.strip_prefix(NAME_PREFIX)
 }
 
-fn contents(secret: &Secret) -> Option<&[u8]> {
-    Some(&secret.data.as_ref()?.get(DATA_KEY)?.0)
+fn parse(secret: &Secret) -> Option<BTreeSet<Claim>> {
+    serde_json::from_slice(&secret.data.as_ref()?.get(DATA_KEY)?.0).ok()
 }
 
 pub(super) fn read(core: &Cache) -> Records {
-    let parse = |secret: &Secret| serde_json::from_slice(contents(secret)?).ok();
     stored(core).filter_map(|(namespace, secret)| Some((namespace, parse(&secret)?))).collect_map()
 }
 
@@ -55,10 +54,16 @@ pub(super) fn writes(core: &Cache, held: &Records) -> Vec<Write> {
     for (namespace, claims) in held {
         let name = format!("{NAME_PREFIX}{namespace}");
         let encoded = encode(claims);
-        let current = core.get::<Secret>(NAMESPACE, &name);
-        if current.as_deref().and_then(contents) != Some(&encoded[..]) {
+
+        // During an upgrade, a host of 0.3.0 would add its entries for host names again.
+        let mut current = core
+            .get::<Secret>(NAMESPACE, &name)
+            .and_then(|secret| parse(&secret))
+            .unwrap_or_default();
+        current.retain(|claim| !matches!(claim.words()[0], "host" | "former-host"));
+        if encode(&current) != encoded {
             let data = [(DATA_KEY.to_owned(), ByteString(encoded))].into();
-            let source = format!("the hosts, paths and ports of namespace {namespace}");
+            let source = format!("the paths and ports of namespace {namespace}");
             writes.push(shared_state::apply(&name, &data, &source));
         }
     }

@@ -1,6 +1,6 @@
 //! Turns what the informers have into a routing table, and the writes that the API lacks.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -11,8 +11,9 @@ use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, IngressLoadBalancerIngress};
 use serde_json::json;
 
+use super::hostname_claims::{self, EarlierState, StoredClaims};
 use super::shared_state::{self, SharedState};
-use super::{address_reservation, claim_records};
+use super::{address_reservation, claim_records, logins};
 use crate::acme::{self, AcmeStatus};
 use crate::config::{Config, Role, RoutingSettings};
 use crate::gateway::resources::CustomResourceDefinition;
@@ -24,8 +25,8 @@ use crate::inputs::secrets::DataRef;
 use crate::inputs::topology::Topology;
 use crate::inputs::{Inputs, Sources};
 use crate::routing::builder::{Problems, TableBuilder};
-use crate::routing::ownership::{Claim, ConfinedNamespaces, Holders, Records};
-use crate::routing::reservations::Reservations;
+use crate::routing::host_claims::HostClaim;
+use crate::routing::ownership::{Holders, Records};
 use crate::routing::{Origin, RoutingTable, SocketId};
 use crate::writes::{Change, Write};
 use crate::{gateway, ingresses};
@@ -72,6 +73,8 @@ pub(crate) struct Compiler {
     memos: Memos,
     /// What each namespace held in the last compilation.
     held: Records,
+    /// Likewise, the host names.
+    held_hosts: BTreeMap<String, HostClaim>,
     /// The sockets that this host has failed to bind.
     pub(crate) unbound: BTreeSet<SocketId>,
     /// The nodes that this host does not reach.
@@ -120,6 +123,7 @@ impl Compiler {
             has_acme: config.acme.email.is_some(),
             memos: Memos::default(),
             held: Records::new(),
+            held_hosts: BTreeMap::new(),
             unbound: BTreeSet::new(),
             unreachable: BTreeSet::new(),
             failing_api_servers: BTreeSet::new(),
@@ -146,25 +150,29 @@ impl Compiler {
         }
 
         let Some(core) = &view.core else { return output };
-        let recorded = SharedState::read(core);
+        let recorded = shared_state::read::<SharedState>(core);
         let settings = match (self.role, &recorded) {
             (Role::ControlPlane, _) => self.settings.clone(),
             (Role::Worker, Some(recorded)) => recorded.settings.clone(),
             (Role::Worker, None) => return output,
         };
 
-        let SharedState { mut host_owners, acme_thumbprint, .. } =
-            recorded.clone().unwrap_or_default();
-        let mut records = claim_records::read(core);
-        for (host, namespace) in &host_owners {
-            records.entry(namespace.as_str().into()).or_default().insert(Claim::host(host));
+        let state = recorded.clone().unwrap_or_default();
+        let records = claim_records::read(core);
+        let owned = owned_ingresses(&view.base, settings.nginx_class);
+        let stored = StoredClaims::read(core, now);
+
+        let mut unstored = std::mem::take(&mut self.held_hosts);
+        let mut restricts_all = settings.reserve_hosts;
+        let mut has_earlier_claims = false;
+        if !state.has_claims {
+            let earlier = shared_state::read::<EarlierState>(core).unwrap_or_default();
+            let claims = earlier.claims(&records, &owned, &stored.confined());
+            has_earlier_claims = !claims.is_empty();
+            restricts_all |= earlier.settings.reserve_hosts;
+            unstored.extend(claims);
         }
-        output.builder.confined = ConfinedNamespaces::read(core);
-        output.builder.reservations = Reservations::read(&records, now);
-        if !output.builder.confined.is_empty() {
-            output.builder.reservations.renew(&self.held, now);
-            output.builder.reservations.renew(&records, now);
-        }
+        output.builder.claims = stored.effect(unstored, restricts_all);
         output.builder.holders = Holders::new(records, std::mem::take(&mut self.held));
 
         let sources = Sources {
@@ -188,7 +196,6 @@ impl Compiler {
         let addresses =
             HostAddresses::new(&settings, &output.pool_addresses, &inputs.nodes, reports);
 
-        let owned = owned_ingresses(&view.base, settings.nginx_class);
         ingresses::compile(&owned, &inputs, &mut output.builder);
         let services = core.list::<Service>();
         if view.gateway_api.has_kind("Namespace") {
@@ -221,14 +228,14 @@ impl Compiler {
             output.builder.certificates.values_mut().for_each(|usage| usage.acme_hosts.clear());
         }
         output.table.settings = settings.clone();
-        output.table.acme_thumbprint.clone_from(&acme_thumbprint);
+        output.table.acme_thumbprint.clone_from(&state.acme_thumbprint);
         let owners = output.builder.finish(&mut output.table);
         if let Some(hosts) = &view.only_hosts {
             // A claim that was won in the absence of its holder must not be remembered.
             output.table.restrict_to(hosts);
         } else {
             self.held = std::mem::take(&mut output.builder.holders).into_records();
-            output.builder.reservations.add_unused_to(&mut self.held);
+            self.held_hosts = hostname_claims::remembered(&owners);
         }
 
         if self.role == Role::Worker {
@@ -241,22 +248,28 @@ impl Compiler {
         }
 
         self.request_certificates(core, acme, &mut output);
-        host_owners.retain(|host, namespace| {
-            owners.get(host) == Some(namespace.as_str()) && !owners.is_unused(host)
-        });
-        let desired = SharedState {
-            settings,
-            host_owners,
-            acme_thumbprint: acme.thumbprint.clone().or(acme_thumbprint),
-        };
+        logins::report_unanswered(&owned, &output.table, &mut output.builder.problems);
+
+        // The records of an earlier release stay until all of their claims exist.
+        let claim_writes = stored.writes(&owners, &output.builder.sharers);
+        let is_migrating = has_earlier_claims
+            && claim_writes.iter().any(|write| matches!(write.change, Change::Create(_)));
+        if !is_migrating {
+            output.writes.extend(claim_records::writes(core, &self.held));
+        }
         output.writes.extend(shared_state::copy_writes(core, data.iter().filter(|_| has_workers)));
-        output.writes.extend(claim_records::writes(core, &self.held));
         output.writes.extend(self.status_writes(&view.base, &addresses.published()));
         output.writes.extend(address_reservation::write(core, &self.settings, owned.len()));
         if recorded.as_ref().is_some_and(|state| state.settings != self.settings) {
             self.hold_back(&mut output.writes, now);
         }
-        output.writes.extend(self.state_write(desired, recorded, has_workers));
+        output.writes.extend(claim_writes);
+
+        if !is_migrating {
+            let acme_thumbprint = acme.thumbprint.clone().or(state.acme_thumbprint);
+            let desired = SharedState { settings, acme_thumbprint, has_claims: true };
+            output.writes.extend(self.state_write(desired, recorded));
+        }
         output
     }
 
@@ -311,17 +324,13 @@ impl Compiler {
         &mut self,
         desired: SharedState,
         recorded: Option<SharedState>,
-        has_workers: bool,
     ) -> Option<Write> {
         if recorded.as_ref() == Some(&desired) {
             self.written_state = Some(desired);
             return None;
         }
 
-        let is_needed = match recorded {
-            Some(_) => self.written_state.as_ref() != Some(&desired),
-            None => has_workers || desired != SharedState::default(),
-        };
+        let is_needed = recorded.is_none() || self.written_state.as_ref() != Some(&desired);
         is_needed.then(|| desired.write())
     }
 

@@ -9,15 +9,17 @@ use client::informer::{CacheBuilder, service_key_index};
 use client::{Cache, Client, InformerSpec, Key, ingress_ports};
 use collect_btree::CollectBTree as _;
 use daemon::Context;
-use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use kinds::HostnameClaim;
 use kinds::host::{DaemonState, Host};
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
-use well_known::{ingress_nodes, labels};
+use well_known::ingress_nodes;
 
 use super::compiler::{ClusterView, owned_ingresses};
+use super::hostname_claims::namespace_informer;
 use crate::config::{Config, Role};
 use crate::gateway::has_own_gateway;
 use crate::gateway::resources::{
@@ -202,7 +204,7 @@ impl Informers {
                 .with_custom::<UDPRoute>()
                 .with_custom::<ReferenceGrant>()
                 .with_custom::<BackendTLSPolicy>()
-                .with(InformerSpec::<Namespace>::all().project(&["metadata.labels"]));
+                .with(namespace_informer());
             if self.role == Role::ControlPlane {
                 selection = selection.with(
                     InformerSpec::<ConfigMap>::all()
@@ -243,15 +245,15 @@ impl Informers {
             .kind::<Service>(InformerSpec::all())
             .kind::<EndpointSlice>(InformerSpec::all().index(SERVICE_INDEX, service_key_index))
             .kind::<Node>(InformerSpec::all().project(&nodes::FIELDS))
-            .kind::<Namespace>(
-                InformerSpec::all().labels(labels::CONFINED).project(&["metadata.labels"]),
-            )
+            .kind(namespace_informer())
+            .kind::<HostnameClaim>(InformerSpec::all().skip_undecodable())
             .kind(secret_spec)
             .start_with_fast_reconnect(&self.ctx);
 
         // Any Service may take or free one of the hosts' ports.
         self.wake_on(&core, "Service", |_| true);
         self.wake_on(&core, "Namespace", |_| true);
+        self.wake_on(&core, "HostnameClaim", |_| true);
         self.wake_on(&core, "Node", |change| {
             change.old_as().map(NodeInfo::of) != change.new_as().map(NodeInfo::of)
         });

@@ -3,8 +3,6 @@
 use client::client::{Object, Scope};
 use client::informer::service_key_index;
 use client::{Cache, Client, InformerSpec, Key};
-use http::HeaderMap;
-use http::uri::Authority;
 use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
@@ -20,9 +18,8 @@ use crate::gateway::resources::CustomResourceDefinition;
 use crate::ingresses::annotations::Annotations;
 use crate::ingresses::class::{RequestedController, is_for_nginx};
 use crate::inputs::SERVICE_INDEX;
-use crate::routing::auth_url::ProtectedRequest;
 use crate::routing::builder::Problem;
-use crate::routing::{RouteQuery, RoutingTable, SocketId};
+use crate::routing::{RoutingTable, SocketId};
 
 /// The problems that ingress-nginx has too, or that depend on settings which the check cannot see.
 /// [`differences`] names those of the ignored annotations that ingress-nginx follows.
@@ -50,7 +47,10 @@ pub async fn check_nginx(
         Ok(client.list(&scope).await?.0)
     }
 
-    // Other namespaces can take the path of an `auth-url`.
+    // Other namespaces may have the host names. Only administrators can see who shares them.
+    let claims = list(client, "").await.or_else(|error| {
+        if error.is_forbidden() || error.is_not_found() { Ok(Vec::new()) } else { Err(error) }
+    })?;
     let base = Cache::fake()
         .with_objects::<Ingress>(InformerSpec::all(), list(client, "").await?)
         .with_objects::<IngressClass>(InformerSpec::all(), list(client, "").await?)
@@ -60,6 +60,7 @@ pub async fn check_nginx(
         .with_objects::<Service>(InformerSpec::all(), list(client, "").await?)
         .with_objects::<Secret>(InformerSpec::all(), list(client, namespace).await?)
         .with_objects::<EndpointSlice>(slices, list(client, namespace).await?)
+        .with_objects::<kinds::HostnameClaim>(InformerSpec::all(), claims)
         .with_objects::<Node>(InformerSpec::all(), Vec::new());
 
     let view = ClusterView {
@@ -94,7 +95,6 @@ pub async fn check_nginx(
         }
         found.extend(differences.of(ingress));
         found.extend(private_auth_server(ingress, &output.table).await);
-        found.extend(unanswered_auth_url(ingress, &output.table));
         checked.push((key, found));
     }
     Ok(checked)
@@ -124,46 +124,5 @@ async fn private_auth_server(ingress: &Ingress, table: &RoutingTable) -> Option<
     Some(Problem {
         reason: "AccessControlInvalid",
         message: format!("{host} in auth-url {cause}. Name a Service as NAME.NAMESPACE.svc."),
-    })
-}
-
-/// Reports an `auth-url` on a host of the Ingress's namespace that no rule may answer.
-pub(super) fn unanswered_auth_url(ingress: &Ingress, table: &RoutingTable) -> Option<Problem> {
-    let auth = Annotations::parse(ingress.metadata.annotations.as_ref()?, "").external_auth?;
-    let key = Key::from_meta(&ingress.metadata);
-    let port = table.ports.get(&SocketId::Https)?;
-    let name = key.to_string();
-    let asking = port.route_origins().find(|origin| origin.is_ingress() && *origin.key == name)?;
-
-    let named_host = auth.url.authority.as_ref().map(Authority::host);
-    if named_host.is_some_and(|host| port.owner_of(host) != Some(&key.namespace)) {
-        return None;
-    }
-
-    let mut protected = Vec::new();
-    for rule in ingress.spec.as_ref()?.rules.iter().flatten() {
-        let host = rule.host.as_deref().unwrap_or_default();
-        for entry in rule.http.iter().flat_map(|http| &http.paths) {
-            let path = entry.path.as_deref().unwrap_or("/");
-            protected.push(ProtectedRequest { ingress: asking, host, path });
-        }
-    }
-
-    let target = auth.url.target.render(|_, _| ());
-    let (path, query) = target.split_once('?').unwrap_or((&target, ""));
-    let headers = HeaderMap::new();
-    let only_namespace = Some(&*key.namespace);
-    let host = protected.into_iter().find_map(|protected| {
-        let host = named_host.unwrap_or(protected.host);
-        let method = &auth.method;
-        let request = RouteQuery { host, path, query, method, headers: &headers, only_namespace };
-        table.auth_rule(request, protected).is_none().then_some(host)
-    })?;
-
-    Some(Problem {
-        reason: "AccessControlInvalid",
-        message: format!(
-            "No rule names {host}{path} in auth-url alone, without a login or a rewrite, so its requests would fail. Name a Service as NAME.NAMESPACE.svc."
-        ),
     })
 }

@@ -27,18 +27,18 @@ const STATE_KEY: &str = "state.json";
 #[serde(default)]
 pub(super) struct SharedState {
     pub(super) settings: RoutingSettings,
-    /// The namespace of each host name that several used under 0.2.0, which had no other record.
-    pub(super) host_owners: BTreeMap<String, String>,
+    /// Whether the HostnameClaims have replaced the records of earlier releases.
+    pub(super) has_claims: bool,
     pub(super) acme_thumbprint: Option<String>,
 }
 
-impl SharedState {
-    /// Returns `None` if the Secret is missing or invalid.
-    pub(super) fn read(core: &Cache) -> Option<Self> {
-        let secret = core.get::<Secret>(NAMESPACE, STATE_NAME)?;
-        serde_json::from_slice(&secret.data.as_ref()?.get(STATE_KEY)?.0).ok()
-    }
+/// Parses the Secret with the [`SharedState`]. Returns `None` if it is missing or invalid.
+pub(super) fn read<T: serde::de::DeserializeOwned>(core: &Cache) -> Option<T> {
+    let secret = core.get::<Secret>(NAMESPACE, STATE_NAME)?;
+    serde_json::from_slice(&secret.data.as_ref()?.get(STATE_KEY)?.0).ok()
+}
 
+impl SharedState {
     pub(super) fn write(&self) -> Write {
         let data = [(STATE_KEY.to_owned(), ByteString(json!(self).to_string().into_bytes()))];
         apply(STATE_NAME, &data.into(), "the settings of the control plane")

@@ -11,6 +11,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use kinds::HostnameClaim;
 use serde_json::{Value, json};
 use well_known::ingress_nodes::{CONTROL_PLANE_LABEL, SECRET_COPY_TYPE};
 
@@ -28,8 +29,8 @@ use crate::writes::Change;
 
 mod auth_url;
 mod gateway;
+mod hostname_claims;
 mod oversized;
-mod reservations;
 
 const HOST: &str = "app.victim.test";
 
@@ -87,8 +88,15 @@ impl Api {
     }
 
     fn confine(&mut self, namespace: &str) {
-        let labels = json!({well_known::labels::CONFINED: "true"});
+        let labels = json!({tenancy::LABEL: "true"});
         self.put("Namespace", "", namespace, json!({"metadata": {"labels": labels}}));
+    }
+
+    /// Lets all namespaces add paths to the names that are claimed now.
+    fn share_all(&mut self) {
+        for (_, claim) in self.0.iter_mut().filter(|((kind, _), _)| kind == "HostnameClaim") {
+            claim["spec"]["sharedWith"] = json!(["*"]);
+        }
     }
 
     /// Creates a Gateway with one listener for all namespaces, and its Service with `node_port`.
@@ -136,7 +144,10 @@ impl Api {
         let slices = InformerSpec::all().index(SERVICE_INDEX, service_key_index);
         ClusterView {
             base: cache!(Ingress, IngressClass, CustomResourceDefinition),
-            core: Some(self.add::<EndpointSlice>(cache!(Service, Secret, Node, Namespace), slices)),
+            core: Some(self.add::<EndpointSlice>(
+                cache!(Service, Secret, Node, Namespace, HostnameClaim),
+                slices,
+            )),
             gateway_api: cache!(
                 GatewayClass,
                 Gateway,
@@ -161,6 +172,7 @@ impl Api {
         for write in output.writes.drain(..) {
             let kind = match &*write.kind.resource {
                 "secrets" => "Secret",
+                "hostnameclaims" => "HostnameClaim",
                 "endpointslices" => "EndpointSlice",
                 "gateways" => "Gateway",
                 "httproutes" => "HTTPRoute",
@@ -171,11 +183,10 @@ impl Api {
                 Change::Status { status, .. } => {
                     self.0.get_mut(&(kind.to_owned(), write.key)).unwrap()["status"] = status;
                 }
-                Change::Apply { body, .. } => {
+                Change::Apply { body, .. } | Change::Create(body) => {
                     self.put(kind, &write.key.namespace, &write.key.name, body)
                 }
                 Change::Delete { .. } => drop(self.0.remove(&(kind.to_owned(), write.key))),
-                other => panic!("{other:?}"),
             }
         }
         output
@@ -212,6 +223,10 @@ fn assert_survives_saving(view: &ClusterView) {
 
 fn compiler(node: &str) -> Compiler {
     Compiler::new(&Config { node_name: node.to_owned(), ..Config::default() })
+}
+
+fn unreserving_compiler() -> Compiler {
+    Compiler::new(&Config { reserve_hosts: false, ..Config::default() })
 }
 
 fn backend() -> Value {
@@ -264,8 +279,10 @@ fn path_stays_with_its_holder_across_restarts() {
         let mut api = Api::new();
         api.put_spec("Ingress", "tenant", before);
         api.restart();
+        api.share_all();
         api.put_spec("Ingress", "victim", contested.clone());
         api.restart();
+        api.share_all();
 
         api.put_spec("Ingress", "tenant", contested.clone());
         for _ in 0..2 {
@@ -274,7 +291,11 @@ fn path_stays_with_its_holder_across_restarts() {
 
         // The holder gives it up, and then cannot take it back.
         api.0.remove(&("Ingress".to_owned(), Key::new("victim", "web")));
+        api.0.retain(|(kind, _), claim| {
+            kind != "HostnameClaim" || claim["spec"]["namespace"] != "victim"
+        });
         api.restart();
+        api.share_all();
         assert!(api.0.keys().all(|(_, key)| key.name != "ironclad-routes-victim"));
         api.put_spec("Ingress", "victim", contested.clone());
         assert_eq!(serving(&api.restart()), "tenant", "{contested}");
@@ -282,7 +303,7 @@ fn path_stays_with_its_holder_across_restarts() {
 }
 
 #[test]
-fn deployer_gets_no_request_for_the_site_of_another_namespace() {
+fn tenant_gets_no_request_for_the_site_of_another_namespace() {
     for (site, attack) in [
         (ingress(HOST, "/"), ingress(HOST, "/app")),
         (ingress("*.victim.test", "/"), ingress(HOST, "/")),
@@ -294,7 +315,9 @@ fn deployer_gets_no_request_for_the_site_of_another_namespace() {
         // It has no rule on this port.
         (json!({"tls": [{"hosts": [HOST], "secretName": "tls"}]}), ingress("", "/")),
     ] {
-        for (is_confined, shares_hosts) in [(false, "false"), (true, "false"), (true, "true")] {
+        for (is_confined, shares_hosts) in
+            [(false, "false"), (false, "true"), (true, "false"), (true, "true")]
+        {
             let mut api = Api::new();
             api.put_spec("Ingress", "victim", site.clone());
             if is_confined {
@@ -306,14 +329,14 @@ fn deployer_gets_no_request_for_the_site_of_another_namespace() {
             api.put("Ingress", "tenant", "web", json!({"metadata": metadata, "spec": attack}));
             for _ in 0..2 {
                 let is_taken = find_serving(&api.restart()).as_deref() == Some("tenant");
-                assert_eq!(is_taken, !is_confined, "{site} {attack}");
+                assert!(!is_taken, "{site} {attack}");
             }
         }
     }
 }
 
 #[test]
-fn deployer_supplies_no_certificate_for_the_site_of_another_namespace() {
+fn tenant_supplies_no_certificate_for_the_site_of_another_namespace() {
     for name in [HOST, "*.victim.test"] {
         for is_confined in [false, true] {
             let mut api = Api::new();
@@ -330,11 +353,7 @@ fn deployer_supplies_no_certificate_for_the_site_of_another_namespace() {
             );
             let table = api.restart();
             let mut offered = table.ports[&SocketId::Https].tls_hosts(HOST);
-            assert_eq!(
-                offered.any(|tls| &*tls.origin.namespace == "tenant"),
-                !is_confined,
-                "{name}"
-            );
+            assert!(!offered.any(|tls| &*tls.origin.namespace == "tenant"), "{name}");
         }
     }
 }
@@ -390,7 +409,7 @@ fn confined_namespace_keeps_its_own_sites_and_those_that_it_shared() {
     api.put_spec("Ingress", "victim", ingress(HOST, "/"));
     api.restart();
     api.put_spec("Ingress", "tenant", ingress(HOST, "/blog"));
-    api.restart();
+    api.compile(&mut unreserving_compiler());
 
     api.confine("tenant");
     api.put("Ingress", "tenant", "later", json!({"spec": ingress(HOST, "/app")}));
@@ -523,6 +542,7 @@ fn pattern_takes_no_prefix_that_has_capital_letters() {
     let mut api = Api::new();
     api.put_spec("Ingress", "victim", ingress(HOST, "/Account"));
     api.restart();
+    api.share_all();
 
     let mut spec = ingress(HOST, "/Account");
     spec["rules"][0]["http"]["paths"][0]["pathType"] = "ImplementationSpecific".into();

@@ -16,7 +16,6 @@ use super::headers;
 use super::pool::{BackendRequest, PooledBody};
 use super::proxy::{Exchange, Reply};
 use super::request_body::RequestBody;
-use crate::routing::auth_url::ProtectedRequest;
 use crate::routing::backend::Backend;
 use crate::routing::filter::{AuthServer, ExternalAuth, Filter, HeaderEdit};
 use crate::routing::htpasswd::Htpasswd;
@@ -39,7 +38,7 @@ enum AuthError {
     #[error("its path is invalid")]
     InvalidTarget,
     #[error(
-        "no rule of the host's namespace names its path alone, without access control and \
+        "no rule of the host's namespace names its path, without access control and \
          rewrites. Name a Service instead"
     )]
     NoRoute,
@@ -267,12 +266,7 @@ impl Exchange<'_> {
             return None;
         }
 
-        let protected = ProtectedRequest {
-            ingress: &asking.scope.origin,
-            host: self.host,
-            path: self.target.path(),
-        };
-        let rule = table.auth_rule(query, protected)?;
+        let rule = table.auth_rule(query)?;
         let chosen = rule.route.choose_backend()?;
         let is_passed_on = |filter: &Filter| admits_source(filter, self.origin.client);
 

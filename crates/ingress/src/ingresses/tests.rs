@@ -32,6 +32,10 @@ impl Cluster {
         Self::with_config(&Config::default(), specs)
     }
 
+    fn with_shared_hosts(specs: &[Value]) -> Self {
+        Self::with_config(&Config { reserve_hosts: false, ..Config::default() }, specs)
+    }
+
     fn with_config(config: &Config, specs: &[Value]) -> Self {
         let mut cluster =
             Self { compiler: compiler::Compiler::new(config), output: Compilation::default() };
@@ -360,7 +364,7 @@ fn regular_expression_takes_no_more_from_another_namespace_than_a_prefix() {
     ] {
         let rules = [rule("h", &[("ImplementationSpecific", pattern, "dddd")])];
         let other = json!({"namespace": "other", "annotations": nginx(&[("use-regex", "true")]), "rules": rules});
-        let cluster = Cluster::new(&[owner.clone(), other]);
+        let cluster = Cluster::with_shared_hosts(&[owner.clone(), other]);
         assert_eq!(
             ["/login", "/api/x"].map(|path| cluster.lookup("h", path)),
             [2, api_port].map(Some),
@@ -483,7 +487,7 @@ fn pattern_on_a_shared_host_keeps_its_rank_within_its_namespace() {
         for (annotations, expected) in [(&served, 2), (&broken, DENIED)] {
             let rules = [rule("h", &[("ImplementationSpecific", pattern, "bb")])];
             let protected = json!({"annotations": annotations, "rules": rules});
-            let cluster = Cluster::new(&[owner.clone(), open.clone(), protected]);
+            let cluster = Cluster::with_shared_hosts(&[owner.clone(), open.clone(), protected]);
 
             assert_eq!(cluster.lookup("h", "/app/admin"), Some(expected), "{pattern}");
             assert_eq!(cluster.lookup("h", "/app/internal/owner"), Some(4), "{pattern}");
@@ -592,20 +596,23 @@ fn paths_with_escapes_rank_by_their_decoded_length() {
 
     let open = ingress(json!({}), "Prefix", "/文档");
     let broken = nginx(&[("auth-type", "basic"), ("auth-secret", "missing")]);
-    let cluster = Cluster::new(&[open, ingress(broken, "ImplementationSpecific", "/文档/admin")]);
+    let cluster = Cluster::with_shared_hosts(&[
+        open,
+        ingress(broken, "ImplementationSpecific", "/文档/admin"),
+    ]);
     assert_eq!(cluster.lookup("h", &format!("{DOCUMENTS}/admin")), Some(DENIED));
 
     let regex = nginx(&[("use-regex", "true")]);
     let escaped = ingress(regex.clone(), "ImplementationSpecific", DOCUMENTS);
     let broken = nginx(&[("auth-type", "basic"), ("auth-secret", "missing")]);
-    let cluster = Cluster::new(&[escaped, ingress(broken, "Prefix", "/文档/admin")]);
+    let cluster = Cluster::with_shared_hosts(&[escaped, ingress(broken, "Prefix", "/文档/admin")]);
     assert_eq!(cluster.lookup("h", &format!("{DOCUMENTS}/admin")), Some(DENIED));
 
     let owner = ingress(regex.clone(), "ImplementationSpecific", "/文档/(a|b)");
     for (annotations, path) in [(json!({}), "/文档"), (regex, "/文档(.*)")] {
         let rules = [rule("h", &[("ImplementationSpecific", path, "dddd")])];
         let tenant = json!({"namespace": "other", "annotations": annotations, "rules": rules});
-        let cluster = Cluster::new(&[owner.clone(), tenant]);
+        let cluster = Cluster::with_shared_hosts(&[owner.clone(), tenant]);
 
         assert_eq!(cluster.lookup("h", &format!("{DOCUMENTS}/a")), Some(2), "{path}");
         assert_eq!(cluster.lookup("h", &format!("{DOCUMENTS}/c")), Some(4), "{path}");
@@ -712,7 +719,8 @@ fn widened_path_takes_nothing_from_a_protected_route_or_another_namespace() {
         let mut paths =
             [ingress(&weak, "Exact", exact, "bb"), ingress(&strong, "Prefix", prefix, "ccc")];
         for _ in 0..2 {
-            let cluster = Cluster::new(&[regex.clone(), paths[0].clone(), paths[1].clone()]);
+            let cluster =
+                Cluster::with_shared_hosts(&[regex.clone(), paths[0].clone(), paths[1].clone()]);
             assert_eq!(cluster.lookup("h", request), Some(3), "{paths:?}");
             assert_eq!(cluster.lookup("h", exact), Some(2), "{paths:?}");
             paths.reverse();
@@ -720,7 +728,8 @@ fn widened_path_takes_nothing_from_a_protected_route_or_another_namespace() {
     }
 
     let other = json!({"namespace": "other", "rules": [rule("h", &[("Prefix", "/app", "dddd")])]});
-    let cluster = Cluster::new(&[regex, ingress(&weak, "Exact", "/app/", "bb"), other]);
+    let cluster =
+        Cluster::with_shared_hosts(&[regex, ingress(&weak, "Exact", "/app/", "bb"), other]);
     assert_eq!(cluster.lookup("h", "/app/x"), Some(4));
 }
 

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use client::Key;
 
+use super::host_claims::HostClaims;
+use super::host_owners::{HostOwners, HostUsers};
 use super::hostname::parent_wildcard;
-use super::ownership::{Claim, ConfinedNamespaces, Holders, HostOwners, HostUsers};
-use super::reservations::{RESERVATION_DAYS, Reservations};
+use super::ownership::{Claim, Holders};
 use super::route::Route;
 use super::tls::Certificate;
 use super::{
@@ -87,14 +88,6 @@ struct PendingRule {
     rule: Arc<Rule>,
 }
 
-/// A path of an Ingress that cannot be served.
-struct InvalidPath {
-    origin: Arc<Origin>,
-    hostname: String,
-    /// What it may be meant to match.
-    path: PathMatch,
-}
-
 #[derive(Default)]
 pub(crate) struct TableBuilder {
     pub(crate) problems: Problems,
@@ -102,12 +95,11 @@ pub(crate) struct TableBuilder {
     pub(crate) socket_users: BTreeMap<SocketId, Vec<Arc<Origin>>>,
     pub(crate) certificates: BTreeMap<Key, CertificateUse>,
     pub(crate) holders: Holders,
-    pub(crate) confined: ConfinedNamespaces,
-    /// Empty in a cluster without deployers.
-    pub(crate) reservations: Reservations,
+    pub(crate) claims: HostClaims,
+    /// The namespaces that are served on each host name of another, although its claim does not list them.
+    pub(crate) sharers: BTreeMap<String, BTreeSet<String>>,
     ports: BTreeMap<SocketId, Port>,
     rules: Vec<PendingRule>,
-    invalid_paths: Vec<InvalidPath>,
     rule_counts: HashMap<Arc<str>, usize>,
     pattern_counts: HashMap<(Arc<str>, SocketId, String), usize>,
     tls_hosts: Vec<(SocketId, TlsHost)>,
@@ -146,7 +138,7 @@ impl TableBuilder {
     /// Like [`Self::claim`], where `origin` may be the Gateway of another namespace's `route`.
     fn claim_for_route(&mut self, hostname: &str, origin: &Arc<Origin>, route: &Origin) {
         if origin.shares_hosts {
-            self.reservations.release(hostname, &origin.namespace);
+            self.claims.release(hostname, &origin.namespace);
             return;
         }
 
@@ -154,14 +146,16 @@ impl TableBuilder {
         let is_too_wide = hostname.strip_prefix("*.").is_some_and(|parent| !parent.contains('.'));
         let matches_ips =
             hostname.rsplit('.').next().is_some_and(|label| label.parse::<u8>().is_ok());
-        if hostname.is_empty() || is_too_wide || (matches_ips && self.confined.contains(origin)) {
+        if hostname.is_empty()
+            || is_too_wide
+            || (matches_ips && self.claims.confined.contains(&*origin.namespace))
+        {
             return;
         }
 
-        // A deployer is no candidate for another's name, and so cannot inherit it.
-        if self.is_reserved_against(hostname, route)
-            && self.reservations.of_name_or_wildcard(hostname) != Some(&*origin.namespace)
-            && !self.holders.has_held(&Claim::host(hostname), &origin.namespace)
+        // It is no candidate for another's name, and so cannot inherit it.
+        if self.claims.is_reserved_against(hostname, &route.namespace)
+            && !self.claims.is_owned_by(hostname, &origin.namespace)
         {
             return;
         }
@@ -170,13 +164,6 @@ impl TableBuilder {
         if !users.last().is_some_and(|last| Arc::ptr_eq(last, origin)) {
             users.push(origin.clone());
         }
-    }
-
-    /// Returns whether `origin` is a deployer's, and `hostname` was last another namespace's.
-    pub(crate) fn is_reserved_against(&self, hostname: &str, origin: &Origin) -> bool {
-        let last_owner = self.reservations.of_name_or_wildcard(hostname);
-        self.confined.contains(origin)
-            && last_owner.is_some_and(|owner| *owner != *origin.namespace)
     }
 
     /// Records that `canary` is served through the rules that `main` has for `hostname`.
@@ -243,21 +230,6 @@ impl TableBuilder {
         true
     }
 
-    /// Records that other rules get the requests of a `path` that cannot be served. It counts as a rule.
-    pub(crate) fn add_invalid_path(
-        &mut self,
-        hostname: &str,
-        origin: &Arc<Origin>,
-        path: PathMatch,
-    ) {
-        let count = self.rule_counts.entry(origin.namespace.clone()).or_default();
-        *count += 1;
-        if *count <= NAMESPACE_RULES_MAX {
-            let hostname = hostname.to_owned();
-            self.invalid_paths.push(InvalidPath { origin: origin.clone(), hostname, path });
-        }
-    }
-
     /// Adds the TLS settings of a server name to an open port.
     pub(crate) fn add_tls_host(&mut self, socket: SocketId, host: TlsHost) {
         self.claim_for_route(&host.hostname, &host.origin, host.claimant());
@@ -278,7 +250,9 @@ impl TableBuilder {
         certificate: Arc<Certificate>,
     ) {
         let claim = Claim::default_certificate();
-        if self.confined.contains(origin) && !self.holders.has_held(&claim, &origin.namespace) {
+        if self.claims.confined.contains(&*origin.namespace)
+            && !self.holders.has_held(&claim, &origin.namespace)
+        {
             return;
         }
 
@@ -303,21 +277,14 @@ impl TableBuilder {
 
     /// Moves the ports into `table`, and leaves the problems, the certificates and the holders.
     pub(crate) fn finish(&mut self, table: &mut RoutingTable) -> Arc<HostOwners> {
-        self.confined.disown_wildcards(&mut self.host_users, &self.reservations);
-        let owners = Arc::new(HostOwners::new(
-            &self.host_users,
-            &mut self.holders,
-            &self.reservations,
-            &self.confined,
-        ));
+        let owners =
+            Arc::new(HostOwners::new(&mut self.host_users, std::mem::take(&mut self.claims)));
         self.reject_unowned_hosts(&owners);
-        self.place_rules(&owners, table.settings.reserve_hosts);
-        self.place_invalid_paths(&owners, table.settings.reserve_hosts);
-        self.place_tls_hosts(&owners, table.settings.reserve_hosts);
+        self.place_rules(&owners);
+        self.place_tls_hosts(&owners);
         self.place_port_defaults();
         table.ports = std::mem::take(&mut self.ports);
         for (_, port) in table.ports.iter_mut().filter(|(socket, _)| socket.is_shared()) {
-            port.confined = self.confined.clone();
             port.owners = owners.clone();
         }
 
@@ -349,9 +316,12 @@ impl TableBuilder {
 
         let rejected: Vec<PendingRule>;
         (rejected, self.rules) = std::mem::take(&mut self.rules).into_iter().partition(|pending| {
+            // To drop only the rules from after the grant could expose a path that they protect.
+            let namespace = &*pending.rule.scope.origin.namespace;
             pending.socket.is_shared()
                 && owners.of_name_or_wildcard(&pending.hostname).is_none()
-                && self.is_denied_sharing(&pending.hostname, &pending.rule.scope.origin)
+                && owners.claims.confined.contains(namespace)
+                && !self.holders.has_shared_host(&pending.hostname, namespace)
         });
 
         let is_default = |rule: &Rule| matches!(rule.path, PathMatch::Fallback);
@@ -367,33 +337,37 @@ impl TableBuilder {
         }
     }
 
-    fn place_rules(&mut self, owners: &HostOwners, reserves_hosts: bool) {
+    fn place_rules(&mut self, owners: &HostOwners) {
         let mut is_ingress_host = HashMap::new();
         let mut admitted = Vec::new();
         let mut written = Vec::new();
         for PendingRule { socket, hostname, rule } in std::mem::take(&mut self.rules) {
-            let is_reserved = reserves_hosts && socket.is_shared();
-
             let is_for_ingress = *is_ingress_host
                 .entry(hostname.clone())
                 .or_insert_with(|| self.is_owned_through_ingress(&hostname, owners));
             let user = rule.host_user(is_for_ingress);
 
             let is_foreign = socket.is_shared() && owners.is_foreign(&hostname, &user.namespace);
-            if is_foreign && (is_reserved || self.is_denied_sharing(&hostname, &rule.route.origin))
-            {
+            let namespace = &*rule.route.origin.namespace;
+            if is_foreign && owners.excludes(&hostname, namespace) {
                 let message = format!(
-                    "{hostname} is reserved for another namespace, which uses it or a wildcard for it, \
-                     or did within {RESERVATION_DAYS} days."
+                    "{hostname} is reserved for another namespace, by a HostnameClaim for it or for its wildcard."
                 );
                 self.report_rejection(&hostname, &rule.route.origin, "HostReserved", &message);
                 continue;
             }
 
+            if is_foreign
+                && owners.is_foreign(&hostname, namespace)
+                && !owners.claims.is_shared_with(&hostname, namespace)
+            {
+                self.sharers.entry(hostname.clone()).or_default().insert(namespace.to_owned());
+            }
+
             let Some(port) = self.ports.get_mut(&socket) else { continue };
             let host = port.hosts.get_or_insert_with(&hostname, || {
                 let owner = owners.get(&hostname).filter(|_| socket.is_shared()).map(Arc::from);
-                VirtualHost { owner, is_reserved, is_for_ingress, ..VirtualHost::default() }
+                VirtualHost { owner, is_for_ingress, ..VirtualHost::default() }
             });
             let confined = rule.path.confined().filter(|_| !host.is_owned_by(&rule.scope.origin));
             if confined.is_some() || rule.path.location().is_some() {
@@ -430,22 +404,6 @@ impl TableBuilder {
         self.rank_written_rules(written);
     }
 
-    /// Leaves out those that would be rejected anyway, or a deployer could block another's logins.
-    fn place_invalid_paths(&mut self, owners: &HostOwners, reserves_hosts: bool) {
-        for InvalidPath { origin, hostname, path } in std::mem::take(&mut self.invalid_paths) {
-            let is_own = owners.of_name_or_wildcard(&hostname) == Some(&*origin.namespace);
-            let is_reserved = reserves_hosts && owners.is_foreign(&hostname, &origin.namespace);
-            if is_reserved || (!is_own && self.is_denied_sharing(&hostname, &origin)) {
-                continue;
-            }
-
-            let port = self.ports.get_mut(&SocketId::Https);
-            if let Some(host) = port.and_then(|port| port.hosts.get_mut(&hostname)) {
-                host.invalid_paths.push((origin.namespace.clone(), path));
-            }
-        }
-    }
-
     /// Fills [`VirtualHost::written_rules`]. `written` has each admitted rule before its confinement.
     fn rank_written_rules(&mut self, mut written: Vec<PendingRule>) {
         written.sort_by_cached_key(|pending| pending.rule.rank_within_namespace());
@@ -459,14 +417,7 @@ impl TableBuilder {
         }
     }
 
-    /// Returns whether `origin` must stay off another namespace's host. A namespace that shared the
-    /// host before it was confined goes on sharing it: to drop only its new rules could expose a path
-    /// that they protect.
-    fn is_denied_sharing(&self, hostname: &str, origin: &Origin) -> bool {
-        self.confined.contains(origin) && !self.holders.has_shared_host(hostname, &origin.namespace)
-    }
-
-    /// Returns whether a deployer that shares a host asks for something that its absent owner may
+    /// Returns whether a namespace that shares a host asks for something that its absent owner may
     /// have held.
     fn must_wait_for_owner(
         &self,
@@ -475,8 +426,8 @@ impl TableBuilder {
         origin: &Origin,
         owners: &HostOwners,
     ) -> bool {
-        self.confined.contains(origin)
-            && owners.is_unused(hostname)
+        owners.claims.restricts(&origin.namespace)
+            && owners.awaits_owner(hostname)
             && !self.holders.has_held(claim, &origin.namespace)
     }
 
@@ -549,7 +500,7 @@ impl TableBuilder {
         users.any(|origin| origin.is_ingress() && !owners.is_foreign(hostname, &origin.namespace))
     }
 
-    fn place_tls_hosts(&mut self, owners: &HostOwners, reserves_hosts: bool) {
+    fn place_tls_hosts(&mut self, owners: &HostOwners) {
         let hosts = std::mem::take(&mut self.tls_hosts);
         let declared: HashSet<(String, Arc<str>)> = hosts
             .iter()
@@ -569,8 +520,7 @@ impl TableBuilder {
                     owner.is_some_and(|owner| declared.contains(&(name.clone(), owner.into())))
                 });
 
-                let is_reserved = reserves_hosts
-                    || self.is_denied_sharing(hostname, origin)
+                let is_reserved = owners.excludes(hostname, &origin.namespace)
                     || self.must_wait_for_owner(&claim, hostname, origin, owners);
                 if is_reserved || owner_has_tls || !matches!(mode, TlsMode::Https) {
                     let message = format!(

@@ -1,9 +1,8 @@
-//! The host names, paths and ports that a namespace can hold, as they are recorded.
+//! The paths and ports that a namespace can hold, as they are recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use jiff::civil::Date;
 use serde::{Deserialize, Serialize};
 
 use super::{Origin, PathMatch, SocketId};
@@ -14,25 +13,9 @@ use super::{Origin, PathMatch, SocketId};
 pub(crate) struct Claim(String);
 
 impl Claim {
-    /// A host name or wildcard. Only its owner gets a certificate for it.
-    pub(crate) fn host(hostname: &str) -> Self {
-        Self(format!("host {hostname}"))
-    }
-
-    /// The inverse of [`Self::host`].
-    pub(super) fn as_host(&self) -> Option<&str> {
-        self.0.strip_prefix("host ")
-    }
-
-    /// A host name or wildcard that its owner no longer uses.
-    pub(super) fn reservation(hostname: &str, last_day: Date) -> Self {
-        Self(format!("former-host {hostname} until {last_day}"))
-    }
-
-    /// The inverse of [`Self::reservation`].
-    pub(super) fn as_reservation(&self) -> Option<(&str, Date)> {
-        let (hostname, last_day) = self.0.strip_prefix("former-host ")?.split_once(" until ")?;
-        Some((hostname, last_day.parse().ok()?))
+    /// Returns the parts of its text, for the migration of those that named a host's owner.
+    pub(crate) fn words(&self) -> Vec<&str> {
+        self.0.split(' ').collect()
     }
 
     /// The requests that `path` matches.

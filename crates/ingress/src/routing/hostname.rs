@@ -41,10 +41,6 @@ impl<T> HostMap<T> {
         self.0.get(name)
     }
 
-    pub(crate) fn get_mut(&mut self, pattern: &str) -> Option<&mut T> {
-        self.0.get_mut(pattern.trim_start_matches('*'))
-    }
-
     /// Removes all patterns but these exact `names`.
     pub(crate) fn retain_exact(&mut self, names: &BTreeSet<String>) {
         self.0.retain(|key, _| names.contains(key));

@@ -55,32 +55,6 @@ widened-path-answers-no-auth-url:
     - {paths: [Prefix / auth]}
   checks:
     GET http://HOST/private: [status 500]
-open-path-answers-no-auth-url-of-a-widened-path:
-  ingresses:
-    - {set: {use-regex: "true", auth-url: "http://HOST/auth/verify"}, paths: [Prefix /private main]}
-    - {set: {denylist-source-range: 203.0.113.0/24}, paths: [Exact /auth auth]}
-    - {paths: [Prefix / other]}
-  checks:
-    "GET http://HOST/private | auth-status: 401": [status 500]
-protected-catch-all-answers-no-auth-url-of-a-widened-path:
-  ingresses:
-    - {set: {use-regex: "true", auth-url: "http://HOST/auth/verify"}, paths: [Prefix /private main]}
-    - {set: {denylist-source-range: 203.0.113.0/24}, paths: [Exact /auth auth, Prefix / other]}
-  checks:
-    GET http://HOST/private: [status 500]
-catch-all-answers-no-auth-url-below-an-open-exact-path:
-  ingresses:
-    - {set: {use-regex: "true", auth-url: "http://HOST/auth/verify"}, paths: [Prefix /private main]}
-    - {paths: [Exact /auth auth, Prefix / other]}
-  checks:
-    GET http://HOST/private: [status 500]
-prefix-answers-its-auth-url-below-an-exact-path:
-  ingresses:
-    - {set: {use-regex: "true", auth-url: "http://HOST/auth/verify"}, paths: [Prefix /private main]}
-    - {paths: [Prefix /auth auth, Exact /a other, Exact / other, Prefix / other]}
-  checks:
-    GET http://HOST/private: [service main]
-    "GET http://HOST/private | auth-status: 401": [status 401]
 protected-exact-path-answers-its-auth-url:
   ingresses:
     - {set: {use-regex: "true", auth-url: "http://HOST/auth"}, paths: [Prefix /private main]}
@@ -95,46 +69,31 @@ catch-all-answers-no-auth-url-of-its-own-host:
     - {paths: [Prefix / other]}
   checks:
     GET http://HOST/private: [status 500]
-catch-all-answers-no-auth-url-of-its-alias:
+catch-all-of-a-login-host-answers-no-auth-url:
   ingresses:
-    - {set: {auth-url: "http://HOST/oauth2/auth", server-alias: www.HOST}, paths: [Prefix /private main]}
-    - {paths: [Prefix / other]}
+    - {set: {auth-url: "http://sso.HOST/verify"}}
+    - {hosts: [sso.HOST], paths: [Prefix / other]}
+  checks:
+    GET http://HOST/: [status 500]
+shorter-prefix-answers-no-auth-url:
+  ingresses:
+    - {set: {auth-url: "http://$host/app/auth"}, paths: [Prefix /private main]}
+    - {paths: [Prefix /app other]}
   checks:
     GET http://HOST/private: [status 500]
-    GET http://www.HOST/private: [status 500]
-wildcard-catch-all-answers-no-auth-url:
+pattern-answers-no-auth-url:
   ingresses:
-    - {set: {auth-url: "http://$host/oauth2/auth"}, hosts: [a.HOST], paths: [Prefix /private main]}
-    - {hosts: ["*.HOST"], paths: [Prefix / other]}
+    - {set: {auth-url: "http://$host/oauth2/auth"}, paths: [Prefix /private main]}
+    - {set: {use-regex: "true"}, paths: [Prefix /(oauth2|shop)/.* other]}
   checks:
-    GET http://a.HOST/private: [status 500]
-catch-all-of-a-login-host-answers-an-auth-url:
+    GET http://HOST/private: [status 500]
+rule-with-its-path-answers-an-auth-url:
   ingresses:
-    - {set: {auth-url: "http://sso.HOST/verify"}, hosts: ["*.HOST"]}
-    - {hosts: [sso.HOST], paths: [Prefix / auth, Prefix /static other]}
+    - {set: {auth-url: "http://sso.HOST/api/verify"}, hosts: ["*.HOST"]}
+    - {hosts: [sso.HOST], paths: [Prefix /api/verify auth, Prefix / other]}
   checks:
     GET http://a.HOST/: [service main]
     "GET http://a.HOST/ | auth-status: 401": [status 401]
-pattern-answers-an-auth-url-that-it-names:
-  ingresses:
-    - {set: {auth-url: "http://$host/oauth2/auth"}, paths: [Prefix /private main]}
-    - {set: {use-regex: "true"}, paths: [Prefix /(oauth2|login)/.* auth, Prefix /(.*) other]}
-  checks:
-    GET http://HOST/private: [service main]
-    "GET http://HOST/private | auth-status: 401": [status 401]
-long-catch-all-answers-no-auth-url-below-an-exact-path:
-  ingresses:
-    - {set: {auth-url: "http://sso.HOST/auth/verify"}}
-    - {hosts: [sso.HOST], paths: [Exact /auth auth]}
-    - {set: {use-regex: "true"}, hosts: [sso.HOST], paths: [Prefix /(.*) other]}
-  checks:
-    GET http://HOST/: [status 500]
-catch-all-answers-no-auth-url-for-an-invalid-pattern:
-  ingresses:
-    - {set: {auth-url: "http://sso.HOST/oauth2/auth"}}
-    - {set: {use-regex: "true"}, hosts: [sso.HOST], paths: ["Prefix /oauth2/(?!metrics).* auth", Prefix / other]}
-  checks:
-    GET http://HOST/: [status 500]
 standby-answers-no-auth-url:
   ingresses:
     - {set: {auth-url: "http://$host/oauth2/auth"}, paths: [Prefix /private main]}
@@ -142,38 +101,6 @@ standby-answers-no-auth-url:
   checks:
     GET http://HOST/oauth2/auth: [service other]
     GET http://HOST/private: [status 500]
-prefix-answers-no-auth-url-for-an-invalid-pattern:
-  ingresses:
-    - {set: {auth-url: "http://$host/app/oauth2/auth"}, paths: [Prefix /private main]}
-    - {set: {use-regex: "true"}, paths: ["Prefix /app/oauth2/(?!metrics).* auth", Prefix /app other]}
-  checks:
-    GET http://HOST/private: [status 500]
-catch-all-of-short-segments-answers-no-auth-url:
-  ingresses:
-    - {set: {auth-url: "http://$host/oauth2/auth"}, paths: [Prefix /private main]}
-    - {set: {use-regex: "true"}, paths: ["Prefix /([a-z0-9]{2,6})(/.*)?$ other"]}
-  checks:
-    GET http://HOST/private: [status 500]
-login-host-answers-an-auth-url-beside-a-wildcard:
-  ingresses:
-    - {set: {auth-url: "http://sso.HOST/api/verify"}}
-    - {hosts: ["*.HOST"], paths: [Prefix /api other]}
-    - {hosts: [sso.HOST], paths: [Prefix / auth]}
-  checks:
-    GET http://HOST/: [service main]
-    "GET http://HOST/ | auth-status: 401": [status 401]
-prefix-of-the-protected-path-answers-no-auth-url:
-  ingresses:
-    - {set: {auth-url: "http://$host/app/oauth2/auth"}, paths: [Prefix /app/admin main]}
-    - {paths: [Prefix /app other]}
-  checks:
-    GET http://HOST/app/admin: [status 500]
-catch-all-answers-no-auth-url-of-a-protected-wildcard:
-  ingresses:
-    - {set: {auth-url: "http://$host/oauth2/auth"}, hosts: ["*.HOST"], paths: [Prefix /admin main]}
-    - {set: {use-regex: "true"}, hosts: [a.HOST], paths: [Prefix /(.+/.+) other]}
-  checks:
-    GET http://a.HOST/admin: [status 500]
 invalid-rate-limit:
   ingresses: [{set: {limit-rps: 10/s}}]
   checks:

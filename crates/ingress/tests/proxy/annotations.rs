@@ -146,13 +146,10 @@ fn put_open_site(api: &FakeApi, namespace: &str, host: &str, path: &str) {
 fn auth_url_is_answered_only_by_its_own_or_a_trusted_namespace() {
     // The name `sso.localhost` has no public address.
     for (host, sites, status) in [
-        ("sso.localhost", &[("ns", "sso.localhost", "/")][..], 200),
-        ("sso.localhost", &[("trusted", "sso.localhost", "/")], 200),
-        ("sso.localhost", &[("tenant", "sso.localhost", "/")], 500),
-        ("sso.localhost", &[("tenant", "sso.localhost", "/other"), ("ns", "", "/")], 500),
-        // A catch-all must not answer for the server of another namespace.
-        ("sso.localhost", &[("ns", "sso.localhost", "/"), ("sso", "sso.localhost", "/check")], 500),
-        ("sso.localhost", &[("ns", "sso.localhost", "/"), ("sso", "sso.localhost", "/other")], 200),
+        ("sso.localhost", &[("ns", "sso.localhost", "/check")][..], 200),
+        ("sso.localhost", &[("trusted", "sso.localhost", "/check")], 200),
+        ("sso.localhost", &[("tenant", "sso.localhost", "/check")], 500),
+        ("sso.localhost", &[("tenant", "sso.localhost", "/other"), ("ns", "", "/check")], 500),
         ("sso.tenant.svc.localhost", &[("tenant", "own.example", "/")], 500),
     ] {
         let api = cluster(&[start_backend()], &[("auth-url", &format!("http://{host}/check"))]);

@@ -7,7 +7,6 @@
 //! - `disabled_fields` drops the fields of features that are off.
 //! - `openapi` generates the OpenAPI documents, and `apiextensions` turns CRDs into resources.
 //! - `managedfields` implements server-side apply, and `printers` the tables of `kubectl get`.
-//! - `pod_security` evaluates the Pod Security Standards.
 //!
 //! The object tree, codecs, patches and selectors are in the `apimachinery` crate, and the
 //! expression language is in `cel`. Only the API server depends on this crate: rules that other
@@ -27,7 +26,6 @@ pub mod field_selector;
 mod go_format;
 pub mod managedfields;
 pub mod openapi;
-pub mod pod_security;
 pub mod printers;
 pub mod resource;
 mod service_type;

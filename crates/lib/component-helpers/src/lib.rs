@@ -4,6 +4,7 @@
 //! - [`pod_resources`] computes a pod's effective requests and limits, and [`qos`] its QoS class.
 //! - [`quota`] computes ResourceQuota usage.
 //! - [`pod_defaults`] applies the defaults of pods, including static pods.
+//! - [`pod_security`] evaluates the Pod Security Standards.
 //! - [`dns_policy`] selects a pod's resolver.
 //! - [`node_affinity`] validates node affinities and node selectors.
 //! - [`label_selector`] evaluates label selectors, and [`network_policy`] NetworkPolicies.
@@ -22,6 +23,7 @@ pub mod network_policy;
 pub mod node_affinity;
 pub mod pod_defaults;
 pub mod pod_resources;
+pub mod pod_security;
 pub mod qos;
 pub mod quota;
 pub mod rollout;

@@ -15,6 +15,7 @@ mod deletion;
 mod disruption;
 mod dns;
 mod gateway;
+mod grant;
 mod host;
 mod ingress;
 mod job;
@@ -72,6 +73,7 @@ pub(crate) fn assess(cluster: &CachedCluster, object: &Object) -> Assessment {
         ("networking.k8s.io", "NetworkPolicy") => network_policy::assess,
         ("rbac.authorization.k8s.io", "RoleBinding" | "ClusterRoleBinding") => rbac::assess_binding,
         (kinds::GROUP, "Host") => host::assess,
+        (kinds::GROUP, "AccessGrant") => grant::assess,
         (kinds::GROUP, "BackupReport") => backups::assess,
         (kinds::GROUP, "ComposeRelease") => release::assess,
         (kinds::GROUP, "NotificationReport") => host::assess_notifications,

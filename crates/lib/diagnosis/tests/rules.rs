@@ -480,6 +480,39 @@ fn ingress_with_rejected_rules_is_failing() {
 }
 
 #[test]
+fn deployer_with_a_risk_that_was_not_accepted_is_degraded() {
+    for (is_accepted, phase, expected) in [
+        (false, "Active", Health::Degraded),
+        (true, "Active", Health::Healthy),
+        (false, "Revoked", Health::Healthy),
+    ] {
+        let mut cluster = FakeCluster::default();
+        let spec =
+            json!({"role": "deployer", "expirationTime": ago(-60), "allowHostAccess": is_accepted});
+        let status = json!({"phase": phase, "risks": ["A webhook calls it."]});
+        let grant =
+            cluster.add("AccessGrant.ironclad.io//ci", json!({"spec": spec, "status": status}));
+
+        assert_eq!(diagnosis::diagnose(&cluster, &grant, NOW).result.health, expected, "{phase}");
+    }
+}
+
+#[test]
+fn failed_release_is_degraded_until_a_later_one_succeeds() {
+    let release = |number: u32, phase: &str| json!({"spec": {"project": "shop", "number": number}, "status": {"phase": phase}});
+    let mut cluster = FakeCluster::default();
+    cluster.add(
+        "Service/shop/web",
+        json!({"metadata": {"labels": {"app.kubernetes.io/part-of": "shop"}}}),
+    );
+    let failed = cluster.add("ComposeRelease.ironclad.io/shop/shop-1", release(1, "Failed"));
+    assert_eq!(diagnosis::diagnose(&cluster, &failed, NOW).result.health, Health::Degraded);
+
+    cluster.add("ComposeRelease.ironclad.io/shop/shop-2", release(2, "Succeeded"));
+    assert_eq!(diagnosis::diagnose(&cluster, &failed, NOW).result.health, Health::Healthy);
+}
+
+#[test]
 fn conflict_over_an_ingress_port_is_reported_while_it_lasts() {
     let event = |object: &str, reason: &str, message: &str| json!({"involvedObject": {"uid": object}, "type": "Warning", "reason": reason, "message": message});
     let mut cluster = FakeCluster::default();

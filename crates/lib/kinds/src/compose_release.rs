@@ -16,6 +16,12 @@ pub const DEFAULT_TIMEOUT_SECONDS: u32 = 600;
 /// The label that has the project of a release, and of each object that it deploys.
 pub const PROJECT_LABEL: &str = "app.kubernetes.io/part-of";
 
+/// Returns the name of the claim that holds a project's bind mounts. No volume's claim has a dot.
+#[must_use]
+pub fn files_claim(project: &str) -> String {
+    format!("{project}.files")
+}
+
 /// How `ComposeRelease` is served.
 pub const DEFINITION: Definition = Definition::of::<ComposeRelease>(
     Scope::Namespaced,

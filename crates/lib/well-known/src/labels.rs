@@ -9,10 +9,6 @@ pub const VOLUME_NODE: &str = "ironclad.io/node";
 /// Marks the scratch namespace of a rehearsal, which is not backed up. The value is its original.
 pub const REHEARSAL: &str = "ironclad.io/rehearsal-of";
 
-/// Marks a namespace that has had a deployer. It gets no access to the hosts, nor to the sites of
-/// other namespaces.
-pub const CONFINED: &str = "access.ironclad.io/confined";
-
 /// No pod has this label. In the `podSelector` of a NetworkPolicy's `from`, it stands for
 /// [`TRAFFIC_FROM_NODES`] or [`TRAFFIC_FROM_HOST_PORTS`].
 pub const TRAFFIC_FROM: &str = "ironclad.io/traffic-from";

@@ -12,6 +12,7 @@ mod application;
 mod audience;
 mod convert;
 mod item;
+pub mod labels;
 mod load;
 mod manifest;
 mod observed;
@@ -21,7 +22,7 @@ mod tests;
 
 pub use application::{
     Application, Bind, Build, Condition, DEFAULT_VOLUME_SIZE, Dependency, Host, ImageSource,
-    OUTSIDE_DIR, PullPolicy, Service, VolumeOrigin, labels,
+    OUTSIDE_DIR, PullPolicy, Service, VolumeOrigin,
 };
 pub use audience::close_private_ports;
 pub use convert::{NETWORK_MEMBER_DOMAIN, Options, convert, enabled_services};

@@ -272,8 +272,7 @@ impl Project {
     /// Returns the name of the claim with a project's bind mounts.
     #[must_use]
     pub fn files_claim(project: &str) -> String {
-        // No volume's claim has a dot.
-        format!("{project}.files")
+        kinds::compose_release::files_claim(project)
     }
 
     /// Returns the name of a service's workload, such as `my-db` for `my_db`.

@@ -17,7 +17,7 @@ use serde_json::Value;
 use typed_objects::Object as _;
 use well_known::annotations::FINISHED_AT;
 
-use crate::application::labels;
+use crate::labels;
 
 macro_rules! manifests {
     ($($kind:ident)*) => {

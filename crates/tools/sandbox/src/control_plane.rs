@@ -75,6 +75,7 @@ pub(crate) async fn start(
     let admin = server.channel(User::authenticated("ironclad:sandbox", &[auth::identity::MASTERS]));
     start_controller_manager(&server, credentials, ctx)?;
     start_scheduler(&server, ctx);
+    ctx.tasks.spawn_loop("access grants", access_grants::run(admin.clone(), ctx.clone()));
     if nodes > 0 {
         let simulation = simulator::start(simulator_config(nodes), admin.clone(), ctx.clone());
         ctx.tasks.spawn_critical("node simulator", simulation);

@@ -118,7 +118,7 @@ pub(super) async fn worker_serves_while_it_is_selected() -> anyhow::Result<()> {
         cluster.run_cli(&["ingress", "check-nginx"]).err().context("no difference is reported")?;
     ensure!(format!("{error:#}").contains("1 of 2 Ingresses"), "{error:#}");
 
-    // Another namespace takes the path of an auth-url.
+    // An auth-url needs a rule.
     let with_path = |namespace: &str, name: &str, path: &str| {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let paths = json!([{"pathType": "Prefix", "path": path, "backend": backend}]);
@@ -131,11 +131,10 @@ pub(super) async fn worker_serves_while_it_is_selected() -> anyhow::Result<()> {
     private["metadata"]["annotations"] =
         json!({"nginx.ingress.kubernetes.io/auth-url": "https://$host/oauth2/auth"});
     watcher.create::<Ingress>(private).await?;
-    watcher.create::<Ingress>(with_path("kube-public", "login", "/oauth2")).await?;
     let check = || cluster.run_cli(&["ingress", "check-nginx", "-n", "kube-public"]);
+    let error = check().err().context("the missing rule is not noticed")?;
+    ensure!(format!("{error:#}").contains("1 of 1 Ingresses"), "{error:#}");
+    watcher.create::<Ingress>(with_path("kube-public", "login", "/oauth2")).await?;
     check()?;
-    watcher.create::<Ingress>(with_path("default", "rival", "/oauth2/auth")).await?;
-    let error = check().err().context("the rival is not noticed")?;
-    ensure!(format!("{error:#}").contains("1 of 2 Ingresses"), "{error:#}");
     Ok(())
 }

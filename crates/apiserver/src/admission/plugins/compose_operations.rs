@@ -5,7 +5,7 @@
 use apimachinery::error::ApiError;
 use apimachinery::meta;
 use kinds::compose_command::ComposeCommandSpec;
-use kinds::compose_release::{ComposeReleaseSpec, PROJECT_LABEL};
+use kinds::compose_release::{ComposeReleaseSpec, PROJECT_LABEL, ReleasePhase};
 use kinds::{ComposeCommand, ComposeRelease};
 use serde_json::json;
 use tonic::async_trait;
@@ -15,6 +15,7 @@ use super::backup_operations::requester;
 use super::host_operations::decode;
 use super::{MutatingPlugin, ValidatingPlugin};
 use crate::admission::AdmissionAttributes;
+use crate::admission::matching::request_namespace;
 
 const IMMUTABLE: &str = "only cancel can be set in the spec. Create another object";
 const NEEDS_ADMINISTRATOR: &str = "this needs the role cluster-admin for the whole cluster";
@@ -64,6 +65,10 @@ impl MutatingPlugin for ComposeOperations {
 #[async_trait]
 impl ValidatingPlugin for ComposeOperations {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        if attrs.is_delete() {
+            return check_deletion(attrs);
+        }
+
         let needs_administrator =
             match (attrs.resource.group.as_ref(), attrs.resource.plural.as_ref()) {
                 (kinds::GROUP, "composereleases") => check_release(attrs)?,
@@ -76,6 +81,26 @@ impl ValidatingPlugin for ComposeOperations {
         }
         Ok(())
     }
+}
+
+/// The runner could neither finish nor undo a release that is gone.
+fn check_deletion(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    if !attrs.is_resource(kinds::GROUP, "composereleases") {
+        return Ok(());
+    }
+    let Ok(release) = ComposeRelease::read(&attrs.object.to_bytes()) else { return Ok(()) };
+
+    let phase = release.phase();
+    let is_running =
+        phase != ReleasePhase::Pending && !phase.is_finished() && release.spec.requester.is_some();
+    let has_namespace = request_namespace(attrs)
+        .is_some_and(|namespace| meta::deletion_timestamp(&namespace).is_none());
+    if is_running && has_namespace {
+        return Err(
+            attrs.forbidden("it is still running. Set spec.cancel, and wait until it has finished")
+        );
+    }
+    Ok(())
 }
 
 fn old<T: Object>(attrs: &AdmissionAttributes<'_>) -> Option<T> {

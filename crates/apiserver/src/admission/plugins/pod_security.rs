@@ -1,6 +1,6 @@
 //! The PodSecurity admission plugin: enforces, audits or warns about the Pod Security Standards
 //! level in a namespace's labels, or else the cluster-wide default. The checks themselves are in
-//! `api::pod_security`.
+//! `component_helpers::pod_security`.
 //!
 //! Upstream: `k8s.io/pod-security-admission`. See
 //! <https://kubernetes.io/docs/concepts/security/pod-security-admission/>.
@@ -8,12 +8,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use api::pod_security::{self, Level, Violation, check_pod};
 use apimachinery::Subresource;
 use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::meta::label;
 use apimachinery::names::{validate_dns_label, validate_dns_subdomain};
 use apimachinery::value::Value;
+use component_helpers::pod_security::{self, Level, Violation, check_pod};
 use config_file::null_as_default;
 use serde::Deserialize;
 use tonic::async_trait;
@@ -291,6 +291,11 @@ impl PodSecurity {
         };
 
         Ok(Self { defaults, exemptions })
+    }
+
+    /// Returns what is enforced in a namespace without labels.
+    pub(super) fn default_level(&self) -> Level {
+        self.defaults.enforce.level
     }
 
     fn validate_pod(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {

@@ -34,7 +34,7 @@ use crate::cluster::{CHUNK_BYTES, VolumeClient, node_error, report_progress, tra
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::hold;
-use crate::objects::{self, BINDING_ANNOTATIONS, Destination, Origin, Outcome};
+use crate::objects::{self, BINDING_ANNOTATIONS, Origin, Outcome};
 use crate::passwords::{self, Password};
 use crate::repository::Repository;
 use crate::repository::rest_server::{self, Access};
@@ -360,14 +360,9 @@ impl Execution<'_> {
             annotations.remove(UNDELETED_FROM_ANNOTATION);
         }
 
-        let mut labels = former.labels.clone().unwrap_or_default();
-        if let Some(confined) = labels.get_mut(well_known::labels::CONFINED) {
-            tenancy::rbac::CONFINED_BY_RESTORE.clone_into(confined);
-        }
-
         let mut namespace = Namespace::default();
         namespace.metadata.name = Some(restore.target_namespace());
-        namespace.metadata.labels = Some(labels);
+        namespace.metadata.labels.clone_from(&former.labels);
         namespace.metadata.annotations = Some(annotations);
         namespace
     }
@@ -615,10 +610,7 @@ impl Execution<'_> {
             outcome.failures.push(format!("cannot restore the pushed images: {error:#}"));
         }
 
-        let destination =
-            if restore.spec.rehearsal { Destination::Rehearsal } else { Destination::Named };
-        objects::create_workloads(cluster, author, origin, destination, others, workloads, outcome)
-            .await
+        objects::create_missing(cluster, author, origin, workloads, outcome).await
     }
 
     async fn clean_up(&self) -> Result<()> {

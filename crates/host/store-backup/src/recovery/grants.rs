@@ -1,8 +1,8 @@
 //! Revokes the grants of `ironclad access` in the state of a backup, which cannot know which of them
 //! were revoked after it was taken.
 //!
-//! A token names the UID of its ServiceAccount, so deleting that is final. The bindings stay, so that
-//! `ironclad access list` shows what to grant again.
+//! A token names the UID of its ServiceAccount, so deleting that is final. Each `AccessGrant` stays, and
+//! shows what to grant again.
 
 use bytes::Bytes;
 use serde_json::Value;

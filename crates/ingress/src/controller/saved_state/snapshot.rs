@@ -10,6 +10,7 @@ use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use kinds::HostnameClaim;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
@@ -68,6 +69,7 @@ fn visit_kinds(visitor: &mut impl KindVisitor) -> serde_json::Result<()> {
     visitor.visit_all::<Service>()?;
     visitor.visit_all::<Node>()?;
     visitor.visit_all::<Namespace>()?;
+    visitor.visit_all::<HostnameClaim>()?;
 
     visitor.visit_all::<GatewayClass>()?;
     visitor.visit_all::<Gateway>()?;
@@ -98,8 +100,12 @@ fn is_used_slice(slice: &EndpointSlice, dependencies: &Dependencies) -> bool {
         || dependencies.contains_service_of(slice)
 }
 
-/// Returns an object's namespace or, for the controller's own Secrets, the one that they are kept for.
+/// Returns an object's namespace or, for the controller's own objects, the one that they are kept for.
 fn charged_namespace<T: Object>(object: &T) -> &str {
+    if let Some(claim) = (object as &dyn std::any::Any).downcast_ref::<HostnameClaim>() {
+        return &claim.spec.namespace;
+    }
+
     let metadata = object.metadata();
     match (T::KIND, metadata.namespace.as_deref(), metadata.name.as_deref()) {
         (_, Some(ingress_nodes::NAMESPACE), _) => claim_records::holder(metadata)
@@ -123,7 +129,6 @@ impl KindVisitor for Saver<'_> {
         _: InformerSpec<T>,
         is_used: Filter<T>,
     ) -> serde_json::Result<()> {
-        // `core` comes last, because it has only some of the Namespaces.
         let mut caches =
             [&self.view.base, &self.view.gateway_api].into_iter().chain(&self.view.core);
         let Some(cache) = caches.find(|cache| cache.has_kind(T::KIND)) else { return Ok(()) };

@@ -40,7 +40,10 @@ const CONTROLLER_WARNINGS: [(&str, &str); 9] = [
     ("InvalidAnnotation", "Correct the annotation, or the object that it names"),
     ("InvalidPath", "Correct the path"),
     ("HostConflict", "Use another host name, or move this object into that namespace"),
-    ("HostReserved", "Use another host name; see docs/operations/ingress.md#release-a-host-name"),
+    (
+        "HostReserved",
+        "Use another host name, or have an administrator share it or delete its claim; see docs/operations/ingress.md#host-names-and-namespaces",
+    ),
     ("HostRequired", "Give each rule an exact host name, such as app.example.com"),
     ("TooManyRules", "Use fewer host names and paths"),
 ];

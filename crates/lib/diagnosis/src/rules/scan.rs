@@ -38,6 +38,7 @@ const SKIPPED_KINDS: &[&str] = &["Secret", "Event", "Lease"];
 /// The kinds of `ironclad.io` that can describe the present. The others keep the results of past operations.
 const OWN_KINDS: &[&str] = &[
     "Host",
+    "AccessGrant",
     "BackupReport",
     "ComposeRelease",
     "NotificationReport",

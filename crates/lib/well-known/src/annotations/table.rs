@@ -78,6 +78,8 @@ macro_rules! records {
 options! {
     /// The cluster IP also forwards the ports that the Service does not list.
     ALL_PORTS: bool = "ironclad.io/all-ports", on "Service";
+    /// The deployers and other users of a namespace may have what this gives to its pods: a role, or a path of the node.
+    ALLOW_HOST_ACCESS: bool = "ironclad.io/allow-host-access", on "RoleBinding, ClusterRoleBinding, PersistentVolume";
     /// The other namespaces whose `auth-url` may name this Service, or `*` for all.
     AUTH_FOR_NAMESPACES: Vec<String> = "ironclad.io/auth-for-namespaces", on "Service";
     /// Roll back when a rollout misses its progress deadline.

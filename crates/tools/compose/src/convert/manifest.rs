@@ -6,7 +6,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use collect_btree::CollectBTree as _;
 use serde_json::{Value, json};
 
-use crate::application::labels;
+use crate::labels;
 
 /// The most data in one Secret.
 pub(super) const MAX_DATA_BYTES: u64 = 1_000_000;

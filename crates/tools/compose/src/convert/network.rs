@@ -12,8 +12,8 @@ use super::definitions::Network;
 use super::manifest::flag;
 use super::ports::{Port, Publication};
 use super::service::ServiceModel;
-use crate::application::labels;
 use crate::audience::Audience;
+use crate::labels;
 use crate::problem::Severity;
 
 /// The ports on which the Ingress controller serves.

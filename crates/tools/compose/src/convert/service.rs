@@ -17,8 +17,9 @@ use super::manifest::Owner;
 use super::mounts::Mounts;
 use super::ports::Ports;
 use super::{Scope, build, container};
-use crate::application::{Condition, ImageSource, labels};
+use crate::application::{Condition, ImageSource};
 use crate::item::{Fields, Item};
+use crate::labels;
 use crate::load::Project;
 use crate::problem::Severity::{self, Error, Warning};
 

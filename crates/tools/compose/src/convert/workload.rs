@@ -11,7 +11,8 @@ use super::deploy::{HOSTNAME_LABEL, Restart, UpdateOrder};
 use super::network::{protocol_field, published_ports};
 use super::ports::Port;
 use super::service::ServiceModel;
-use crate::application::{PullPolicy, labels};
+use crate::application::PullPolicy;
+use crate::labels;
 use crate::load::Project;
 
 /// How long a rollout waits for a new container to listen: on the port of a host name, on a published

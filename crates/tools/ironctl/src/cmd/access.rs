@@ -1,28 +1,35 @@
-//! `ironclad access`: hands out, lists and revokes expiring credentials.
+//! `ironclad access`: creates, lists and deletes `AccessGrant`s, and prints a kubeconfig for a new one.
 
-pub(super) mod confinement;
-mod grants;
-mod risks;
-
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use access_grants::objects::{self, GrantObjects};
+use access_grants::survey::Survey;
 use anyhow::{Context as _, bail, ensure};
-use client::{Client, Kind};
+use apimachinery::Subresource;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser as _};
+use client::client::{DeleteOptions, Scope};
+use client::{Client, Key, Kind};
+use collect_btree::CollectBTree as _;
 use daemon::{Clock, outln};
 use host::cluster_info::API_VIP_KEY;
 use host::connection::SelectedCluster;
 use host::kubeconfig::export::TokenExport;
 use host::kubeconfig::{CLUSTER_INFO, CLUSTER_INFO_NAMESPACE, parse_cluster_info};
-use k8s_openapi::api::authentication::v1::SelfSubjectReview;
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::authentication::v1::{SelfSubjectReview, TokenRequest};
+use k8s_openapi::api::core::v1::{ConfigMap, ServiceAccount};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kinds::AccessGrant;
+use kinds::access_grant::{AccessGrantSpec, GrantPhase, MAX_RISKS, NAMESPACE, Role};
 use serde_json::json;
 use shell::command;
+use tenancy::rbac::Binding;
 
-use self::grants::{Access, Grant, Grants, Role};
-use self::risks::{Risk, Survey};
 use crate::context::{ClusterFlags, Session};
 use crate::printers::{Table, escape_terminal};
+
+/// How long the cluster may take to carry out a grant, and how often that is checked.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The API server issues no shorter token.
 const MIN_LIFETIME: Duration = Duration::from_secs(600);
@@ -63,7 +70,7 @@ pub struct GrantArgs {
     #[arg(value_parser = parse_name)]
     name: String,
     /// What the kubeconfig allows
-    #[arg(long)]
+    #[arg(long, value_parser = role_parser())]
     role: Role,
     /// How long the kubeconfig works
     #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_lifetime)]
@@ -90,6 +97,21 @@ fn parse_name(text: &str) -> anyhow::Result<String> {
     Ok(text.to_owned())
 }
 
+fn role_parser() -> impl clap::builder::TypedValueParser<Value = Role> {
+    let roles = PossibleValuesParser::new([
+        PossibleValue::new("viewer").help("Read objects and logs, but no Secrets"),
+        PossibleValue::new("deployer").help("Deploy to one namespace, without access to the hosts"),
+        PossibleValue::new("admin")
+            .alias("administrator")
+            .help("Do anything, including as root on the hosts"),
+    ]);
+    roles.map(|name| match &*name {
+        "viewer" => Role::Viewer,
+        "deployer" => Role::Deployer,
+        _ => Role::Admin,
+    })
+}
+
 fn parse_lifetime(text: &str) -> anyhow::Result<Duration> {
     let lifetime = crate::parse_duration(text)?;
     ensure!((MIN_LIFETIME..=MAX_LIFETIME).contains(&lifetime), "it must be between 10m and 3650d");
@@ -109,11 +131,15 @@ pub(crate) fn main(command: &AccessCommand) -> anyhow::Result<()> {
 
 async fn grant(args: &GrantArgs) -> anyhow::Result<()> {
     let name = &args.name;
-    let access = Access::new(args.role, args.target.namespace.clone())?;
-    ensure!(
-        args.role == Role::Deployer || !args.allow_host_access,
-        "--allow-host-access applies only to a deployer"
-    );
+    let mut spec = AccessGrantSpec {
+        role: args.role,
+        namespace: args.target.namespace.clone(),
+        expiration_time: (Clock::system().now() + args.expires).into(),
+        allow_host_access: args.allow_host_access,
+        keep_bindings: args.keep_bindings,
+        adopted_account_uid: None,
+    };
+    spec.validate()?;
 
     let session = Session::open(&args.target).await?;
     let client = &session.client;
@@ -124,88 +150,201 @@ async fn grant(args: &GrantArgs) -> anyhow::Result<()> {
     };
     let export = TokenExport::new(&cluster.connection, cluster.local.as_ref(), &server)?;
 
-    let grants = Grants::load(client).await?;
-    let earlier = grants.find(name);
-    earlier.check_replaceable_by(&access)?;
+    // The cluster checks the new grant too, but by then the earlier one is revoked.
+    let earlier = read_grants(client).await?.into_iter().find(|grant| grant.name() == name);
+    let objects = GrantObjects::read(client, name).await?;
+    if let Some(earlier) = &earlier {
+        check_renewal(earlier, &spec)?;
+        spec.keep_bindings |= earlier.status.phase != GrantPhase::Denied;
+    }
     ensure!(
-        own_user_name(client).await? != grants::user_name(name),
+        own_user_name(client).await? != format!("system:serviceaccount:{NAMESPACE}:{name}"),
         "a kubeconfig cannot replace itself. Use another administrator's, or another name"
     );
-    if let Some(binding) = earlier.foreign_bindings.first() {
-        ensure!(
-            earlier.exists() || args.keep_bindings,
-            "{binding} names {name}, perhaps for an earlier holder of that name. Delete it, choose \
-             another name, or pass --keep-bindings to give this holder its rights too"
-        );
+    if let Some(reason) = objects.obstacle(&spec) {
+        bail!(reason);
     }
-    crate::secret_output::prepare()?;
+    let survey = check_deployer(&session, &spec, &objects).await?;
 
-    match &access.namespace {
-        Some(namespace) if args.role == Role::Deployer => {
-            prepare_for_deployer(&session, namespace, &grants, args).await?;
-        }
-        Some(namespace) => confinement::ensure_namespace(client, namespace).await?,
-        None => {}
+    let metadata = ObjectMeta { name: Some(name.clone()), ..ObjectMeta::default() };
+    let wanted = AccessGrant { metadata, spec, status: Default::default() };
+    match client.dry_run().create(&wanted).await {
+        Err(error) if !error.is_already_exists() => return Err(error.into()),
+        _ => crate::secret_output::prepare()?,
     }
 
-    earlier.delete(client).await?;
-    if earlier.account.is_some() {
+    delete(client, earlier.as_ref(), &objects).await?;
+    if earlier.is_some_and(|grant| grant.status.phase == GrantPhase::Active) {
         eprintln!("The earlier kubeconfig of {name} no longer works.");
     }
-    let issued = grants::issue(client, name, &access, args.expires).await?;
+    let created = client.create(&wanted).await?;
+    let token = issue_token(client, &created, args.expires).await?;
 
-    daemon::print_stdout(&export.to_yaml(name, &issued.token, access.namespace.as_deref()));
-    eprintln!("{name} is {access} until {}.", issued.expires.strftime(TIME_FORMAT));
+    let spec = &created.spec;
+    daemon::print_stdout(&export.to_yaml(name, &token.text, spec.namespace.as_deref()));
+    if let Some(namespace) = spec.deployed_namespace()
+        && !spec.allow_host_access
+    {
+        eprintln!("Namespace {namespace} rejects privileged pods and host paths, also yours.");
+    }
+    for path in survey.linked_paths() {
+        eprintln!("note: the deployer can read {}.", escape_terminal(&path.to_string_lossy()));
+    }
+
+    eprintln!("{name} is {spec} until {}.", token.expires.strftime(TIME_FORMAT));
     eprintln!("The kubeconfig connects to {}. Treat it like a password.", export.server());
     if is_loopback(export.server()) {
         eprintln!(
             "warning: other computers cannot reach that address. Name another with --server."
         );
     }
-    warn_of_foreign_bindings(&earlier);
+    warn_of_foreign_bindings(&objects);
     Ok(())
 }
 
-/// Confines the namespace. Fails if that is not enough, unless the user accepts the risks.
-async fn prepare_for_deployer(
-    session: &Session,
-    namespace: &str,
-    grants: &Grants,
-    args: &GrantArgs,
-) -> anyhow::Result<()> {
-    let report = |risks: &[Risk]| {
-        if risks.is_empty() {
-            return Ok(());
+async fn read_grants(client: &Client) -> anyhow::Result<Vec<AccessGrant>> {
+    match client.list(&Scope::default()).await {
+        Err(error) if error.is_not_found() => {
+            bail!("the cluster is older than this command. Upgrade it")
         }
-        let description = risks::describe(namespace, risks);
+        listed => Ok(listed?.0),
+    }
+}
+
+/// Fails if the new grant would take other access away.
+fn check_renewal(earlier: &AccessGrant, wanted: &AccessGrantSpec) -> anyhow::Result<()> {
+    let spec = &earlier.spec;
+    let has_ended = matches!(earlier.status.phase, GrantPhase::Denied | GrantPhase::Revoked);
+    ensure!(
+        has_ended || (spec.role == wanted.role && spec.namespace == wanted.namespace),
+        "{} is already {spec}. Choose another name, or first run '{}'",
+        earlier.name(),
+        command!("ironclad access revoke {}", earlier.name())
+    );
+    Ok(())
+}
+
+/// Fails if a deployer could leave its namespace, unless the user accepts that.
+async fn check_deployer(
+    session: &Session,
+    spec: &AccessGrantSpec,
+    objects: &GrantObjects,
+) -> anyhow::Result<Survey> {
+    let Some(namespace) = spec.deployed_namespace() else { return Ok(Survey::default()) };
+    let survey = Survey::read(&session.client, &session.channel(), namespace).await?;
+
+    let risks = survey.risks(&objects.all_bindings);
+    if !risks.is_empty() {
+        let description =
+            describe_risks(namespace, risks.iter().map(|risk| risk.explain(namespace)));
         ensure!(
-            args.allow_host_access,
-            "{description}\nNo access was granted. Correct that, or choose another namespace. If you \
-             trust {} as you do an administrator, pass --allow-host-access",
-            args.name
+            spec.allow_host_access,
+            "{description}\nNo access was granted. Correct that, or choose another namespace. If you trust {} as \
+             you do an administrator, pass --allow-host-access",
+            objects.name
         );
         eprintln!("warning: {description}");
-        Ok(())
-    };
-
-    let survey = Survey::read(session, namespace, &grants.bindings).await?;
-    let risks = survey.risks();
-    report(&risks)?;
-
-    confinement::ensure_namespace(&session.client, namespace).await?;
-    if risks.iter().any(Risk::prevents_confinement) {
-        return Ok(());
     }
-    if !confinement::confine(&session.client, namespace).await? {
-        return report(&[Risk::PodSecurityExempt]);
-    }
+    Ok(survey)
+}
 
-    eprintln!("Namespace {namespace} rejects privileged pods and host paths, also yours.");
-    eprintln!("It cannot use the host names of other namespaces, unless it shares them already.");
-    for path in survey.linked_paths() {
-        eprintln!("note: the deployer can read {}.", escape_terminal(&path.to_string_lossy()));
+fn describe_risks(namespace: &str, risks: impl ExactSizeIterator<Item = String>) -> String {
+    let hidden = risks.len().saturating_sub(MAX_RISKS);
+    let mut lines = vec![format!(
+        "a deployer of namespace {namespace} could reach the host or gain further rights:"
+    )];
+    lines.extend(risks.take(MAX_RISKS).map(|risk| format!("  - {risk}")));
+    if hidden > 0 {
+        lines.push(format!("  - And {hidden} more."));
+    }
+    lines.join("\n")
+}
+
+/// Deletes a grant, and then its objects, so that its tokens stop working without the garbage collector.
+async fn delete(
+    client: &Client,
+    grant: Option<&AccessGrant>,
+    objects: &GrantObjects,
+) -> anyhow::Result<()> {
+    let mut targets = Vec::from_iter(grant.map(|grant| {
+        let address = (Kind::of::<AccessGrant>(), Key::from_meta(&grant.metadata));
+        (address, grant.metadata.uid.clone().unwrap_or_default())
+    }));
+    targets.extend(
+        objects
+            .managed()
+            .map(|object| (objects::address(object), apimachinery::meta::uid(object).to_owned())),
+    );
+
+    for ((kind, key), uid) in targets {
+        match client
+            .delete_raw(&kind, &key, DeleteOptions { uid, ..DeleteOptions::default() })
+            .await
+        {
+            Err(error) if !error.is_not_found() => return Err(error.into()),
+            _ => {}
+        }
     }
     Ok(())
+}
+
+struct Token {
+    text: String,
+    /// The API server may have shortened the requested lifetime.
+    expires: jiff::Timestamp,
+}
+
+async fn issue_token(
+    client: &Client,
+    grant: &AccessGrant,
+    lifetime: Duration,
+) -> anyhow::Result<Token> {
+    wait_until_active(client, grant).await?;
+    let request = json!({
+        "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
+        "spec": {"expirationSeconds": lifetime.as_secs()},
+    });
+    let key = Key::new(NAMESPACE, grant.name());
+    let reply =
+        client.post::<ServiceAccount, _, TokenRequest>(&key, Subresource::Token, &request).await?;
+
+    // Another grant may have taken the name meanwhile, and the token would have its role.
+    wait_until_active(client, grant).await?;
+    let token = reply.status.and_then(|status| {
+        Some(Token { text: status.token?, expires: status.expiration_timestamp?.0 })
+    });
+    token.context("the API server has issued no token")
+}
+
+async fn wait_until_active(client: &Client, grant: &AccessGrant) -> anyhow::Result<()> {
+    let deadline = tokio::time::Instant::now() + ACTIVATION_TIMEOUT;
+    loop {
+        let AccessGrant { metadata, spec, status } = client.get("", grant.name()).await?;
+        ensure!(
+            metadata.uid == grant.metadata.uid,
+            "another grant has taken the name {}",
+            grant.name()
+        );
+
+        let cause = match (status.phase, spec.deployed_namespace()) {
+            (GrantPhase::Active, _) => return Ok(()),
+            (GrantPhase::Pending, _) if tokio::time::Instant::now() < deadline => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            (_, Some(namespace)) if !status.risks.is_empty() => {
+                describe_risks(namespace, status.risks.into_iter())
+            }
+            (GrantPhase::Expired, _) => {
+                "the clocks of this computer and of the cluster differ".to_owned()
+            }
+            _ if status.message.is_empty() => {
+                "no host agent carries it out. See 'ironclad status'".to_owned()
+            }
+            _ => status.message,
+        };
+        bail!("no kubeconfig was issued, because the grant is {}: {cause}", status.phase);
+    }
 }
 
 async fn own_user_name(client: &Client) -> anyhow::Result<String> {
@@ -240,57 +379,55 @@ async fn default_server(client: &Client, cluster: &SelectedCluster) -> anyhow::R
     Ok(virtual_ip.map_or(server, |address| format!("{}:{port}", host::address::url_host(address))))
 }
 
-fn warn_of_foreign_bindings(grant: &Grant<'_>) {
-    for binding in &grant.foreign_bindings {
-        eprintln!("warning: {binding} also names {}. This command does not manage it.", grant.name);
+fn warn_of_foreign_bindings(objects: &GrantObjects) {
+    for binding in objects.foreign_bindings() {
+        eprintln!(
+            "warning: {binding} also names {}. This command does not manage it.",
+            objects.name
+        );
     }
 }
 
 async fn list(target: &ClusterFlags) -> anyhow::Result<()> {
     let session = Session::open(target).await?;
-    let grants = Grants::load(&session.client).await?;
-    let now = Clock::system().now();
+    let mut grants = read_grants(&session.client).await?;
+    grants.retain(|grant| {
+        target.namespace.is_none()
+            || grant.spec.namespace.is_none()
+            || grant.spec.namespace == target.namespace
+    });
+    let Some(first) = grants.first() else {
+        outln!("No access has been granted. See 'ironclad access grant --help'.");
+        return Ok(());
+    };
 
+    let mut objects = GrantObjects::read(&session.client, first.name()).await?;
     let mut rows =
         vec![["NAME", "ROLE", "NAMESPACE", "EXPIRES", "STATUS"].map(str::to_owned).to_vec()];
-    let mut with_deployers = BTreeSet::new();
-    for grant in grants.all() {
-        let expires =
-            grant.expires().map_or("-".to_owned(), |time| time.strftime(TIME_FORMAT).to_string());
-        let row = |role: &str, namespace: &str| {
-            [grant.name, role, namespace, &expires, grant.status(now)].map(str::to_owned).to_vec()
-        };
-
-        if grant.accesses().next().is_none() && target.namespace.is_none() {
-            rows.push(row("-", "-"));
-        }
-        for Access { role, namespace } in grant.accesses() {
-            if target.namespace.is_some() && namespace.is_some() && namespace != target.namespace {
-                continue;
-            }
-            rows.push(row(role.name(), namespace.as_deref().unwrap_or("(all)")));
-            if role == Role::Deployer {
-                with_deployers.extend(namespace);
-            }
-        }
-        warn_of_foreign_bindings(&grant);
+    for grant in &grants {
+        rows.push(vec![
+            grant.name().to_owned(),
+            grant.spec.role.to_string(),
+            grant.spec.namespace.clone().unwrap_or("(all)".to_owned()),
+            grant.spec.expiration_time.0.strftime(TIME_FORMAT).to_string(),
+            grant.status.phase.to_string().to_lowercase(),
+        ]);
+        grant.name().clone_into(&mut objects.name);
+        warn_of_foreign_bindings(&objects);
     }
+    daemon::print_stdout(&Table::default().format_rows(&rows));
 
-    if rows.len() == 1 {
-        outln!("No access has been granted. See 'ironclad access grant --help'.");
-    } else {
-        daemon::print_stdout(&Table::default().format_rows(&rows));
-    }
-
-    // An administrator may have added a risk since the grant.
-    for namespace in with_deployers {
-        let survey = Survey::read(&session, &namespace, &grants.bindings).await?;
-        let mut risks = survey.risks();
-        if !survey.is_confined() {
-            risks.push(Risk::NotConfined);
-        }
+    // The risks in a status are up to ten minutes old.
+    let active = grants.iter().filter(|grant| grant.status.phase == GrantPhase::Active);
+    for namespace in active.filter_map(|grant| grant.spec.deployed_namespace()).collect_set() {
+        let survey = Survey::read(&session.client, &session.channel(), namespace).await?;
+        let mut risks = survey.risks(&objects.all_bindings);
+        risks.extend(survey.lack_of_confinement());
         if !risks.is_empty() {
-            eprintln!("warning: {}", risks::describe(&namespace, &risks));
+            eprintln!(
+                "warning: {}",
+                describe_risks(namespace, risks.iter().map(|risk| risk.explain(namespace)))
+            );
         }
     }
     Ok(())
@@ -298,39 +435,45 @@ async fn list(target: &ClusterFlags) -> anyhow::Result<()> {
 
 async fn revoke(name: &str, target: &ClusterFlags) -> anyhow::Result<()> {
     let client = Session::open(target).await?.client;
-    let grants = Grants::load(&client).await?;
-    let grant = grants.find(name);
-    grant.check_managed()?;
-    ensure!(grant.exists(), "{name} has no access. See 'ironclad access list'");
-    if target.namespace.is_some()
-        && let Some(other) = grant.accesses().find(|access| access.namespace != target.namespace)
+    let grant = read_grants(&client).await?.into_iter().find(|grant| grant.name() == name);
+    let objects = GrantObjects::read(&client, name).await?;
+    ensure!(
+        grant.is_some() || objects.managed().next().is_some(),
+        "{name} has no access. See 'ironclad access list'"
+    );
+
+    let spec = grant.as_ref().map(|grant| &grant.spec);
+    if let Some(spec) = spec
+        && target.namespace.is_some()
+        && spec.namespace != target.namespace
     {
         bail!(
-            "{name} is {other}. To revoke that, run '{}'",
+            "{name} is {spec}. To revoke that, run '{}'",
             command!("ironclad access revoke {}", name)
         );
     }
 
-    grant.delete(&client).await?;
+    delete(&client, grant.as_ref(), &objects).await?;
     outln!("Revoked the access of {name}.");
+    warn_of_foreign_bindings(&objects);
 
-    warn_of_foreign_bindings(&grant);
-    let mut remaining = Vec::new();
-    for access in grant.accesses().filter(|access| access.role != Role::Viewer) {
-        eprintln!(
-            "note: as {access}, {name} could read Secrets and leave workloads or tokens behind. See \
-             'ironclad history'."
-        );
-        let Some(namespace) = &access.namespace else { continue };
-        for binding in grants.bindings.iter().filter(|binding| binding.empowers_pods_of(namespace))
-        {
-            remaining.push(format!(
-                "{name} may still have the rights of {binding}, with a token of a ServiceAccount in \
-                 {namespace}. Delete and recreate that ServiceAccount."
-            ));
-        }
-    }
+    let Some(spec) = spec.filter(|spec| spec.role != Role::Viewer) else { return Ok(()) };
+    eprintln!(
+        "note: as {spec}, {name} could read Secrets and leave workloads or tokens behind. See 'ironclad history'."
+    );
+    let Some(namespace) = &spec.namespace else { return Ok(()) };
 
+    let empowering = objects
+        .all_bindings
+        .iter()
+        .map(Binding)
+        .filter(|binding| binding.empowers_pods_of(namespace));
+    let remaining = Vec::from_iter(empowering.map(|binding| {
+        format!(
+            "{name} may still have the rights of {binding}, with a token of a ServiceAccount in {namespace}. Delete \
+             and recreate that ServiceAccount."
+        )
+    }));
     ensure!(remaining.is_empty(), "{}", remaining.join("\n"));
     Ok(())
 }

@@ -13,6 +13,7 @@ mod folder;
 mod identity;
 mod images;
 mod inspect;
+mod interruption;
 mod legacy;
 mod lifecycle;
 mod lock;

@@ -14,9 +14,8 @@ use kinds::restore::{NamespaceRestoreSpec, RestoreReason};
 use serde_json::{Value, json};
 use store_backup::archive::Backup;
 use store_backup::target::Target;
-use volumes::objects::{self, Destination, Origin, Outcome};
+use volumes::objects::{self, Origin, Outcome};
 use volumes::{BackupTargetUser as _, VolumeClient, passwords};
-use well_known::labels::CONFINED;
 
 /// Recreates what is missing of one namespace in the running cluster.
 pub(super) async fn restore(
@@ -77,16 +76,7 @@ pub(super) async fn restore(
             restored.err().map(|error| format!("cannot restore the pushed images: {error:#}")),
         );
     }
-    objects::create_workloads(
-        &cluster,
-        &cluster,
-        origin,
-        Destination::Named,
-        others,
-        workloads,
-        &mut outcome,
-    )
-    .await?;
+    objects::create_missing(&cluster, &cluster, origin, workloads, &mut outcome).await?;
 
     for line in outcome.notes.iter().chain(&outcome.omissions).chain(&outcome.failures) {
         outln!("{}", escape_terminal(line));
@@ -128,10 +118,12 @@ async fn restore_claims(
 
     // A backup of 0.2.0 lacks the labels of its namespace, such as those of Pod Security. A
     // point from before the first grant lacks those that confine a deployer's objects.
-    let labels = client.get::<Namespace>("", name).await?.metadata.labels.unwrap_or_default();
-    let lacks_confinement =
-        namespace["metadata"]["labels"][CONFINED].is_string() && !labels.contains_key(CONFINED);
-    if lacks_confinement || labels.keys().all(|key| key == "kubernetes.io/metadata.name") {
+    let live = client.get::<Namespace>("", name).await?.metadata;
+    let saved: ObjectMeta = client::json::from_value(namespace["metadata"].clone())?;
+    let lacks_confinement = tenancy::is_confined(&saved) && !tenancy::is_confined(&live);
+    if lacks_confinement
+        || live.labels.iter().flatten().all(|(key, _)| key == "kubernetes.io/metadata.name")
+    {
         let patch = json!({"metadata": {"labels": namespace["metadata"]["labels"]}});
         client.patch::<Namespace>("", name, Patch::Merge(patch)).await?;
     }

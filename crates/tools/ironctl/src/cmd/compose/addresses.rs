@@ -23,8 +23,14 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The causes that waiting does not help with: something else has the port or the host name.
-const FINAL_REASONS: [&str; 5] =
-    ["HostPortConflict", "HostPortUnavailable", "LoadBalancerPending", "PathConflict", "PortTaken"];
+const FINAL_REASONS: [&str; 6] = [
+    "HostPortConflict",
+    "HostPortUnavailable",
+    "HostReserved",
+    "LoadBalancerPending",
+    "PathConflict",
+    "PortTaken",
+];
 
 /// Returns the IP addresses in the status of an Ingress or a Service, once it has any.
 fn assigned_addresses(object: &Manifest) -> Option<Vec<Option<&str>>> {

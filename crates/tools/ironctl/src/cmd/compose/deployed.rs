@@ -20,7 +20,6 @@ use releases::project::{ProjectClient, resource_of};
 use serde_json::json;
 use wire::apiserver::containers_client::ContainersClient;
 
-use crate::cmd::access::confinement::has_confined_label;
 use crate::context::Session;
 use crate::findings;
 
@@ -85,7 +84,7 @@ impl Deployed {
     pub(super) async fn is_confined(&self) -> anyhow::Result<bool> {
         match self.client().get::<Namespace>("", self.namespace()).await {
             Err(error) if error.is_not_found() => Ok(false),
-            found => Ok(has_confined_label(&found?)),
+            found => Ok(tenancy::is_confined(&found?.metadata)),
         }
     }
 

@@ -9,14 +9,13 @@ use client::client::Scope;
 use client::local_volumes::{self, VolumeFormat};
 use client::{Kind, Patch};
 use collect_btree::CollectBTree as _;
-use compose::{Application, Manifest, Placement, Project};
+use compose::{Application, BindLocation, Manifest, Placement, Project, Service};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use serde_json::{Value, json};
 use well_known::annotations::{FOLDER, LinkedFolder};
 
 use super::deployed::Deployed;
 use super::state::ProjectState;
-use super::upload::claim_binds;
 use crate::cmd::restore::poll;
 
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
@@ -76,42 +75,6 @@ pub(super) async fn linked_folder(
     Ok(FOLDER.get(&deployed.client().get::<PersistentVolume>("", name).await?.metadata))
 }
 
-/// Fails if pods could write to more of `dir` than they already can. That is read from the
-/// PersistentVolume, because a deployer can change the project's state.
-pub(super) async fn check_no_new_writes(
-    deployed: &Deployed,
-    existing: &[Manifest],
-    application: &Application,
-    dir: &Path,
-) -> anyhow::Result<()> {
-    let files = Project::files_claim(&deployed.project);
-    let mut writable = Vec::new();
-    // A pending claim can name any volume.
-    if let Some(claim) = existing.iter().find(|object| object.is_claim() && object.name() == files)
-        && let Manifest::PersistentVolumeClaim(typed) = claim
-        && typed.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Bound"))
-        && let Some(folder) = linked_folder(deployed, claim).await?
-    {
-        writable = folder.writable;
-    }
-
-    for bind in application.services.iter().flat_map(|service| &service.binds) {
-        ensure!(
-            !bind.is_writable
-                || writable.iter().any(|tree| bind.source.starts_with(dir.join(tree))),
-            "a deployer of this namespace could write to {} as root, so nothing was changed. Mount it with \
-             ':ro', or use a named volume. To accept that, run '{}'",
-            bind.source.display(),
-            shell::command!(
-                "kubectl label namespace {} {}-",
-                deployed.namespace(),
-                well_known::labels::CONFINED
-            )
-        );
-    }
-    Ok(())
-}
-
 /// Where a command runs.
 pub(super) struct Whereabouts<'a> {
     /// The project's folder, without links.
@@ -132,6 +95,14 @@ pub(super) fn placement(state: &ProjectState, here: &Whereabouts<'_>) -> Placeme
         None if is_with_data && state.binds.is_empty() => Placement::ThisFolder,
         None => Placement::Uploaded,
     }
+}
+
+/// Returns the paths in the project's claim that a service mounts, each with its source.
+pub(super) fn claim_binds(service: &Service) -> impl Iterator<Item = (&PathBuf, &PathBuf)> {
+    service.binds.iter().filter_map(|bind| match &bind.location {
+        BindLocation::Claim(path) => Some((path, &bind.source)),
+        BindLocation::Node(_) => None,
+    })
 }
 
 /// Removes the paths that are inside another.
@@ -272,8 +243,6 @@ pub(super) async fn link(
 
 #[cfg(test)]
 mod tests {
-    use compose::BindLocation;
-
     use super::*;
 
     #[test]

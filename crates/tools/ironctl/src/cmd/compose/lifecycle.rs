@@ -15,7 +15,8 @@ use shell::command;
 
 use super::deployed::Deployed;
 use super::images::{self, BuildPolicy, ImageOptions};
-use super::lock::{locked, until_signal};
+use super::interruption::until_signal;
+use super::lock::locked;
 use super::state::ProjectState;
 use super::{Args, ProjectFlags, ServiceArgs, report, requests};
 use crate::cmd::image::engine::EngineFlag;

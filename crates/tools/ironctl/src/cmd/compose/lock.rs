@@ -7,11 +7,11 @@ use anyhow::{Context as _, bail};
 use client::leader_election::{LeaderElectionConfig, run_as_leader};
 use k8s_openapi::api::coordination::v1::Lease;
 use releases::helper_pod;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::deployed::Deployed;
+use super::interruption::until_signal;
 use super::{identity, requests};
 
 /// Long enough for an API server to restart.
@@ -28,24 +28,6 @@ pub(super) struct ProjectLock<'a> {
     /// The Lease's `holderIdentity`.
     identity: String,
     holder: JoinHandle<()>,
-}
-
-/// Runs `work` until the user or the system asks the process to stop.
-pub(super) async fn until_signal<T>(
-    work: impl Future<Output = anyhow::Result<T>>,
-) -> anyhow::Result<T> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hang_up = signal(SignalKind::hangup())?;
-
-    tokio::select! {
-        biased;
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-        _ = hang_up.recv() => {}
-        result = Box::pin(work) => return result,
-    }
-    bail!("the command was interrupted. It is safe to run it again")
 }
 
 /// Runs `work` with the project's lock.

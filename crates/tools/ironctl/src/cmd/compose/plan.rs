@@ -162,9 +162,6 @@ impl Plan {
 
         // The first conversion finds the errors and the images. The second knows what is in those.
         let unresolved = select(project, &options, request)?;
-        if plan.placement == Placement::ThisFolder && deployed.is_confined().await? {
-            folder::check_no_new_writes(deployed, &plan.existing, &unresolved, &plan.dir).await?;
-        }
         if !request.skips_images {
             let running = history.working().map(|release| &release.spec.images);
             let mut images = request.images.clone();

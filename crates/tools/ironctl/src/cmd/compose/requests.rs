@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use wire::apiserver::Health;
 
 use super::deployed::{Deployed, POLL_INTERVAL};
-use super::lock::until_signal;
+use super::interruption::until_signal;
 use crate::findings;
 use crate::printers::escape_terminal;
 

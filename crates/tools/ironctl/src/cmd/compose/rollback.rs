@@ -88,7 +88,7 @@ pub(super) async fn run(deployed: &Deployed, args: &RollbackArgs) -> anyhow::Res
     };
     Request::release(deployed, &history, spec).await?.follow().await?;
 
-    super::lock::until_signal(addresses::wait(deployed)).await?;
+    super::interruption::until_signal(addresses::wait(deployed)).await?;
     outln!(
         "{} runs release {number} again. The next 'up' deploys the folder as it is.",
         deployed.project

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use collect_btree::CollectBTree as _;
-use compose::{Application, BindLocation, Project, Service};
+use compose::{Application, Project, Service};
 use file_transfer::path_of;
 use releases::helper_pod::{FILES_CONTAINER, HelperPod, claim_path};
 use serde::{Deserialize, Serialize};
@@ -20,6 +20,7 @@ use wire::apiserver::{FileChunk, FileEntry, FileStamp};
 
 use super::deployed::Deployed;
 use super::files::RemotePath;
+use super::folder::claim_binds;
 use super::plan::Plan;
 use crate::printers::escape_terminal;
 
@@ -136,14 +137,6 @@ impl Change {
     fn is_sent(&self) -> bool {
         matches!(self.action, Action::Add | Action::Replace)
     }
-}
-
-/// Returns the paths in the project's claim that a service mounts, each with its source.
-pub(super) fn claim_binds(service: &Service) -> impl Iterator<Item = (&PathBuf, &PathBuf)> {
-    service.binds.iter().filter_map(|bind| match &bind.location {
-        BindLocation::Claim(path) => Some((path, &bind.source)),
-        BindLocation::Node(_) => None,
-    })
 }
 
 /// Compares one bind mount with what the claim has at `prefix`.

@@ -1,52 +1,48 @@
 //! Finds what already exists and would let the deployer of a namespace reach a host or gain further
-//! rights, in spite of `confinement`.
+//! rights. Admission keeps most of it from being added later.
 
 use std::path::PathBuf;
 
-use api::pod_security::{LATEST, Level, check_pod};
 use apimachinery::meta;
 use apimachinery::value::Value;
-use client::client::Scope;
-use client::{Key, local_volumes};
-use compose::Project;
-use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
+use client::{Client, Error, Key};
+use daemon::Channel;
+use kinds::compose_release::files_claim;
+use kinds::condition::printable;
 use shell::command;
+use tenancy::ENFORCE_LABEL;
+use tenancy::rbac::Binding;
 use volume_inventory::trash::{self, TrashAction};
 use well_known::annotations::{FOLDER, UNDELETED_FROM};
 use well_known::workloads::{WORKLOADS, WorkloadKind};
 
-use super::confinement::{ENFORCE_LABEL, has_confined_label, labelled_level};
-use super::grants::Binding;
-use crate::context::Session;
-use crate::printers::escape_terminal;
+use crate::objects::{find, kind, list};
 
-/// The resources that make the API server call a Service, and trust its response.
-const API_EXTENSIONS: [&str; 4] = [
-    "mutatingwebhookconfigurations.admissionregistration.k8s.io",
-    "validatingwebhookconfigurations.admissionregistration.k8s.io",
-    "apiservices.apiregistration.k8s.io",
-    "customresourcedefinitions.apiextensions.k8s.io",
+/// The groups and resources that make the API server call a Service, and trust its response.
+const API_EXTENSIONS: [[&str; 2]; 4] = [
+    ["admissionregistration.k8s.io", "mutatingwebhookconfigurations"],
+    ["admissionregistration.k8s.io", "validatingwebhookconfigurations"],
+    ["apiregistration.k8s.io", "apiservices"],
+    ["apiextensions.k8s.io", "customresourcedefinitions"],
 ];
-
-const MAX_RISKS_SHOWN: usize = 20;
 
 /// One way out of a namespace.
 #[derive(Debug)]
-pub(super) enum Risk {
+#[expect(missing_docs, reason = "`explain` describes each")]
+pub enum Risk {
     SystemNamespace,
     PrivilegedNamespace,
-    PodSecurityExempt,
     NotConfined,
     PrivilegedWorkload {
         object: String,
         reasons: Vec<&'static str>,
     },
     HostVolume {
-        volume: String,
-        path: String,
+        volume: Value,
+        path: PathBuf,
     },
     WritableFolder {
-        claim: String,
+        volume: Value,
         path: PathBuf,
     },
     /// Only the node knows whether a deleted or undeleted claim is linked to a folder.
@@ -60,7 +56,7 @@ pub(super) enum Risk {
         error: String,
     },
     ServiceAccountRights {
-        binding: String,
+        binding: Value,
     },
     ApiExtension {
         object: String,
@@ -69,41 +65,59 @@ pub(super) enum Risk {
 
 impl Risk {
     /// Returns whether confining the namespace would keep its pods from being recreated.
-    pub(super) fn prevents_confinement(&self) -> bool {
+    pub(crate) fn prevents_confinement(&self) -> bool {
         matches!(
             self,
             Self::SystemNamespace | Self::PrivilegedNamespace | Self::PrivilegedWorkload { .. }
         )
     }
 
-    /// Says what is wrong, and how to correct it.
-    fn explain(&self, namespace: &str) -> String {
+    /// Returns the object whose annotation tells admission that the risk is accepted.
+    pub(crate) fn acceptable_object(&self) -> Option<&Value> {
+        match self {
+            Self::HostVolume { volume, .. } | Self::WritableFolder { volume, .. } => Some(volume),
+            Self::ServiceAccountRights { binding } => Some(binding),
+            _ => None,
+        }
+    }
+
+    /// Says what is wrong, and how to correct it. The text is safe for a terminal.
+    #[must_use]
+    pub fn explain(&self, namespace: &str) -> String {
         let empty_trash =
             |claim: &str| command!("ironclad volume empty-trash -n {} {}", namespace, claim);
 
-        match self {
-            Self::SystemNamespace => "The cluster's own components trust this namespace.".to_owned(),
-            Self::PrivilegedNamespace => format!("It has the label {ENFORCE_LABEL}=privileged. Remove that."),
-            Self::PodSecurityExempt => {
-                "Pod Security does not reject a privileged pod there. Check the admission settings for exemptions.".to_owned()
+        let text = match self {
+            Self::SystemNamespace => {
+                "The cluster's own components trust this namespace.".to_owned()
             }
-            Self::NotConfined => "It lacks the labels that confine its pods. Grant the access again.".to_owned(),
+            Self::PrivilegedNamespace => {
+                format!("It has the label {ENFORCE_LABEL}=privileged. Remove that.")
+            }
+            Self::NotConfined => {
+                "It lacks the label that confines its pods. Grant the access again.".to_owned()
+            }
             Self::PrivilegedWorkload { object, reasons } => {
-                format!("{object} uses {}. Remove that, or move it to another namespace.", reasons.join(", "))
+                format!(
+                    "{object} uses {}. Remove that, or move it to another namespace.",
+                    reasons.join(", ")
+                )
             }
 
             Self::HostVolume { volume, path } => format!(
-                "Its pods can mount {path} through the PersistentVolume {volume}. Delete that, or reserve it for \
-                 another namespace with claimRef."
+                "Its pods can mount {} through the PersistentVolume {}. Delete that, or reserve it for another \
+                 namespace with claimRef.",
+                path.display(),
+                meta::name(volume)
             ),
-            Self::WritableFolder { claim, path } => format!(
+            Self::WritableFolder { volume, path } => format!(
                 "Its pods can write to {} as root. To copy the bind mounts into the cluster, run this in the \
                  project's folder, which keeps its files: {} && {} && {} && {}",
                 path.display(),
                 command!("ironclad compose down -n {}", namespace),
-                command!("ironclad delete pvc -n {} {}", namespace, claim),
+                command!("ironclad delete pvc -n {} {}", namespace, claim_name(volume)),
                 command!("ironclad compose up -n {} --upload", namespace),
-                empty_trash(claim)
+                empty_trash(claim_name(volume))
             ),
             Self::DeletedBindMounts { claim } => format!(
                 "The claim {claim} can be undeleted, and may lead to a folder of the host. Run: {}",
@@ -118,94 +132,93 @@ impl Risk {
             }
 
             Self::ServiceAccountRights { binding } => format!(
-                "Its ServiceAccounts have the rights of {binding}, and their tokens outlast a revocation. Delete \
-                 that binding."
+                "Its ServiceAccounts have the rights of {}, and their tokens outlast a revocation. Delete that \
+                 binding.",
+                Binding(binding)
             ),
             Self::ApiExtension { object } => {
-                format!("{object} sends API requests to one of its Services. Move that to another namespace.")
+                format!(
+                    "{object} sends API requests to one of its Services. Move that to another namespace."
+                )
             }
-        }
+        };
+        printable(&text)
     }
-}
-
-pub(super) fn describe(namespace: &str, risks: &[Risk]) -> String {
-    let mut lines = vec![format!(
-        "a deployer of namespace {namespace} could reach the host or gain further rights:"
-    )];
-    for risk in risks.iter().take(MAX_RISKS_SHOWN) {
-        lines.push(format!("  - {}", escape_terminal(&risk.explain(namespace))));
-    }
-    if risks.len() > MAX_RISKS_SHOWN {
-        lines.push(format!("  - And {} more.", risks.len() - MAX_RISKS_SHOWN));
-    }
-    lines.join("\n")
 }
 
 /// The objects that decide what the deployer of a namespace can reach.
-#[derive(Default)]
-pub(super) struct Survey<'a> {
-    name: &'a str,
-    namespace: Option<Namespace>,
-    workloads: Vec<Value>,
-    claims: Vec<PersistentVolumeClaim>,
-    trash: trash::TrashReport,
+#[derive(Debug, Default)]
+pub struct Survey {
+    pub(crate) name: String,
+    pub(crate) namespace: Option<Value>,
+    pub(crate) workloads: Vec<Value>,
+    pub(crate) claims: Vec<Value>,
+    pub(crate) trash: trash::TrashReport,
 
     /// These are of the whole cluster.
-    volumes: Vec<PersistentVolume>,
-    bindings: &'a [Binding],
-    api_extensions: Vec<Value>,
+    pub(crate) volumes: Vec<Value>,
+    pub(crate) api_extensions: Vec<Value>,
 }
 
-impl<'a> Survey<'a> {
-    pub(super) async fn read(
-        session: &Session,
-        name: &'a str,
-        bindings: &'a [Binding],
-    ) -> anyhow::Result<Self> {
-        let client = &session.client;
-        let mut survey = Self { name, bindings, ..Self::default() };
+impl Survey {
+    pub(crate) async fn of_namespace_alone(client: &Client, name: &str) -> Result<Self, Error> {
+        let namespace = find(client, &kind("", "namespaces"), &Key::new("", name)).await?;
+        Ok(Self { name: name.to_owned(), namespace, ..Self::default() })
+    }
 
-        survey.volumes = client.list(&Scope::default()).await?.0;
-        for resource in API_EXTENSIONS {
-            survey.api_extensions.extend(session.list(resource, &Scope::default()).await?);
+    /// Reads the objects for the namespace `name`, which need not exist. `channel` is that of `client`.
+    ///
+    /// # Errors
+    /// If they cannot be listed.
+    pub async fn read(client: &Client, channel: &Channel, name: &str) -> Result<Self, Error> {
+        let mut survey = Self::of_namespace_alone(client, name).await?;
+        survey.volumes = list(client, &kind("", "persistentvolumes"), "").await?;
+        for [group, plural] in API_EXTENSIONS {
+            survey.api_extensions.extend(list(client, &kind(group, plural), "").await?);
+        }
+        if survey.namespace.is_none() {
+            return Ok(survey);
         }
 
-        survey.namespace = match client.get("", name).await {
-            Err(error) if error.is_not_found() => return Ok(survey),
-            found => Some(found?),
-        };
-        let scope = Scope { namespace: name.to_owned(), ..Scope::default() };
         for workload in WORKLOADS {
-            survey.workloads.extend(session.list(workload.resource, &scope).await?);
+            survey
+                .workloads
+                .extend(list(client, &kind(workload.group(), workload.plural()), name).await?);
         }
-        survey.claims = client.list(&scope).await?.0;
+        survey.claims = list(client, &kind("", "persistentvolumeclaims"), name).await?;
         survey.trash =
-            trash::ask_nodes(client, &session.channel(), TrashAction::List, &Key::new(name, ""))
-                .await?;
+            trash::ask_nodes(client, channel, TrashAction::List, &Key::new(name, "")).await?;
         Ok(survey)
     }
 
-    pub(super) fn is_confined(&self) -> bool {
-        self.namespace.as_ref().is_some_and(|namespace| {
-            has_confined_label(namespace) && labelled_level(namespace) >= Some(Level::Baseline)
-        })
+    /// Returns a risk unless the namespace is confined.
+    #[must_use]
+    pub fn lack_of_confinement(&self) -> Option<Risk> {
+        self.label(tenancy::LABEL).is_none().then_some(Risk::NotConfined)
+    }
+
+    fn label(&self, key: &str) -> Option<&str> {
+        meta::label(self.namespace.as_ref()?, key)
     }
 
     /// Returns the paths of hosts that Compose projects have linked to the namespace's claims.
-    pub(super) fn linked_paths(&self) -> Vec<PathBuf> {
+    #[must_use]
+    pub fn linked_paths(&self) -> Vec<PathBuf> {
         let mut paths = Vec::new();
-        for folder in self.usable_volumes().filter_map(|volume| FOLDER.get(&volume.metadata)) {
+        for folder in self.usable_volumes().filter_map(|volume| FOLDER.get(volume)) {
             paths.extend(folder.entries.iter().map(|entry| folder.path.join(entry)));
         }
         paths
     }
 
-    pub(super) fn risks(&self) -> Vec<Risk> {
+    /// Returns what confining the namespace would not prevent. `bindings` are all of the cluster.
+    #[must_use]
+    pub fn risks(&self, bindings: &[Value]) -> Vec<Risk> {
         let mut risks = Vec::new();
         if self.name.starts_with("kube-") || self.name.starts_with("ironclad-") {
             risks.push(Risk::SystemNamespace);
         }
-        if self.namespace.as_ref().and_then(labelled_level) == Some(Level::Privileged) {
+        if self.label(ENFORCE_LABEL) == Some("privileged") && self.lack_of_confinement().is_some() {
             risks.push(Risk::PrivilegedNamespace);
         }
 
@@ -217,11 +230,13 @@ impl<'a> Survey<'a> {
             self.trash.errors.iter().map(|error| Risk::UnknownTrash { error: error.to_string() }),
         );
 
-        for binding in self.bindings.iter().filter(|binding| binding.empowers_pods_of(self.name)) {
-            risks.push(Risk::ServiceAccountRights { binding: binding.to_string() });
+        for binding in
+            bindings.iter().filter(|binding| Binding(binding).empowers_pods_of(&self.name))
+        {
+            risks.push(Risk::ServiceAccountRights { binding: binding.clone() });
         }
         for extension in
-            self.api_extensions.iter().filter(|object| calls_namespace(object, self.name))
+            self.api_extensions.iter().filter(|object| calls_namespace(object, &self.name))
         {
             risks.push(Risk::ApiExtension { object: display_name(extension) });
         }
@@ -231,42 +246,39 @@ impl<'a> Survey<'a> {
     }
 
     /// Returns the volumes that a claim of the namespace has, had or could bind.
-    fn usable_volumes(&self) -> impl Iterator<Item = &PersistentVolume> {
+    fn usable_volumes(&self) -> impl Iterator<Item = &Value> {
         self.volumes.iter().filter(|volume| {
-            local_volumes::claim_key(volume).is_none_or(|claim| claim.namespace == self.name)
+            volume
+                .str_at(&["spec", "claimRef", "namespace"])
+                .is_none_or(|holder| holder == self.name)
         })
     }
 
-    fn volume_risk(&self, volume: &PersistentVolume) -> Option<Risk> {
-        if local_volumes::describe(volume).is_none() {
-            let spec = volume.spec.as_ref()?;
-            let host_path = spec.host_path.as_ref().map(|source| &source.path);
-            let path = host_path.or(spec.local.as_ref().map(|source| &source.path))?;
-            return Some(Risk::HostVolume {
-                volume: volume.metadata.name.clone()?,
-                path: path.clone(),
-            });
-        }
-
+    fn volume_risk(&self, volume: &Value) -> Option<Risk> {
         // The node rejects a writable mount of the rest of a linked folder.
-        let claim = local_volumes::claim_key(volume).map(|key| key.name).unwrap_or_default();
-        if let Some(folder) = FOLDER.get(&volume.metadata) {
-            return Some(Risk::WritableFolder {
-                claim,
-                path: folder.path.join(folder.writable.first()?),
-            });
+        let path = tenancy::admission::host_paths(volume).into_iter().next();
+        if FOLDER.is_set(volume) {
+            return Some(Risk::WritableFolder { volume: volume.clone(), path: path? });
+        }
+        if let Some(path) = path {
+            return Some(Risk::HostVolume { volume: volume.clone(), path });
         }
 
-        let object =
-            self.claims.iter().find(|object| object.metadata.name.as_ref() == Some(&claim))?;
-        let is_undeleted = local_volumes::annotation(&object.metadata, UNDELETED_FROM).is_some();
-        (is_undeleted && is_files_claim(&claim)).then_some(Risk::UndeletedBindMounts { claim })
+        let name = claim_name(volume);
+        let claim = self.claims.iter().find(|claim| meta::name(claim) == name)?;
+        let is_undeleted = meta::annotation(claim, UNDELETED_FROM).is_some();
+        (is_undeleted && is_files_claim(name))
+            .then(|| Risk::UndeletedBindMounts { claim: name.to_owned() })
     }
+}
+
+fn claim_name(volume: &Value) -> &str {
+    volume["spec"]["claimRef"]["name"].text()
 }
 
 /// Returns whether a claim has the name of one for a Compose project's bind mounts.
 fn is_files_claim(name: &str) -> bool {
-    name.ends_with(&Project::files_claim(""))
+    name.ends_with(&files_claim(""))
 }
 
 fn display_name(object: &Value) -> String {
@@ -290,15 +302,7 @@ fn workload_risk(object: &Value) -> Option<Risk> {
         kind => object.at(WorkloadKind::find(kind)?.pod_path)?,
     };
 
-    let violations = check_pod(Level::Baseline, LATEST, &pod["metadata"], &pod["spec"]);
-    let mut reasons = Vec::from_iter(violations.iter().map(|violation| violation.reason));
-    if pod["spec"]["volumes"].items().iter().any(|volume| volume.has("nfs")) {
-        reasons.push("nfs volumes");
-    }
-    if pod["spec"]["priorityClassName"].text().starts_with("system-") {
-        reasons.push("a system priority");
-    }
-
+    let reasons = tenancy::pods::host_access(pod);
     (!reasons.is_empty())
         .then(|| Risk::PrivilegedWorkload { object: display_name(object), reasons })
 }
@@ -313,10 +317,7 @@ mod tests {
         let folder = json!({"path": "/srv/shop", "entries": ["data"], "writable": writable});
         json!({
             "kind": "PersistentVolume", "metadata": {"name": "pv", "annotations": {FOLDER.name: folder.to_string()}},
-            "spec": {
-                "claimRef": {"namespace": "shop", "name": "files"},
-                "csi": {"driver": local_volumes::DRIVER, "volumeHandle": "pv", "volumeAttributes": {"directory": "pv"}},
-            },
+            "spec": {"claimRef": {"namespace": "shop", "name": "files"}},
         })
     }
 
@@ -341,10 +342,10 @@ mod tests {
                 json!({"kind": "Pod", "spec": {"hostPID": true}, "status": {"phase": "Failed"}}),
                 None,
             ),
-            (json!({"kind": "Pod", "spec": {"volumes": [{"nfs": {}}]}}), Some("nfs")),
+            (json!({"kind": "Pod", "spec": {"volumes": [{"nfs": {}}]}}), Some("NFS")),
             (
                 json!({"kind": "Pod", "spec": {"priorityClassName": "system-node-critical"}}),
-                Some("priority"),
+                Some("PriorityClasses"),
             ),
             (json!({"kind": "Deployment", "spec": template}), Some("Deployment")),
             (
@@ -369,20 +370,18 @@ mod tests {
                 Some("API requests"),
             ),
         ] {
-            let mut survey = Survey { name: "shop", ..Survey::default() };
-            let copy = object.clone();
+            let mut survey = Survey { name: "shop".to_owned(), ..Survey::default() };
+            let copy = object.clone().into();
             match object["kind"].as_str() {
-                Some("PersistentVolume") => {
-                    survey.volumes.push(serde_json::from_value(copy).unwrap())
-                }
-                Some("Namespace") => survey.namespace = serde_json::from_value(copy).unwrap(),
-                Some(_) => survey.workloads.push(copy.into()),
-                None => survey.api_extensions.push(copy.into()),
+                Some("PersistentVolume") => survey.volumes.push(copy),
+                Some("Namespace") => survey.namespace = Some(copy),
+                Some(_) => survey.workloads.push(copy),
+                None => survey.api_extensions.push(copy),
             }
 
-            let risks = survey.risks();
+            let risks = Vec::from_iter(survey.risks(&[]).iter().map(|risk| risk.explain("shop")));
             assert_eq!(risks.len(), usize::from(expected.is_some()), "{object}");
-            assert!(describe("shop", &risks).contains(expected.unwrap_or_default()), "{risks:?}");
+            assert!(risks.concat().contains(expected.unwrap_or_default()), "{risks:?}");
         }
     }
 }
