@@ -212,6 +212,11 @@ async fn prepare(
     let (application, release) = submitted?;
     if let Some(release) = release {
         release.follow().await?;
+
+        // That release has only the dependencies, and so deletes the Secrets of the service itself.
+        for secret in application.objects().filter(|object| object.is_configuration()) {
+            deployed.apply(secret).await?;
+        }
     }
     Ok(application)
 }
