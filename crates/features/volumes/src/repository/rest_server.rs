@@ -12,7 +12,7 @@ use futures::TryStreamExt as _;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use object_store::{GetOptions, GetRange, ObjectStoreExt as _};
+use object_store::{GetOptions, GetRange, ObjectMeta, ObjectStoreExt as _};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::io::DuplexStream;
@@ -167,13 +167,18 @@ impl Session {
         let result = match (parts.method, &resource) {
             (_, Resource::Root) => Ok(empty(StatusCode::OK)),
             (_, Resource::Directory(_)) => {
-                let files = store
-                    .list(Some(&path))
-                    .try_filter(|file| {
-                        std::future::ready(file.location.filename().is_some_and(is_digest))
-                    })
-                    .map_ok(|file| json!({"name": file.location.filename(), "size": file.size}));
-                let files: Vec<_> = files.try_collect().await?;
+                let files = store.list(Some(&path)).try_filter(|file| {
+                    std::future::ready(file.location.filename().is_some_and(is_digest))
+                });
+                let mut files: Vec<_> = files.try_collect().await?;
+
+                // restic tries the keys in this order, for half a second each. That of the nodes is the newer.
+                files.sort_by_key(|file| file.last_modified);
+                if self.access != Access::Full {
+                    files.reverse();
+                }
+                let entry = |file: &ObjectMeta| json!({"name": file.location.filename(), "size": file.size});
+                let files = Vec::from_iter(files.iter().map(entry));
                 let response = Response::builder().header(header::CONTENT_TYPE, LIST_CONTENT_TYPE);
                 return Ok(response.body(json!(files).to_string().into())?);
             }
