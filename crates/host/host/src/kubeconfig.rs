@@ -255,6 +255,13 @@ impl Kubeconfig {
         let cluster = self.entry("cluster", cluster_name)?;
         let user = self.entry("user", user_name)?;
 
+        ensure!(
+            ["as", "as-uid", "as-groups", "as-user-extra"]
+                .iter()
+                .all(|field| user[field].is_null()),
+            "user {user_name:?} impersonates another, which only kubectl can do"
+        );
+
         let identity = pem(user, "client-certificate")?.zip(pem(user, "client-key")?);
         let identity = identity.map(|(cert, key)| ClientIdentity { cert, key });
         let token = match non_empty_str(&user["token"]) {
@@ -382,6 +389,16 @@ users:
         let error = format!("{:#}", read_context(&files, Some("typo")).unwrap_err());
         assert!(error.ends_with("one of: elsewhere, ironclad"), "{error}");
         assert!(read_context(&files[..1], None).is_err());
+    }
+
+    #[test]
+    fn impersonating_user_does_not_act_with_its_own_rights() {
+        let (dir, second) = edited_kubeconfig();
+        let first = dir.path().join("config");
+        std::fs::write(&first, "users: [{name: aaron, user: {token: first, as: guest}}]").unwrap();
+
+        let error = format!("{:#}", read_context(&[first, second], None).unwrap_err());
+        assert!(error.contains("impersonates"), "{error}");
     }
 
     #[test]
