@@ -89,6 +89,8 @@ with() { echo "$1" >extra.yaml && ironclad compose -f compose.yaml -f extra.yaml
 rejected 'no service was changed' with 'services: {web: {mem_limit: 1m, mem_reservation: 1g}}' up
 rejected 'external PersistentVolumeClaim absent' with 'volumes: {data: {external: true, name: absent}}' up
 rejected 'port 8000 cannot be published' ironclad compose -p second up --upload
+echo '{apiVersion: ironclad.io/v1, kind: HostnameClaim, metadata: {name: taken.test}, spec: {namespace: other}}' | kubectl create -f -
+rejected 'taken.test belongs to another namespace' with 'services: {web: {x-ironclad: {host: taken.test}}}' up
 rejected 'which something else uses' with 'name: kube-system' up
 prints '*deployment/visitor would be configured*+*workingDir: /tmp*' with 'services: {visitor: {working_dir: /tmp}}' up --dry-run
 
@@ -141,6 +143,11 @@ rejected 'no service was changed: the cluster rejects the pods' ironclad compose
 kubectl label namespace app pod-security.kubernetes.io/enforce-
 prints "$before" pods
 
+step "a release removes what kubectl set has added"
+kubectl set env -n app deployment/visitor STRAY=1
+VISITOR='sleep 9999' ironclad compose up visitor --monitor 1s
+prints '' field '.spec.template.spec.containers[0].env[?(@.name=="STRAY")].value' deployment/visitor -n app
+
 step "a schedule runs on the cluster, and run uses the release rather than the file"
 with 'services: {report: {image: sh, command: [-c, echo released], x-ironclad: {schedule: "0 3 * * *"}}}' up report
 prints released with 'services: {report: {image: sh, command: [-c, echo edited]}}' run report
@@ -159,7 +166,10 @@ step "a failed migration stops the release, and a rollback can take the data bac
 MIGRATION=3 rejected '--with-data' ironclad compose up
 ironclad compose exec my_store touch /data/later
 rejected 'are set aside' ironclad compose rollback --with-data </dev/null
-ironclad compose rollback --with-data --yes
+ironclad compose rollback --with-data --yes &
+eventually prints '*Deploying*' ironclad compose releases
+rejected 'cannot be cancelled' ironclad compose cancel
+wait $!
 prints $'password\nstarts' ironclad compose exec my_store ls /data
 
 step "the owner can declare that a failed migration is undone"

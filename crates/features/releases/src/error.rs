@@ -60,6 +60,10 @@ pub enum Error {
     #[error("port {port} cannot be published, because {reason}. Free it or choose another")]
     PortTaken { port: u32, reason: String },
     #[error(
+        "the host name {host} belongs to another namespace. Choose another, or have an administrator share or delete the HostnameClaim {claim}"
+    )]
+    HostnameTaken { host: String, claim: String },
+    #[error(
         "the file has an encrypted network, but the cluster does not encrypt pod traffic. An administrator can run 'ironclad config set cluster.pod_encryption=wireguard'"
     )]
     NotEncrypted,

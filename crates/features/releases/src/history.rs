@@ -179,21 +179,30 @@ impl History {
     /// If the first later release that may have changed data has none, or there is no such release.
     pub fn recovery_point_after(&self, number: u32) -> Result<&str> {
         let later = self.0.iter().filter(|release| release.spec.number > number);
+        let mut found = Err(Error::DataUnchanged(number));
+
         for (expected, release) in (number + 1..).zip(later) {
             if release.spec.number != expected || release.phase() == ReleasePhase::Unknown {
                 return Err(Error::RecordGone(expected));
             }
             if release.status.may_have_changed_data {
-                return release.status.recovery_point.as_deref().ok_or(Error::NoSnapshot(expected));
+                found = release.status.recovery_point.as_deref().ok_or(Error::NoSnapshot(expected));
+                // After a return, the earlier release went on writing until the next one came.
+                if release.phase() != ReleasePhase::RolledBack {
+                    break;
+                }
+            } else if release.phase().leaves_changes() {
+                found = Err(Error::DataUnchanged(number));
             }
         }
-        Err(Error::DataUnchanged(number))
+        found
     }
 
     /// Returns the kind of the next snapshot. Attempts to fix a failed release must not displace the
     /// one that undoes it.
     pub(crate) fn snapshot_trigger(&self) -> Trigger {
-        if self.since_success().iter().any(|release| release.status.recovery_point.is_some()) {
+        let mut failed = self.since_success().iter().filter(|own| own.phase().leaves_changes());
+        if failed.any(|release| release.status.recovery_point.is_some()) {
             Trigger::Retry
         } else {
             Trigger::Release
@@ -276,6 +285,21 @@ mod tests {
         all.0[2].status.recovery_point = None;
         all.recovery_point_after(1).expect_err("the next snapshot has the bad migration");
         all.0.remove(2);
+        all.recovery_point_after(1).unwrap_err();
+    }
+
+    #[test]
+    fn data_keeps_what_was_written_after_a_return() {
+        let mut all = history(&[(Succeeded, "a"), (RolledBack, "b"), (Succeeded, "c")]);
+        for release in &mut all.0[1..] {
+            release.status.may_have_changed_data = true;
+            release.status.recovery_point = Some(format!("before-{}", release.spec.number));
+        }
+        assert_eq!(all.recovery_point_after(1).unwrap(), "before-3");
+        assert_eq!(all.before(3).recovery_point_after(1).unwrap(), "before-2");
+        assert_eq!(all.before(3).snapshot_trigger(), Trigger::Release);
+
+        all.0[2].status.may_have_changed_data = false;
         all.recovery_point_after(1).unwrap_err();
     }
 

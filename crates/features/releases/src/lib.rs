@@ -19,6 +19,7 @@ pub mod data;
 mod error;
 pub mod helper_pod;
 pub mod history;
+mod hostnames;
 pub mod images;
 mod observed;
 mod outcome;

@@ -294,7 +294,8 @@ impl ProjectClient {
             }
             let resource = resource_of(manifest.kind());
             let current = self.client.get_raw(&resource, &self.namespace, manifest.name()).await?;
-            take_over_manifest_fields(&self.client, &resource, &self.key(manifest.name()), current)
+            let key = self.key(manifest.name());
+            take_over_manifest_fields(&self.client, &resource, &key, current, &["kubectl-set"])
                 .await?;
         }
         self.send(&self.client, manifest, live).await

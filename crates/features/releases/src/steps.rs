@@ -170,6 +170,8 @@ fn restore(observed: &Observed, writes: &mut Writes) -> Result<()> {
         for volume in &restore.volumes {
             writes.log(&format!("persistentvolumeclaim/{} restored", volume.claim_name));
         }
+        writes
+            .log("The data that they had is in the trash, or in NAME.replaced-TIME of the folder");
         writes.status.restores.pop();
     }
     Ok(())

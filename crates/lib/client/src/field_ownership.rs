@@ -15,7 +15,7 @@ pub const HISTORY_UNDO_MANAGER: &str = "ironclad-undo";
 const CONFLICT_ATTEMPTS: usize = 5;
 
 /// Makes this client the owner of the fields that `kubectl apply` or a rollback set, so that the next
-/// apply removes those that are not in the manifest.
+/// apply removes those that are not in the manifest. `others` are further managers whose updates end so.
 ///
 /// Upstream: `k8s.io/client-go/util/csaupgrade`.
 ///
@@ -26,14 +26,17 @@ pub async fn take_over_manifest_fields(
     kind: &Kind,
     key: &Key,
     mut live: wire::apiserver::Object,
+    others: &[&str],
 ) -> Result<(), Error> {
     let mut attempts = 1;
     loop {
         let object: serde_json::Value =
             serde_json::from_slice(&live.json).map_err(|error| Error::Codec(error.to_string()))?;
-        let Some(entries) =
-            merge_manifest_entries(&object["metadata"]["managedFields"], client.field_manager())
-        else {
+        let Some(entries) = merge_manifest_entries(
+            &object["metadata"]["managedFields"],
+            client.field_manager(),
+            others,
+        ) else {
             return Ok(());
         };
 
@@ -49,11 +52,12 @@ pub async fn take_over_manifest_fields(
     }
 }
 
-/// Returns `managed_fields` with the entries of `kubectl apply` and of rollbacks merged into that of
+/// Returns `managed_fields` with the entries of `kubectl apply`, rollbacks and `others` merged into that of
 /// `manager`, or `None` if it has no such entries.
 fn merge_manifest_entries(
     managed_fields: &serde_json::Value,
     manager: &str,
+    others: &[&str],
 ) -> Option<Vec<serde_json::Value>> {
     let is_by = |entry: &serde_json::Value, manager: &str, operation: &str| {
         entry["manager"] == manager
@@ -63,6 +67,7 @@ fn merge_manifest_entries(
     let is_from_manifest = |entry: &serde_json::Value| {
         is_by(entry, "kubectl-client-side-apply", "Update")
             || is_by(entry, "kubectl", "Apply")
+            || others.iter().any(|other| is_by(entry, other, "Update"))
             || is_by(entry, ROLLOUT_UNDO_MANAGER, "Update")
             || is_by(entry, HISTORY_UNDO_MANAGER, "Update")
             || entry["fieldsV1"]["f:metadata"]["f:annotations"][format!("f:{ROLLED_BACK}")]
@@ -71,7 +76,7 @@ fn merge_manifest_entries(
 
     let entries = managed_fields.as_array()?;
     let mut merged = entries.iter().find(|entry| is_from_manifest(entry))?.clone();
-    let (taken, mut others): (Vec<_>, Vec<_>) = entries
+    let (taken, mut kept): (Vec<_>, Vec<_>) = entries
         .iter()
         .cloned()
         .partition(|entry| is_from_manifest(entry) || is_by(entry, manager, "Apply"));
@@ -84,8 +89,8 @@ fn merge_manifest_entries(
     merged["manager"] = manager.into();
     merged["operation"] = "Apply".into();
     merged["fieldsV1"] = fields;
-    others.push(merged);
-    Some(others)
+    kept.push(merged);
+    Some(kept)
 }
 
 /// Adds one set of fields to another. In `fieldsV1`, an empty object owns its field, and one with

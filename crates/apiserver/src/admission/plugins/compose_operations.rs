@@ -18,6 +18,8 @@ use crate::admission::AdmissionAttributes;
 use crate::admission::matching::request_namespace;
 
 const IMMUTABLE: &str = "only cancel can be set in the spec. Create another object";
+const REPLACES_DATA: &str =
+    "a rollback with data cannot be cancelled once it has begun. Wait until it has finished";
 const NEEDS_ADMINISTRATOR: &str = "this needs the role cluster-admin for the whole cluster";
 
 #[derive(Debug)]
@@ -110,7 +112,7 @@ fn old<T: Object>(attrs: &AdmissionAttributes<'_>) -> Option<T> {
 /// Returns whether only the runner may make this write.
 fn check_release(attrs: &AdmissionAttributes<'_>) -> Result<bool, ApiError> {
     let new = decode::<ComposeRelease>(attrs)?.spec;
-    let Some(ComposeRelease { spec: old, .. }) = old(attrs) else {
+    let Some(ComposeRelease { spec: old, status, .. }) = old(attrs) else {
         if new.application.is_empty() && new.rollback_to.is_none() {
             return Err(attrs.forbidden("spec.application or spec.rollbackTo is required"));
         }
@@ -124,6 +126,11 @@ fn check_release(attrs: &AdmissionAttributes<'_>) -> Result<bool, ApiError> {
     }
     if old.application.is_empty() && !new.application.is_empty() {
         return Ok(true);
+    }
+
+    let has_begun = status.phase.leaves_changes() && !status.phase.is_finished();
+    if old.with_data && has_begun && new.cancel && !old.cancel {
+        return Err(attrs.forbidden(REPLACES_DATA));
     }
 
     let allowed = ComposeReleaseSpec {

@@ -24,7 +24,7 @@ use crate::observed::Observed;
 use crate::preflight::{self, Changes};
 use crate::project::{POLL_INTERVAL, ProjectClient, found, resource_of};
 use crate::request::{Purpose, Request};
-use crate::{begin, images, outcome, ports};
+use crate::{begin, hostnames, images, outcome, ports};
 
 /// The annotation with which `kubectl rollout restart` replaces pods.
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
@@ -106,6 +106,7 @@ impl<'a> Execution<'a> {
         let spec = &observed.request.spec;
         let application = begin::selection(observed)?;
         let changes = preflight::check(&self.author, &application).await?;
+        hostnames::check(&self.runner.client, &self.runner.namespace, &changes).await?;
 
         // The client that takes over from Docker knows which ports Docker gives up, and has checked the rest.
         if spec.awaited_client.is_none() {

@@ -206,7 +206,7 @@ async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Re
     };
     let old_revision = existing.as_ref().map(|existing| existing.revision);
     if let Some(existing) = existing.filter(|_| force) {
-        take_over_manifest_fields(&session.client, &kind, &key, existing).await?;
+        take_over_manifest_fields(&session.client, &kind, &key, existing, &[]).await?;
     }
 
     let mut object = object.clone();

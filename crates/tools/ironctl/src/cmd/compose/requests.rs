@@ -198,11 +198,9 @@ impl<'a> Request<'a> {
 
         while self.status.phase < phase {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let status = match self.read().await {
-                Err(error) if error.is_unavailable() && read_at.elapsed() < API_PATIENCE => {
-                    continue;
-                }
-                read => read.with_context(|| format!("cannot follow {self}"))?,
+            let status = match self.read().await.map_err(releases::Error::Api) {
+                Err(error) if error.is_transient() && read_at.elapsed() < API_PATIENCE => continue,
+                read => read.with_context(|| format!("cannot follow {self}. {CONTINUES}"))?,
             };
             read_at = Instant::now();
 
