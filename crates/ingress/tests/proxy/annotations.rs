@@ -257,9 +257,13 @@ fn cors_is_granted_only_to_listed_origins() {
 fn client_certificate_is_needed_on_every_way_to_the_host() {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let ca = CertifiedIssuer::self_signed(
+        params,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    )
+    .unwrap();
 
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "ann,O=admins");
     let identity = ClientIdentity {
@@ -304,7 +308,7 @@ fn revoked_or_too_deep_client_certificate_does_not_get_in() {
         }
         params
     };
-    let key = || KeyPair::generate().unwrap();
+    let key = || KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let root = CertifiedIssuer::self_signed(params("root", 1, true), key()).unwrap();
     let team = CertifiedIssuer::signed_by(params("team", 2, true), key(), &root).unwrap();
 

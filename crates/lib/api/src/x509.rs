@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn certificate_request_needs_a_valid_signature() {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let request = rcgen::CertificateParams::default().serialize_request(&key).unwrap();
         let mut der = request.der().to_vec();
         let check = |der: &[u8]| check_certificate_request(&encode("CERTIFICATE REQUEST", der));
@@ -189,11 +189,14 @@ mod tests {
 
     #[test]
     fn certificate_is_parsed_and_compared_with_its_key() {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
         let chain = encode("CERTIFICATE", certificate.der());
         let key = encode("PRIVATE KEY", &key.serialize_der());
-        let other_key = encode("PRIVATE KEY", &rcgen::KeyPair::generate().unwrap().serialize_der());
+        let other_key = encode(
+            "PRIVATE KEY",
+            &rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_der(),
+        );
 
         assert_eq!(check_key_pair(&chain, &key), Ok(()));
         assert_eq!(check_key_pair(&chain, &other_key), Err(PemError::KeyMismatch));

@@ -100,7 +100,7 @@ impl std::fmt::Debug for GeneratedCsr {
 ///
 /// Fails if a host is not a valid subject alternative name.
 pub fn generate_csr(subject: &Subject) -> Result<GeneratedCsr, PkiError> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::new(subject.hosts.clone())?;
     params.distinguished_name = DistinguishedName::new();
 
@@ -196,7 +196,9 @@ mod tests {
             other_san_count: 0,
             params: CertificateSigningRequestParams::from_pem(
                 &CertificateParams::default()
-                    .serialize_request(&KeyPair::generate().unwrap())
+                    .serialize_request(
+                        &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+                    )
                     .unwrap()
                     .pem()
                     .unwrap(),
@@ -205,7 +207,11 @@ mod tests {
         };
 
         params.distinguished_name = distinguished_name(&wanted).unwrap();
-        params.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap()
+        params
+            .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap()
+            .pem()
+            .unwrap()
     }
 
     #[test]

@@ -91,7 +91,7 @@ impl CertificateAuthority {
     /// Fails if the key cannot be generated.
     pub fn generate(name: &str, now: i64) -> Result<Self, PkiError> {
         let params = certificate_params(name, None, now, CA_VALIDITY)?;
-        Self::self_sign(params, &KeyPair::generate()?)
+        Self::self_sign(params, &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
     }
 
     /// Generates the CA that replaces this one. It is called `name@now`, so that the two can be
@@ -101,7 +101,7 @@ impl CertificateAuthority {
     ///
     /// Fails if the key cannot be generated.
     pub fn generate_successor(&self, name: &str, now: i64) -> Result<Successor, PkiError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let params = certificate_params(&format!("{name}@{now}"), None, now, CA_VALIDITY)?;
 
         let mut cross_signed = as_ca(params.clone());
@@ -203,7 +203,7 @@ impl CertificateAuthority {
         now: i64,
         duration: Duration,
     ) -> Result<CertKeyPair, PkiError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params =
             certificate_params(&subject.name, subject.group.as_deref(), now, duration)?;
         params.key_usages =

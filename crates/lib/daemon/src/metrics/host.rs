@@ -6,7 +6,7 @@ use rustix::fs::{StatVfs, statvfs};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
-use super::{GaugeVec, MetricSet, Metrics, Sample, SampledGauge, escape_label_value};
+use super::{GaugeVec, MetricSet, Metrics, Sample, SampledGauge};
 
 #[derive(Clone, Default)]
 struct CertificateExpiry(GaugeVec<1>);
@@ -36,7 +36,7 @@ pub fn track_certificates(registry: &Metrics, files: impl IntoIterator<Item = im
             continue;
         };
 
-        let label = escape_label_value(&file.as_ref().to_string_lossy());
+        let label = file.as_ref().display().to_string();
         expiry.0.get_or_create(&[("file", label.into())]).set(not_after);
     }
 }
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn expiry_is_read_from_the_first_certificate_block() {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = rcgen::CertificateParams::default();
         params.not_after = rcgen::date_time_ymd(2033, 5, 18);
         let pem = key.serialize_pem() + &params.self_signed(&key).unwrap().pem();

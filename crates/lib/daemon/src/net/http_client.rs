@@ -424,7 +424,11 @@ mod tests {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.not_after = rcgen::date_time_ymd(2030, 1, 1);
 
-        let self_signed = params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone();
+        let self_signed = params
+            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap()
+            .der()
+            .clone();
         let verifier = |ca_certs: Vec<CertificateDer<'static>>| {
             let mut roots = RootCertStore::empty();
             roots.add(self_signed.clone()).unwrap();
