@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use daemon::Metrics;
-use daemon::metrics::{
-    CounterVec, HistogramVec, MetricSet, Sample, SampledGauge, escape_label_value, histogram_vec,
-};
+use daemon::metrics::{CounterVec, HistogramVec, MetricSet, Sample, SampledGauge, histogram_vec};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
@@ -100,8 +98,7 @@ impl SchedulerMetrics {
             AttemptResult::Unschedulable => "unschedulable",
             AttemptResult::Error => "error",
         };
-        let labels =
-            [("profile", escape_label_value(profile).into()), ("result", result_label.into())];
+        let labels = [("profile", profile.to_owned().into()), ("result", result_label.into())];
         let seconds_since = |start: Duration| now.saturating_sub(start).as_secs_f64();
 
         self.attempts.get_or_create(&labels).inc();

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use daemon::metrics::{CounterVec, GaugeVec, HistogramVec, escape_label_value, histogram_vec};
+use daemon::metrics::{CounterVec, GaugeVec, HistogramVec, histogram_vec};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
@@ -127,8 +127,8 @@ impl MetricFamilies {
 
     pub(super) fn for_schema(&self, flow_schema: &str, priority_level: &str) -> SchemaMetrics {
         let labels: [Label; 2] = [
-            ("flow_schema", escape_label_value(flow_schema).into()),
-            ("priority_level", escape_label_value(priority_level).into()),
+            ("flow_schema", flow_schema.to_owned().into()),
+            ("priority_level", priority_level.to_owned().into()),
         ];
 
         // A series that exists from the start makes the first rejection visible to `rate()`.

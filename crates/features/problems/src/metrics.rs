@@ -37,7 +37,7 @@ impl Metrics {
     pub(crate) fn update(&mut self, cache: &Cache, hosts: &[Arc<Host>]) {
         let mut counts = BTreeMap::<Labels, i64>::new();
         for (key, spec) in stored_problems(cache).into_iter().filter(|(_, spec)| !spec.is_effect) {
-            // A tenant's own condition can be the reason, and label values are not escaped.
+            // A tenant's own condition can be the reason.
             let reason = spec.reason.replace(|c: char| !c.is_ascii_alphanumeric(), "");
             let labels = [
                 ("namespace", key.namespace),

@@ -22,7 +22,7 @@ use exposition::{Exposition, RegisteredMetric};
 pub use host::{track_certificates, track_filesystem};
 pub use instruments::{
     CounterVec, DEFAULT_BUCKETS, GaugeVec, HistogramVec, Sample, SampledGauge, UnsuffixedCounter,
-    escape_label_value, histogram_vec,
+    histogram_vec,
 };
 
 /// A Prometheus metrics registry. Clones share it.

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use daemon::Metrics;
-use daemon::metrics::{GaugeVec, UnsuffixedCounter, escape_label_value};
+use daemon::metrics::{GaugeVec, UnsuffixedCounter};
 
 use super::RemoteApiService;
 
@@ -40,7 +40,7 @@ impl AvailabilityMetrics {
         current: &[Arc<RemoteApiService>],
     ) {
         let name = |service: &RemoteApiService| {
-            ("name", escape_label_value(&format!("{}.{}", service.version, service.group)).into())
+            ("name", format!("{}.{}", service.version, service.group).into())
         };
 
         for service in

@@ -33,8 +33,9 @@ impl EncodeMetric for RegisteredMetric {
         self.metric.encode(encoder)
     }
 
+    /// The library rejects a counter whose name has its suffix. [`Exposition`] writes the type itself.
     fn metric_type(&self) -> MetricType {
-        self.metric.metric_type()
+        MetricType::Unknown
     }
 }
 
@@ -52,7 +53,7 @@ impl Exposition {
         daemon: Option<&'static str>,
     ) {
         let help = metric.help.clone();
-        let metric_type = metric.metric_type();
+        let metric_type = metric.metric.metric_type();
 
         let label =
             daemon.map(|daemon| ("daemon".into(), daemon.to_lowercase().replace(' ', "-").into()));

@@ -15,8 +15,7 @@ use prometheus_client::metrics::histogram::Histogram;
 pub const DEFAULT_BUCKETS: [f64; 11] =
     [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// `N` label names with their values. A value that may contain quotes, backslashes or line breaks
-/// must pass through [`escape_label_value`].
+/// `N` label names with their values.
 type Labels<const N: usize> = [(&'static str, Cow<'static, str>); N];
 
 /// A family of counters with `N` labels.
@@ -76,15 +75,9 @@ impl Sample {
     /// Adds a label. The value may be any text.
     #[must_use]
     pub fn label(mut self, name: &'static str, value: &str) -> Self {
-        self.labels.push((name, escape_label_value(value)));
+        self.labels.push((name, value.to_owned()));
         self
     }
-}
-
-/// Escapes any text for use as a label value.
-#[must_use]
-pub fn escape_label_value(value: &str) -> String {
-    value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
 
 /// A family of gauges whose values are computed on each scrape.
