@@ -134,6 +134,7 @@ async fn serve(
     let mut compiler = Compiler::new(config);
     let mut serving = None::<Serving>;
     let mut copies = CopyWait::default();
+    let expiry = daemon::ExpiryClock::new(ctx.clock.clone());
 
     loop {
         changes.mark_unchanged();
@@ -142,6 +143,8 @@ async fn serve(
         let acme = outputs.acme_status.borrow().clone();
         let now = ctx.clock.now();
 
+        compiler.trusts_clock =
+            expiry.cutoff(hostname_claims::RESERVATION.unsigned_abs()).is_some();
         compiler.failing_api_servers = informers.hosts_with_failing("apiserver");
         if let Some(serving) = &serving {
             compiler.unreachable.clone_from(&serving.reachability.borrow().unreachable);

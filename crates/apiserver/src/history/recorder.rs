@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use daemon::{Backoff, Context};
+use daemon::{Backoff, Context, ExpiryClock};
 use futures::future::OptionFuture;
 use history_journal::{Batch, Checkpoint, Journal, JournalError, Record, Scan};
 use prost::Message as _;
@@ -75,6 +75,7 @@ pub(super) struct Recorder {
     etcd: Etcd,
     cache: Arc<WatchCache>,
     config: HistoryConfig,
+    expiry_clock: ExpiryClock,
     ctx: Context,
     state: watch::Sender<State>,
     commands: mpsc::Receiver<Command>,
@@ -97,6 +98,7 @@ impl Recorder {
             etcd: storage.etcd.clone(),
             cache: storage.cache.clone(),
             config,
+            expiry_clock: ExpiryClock::new(ctx.clock.clone()),
             ctx,
             state,
             commands,
@@ -177,8 +179,10 @@ impl Recorder {
                 },
                 Some(()) = OptionFuture::from(flush_at.map(sleep_until)) => self.flush().await?,
                 _ = expiry.tick() => {
-                    let oldest_millis = self.config.oldest_millis(&self.ctx.clock);
-                    self.with_journal(move |journal| Ok(journal.expire(oldest_millis)?)).await?;
+                    if let Some(cutoff) = self.expiry_clock.cutoff(self.config.max_age().unsigned_abs()) {
+                        let oldest_millis = cutoff.as_millisecond();
+                        self.with_journal(move |journal| Ok(journal.expire(oldest_millis)?)).await?;
+                    }
                 }
             }
 

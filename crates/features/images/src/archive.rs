@@ -13,9 +13,10 @@ use age::x25519::Identity;
 use anyhow::ensure;
 use bytes::Bytes;
 use collect_btree::CollectBTree as _;
+use daemon::ExpiryClock;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
-use jiff::{SignedDuration, Timestamp};
+use jiff::SignedDuration;
 use object_store::buffered::BufWriter;
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectMeta, ObjectStoreExt as _};
@@ -244,7 +245,7 @@ impl Archive {
         &self,
         contents: &Contents,
         needed: &BTreeSet<BlobId>,
-        now: Timestamp,
+        clock: &ExpiryClock,
     ) -> anyhow::Result<()> {
         let store = &self.target.store;
         for blob in contents
@@ -259,6 +260,7 @@ impl Archive {
         let mut markers = Vec::from_iter(&contents.unused_markers);
         markers.sort_by_key(|(_, marker)| std::cmp::Reverse(marker.last_modified));
         let mut unused_bytes = BTreeMap::<&str, u64>::new();
+        let cutoff = clock.cutoff(RETENTION.unsigned_abs());
 
         for (blob, marker) in markers {
             let file = contents.files.get(blob).filter(|_| !needed.contains(blob));
@@ -266,7 +268,8 @@ impl Archive {
             *bytes += file.map_or(0, |file| file.size);
 
             let is_unused = file.is_some();
-            let is_old = now.as_second() - marker.last_modified.timestamp() > RETENTION.as_secs();
+            let is_old =
+                cutoff.is_some_and(|time| marker.last_modified.timestamp() < time.as_second());
             let is_expired = is_unused && (is_old || *bytes > MAX_UNUSED_BYTES);
             if is_expired {
                 store.delete(&path(IMAGES_DIR, blob)).await?;
@@ -307,8 +310,10 @@ mod tests {
             (false, 31, false),
         ] {
             let needed = BTreeSet::from_iter(is_needed.then(|| blob.clone()));
-            let now = daemon::Clock::system().now() + SignedDuration::from_hours(24 * days);
-            archive.expire(&list(&target).await.unwrap(), &needed, now).await.unwrap();
+            let clock = daemon::Clock::manual(daemon::Clock::system().now());
+            let expiry = ExpiryClock::new(clock.clone());
+            clock.advance(std::time::Duration::from_hours(24 * days));
+            archive.expire(&list(&target).await.unwrap(), &needed, &expiry).await.unwrap();
             assert_eq!(list(&target).await.unwrap().blobs.contains(&blob), remains, "{days}");
         }
     }

@@ -127,6 +127,7 @@ async fn run(cluster: &VolumeClient, config: &BackupConfig, data_dir: &DataDir, 
     let mut next_collection = ctx.clock.monotonic() + GRACE_PERIOD / 4;
     // A cluster without images needs no access to the backup target before its first collection.
     let mut archived = Some(BTreeSet::new());
+    let expiry = daemon::ExpiryClock::new(ctx.clock.clone());
 
     loop {
         tokio::time::sleep(SETTLE_DELAY).await;
@@ -145,7 +146,7 @@ async fn run(cluster: &VolumeClient, config: &BackupConfig, data_dir: &DataDir, 
             }
 
             if config.interval_s > 0 && archived.as_ref() != Some(&inventory.needed) {
-                archive_all(cluster, config, data_dir, &inventory).await?;
+                archive_all(cluster, config, data_dir, &inventory, &expiry).await?;
                 archived = Some(inventory.needed);
             }
             repaired
@@ -276,6 +277,7 @@ async fn archive_all(
     config: &BackupConfig,
     data_dir: &DataDir,
     inventory: &Inventory,
+    expiry: &daemon::ExpiryClock,
 ) -> anyhow::Result<()> {
     let target = Target::open(config)?;
     let contents = archive::list(&target).await?;
@@ -293,7 +295,7 @@ async fn archive_all(
     needed.extend(contents.blobs_at(&in_points.map(String::as_str).collect_set()));
 
     store_backup::writer::require(&target, data_dir).await?;
-    archive.expire(&contents, &needed, daemon::Clock::system().now()).await?;
+    archive.expire(&contents, &needed, expiry).await?;
     outcome
 }
 

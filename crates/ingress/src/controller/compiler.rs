@@ -88,6 +88,8 @@ pub(crate) struct Compiler {
     written_state: Option<SharedState>,
     /// In Unix seconds.
     next_contested_write: i64,
+    /// Whether the time may end the reservation of a host name.
+    pub(super) trusts_clock: bool,
 }
 
 /// Returns the Ingresses that this controller serves, oldest first.
@@ -130,6 +132,7 @@ impl Compiler {
             published: HashSet::new(),
             written_state: None,
             next_contested_write: 0,
+            trusts_clock: false,
         }
     }
 
@@ -160,7 +163,7 @@ impl Compiler {
         let state = recorded.clone().unwrap_or_default();
         let records = claim_records::read(core);
         let owned = owned_ingresses(&view.base, settings.nginx_class);
-        let stored = StoredClaims::read(core, now);
+        let stored = StoredClaims::read(core, now, self.trusts_clock);
 
         let mut unstored = std::mem::take(&mut self.held_hosts);
         let mut restricts_all = settings.reserve_hosts;

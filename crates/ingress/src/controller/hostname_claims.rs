@@ -20,7 +20,7 @@ use crate::writes::{Change, Write};
 pub(super) use migration::EarlierState;
 
 /// How long an unused name stays reserved.
-const RESERVATION: SignedDuration = SignedDuration::from_hours(30 * 24);
+pub(super) const RESERVATION: SignedDuration = SignedDuration::from_hours(30 * 24);
 
 /// The claims of one namespace. Further names are only remembered until the next restart.
 const NAMESPACE_CLAIMS_MAX: usize = 10_000;
@@ -46,6 +46,8 @@ pub(super) struct StoredClaims {
     claims: BTreeMap<String, Arc<HostnameClaim>>,
     namespaces: HashMap<String, Arc<Namespace>>,
     now: Timestamp,
+    /// Whether `now` may end a reservation.
+    trusts_clock: bool,
 }
 
 fn list<T: client::client::Object>(cache: &Cache) -> impl Iterator<Item = Arc<T>> {
@@ -53,7 +55,7 @@ fn list<T: client::client::Object>(cache: &Cache) -> impl Iterator<Item = Arc<T>
 }
 
 impl StoredClaims {
-    pub(super) fn read(core: &Cache, now: Timestamp) -> Self {
+    pub(super) fn read(core: &Cache, now: Timestamp, trusts_clock: bool) -> Self {
         let named = |namespace: Arc<Namespace>| Some((namespace.metadata.name.clone()?, namespace));
         Self {
             claims: list::<HostnameClaim>(core)
@@ -61,6 +63,7 @@ impl StoredClaims {
                 .collect_map(),
             namespaces: list::<Namespace>(core).filter_map(named).collect(),
             now,
+            trusts_clock,
         }
     }
 
@@ -95,7 +98,8 @@ impl StoredClaims {
         let Some(uid) = &spec.namespace_uid else {
             return Some(HostClaim { owner, shared_with, term: ClaimTerm::Permanent });
         };
-        if status.unused_since.is_some_and(|since| self.now.duration_since(since.0) > RESERVATION) {
+        let is_over = |since: Time| self.now.duration_since(since.0) > RESERVATION;
+        if self.trusts_clock && status.unused_since.is_some_and(is_over) {
             return None;
         }
 

@@ -166,6 +166,7 @@ impl Api {
 
     fn compile_at(&mut self, compiler: &mut Compiler, now: jiff::Timestamp) -> Compilation {
         let view = self.view();
+        compiler.trusts_clock = true;
         let mut output = compiler.compile(&view, &AcmeStatus::default(), now);
         assert_survives_saving(&view);
 

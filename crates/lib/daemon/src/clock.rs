@@ -48,6 +48,13 @@ impl Clock {
         }
     }
 
+    /// Sets the wall-clock time of a manual clock, as NTP or an operator would.
+    pub fn set(&self, now: Timestamp) {
+        if let Source::Manual(state) = &self.0 {
+            state.lock().0 = now;
+        }
+    }
+
     /// Advances a manual clock. Has no effect on the system clock.
     pub fn advance(&self, duration: Duration) {
         if let Source::Manual(state) = &self.0 {
@@ -63,6 +70,14 @@ impl Clock {
             state.1 += duration;
         }
     }
+}
+
+/// Returns whether a clock that shows `time` may have been set. A host without a real-time clock
+/// boots in 1970, and this code did not exist before 2026.
+#[must_use]
+pub fn is_plausible(time: Timestamp) -> bool {
+    const START_OF_2026: i64 = 1_767_225_600;
+    time.as_second() >= START_OF_2026
 }
 
 /// Randomizes a duration by up to 25% in either direction, so that clients do not retry in

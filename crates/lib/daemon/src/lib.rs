@@ -16,6 +16,7 @@ mod certificate;
 pub mod clock;
 pub mod config;
 pub mod context;
+mod expiry;
 pub mod fs;
 #[cfg(target_os = "linux")]
 pub mod handover;
@@ -43,6 +44,7 @@ pub mod version;
 pub use clock::{Backoff, Clock, jitter};
 pub use config::{Config, ensure_in_range};
 pub use context::{Context, DaemonFuture};
+pub use expiry::ExpiryClock;
 pub use fs::{Disk, DiskFile, SystemDisk};
 pub use keyed_limiter::{KeyedLimiter, KeyedMutex};
 pub use metrics::Metrics;

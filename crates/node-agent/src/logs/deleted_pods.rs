@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use daemon::Clock;
+use daemon::{Clock, ExpiryClock};
 use parking_lot::Mutex;
 
 use super::symlinks::dir_entries;
@@ -61,13 +61,20 @@ pub(crate) struct DeletedPodLogs {
     dir: PathBuf,
     policy: RetentionPolicy,
     clock: Clock,
+    expiry: ExpiryClock,
     /// Held while `dir` changes.
     changing: Mutex<()>,
 }
 
 impl DeletedPodLogs {
     pub(crate) fn new(dir: PathBuf, policy: RetentionPolicy, clock: Clock) -> Self {
-        Self { dir, policy, clock, changing: Mutex::default() }
+        Self {
+            dir,
+            policy,
+            expiry: ExpiryClock::new(clock.clone()),
+            clock,
+            changing: Mutex::default(),
+        }
     }
 
     /// Returns the pods, oldest first.
@@ -154,7 +161,8 @@ impl DeletedPodLogs {
     }
 
     fn is_expired(&self, pod: &KeptPod) -> bool {
-        self.clock.now().as_second().abs_diff(pod.deleted_seconds) >= self.policy.max_age.as_secs()
+        let cutoff = self.expiry.cutoff(self.policy.max_age);
+        cutoff.is_some_and(|cutoff| pod.deleted_seconds <= cutoff.as_second())
     }
 
     fn delete(&self, pod: &KeptPod) -> io::Result<()> {

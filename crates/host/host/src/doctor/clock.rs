@@ -10,9 +10,6 @@ use super::{Finding, Requirements};
 
 const CHECK: &str = "clock";
 
-/// 2026-01-01 in Unix time. This code did not exist before then.
-const EARLIEST_TIME_S: i64 = 1_767_225_600;
-
 pub(super) fn check(requirements: &Requirements) -> Vec<Finding> {
     let ca = std::fs::read_to_string(requirements.data_dir.pki().join("ca.crt")).ok();
     let validity = ca.and_then(|pem| auth::pki::validity_period(&pem).ok());
@@ -23,7 +20,7 @@ pub(super) fn check(requirements: &Requirements) -> Vec<Finding> {
 fn evaluate(now: Timestamp, ca: Option<ValidityPeriod>) -> Finding {
     let time = now.strftime("%Y-%m-%d %H:%M:%S UTC");
     let problem = match ca {
-        _ if now.as_second() < EARLIEST_TIME_S => "before this release was built",
+        _ if !daemon::clock::is_plausible(now) => "before this release was built",
         Some(ca) if now.as_second() < ca.not_before => "before the cluster's CA was issued",
         Some(ca) if now.as_second() > ca.not_after => "after the cluster's CA expires",
         _ => return Finding::ok(CHECK, time.to_string()),
