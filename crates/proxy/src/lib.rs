@@ -671,6 +671,7 @@ async fn set_up_node(
             node: config.node_name.clone(),
             pod_cidrs,
             mode: config.mode,
+            dns_port: config.dns_port,
             events: events.clone(),
             table: monitor.policies.clone(),
         };

@@ -22,7 +22,9 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use well_known::ingress_nodes;
-use well_known::labels::{TRAFFIC_FROM, TRAFFIC_FROM_HOST_PORTS, TRAFFIC_FROM_NODES};
+use well_known::labels::{
+    ISOLATES_COPY, TRAFFIC_FROM, TRAFFIC_FROM_HOST_PORTS, TRAFFIC_FROM_NODES,
+};
 
 use crate::model::{Address, Cidr, Protocol, parse_family_cidr};
 
@@ -107,6 +109,8 @@ pub struct CompiledPolicies<A = Ipv4Addr> {
     /// The IPs of this node's pods. Other local IPs are blocked, because their policies are not
     /// known yet.
     pub local_pods: BTreeSet<A>,
+    /// Those of them that belong to a copy, if a copy has a pod here or is about to.
+    pub copies: Option<BTreeSet<A>>,
     /// Policies of which rules were left out because there are too many.
     pub truncated: BTreeMap<Key, ObjectReference>,
 }
@@ -120,6 +124,7 @@ impl<A> Default for CompiledPolicies<A> {
             chains,
             isolated: BTreeMap::new(),
             local_pods: BTreeSet::new(),
+            copies: None,
             truncated: BTreeMap::new(),
         }
     }
@@ -214,6 +219,10 @@ pub(crate) fn deny_all_policy(namespace: &str) -> NetworkPolicy {
     NetworkPolicy { metadata, spec: Some(spec) }
 }
 
+fn isolates_copy(policy: &NetworkPolicy) -> bool {
+    policy.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(ISOLATES_COPY))
+}
+
 fn is_ingress_controller(pod: &Pod) -> bool {
     pod.metadata.uid.as_deref() == Some(INGRESS_CONTROLLER_UID)
 }
@@ -283,7 +292,8 @@ impl<A: Address> CompiledPolicies<A> {
                 || !assigned.contains(&pod.address)
         });
 
-        let mut compiled = Self::default();
+        let copies = policies.iter().any(|policy| isolates_copy(policy)).then(BTreeSet::new);
+        let mut compiled = Self { copies, ..Self::default() };
         let mut chain_by_inputs: BTreeMap<ChainInputs<'_>, String> = BTreeMap::new();
         let mut rules_left_by_namespace: BTreeMap<&str, usize> = BTreeMap::new();
 
@@ -295,7 +305,11 @@ impl<A: Address> CompiledPolicies<A> {
                     policy.metadata.namespace.as_deref() == Some(pod.namespace)
                         && policy.spec.iter().any(|spec| isolates(spec, direction, labels))
                 });
-                let positions: Vec<usize> = selecting.map(|(position, _)| position).collect();
+                let mut positions: Vec<usize> = selecting.map(|(position, _)| position).collect();
+                if positions.iter().any(|position| isolates_copy(&policies[*position])) {
+                    positions.retain(|position| isolates_copy(&policies[*position]));
+                    compiled.copies.get_or_insert_default().insert(pod.address);
+                }
                 if positions.is_empty() {
                     continue;
                 }
@@ -528,6 +542,9 @@ const NODES_SET: &str = "nodes";
 /// Name of the set of this node's pod IPs.
 pub const LOCAL_PODS_SET: &str = "known";
 
+/// Name of the set of those that belong to a copy.
+pub(crate) const COPIES_SET: &str = "copies";
+
 /// Returns the operations that turn `old` into `new`. Objects are created before their first
 /// reference and deleted after their last.
 #[must_use]
@@ -543,6 +560,11 @@ pub fn diff<A: Address>(old: &CompiledPolicies<A>, new: &CompiledPolicies<A>) ->
         ops.extend(remove_op.into_iter().chain(elements));
     };
     diff_members(LOCAL_PODS_SET, &old.local_pods, &new.local_pods);
+    diff_members(
+        COPIES_SET,
+        old.copies.as_ref().unwrap_or(&empty),
+        new.copies.as_ref().unwrap_or(&empty),
+    );
 
     for (name, after) in new.sets.iter().filter(|(name, _)| old.sets.contains_key(*name)) {
         diff_members(name, &old.sets[name], after);
@@ -619,7 +641,8 @@ mod tests {
         };
 
         let policy = |spec: &Value| {
-            let policy = json!({"metadata": {"namespace": "x", "name": "p"}, "spec": spec});
+            let metadata = json!({"namespace": "x", "name": "p", "labels": spec["labels"]});
+            let policy = json!({"metadata": metadata, "spec": spec});
             Arc::new(client::json::from_value(policy).unwrap())
         };
 
@@ -806,5 +829,16 @@ mod tests {
         assert!(policies.chains.values().all(|rules| rules.len() <= CHAIN_RULES_MAX));
         assert_eq!(policies.truncated.len(), 1);
         assert!(!is_allowed(&policies, 3, 1, 80));
+    }
+
+    #[test]
+    fn no_other_policy_opens_a_copy() {
+        let open = json!({"policyTypes": ["Egress"], "egress": [{}]});
+        let closed = json!({"labels": {ISOLATES_COPY: "true"}, "policyTypes": ["Egress"]});
+        assert_eq!(policies::<Ipv4Addr>(std::slice::from_ref(&open)).copies, None);
+
+        let compiled = policies::<Ipv4Addr>(&[open, closed]);
+        assert_eq!(compiled.copies, Some([address(1), address(2)].into()));
+        assert!(compiled.chains.values().all(Vec::is_empty), "{compiled:?}");
     }
 }

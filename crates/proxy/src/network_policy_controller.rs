@@ -64,6 +64,8 @@ pub(crate) struct PolicyNode {
     pub(crate) pod_cidrs: DualStackCidrs,
     /// The proxy mode.
     pub(crate) mode: ProxyMode,
+    /// The port of the node's DNS server.
+    pub(crate) dns_port: u16,
     /// Records events from this node.
     pub(crate) events: Recorder,
     /// Tells when something else has changed the policy table.
@@ -269,6 +271,7 @@ async fn sync_family<A: IpFamily>(
 ) -> Result<()> {
     let node = &local.node;
     let mode = local.mode;
+    let dns_port = local.dns_port;
 
     let mut pods = cache.list::<Pod>();
     for node in cache.list::<Node>() {
@@ -306,7 +309,8 @@ async fn sync_family<A: IpFamily>(
 
     let old = applied.take();
     let new = AppliedPolicies { policies, local_pods };
-    *applied = Some(ctx.tasks.spawn_blocking(move || program_rules(old, new, mode)).await??);
+    *applied =
+        Some(ctx.tasks.spawn_blocking(move || program_rules(old, new, mode, dns_port)).await??);
     Ok(())
 }
 
@@ -329,10 +333,15 @@ fn program_rules<A: IpFamily>(
     old: Option<AppliedPolicies<A>>,
     new: AppliedPolicies<A>,
     mode: ProxyMode,
+    dns_port: u16,
 ) -> Result<AppliedPolicies<A>> {
-    match old.filter(|old| old.local_pods == new.local_pods) {
+    let has_same_static_rules = |old: &AppliedPolicies<A>| {
+        old.local_pods == new.local_pods
+            && old.policies.copies.is_some() == new.policies.copies.is_some()
+    };
+    match old.filter(has_same_static_rules) {
         Some(old) => nftables::network_policy::apply(&diff(&old.policies, &new.policies))?,
-        None => nftables::network_policy::rebuild(&new.policies, new.local_pods, mode)?,
+        None => nftables::network_policy::rebuild(&new.policies, new.local_pods, mode, dns_port)?,
     }
     Ok(new)
 }

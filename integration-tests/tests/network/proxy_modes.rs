@@ -608,6 +608,7 @@ fn network_policies_apply(mode: ProxyMode) {
         &policies,
         pod_cidr.map(LocalPods::NodeCidr),
         mode,
+        53,
     )
     .unwrap();
 

@@ -9,6 +9,10 @@ pub const VOLUME_NODE: &str = "ironclad.io/node";
 /// Marks the scratch namespace of a rehearsal, which is not backed up. The value is its original.
 pub const REHEARSAL: &str = "ironclad.io/rehearsal-of";
 
+/// Marks the NetworkPolicy that isolates the copy of a namespace. Its pods get nothing from other
+/// policies, and it also applies between them and their node.
+pub const ISOLATES_COPY: &str = "ironclad.io/isolates-copy";
+
 /// No pod has this label. In the `podSelector` of a NetworkPolicy's `from`, it stands for
 /// [`TRAFFIC_FROM_NODES`] or [`TRAFFIC_FROM_HOST_PORTS`].
 pub const TRAFFIC_FROM: &str = "ironclad.io/traffic-from";

@@ -63,6 +63,7 @@ pub(super) fn no_packet_bypasses_policy() {
             &policies,
             Some(LocalPods::NodeCidr(PODS)),
             ProxyMode::Nftables,
+            53,
         )
     };
     replace().unwrap();

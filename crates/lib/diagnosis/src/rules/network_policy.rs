@@ -43,7 +43,18 @@ fn isolating(policies: &[Rc<Object>], direction: Direction, pod: &Object) -> Vec
     let parse =
         |policy: &Rc<Object>| Policy { reference: policy.reference.clone(), spec: policy.spec() };
     let labels = Some(&pod.metadata.labels);
-    policies.iter().map(parse).filter(|policy| isolates(&policy.spec, direction, labels)).collect()
+    let select = |only_of_copy: bool| {
+        let is_of_copy = |policy: &Rc<Object>| {
+            policy.metadata.labels.contains_key(well_known::labels::ISOLATES_COPY)
+        };
+        let candidates = policies.iter().filter(|policy| !only_of_copy || is_of_copy(policy));
+        Vec::from_iter(
+            candidates.map(parse).filter(|policy| isolates(&policy.spec, direction, labels)),
+        )
+    };
+
+    let of_copy = select(true);
+    if of_copy.is_empty() { select(false) } else { of_copy }
 }
 
 /// One end of a connection.

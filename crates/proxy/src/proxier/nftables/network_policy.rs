@@ -5,9 +5,9 @@ use std::ffi::{CStr, CString};
 
 use crate::config::ProxyMode;
 use crate::error::{Result, ResultExt as _};
-use crate::model::Cidr;
+use crate::model::{Cidr, Protocol};
 use crate::network_policy::{
-    self, AllowRule, CompiledPolicies, Direction, LOCAL_PODS_SET, Peers, PolicyOp,
+    self, AllowRule, COPIES_SET, CompiledPolicies, Direction, LOCAL_PODS_SET, Peers, PolicyOp,
 };
 use crate::proxier::nftables::expr::{
     Cmp, NFT_META_IIFNAME, NFT_META_OIFNAME, NFTA_FIB_F_SADDR, compare, destination,
@@ -100,7 +100,7 @@ impl<A: IpFamily> LocalPods<A> {
 }
 
 /// Replaces all policy rules of a family in one transaction. Traffic of unknown `local_pods`
-/// is dropped.
+/// is dropped. Of its node, a copy reaches only the DNS server on `dns_port`.
 ///
 /// IPVS traffic bypasses the forward hook, so IPVS mode filters at postrouting.
 ///
@@ -110,9 +110,13 @@ pub fn rebuild<A: IpFamily>(
     policies: &CompiledPolicies<A>,
     local_pods: Option<LocalPods<A>>,
     mode: ProxyMode,
+    dns_port: u16,
 ) -> Result<()> {
     base_chains::replace_table::<A>(TABLE, |batch, table| {
         add_static_rules(batch, table, local_pods, mode)?;
+        if policies.copies.is_some() {
+            add_node_guard(batch, table, local_pods, dns_port)?;
+        }
         let ops = network_policy::diff(&CompiledPolicies::default(), policies);
         ops.iter().try_for_each(|op| write_op(batch, table, op))
     })
@@ -192,6 +196,58 @@ fn add_static_rules<A: IpFamily>(
         );
     }
 
+    Ok(())
+}
+
+/// Applies the egress rules of copies to their connections to this node.
+fn add_node_guard<A: IpFamily>(
+    batch: &mut Batch,
+    table: &Table,
+    local_pods: Option<LocalPods<A>>,
+    dns_port: u16,
+) -> Result<()> {
+    /// IPVS has taken the traffic of Services by then.
+    const AFTER_IPVS_PRIORITY: i32 = 110;
+    const ICMPV6: u8 = 58;
+
+    let copies = pod_set::<A>(COPIES_SET)?;
+    batch.add(&SetMessage(&copies, SetOp::Create), MsgType::Add);
+    let chain = base_chains::add_double_pass_chain(
+        batch,
+        table,
+        c"input",
+        ChainType::Filter,
+        Hook::In,
+        AFTER_IPVS_PRIORITY,
+    );
+
+    let is_protocol = |number: u8| vec![protocol(R0), compare(R0, &[number], Cmp::Eq)];
+    let is_dns = |transport: Protocol| {
+        let mut rule = is_protocol(transport.number());
+        rule.extend([destination_port(R1), compare(R1, &dns_port.to_be_bytes(), Cmp::Eq)]);
+        rule
+    };
+    let is_from_node = Vec::from_iter(is_local_address(NFTA_FIB_F_SADDR));
+    for exception in [
+        is_established().into(),
+        is_from_node,
+        is_protocol(ICMPV6),
+        is_dns(Protocol::Udp),
+        is_dns(Protocol::Tcp),
+    ] {
+        add_rule(batch, &chain, exception.into_iter().chain([verdict(NF_ACCEPT)]));
+    }
+
+    // A pod that is not known yet may belong to a copy.
+    if let Some(local_pods) = local_pods {
+        let is_unknown = [source::<A>(R0), lookup_inverted(&pod_set::<A>(LOCAL_PODS_SET)?, R0)];
+        let rule = local_pods.matches(Direction::Egress).into_iter().chain(is_unknown);
+        add_rule(batch, &chain, rule.chain([verdict(NF_DROP)]));
+    }
+
+    // `ip saddr @copies ip saddr vmap @isolated-out`
+    let egress = lookup(&isolation_map::<A>(Direction::Egress), R0, Some(NFT_REG_VERDICT));
+    add_rule(batch, &chain, [source::<A>(R0), lookup(&copies, R0, None), egress]);
     Ok(())
 }
 
