@@ -91,8 +91,9 @@ impl Reporter {
 
         // A slow backup target must not delay the heartbeat.
         let observe_backups = async {
+            let mut observer = store_backup::publish::Observer::default();
             loop {
-                sender.send_replace(Some(store_backup::publish::observe(&config, &data_dir).await));
+                sender.send_replace(Some(observer.observe(&config, &data_dir).await));
                 tokio::time::sleep(BACKUP_PROBE_INTERVAL).await;
             }
         };

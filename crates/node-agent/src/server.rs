@@ -180,6 +180,7 @@ impl NodeService {
     #[must_use]
     pub fn volumes(&self) -> Option<VolumeService> {
         Some(VolumeService {
+            meetings: Arc::default(),
             store: self.volumes.as_ref()?.local.clone()?,
             runtime: self.runtime.clone(),
             cache: self.cache.clone(),

@@ -180,7 +180,10 @@ fn reports_incomplete_restore() -> anyhow::Result<()> {
 
     // The claim of a copy waits for the volume of its original.
     for _ in 0..2 {
-        expect_error(run("backup restore -n default --to copy"), "files has no backup")?;
+        expect_error(
+            run("backup restore -n default --to copy --no-isolation"),
+            "files has no backup",
+        )?;
     }
     run("delete -n copy pvc/files")?;
 
@@ -249,18 +252,13 @@ fn revives_no_binding_for_a_deployer() -> anyhow::Result<()> {
         expect_error(run(&format!("get -n {namespace} rolebinding/ci")), "not found")?;
     }
 
-    // The same holds for a point that is newer than the grant.
-    cluster.run_cli(&["apply", "-f", &manifest])?;
-    run("backup create -n shop")?;
-    expect_restore("shop", "exists")?;
-    delete("shop")?;
-    expect_restore("shop", "is left out")?;
+    // Nor can anyone else create them.
+    expect_error(cluster.run_cli(&["apply", "-f", &manifest]), "would have the rights")?;
 
     // A copy has no deployer yet.
     ensure!(run("backup restore -n shop --to copy")?.contains("rolebinding/ci created"));
 
     delete("copy")?;
-    delete("default")?;
     run(&format!("access grant bob --role deployer -n copy --server {}", cluster.address()))?;
     let output = run("backup restore -n shop --to copy --skip-bindings")?;
     ensure!(output.contains("rolebinding/ci is left out"), "{output}");

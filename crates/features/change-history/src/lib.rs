@@ -20,7 +20,8 @@ use wire::apiserver::list_changes_reply::Item;
 use wire::apiserver::{Change, Gap, ListChangesRequest, ObjectKey, PurgeRequest};
 
 pub use diff::{Diff, DiffLine};
-pub use undelete::{Outcome, Restoration, Undelete};
+pub use revival::{Outcome, Restoration};
+pub use undelete::Undelete;
 
 /// Maximum size of a message, which holds two versions of an object.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;

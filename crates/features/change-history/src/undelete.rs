@@ -4,21 +4,17 @@
 //! Each object is recreated and gets a new UID. A Namespace or PersistentVolumeClaim names its
 //! former UID in an annotation, for which the cluster gives it its history and data back.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeSet;
 
-use apimachinery::history::{
-    UNDELETED_FROM_ANNOTATION, content, former_uids, is_replica_resource, tracked,
-};
+use apimachinery::history::{UNDELETED_FROM_ANNOTATION, former_uids, is_replica_resource};
 use apimachinery::meta;
 use apimachinery::value::Value;
 use client::client::Scope;
-use client::{Client, Key, Kind, Patch};
-use collect_btree::CollectBTree as _;
+use client::{Client, Key, Kind};
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim};
-use serde_json::json;
+use revival::{OnFailure, Outcome, Restoration, Source, Stage};
 use shell::command;
-use well_known::annotations::IMAGE_STORE;
+use tenancy::rbac::{Binding, RevivalRisk};
 use wire::apiserver::change::Operation;
 use wire::apiserver::{Change, ListChangesRequest, ObjectKey, gap};
 
@@ -26,27 +22,9 @@ use super::{
     Diff, History, HistoryError, OnConflict, display_name, irreversible, key_of, kind_of,
     object_of, parse,
 };
-use tenancy::rbac::{Binding, RevivalRisk};
-
-/// The annotations in which controllers record the binding of a claim.
-const BINDING_ANNOTATION_PREFIXES: [&str; 3] =
-    ["pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/storage-provisioner"];
-
-/// The labels in which a Job has its own UID.
-const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
 
 /// The cluster publishes this in every namespace.
 const ROOT_CA_CONFIG_MAP: &str = "configmap/kube-root-ca.crt";
-
-/// The number of top-level fields of an object without content: `apiVersion` and `kind`.
-const TYPE_FIELDS: usize = 2;
-
-/// How often, and how many times, a new quota is checked for its status.
-const QUOTA_POLL_INTERVAL: Duration = Duration::from_millis(200);
-const QUOTA_POLLS: u32 = 300;
-
-/// How many former UIDs an object keeps.
-const MAX_FORMER_UIDS: usize = 16;
 
 /// The objects to recreate.
 #[derive(Debug)]
@@ -60,61 +38,6 @@ pub struct Undelete {
     on_conflict: OnConflict,
     /// How many of the skipped objects are RoleBindings on which the user must decide.
     undecided_bindings: usize,
-}
-
-/// One object to recreate.
-#[derive(Debug)]
-pub struct Restoration {
-    /// Its name as kubectl prints it.
-    pub name: String,
-    kind: Kind,
-    key: Key,
-    stage: Stage,
-    /// Its last version.
-    deleted: Value,
-}
-
-/// What became of a [`Restoration`].
-#[derive(Debug)]
-pub enum Outcome {
-    /// The object exists again.
-    Restored,
-    /// The Service exists again, but another one had taken its cluster IP or a node port.
-    RestoredWithNewAddresses,
-    /// An object with that name exists, and was left as it is.
-    Exists,
-    /// The API server rejected it.
-    Failed(client::Error),
-}
-
-/// The order of creation. A stage starts only if the earlier ones are complete, so that no pod runs
-/// without its NetworkPolicy, and no controller replaces a claim or a Secret with an empty one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
-    Namespace,
-    /// A token Secret is deleted without its ServiceAccount, and a binding is checked against its Role.
-    Identities,
-    Dependencies,
-    /// They come after the claims, which may exceed a quota that was lowered since their creation.
-    Quotas,
-    Workloads,
-    /// Operators create the workloads of their objects if those are missing.
-    CustomResources,
-}
-
-impl Stage {
-    fn of(kind: &Kind) -> Self {
-        match (kind.group.as_str(), kind.resource.as_str()) {
-            ("", "namespaces") => Self::Namespace,
-            ("", "serviceaccounts") | ("rbac.authorization.k8s.io", "roles") => Self::Identities,
-            ("", "resourcequotas") => Self::Quotas,
-            ("", "pods" | "replicationcontrollers") | ("apps" | "batch" | "autoscaling", _) => {
-                Self::Workloads
-            }
-            (group, _) if !group.contains('.') || group.ends_with(".k8s.io") => Self::Dependencies,
-            _ => Self::CustomResources,
-        }
-    }
 }
 
 pub(super) fn is_namespace_deletion(change: &Change) -> bool {
@@ -133,7 +56,7 @@ impl Undelete {
         root: &Change,
         on_conflict: OnConflict,
     ) -> Result<Self, HistoryError> {
-        let first = Restoration::new(root)?;
+        let first = restoration_of(root)?;
         if is_replica(root) {
             let reason = format!("{} replaces it. Undelete that, if it is gone", root.controller);
             return Err(irreversible(root, reason));
@@ -146,7 +69,7 @@ impl Undelete {
             Some(reason) => return Err(irreversible(root, format!("it {reason}"))),
             None => {}
         }
-        first.check_name_is_free(&history.client, root).await?;
+        check_name_is_free(&first, &history.client, root).await?;
 
         let diff = Diff::between(&Value::Null, &first.manifest());
         let mut plan = Self {
@@ -168,10 +91,10 @@ impl Undelete {
             }
 
             // The history names a controller only by its name, which a later one may have too.
-            let object = Restoration::new(&change)?;
-            let controller = meta::controller(&object.deleted).map(|owner| owner["uid"].text());
+            let object = restoration_of(&change)?;
+            let controller = meta::controller(&object.saved).map(|owner| owner["uid"].text());
             let is_owner =
-                |restoration: &Restoration| Some(meta::uid(&restoration.deleted)) == controller;
+                |restoration: &Restoration| Some(meta::uid(&restoration.saved)) == controller;
             if !is_namespace_deletion(root) && !plan.objects.iter().any(is_owner) {
                 continue;
             }
@@ -194,24 +117,24 @@ impl Undelete {
                     restoration.key == *key && restoration.kind.resource == "persistentvolumeclaims"
                 })
             };
-            check_claims(history, root, &plan.objects[0].deleted, is_planned).await?;
+            check_claims(history, root, &plan.objects[0].saved, is_planned).await?;
         }
 
-        plan.objects.sort_by(|a, b| (a.stage, &a.name).cmp(&(b.stage, &b.name)));
+        revival::sort(&mut plan.objects);
         Ok(plan)
     }
 
     /// Leaves out the RoleBindings that `access grant` could not see while they were deleted.
     async fn skip_risky_bindings(&mut self, client: &Client) -> Result<(), client::Error> {
-        if !self.objects.iter().any(Restoration::is_role_binding) {
+        if !self.objects.iter().any(is_role_binding) {
             return Ok(());
         }
 
         // The deleted namespace comes back as confined as it was.
         let (mut namespaces, _) = client.list::<Namespace>(&Scope::default()).await?;
-        namespaces.extend(client::json::from_slice(&self.objects[0].deleted.to_bytes()));
+        namespaces.extend(client::json::from_slice(&self.objects[0].saved.to_bytes()));
         for object in std::mem::take(&mut self.objects) {
-            match object.revival_risk(client, &namespaces).await? {
+            match revival_risk(&object, client, &namespaces).await? {
                 Some(risk @ RevivalRisk::IsGrant) => {
                     self.skipped.push(format!("{} {risk}", object.name))
                 }
@@ -235,33 +158,22 @@ impl Undelete {
     pub(super) async fn apply(
         &self,
         client: &Client,
-        mut report: impl FnMut(&Restoration, &Outcome),
+        report: impl FnMut(&Restoration, &Outcome),
     ) -> Result<(), HistoryError> {
-        let mut failures = 0;
-        let mut present = Vec::new();
-
-        for stage in self.objects.chunk_by(|a, b| a.stage == b.stage) {
-            for object in stage {
-                let outcome = match object.create(client).await {
-                    Err(error) if error.is_unavailable() => {
-                        return Err(HistoryError::Interrupted(error));
-                    }
-                    result => result.unwrap_or_else(Outcome::Failed),
-                };
-                report(object, &outcome);
-                match outcome {
-                    Outcome::Failed(_) => failures += 1,
-                    _ => present.push(object),
+        let on_failure = match self.on_conflict {
+            OnConflict::Fail => OnFailure::Stop,
+            OnConflict::Force => OnFailure::GoOn,
+        };
+        revival::revive(client, &self.objects, on_failure, report).await.map_err(|error| {
+            match error {
+                revival::Error::Api(error) if error.is_unavailable() => {
+                    HistoryError::Interrupted(error)
                 }
+                revival::Error::Api(error) => error.into(),
+                revival::Error::Incomplete { failures, .. } => HistoryError::Incomplete(failures),
             }
+        })?;
 
-            let is_fatal = self.on_conflict == OnConflict::Fail || present.is_empty();
-            if failures > 0 && is_fatal {
-                return Err(HistoryError::Incomplete(failures));
-            }
-        }
-
-        restore_owners(client, &present).await?;
         if self.undecided_bindings > 0 && self.on_conflict == OnConflict::Fail {
             return Err(HistoryError::BindingsLeftOut(self.undecided_bindings));
         }
@@ -407,304 +319,63 @@ fn dependents(owner: &Change, deletions: Vec<Change>) -> Vec<Change> {
     deletions.into_iter().rev().filter(is_dependent).collect()
 }
 
-/// Points the owner references of the restored objects to their owners' new UIDs. They were created
-/// without any, because the garbage collector would have deleted them again.
-async fn restore_owners(client: &Client, objects: &[&Restoration]) -> Result<(), client::Error> {
-    let by_old_uid: BTreeMap<&str, &Restoration> =
-        objects.iter().map(|object| (meta::uid(&object.deleted), *object)).collect_map();
-
-    for object in objects {
-        let mut references = Vec::new();
-        for reference in meta::owner_references(&object.deleted) {
-            let Some(owner) = by_old_uid.get(reference["uid"].text()) else { continue };
-
-            let mut reference = reference.clone();
-            reference.set("uid", meta::uid(&owner.get(client).await?));
-            references.push(reference);
-        }
-
-        if !references.is_empty() && meta::owner_references(&object.get(client).await?).is_empty() {
-            object.patch(client, json!({"metadata": {"ownerReferences": references}})).await?;
-        }
-    }
-    Ok(())
+fn restoration_of(change: &Change) -> Result<Restoration, client::Error> {
+    let deleted = parse(&change.before)?;
+    let kind = kind_of(change, &deleted);
+    Ok(Restoration::new(display_name(change), kind, key_of(change), deleted, Source::History))
 }
 
-impl Restoration {
-    fn new(change: &Change) -> Result<Self, client::Error> {
-        let deleted = parse(&change.before)?;
-        let kind = kind_of(change, &deleted);
-        let stage = Stage::of(&kind);
-        Ok(Self { name: display_name(change), kind, key: key_of(change), stage, deleted })
+/// Fails if another object has the name, unless it is this namespace from an earlier attempt.
+async fn check_name_is_free(
+    object: &Restoration,
+    client: &Client,
+    root: &Change,
+) -> Result<(), HistoryError> {
+    let current = match object.get(client).await {
+        Err(error) if error.is_not_found() => return Ok(()),
+        current => current?,
+    };
+    if meta::deletion_timestamp(&current).is_some() {
+        let reason = format!(
+            "{} is still being deleted. Wait until it is gone, or ask 'ironclad why'",
+            object.name
+        );
+        return Err(irreversible(root, reason));
     }
 
-    fn resource(&self) -> (&str, &str) {
-        (&self.kind.group, &self.kind.resource)
+    let former = meta::annotation(&current, UNDELETED_FROM_ANNOTATION).unwrap_or_default();
+    if object.stage == Stage::Namespace && former_uids(former).any(|uid| uid == root.uid) {
+        return Ok(());
     }
-
-    fn is_role_binding(&self) -> bool {
-        self.resource() == ("rbac.authorization.k8s.io", "rolebindings")
-    }
-
-    /// Returns why the object must stay deleted, if it is a RoleBinding that does not exist.
-    async fn revival_risk(
-        &self,
-        client: &Client,
-        namespaces: &[Namespace],
-    ) -> Result<Option<RevivalRisk>, client::Error> {
-        if !self.is_role_binding() {
-            return Ok(None);
-        }
-
-        let Some(risk) = RevivalRisk::of(Binding(&self.deleted), namespaces) else {
-            return Ok(None);
-        };
-        match self.get(client).await {
-            Err(error) if error.is_not_found() => Ok(Some(risk)),
-            existing => existing.map(|_| None),
-        }
-    }
-
-    fn has_finished(&self) -> bool {
-        let object = &self.deleted;
-        let is_true = |kind| {
-            meta::condition(object, kind)
-                .is_some_and(|condition| condition["status"].text() == "True")
-        };
-        match self.resource() {
-            ("", "pods") => matches!(object["status"]["phase"].text(), "Succeeded" | "Failed"),
-            ("batch", "jobs") => is_true("Complete") || is_true("Failed"),
-            _ => false,
-        }
-    }
-
-    /// Returns why recreating the object would do harm, as the predicate of a sentence.
-    fn obstacle(&self) -> Option<&'static str> {
-        let object = &self.deleted;
-        match self.resource() {
-            _ if self.has_finished() => Some("had finished, and would run again"),
-            ("", "persistentvolumeclaims") if self.is_ephemeral_claim() => {
-                Some("was the ephemeral volume of a pod")
-            }
-            ("snapshot.storage.k8s.io", "volumesnapshots") => {
-                Some("would be a new snapshot, without the old data")
-            }
-            ("ironclad.io", "volumemoves") => Some("would move its volumes again"),
-            (
-                "ironclad.io",
-                "volumerestores"
-                | "namespacerestores"
-                | "clusterrecoverypoints"
-                | "composecommands",
-            ) => Some("would run again"),
-            ("ironclad.io", "recoverypoints") => Some("returns by itself while its backup exists"),
-            ("", "persistentvolumes")
-                if object["spec"]["persistentVolumeReclaimPolicy"].text() == "Delete" =>
-            {
-                Some("would be deleted again. Undelete its PersistentVolumeClaim instead")
-            }
-            _ => None,
-        }
-    }
-
-    /// A StatefulSet also gives its claims to their pods when it scales down, but names them the
-    /// other way round.
-    fn is_ephemeral_claim(&self) -> bool {
-        let pod = meta::controller(&self.deleted).filter(|owner| owner["kind"].text() == "Pod");
-        pod.map(|pod| pod["name"].text()).is_some_and(|pod| {
-            self.key.name.starts_with(&format!("{pod}-")) && !self.key.name.ends_with(pod)
-        })
-    }
-
-    /// Fails if another object has the name, unless it is this namespace from an earlier attempt.
-    async fn check_name_is_free(&self, client: &Client, root: &Change) -> Result<(), HistoryError> {
-        let current = match self.get(client).await {
-            Err(error) if error.is_not_found() => return Ok(()),
-            current => current?,
-        };
-        if meta::deletion_timestamp(&current).is_some() {
-            let reason = format!(
-                "{} is still being deleted. Wait until it is gone, or ask 'ironclad why'",
-                self.name
-            );
-            return Err(irreversible(root, reason));
-        }
-
-        let former = meta::annotation(&current, UNDELETED_FROM_ANNOTATION).unwrap_or_default();
-        if self.stage == Stage::Namespace && former_uids(former).any(|uid| uid == root.uid) {
-            return Ok(());
-        }
-        let advice = match self.stage {
-            Stage::Namespace if !former.is_empty() => {
-                "It was undeleted from another deletion. To finish that, pass its ID to \
+    let advice = match object.stage {
+        Stage::Namespace if !former.is_empty() => {
+            "It was undeleted from another deletion. To finish that, pass its ID to \
                  'ironclad undo'"
-            }
-            _ => "Delete that one first",
-        };
-        Err(irreversible(root, format!("{} exists. {advice}", self.name)))
-    }
-
-    /// Returns the object to create: the deleted one without what the cluster had assigned to it.
-    fn manifest(&self) -> Value {
-        let mut object = tracked(&self.deleted);
-        meta::set_field(&mut object, "name", self.key.name.as_str());
-
-        // `tracked` drops the manifest that `kubectl apply` compares with.
-        let annotations = self.deleted["metadata"]["annotations"].clone();
-        meta::set_field(&mut object, "annotations", annotations);
-        let annotations = meta::metadata_mut(&mut object).make_object().entry("annotations");
-        let annotations = annotations.make_object();
-        annotations.remove("deployment.kubernetes.io/revision");
-
-        if matches!(self.resource(), ("", "namespaces" | "persistentvolumeclaims")) {
-            let earlier = annotations.get(UNDELETED_FROM_ANNOTATION).map_or("", Value::text);
-            let uids = std::iter::once(meta::uid(&self.deleted)).chain(former_uids(earlier));
-            let uids = uids.take(MAX_FORMER_UIDS).collect::<Vec<_>>().join(",");
-
-            annotations.insert(UNDELETED_FROM_ANNOTATION, uids);
-            annotations.retain(|key, _| {
-                !BINDING_ANNOTATION_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
-            });
         }
-
-        // The blobs of its pushed images stay under the UID that they were pushed with.
-        if self.stage == Stage::Namespace && annotations.get(IMAGE_STORE).is_none() {
-            annotations.insert(IMAGE_STORE, meta::uid(&self.deleted));
-        }
-
-        // A release comes back as a record, and only its status says whether it has been undone.
-        if self.resource() == ("ironclad.io", "composereleases") {
-            object.set("status", self.deleted["status"].clone());
-            if self.deleted["status"].is_null() {
-                object.set_at(&["status", "phase"], "Pending");
-            }
-        }
-
-        for path in self.assigned_fields() {
-            object.remove_at(&path);
-        }
-        object
-    }
-
-    fn assigned_fields(&self) -> Vec<Vec<&'static str>> {
-        let spec =
-            |fields: &[&'static str]| fields.iter().map(|field| vec!["spec", field]).collect();
-        let object = &self.deleted;
-
-        match self.resource() {
-            ("", "persistentvolumeclaims") if self.was_bound() => {
-                spec(&["volumeName", "dataSource", "dataSourceRef"])
-            }
-            ("", "pods") => spec(&["nodeName", "ephemeralContainers", "priority", "overhead"]),
-            ("", "secrets") if object["type"].text() == "kubernetes.io/service-account-token" => {
-                let uid = vec!["metadata", "annotations", "kubernetes.io/service-account.uid"];
-                vec![vec!["data"], uid]
-            }
-            ("batch", "jobs") if object["spec"]["manualSelector"] != Value::Bool(true) => {
-                let labels = JOB_UID_LABELS.into_iter().flat_map(|label| {
-                    let of_pods = vec!["spec", "template", "metadata", "labels", label];
-                    [vec!["metadata", "labels", label], of_pods]
-                });
-                labels.chain([vec!["spec", "selector"]]).collect()
-            }
-            // A claim that never had a volume has no data to wait for.
-            ("", "persistentvolumeclaims")
-                if meta::annotation(object, UNDELETED_FROM_ANNOTATION).is_none() =>
-            {
-                vec![vec!["metadata", "annotations", UNDELETED_FROM_ANNOTATION]]
-            }
-            _ => Vec::new(),
-        }
-    }
-
-    fn was_bound(&self) -> bool {
-        !self.deleted["spec"]["volumeName"].text().is_empty()
-    }
-
-    async fn create(&self, client: &Client) -> Result<Outcome, client::Error> {
-        let create = async |object: &Value| {
-            client.create_raw(&self.kind, &self.key.namespace, object.to_bytes().into()).await
-        };
-
-        let mut manifest = self.manifest();
-        let outcome = match create(&manifest).await {
-            Ok(_) => Outcome::Restored,
-            Err(error) if error.to_string().starts_with("object is being deleted") => {
-                return Err(error);
-            }
-            // The cluster creates this one in every namespace, without the user's settings.
-            Err(error) if error.is_already_exists() && self.name == "serviceaccount/default" => {
-                // One that has settings of its own was restored before, and perhaps changed since.
-                let current = tracked(&self.get(client).await?);
-                let mut maps = current["metadata"].members();
-                if content(&current).count() > TYPE_FIELDS || !maps.all(|(_, map)| map.is_empty()) {
-                    return Ok(Outcome::Exists);
-                }
-
-                self.patch(client, (&manifest).into()).await?;
-                return Ok(Outcome::Restored);
-            }
-            Err(error) if error.is_already_exists() => return Ok(Outcome::Exists),
-            Err(error) if error.is_invalid() && self.resource() == ("", "services") => {
-                // An existing Service holds the addresses too, and is reported the same way.
-                if self.get(client).await.is_ok() {
-                    return Ok(Outcome::Exists);
-                }
-
-                release_addresses(&mut manifest);
-                create(&manifest).await?;
-                Outcome::RestoredWithNewAddresses
-            }
-            Err(error) => return Err(error),
-        };
-
-        if self.stage == Stage::Quotas {
-            self.wait_for_usage(client).await?;
-        }
-
-        // Otherwise the next server-side apply of Helm or kubectl would conflict with this client.
-        let managers = &self.deleted["metadata"]["managedFields"];
-        if !managers.is_empty() {
-            let patched =
-                self.patch(client, json!({"metadata": {"managedFields": managers}})).await;
-            patched.or_else(|error| if error.is_forbidden() { Ok(()) } else { Err(error) })?;
-        }
-        Ok(outcome)
-    }
-
-    /// Waits for the controller to calculate a quota, which is not enforced before that.
-    async fn wait_for_usage(&self, client: &Client) -> Result<(), client::Error> {
-        for _ in 0..QUOTA_POLLS {
-            let quota = self.get(client).await?;
-            if quota["spec"]["hard"].is_empty() || !quota["status"]["hard"].is_empty() {
-                return Ok(());
-            }
-            tokio::time::sleep(QUOTA_POLL_INTERVAL).await;
-        }
-        Err(client::Error::Transport(
-            "the controller manager has not calculated a quota".to_owned(),
-        ))
-    }
-
-    async fn get(&self, client: &Client) -> Result<Value, client::Error> {
-        parse(&client.get_raw(&self.kind, &self.key.namespace, &self.key.name).await?.json)
-    }
-
-    async fn patch(&self, client: &Client, patch: serde_json::Value) -> Result<(), client::Error> {
-        client.patch_raw(&self.kind, &self.key, Patch::Merge(patch)).await.map(drop)
-    }
+        _ => "Delete that one first",
+    };
+    Err(irreversible(root, format!("{} exists. {advice}", object.name)))
 }
 
-/// Lets the API server choose a Service's cluster IP and node ports.
-fn release_addresses(service: &mut Value) {
-    let Some(spec) = service.get_mut("spec") else { return };
-    if spec["clusterIP"].text() != "None" {
-        spec.remove("clusterIP");
-        spec.remove("clusterIPs");
+fn is_role_binding(object: &Restoration) -> bool {
+    object.resource() == ("rbac.authorization.k8s.io", "rolebindings")
+}
+
+/// Returns why the object must stay deleted, if it is a RoleBinding that does not exist.
+async fn revival_risk(
+    object: &Restoration,
+    client: &Client,
+    namespaces: &[Namespace],
+) -> Result<Option<RevivalRisk>, client::Error> {
+    if !is_role_binding(object) {
+        return Ok(None);
     }
 
-    spec.remove("healthCheckNodePort");
-    for port in spec.get_mut("ports").into_iter().flat_map(Value::items_mut) {
-        port.remove("nodePort");
+    let Some(risk) = RevivalRisk::of(Binding(&object.saved), namespaces) else {
+        return Ok(None);
+    };
+    match object.get(client).await {
+        Err(error) if error.is_not_found() => Ok(Some(risk)),
+        existing => existing.map(|_| None),
     }
 }

@@ -9,6 +9,7 @@ use client::local_volumes::{self, ClassParameters, DRIVER};
 use daemon::Channel;
 use futures::StreamExt as _;
 use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
+use sha2::{Digest as _, Sha256};
 use wire::apiserver::volumes_client::VolumesClient;
 use wire::apiserver::{ListCopiesRequest, VolumeCopy};
 
@@ -31,6 +32,12 @@ impl NodeCopies {
     pub fn iter(&self) -> impl Iterator<Item = (&String, &VolumeCopy)> {
         self.by_node.iter().flat_map(|(node, copies)| copies.iter().map(move |copy| (node, copy)))
     }
+}
+
+/// Returns what `--from` and `--decline` call the data on `node` with this identity.
+#[must_use]
+pub fn copy_id(node: &str, identity: &str) -> String {
+    format!("{node}/{:.8}", hex::encode(Sha256::digest(identity)))
 }
 
 /// Lists the copies on all nodes. Only those of a `namespace` have the time of their last write.

@@ -1,12 +1,15 @@
 //! Takes, checks and expires recovery points.
 //!
 //! - `points` takes each requested `RecoveryPoint`, and `cluster_points` each `ClusterRecoveryPoint`.
+//!   `capture` gets the snapshots of one moment from all nodes.
 //! - `monitor` lists the target. It updates the `views`, reports the `health`, and requests what is due.
 //! - `maintenance` checks the repositories, and applies `retention`.
 
+mod capture;
 mod cluster_points;
 pub(crate) mod health;
 mod host_paths;
+mod leftovers;
 mod maintenance;
 mod monitor;
 mod points;
@@ -18,7 +21,7 @@ use std::sync::Arc;
 
 use client::{Cache, Recorder, operation};
 use daemon::keyed_limiter::Limits;
-use daemon::{Clock, Context, KeyedLimiter};
+use daemon::{Clock, Context, ExpiryClock, KeyedLimiter};
 use parking_lot::Mutex;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -44,7 +47,10 @@ pub(crate) struct Backups {
     /// Has the objects of `ironclad.io`.
     requests: Cache,
     clock: Clock,
+    expiry: ExpiryClock,
     limiter: KeyedLimiter,
+    /// Held for a pause on several nodes. A node has one pause at a time, so two would wait for each other.
+    pausing: tokio::sync::Mutex<()>,
     /// The namespaces in which the monitor has found something to check or to expire.
     needing_maintenance: Mutex<BTreeSet<String>>,
     /// Wakes the monitor.
@@ -65,16 +71,19 @@ impl Backups {
             targets: targets.clone(),
             requests: requests.clone(),
             clock: clock.clone(),
+            expiry: ExpiryClock::new(clock.clone()),
             limiter: KeyedLimiter::new(LIMITS),
+            pausing: tokio::sync::Mutex::default(),
             needing_maintenance: Mutex::default(),
             target_changed: Notify::new(),
         })
     }
 
-    /// Runs until it is dropped. `core` has the claims and the local volumes.
+    /// Runs until it is dropped. `core` has the claims and the local volumes, and `nodes` the CSINodes.
     pub(crate) async fn run(
         self: Arc<Self>,
         core: &Cache,
+        nodes: &Cache,
         events: &Recorder,
         times: &BackupTimes,
         ctx: &Context,
@@ -86,7 +95,7 @@ impl Backups {
             operation::run(Arc::new(points), &caches, ctx),
             operation::run(Arc::new(cluster_points::ClusterPoints(self.clone())), &caches, ctx),
             operation::run(Arc::new(maintenance::Maintenance(self.clone())), &caches, ctx),
-            monitor::run(&self, core, times),
+            monitor::run(&self, core, nodes, times),
         );
     }
 

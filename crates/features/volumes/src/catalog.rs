@@ -11,13 +11,14 @@
 //!
 //! A node can only add files to the repositories of its own volumes.
 
+pub(crate) mod order;
 mod reader;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use client::undeleted_claims::former_uids;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::recovery_point::Trigger;
@@ -47,8 +48,17 @@ pub struct Point {
     pub cluster_id: Option<String>,
     /// Identifies the password that opens it. `None` for a backup of 0.2.0.
     pub key_id: Option<String>,
-    /// When it began.
+    /// What the clock showed when it began. See [`Self::time`].
     pub created_at: Timestamp,
+    /// Its place among the points of its namespace in this target. `None` for one of 0.3.0.
+    #[serde(default)]
+    pub sequence: Option<Sequence>,
+    /// What to add to its times, because they contradict that place.
+    #[serde(skip)]
+    pub correction: SignedDuration,
+    /// The store's revision when its objects were read. Zero for a point of 0.3.0.
+    #[serde(default)]
+    pub revision: i64,
     /// Why it was taken.
     pub trigger: Trigger,
     /// The metadata of the Namespace. 0.2.0 recorded only the name.
@@ -63,6 +73,16 @@ pub struct Point {
     pub failed_volumes: Vec<FailedVolume>,
     /// Why objects or images were not.
     pub errors: Vec<String>,
+}
+
+/// The place of a point in the order in which they were taken, whatever the clock showed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Sequence {
+    /// It is higher than that of every earlier point.
+    pub number: u64,
+    /// The highest time among the earlier points that have no number.
+    pub follows: Option<Timestamp>,
 }
 
 /// The backup of one volume.
@@ -110,6 +130,29 @@ impl Point {
     #[must_use]
     pub fn namespace_name(&self) -> &str {
         self.namespace.name.as_deref().unwrap_or_default()
+    }
+
+    /// Returns when it began. These times are in the order in which the points were taken.
+    #[must_use]
+    pub fn time(&self) -> Timestamp {
+        self.created_at.checked_add(self.correction).unwrap_or(self.created_at)
+    }
+
+    /// Returns the latest time at which it may have begun.
+    pub(crate) fn latest_time(&self) -> Timestamp {
+        self.time().max(self.created_at)
+    }
+
+    /// Returns whether it may be older than [`Self::time`] says, because its clock was ahead.
+    pub(crate) fn may_be_postdated(&self, now: Timestamp) -> bool {
+        const MAX_SKEW: SignedDuration = SignedDuration::from_mins(5);
+        self.correction.is_negative() || self.time().duration_since(now) > MAX_SKEW
+    }
+
+    /// Returns the names of all its claims, also of those that have failed.
+    pub(crate) fn claims(&self) -> impl Iterator<Item = &str> {
+        let failed = self.failed_volumes.iter().map(|failed| failed.claim.as_str());
+        self.volumes.iter().map(VolumeBackup::claim_name).chain(failed)
     }
 
     pub(crate) fn is_legacy(&self) -> bool {

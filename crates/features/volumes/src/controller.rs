@@ -121,7 +121,7 @@ impl Controller {
         tokio::join!(
             operation::run(Arc::new(capacity), &core_and_nodes, ctx),
             operation::run(Arc::new(populator), &only_core, ctx),
-            Box::pin(backups.run(&core, events, backup_times, ctx)),
+            Box::pin(backups.run(&core, nodes, events, backup_times, ctx)),
             operation::run(restores, &only_requests, ctx),
             operation::run(Arc::new(recovery), &core_and_requests, ctx),
             operation::run(Arc::new(undeleter), &only_core, ctx),

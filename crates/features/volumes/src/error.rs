@@ -61,8 +61,24 @@ pub enum Error {
     ObjectsTooLarge { max_mib: usize },
     #[error("{0} is missing")]
     MissingFile(String),
-    #[error("the cluster does not serve this kind. Install its CRD")]
-    KindNotServed,
+    #[error(
+        "cannot give the namespace the objects that match its data: {0}. To go on with other ones, pass --skip-objects"
+    )]
+    Mismatched(String),
+    #[error("only an isolated copy under another name can choose its hosts and workloads")]
+    NoCopy,
+    #[error(
+        "namespace {0} has pods, which a copy would cut off. Choose a new namespace, or pass --no-isolation"
+    )]
+    NamespaceInUse(String),
+    #[error("the backup has no workload {name} that a copy can start. It has: {known}")]
+    UnknownWorkload { name: String, known: String },
+    #[error(
+        "pass --host ORIGINAL=NEW, with one of the host names of the backup's Ingresses: [{known}]"
+    )]
+    UnknownHost { known: String },
+    #[error("{0} is a host name of the original. Give the copy another")]
+    HostOfOriginal(String),
     #[error(
         "a deployer could write the objects of this backup, and namespace {namespace} is not \
          confined. Restore to a new namespace, or check and confine this one first with {remedy}"

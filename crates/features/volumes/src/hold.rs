@@ -2,7 +2,7 @@
 
 use client::local_volumes::{self, FROM_DATA_SOURCE, NODE_LABEL, POPULATE_ANNOTATION};
 use serde_json::{Value, json};
-use store_backup::recovery::volumes::RECOVERY_HOLD;
+use store_backup::recovery::volumes::{RECOVERY_HOLD, RecoveryOptions};
 use volume_inventory::Volume;
 use well_known::annotations::RECOVERY;
 
@@ -13,6 +13,11 @@ use crate::moves;
 /// Returns what holds a volume: the UID of a restore, or [`RECOVERY_HOLD`].
 pub(crate) fn holder(volume: &Volume) -> Option<&str> {
     volume.annotation(POPULATE_ANNOTATION).filter(|value| *value != FROM_DATA_SOURCE)
+}
+
+/// Returns what the restore of the cluster has asked for, if a recovery is to decide about the volume.
+pub(crate) fn recovery_options(volume: &Volume) -> Option<RecoveryOptions> {
+    serde_json::from_str(volume.annotation(RECOVERY)?).ok()
 }
 
 pub(crate) fn is_held(volume: &Volume) -> bool {

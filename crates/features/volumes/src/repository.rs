@@ -162,12 +162,10 @@ impl Repository {
     async fn find_structural_damage(&self) -> Result<Option<String>> {
         let Err(error) = self.read_only_restic(&["check"]).await else { return Ok(None) };
 
-        // A restic that was killed has printed nothing, and has found nothing.
-        let is_damage = match &error {
-            Error::Storage(local_storage::Error::ToolFailed { output, .. }) => !output.is_empty(),
-            Error::LostFile(_) => true,
-            _ => false,
-        };
+        let is_damage = matches!(
+            error,
+            Error::Storage(local_storage::Error::ToolFailed { .. }) | Error::LostFile(_)
+        );
         if is_damage { Ok(Some(error.to_string())) } else { Err(error) }
     }
 

@@ -6,6 +6,7 @@
 //! 1. The pod starts only on the newest surviving data or on what the user chose, from one instant.
 //! 2. What is called ok can be restored, and retention keeps the last backup that can.
 //! 3. No cluster changes the backups of another.
+//! 4. A restored cluster gets the objects of the point that its volumes come from.
 
 mod model;
 mod target;
@@ -20,6 +21,8 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
     let action = prop_oneof![
         4 => Just(Action::Write),
         5 => prop_oneof![3 => Just(2), 1 => 0..2_usize].prop_map(|volumes| Action::BackUp { volumes }),
+        1 => prop_oneof![Just(10), Just(-57)].prop_map(Action::BackUpWithWrongClock),
+        2 => Just(Action::Deploy),
         1 => Just(Action::Move),
         2 => Just(Action::DeleteClaims),
         1 => Just(Action::Undelete),
@@ -56,8 +59,14 @@ fn backups_and_restores_keep_their_invariants() {
 }
 
 #[test]
-fn model_finds_the_faults_of_0_2_0() {
-    for fault in [Fault::IgnoresTrash, Fault::RemembersOk, Fault::AdoptsLeftovers] {
+fn model_finds_the_faults_of_earlier_releases() {
+    for fault in [
+        Fault::IgnoresTrash,
+        Fault::RemembersOk,
+        Fault::AdoptsLeftovers,
+        Fault::OrdersByClock,
+        Fault::KeepsObjects,
+    ] {
         assert!(
             runner().run(&actions(), |actions| check(actions, Some(fault))).is_err(),
             "{fault:?}"

@@ -43,6 +43,9 @@ pub struct Manifest {
     pub format: u32,
     /// When the store was read.
     pub created_at: Timestamp,
+    /// See `BackupName::epoch`.
+    #[serde(default)]
+    pub epoch: u32,
     /// The Ironclad release that wrote the backup.
     pub release: String,
     /// The cluster's ID. Empty if the cluster has never started, as after a migration.

@@ -75,6 +75,7 @@ pub(super) fn collect(
     let cluster_id = std::fs::read_to_string(data_dir.cluster_id_file()).unwrap_or_default();
 
     let manifest = Manifest {
+        epoch: 0,
         format: FORMAT,
         created_at: daemon::Clock::system().now(),
         release: env!("CARGO_PKG_VERSION").to_owned(),

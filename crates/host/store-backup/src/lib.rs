@@ -17,6 +17,7 @@ pub mod recovery;
 pub mod recovery_key;
 pub mod retention;
 pub mod s3;
+mod s3_retries;
 pub mod schedule;
 pub mod target;
 pub mod upgrade;
@@ -99,7 +100,7 @@ pub fn create(settings: &Settings, options: &CreateOptions) -> anyhow::Result<Cr
     let encryption_keys = read_keys();
     let state = StoreState::read_member(&store_dir)
         .with_context(|| format!("cannot read the store in {}", store_dir.display()))?;
-    let backup = contents::collect(data_dir, settings, state)?;
+    let mut backup = contents::collect(data_dir, settings, state)?;
 
     // Otherwise the backup could hold values whose key it lacks.
     ensure!(read_keys() == encryption_keys, "the encryption keys are being rotated. Try again.");
@@ -113,6 +114,8 @@ pub fn create(settings: &Settings, options: &CreateOptions) -> anyhow::Result<Cr
         recovery_key::allow_unencrypted_file(&config, data_dir)?;
     }
 
+    backup.manifest.epoch =
+        name::next_epoch(&earlier_backups(&config, options.trigger), &backup.manifest);
     let has_volumes = backup.has_volumes();
     let name = BackupName::new(&backup.manifest, options.trigger, &options.encryption);
     let path = match &options.output {
@@ -146,6 +149,15 @@ pub fn create(settings: &Settings, options: &CreateOptions) -> anyhow::Result<Cr
         history.missing_key.clone_from(&missing_key);
     });
     Ok(CreatedBackup { path, manifest, is_up_to_date, has_volumes, missing_key })
+}
+
+/// Returns the backups that can be found. A target that fails must not prevent the next one.
+fn earlier_backups(config: &BackupConfig, trigger: Trigger) -> Vec<StoredBackup> {
+    let mut backups = list_local(config).unwrap_or_default();
+    if !config.s3.url.is_empty() && trigger != Trigger::Upgrade {
+        backups.extend(daemon::block_on(s3::list_quickly(&config.s3)).unwrap_or_default());
+    }
+    backups
 }
 
 /// Returns the settings, with a backup directory that no other cluster writes to.
@@ -208,7 +220,7 @@ pub fn list_local(config: &BackupConfig) -> anyhow::Result<Vec<StoredBackup>> {
     };
 
     let mut backups: Vec<StoredBackup> = entries.flatten().filter_map(describe).collect();
-    backups.sort_by_key(|backup| backup.name.created_at);
+    backups.sort_by_key(|backup| backup.name.order());
     Ok(backups)
 }
 

@@ -46,7 +46,7 @@ impl Trigger {
     }
 }
 
-/// A file name of the form `ironclad-CLUSTER-NODE-TIME-TRIGGER.tar.gz[.age]`.
+/// A file name of the form `ironclad-CLUSTER-NODE-TIME[_EPOCH]-TRIGGER.tar.gz[.age]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupName {
     /// The start of the cluster ID.
@@ -55,6 +55,8 @@ pub struct BackupName {
     pub node: String,
     /// When the backup was taken.
     pub created_at: Timestamp,
+    /// How often a clock had been set back by then. Times are comparable only within one epoch.
+    pub epoch: u32,
     /// Why it was taken.
     pub trigger: Trigger,
     /// Whether the file is encrypted.
@@ -81,9 +83,16 @@ impl BackupName {
             cluster: format!("{cluster:0<CLUSTER_ID_CHARS$}"),
             node: manifest.node.chars().take(MAX_NODE_CHARS).collect(),
             created_at: manifest.created_at,
+            epoch: manifest.epoch,
             trigger,
             is_encrypted: encryption.is_enabled(),
         }
+    }
+
+    /// Returns a key that sorts the backups of one cluster in the order in which they were taken.
+    #[must_use]
+    pub fn order(&self) -> (u32, Timestamp) {
+        (self.epoch, self.created_at)
     }
 
     /// Parses a file name. Returns `None` if Ironclad did not choose it.
@@ -95,6 +104,7 @@ impl BackupName {
         let (cluster, rest) = stem.strip_prefix("ironclad-")?.split_once('-')?;
         let (rest, trigger) = rest.rsplit_once('-')?;
         let (node, time) = rest.rsplit_once('-')?;
+        let (time, epoch) = time.split_once('_').unwrap_or((time, "0"));
 
         let triggers = [Trigger::Manual, Trigger::Scheduled, Trigger::Upgrade, Trigger::Rotation];
         let time = DateTime::strptime(TIME_FORMAT, time).ok()?;
@@ -102,6 +112,7 @@ impl BackupName {
             cluster: cluster.to_owned(),
             node: node.to_owned(),
             created_at: TimeZone::UTC.to_timestamp(time).ok()?,
+            epoch: epoch.parse().ok()?,
             trigger: triggers.into_iter().find(|known| known.as_str() == trigger)?,
             is_encrypted: unencrypted.is_some(),
         })
@@ -112,11 +123,27 @@ impl fmt::Display for BackupName {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { cluster, node, .. } = self;
         let time = self.created_at.strftime(TIME_FORMAT);
+        let epoch = if self.epoch == 0 { String::new() } else { format!("_{}", self.epoch) };
         let trigger = self.trigger.as_str();
         let suffix = if self.is_encrypted { ".age" } else { "" };
 
-        write!(formatter, "ironclad-{cluster}-{node}-{time}-{trigger}.tar.gz{suffix}")
+        write!(formatter, "ironclad-{cluster}-{node}-{time}{epoch}-{trigger}.tar.gz{suffix}")
     }
+}
+
+/// Returns the epoch that puts the backup of `manifest` after the `earlier` ones.
+pub(super) fn next_epoch(earlier: &[StoredBackup], manifest: &Manifest) -> u32 {
+    let names = earlier.iter().map(|backup| &backup.name);
+    let own = names.filter(|name| manifest.cluster_id.starts_with(&name.cluster));
+    epoch_after(own.map(BackupName::order).max(), manifest.created_at)
+}
+
+fn epoch_after(last: Option<(u32, Timestamp)>, now: Timestamp) -> u32 {
+    /// Two hosts may take their backups at once, and their clocks differ a little.
+    const MAX_SKEW: jiff::SignedDuration = jiff::SignedDuration::from_mins(1);
+
+    let Some((epoch, time)) = last else { return 0 };
+    epoch.saturating_add(u32::from(time.duration_since(now) > MAX_SKEW))
 }
 
 /// Returns the backups to delete among those like `newest`: of the same cluster, node and trigger.
@@ -135,11 +162,8 @@ pub(super) fn expired(
             && name.to_string() != newest.to_string()
     });
 
-    backups.sort_by_key(|backup| backup.name.created_at);
-    let times = backups
-        .iter()
-        .map(|backup| backup.name.created_at.min(newest.created_at))
-        .chain([newest.created_at]);
+    backups.sort_by_key(|backup| backup.name.order());
+    let times = backups.iter().map(|backup| backup.name.created_at).chain([newest.created_at]);
     let kept = retention::kept(&times.collect_set(), config);
 
     backups.truncate(backups.len().saturating_sub(config.keep.saturating_sub(1)));
@@ -199,12 +223,21 @@ mod tests {
     }
 
     #[test]
-    fn retention_keeps_the_new_backup_after_the_clock_was_set_back() {
-        let backups = vec![stored("c", "n", 1, "scheduled"), stored("c", "n", 9, "scheduled")];
+    fn backup_after_a_step_back_of_the_clock_is_the_last() {
+        let ahead = stored("c", "n", 20, "scheduled").name;
+        let mut next = stored("c", "n", 2, "manual").name;
+        next.epoch = epoch_after(Some(ahead.order()), next.created_at);
 
-        let expired = expired(backups, &stored("c", "n", 1, "scheduled").name, &keeping(1));
+        assert!(next.order() > ahead.order());
+        assert_eq!(BackupName::parse(&next.to_string()).as_ref(), Some(&next));
+        assert_eq!(epoch_after(Some(next.order()), ahead.created_at), next.epoch);
+    }
 
-        assert_eq!(expired.len(), 1);
-        assert_eq!(expired[0].location, stored("c", "n", 9, "scheduled").location);
+    #[test]
+    fn backup_with_a_date_in_the_past_displaces_neither_itself_nor_the_daily_ones() {
+        let backups = Vec::from_iter([1, 7, 8, 9].map(|day| stored("c", "n", day, "scheduled")));
+        let config = BackupConfig { keep_daily: 3, ..keeping(1) };
+
+        assert!(expired(backups, &stored("c", "n", 1, "scheduled").name, &config).is_empty());
     }
 }

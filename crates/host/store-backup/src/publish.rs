@@ -12,6 +12,7 @@ use object_store::{ObjectMeta, ObjectStoreExt as _};
 use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{Semaphore, oneshot};
+use tokio::time::Instant;
 
 use crate::encryption::Encryption;
 use crate::history::{History, Observation, VerifiedBackup};
@@ -92,6 +93,40 @@ pub async fn observe(config: &BackupConfig, data_dir: &DataDir) -> Observation {
     match tokio::time::timeout(OBSERVE_TIMEOUT, on_own_thread).await {
         Ok(result) => result.unwrap_or_else(|error| Observation::Failed(format!("{error:#}"))),
         Err(_) => Observation::Failed("the backup target does not respond".to_owned()),
+    }
+}
+
+/// Observes the target for a daemon. It asks a bucket about an intact backup only now and then.
+#[derive(Debug, Default)]
+pub struct Observer {
+    last: Option<IntactBackup>,
+}
+
+#[derive(Debug)]
+struct IntactBackup {
+    file: Option<VerifiedBackup>,
+    observation: Observation,
+    seen_at: Instant,
+}
+
+impl Observer {
+    /// Like [`observe`].
+    pub async fn observe(&mut self, config: &BackupConfig, data_dir: &DataDir) -> Observation {
+        let file = History::read(data_dir).verified;
+        if let Some(last) = &self.last
+            && last.file == file
+            && last.seen_at.elapsed() < config.check_interval(Duration::ZERO)
+        {
+            return last.observation.clone();
+        }
+
+        let observation = observe(config, data_dir).await;
+        self.last = matches!(observation, Observation::Intact(_)).then(|| IntactBackup {
+            file,
+            observation: observation.clone(),
+            seen_at: Instant::now(),
+        });
+        observation
     }
 }
 

@@ -9,12 +9,13 @@ use anyhow::{Context as _, anyhow};
 use daemon::net::http_client::system_roots;
 use futures::TryStreamExt as _;
 use host::settings::S3Config;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
 
 use super::name::{BackupName, StoredBackup};
+use super::s3_retries::RetryingConnector;
 
 const SCHEME: &str = "s3://";
 
@@ -61,10 +62,13 @@ impl Location {
             }
         }
 
-        // Not every S3-compatible server implements `DeleteObjects`.
         let retry = RetryConfig { max_retries: MAX_RETRIES, ..RetryConfig::default() };
         let builder = builder.with_client_options(options).with_retry(retry);
-        let client = builder.with_disable_bulk_delete(true).build()?;
+
+        // A bucket with Object Lock needs checksums. Not every server implements `DeleteObjects`.
+        let builder =
+            builder.with_checksum_algorithm(Checksum::SHA256).with_disable_bulk_delete(true);
+        let client = builder.with_http_connector(RetryingConnector).build()?;
 
         Ok(Self { bucket: bucket.to_owned(), client: Arc::new(client), path: path.into() })
     }
@@ -114,13 +118,13 @@ pub fn list(config: &S3Config) -> anyhow::Result<Vec<StoredBackup>> {
 /// # Errors
 /// If it does not respond in time, or rejects the request.
 pub async fn check(config: &S3Config) -> anyhow::Result<()> {
-    let list = async {
-        let location = Location::connect(&config.url, config)?;
-        tokio::time::timeout(CHECK_TIMEOUT, location.list()).await?
-    };
-    list.await
-        .map(drop)
-        .map_err(|error| anyhow!("cannot list {}: {}", config.url, root_cause(&error)))
+    let listed = list_quickly(config).await;
+    listed.map(drop).map_err(|error| anyhow!("cannot list {}: {}", config.url, root_cause(&error)))
+}
+
+pub(crate) async fn list_quickly(config: &S3Config) -> anyhow::Result<Vec<StoredBackup>> {
+    let location = Location::connect(&config.url, config)?;
+    tokio::time::timeout(CHECK_TIMEOUT, location.list()).await?
 }
 
 /// Downloads the object at `url` into a file that has no name.

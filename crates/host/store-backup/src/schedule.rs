@@ -135,9 +135,10 @@ impl Scheduler {
         let mut earliest_attempt = clock.monotonic() + delay.min(interval);
 
         let mut catch_up = CatchUp::default();
+        let mut observer = publish::Observer::default();
 
         loop {
-            let observed = publish::observe(&self.config, &self.data_dir).await;
+            let observed = observer.observe(&self.config, &self.data_dir).await;
             let mut history = History::read(&self.data_dir);
 
             if catch_up.begin_if_needed(&observed)

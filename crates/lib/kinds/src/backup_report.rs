@@ -26,7 +26,7 @@ pub const NAME: &str = "cluster";
 pub const VOLUMES_CHECK: &str = "volume backups";
 
 /// What the target held longer ago than this is unknown.
-const MAX_CHECK_AGE: SignedDuration = SignedDuration::from_mins(15);
+const MAX_CHECK_AGE: SignedDuration = SignedDuration::from_mins(75);
 
 /// Returns whether a look at the target still counts.
 #[must_use]

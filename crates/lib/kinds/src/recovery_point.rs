@@ -273,7 +273,7 @@ mod tests {
 
         for (state, checked, overdue, is_good) in [
             (BackupState::Verified, 990, 2000, true),
-            (BackupState::Verified, 0, 2000, false),
+            (BackupState::Verified, -4000, 2000, false),
             (BackupState::Verified, 990, 500, false),
             (BackupState::Unknown, 990, 2000, false),
             (BackupState::Damaged, 990, 2000, false),

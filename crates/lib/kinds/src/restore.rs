@@ -102,7 +102,8 @@ pub struct NamespaceRestoreSpec {
     #[serde(rename = "namespaceUID")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace_uid: Option<String>,
-    /// The namespace to restore into, if that has another name. It is created if it is missing.
+    /// The namespace to restore into, if that has another name. It is created if it is missing, and
+    /// gets an isolated copy.
     #[schemars(length(min = 1, max = 253), regex(pattern = NAME_PATTERN))]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target_namespace: Option<String>,
@@ -116,12 +117,40 @@ pub struct NamespaceRestoreSpec {
     #[schemars(range(max = 86400))]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready_timeout_seconds: Option<u32>,
+    /// Give targetNamespace all objects as they were, with their ports, host names and connections.
+    pub skip_isolation: bool,
+    /// The workloads that a copy starts. The default is all.
+    #[schemars(length(max = 256), inner(length(min = 1, max = 253)))]
+    pub start: Vec<String>,
+    /// The host names of a copy. Without any, it has no Ingress.
+    #[schemars(length(max = 256))]
+    pub hosts: Vec<CopyHost>,
     /// What to restore.
     #[serde(flatten)]
     pub options: RestoreOptions,
 }
 
+/// A host name of a copy.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct CopyHost {
+    /// The name.
+    #[schemars(length(min = 1, max = 253), regex(pattern = NAME_PATTERN))]
+    pub name: String,
+    /// The name of the original whose rules it gets. It may be left out if that has only one.
+    #[schemars(length(max = 253))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original: Option<String>,
+}
+
 impl NamespaceRestoreSpec {
+    /// Returns whether it creates an isolated copy of a namespace.
+    #[must_use]
+    pub fn is_isolated(&self) -> bool {
+        let is_copy = self.written_namespace() != Some(&self.namespace);
+        self.rehearsal || (is_copy && self.options.claim_name.is_none() && !self.skip_isolation)
+    }
+
     /// Returns the namespace that is written to, or `None` for the scratch namespace of a rehearsal.
     #[must_use]
     pub fn written_namespace(&self) -> Option<&str> {
@@ -151,7 +180,7 @@ pub struct RestoreOptions {
     #[schemars(length(min = 1, max = 253), regex(pattern = NAME_PATTERN))]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target_claim_name: Option<String>,
-    /// Leave out the other claims of claimName's pods, although they may then not match.
+    /// Let claims have data from different times, and leave out the other claims of claimName's pods.
     pub skip_companions: bool,
     /// Restore only claims.
     pub skip_objects: bool,
@@ -208,6 +237,9 @@ pub struct RestoreStatus {
     /// The ID of the recovery point that has the namespace's metadata and objects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery_point: Option<String>,
+    /// After a restore of the cluster, the ID of the recovery point whose objects replace the namespace's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub matching_point: Option<String>,
     /// The copies of each claim when the restore began, newest first. Old backups are left out.
     pub copies: Vec<KnownCopy>,
     /// The volumes that are restored.

@@ -7,17 +7,21 @@
 //! The source is reached only through descriptors, so that a pod cannot redirect the copy by
 //! swapping a directory for a symlink. Nothing else writes to the destination.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::{CStr, CString, OsString};
 use std::fs::{self, File, FileTimes, Metadata};
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, fchown, lchown};
+use std::os::unix::fs::{
+    DirEntryExt as _, FileExt as _, MetadataExt as _, PermissionsExt as _, fchown, lchown,
+};
 use std::path::{Path, PathBuf};
 
+use nix::sys::inotify::WatchDescriptor;
 use rustix::fs::{FallocateFlags, FileType, Mode, OFlags, SeekFrom, XattrFlags};
 use rustix::io::Errno;
 
+use crate::changes::{ChangeTracker, Changes};
 use crate::error::{Error, Result};
 use crate::host::{self, if_exists};
 
@@ -49,18 +53,34 @@ pub(crate) struct TreeCopy<'a> {
     selection: Option<Vec<PathBuf>>,
     /// What each file of the destination, by its inode, is known to be a complete copy of.
     copied: HashMap<u64, Version>,
+    /// Without one, each pass visits all files.
+    tracker: Option<ChangeTracker>,
+    /// The inodes that the next pass visits, although no change of them is reported.
+    included: BTreeSet<u64>,
 }
 
 impl<'a> TreeCopy<'a> {
     /// Both directories must exist.
     pub(crate) fn new(source: &'a Path, destination: &'a Path) -> Self {
-        Self { source, destination, selection: None, copied: HashMap::new() }
+        Self {
+            source,
+            destination,
+            selection: None,
+            copied: HashMap::new(),
+            tracker: ChangeTracker::start(),
+            included: BTreeSet::new(),
+        }
     }
 
     /// Limits the copy to some relative paths, with their contents and their parents.
     pub(crate) fn only(self, paths: Option<&[PathBuf]>) -> Self {
         let in_destination = |path| self.destination.join(path);
         Self { selection: paths.map(|paths| paths.iter().map(in_destination).collect()), ..self }
+    }
+
+    /// Has the next pass visit the files with these inodes, which may change without a report.
+    pub(crate) fn include(&mut self, inodes: &BTreeSet<u64>) {
+        self.included.extend(inodes);
     }
 
     /// Makes the destination equal to the source, as far as that does not change meanwhile.
@@ -72,7 +92,14 @@ impl<'a> TreeCopy<'a> {
         settled_before: i64,
         checkpoint: &dyn Fn() -> Result<()>,
     ) -> Result<()> {
+        let changes = self.tracker.as_mut().and_then(ChangeTracker::take);
+        let included = std::mem::take(&mut self.included);
+        let root = File::open(self.source)?;
+
         let mut pass = Pass {
+            root: self.destination,
+            tracker: &mut self.tracker,
+            coverage: Coverage::Changes,
             copied: &mut self.copied,
             selection: self.selection.as_deref(),
             settled_before,
@@ -84,11 +111,32 @@ impl<'a> TreeCopy<'a> {
             buffer: vec![0; CHUNK_BYTES],
             old_data: vec![0; CHUNK_BYTES],
         };
-        pass.copy_directory(&File::open(self.source)?, self.destination, 0)
+        if let Some(changes) = changes {
+            pass.copy_changes(&root, changes, &included)?;
+            if pass.coverage == Coverage::Changes {
+                return Ok(());
+            }
+        }
+
+        pass.coverage = Coverage::All;
+        pass.copy_directory(&root, self.destination, 0)
     }
 }
 
+/// Which files a pass visits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Coverage {
+    Changes,
+    /// A changed file has other names, which only a visit of all files finds.
+    Insufficient,
+    All,
+}
+
 struct Pass<'a> {
+    /// The top of the destination.
+    root: &'a Path,
+    tracker: &'a mut Option<ChangeTracker>,
+    coverage: Coverage,
     copied: &'a mut HashMap<u64, Version>,
     selection: Option<&'a [PathBuf]>,
     settled_before: i64,
@@ -103,10 +151,85 @@ struct Pass<'a> {
 }
 
 impl Pass<'_> {
+    fn copy_changes(
+        &mut self,
+        root: &File,
+        mut changes: Changes,
+        included: &BTreeSet<u64>,
+    ) -> Result<()> {
+        let parents = self.tracker.iter().flat_map(|tracker| tracker.parents_of(included));
+        let parents = BTreeSet::from_iter(parents);
+        for parent in &parents {
+            changes.entry(parent.clone()).or_default();
+        }
+
+        // A parent comes before its children. It also reports a child that has moved since.
+        for (relative, mut names) in changes {
+            let Some(source) = self.open_directory(root, &relative)? else { continue };
+            if parents.contains(&relative) {
+                let entries = fs::read_dir(fd_path(&source))?.flatten();
+                let open = entries.filter(|entry| included.contains(&entry.ino()));
+                names.extend(open.map(|entry| entry.file_name()));
+            }
+
+            let destination = self.root.join(&relative);
+            let watch = self.watch(&source, &destination);
+            for name in names {
+                if self.is_selected(&destination.join(&name)) {
+                    self.count_name(name.len())?;
+                    self.copy_child(
+                        &source,
+                        watch,
+                        &destination.join(name),
+                        relative.iter().count(),
+                    )?;
+                }
+            }
+            self.copy_metadata(&source, &File::open(destination)?)?;
+        }
+        Ok(())
+    }
+
+    /// Opens a directory of the source. Returns `None` unless it is one on both sides, all the way.
+    fn open_directory(&self, root: &File, relative: &Path) -> Result<Option<File>> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let mut source = root.try_clone()?;
+        let mut destination = self.root.to_owned();
+
+        for name in relative {
+            destination.push(name);
+            if !if_exists(destination.symlink_metadata())?.is_some_and(|copy| copy.is_dir()) {
+                return Ok(None);
+            }
+            source = match rustix::fs::openat(&source, name, flags, Mode::empty()) {
+                Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
+                opened => opened?.into(),
+            };
+        }
+        Ok(Some(source))
+    }
+
+    /// One directory that cannot be watched ends the tracking.
+    fn watch(&mut self, source: &File, destination: &Path) -> Option<WatchDescriptor> {
+        let relative = destination.strip_prefix(self.root).ok();
+        let watch = self.tracker.as_mut()?.watch(&fd_path(source), relative?);
+        self.tracker.take_if(|_| watch.is_none());
+        watch
+    }
+
+    fn is_selected(&self, path: &Path) -> bool {
+        self.selection.is_none_or(|selection| {
+            selection
+                .iter()
+                .any(|selected| selected.starts_with(path) || path.starts_with(selected))
+        })
+    }
+
     fn copy_directory(&mut self, source: &File, destination: &Path, depth: usize) -> Result<()> {
         if depth > MAX_DEPTH {
             return Err(Error::TooComplex("directories that are nested more than 200 deep"));
         }
+        let watch = self.watch(source, destination);
 
         let mut names = HashSet::<OsString>::new();
         for entry in fs::read_dir(fd_path(source))? {
@@ -114,13 +237,8 @@ impl Pass<'_> {
             self.count_name(name.len())?;
             names.insert(name);
         }
-        if let Some(selection) = self.selection {
-            names.retain(|name| {
-                let path = destination.join(name);
-                selection
-                    .iter()
-                    .any(|selected| selected.starts_with(&path) || path.starts_with(selected))
-            });
+        if self.selection.is_some() {
+            names.retain(|name| self.is_selected(&destination.join(name)));
         }
 
         for entry in fs::read_dir(destination)? {
@@ -131,22 +249,42 @@ impl Pass<'_> {
         }
 
         for name in names {
-            (self.checkpoint)()?;
-            let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let entry = rustix::fs::openat(source, &name, flags, Mode::empty());
-            let result = match entry {
-                Ok(entry) => self.copy_entry(&entry.into(), &destination.join(name), depth),
-                Err(errno) => Err(errno.into()),
-            };
-
-            match result {
-                // The pod has just deleted it. The next pass deletes the copy.
-                Err(Error::Io(error)) if error.kind() == io::ErrorKind::NotFound => {}
-                result => result?,
-            }
+            self.copy_child(source, watch, &destination.join(name), depth)?;
         }
-
         self.copy_metadata(source, &File::open(destination)?)
+    }
+
+    /// Copies the entry of the directory `source` that has the name of `destination`.
+    fn copy_child(
+        &mut self,
+        source: &File,
+        watch: Option<WatchDescriptor>,
+        destination: &Path,
+        depth: usize,
+    ) -> Result<()> {
+        (self.checkpoint)()?;
+        let name = destination.file_name().unwrap_or_default();
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let result = match rustix::fs::openat(source, name, flags, Mode::empty()) {
+            Ok(entry) => self.copy_entry(&entry.into(), watch, destination, depth),
+            Err(errno) => Err(errno.into()),
+        };
+
+        match result {
+            Err(Error::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
+                self.note_links(if_exists(destination.symlink_metadata())?.as_ref());
+                Ok(remove(destination)?)
+            }
+            result => result,
+        }
+    }
+
+    /// Call it for a file that has changed. A change is reported under only one of its names.
+    fn note_links(&mut self, file: Option<&Metadata>) {
+        let has_other_names = file.is_some_and(|file| !file.is_dir() && file.nlink() > 1);
+        if has_other_names && self.coverage == Coverage::Changes {
+            self.coverage = Coverage::Insufficient;
+        }
     }
 
     fn count_name(&mut self, bytes: usize) -> Result<()> {
@@ -159,7 +297,13 @@ impl Pass<'_> {
     }
 
     /// `entry` is an `O_PATH` descriptor, whose type can no longer change.
-    fn copy_entry(&mut self, entry: &File, destination: &Path, depth: usize) -> Result<()> {
+    fn copy_entry(
+        &mut self,
+        entry: &File,
+        parent: Option<WatchDescriptor>,
+        destination: &Path,
+        depth: usize,
+    ) -> Result<()> {
         let metadata = entry.metadata()?;
         let old = if_exists(destination.symlink_metadata())?;
 
@@ -171,7 +315,11 @@ impl Pass<'_> {
             return self.copy_directory(&File::open(fd_path(entry))?, destination, depth + 1);
         }
 
-        if metadata.nlink() > 1 {
+        if let (Some(tracker), Some(parent)) = (self.tracker.as_mut(), parent) {
+            tracker.add_file(metadata.ino(), parent);
+        }
+
+        if metadata.nlink() > 1 && self.coverage == Coverage::All {
             let key = (metadata.dev(), metadata.ino());
             if let Some(first) = self.first_links.get(&key) {
                 remove(destination)?;
@@ -189,6 +337,12 @@ impl Pass<'_> {
         let ctime = (metadata.ctime(), metadata.ctime_nsec());
         let version = Version { inode: metadata.ino(), ctime };
         if old.as_ref().is_some_and(|old| self.copied.get(&old.ino()) == Some(&version)) {
+            return Ok(());
+        }
+
+        self.note_links(Some(&metadata));
+        self.note_links(old.as_ref());
+        if self.coverage == Coverage::Insufficient {
             return Ok(());
         }
 
@@ -430,6 +584,59 @@ mod tests {
             );
         }
         assert!(!to.join("deleted").exists() && to.join("becomes-dir").is_dir());
+    }
+
+    #[test]
+    fn later_pass_visits_only_what_has_changed() {
+        let [source, destination] = directories();
+        let [from, to] = [source.path(), destination.path()];
+        for dir in ["idle", "busy/deep", "moves/deep"] {
+            fs::create_dir_all(from.join(dir)).unwrap();
+            (0..100).for_each(|file| fs::write(from.join(format!("{dir}/{file}")), "old").unwrap());
+        }
+        let mut copy = TreeCopy::new(from, to);
+        run_pass(&mut copy);
+
+        let visits = std::cell::Cell::new(0);
+        let count = || {
+            visits.set(visits.get() + 1);
+            Ok(())
+        };
+        fs::write(from.join("busy/deep/1"), "changed").unwrap();
+        fs::remove_file(from.join("busy/deep/2")).unwrap();
+        copy.pass(i64::MAX, &count).unwrap();
+        assert!(visits.get() < 10, "{} visits", visits.get());
+
+        // A directory stays watched under its new name, and a symlink in its old place leads nowhere.
+        fs::rename(from.join("moves"), from.join("busy/moved")).unwrap();
+        symlink(from.join("idle"), from.join("moves")).unwrap();
+        for text in ["first", "the second"] {
+            fs::write(from.join("busy/moved/deep/3"), text).unwrap();
+            run_pass(&mut copy);
+            let mut diff = std::process::Command::new("diff");
+            assert!(
+                diff.args(["-r", "--no-dereference"]).args([from, to]).status().unwrap().success()
+            );
+        }
+    }
+
+    #[test]
+    fn included_file_is_visited_although_nothing_reports_its_change() {
+        let [source, destination] = directories();
+        let [outside, _] = directories();
+        let [from, to] = [source.path(), destination.path()];
+        fs::write(from.join("table"), "old").unwrap();
+        let mut copy = TreeCopy::new(from, to);
+        copy.pass(i64::MIN, &|| Ok(())).unwrap();
+
+        // Like a write through a memory mapping, this one causes no event in the volume.
+        fs::hard_link(from.join("table"), outside.path().join("link")).unwrap();
+        fs::write(outside.path().join("link"), "new").unwrap();
+        fs::remove_file(outside.path().join("link")).unwrap();
+
+        copy.include(&[from.join("table").metadata().unwrap().ino()].into());
+        run_pass(&mut copy);
+        assert_eq!(fs::read(to.join("table")).unwrap(), b"new");
     }
 
     #[test]

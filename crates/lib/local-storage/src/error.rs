@@ -136,6 +136,10 @@ pub enum Error {
     #[error("{0} is not installed on this host. Install its package")]
     ToolMissing(&'static str),
 
+    /// A tool has ended without a result.
+    #[error("{0} was killed or has crashed. The host may lack memory")]
+    ToolKilled(&'static str),
+
     /// A binary reported a failure.
     #[error("{tool} failed: {output}")]
     ToolFailed {

@@ -9,6 +9,7 @@
 //!
 //! The contents of a volume are hostile input. Nothing here follows a symlink in it.
 
+mod changes;
 mod copies;
 mod copy;
 pub mod csi;
@@ -20,6 +21,7 @@ mod image;
 mod linked_volumes;
 mod pause;
 mod record;
+mod rendezvous;
 mod snapshot;
 mod store;
 pub mod tools;
@@ -30,6 +32,7 @@ pub use host::{check_free_space, check_spare_space};
 pub use image::detach_all as detach_block_devices;
 pub use linked_volumes::FolderMount;
 pub use pause::Pause;
+pub use rendezvous::{Meetings, Rendezvous};
 pub use snapshot::{SnapshotInfo, TemporarySnapshot};
 pub use store::{Contents, Creation, PodCgroups, Source, StoreConfig, VolumeStore};
 pub use trash::Trash;

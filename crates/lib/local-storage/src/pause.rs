@@ -73,6 +73,11 @@ impl Freezer {
     }
 }
 
+/// Returns the directories of those `cgroups` that exist, which are relative to the cgroup mount.
+pub(crate) fn cgroup_dirs(cgroups: &[String]) -> Vec<PathBuf> {
+    Freezer::of_host().dirs(cgroups)
+}
+
 /// Resumes pods, whether or not they are paused. `cgroups` are relative to the cgroup mount.
 pub(crate) fn resume(cgroups: &[String]) {
     let freezer = Freezer::of_host();

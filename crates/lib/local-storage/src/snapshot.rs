@@ -8,12 +8,14 @@ use std::fs::{self, File};
 use std::sync::Arc;
 use std::time::Duration;
 
-use wire::apiserver::{CapturedVolume, LocalVolume};
+use wire::apiserver::{CaptureStage, CapturedVolume, LocalVolume};
 
+use crate::changes::open_inodes;
 use crate::copy::TreeCopy;
 use crate::error::{Error, Result};
 use crate::pause::{MAX_PAUSE, Pause};
 use crate::record::{Format, Record, SNAPSHOT_PREFIX, State};
+use crate::rendezvous::Rendezvous;
 use crate::store::{Contents, VolumeStore};
 use crate::{directory, host, image, trash};
 
@@ -28,6 +30,10 @@ const FILE_CLOCK_LAG_MILLIS: i64 = 20;
 /// The passes before the pause end after this many, or when one is as short as `SHORT_PASS`.
 const MAX_LIVE_PASSES: usize = 4;
 const SHORT_PASS: Duration = Duration::from_millis(300);
+
+/// While other nodes still copy, a capture catches up with its pods this often.
+const CATCH_UP_INTERVAL: Duration = Duration::from_secs(5);
+const RENDEZVOUS_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A file that changed this shortly before a pass may change again without a new `ctime`: the
 /// write may still be under way, and some file systems store only seconds.
@@ -103,8 +109,13 @@ impl VolumeStore {
             Some(old) if old.state == State::Ready => old,
             _ => {
                 let volume = self.complete_volume(volume_id)?;
-                self.take_snapshots(&[volume], &[id.to_owned()], TrashPolicy::Empty)
-                    .map_err(|failure| failure.error)?;
+                self.take_snapshots(
+                    &[volume],
+                    &[id.to_owned()],
+                    TrashPolicy::Empty,
+                    &Rendezvous::alone(),
+                )
+                .map_err(|failure| failure.error)?;
                 self.snapshots.get(id)?
             }
         };
@@ -128,7 +139,7 @@ impl VolumeStore {
 
     /// Takes snapshots of `volumes` at one instant, for a backup. A volume that fails is left out.
     /// Each lasts until it is deleted, the next capture, or the next start.
-    pub fn capture(&self, volumes: &[LocalVolume]) -> Vec<CapturedVolume> {
+    pub fn capture(&self, volumes: &[LocalVolume], rendezvous: &Rendezvous) -> Vec<CapturedVolume> {
         let failed = |volume_id, error: Error| CapturedVolume {
             volume_id,
             error: error.to_string(),
@@ -148,7 +159,7 @@ impl VolumeStore {
             let ids = Vec::from_iter(
                 records.iter().map(|_| format!("{CAPTURE_PREFIX}{:016x}", rand::random::<u64>())),
             );
-            match self.take_snapshots(&records, &ids, TrashPolicy::Keep) {
+            match self.take_snapshots(&records, &ids, TrashPolicy::Keep, rendezvous) {
                 Ok(captured_millis) => {
                     results.extend(records.drain(..).zip(ids).map(|(volume, snapshot_id)| {
                         CapturedVolume {
@@ -229,6 +240,7 @@ impl VolumeStore {
         volumes: &[Record],
         ids: &[String],
         policy: TrashPolicy,
+        rendezvous: &Rendezvous,
     ) -> Result<i64, Failure> {
         self.ensure_room(volumes, policy)?;
 
@@ -241,7 +253,7 @@ impl VolumeStore {
             }
         }));
 
-        let result = self.fill_snapshots(volumes, &mut snapshots, policy);
+        let result = self.fill_snapshots(volumes, &mut snapshots, policy, rendezvous);
         if result.is_err() {
             for snapshot in &snapshots {
                 let _retried_at_the_next_start = host::remove_tree(&snapshot.path)
@@ -289,6 +301,7 @@ impl VolumeStore {
         volumes: &[Record],
         snapshots: &mut [Record],
         policy: TrashPolicy,
+        rendezvous: &Rendezvous,
     ) -> Result<i64, Failure> {
         let mut time_millis = self.clock.now().as_millisecond() - FILE_CLOCK_LAG_MILLIS;
         let mut destinations = Vec::new();
@@ -305,8 +318,8 @@ impl VolumeStore {
         let copies = Vec::from_iter(
             destinations.iter().map(|(volume, destination)| FileCopy { volume, destination }),
         );
-        if !copies.is_empty() || reflinks.len() > 1 {
-            time_millis = self.copy_together(&copies, &reflinks, policy)?;
+        if !copies.is_empty() || reflinks.len() > 1 || !rendezvous.allows(CaptureStage::Released) {
+            time_millis = self.copy_together(&copies, &reflinks, policy, rendezvous)?;
         }
 
         for (volume, snapshot) in volumes.iter().zip(snapshots) {
@@ -353,8 +366,12 @@ impl VolumeStore {
 
     /// Copies the files that a volume has at one instant.
     pub(crate) fn copy_consistently(&self, volume: &Record, destination: &Contents) -> Result<()> {
-        let copied =
-            self.copy_together(&[FileCopy { volume, destination }], &[], TrashPolicy::Empty);
+        let copied = self.copy_together(
+            &[FileCopy { volume, destination }],
+            &[],
+            TrashPolicy::Empty,
+            &Rendezvous::alone(),
+        );
         copied.map(drop).map_err(|failure| failure.error)
     }
 
@@ -364,6 +381,7 @@ impl VolumeStore {
         copies: &[FileCopy<'_>],
         reflinks: &[Reflink<'_>],
         policy: TrashPolicy,
+        rendezvous: &Rendezvous,
     ) -> Result<i64, Failure> {
         let checkpoint = |destination: &Contents| match policy {
             TrashPolicy::Empty => self.checkpoint(destination),
@@ -379,22 +397,33 @@ impl VolumeStore {
             TreeCopy::new(source.path(), copy.destination.path()).only(source.entries())
         }));
 
-        let mut last_passes = vec![Duration::ZERO; copies.len()];
-        for _ in 0..MAX_LIVE_PASSES {
+        let mut live_passes = || {
+            let mut durations = Vec::new();
             for (index, FileCopy { volume, destination }) in copies.iter().enumerate() {
                 // A write through a memory mapping changes `ctime` only if its page was clean.
                 let settled_before = self.clock.now().as_second() - SETTLE_SECONDS;
                 host::sync_file_system(sources[index].path()).map_err(Failure::of(volume))?;
 
                 let started = self.clock.monotonic();
+                trees[index].include(&open_inodes(&self.cgroups_of_users(&volume.id)));
                 trees[index]
                     .pass(settled_before, &|| checkpoint(destination))
                     .map_err(Failure::of(volume))?;
-                last_passes[index] = self.clock.monotonic() - started;
+                durations.push(self.clock.monotonic() - started);
             }
+            Ok(durations)
+        };
+
+        let mut last_passes = Vec::new();
+        for _ in 0..MAX_LIVE_PASSES {
+            last_passes = live_passes()?;
             if last_passes.iter().sum::<Duration>() < SHORT_PASS {
                 break;
             }
+        }
+        rendezvous.reach(CaptureStage::Prepared);
+        while !self.is_allowed_within(rendezvous, CaptureStage::Paused, CATCH_UP_INTERVAL) {
+            last_passes = live_passes()?;
         }
 
         // The locks keep further pods from starting, and the volumes from being deleted.
@@ -412,8 +441,11 @@ impl VolumeStore {
         let blame_slowest = Failure::of(slowest.map_or(volumes[0], |(copy, _)| copy.volume));
         let pause = self.pause_users(&volumes, last_passes.iter().sum()).map_err(&blame_slowest)?;
         let paused_at = self.clock.now().as_millisecond();
+        let pause_start = self.clock.monotonic();
+        rendezvous.reach(CaptureStage::Paused);
 
         for (FileCopy { volume, destination }, tree) in copies.iter().zip(&mut trees) {
+            tree.include(&open_inodes(&self.cgroups_of_users(&volume.id)));
             let in_time = || match &pause {
                 Some(pause) if self.clock.monotonic() >= pause.deadline => {
                     Err(Error::PauseTooLong(MAX_PAUSE))
@@ -429,15 +461,35 @@ impl VolumeStore {
         }
 
         if let Some(pause) = pause {
-            if !pause.is_intact().unwrap_or(false) {
+            let remaining = pause.deadline.saturating_sub(self.clock.monotonic());
+            let have_all_paused =
+                self.is_allowed_within(rendezvous, CaptureStage::Released, remaining);
+            if !have_all_paused || !pause.is_intact().unwrap_or(false) {
                 return Err(blame_slowest(Error::PauseTooLong(MAX_PAUSE)));
             }
             drop(pause);
 
-            let pause_ms = self.clock.now().as_millisecond() - paused_at;
+            let pause_ms = (self.clock.monotonic() - pause_start).as_millis();
             tracing::info!(volume = volumes[0].id, pause_ms, "paused pods for a snapshot");
         }
         Ok(paused_at - FILE_CLOCK_LAG_MILLIS)
+    }
+
+    /// Waits at most `limit` for the other nodes. A shutdown discards the capture, so it need not wait.
+    fn is_allowed_within(
+        &self,
+        rendezvous: &Rendezvous,
+        stage: CaptureStage,
+        limit: Duration,
+    ) -> bool {
+        let deadline = self.clock.monotonic() + limit;
+        while !rendezvous.allows(stage) && !self.ctx.shutdown.is_cancelled() {
+            if self.clock.monotonic() >= deadline {
+                return false;
+            }
+            std::thread::sleep(RENDEZVOUS_POLL_INTERVAL);
+        }
+        true
     }
 
     /// Pauses the pods of `volumes` for work that is `expected` to take this long, if there are any.

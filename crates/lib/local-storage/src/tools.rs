@@ -48,12 +48,18 @@ const STATVFS_NO_SYMLINKS: u64 = 0x2000;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const BUFFER_BYTES: usize = 256 << 10;
-const MAX_OUTPUT_BYTES: u64 = 4096;
+const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
 /// The exit code of `setsid` and `sh` for a binary that does not exist.
 const NOT_FOUND_CODE: i32 = 127;
 /// rsync's exit code if files were deleted while it ran.
 const RSYNC_VANISHED_CODE: i32 = 24;
+/// The exit code of a Go binary that has crashed, as for lack of memory.
+const RESTIC_CRASHED_CODE: i32 = 2;
+/// restic's exit code if a backup lacks files that it could not read.
+const RESTIC_INCOMPLETE_CODE: i32 = 3;
+/// restic's exit code after SIGINT, and since 0.17 after SIGTERM.
+const RESTIC_CANCELLED_CODE: i32 = 130;
 
 /// Whether a tool changes the volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -310,9 +316,19 @@ impl<'a> Tool<'a> {
         // The directory's name is random, and would make each repeated failure look new.
         let output =
             String::from_utf8_lossy(&output).replace(&format!("{}/work/", dir.display()), "");
-        match child.wait().await?.code() {
-            Some(code) if code == 0 || Some(code) == self.accepted_code => Ok(()),
-            Some(NOT_FOUND_CODE) => Err(Error::ToolMissing(self.name)),
+        self.judge(child.wait().await?.code(), &output)
+    }
+
+    /// restic's other codes come with a message that says what to do: 1, and since 0.17 also 10 for a
+    /// missing repository, 11 for a lock and 12 for a wrong password.
+    fn judge(&self, code: Option<i32>, output: &str) -> Result<()> {
+        match (self.name, code) {
+            (_, Some(code)) if code == 0 || Some(code) == self.accepted_code => Ok(()),
+            (_, Some(NOT_FOUND_CODE)) => Err(Error::ToolMissing(self.name)),
+            ("restic", Some(RESTIC_INCOMPLETE_CODE)) if lacks_only_deleted_files(output) => Ok(()),
+            (_, None) | ("restic", Some(RESTIC_CRASHED_CODE | RESTIC_CANCELLED_CODE)) => {
+                Err(Error::ToolKilled(self.name))
+            }
             _ => Err(Error::ToolFailed {
                 tool: self.name,
                 output: host::one_line(output.as_bytes()),
@@ -330,6 +346,17 @@ impl<'a> Tool<'a> {
             tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
         }
     }
+}
+
+/// Returns whether restic has missed only files that a pod deleted during a live backup.
+fn lacks_only_deleted_files(output: &str) -> bool {
+    let mut lines = output.lines().filter(|line| !line.is_empty());
+
+    // Without its last line, the output is truncated.
+    lines
+        .next_back()
+        .is_some_and(|last| last.contains("at least one source file could not be read"))
+        && lines.all(|line| line.ends_with("no such file or directory"))
 }
 
 /// Kills a tool and its children when it is dropped.
@@ -403,6 +430,29 @@ mod tests {
 
         assert!(rsync.current_dir(&dir).status().unwrap().success());
         assert_eq!(fs::read(target_image).unwrap(), b"rows");
+    }
+
+    #[test]
+    fn restic_may_miss_deleted_files_but_no_unreadable_ones() {
+        let tool = Tool::restic("password", &[]);
+        let deleted = "error: open data/a: no such file or directory\n";
+        let unreadable = "error: read data/b: input/output error\n";
+        let warning = "Warning: at least one source file could not be read\n";
+
+        assert!(tool.judge(Some(3), &[deleted, warning].concat()).is_ok());
+        for (code, output) in [
+            (3, [deleted, unreadable, warning].concat()),
+            (3, deleted.to_owned()),
+            (12, warning.to_owned()),
+        ] {
+            assert!(
+                matches!(tool.judge(Some(code), &output), Err(Error::ToolFailed { .. })),
+                "{output}"
+            );
+        }
+        for code in [None, Some(2), Some(130)] {
+            assert!(matches!(tool.judge(code, "signal received"), Err(Error::ToolKilled(_))));
+        }
     }
 
     #[tokio::test]

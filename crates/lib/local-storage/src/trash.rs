@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use daemon::Clock;
+use daemon::{Clock, ExpiryClock};
 use parking_lot::Mutex;
 use wire::apiserver::TrashedVolume;
 
@@ -27,6 +27,7 @@ pub struct Trash {
     records: Records,
     retention: Duration,
     clock: Clock,
+    expiry: ExpiryClock,
     /// Held for each rename and its record.
     renaming: Mutex<()>,
     /// Held while files are deleted, which can take minutes.
@@ -54,7 +55,14 @@ fn is_on(device_of_path: Option<u64>, record: &Record) -> bool {
 
 impl Trash {
     pub(crate) fn new(records: Records, retention: Duration, clock: Clock) -> Self {
-        Self { records, retention, clock, renaming: Mutex::default(), deleting: Mutex::default() }
+        Self {
+            records,
+            retention,
+            expiry: ExpiryClock::new(clock.clone()),
+            clock,
+            renaming: Mutex::default(),
+            deleting: Mutex::default(),
+        }
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
@@ -76,6 +84,7 @@ impl Trash {
     fn describe(&self, record: &Record) -> TrashedVolume {
         let deletion = record.deletion.clone().unwrap_or_default();
         let deleted_seconds = deletion.deleted_millis / 1000;
+        let identity = crate::directory::copy_identity(&trashed_path(record));
         TrashedVolume {
             id: record.id.clone(),
             format: client::local_volumes::VolumeFormat::from(record.format).into(),
@@ -86,6 +95,7 @@ impl Trash {
             claim: deletion.claim,
             claim_uid: deletion.claim_uid,
             storage_class: deletion.storage_class,
+            identity: identity.ok().flatten().unwrap_or_default(),
             deleted_seconds,
             expires_seconds: deleted_seconds.saturating_add_unsigned(self.retention.as_secs()),
         }
@@ -216,14 +226,18 @@ impl Trash {
     /// Deletes what has expired, was half deleted, exceeds `MAX_VOLUMES`, or is on a disk that is
     /// nearly too full for new volumes. Call it regularly.
     pub fn prune(&self) {
-        let now = self.clock.now().as_second();
+        let cutoff = self.expiry.cutoff(self.retention).map(|time| time.as_millisecond());
+        let is_expired = |record: &Record| {
+            let deleted = record.deletion.as_ref().map_or(0, |deletion| deletion.deleted_millis);
+            cutoff.is_some_and(|cutoff| deleted <= cutoff)
+        };
         let mut records = self.records();
         let surplus = take_surplus(&mut records, MAX_VOLUMES);
         surplus.iter().for_each(|record| self.delete_or_warn(record, "too many volumes"));
 
         // The record of a volume whose disk is not mounted waits for that disk.
         for record in records.iter().filter(|record| record.root().exists()) {
-            if self.describe(record).expires_seconds <= now || deleting_path(record).exists() {
+            if is_expired(record) || deleting_path(record).exists() {
                 self.delete_or_warn(record, "expired");
             } else if host::disk_space(record.root()).is_ok_and(|space| space.is_nearly_full()) {
                 self.delete_or_warn(record, "low disk space");
@@ -329,6 +343,24 @@ mod tests {
         fn ids(&self) -> Vec<String> {
             self.trash(3600).list().into_iter().map(|volume| volume.id).collect()
         }
+    }
+
+    #[test]
+    fn volume_does_not_expire_because_the_clock_is_wrong_for_a_moment() {
+        let disk = Disk::new();
+        let retention = Duration::from_hours(24);
+        let now = Clock::system().now();
+        let clock = Clock::manual(now + retention * 40);
+        let trash = Trash::new(Records(disk.dir.path().join("records")), retention, clock.clone());
+
+        for _ in 0..2 {
+            trash.prune();
+            assert_eq!(disk.ids().len(), 3);
+            clock.set(now);
+        }
+        clock.advance(retention);
+        trash.prune();
+        assert!(disk.ids().is_empty());
     }
 
     #[test]

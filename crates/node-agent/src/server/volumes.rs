@@ -9,7 +9,7 @@ use daemon::Context;
 use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Pod;
 use local_storage::tools::{Comparison, RestoreOptions, Tool};
-use local_storage::{Contents, Source, TemporarySnapshot, VolumeStore};
+use local_storage::{Contents, Meetings, Rendezvous, Source, TemporarySnapshot, VolumeStore};
 use tokio::io::DuplexStream;
 use tokio_util::io::{ReaderStream, StreamReader};
 use tonic::{Request, Response, Status, Streaming};
@@ -36,6 +36,7 @@ pub struct VolumeService {
     pub(crate) runtime: Runtime,
     /// The cache of this node's pods.
     pub(crate) cache: Cache,
+    pub(crate) meetings: Arc<Meetings>,
     pub(crate) ctx: Context,
 }
 
@@ -44,6 +45,15 @@ struct TransferData {
     contents: Contents,
     _snapshot: Option<TemporarySnapshot>,
     restore_options: RestoreOptions,
+}
+
+/// Ends the waiting of a capture whose caller is gone.
+struct ReleaseOnDrop(Arc<Rendezvous>);
+
+impl Drop for ReleaseOnDrop {
+    fn drop(&mut self) {
+        self.0.allow(pb::CaptureStage::Released);
+    }
 }
 
 impl VolumeService {
@@ -90,6 +100,7 @@ impl VolumeService {
     async fn capture_between_hooks(
         &self,
         request: pb::CaptureRequest,
+        rendezvous: Arc<Rendezvous>,
     ) -> Result<Vec<pb::CapturedVolume>, Status> {
         let volumes = request.volumes.iter().chain(&request.live_volumes);
         let users = Vec::from_iter(volumes.flat_map(|volume| self.store.users(&volume.id)));
@@ -104,7 +115,7 @@ impl VolumeService {
                 captured_millis: started_millis,
                 ..Default::default()
             });
-            Ok(Vec::from_iter(store.capture(&request.volumes).into_iter().chain(live)))
+            Ok(Vec::from_iter(store.capture(&request.volumes, &rendezvous).into_iter().chain(live)))
         };
 
         // The post hooks undo the pre hooks, so they run whatever has failed.
@@ -300,8 +311,10 @@ impl Volumes for VolumeService {
         // A task of its own runs the post hooks and cleans up, even if the caller disconnects.
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let service = self.clone();
+        let rendezvous = self.meetings.join(&request.get_ref().rendezvous);
+        let _caller = ReleaseOnDrop(rendezvous.clone());
         self.ctx.tasks.spawn(async move {
-            let result = service.capture_between_hooks(request.into_inner()).await;
+            let result = service.capture_between_hooks(request.into_inner(), rendezvous).await;
             if let Err(Ok(unwanted)) = sender.send(result) {
                 service.delete_captured(unwanted).await;
             }
@@ -309,6 +322,17 @@ impl Volumes for VolumeService {
 
         let volumes = receiver.await.map_err(|_| local_storage::Error::Interrupted)??;
         Ok(Response::new(pb::CaptureReply { volumes }))
+    }
+
+    async fn advance_capture(
+        &self,
+        request: Request<pb::AdvanceCaptureRequest>,
+    ) -> Reply<pb::AdvanceCaptureReply> {
+        let stage = request.get_ref().stage();
+        let rendezvous = self.meetings.join(&request.get_ref().rendezvous);
+        rendezvous.allow(stage);
+        rendezvous.wait_for(stage.min(pb::CaptureStage::Paused)).await;
+        Ok(Response::new(pb::AdvanceCaptureReply {}))
     }
 
     async fn list_copies(

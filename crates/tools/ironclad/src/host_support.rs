@@ -62,7 +62,7 @@ impl Host for LocalHost {
             }
         }
 
-        stored.sort_by_key(|backup| backup.name.created_at);
+        stored.sort_by_key(|backup| backup.name.order());
         let files = stored.into_iter().rev().map(|backup| HostBackup {
             created_at: backup.name.created_at,
             trigger: backup.name.trigger.as_str(),

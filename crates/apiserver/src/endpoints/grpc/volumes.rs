@@ -81,6 +81,7 @@ forward_to_agent! {
     create_snapshot(VolumeSnapshotRequest) -> VolumeSnapshotReply, volumes_client;
     delete_snapshot(VolumeSnapshotRequest) -> VolumeSnapshotReply, volumes_client;
     capture(CaptureRequest) -> CaptureReply, volumes_client;
+    advance_capture(AdvanceCaptureRequest) -> AdvanceCaptureReply, volumes_client;
     list_copies(ListCopiesRequest) -> ListCopiesReply, inventory_client;
     replace(ReplaceVolumeRequest) -> VolumeState, volumes_client;
     list_trash(TrashRequest) -> TrashReply, inventory_client;

@@ -75,18 +75,19 @@ pub(crate) fn assess(
     let claim = &volume.claim;
     let due_now = |state, message| Assessment { state, message, verified_at: None, due_at: now };
 
-    // A backup from the future means that a clock was wrong, and must not hide the later ones.
     let backups = Vec::from_iter(catalog.backups().filter(|(point, backup)| {
-        backup.volume == volume.name
-            && point.created_at < now + GRACE_PERIOD
-            && point.key_id.as_ref().is_none_or(|id| id == key_id)
+        backup.volume == volume.name && point.key_id.as_ref().is_none_or(|id| id == key_id)
     }));
     let Some(&(point, backup)) = backups.last() else {
         let is_late = now > volume.created_at + GRACE_PERIOD;
         let state = if is_late { CheckState::Degraded } else { CheckState::Warning };
         let message = format!("{claim} has no backup in {} yet", catalog.location);
         return Assessment {
-            due_at: volume.created_at + FIRST_BACKUP_DELAY.min(interval(config)),
+            due_at: if volume.created_at > now + GRACE_PERIOD {
+                now
+            } else {
+                volume.created_at + FIRST_BACKUP_DELAY.min(interval(config))
+            },
             ..due_now(state, message)
         };
     };
@@ -102,6 +103,13 @@ pub(crate) fn assess(
             return due_now(
                 CheckState::Degraded,
                 format!("the last backup of {claim} is damaged: {damage}"),
+            );
+        }
+        // The next one corrects its time.
+        _ if point.created_at.duration_since(now) > GRACE_PERIOD => {
+            return due_now(
+                CheckState::Warning,
+                format!("the last backup of {claim} is dated in the future. Check the clock"),
             );
         }
         _ if overdue_time(point.created_at, config).is_some_and(|time| time < now) => (
@@ -133,7 +141,7 @@ pub(crate) fn assess(
     // A tenant's points last only until the next few, so they cannot stand in for a scheduled one.
     let lasting = backups.iter().rfind(|(point, _)| !Trigger::OF_TENANTS.contains(&point.trigger));
     let due_at =
-        lasting.map_or(volume.created_at, |(point, _)| point.created_at) + interval(config);
+        lasting.map_or(volume.created_at, |(point, _)| point.time()).min(now) + interval(config);
 
     let verified_at = (integrity == Integrity::Verified).then_some(point.created_at);
     Assessment { state, message, verified_at, due_at }

@@ -60,6 +60,7 @@ pub(super) fn find_step(
         key_id: &password.id(),
         config: &backups.config.backup,
         now: backups.clock.now(),
+        trusts_clock: backups.expiry.cutoff(Duration::from_hours(24)).is_some(),
     };
     Ok(upkeep.next_step())
 }

@@ -21,7 +21,8 @@ use wire::apiserver::volume_copy::State;
 
 use super::health::{self, WantedVolume};
 use super::views::{Views, Write};
-use super::{BackupTimes, Backups, host_paths, maintenance};
+use super::{BackupTimes, Backups, host_paths, leftovers, maintenance};
+use crate::capacity::nodes_with_driver;
 use crate::catalog::Catalog;
 use crate::cluster::{VolumeClient, cached_volumes};
 use crate::error::{Error, Result};
@@ -30,7 +31,7 @@ use crate::passwords::{self, Password};
 use crate::restores::request::Restore;
 use crate::restores::{cleanup, rehearsal};
 
-/// How often the target is listed without a change. A bucket charges for each request.
+/// How often a directory is listed without a change.
 const INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 /// The pause after a pass, because tenants can cause one.
@@ -38,14 +39,15 @@ const MIN_PAUSE: Duration = Duration::from_millis(500);
 const PASS_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Runs until it is dropped. `core` has the local volumes.
-pub(super) async fn run(backups: &Backups, core: &Cache, times: &BackupTimes) {
+pub(super) async fn run(backups: &Backups, core: &Cache, nodes: &Cache, times: &BackupTimes) {
     core.wait_for_sync().await;
     backups.requests.wait_for_sync().await;
     let mut core_changes = core.changes();
+    let mut node_changes = nodes.changes();
     let mut request_changes = backups.requests.changes();
 
     loop {
-        let seen = inputs(core, &backups.requests);
+        let seen = inputs(core, nodes, &backups.requests);
         let result = tokio::time::timeout(PASS_TIMEOUT, pass(backups, times)).await;
         let delay = result.map_err(Error::from).flatten().unwrap_or_else(|error| {
             tracing::info!(%error, "failed to check the backups, will retry");
@@ -53,9 +55,10 @@ pub(super) async fn run(backups: &Backups, core: &Cache, times: &BackupTimes) {
         });
 
         let inputs_changed = async {
-            while inputs(core, &backups.requests) == seen {
+            while inputs(core, nodes, &backups.requests) == seen {
                 let _never_closed = tokio::select! {
                     changed = core_changes.changed() => changed,
+                    changed = node_changes.changed() => changed,
                     changed = request_changes.changed() => changed,
                 };
                 tokio::time::sleep(MIN_PAUSE / 5).await;
@@ -72,10 +75,11 @@ pub(super) async fn run(backups: &Backups, core: &Cache, times: &BackupTimes) {
 }
 
 /// Describes what calls for a pass when it changes.
-fn inputs(core: &Cache, requests: &Cache) -> BTreeSet<String> {
+fn inputs(core: &Cache, nodes: &Cache, requests: &Cache) -> BTreeSet<String> {
     let volumes = cached_volumes(core).into_iter().filter(|volume| volume.has_data());
     let mut inputs =
         volumes.map(|volume| format!("{} on {}", volume.name(), volume.node)).collect_set();
+    inputs.extend(nodes_with_driver(nodes));
 
     // If one of these is deleted, its claims seem to be backed up until a pass has recreated it.
     let points = requests.list::<RecoveryPoint>();
@@ -107,6 +111,7 @@ async fn pass(backups: &Backups, times: &BackupTimes) -> Result<Duration> {
     let restores = Restore::list(cluster).await?;
     let mut checks = pass.checks(&restores);
     checks.extend(host_paths::check(cluster).await?);
+    checks.extend(leftovers::check(cluster, &pass.volumes, &pass.copies, &pass.catalogs).await?);
     let status = BackupReportStatus {
         observed_generation: report.as_ref().and_then(|report| report.metadata.generation),
         check_time: Some(pass.now.into()),
@@ -123,7 +128,9 @@ async fn pass(backups: &Backups, times: &BackupTimes) -> Result<Duration> {
     }
     cleanup::run(cluster, &restores, &pass.copies, pass.now).await?;
 
-    Ok(Duration::try_from(pass.next_pass.duration_since(backups.clock.now())).unwrap_or_default())
+    let delay =
+        Duration::try_from(pass.next_pass.duration_since(backups.clock.now())).unwrap_or_default();
+    Ok(delay.min(backups.config.backup.check_interval(INTERVAL)))
 }
 
 /// A cluster that has never had a volume gets no report.
@@ -206,6 +213,13 @@ impl<'a> Pass<'a> {
             catalogs.extend(targets.read(former, "").await);
         }
 
+        // A node that comes back may have newer data.
+        let interval = match (&access, copies.unreachable.is_empty()) {
+            (Err(_), _) => INTERVAL / 5,
+            (Ok(_), false) => INTERVAL,
+            (Ok(_), true) => config.backup.check_interval(INTERVAL),
+        };
+
         Ok(Self {
             backups,
             now,
@@ -213,7 +227,7 @@ impl<'a> Pass<'a> {
             points,
             copies,
             catalogs,
-            next_pass: now + if access.is_ok() { INTERVAL } else { INTERVAL / 5 },
+            next_pass: now + interval,
             is_off_host: access.is_ok() && readable[0].is_off_host(),
             access,
             findings: Vec::new(),

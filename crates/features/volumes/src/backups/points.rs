@@ -1,6 +1,6 @@
 //! Takes the backup that a `RecoveryPoint` asks for.
 //!
-//! The node captures all volumes of a pod in one pause, and runs restic on each snapshot. Only the
+//! The nodes capture all volumes of a namespace in one pause, and run restic on each. Only the
 //! chunks that the repository lacks travel, already encrypted. After a crash the point starts over,
 //! unless its manifest exists.
 
@@ -26,10 +26,10 @@ use wire::apiserver::{
     CaptureRequest, CapturedVolume, TransferStart, VolumeSnapshotRequest, VolumeSource,
 };
 
-use super::{Backups, views};
-use crate::catalog::{Catalog, FailedVolume, Integrity, Point, VolumeBackup};
+use super::{Backups, capture, views};
+use crate::catalog::{Catalog, FailedVolume, Integrity, Point, VolumeBackup, order};
 use crate::claims::connected_claims;
-use crate::cluster::{CHUNK_BYTES, VolumeClient, node_error, report_progress, transfer_start};
+use crate::cluster::{CHUNK_BYTES, VolumeClient, report_progress, transfer_start};
 use crate::error::{Error, Result};
 use crate::objects;
 use crate::passwords::{self, Password};
@@ -68,6 +68,8 @@ impl Subject {
 struct GroupResult {
     saved: Vec<VolumeBackup>,
     failed: Vec<FailedVolume>,
+    /// The claims of those that have failed before their upload.
+    uncaptured: Vec<String>,
     was_disconnected: bool,
 }
 
@@ -186,6 +188,7 @@ impl Points {
                 cluster_id: Some(backups.cluster_id()?),
                 key_id: Some(password.id()),
                 created_at: backups.clock.now(),
+                sequence: Some(order::next_sequence(&catalog.points)),
                 trigger: request.spec.trigger,
                 namespace: backups.cluster.client.get::<Namespace>("", namespace).await?.metadata,
                 ..Point::default()
@@ -201,6 +204,13 @@ impl Points {
         let point = point.ok_or_else(|| Error::ManifestUnreadable(target.location.clone()))?;
         Ok(views::status(point, &catalog, &backups.config.backup, backups.clock.now()))
     }
+}
+
+/// What is saved with one pause.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Contents {
+    VolumesAndObjects,
+    Volumes,
 }
 
 /// One attempt at a point.
@@ -222,11 +232,24 @@ impl Attempt<'_> {
         }
         self.point.namespace.managed_fields = None;
 
-        if let Err(error) =
-            objects::back_up(cluster, self.target, &self.password, &mut self.point).await
-        {
-            self.point.errors.push(format!("cannot back up the objects: {error}"));
+        let groups = self.groups(subjects).await?;
+        let reachable = self.reachable(subjects).await;
+        let first = self.back_up_together(&reachable, Contents::VolumesAndObjects).await;
+
+        // One pod's hook, or the room for all snapshots at once, must not cost the others their backup.
+        for group in groups.iter().filter(|group| group.len() < reachable.len()) {
+            if group.iter().all(|subject| first.contains(&subject.volume.claim.name)) {
+                self.back_up_late(group).await;
+            }
         }
+        for backup in self.point.volumes.iter_mut().filter(|backup| !backup.is_live) {
+            let is_own = |subject: &&Subject| subject.volume.name() == backup.volume;
+            let group = groups.iter().find(|group| group.iter().any(is_own));
+            let others =
+                group.into_iter().flatten().filter(|other| !other.is_live() && !is_own(other));
+            backup.companions = others.map(|other| other.volume.claim.name.clone()).collect();
+        }
+
         let back_up_images =
             || config.images.back_up(cluster, self.target, &self.password, &namespace);
         match Reconnects::default().repeat(back_up_images).await {
@@ -234,31 +257,6 @@ impl Attempt<'_> {
             Err(error) => {
                 self.point.errors.push(format!("cannot back up the pushed images: {error}"))
             }
-        }
-
-        // A workload that is scaled down has no pod to show which claims belong together.
-        let mut claim_sets = Vec::from_iter(
-            cluster.active_pods(&namespace).await?.iter().map(client::local_volumes::claim_names),
-        );
-        for subject in subjects {
-            let claim = &subject.volume.claim.name;
-            let last =
-                self.catalog.backups().rfind(|(_, backup)| backup.volume == subject.volume.name());
-            if let Some((_, last)) = last
-                && !claim_sets.iter().any(|claims| claims.contains(claim))
-            {
-                claim_sets.push(last.companions.iter().chain([claim]).cloned().collect());
-            }
-        }
-
-        let mut remaining = Vec::from_iter(subjects);
-        while let Some(first) = remaining.first().copied() {
-            let claims = connected_claims(&first.volume.claim.name, &claim_sets);
-            let is_in_group = |other: &mut &Subject| {
-                other.volume.node == first.volume.node && claims.contains(&other.volume.claim.name)
-            };
-            let group = Vec::from_iter(remaining.extract_if(.., is_in_group));
-            self.back_up_group(&first.volume.node, &group).await;
         }
 
         let manifest = serde_json::to_vec_pretty(&self.point)?;
@@ -278,79 +276,184 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Backs up volumes of one node from one instant. A failure is recorded in the point.
-    async fn back_up_group(&mut self, node: &str, group: &[&Subject]) {
-        let mut result = self.attempt_group(node, group).await;
+    /// Returns the volumes that share pods.
+    async fn groups<'a>(&self, subjects: &'a [Subject]) -> Result<Vec<Vec<&'a Subject>>> {
+        // A workload that is scaled down has no pod to show which claims belong together.
+        let mut claim_sets = Vec::from_iter(
+            self.backups
+                .cluster
+                .active_pods(self.point.namespace_name())
+                .await?
+                .iter()
+                .map(client::local_volumes::claim_names),
+        );
+        for subject in subjects {
+            let claim = &subject.volume.claim.name;
+            let last =
+                self.catalog.backups().rfind(|(_, backup)| backup.volume == subject.volume.name());
+            if let Some((_, last)) = last
+                && !claim_sets.iter().any(|claims| claims.contains(claim))
+            {
+                claim_sets.push(last.companions.iter().chain([claim]).cloned().collect());
+            }
+        }
+
+        let mut groups = Vec::new();
+        let mut remaining = Vec::from_iter(subjects);
+        while let Some(first) = remaining.first().copied() {
+            let claims = connected_claims(&first.volume.claim.name, &claim_sets);
+            let is_in_group = |other: &mut &Subject| {
+                other.volume.node == first.volume.node && claims.contains(&other.volume.claim.name)
+            };
+            groups.push(Vec::from_iter(remaining.extract_if(.., is_in_group)));
+        }
+        Ok(groups)
+    }
+
+    /// Returns the volumes whose nodes respond. The pods of those must not be paused for each retry of another.
+    async fn reachable<'a>(&mut self, subjects: &'a [Subject]) -> Vec<&'a Subject> {
+        let cluster = &self.backups.cluster;
+        let mut reconnects = Reconnects::default();
+        let mut reachable = Vec::new();
+
+        for subject in subjects {
+            match reconnects.repeat(|| cluster.inspect(&subject.volume, &subject.volume.node)).await
+            {
+                Err(error) if error.is_disconnection() => {
+                    self.point.failed_volumes.push(subject.failure(&error))
+                }
+                _ => reachable.push(subject),
+            }
+        }
+        reachable
+    }
+
+    /// Backs up a group that has missed the moment of the others. That makes the point partial.
+    async fn back_up_late(&mut self, group: &[&Subject]) {
+        let is_own = |failed: &mut FailedVolume| {
+            group.iter().any(|subject| subject.volume.name() == failed.volume)
+        };
+        let missed = Vec::from_iter(self.point.failed_volumes.extract_if(.., is_own));
+        self.back_up_together(group, Contents::Volumes).await;
+
+        if let Some(FailedVolume { claim, message, .. }) =
+            missed.iter().find(|missed| self.point.backup_of(&missed.claim).is_some())
+        {
+            self.point
+                .errors
+                .push(format!("claim {claim} is from a later moment, because at first: {message}"));
+        }
+    }
+
+    /// Backs up volumes from one moment, and records the results. Returns the claims that have no snapshot.
+    async fn back_up_together(&mut self, subjects: &[&Subject], contents: Contents) -> Vec<String> {
+        let mut result = self.attempt(subjects, contents).await;
         let mut reconnects = Reconnects::default();
         while result.was_disconnected && reconnects.wait().await {
-            result = self.attempt_group(node, group).await;
+            for backup in result.saved {
+                let repository = Repository::new(self.target, &backup.repository, &self.password);
+                let _only_wastes_space = repository.add_tombstone(&backup.snapshot).await;
+            }
+            result = self.attempt(subjects, contents).await;
         }
 
         self.point.volumes.extend(result.saved);
         self.point.failed_volumes.extend(result.failed);
+        result.uncaptured
     }
 
     /// Captures the volumes together, and uploads each.
-    async fn attempt_group(&mut self, node: &str, group: &[&Subject]) -> GroupResult {
+    async fn attempt(&mut self, subjects: &[&Subject], contents: Contents) -> GroupResult {
+        let cluster = &self.backups.cluster;
         let mut outcome = GroupResult::default();
-        let captured = match self.capture(node, group).await {
-            Ok(captured) => captured,
-            Err(error) => {
-                group.iter().for_each(|subject| outcome.add_failure(subject, &error));
-                return outcome;
+        let captured = self.capture(subjects, &mut outcome).await;
+        outcome.uncaptured = outcome.failed.iter().map(|failed| failed.claim.clone()).collect();
+
+        // The copies before the pause and the uploads after it may take hours.
+        if contents == Contents::VolumesAndObjects {
+            self.point.errors.clear();
+            self.point.objects_digest = None;
+            if let Err(error) =
+                objects::back_up(cluster, self.target, &self.password, &mut self.point).await
+            {
+                self.point.errors.push(format!("cannot back up the objects: {error}"));
             }
-        };
+        }
 
-        for subject in group {
-            let result = captured.iter().find(|result| result.volume_id == subject.volume.name());
-            let result = result.cloned().unwrap_or_default();
-
-            match Box::pin(self.back_up_volume(subject, &result)).await {
-                Ok(mut backup) => {
-                    if !subject.is_live() {
-                        let others = group.iter().filter(|other| {
-                            !other.is_live() && other.volume.claim != subject.volume.claim
-                        });
-                        backup.companions =
-                            others.map(|other| other.volume.claim.name.clone()).collect();
-                    }
-                    outcome.saved.push(backup);
-                }
+        for (subject, captured) in captured {
+            match Box::pin(self.back_up_volume(subject, &captured)).await {
+                Ok(backup) => outcome.saved.push(backup),
                 Err(error) => outcome.add_failure(subject, &error),
             }
 
-            if !result.snapshot_id.is_empty() {
+            if !captured.snapshot_id.is_empty() {
                 let request = VolumeSnapshotRequest {
-                    node: node.to_owned(),
-                    snapshot_id: result.snapshot_id,
+                    node: subject.volume.node.clone(),
+                    snapshot_id: captured.snapshot_id,
                     volume: None,
                 };
-                let _retried_by_the_next_capture =
-                    self.backups.cluster.nodes().delete_snapshot(request).await;
+                let _retried_by_the_next_capture = cluster.nodes().delete_snapshot(request).await;
             }
         }
         outcome
     }
 
-    async fn capture(&self, node: &str, group: &[&Subject]) -> Result<Vec<CapturedVolume>> {
-        let cluster = &self.backups.cluster;
-        let mut request = CaptureRequest { node: node.to_owned(), ..CaptureRequest::default() };
-
-        // The groups before this one may have taken hours.
-        for subject in group {
-            let volume = cluster.volume(subject.volume.name()).await?;
-            if volume.is_populating() {
-                return Err(Error::BeingRestored(volume.claim.clone()));
+    async fn capture<'a>(
+        &self,
+        subjects: &[&'a Subject],
+        outcome: &mut GroupResult,
+    ) -> Vec<(&'a Subject, CapturedVolume)> {
+        let mut by_node = BTreeMap::<&str, (CaptureRequest, Vec<&Subject>)>::new();
+        for &subject in subjects {
+            match self.current_volume(subject).await {
+                Err(error) => outcome.add_failure(subject, &error),
+                Ok(volume) => {
+                    let (request, own) = by_node.entry(&subject.volume.node).or_default();
+                    request.node = volume.node;
+                    let volumes = if subject.is_live() {
+                        &mut request.live_volumes
+                    } else {
+                        &mut request.volumes
+                    };
+                    volumes.push(volume.local);
+                    own.push(subject);
+                }
             }
-            if volume.node != node {
-                return Err(Error::JustMoved(volume.claim.clone()));
-            }
-
-            let volumes =
-                if subject.is_live() { &mut request.live_volumes } else { &mut request.volumes };
-            volumes.push(volume.local);
         }
-        Ok(cluster.nodes().capture(request).await.map_err(node_error)?.into_inner().volumes)
+
+        let (requests, groups): (Vec<_>, Vec<_>) = by_node.into_values().unzip();
+        let mut captured = Vec::new();
+        for (result, group) in
+            capture::together(self.backups, requests).await.into_iter().zip(groups)
+        {
+            for subject in group {
+                let own = result.as_ref().map(|volumes| {
+                    volumes
+                        .iter()
+                        .find(|own| own.volume_id == subject.volume.name())
+                        .cloned()
+                        .unwrap_or_default()
+                });
+                match own {
+                    Ok(own) if own.error.is_empty() => captured.push((subject, own)),
+                    Ok(own) => outcome.add_failure(subject, &Error::Node(own.error)),
+                    Err(error) => outcome.add_failure(subject, error),
+                }
+            }
+        }
+        captured
+    }
+
+    /// An earlier attempt may have taken hours.
+    async fn current_volume(&self, subject: &Subject) -> Result<Volume> {
+        let volume = self.backups.cluster.volume(subject.volume.name()).await?;
+        if volume.is_populating() {
+            return Err(Error::BeingRestored(volume.claim));
+        }
+        if volume.node != subject.volume.node {
+            return Err(Error::JustMoved(volume.claim));
+        }
+        Ok(volume)
     }
 
     /// Uploads and checks a volume. If the check finds old damage, it starts a new repository.
@@ -359,9 +462,6 @@ impl Attempt<'_> {
         subject: &Subject,
         captured: &CapturedVolume,
     ) -> Result<VolumeBackup> {
-        if !captured.error.is_empty() {
-            return Err(Error::Node(captured.error.clone()));
-        }
         let volume = &subject.volume;
         let now = self.backups.clock.now();
 

@@ -30,6 +30,8 @@ pub(crate) struct Upkeep<'a> {
     pub(crate) key_id: &'a str,
     pub(crate) config: &'a BackupConfig,
     pub(crate) now: Timestamp,
+    /// Whether `now` may make anything expire.
+    pub(crate) trusts_clock: bool,
 }
 
 /// One change to the target.
@@ -81,7 +83,7 @@ impl Upkeep<'_> {
                 }
 
                 let is_unused = !self.volumes.contains_key(*volume);
-                if is_unused != record.unused_since.is_some() {
+                if is_unused != record.unused_since.is_some() && (self.trusts_clock || !is_unused) {
                     return Some(Step::MarkUnused {
                         repository: name.to_owned(),
                         since: is_unused.then_some(self.now),
@@ -148,8 +150,8 @@ impl Upkeep<'_> {
             points.iter().rev().filter(move |point| point.trigger == trigger).take(self.config.keep)
         });
         let recent = last.filter(|point| {
-            !point.is_legacy()
-                && self.now.duration_since(point.created_at) < self.deleted_retention()
+            let is_old = self.now.duration_since(point.latest_time()) >= self.deleted_retention();
+            !(point.is_legacy() || (self.trusts_clock && is_old))
         });
         kept.extend(recent.map(|point| point.id.as_str()));
 
@@ -179,17 +181,23 @@ impl Upkeep<'_> {
         let mut kept = Vec::from_iter(
             points(Trigger::Scheduled).filter(|point| times.contains(&point.created_at)),
         );
-        for trigger in Trigger::OF_TENANTS {
+        for trigger in Trigger::OF_TENANTS.into_iter().chain([Trigger::Scheduled]) {
             kept.extend(points(trigger).rev().take(self.config.keep));
         }
 
         let verified =
-            Vec::from_iter(backups.iter().filter(|(point, backup)| {
-                point.created_at <= self.now && self.is_verified(backup)
-            }));
+            Vec::from_iter(backups.iter().filter(|(_, backup)| self.is_verified(backup)));
         let with_companions =
             verified.iter().rfind(|(point, backup)| self.catalog.has_companions(point, backup));
-        kept.extend(verified.last().into_iter().chain(with_companions).map(|(point, _)| *point));
+        let complete = verified.iter().rfind(|(point, _)| point.failed_volumes.is_empty());
+        kept.extend(
+            verified
+                .last()
+                .into_iter()
+                .chain(with_companions)
+                .chain(complete)
+                .map(|(point, _)| *point),
+        );
 
         kept.into_iter().map(|point| point.id.as_str()).collect()
     }
@@ -231,7 +239,10 @@ impl Upkeep<'_> {
                 bytes > u64::from(self.config.deleted_quota_gib) << 30 && age >= QUOTA_GRACE_PERIOD;
             let is_last_resort =
                 backups.iter().any(|(_, backup)| unprotected_claims.contains(backup.claim_name()));
-            if (age >= self.deleted_retention() || is_over_quota) && !is_last_resort {
+            if (age >= self.deleted_retention() || is_over_quota)
+                && self.trusts_clock
+                && !is_last_resort
+            {
                 expired.insert(volume);
             }
         }
@@ -291,7 +302,11 @@ mod tests {
             key_id: "key",
             config: &BackupConfig::default(),
             now: Timestamp::MAX,
+            trusts_clock: false,
         };
+        assert!(upkeep.next_step().is_none());
+
+        upkeep.trusts_clock = true;
         assert!(matches!(upkeep.next_step(), Some(Step::ExpirePoint(_))));
 
         upkeep.unfinished_points = &["old"];

@@ -83,7 +83,7 @@ pub(super) fn status(
         phase: if is_complete { PointPhase::Complete } else { PointPhase::Partial },
         conditions: vec![Condition::new(VERIFIED, verified, reason.to_owned(), &message, now)],
         message,
-        time: Some(kinds::Time(point.created_at)),
+        time: Some(kinds::Time(point.time())),
         location: catalog.location.clone(),
         volumes,
         check_time: Some(now.into()),
@@ -117,7 +117,7 @@ impl Views<'_> {
                 {
                     continue;
                 }
-                newest = newest.max(Some(point.created_at));
+                newest = newest.max(Some(point.time()));
 
                 let mut is_newest_of_a_volume = false;
                 for backup in &point.volumes {

@@ -109,7 +109,7 @@ impl CatalogReader {
                 self.add_manifest(&mut catalog, target, file).await?;
             }
         }
-        catalog.points.sort_by_key(|point| point.created_at);
+        super::order::sort(&mut catalog.points);
 
         for file in target.list_files(&format!("{CHECKS_DIR}/{namespace}")).await? {
             let name = file

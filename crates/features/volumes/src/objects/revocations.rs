@@ -1,15 +1,27 @@
 //! Finds out whether a user or a group has lost a RoleBinding since it was backed up.
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::rbac::v1::{RoleBinding, Subject};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use wire::apiserver::change::Operation;
 use wire::apiserver::history_client::HistoryClient;
 use wire::apiserver::list_changes_reply::Item;
 use wire::apiserver::{ListChangesRequest, ObjectKey};
 
-use super::Origin;
 use crate::cluster::VolumeClient;
 use crate::error::Result;
+
+/// Where the objects of a restore come from, and what the user has accepted.
+#[derive(Debug, Clone, Copy)]
+pub struct Origin<'a> {
+    /// The namespace that was backed up.
+    pub saved: &'a ObjectMeta,
+    /// The time of the backup.
+    pub saved_at: Timestamp,
+    /// Whether RoleBindings that could give a revoked right back may stay missing.
+    pub skip_bindings: bool,
+}
 
 /// Returns whether the namespace that was backed up no longer gives a user or a group what `binding`
 /// did. The deletion of the whole namespace does not count.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use client::Key;
 use collect_btree::CollectBTree as _;
+use daemon::clock::is_plausible;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::recovery_point::BackupState;
@@ -72,7 +73,10 @@ impl<'a> DataCopy<'a> {
 
     /// Returns whether the backup `other` has everything that this copy has.
     pub(crate) fn is_contained_in(&self, other: &Self) -> bool {
-        self.is_origin_of(other) && self.time <= other.time && other.kind != CopyKind::DamagedBackup
+        self.is_origin_of(other)
+            && self.time.is_some()
+            && self.time <= other.time
+            && other.kind != CopyKind::DamagedBackup
     }
 }
 
@@ -111,7 +115,7 @@ impl<'a> Tenant<'a> {
             catalog.points.iter().map(move |point| FoundPoint { point, catalog })
         }));
         all.retain(|found| found.point.namespace_name() == spec.namespace);
-        all.sort_by_key(|found| found.point.created_at);
+        all.sort_by_key(|found| found.point.time());
 
         let is_administrator = restore.requester.is_none();
         let is_named = |found: &&FoundPoint<'_>| {
@@ -215,10 +219,31 @@ impl<'a> Tenant<'a> {
         };
         let id = match kind {
             CopyKind::Current => CURRENT_ID.to_owned(),
-            _ => format!("{node}/{:.8}", crate::catalog::sha256(copy.identity.as_bytes())),
+            _ => volume_inventory::copies::copy_id(node, &copy.identity),
         };
-        let time = Timestamp::from_millisecond(copy.last_write_millis.max(0)).ok();
+
+        // A write cannot be compared with a backup from the future, nor without the time.
+        let mut time = Timestamp::from_millisecond(copy.last_write_millis)
+            .ok()
+            .filter(|time| is_plausible(*time));
+        if self.has_postdated_backup(claim) {
+            time = None;
+        }
         Some(DataCopy { id, kind, location: node, time, source: Source::Node(copy) })
+    }
+
+    /// Returns whether a restore may choose a backup of `claim` that is older than it seems.
+    fn has_postdated_backup(&self, claim: &str) -> bool {
+        for FoundPoint { point, catalog } in self.points.iter().rev() {
+            let Some(backup) = point.backup_of(claim) else { continue };
+            if point.may_be_postdated(self.survey.now) {
+                return true;
+            }
+            if !catalog.is_damaged(backup) && point.failed_volumes.is_empty() {
+                break;
+            }
+        }
+        false
     }
 
     fn unreachable_copies(&self, claim: &str) -> Vec<DataCopy<'a>> {
@@ -286,7 +311,7 @@ fn backup_copy<'a>(found: FoundPoint<'a>, claim: &str) -> Option<DataCopy<'a>> {
         id: found.point.name.clone(),
         kind,
         location: &found.catalog.location,
-        time: Some(backup.captured_at),
+        time: backup.captured_at.checked_add(found.point.correction).ok(),
         source: Source::Backup(found, backup),
     })
 }
@@ -300,7 +325,7 @@ fn last_tenant<'a>(
         .iter()
         .rev()
         .map(|found| found.point)
-        .filter(|point| !point.is_legacy() && is_in_time(point.created_at, options));
+        .filter(|point| !point.is_legacy() && is_in_time(point.latest_time(), options));
     let Some(last) = points.next() else { return Ok(BTreeSet::new()) };
 
     let uids = lineage(&last.namespace).collect_set();

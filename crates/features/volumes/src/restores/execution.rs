@@ -17,10 +17,11 @@ use kinds::restore::{
     COMPLETE, FAILED, RestorePhase, RestoreReason, RestoreStatus, RestoredVolume, STALLED,
 };
 use oci::registry::STORE_ANNOTATION;
-use serde_json::json;
+use serde_json::{Value, json};
+use store_backup::recovery::volumes::RecoveryOptions;
 use store_backup::target::Target;
 use volume_inventory::Volume;
-use well_known::annotations::RESTORED_FROM;
+use well_known::annotations::{RECOVERY, RESTORED_FROM};
 use wire::apiserver::transfer_start::Kind;
 use wire::apiserver::{ReplaceVolumeRequest, TransferStart, VolumeRequest};
 
@@ -34,6 +35,7 @@ use crate::cluster::{CHUNK_BYTES, VolumeClient, node_error, report_progress, tra
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::hold;
+use crate::objects::matching::Matching;
 use crate::objects::{self, BINDING_ANNOTATIONS, Origin, Outcome};
 use crate::passwords::{self, Password};
 use crate::repository::Repository;
@@ -161,10 +163,13 @@ impl Execution<'_> {
 
     async fn plan(&self) -> Result<()> {
         let Self { cluster, config, targets, restore, .. } = self;
-        let mut plan = plan::plan(restore, &Survey::take(cluster, config, targets, restore).await?);
+        let mut plan = plan::plan(
+            restore,
+            &Survey::take(cluster, config, targets, restore, self.clock.now()).await?,
+        );
 
-        if restore.spec.rehearsal && !config.has_network_policies {
-            let message = "a rehearsal cannot be isolated while NetworkPolicies are disabled";
+        if restore.spec.is_isolated() && !config.has_network_policies {
+            let message = "a copy cannot be isolated while NetworkPolicies are disabled. With --to, you can pass --no-isolation";
             plan.obstacle = Some(Cause::new(RestoreReason::Unsuitable, message));
         }
         if plan.obstacle.is_none() {
@@ -187,6 +192,7 @@ impl Execution<'_> {
             status.volumes = plan.volumes;
             status.notes = plan.notes.iter().map(|note| printable(note)).collect();
             status.recovery_point = plan.point;
+            status.matching_point = plan.matching_point;
 
             match plan.obstacle.or(dry_run) {
                 Some(cause) => self.conclude(status, &cause),
@@ -226,8 +232,12 @@ impl Execution<'_> {
             return Ok(());
         }
 
-        let saved = self.locate(point).await?.point;
-        objects::check_confinement(cluster, &saved.namespace, &restore.target_namespace()).await
+        let located = self.locate(point).await?;
+        if !restore.spec.hosts.is_empty() || !restore.spec.start.is_empty() {
+            self.read_objects(&located, &mut Outcome::default()).await?;
+        }
+        let saved = &located.point.namespace;
+        objects::check_destination(cluster, saved, &restore.spec, &restore.target_namespace()).await
     }
 
     /// Checks the rights, passwords and StorageClasses before anything is created.
@@ -307,11 +317,6 @@ impl Execution<'_> {
             let located = self.locate(restore.status.recovery_point.as_deref()).await?;
             self.author.create_if_missing(&self.new_namespace(&located.point)).await?;
         }
-        if restore.spec.rehearsal {
-            cluster
-                .create_if_missing(&rehearsal::network_policy(&restore.target_namespace())?)
-                .await?;
-        }
 
         for planned in &restore.status.volumes {
             match find_volume(cluster, restore, planned).await? {
@@ -330,7 +335,44 @@ impl Execution<'_> {
                 cluster.nodes().replace(request).await.map_err(node_error)?;
             }
         }
-        self.enter(RestorePhase::Filling).await
+
+        let mut outcome = Outcome::default();
+        if let Some(id) = &restore.status.matching_point {
+            let matched = Box::pin(self.match_objects(id, &mut outcome)).await;
+            matched.map_err(|error| Error::Mismatched(error.to_string()))?;
+        }
+        let record = |status: &mut RestoreStatus| {
+            status.notes.extend(outcome.lines_by_urgency().map(|note| printable(note)));
+            self.set_phase(status, RestorePhase::Filling);
+        };
+        restore.update_status(cluster, record).await
+    }
+
+    /// Replaces the objects from the cluster's backup with those of a point, while the volumes are held.
+    async fn match_objects(&self, id: &str, outcome: &mut Outcome) -> Result<()> {
+        let Self { cluster, author, restore, .. } = self;
+        let located = self.locate(Some(id)).await?;
+        let namespace = &restore.spec.namespace;
+        let objects = &self.read_objects(&located, outcome).await?;
+        let matching = Matching { cluster, author, namespace, objects };
+
+        let has_changed = matching.replace_dependencies(outcome).await?;
+        self.create_missing(&located, objects, outcome).await?;
+        if outcome.is_blocked {
+            return Err(Error::Stalled(outcome.failures.join("; ")));
+        }
+        matching.replace_workloads(has_changed, outcome).await?;
+
+        // A later restore of another volume must not undo what the user has deployed by then.
+        for volume in cluster.volumes().await? {
+            if let Some(options) = hold::recovery_options(&volume)
+                && volume.claim.namespace == *namespace
+            {
+                let options = json!(RecoveryOptions { objects_revision: None, ..options });
+                cluster.annotate(&volume, json!({RECOVERY: options.to_string()})).await?;
+            }
+        }
+        Ok(())
     }
 
     fn new_namespace(&self, point: &Point) -> Namespace {
@@ -395,7 +437,9 @@ impl Execution<'_> {
         // A copy must not look like part of the original's Helm release or StatefulSet.
         if planned.claim_name == planned.source_claim_name && !self.restore.spec.rehearsal {
             claim.metadata.labels = old.metadata.labels;
-            claim.metadata.annotations = old.metadata.annotations;
+            if !self.restore.spec.is_isolated() {
+                claim.metadata.annotations = old.metadata.annotations;
+            }
         }
         let annotations = claim.metadata.annotations.get_or_insert_default();
         annotations.retain(|name, _| !BINDING_ANNOTATIONS.contains(&name.as_str()));
@@ -570,10 +614,8 @@ impl Execution<'_> {
     }
 
     async fn restore_objects(&self, outcome: &mut Outcome) -> Result<()> {
-        let Self { cluster, author, config, restore, .. } = self;
-        let namespace = restore.target_namespace();
-        let located = self.locate(restore.status.recovery_point.as_deref()).await?;
-        let LocatedPoint { point, target } = &located;
+        let located = self.locate(self.restore.status.recovery_point.as_deref()).await?;
+        let point = &located.point;
 
         outcome
             .failures
@@ -586,31 +628,45 @@ impl Execution<'_> {
             return Ok(());
         }
 
-        let password = self.password(&located).await?;
-        let mut objects = objects::prepare(
-            objects::read(target, &password, point).await?,
-            &restore.spec.namespace,
-            &namespace,
-        );
-        if restore.spec.rehearsal {
-            objects = rehearsal::isolate(objects, point, outcome);
-        }
+        let objects = self.read_objects(&located, outcome).await?;
+        self.create_missing(&located, &objects, outcome).await
+    }
 
-        let (others, workloads) =
-            objects.split_at(objects.partition_point(|object| !objects::is_workload(object)));
+    async fn read_objects(
+        &self,
+        located: &LocatedPoint,
+        outcome: &mut Outcome,
+    ) -> Result<Vec<Value>> {
+        let LocatedPoint { point, target } = located;
+        let stored = objects::read(target, &self.password(located).await?, point).await?;
+        let has_backup = |claim: &str| point.claims().any(|listed| listed == claim);
+        objects::prepare(
+            stored,
+            &self.restore.spec,
+            &self.restore.target_namespace(),
+            &has_backup,
+            outcome,
+        )
+    }
+
+    async fn create_missing(
+        &self,
+        located: &LocatedPoint,
+        objects: &[Value],
+        outcome: &mut Outcome,
+    ) -> Result<()> {
+        let Self { cluster, author, config, restore, .. } = self;
+        let LocatedPoint { point, target } = located;
+        let namespace = restore.target_namespace();
+        let password = self.password(located).await?;
+
         let origin = Origin {
             saved: &point.namespace,
-            saved_at: point.created_at,
-            skip_bindings: restore.spec.options.skip_bindings || restore.spec.rehearsal,
+            saved_at: point.time(),
+            skip_bindings: restore.spec.options.skip_bindings,
         };
-        objects::create_missing(cluster, author, origin, others, outcome).await?;
-        if let Err(error) =
-            config.images.restore(cluster, target, &password, &point.namespace, &namespace).await
-        {
-            outcome.failures.push(format!("cannot restore the pushed images: {error:#}"));
-        }
-
-        objects::create_missing(cluster, author, origin, workloads, outcome).await
+        let blobs = config.images.restore(cluster, target, &password, &point.namespace, &namespace);
+        Box::pin(objects::create_missing(cluster, author, origin, objects, blobs, outcome)).await
     }
 
     async fn clean_up(&self) -> Result<()> {
@@ -661,6 +717,7 @@ mod tests {
             notes: vec!["created".to_owned(); MAX_LISTED],
             omissions: vec!["left out".to_owned()],
             failures: vec!["failed".to_owned()],
+            is_blocked: false,
         };
         let mut notes = Vec::from_iter(outcome.lines_by_urgency().cloned());
 

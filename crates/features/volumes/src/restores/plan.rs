@@ -8,9 +8,10 @@ use collect_btree::CollectBTree as _;
 use kinds::restore::{
     CopyKind, CopyVerdict, KnownCopy, RestoreOptions, RestoreReason, RestoredVolume,
 };
+use store_backup::recovery::volumes::RecoveryOptions;
 use well_known::annotations::RESTORED_FROM;
 
-use super::copies::{DataCopy, Source, Tenant, is_in_time, names_point, node_id};
+use super::copies::{DataCopy, FoundPoint, Source, Tenant, is_in_time, names_point, node_id};
 use super::request::{Cause, Restore};
 use super::survey::{Survey, VolumeInfo};
 use crate::catalog::{Point, sha256};
@@ -26,6 +27,8 @@ pub(crate) struct Plan {
     pub(crate) volumes: Vec<RestoredVolume>,
     /// The ID of the point with the namespace's metadata and objects.
     pub(crate) point: Option<String>,
+    /// See `RestoreStatus::matching_point`.
+    pub(crate) matching_point: Option<String>,
     pub(crate) notes: Vec<String>,
     /// Why the restore must not start.
     pub(crate) obstacle: Option<Cause>,
@@ -52,6 +55,13 @@ struct Planner<'a> {
 
 fn unsuitable<T>(message: String) -> Result<T, Cause> {
     Err(Cause::new(RestoreReason::Unsuitable, message))
+}
+
+/// Returns whether the data that has outlived a lost host belongs to `point` rather than to the
+/// objects of the cluster's backup.
+pub(super) fn outdates_objects(point: &Point, options: &RecoveryOptions) -> bool {
+    options.replaced_node.is_some()
+        && options.objects_revision.is_some_and(|revision| point.revision > revision)
 }
 
 pub(crate) fn plan(restore: &Restore, survey: &Survey) -> Plan {
@@ -89,9 +99,17 @@ impl<'a> Planner<'a> {
             if !self.choices.contains_key(&claim) {
                 let choice = self.choose(&claim);
                 pending.extend(self.companions(&claim, &choice));
+                pending.extend(self.later_claims(&claim, &choice));
                 self.choices.insert(claim, choice);
             }
         }
+
+        // The objects come from the same moment as the data.
+        let chosen = Vec::from_iter(eligible.iter().filter(|point| self.is_chosen(point)));
+        plan.point = chosen.last().map(|point| point.id.clone()).or(plan.point.take());
+        let matching =
+            self.choices.iter().find_map(|(claim, choice)| self.matching_point(claim, choice));
+        plan.matching_point = matching.map(|point| point.id.clone());
 
         for (claim, choice) in &self.choices {
             plan.copies.extend(self.judge_copies(claim, choice));
@@ -103,6 +121,16 @@ impl<'a> Planner<'a> {
         for (claim, choice) in &self.choices {
             self.check_history(claim, choice)?;
             self.check_companions(claim, choice)?;
+        }
+        if let Some((first, other)) = chosen.first().zip(chosen.last())
+            && first.id != other.id
+            && !self.options.skip_companions
+        {
+            let message = format!(
+                "the claims would have data from different times, {} and {}. Restore from one point, or skip the companions",
+                first.name, other.name
+            );
+            return Err(Cause::new(RestoreReason::Ambiguous, message));
         }
         for (claim, choice) in &self.choices {
             plan.volumes.extend(self.place(claim, choice)?);
@@ -119,8 +147,71 @@ impl<'a> Planner<'a> {
     }
 
     fn is_eligible(&self, point: &Point) -> bool {
-        is_in_time(point.created_at, self.options)
+        is_in_time(point.latest_time(), self.options)
             && self.named_point.is_none_or(|named| named.id == point.id)
+    }
+
+    /// Returns whether a claim gets its data from `point`. One of 0.2.0 has only that claim.
+    fn is_chosen(&self, point: &Point) -> bool {
+        let is_from_it = |choice: &Choice<'_>| matches!(choice, Choice::Restore(copy) if copy.point().is_some_and(|own| own.id == point.id));
+        !point.is_legacy() && self.choices.values().any(is_from_it)
+    }
+
+    /// Returns whether a point lacks no claim that another one could supply.
+    fn is_complete(&self, found: FoundPoint<'_>) -> bool {
+        let has = |found: FoundPoint<'_>, claim| {
+            found.point.backup_of(claim).is_some_and(|backup| !found.catalog.is_damaged(backup))
+        };
+        let mut lacking = found.point.claims().filter(|claim| !has(found, *claim));
+        lacking.all(|claim| {
+            !self
+                .tenant
+                .points
+                .iter()
+                .any(|other| self.is_eligible(other.point) && has(*other, claim))
+        })
+    }
+
+    /// Returns the point whose objects fit the data that a claim gets after a restore of the cluster.
+    fn matching_point(&self, claim: &str, choice: &Choice<'a>) -> Option<&'a Point> {
+        let Choice::Restore(copy) = choice else { return None };
+        let options = self.target_volume(claim)?.recovery.as_ref()?;
+
+        // The cluster's own objects must fit the release that runs.
+        let is_system = self.restore.spec.namespace == "kube-system";
+        if options.objects_revision.is_none()
+            || self.options.skip_objects
+            || is_system
+            || !self.is_in_place(claim)
+        {
+            return None;
+        }
+
+        let last = self.tenant.copies(claim).iter().find_map(DataCopy::point);
+        let point = copy.point().or(last.filter(|point| outdates_objects(point, options)))?;
+        point.objects_digest.is_some().then_some(point)
+    }
+
+    /// Returns the claims that were created after the cluster's backup, and that the matching objects use.
+    fn later_claims(&self, claim: &str, choice: &Choice<'a>) -> Vec<String> {
+        let revision =
+            self.target_volume(claim).and_then(|volume| volume.recovery.as_ref()?.objects_revision);
+        let point =
+            self.matching_point(claim, choice).filter(|point| Some(point.revision) > revision);
+
+        let mut claims =
+            Vec::from_iter(point.iter().flat_map(|point| point.claims()).map(str::to_owned));
+        claims.retain(|claim| {
+            self.target_volume(claim).is_none()
+                && !self.survey.claims.contains_key(&self.restore.target_claim(claim))
+        });
+        claims
+    }
+
+    /// Returns whether the named claim is one of those that come back after a restore of the cluster.
+    fn is_recovery(&self) -> bool {
+        let volume = self.options.claim_name.as_ref().and_then(|claim| self.target_volume(claim));
+        volume.is_some_and(|volume| volume.is_held && volume.recovery.is_some())
     }
 
     /// Returns whether the data returns to the claim that it came from.
@@ -147,8 +238,7 @@ impl<'a> Planner<'a> {
         let start = eligible.iter().rposition(|point| !point.is_legacy()).unwrap_or_default();
         let mut claims = Vec::new();
         for point in &eligible[start..] {
-            claims.extend(point.volumes.iter().map(|backup| backup.claim_name().to_owned()));
-            claims.extend(point.failed_volumes.iter().map(|failed| failed.claim.clone()));
+            claims.extend(point.claims().map(str::to_owned));
         }
 
         let namespace = self.restore.target_namespace();
@@ -175,9 +265,12 @@ impl<'a> Planner<'a> {
             copies.iter().filter(|copy| copy.point().is_some_and(|point| self.is_eligible(point)))
         };
         let undamaged = || backups().filter(|copy| copy.kind != CopyKind::DamagedBackup);
+        let is_with_all = self.options.claim_name.is_none() || self.is_recovery();
         let is_whole = |copy: &&DataCopy<'_>| match copy.source {
             Source::Backup(found, backup) => {
-                self.options.skip_companions || found.catalog.has_companions(found.point, backup)
+                self.options.skip_companions
+                    || (found.catalog.has_companions(found.point, backup)
+                        && (!is_with_all || self.is_complete(found)))
             }
             _ => false,
         };
@@ -275,7 +368,7 @@ impl<'a> Planner<'a> {
         let is_chosen_by_name = self.named_point.is_some() || chosen.backup().is_none();
         let is_known_to_user = match copy.source {
             Source::Backup(found, _) => {
-                is_chosen_by_name || !is_in_time(found.point.created_at, options)
+                is_chosen_by_name || !is_in_time(found.point.latest_time(), options)
             }
             Source::OutOfReach => {
                 self.named_point.is_some()

@@ -19,7 +19,6 @@ use kinds::restore::{CopyKind, FAILED, NamespaceRestoreSpec, RestoreOptions};
 use shell::command;
 use store_backup::recovery::volumes::RecoveryOptions;
 use volume_inventory::Volume;
-use well_known::annotations::RECOVERY;
 
 use super::copies::{DataCopy, Source, Tenant, is_in_time, node_id};
 use super::request::Restore;
@@ -103,15 +102,18 @@ pub(crate) fn decide(
 
     let mut wanted = request.clone();
     let last_backup = copies.iter().find(|copy| {
-        copy.point().is_some_and(|point| is_in_time(point.created_at, &request.spec.options))
+        copy.point().is_some_and(|point| is_in_time(point.latest_time(), &request.spec.options))
     });
+    let has_newer_objects = last_backup
+        .and_then(DataCopy::point)
+        .is_some_and(|point| plan::outdates_objects(point, options));
     match surviving_original(&copies, last_backup, options) {
         Some(DataCopy {
             source: Source::Node(data),
             kind: CopyKind::Current | CopyKind::Leftover,
             location,
             ..
-        }) if data.volume_id == volume.name => {
+        }) if data.volume_id == volume.name && !has_newer_objects => {
             return release_unless_in_doubt(location, &copies, options);
         }
         Some(copy) => {
@@ -171,7 +173,9 @@ fn surviving_original<'a, 'b>(
 ) -> Option<&'a DataCopy<'b>> {
     let may_be_newest = |copy: &&DataCopy<'_>| {
         matches!(copy.source, Source::Node(_))
-            && last_backup.is_none_or(|backup| copy.is_origin_of(backup) || copy.time > backup.time)
+            && last_backup.is_none_or(|backup| {
+                copy.is_origin_of(backup) || copy.time.is_none() || copy.time > backup.time
+            })
     };
     let mut candidates = copies.iter().filter(may_be_newest);
     let candidate = candidates.next()?;
@@ -182,8 +186,11 @@ fn surviving_original<'a, 'b>(
         // 0.2.0 did not record which copy it read.
         Some(backup) if backup.backup().is_some_and(|backup| backup.identity.is_some()) => {
             candidate.is_origin_of(backup)
-                && candidates
-                    .all(|other| other.time < candidate.time && other.kind == CopyKind::Trash)
+                && candidates.all(|other| {
+                    other.time.is_some()
+                        && other.time < candidate.time
+                        && other.kind == CopyKind::Trash
+                })
         }
         _ => {
             candidate.kind == CopyKind::Current
@@ -223,16 +230,16 @@ impl Recovery {
         finished: &[Restore],
     ) -> Result<Vec<(Volume, Decision)>> {
         let Restores { cluster, config, targets, clock, .. } = &*self.restores;
-        let options_of = |volume: &Volume| {
-            serde_json::from_str::<RecoveryOptions>(volume.annotation(RECOVERY)?).ok()
-        };
-        let with_directory =
-            volumes.iter().filter_map(options_of).find(|options| options.directory.is_some());
+        let with_directory = volumes
+            .iter()
+            .filter_map(hold::recovery_options)
+            .find(|options| options.directory.is_some());
         let survey = Survey::take(
             cluster,
             config,
             targets,
             &base_request(namespace, &with_directory.unwrap_or_default()),
+            clock.now(),
         )
         .await?;
 
@@ -241,7 +248,7 @@ impl Recovery {
             let is_loss_accepted = volume.annotation(CREATE_ANNOTATION) == Some(ACCEPT_DATA_LOSS)
                 && volume.error().is_some();
             let bound = survey.volume_of(&volume.claim).filter(|info| info.name == volume.name());
-            let mut decision = match (options_of(&volume), bound) {
+            let mut decision = match (hold::recovery_options(&volume), bound) {
                 (Some(options), Some(info)) if !is_loss_accepted => {
                     decide(info, &survey, &options, &config.node_name)
                 }

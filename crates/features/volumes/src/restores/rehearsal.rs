@@ -1,4 +1,4 @@
-//! Isolates the scratch namespace of a rehearsal, judges its workloads, and schedules the next one.
+//! Creates the scratch namespace of a rehearsal, judges its workloads, and schedules the next one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,51 +10,17 @@ use host::settings::BackupConfig;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, Pod};
-use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kinds::NamespaceRestore;
 use kinds::backup_report::{Check, CheckState};
 use kinds::condition::{find_true, printable};
 use kinds::restore::{COMPLETE, FAILED};
-use serde_json::{Value, json};
 use volume_inventory::trash::{self, TrashAction};
 use well_known::labels::REHEARSAL;
 
 use super::request::Restore;
-use crate::catalog::Point;
 use crate::cluster::VolumeClient;
 use crate::error::{Error, Result};
-use crate::objects::{Outcome, is_workload, items_mut, remove_keys, text};
-
-/// The only kinds in a rehearsal. Any other may route traffic, grant rights, or make an operator act.
-const KINDS: [(&str, &[&str]); 3] = [
-    (
-        "v1",
-        &[
-            "ConfigMap",
-            "LimitRange",
-            "PersistentVolumeClaim",
-            "Pod",
-            "ResourceQuota",
-            "Secret",
-            "Service",
-            "ServiceAccount",
-        ],
-    ),
-    ("apps/v1", &["DaemonSet", "Deployment", "ReplicaSet", "StatefulSet"]),
-    ("ironclad.io/v1", &["Image"]),
-];
-
-/// The volumes whose data stays inside the namespace. Any other becomes an `emptyDir`.
-const VOLUME_SOURCES: [&str; 7] = [
-    "configMap",
-    "downwardAPI",
-    "emptyDir",
-    "image",
-    "persistentVolumeClaim",
-    "projected",
-    "secret",
-];
 
 const POD_SECURITY_LABEL: &str = "pod-security.kubernetes.io/enforce";
 
@@ -95,95 +61,6 @@ pub(super) fn namespace(restore: &Restore, original: &ObjectMeta) -> Namespace {
         ..ObjectMeta::default()
     };
     Namespace { metadata, ..Namespace::default() }
-}
-
-/// Returns the policy that lets the pods of a namespace reach only each other.
-pub(super) fn network_policy(namespace: &str) -> Result<NetworkPolicy> {
-    let own_pods = json!([{"podSelector": {}}]);
-    Ok(client::json::from_value(json!({
-        "metadata": {"namespace": namespace, "name": "rehearsal"},
-        "spec": {
-            "podSelector": {}, "policyTypes": ["Ingress", "Egress"],
-            "ingress": [{"from": own_pods}], "egress": [{"to": own_pods}],
-        },
-    }))?)
-}
-
-/// Returns the objects of `point` that a rehearsal may have, without their ways out of the namespace.
-pub(super) fn isolate(objects: Vec<Value>, point: &Point, outcome: &mut Outcome) -> Vec<Value> {
-    outcome.failures.extend(
-        point.failed_volumes.iter().map(|failed| format!("the point lacks claim {}", failed.claim)),
-    );
-    let mut isolated = Vec::new();
-
-    for mut object in objects {
-        let kind = text(&object["kind"]).to_owned();
-        let name = text(&object["metadata"]["name"]).to_owned();
-        let is_allowed = KINDS
-            .iter()
-            .any(|(version, kinds)| object["apiVersion"] == *version && kinds.contains(&&*kind));
-        if !is_allowed || object["spec"]["type"] == "ExternalName" {
-            outcome.notes.push(format!("{}/{name} is left out", kind.to_lowercase()));
-            continue;
-        }
-
-        // An annotation may publish a Service, or protect an object from the cleanup.
-        remove_keys(&mut object["metadata"], &["annotations", "managedFields"]);
-        match &*kind {
-            "Service" => {
-                let kept = ["clusterIP", "ports", "publishNotReadyAddresses", "selector"];
-                object["spec"]
-                    .as_object_mut()
-                    .into_iter()
-                    .for_each(|spec| spec.retain(|field, _| kept.contains(&field.as_str())));
-            }
-            "PersistentVolumeClaim" if point.backup_of(&name).is_none() => {
-                outcome.notes.push(format!("claim {name} is not backed up, and starts empty"));
-                isolate_claim(&mut object);
-            }
-            "Pod" => isolate_pod(&mut object["spec"]),
-            _ if is_workload(&object) => {
-                isolate_pod(&mut object["spec"]["template"]["spec"]);
-                items_mut(&mut object, "/spec/volumeClaimTemplates").for_each(isolate_claim);
-            }
-            _ => {}
-        }
-        isolated.push(object);
-    }
-
-    if !isolated.iter().any(|object| is_workload(object) && object["spec"]["replicas"] != 0) {
-        outcome.failures.push("the volumes were restored, but the namespace has no workload that a rehearsal can start".to_owned());
-    }
-    isolated
-}
-
-/// Makes a claim an empty one of the default class, which cannot bind to existing data.
-fn isolate_claim(claim: &mut Value) {
-    remove_keys(&mut claim["metadata"], &["annotations", "finalizers"]);
-    remove_keys(
-        &mut claim["spec"],
-        &["dataSource", "dataSourceRef", "selector", "storageClassName", "volumeName"],
-    );
-}
-
-fn isolate_pod(spec: &mut Value) {
-    remove_keys(
-        spec,
-        &["hostIPC", "hostNetwork", "hostPID", "preemptionPolicy", "priority", "priorityClassName"],
-    );
-    spec["terminationGracePeriodSeconds"] = json!(1);
-
-    for volume in items_mut(spec, "/volumes") {
-        if VOLUME_SOURCES.iter().all(|source| volume.get(source).is_none()) {
-            *volume = json!({"name": volume["name"], "emptyDir": {}});
-        }
-    }
-    for containers in ["/containers", "/initContainers"] {
-        for port in items_mut(spec, containers).flat_map(|container| items_mut(container, "/ports"))
-        {
-            remove_keys(port, &["hostIP", "hostPort"]);
-        }
-    }
 }
 
 /// Names the workloads and pods of a namespace that are not ready.
@@ -358,28 +235,6 @@ mod tests {
     use kinds::restore::{RestorePhase, RestoreReason};
 
     use super::*;
-
-    #[test]
-    fn rehearsal_has_no_way_out_of_its_namespace() {
-        let object = |version: &str, kind: &str, spec: Value| json!({"apiVersion": version, "kind": kind, "metadata": {"name": "a"}, "spec": spec});
-        let pod = json!({
-            "hostNetwork": "outside", "containers": [{"ports": [{"hostPort": "outside"}]}],
-            "volumes": [{"name": "a", "hostPath": "outside"}, {"name": "b", "nfs": "outside"}],
-        });
-        let objects = vec![
-            object("apps/v1", "Deployment", json!({"template": {"spec": pod}})),
-            object("v1", "Service", json!({"type": "outside", "externalIPs": ["outside"]})),
-            object("v1", "PersistentVolumeClaim", json!({"volumeName": "outside"})),
-            object("batch/v1", "CronJob", json!({"a": "outside"})),
-            object("networking.k8s.io/v1", "Ingress", json!({"a": "outside"})),
-            object("networking.k8s.io/v1", "NetworkPolicy", json!({"a": "outside"})),
-            object("serving.knative.dev/v1", "Service", json!({"ports": "outside"})),
-        ];
-
-        let isolated = isolate(objects, &Point::default(), &mut Outcome::default());
-        assert_eq!(isolated.len(), 3);
-        assert!(!json!(isolated).to_string().contains("outside"), "{isolated:?}");
-    }
 
     #[test]
     fn failed_rehearsal_is_shown_and_repeated_after_its_interval() {

@@ -8,9 +8,11 @@ use client::Key;
 use client::local_volumes::{self, claim_names};
 use client::undeleted_claims::NAMESPACE_UID_ANNOTATION;
 use collect_btree::CollectBTree as _;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::RecoveryPoint;
+use store_backup::recovery::volumes::RecoveryOptions;
 use volume_inventory::copies::{self, NodeCopies};
 use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
@@ -46,6 +48,7 @@ pub(crate) struct Survey {
     pub(crate) claims: BTreeMap<Key, ClaimInfo>,
     /// The pods of the namespace that is written to.
     pub(crate) pods: Vec<PodInfo>,
+    pub(crate) now: Timestamp,
 }
 
 /// A local PersistentVolume.
@@ -59,6 +62,8 @@ pub(crate) struct VolumeInfo {
     pub(crate) is_bound: bool,
     /// See `hold`.
     pub(crate) is_held: bool,
+    /// Set while it is held after a restore of the cluster.
+    pub(crate) recovery: Option<RecoveryOptions>,
     /// Whether a move or a clone is working on it.
     pub(crate) is_busy: bool,
 }
@@ -106,6 +111,7 @@ impl Survey {
         config: &Config,
         targets: &Targets,
         restore: &Restore,
+        now: Timestamp,
     ) -> Result<Self> {
         let source = &restore.spec.namespace;
         let destination = restore.target_namespace();
@@ -117,6 +123,7 @@ impl Survey {
             views: cluster.list(source).await?,
             restores: Restore::list(cluster).await?,
             pods: cluster.active_pods(&destination).await?.iter().map(PodInfo::from).collect(),
+            now,
             ..Self::default()
         };
 
@@ -164,6 +171,7 @@ impl Survey {
                     .to_owned(),
                 is_bound: volume.claim_uid().is_some_and(|uid| claim_uids.contains(uid)),
                 is_held,
+                recovery: hold::recovery_options(&volume),
                 is_busy: !is_held && (volume.is_locked() || volume.is_populating()),
                 node: volume.node,
                 claim: volume.claim,

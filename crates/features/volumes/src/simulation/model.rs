@@ -22,7 +22,7 @@ use wire::apiserver::volume_copy::State;
 use super::target::{self, is_restorable};
 use crate::backups::health::{WantedVolume, assess};
 use crate::backups::retention::Upkeep;
-use crate::catalog::{Catalog, FailedVolume, Point, VolumeBackup};
+use crate::catalog::{Catalog, FailedVolume, Point, VolumeBackup, order};
 use crate::restores::plan::plan;
 use crate::restores::recovery::{Decision, decide};
 use crate::restores::request::Restore;
@@ -44,6 +44,10 @@ pub(super) enum Action {
     BackUp {
         volumes: usize,
     },
+    /// The clock is off by this many years during the backup.
+    BackUpWithWrongClock(i64),
+    /// Changes the objects, and the data with them.
+    Deploy,
     Move,
     DeleteClaims,
     Undelete,
@@ -65,12 +69,14 @@ pub(super) enum Action {
     StartSecondCluster,
 }
 
-/// A behavior of 0.2.0, which the invariants must catch.
+/// A behavior of an earlier release, which the invariants must catch.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Fault {
     IgnoresTrash,
     RemembersOk,
     AdoptsLeftovers,
+    OrdersByClock,
+    KeepsObjects,
 }
 
 /// What a copy really holds: the time of the pod's last write, or of the user's last choice.
@@ -83,6 +89,12 @@ struct Directory {
     version: Version,
 }
 
+/// A backup of the cluster's state.
+struct Archive {
+    volumes: Vec<VolumeInfo>,
+    code: i64,
+}
+
 #[derive(Default)]
 pub(super) struct World {
     fault: Option<Fault>,
@@ -91,8 +103,12 @@ pub(super) struct World {
     is_worker_down: bool,
     volumes: Vec<VolumeInfo>,
     deleted_volumes: Vec<VolumeInfo>,
-    /// The volumes in each backup of the cluster's state.
-    archives: Vec<Vec<VolumeInfo>>,
+    /// The version of the namespace's objects, which is also the store's revision.
+    code: i64,
+    /// Whether a restored cluster has got data from another moment than its objects.
+    has_mixed_times: bool,
+    clock_error: SignedDuration,
+    archives: Vec<Archive>,
     /// The first is the configured one.
     targets: [Catalog; 2],
     snapshots: BTreeMap<String, Version>,
@@ -134,7 +150,8 @@ fn config() -> BackupConfig {
 
 impl World {
     pub(super) fn new(fault: Option<Fault>) -> Self {
-        let mut world = Self { fault, ..Self::default() };
+        let mut world =
+            Self { fault, now: "2027-01-01T00:00:00Z".parse().unwrap(), ..Self::default() };
         "bucket".clone_into(&mut world.targets[0].location);
         for claim in CLAIMS {
             let volume = new_volume(&format!("pvc-{claim}"), claim, NODES[0]);
@@ -199,6 +216,7 @@ impl World {
             namespace: Some(namespace(CLUSTER)),
             catalogs: self.targets.to_vec(),
             volumes: self.volumes.clone(),
+            now: self.now,
             ..Survey::default()
         };
 
@@ -224,6 +242,15 @@ impl World {
         match action {
             Action::Write => self.write(),
             Action::BackUp { volumes } => self.back_up(CLUSTER, Trigger::Scheduled, volumes),
+            Action::BackUpWithWrongClock(years) => {
+                self.clock_error = SignedDuration::from_hours(years * 365 * 24);
+                self.back_up(CLUSTER, Trigger::Scheduled, CLAIMS.len());
+                self.clock_error = SignedDuration::ZERO;
+            }
+            Action::Deploy => {
+                self.code = self.now.as_second();
+                self.write();
+            }
             Action::Move => self.move_volumes(),
             Action::DeleteClaims => self.delete_claims(),
             Action::Undelete => self.undelete(),
@@ -237,9 +264,19 @@ impl World {
             Action::ToggleWorker => self.is_worker_down = !self.is_worker_down,
             Action::RestoreCluster(index) => {
                 if let Some(archive) = self.archives.iter().cycle().nth(index) {
+                    let recovery = Some(RecoveryOptions {
+                        objects_revision: Some(archive.code),
+                        ..Default::default()
+                    });
+                    self.code = archive.code;
                     self.volumes = archive
+                        .volumes
                         .iter()
-                        .map(|volume| VolumeInfo { is_held: true, ..volume.clone() })
+                        .map(|volume| VolumeInfo {
+                            is_held: true,
+                            recovery: recovery.clone(),
+                            ..volume.clone()
+                        })
                         .collect();
                 }
             }
@@ -253,6 +290,7 @@ impl World {
         }
 
         self.recover()?;
+        prop_assert!(!self.has_mixed_times, "the code does not match the data");
         self.check_status()
     }
 
@@ -271,7 +309,11 @@ impl World {
             id,
             cluster_id: Some(cluster.to_owned()),
             key_id: Some(cluster.to_owned()),
-            created_at: self.now,
+            created_at: self.now + self.clock_error,
+            sequence: (self.fault != Some(Fault::OrdersByClock))
+                .then(|| order::next_sequence(&self.targets[0].points)),
+            revision: self.code,
+            objects_digest: Some(String::new()),
             trigger,
             namespace: namespace(cluster),
             ..Point::default()
@@ -306,7 +348,7 @@ impl World {
                     .map(str::to_owned)
                     .collect(),
                 identity: Some(report.identity),
-                captured_at: self.now,
+                captured_at: point.created_at,
                 volume,
                 node,
                 ..VolumeBackup::default()
@@ -317,8 +359,10 @@ impl World {
             point.volumes.push(backup);
         }
 
+        self.targets[0].objects.insert(point.objects_path(), String::new());
         self.targets[0].points.push(Arc::new(point));
-        self.archives.push(self.volumes.clone());
+        order::sort(&mut self.targets[0].points);
+        self.archives.push(Archive { volumes: self.volumes.clone(), code: self.code });
     }
 
     fn move_volumes(&mut self) {
@@ -413,6 +457,7 @@ impl World {
                         break;
                     }
                     restore.status.volumes = plan.volumes;
+                    restore.status.matching_point = plan.matching_point;
                     restore.status.phase = RestorePhase::Preparing;
                 }
                 Step::Prepare => {
@@ -421,6 +466,11 @@ impl World {
                             is_held: true,
                             ..new_volume(&new.volume_name, &new.claim_name, &new.node)
                         });
+                    }
+                    if let Some(id) = &restore.status.matching_point
+                        && self.fault != Some(Fault::KeepsObjects)
+                    {
+                        self.code = self.point(id).revision;
                     }
                     restore.status.phase = RestorePhase::Filling;
                 }
@@ -437,13 +487,21 @@ impl World {
                 Step::Replace(index) => self.replace(&planned[index]),
                 Step::Enter(phase) => restore.status.phase = phase,
                 Step::Release => {
-                    held.iter().for_each(|name| self.volume_mut(name).is_held = false);
+                    for name in &held {
+                        let volume = self.volume_mut(name);
+                        volume.is_held = false;
+                        volume.recovery = None;
+                    }
                     return true;
                 }
                 _ => break,
             }
         }
         false
+    }
+
+    fn point(&self, id: &str) -> &Point {
+        self.targets.iter().flat_map(|target| &target.points).find(|point| point.id == id).unwrap()
     }
 
     fn observe(&self, planned: &RestoredVolume, held: &[String]) -> Option<ObservedVolume> {
@@ -458,11 +516,17 @@ impl World {
     }
 
     fn fill(&mut self, planned: &RestoredVolume) -> Option<String> {
-        let (_, backup) = self.restorable_backups().find(|(point, backup)| {
+        let (point, backup) = self.restorable_backups().find(|(point, backup)| {
             planned.recovery_point.as_ref() == Some(&point.id)
                 && backup.claim_name() == planned.claim_name
         })?;
         let version = self.snapshots[&backup.snapshot];
+
+        let is_recovered = self
+            .volumes
+            .iter()
+            .any(|volume| volume.name == planned.volume_name && volume.recovery.is_some());
+        self.has_mixed_times |= is_recovered && point.revision != self.code;
         Some(self.add_directory(
             &new_volume("staging", &planned.claim_name, &planned.node),
             version,
@@ -496,9 +560,12 @@ impl World {
 
             match decide(&volume, &self.survey(), &RecoveryOptions::default(), NODES[0]) {
                 Decision::Release { node } => {
-                    self.volumes[index] = VolumeInfo { node, is_held: false, ..volume }
+                    self.volumes[index] =
+                        VolumeInfo { node, is_held: false, recovery: None, ..volume }
                 }
-                Decision::CancelHold => self.volumes[index].is_held = false,
+                Decision::CancelHold => {
+                    self.volumes[index] = VolumeInfo { is_held: false, recovery: None, ..volume }
+                }
                 Decision::Restore(spec) => drop(self.restore(*spec, usize::MAX)),
                 Decision::Ask(_) => {}
             }
@@ -593,6 +660,7 @@ impl World {
                 key_id: CLUSTER,
                 config: &config(),
                 now: self.now,
+                trusts_clock: true,
             };
             let Some(step) = upkeep.next_step() else { break };
             prop_assert!(count < 500, "the maintenance does not end: {step:?}");

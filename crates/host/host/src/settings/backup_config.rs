@@ -98,6 +98,19 @@ impl Default for BackupConfig {
 }
 
 impl BackupConfig {
+    /// Returns how often to look at an unchanged target, if that is `for_directory` where it is free.
+    /// A bucket charges for each request.
+    #[must_use]
+    pub fn check_interval(&self, for_directory: std::time::Duration) -> std::time::Duration {
+        const FOR_BUCKET_S: u64 = 3600;
+        let seconds = match self.interval_s {
+            _ if self.s3.url.is_empty() => 0,
+            0 => FOR_BUCKET_S,
+            interval_s => interval_s.min(FOR_BUCKET_S),
+        };
+        for_directory.max(std::time::Duration::from_secs(seconds))
+    }
+
     /// Checks the values, and resolves `dir`. Each message starts with the key.
     pub(super) fn validate(&mut self, data_dir: &DataDir) -> anyhow::Result<()> {
         self.dir = data_dir.resolve(&self.dir, BACKUP_DIRECTORY);

@@ -44,6 +44,8 @@ pub struct RecoveryOptions {
     pub time: Option<Timestamp>,
     /// Use those backups although nodes have or may have newer data.
     pub decline_newer: bool,
+    /// The revision of the cluster's backup, until the namespace has the objects that match its data.
+    pub objects_revision: Option<i64>,
 }
 
 /// Puts all local volumes of `backup` on hold, and drops its requests for backups and restores.

@@ -269,9 +269,11 @@ fn repeated_deletion_never_moves_a_volume_out_of_the_trash() {
 fn capture_leaves_out_a_missing_volume_and_replaces_its_predecessor() {
     let node = Node::new();
     node.with_data();
-    node.store.capture(&[volume("pvc-1")]);
+    node.store.capture(&[volume("pvc-1")], &crate::Rendezvous::alone());
 
-    let [missing, captured] = &node.store.capture(&[volume("pvc-2"), volume("pvc-1")])[..] else {
+    let [missing, captured] =
+        &node.store.capture(&[volume("pvc-2"), volume("pvc-1")], &crate::Rendezvous::alone())[..]
+    else {
         panic!("each volume has a result")
     };
     assert!(missing.error.contains("is missing"), "{missing:?}");

@@ -272,7 +272,7 @@ fn find_archives(config: &BackupConfig, backups: &mut Vec<StoredBackup>) -> anyh
     let uploaded = if config.s3.url.is_empty() { Ok(Vec::new()) } else { s3::list(&config.s3) };
     let outcome = uploaded.map(|uploaded| backups.extend(uploaded));
 
-    backups.sort_by_key(|backup| backup.name.created_at);
+    backups.sort_by_key(|backup| backup.name.order());
     outcome
 }
 

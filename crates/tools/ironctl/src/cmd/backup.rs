@@ -11,7 +11,7 @@ use kinds::recovery_point::{
     BackupState, ClusterRecoveryPoint, ClusterRecoveryPointSpec, ClusterRecoveryPointStatus,
     PointPhase, RecoveryPoint,
 };
-use kinds::restore::{NamespaceRestoreSpec, RestoreOptions};
+use kinds::restore::{CopyHost, NamespaceRestoreSpec, RestoreOptions};
 
 use super::cluster_health::word;
 use super::restore::{RequestedRestore, RestoreFlags, START_PATIENCE, age, poll};
@@ -52,15 +52,36 @@ pub struct NamespaceArgs {
     /// The cluster and the namespace.
     #[command(flatten)]
     pub target: ClusterFlags,
-    /// Restore the namespace under this name
+    /// Restore an isolated copy of the namespace under this name
     #[arg(long, value_name = "NAMESPACE", requires = "namespace")]
     to: Option<String>,
+    /// Serve the copy under this host name. If the original has several, pass ORIGINAL=NEW (repeatable)
+    #[arg(long, value_name = "NAME", requires = "to", value_parser = parse_host)]
+    host: Vec<CopyHost>,
+    /// Start only these services or workloads of the copy [default: all]
+    #[arg(long, value_name = "NAME", requires = "to", value_delimiter = ',')]
+    start: Vec<String>,
+    /// Let the copy use the original's ports, host names and connections, as when it replaces it
+    #[arg(long, requires = "to", conflicts_with_all = ["host", "start"])]
+    no_isolation: bool,
     /// Which copies to use.
     #[command(flatten)]
     pub flags: RestoreFlags,
     /// Also delete pods that have no controller. Restore a cluster even if other control-plane hosts run
     #[arg(long)]
     pub force: bool,
+}
+
+fn parse_host(text: &str) -> anyhow::Result<CopyHost> {
+    let text = text.to_lowercase();
+    let (original, name) = text
+        .split_once('=')
+        .map_or((None, &*text), |(original, name)| (Some(original.to_owned()), name));
+    ensure!(
+        apimachinery::names::validate_dns_subdomain(name).is_empty(),
+        "give a host name, such as staging.example.com"
+    );
+    Ok(CopyHost { name: name.to_owned(), original })
 }
 
 impl NamespaceArgs {
@@ -71,6 +92,9 @@ impl NamespaceArgs {
             namespace: namespace
                 .context("pass --namespace. A whole cluster is restored on its host")?,
             target_namespace: self.to.clone(),
+            hosts: self.host.clone(),
+            start: self.start.clone(),
+            skip_isolation: self.no_isolation,
             options: RestoreOptions { delete_unmanaged_pods: self.force, ..self.flags.options() },
             ..NamespaceRestoreSpec::default()
         })
@@ -268,7 +292,16 @@ pub async fn list(target: &ClusterFlags) -> anyhow::Result<()> {
 pub async fn restore_namespace(args: &NamespaceArgs) -> anyhow::Result<()> {
     let spec = args.spec()?;
     let client = Session::open(&args.target).await?.client;
-    RequestedRestore::with_own_rights(&client, spec).await?.follow().await
+    let copy =
+        spec.target_namespace.clone().filter(|_| spec.is_isolated() && !spec.options.dry_run);
+    RequestedRestore::with_own_rights(&client, spec).await?.follow().await?;
+
+    if let Some(name) = copy {
+        outln!(
+            "The pods of {name} reach only each other. Its NetworkPolicy ironclad-copy decides that."
+        );
+    }
+    Ok(())
 }
 
 /// Runs `backup rehearse`.

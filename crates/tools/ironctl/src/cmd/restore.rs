@@ -40,9 +40,12 @@ pub struct RestoreFlags {
     /// Pass over all newer copies
     #[arg(long)]
     pub decline_newer: bool,
-    /// Allow the volumes of one pod to have data from different times
+    /// Allow the volumes to have data from different times
     #[arg(long)]
     pub skip_companions: bool,
+    /// Restore only the data, and leave the objects as they are
+    #[arg(long)]
+    pub skip_objects: bool,
     /// Accept that bindings which could give a revoked right back are left out
     #[arg(long)]
     pub skip_bindings: bool,
@@ -68,6 +71,7 @@ impl RestoreFlags {
             decline: self.decline.clone(),
             decline_all: self.decline_newer,
             skip_companions: self.skip_companions,
+            skip_objects: self.skip_objects,
             skip_bindings: self.skip_bindings,
             node: self.node.clone(),
             storage_class_name: self.storage_class.clone(),
@@ -235,13 +239,17 @@ impl RequestedRestore {
     /// # Errors
     /// Unless everything was restored.
     pub async fn follow(mut self) -> anyhow::Result<()> {
-        print_copies(&self.status.copies);
+        // A rehearsal has a one-line answer. Its object has the details.
+        let is_rehearsal = self.target_namespace.is_none();
+        if !is_rehearsal {
+            print_copies(&self.status.copies);
+        }
         self.await_phase(RestorePhase::Finished).await?;
 
         let status = &self.status;
         let outcome = status.outcome().context("the restore has ended without a result")?;
-        for note in &status.notes {
-            outln!("{}", escape_terminal(note));
+        if !is_rehearsal {
+            status.notes.iter().for_each(|note| outln!("{}", escape_terminal(note)));
         }
         if let (Some(namespace), RestoreReason::Restored | RestoreReason::Incomplete) =
             (&self.target_namespace, outcome.reason)

@@ -11,7 +11,7 @@ use ironctl::printers::escape_terminal;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::restore::{NamespaceRestoreSpec, RestoreReason};
-use serde_json::{Value, json};
+use serde_json::json;
 use store_backup::archive::Backup;
 use store_backup::target::Target;
 use volumes::objects::{self, Origin, Outcome};
@@ -39,9 +39,11 @@ pub(super) async fn restore(
     );
 
     let name = spec.target_namespace.clone().unwrap_or(spec.namespace.clone());
-    objects::check_confinement(&cluster, &former, &name).await?;
+    objects::check_destination(&cluster, &former, &spec, &name).await?;
 
-    let objects = objects::prepare(stored, &spec.namespace, &name);
+    let mut outcome = Outcome::default();
+    let objects = objects::prepare(stored, &spec, &name, &|_| true, &mut outcome)?;
+    let skips_objects = spec.options.skip_objects;
     let has_kind = |kind: &str| objects.iter().any(|object| object["kind"] == kind);
     let password = passwords::in_archive(archive).await;
 
@@ -52,31 +54,28 @@ pub(super) async fn restore(
         spec.namespace_uid.clone_from(&former.uid);
         spec.directory = target.dir.as_ref().map(|dir| dir.display().to_string());
         spec.options.skip_objects = true;
-        restore_claims(&cluster, &spec, &objects[0]).await?;
+        restore_claims(&cluster, &spec, &former).await?;
     }
-    if spec.options.dry_run {
+    if spec.options.dry_run || skips_objects {
         outln!("The backup has {} objects of the namespace.", objects.len());
         return Ok(());
     }
 
-    let mut outcome = Outcome::default();
-    let (others, workloads) =
-        objects.split_at(objects.partition_point(|object| !objects::is_workload(object)));
     let origin = Origin {
         saved: &former,
         saved_at: archive.manifest.created_at,
         skip_bindings: spec.options.skip_bindings,
     };
-    objects::create_missing(&cluster, &cluster, origin, others, &mut outcome).await?;
-    if has_kind("Image") {
-        let images = ImageController(data_dir.clone());
-        let restored =
-            async { images.restore(&cluster, target, &password?, &former, &name).await }.await;
-        outcome.failures.extend(
-            restored.err().map(|error| format!("cannot restore the pushed images: {error:#}")),
-        );
-    }
-    objects::create_missing(&cluster, &cluster, origin, workloads, &mut outcome).await?;
+    let restore_blobs = async {
+        if !has_kind("Image") {
+            return Ok(());
+        }
+        ImageController(data_dir.clone())
+            .restore(&cluster, target, &password?, &former, &name)
+            .await
+    };
+    objects::create_missing(&cluster, &cluster, origin, &objects, restore_blobs, &mut outcome)
+        .await?;
 
     for line in outcome.notes.iter().chain(&outcome.omissions).chain(&outcome.failures) {
         outln!("{}", escape_terminal(line));
@@ -88,11 +87,11 @@ pub(super) async fn restore(
     Ok(())
 }
 
-/// Has the volume controller restore the claims. That creates the `namespace` if it is missing.
+/// Has the volume controller restore the claims. That creates the namespace if it is missing.
 async fn restore_claims(
     cluster: &VolumeClient,
     spec: &NamespaceRestoreSpec,
-    namespace: &Value,
+    saved: &ObjectMeta,
 ) -> anyhow::Result<()> {
     let client = cluster.client();
     let name = spec.target_namespace.as_ref().unwrap_or(&spec.namespace);
@@ -119,12 +118,11 @@ async fn restore_claims(
     // A backup of 0.2.0 lacks the labels of its namespace, such as those of Pod Security. A
     // point from before the first grant lacks those that confine a deployer's objects.
     let live = client.get::<Namespace>("", name).await?.metadata;
-    let saved: ObjectMeta = client::json::from_value(namespace["metadata"].clone())?;
-    let lacks_confinement = tenancy::is_confined(&saved) && !tenancy::is_confined(&live);
+    let lacks_confinement = tenancy::is_confined(saved) && !tenancy::is_confined(&live);
     if lacks_confinement
         || live.labels.iter().flatten().all(|(key, _)| key == "kubernetes.io/metadata.name")
     {
-        let patch = json!({"metadata": {"labels": namespace["metadata"]["labels"]}});
+        let patch = json!({"metadata": {"labels": saved.labels}});
         client.patch::<Namespace>("", name, Patch::Merge(patch)).await?;
     }
     Ok(())

@@ -126,7 +126,7 @@ fn find_all(
 
 /// Returns the location of the last backup of the cluster's state that is not after `time`.
 fn archive_at(backups: &[StoredBackup], time: jiff::Timestamp) -> anyhow::Result<String> {
-    let last = backups.iter().rfind(|backup| backup.name.created_at <= time);
+    let last = backups.iter().rfind(|backup| is_before(backup, time));
     let last = last.with_context(|| {
         format!("no backup is from before {time:.0}. See 'ironclad backup list'")
     })?;
@@ -137,12 +137,18 @@ fn archive_at(backups: &[StoredBackup], time: jiff::Timestamp) -> anyhow::Result
     Ok(last.location.clone())
 }
 
+/// A host that had not got the time yet may have taken its backup at any time.
+fn is_before(backup: &StoredBackup, time: jiff::Timestamp) -> bool {
+    backup.name.created_at <= time && daemon::clock::is_plausible(backup.name.created_at)
+}
+
 /// Keeps those of `backups` that are of the same cluster as `restored`, and newer.
 fn keep_newer(backups: &mut Vec<StoredBackup>, restored: &Manifest) {
     // A name has the time in milliseconds.
     backups.retain(|other| {
         restored.cluster_id.starts_with(&other.name.cluster)
-            && other.name.created_at.as_millisecond() > restored.created_at.as_millisecond()
+            && (other.name.epoch, other.name.created_at.as_millisecond())
+                > (restored.epoch, restored.created_at.as_millisecond())
     });
 }
 
@@ -164,7 +170,7 @@ fn restore_cluster(
     let rotation = known.iter().rfind(|newer| newer.name.trigger == Trigger::Rotation);
     let rotation = rotation.map(|newer| newer.location.clone());
 
-    known.retain(|newer| flags.at.is_none_or(|time| newer.name.created_at <= time));
+    known.retain(|newer| flags.at.is_none_or(|time| is_before(newer, time)));
     if !known.is_empty() && !args.allow_older {
         print_archives(&known);
         anyhow::bail!(
@@ -197,6 +203,7 @@ fn restore_cluster(
             time: flags.at,
             decline_newer: flags.decline_newer,
             replaced_node: None,
+            objects_revision: Some(manifest.revision),
         },
     };
     let recovered = restore::run(data_dir, backup, options)?;

@@ -82,7 +82,7 @@ pub(super) async fn list(target: &Target, namespace: Option<&str>) -> anyhow::Re
             Integrity::Verified => "verified",
         };
         let row = [
-            &age(point.created_at),
+            &age(point.time()),
             point.namespace_name(),
             backup.claim_name(),
             trigger,
@@ -127,10 +127,8 @@ pub(super) async fn verify(archive: &Backup, target: &Target) -> anyhow::Result<
     // Damage counts if it affects a volume's newest backup, or the one that belongs to the archive.
     let mut needed = BTreeMap::new();
     for (point, backup) in catalog.backups() {
-        needed.insert(
-            (&backup.volume, point.created_at <= archive.manifest.created_at),
-            (point, backup),
-        );
+        needed
+            .insert((&backup.volume, point.time() <= archive.manifest.created_at), (point, backup));
     }
     for (point, _) in needed.values() {
         failures.extend(
@@ -212,7 +210,7 @@ async fn unprotected_claims(
         });
         let has_backup = catalog.backups().any(|(point, backup)| {
             backup.volume == volume.name()
-                && Some(point.created_at) >= known
+                && Some(point.time()) >= known
                 && manual.is_none_or(|manual| manual.id() == point.id)
         });
         let is_wanted =

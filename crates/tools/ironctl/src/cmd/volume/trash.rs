@@ -4,6 +4,7 @@ use anyhow::{bail, ensure};
 use apimachinery::time::human_duration;
 use client::Key;
 use daemon::{Clock, outln};
+use volume_inventory::copies::copy_id;
 use volume_inventory::trash::{self, TrashAction, TrashEntry};
 
 use super::list::format_name;
@@ -73,10 +74,15 @@ fn print_trash(entries: &[TrashEntry]) {
             format_size(volume.used_bytes),
             format!("{} ago", human_duration(now.saturating_sub(volume.deleted_seconds).max(0))),
             format!("in {}", human_duration(volume.expires_seconds.saturating_sub(now).max(0))),
+            if volume.identity.is_empty() {
+                "-".to_owned()
+            } else {
+                copy_id(node, &volume.identity)
+            },
         ]
     };
 
-    let heading = ["NAMESPACE", "CLAIM", "NODE", "FORMAT", "SIZE", "DELETED", "EXPIRES"];
+    let heading = ["NAMESPACE", "CLAIM", "NODE", "FORMAT", "SIZE", "DELETED", "EXPIRES", "ID"];
     let rows = std::iter::once(heading.map(str::to_owned).to_vec()).chain(entries.iter().map(row));
     daemon::print_stdout(&Table::default().format_rows(&rows.collect::<Vec<_>>()));
 }

@@ -1,0 +1,171 @@
+//! Learns which files of a volume change while it is copied, so that a later pass visits only those.
+//!
+//! inotify reports all changes except writes through a memory mapping or with `io_submit`. It does
+//! report the end of such a file's use, so [`open_inodes`] covers the rest.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use nix::errno::Errno;
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
+use parking_lot::Mutex;
+
+const EVENTS: AddWatchFlags = AddWatchFlags::IN_MODIFY
+    .union(AddWatchFlags::IN_ATTRIB)
+    .union(AddWatchFlags::IN_CLOSE_WRITE)
+    .union(AddWatchFlags::IN_CREATE)
+    .union(AddWatchFlags::IN_DELETE)
+    .union(AddWatchFlags::IN_MOVE);
+
+/// The kernel keeps 16,384 events by default.
+const READ_INTERVAL: Duration = Duration::from_millis(10);
+
+/// With more changed names than this, the next pass visits all files.
+const MAX_CHANGED_NAMES: usize = 200_000;
+
+const MAX_WATCHES_FILE: &str = "/proc/sys/fs/inotify/max_user_watches";
+
+/// The names that have changed in each directory. A directory without any has changed itself.
+pub(crate) type Changes = BTreeMap<PathBuf, BTreeSet<OsString>>;
+
+/// Watches the directories of one volume.
+pub(crate) struct ChangeTracker {
+    events: Arc<Mutex<Events>>,
+    /// By their paths relative to the volume, when they were last visited.
+    directories: HashMap<WatchDescriptor, PathBuf>,
+    /// A directory of each file, by its inode.
+    parents: HashMap<u64, WatchDescriptor>,
+    max_watches: usize,
+}
+
+struct Events {
+    inotify: Inotify,
+    changed: BTreeSet<(WatchDescriptor, Option<OsString>)>,
+    is_complete: bool,
+}
+
+impl Events {
+    fn read(&mut self) {
+        // A pod must not keep the reader busy for good.
+        let mut count = 0;
+        while count < MAX_CHANGED_NAMES {
+            let events = match self.inotify.read_events() {
+                Ok(events) => events,
+                Err(Errno::EAGAIN) => return,
+                Err(_) => break,
+            };
+
+            count += events.len();
+            for event in events {
+                self.is_complete &= !event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW)
+                    && self.changed.len() < MAX_CHANGED_NAMES;
+                if self.is_complete {
+                    self.changed.insert((event.wd, event.name));
+                }
+            }
+        }
+        self.is_complete = false;
+    }
+}
+
+impl ChangeTracker {
+    /// Returns `None` if the host has no inotify instance or thread to spare.
+    pub(crate) fn start() -> Option<Self> {
+        let limit: usize = fs::read_to_string(MAX_WATCHES_FILE).ok()?.trim().parse().ok()?;
+        let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).ok()?;
+        let events = Events { inotify, changed: BTreeSet::new(), is_complete: false };
+        let events = Arc::new(Mutex::new(events));
+
+        let shared = Arc::downgrade(&events);
+        let keep_reading = move || {
+            while shared.upgrade().map(|events| events.lock().read()).is_some() {
+                std::thread::sleep(READ_INTERVAL);
+            }
+        };
+        std::thread::Builder::new().spawn(keep_reading).ok()?;
+
+        // All processes of root share the limit.
+        let max_watches = limit / 2;
+        Some(Self { events, directories: HashMap::new(), parents: HashMap::new(), max_watches })
+    }
+
+    /// Watches the directory at `path` before it is listed. Returns `None` if it cannot.
+    pub(crate) fn watch(&mut self, path: &Path, relative: &Path) -> Option<WatchDescriptor> {
+        let watch = self.events.lock().inotify.add_watch(path, EVENTS).ok()?;
+        self.directories.insert(watch, relative.to_owned());
+        (self.directories.len() <= self.max_watches).then_some(watch)
+    }
+
+    pub(crate) fn add_file(&mut self, inode: u64, parent: WatchDescriptor) {
+        self.parents.insert(inode, parent);
+    }
+
+    /// Returns the directories that had one of `inodes` when it was last visited.
+    pub(crate) fn parents_of(&self, inodes: &BTreeSet<u64>) -> BTreeSet<PathBuf> {
+        let watches = inodes.iter().filter_map(|inode| self.parents.get(inode));
+        BTreeSet::from_iter(watches.filter_map(|watch| self.directories.get(watch)).cloned())
+    }
+
+    /// Returns what has changed since the last call, or `None` if that is not known.
+    pub(crate) fn take(&mut self) -> Option<Changes> {
+        let mut events = self.events.lock();
+        events.read();
+        let changed = std::mem::take(&mut events.changed);
+        if !std::mem::replace(&mut events.is_complete, true) {
+            return None;
+        }
+
+        let mut changes = Changes::new();
+        for (watch, name) in changed {
+            changes.entry(self.directories.get(&watch)?.clone()).or_default().extend(name);
+        }
+        Some(changes)
+    }
+}
+
+/// Returns the inodes of the files that the processes of `cgroups` have open, or have mapped as
+/// shared. They may be of any file system.
+pub(crate) fn open_inodes(cgroups: &[String]) -> BTreeSet<u64> {
+    let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut pending = crate::pause::cgroup_dirs(cgroups);
+    let mut inodes = BTreeSet::new();
+
+    // A process or a cgroup that cannot be read has just ended.
+    while let Some(dir) = pending.pop() {
+        pending.extend(entries(&dir).map(|entry| entry.path()).filter(|path| path.is_dir()));
+
+        for pid in fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default().lines() {
+            let process = Path::new("/proc").join(pid);
+            let files = entries(&process.join("fd")).filter_map(|fd| fd.path().metadata().ok());
+            inodes.extend(files.filter(fs::Metadata::is_file).map(|file| file.ino()));
+
+            let maps = fs::read(process.join("maps")).unwrap_or_default();
+            inodes.extend(String::from_utf8_lossy(&maps).lines().filter_map(shared_inode));
+        }
+    }
+    inodes
+}
+
+/// Parses a line of `/proc/PID/maps`: address, permissions, offset, device, inode and path.
+fn shared_inode(line: &str) -> Option<u64> {
+    let mut fields = line.split_whitespace();
+    if fields.nth(1)?.ends_with('s') { fields.nth(2)?.parse().ok() } else { None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_shared_mappings_can_change_a_file() {
+        for (permissions, inode) in [("rw-s", Some(42)), ("r--s", Some(42)), ("rw-p", None)] {
+            let line = format!("7f00-7f10 {permissions} 00000000 fe:00 42     /data/a b");
+            assert_eq!(shared_inode(&line), inode);
+        }
+    }
+}
