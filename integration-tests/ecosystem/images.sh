@@ -21,6 +21,8 @@ add_libraries() {
   # ldd fails for a static binary, and omits the loader of a position-independent one. /bin/true brings the loader.
   { ldd /bin/true "$@" 2>/dev/null || true; } | sed -n 's|^\t\(.* => \)\?\(/[^ ]*\) (.*|\2|p' | sort -u |
     xargs --no-run-if-empty cp --dereference --parents --target-directory "$ROOTFS"
+  # The loader finds a library outside its default directories only through this.
+  cp --parents --target-directory "$ROOTFS" /etc/ld.so.cache
 }
 
 add_shell() {

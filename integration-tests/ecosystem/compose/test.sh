@@ -137,6 +137,7 @@ kubectl wait -n app "composerelease/$next" --for 'jsonpath={.status.phase}=Succe
 ! wait $! || fail "a release has succeeded after its rollback"
 
 step "a rollback whose pods would be rejected stops nothing"
+eventually prints '' field '.items[*].metadata.deletionTimestamp' pods -n app
 before=$(pods)
 kubectl label namespace app pod-security.kubernetes.io/enforce=restricted
 rejected 'no service was changed: the cluster rejects the pods' ironclad compose rollback 1

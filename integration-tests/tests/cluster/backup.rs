@@ -259,6 +259,7 @@ fn revives_no_binding_for_a_deployer() -> anyhow::Result<()> {
     ensure!(run("backup restore -n shop --to copy")?.contains("rolebinding/ci created"));
 
     delete("copy")?;
+    delete("default")?;
     run(&format!("access grant bob --role deployer -n copy --server {}", cluster.address()))?;
     let output = run("backup restore -n shop --to copy --skip-bindings")?;
     ensure!(output.contains("rolebinding/ci is left out"), "{output}");
