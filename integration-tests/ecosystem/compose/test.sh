@@ -146,7 +146,7 @@ prints "$before" pods
 
 step "a release removes what kubectl set has added"
 kubectl set env -n app deployment/visitor STRAY=1
-VISITOR='sleep 9999' ironclad compose up visitor --monitor 1s
+VISITOR='sleep 9999' ironclad compose up visitor
 prints '' field '.spec.template.spec.containers[0].env[?(@.name=="STRAY")].value' deployment/visitor -n app
 
 step "a schedule runs on the cluster, and run uses the release rather than the file"

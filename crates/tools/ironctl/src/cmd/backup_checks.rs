@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn remembered_result_is_never_ok() {
-        for (minutes, expected) in [(1, CheckState::Warning), (16, CheckState::Degraded)] {
+        for (minutes, expected) in [(1, CheckState::Warning), (76, CheckState::Degraded)] {
             let mut report = BackupReport::default();
             report.status.check_time =
                 Some((Clock::system().now() - Duration::from_secs(minutes * 60)).into());
