@@ -28,6 +28,9 @@ pub(crate) const MAX_FILE_BYTES: usize = 128 << 20;
 const MAX_CONCURRENT_REQUESTS: u32 = 8;
 const LIST_CONTENT_TYPE: &str = "application/vnd.x.restic.rest.v2";
 
+/// Held from the check for free space in a backup directory until the file is written.
+static DIRECTORY_WRITE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 /// What a restic process may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
@@ -238,12 +241,18 @@ impl Session {
             return Ok(empty(StatusCode::BAD_REQUEST));
         }
 
+        // Files that arrive together would each find room, and then fill the disk.
+        let target = &self.repository.target;
+        let _alone = match target.dir {
+            Some(_) => Some(DIRECTORY_WRITE.lock().await),
+            None => None,
+        };
+
         // Freeing space with `restic prune` must work on a disk that is too full for backups.
         if self.access != Access::Full {
-            check_free_space(&self.repository.target, data.len())?;
+            check_free_space(target, data.len())?;
         }
 
-        let target = &self.repository.target;
         target.create_dirs(&[REPOSITORIES_DIR])?;
         target.store.put(&self.repository.path(&resource.path()).into(), data.into()).await?;
         if let Resource::File { directory: "snapshots", name } = resource {
