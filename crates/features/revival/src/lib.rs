@@ -47,6 +47,28 @@ pub fn sort(objects: &mut [Restoration]) {
     objects.sort_by(|a, b| (a.stage, &a.name).cmp(&(b.stage, &b.name)));
 }
 
+/// Returns the object to create next, given the `outcomes` of the first `objects`.
+///
+/// # Errors
+/// If the stage that has just ended is incomplete.
+pub fn next_object<'a>(
+    objects: &'a [Restoration],
+    outcomes: &[Outcome],
+    on_failure: OnFailure,
+) -> Result<Option<&'a Restoration>, Error> {
+    let next = objects.get(outcomes.len());
+    let Some(last) = objects.iter().take(outcomes.len()).next_back() else { return Ok(next) };
+    if next.is_some_and(|next| next.stage == last.stage) {
+        return Ok(next);
+    }
+
+    let failures = outcomes.iter().filter(|outcome| outcome.is_failure()).count();
+    if failures > 0 && (on_failure == OnFailure::Stop || failures == outcomes.len()) {
+        return Err(Error::Incomplete { failures, stage: last.stage });
+    }
+    Ok(next)
+}
+
 /// Creates those `objects` that are missing, and reports each. It can be repeated.
 ///
 /// # Errors
@@ -57,25 +79,20 @@ pub async fn revive(
     on_failure: OnFailure,
     mut report: impl FnMut(&Restoration, &Outcome),
 ) -> Result<(), Error> {
-    let mut failures = 0;
+    let mut outcomes = Vec::new();
     let mut present = Vec::new();
 
-    for stage in objects.chunk_by(|a, b| a.stage == b.stage) {
-        for object in stage {
-            let outcome = match object.create(client).await {
-                Err(error) if error.is_unavailable() => return Err(error.into()),
-                result => result.unwrap_or_else(Outcome::Failed),
-            };
-            report(object, &outcome);
-            match outcome {
-                Outcome::Failed(_) => failures += 1,
-                _ => present.push(object),
-            }
-        }
+    while let Some(object) = next_object(objects, &outcomes, on_failure)? {
+        let outcome = match object.create(client).await {
+            Err(error) if error.is_unavailable() => return Err(error.into()),
+            result => result.unwrap_or_else(Outcome::Failed),
+        };
+        report(object, &outcome);
 
-        if failures > 0 && (on_failure == OnFailure::Stop || present.is_empty()) {
-            return Err(Error::Incomplete { failures, stage: stage[0].stage });
+        if !outcome.is_failure() {
+            present.push(object);
         }
+        outcomes.push(outcome);
     }
     Ok(restore_owners(client, &present).await?)
 }

@@ -30,6 +30,12 @@ pub enum Outcome {
     Failed(client::Error),
 }
 
+impl Outcome {
+    pub(crate) fn is_failure(&self) -> bool {
+        matches!(self, Self::Failed(_))
+    }
+}
+
 impl Restoration {
     pub(crate) async fn create(&self, client: &Client) -> Result<Outcome, client::Error> {
         let create = async |object: &Value| {
