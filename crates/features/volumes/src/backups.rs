@@ -9,7 +9,7 @@ mod capture;
 mod cluster_points;
 pub(crate) mod health;
 mod host_paths;
-mod leftovers;
+pub(crate) mod leftovers;
 mod maintenance;
 mod monitor;
 mod points;
