@@ -143,10 +143,11 @@ impl Point {
         self.time().max(self.created_at)
     }
 
-    /// Returns whether it may be older than [`Self::time`] says, because its clock was ahead.
+    /// Returns whether it may be older than [`Self::time`] says, because its clock was ahead. The
+    /// corrected time of one from 1970 may come from a clock that was ahead too.
     pub(crate) fn may_be_postdated(&self, now: Timestamp) -> bool {
         const MAX_SKEW: SignedDuration = SignedDuration::from_mins(5);
-        self.correction.is_negative() || self.time().duration_since(now) > MAX_SKEW
+        !self.correction.is_zero() || self.time().duration_since(now) > MAX_SKEW
     }
 
     /// Returns the names of all its claims, also of those that have failed.

@@ -8,6 +8,7 @@
 pub(crate) mod cleanup;
 pub(crate) mod copies;
 mod execution;
+pub(crate) mod mismatch;
 pub(crate) mod plan;
 pub(crate) mod recovery;
 pub(crate) mod rehearsal;

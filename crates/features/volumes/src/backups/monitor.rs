@@ -29,7 +29,7 @@ use crate::error::{Error, Result};
 use crate::hold;
 use crate::passwords::{self, Password};
 use crate::restores::request::Restore;
-use crate::restores::{cleanup, rehearsal};
+use crate::restores::{cleanup, mismatch, rehearsal};
 
 /// How often a directory is listed without a change.
 const INTERVAL: Duration = Duration::from_secs(300);
@@ -86,8 +86,11 @@ fn inputs(core: &Cache, nodes: &Cache, requests: &Cache) -> BTreeSet<String> {
     let partial = points.iter().filter(|point| point.status.phase == PointPhase::Partial);
     inputs.extend(partial.map(|point| point.id().to_owned()));
 
-    let running = Restore::cached(requests).into_iter().filter(Restore::is_running);
-    inputs.extend(running.map(|restore| restore.uid().to_owned()));
+    let mut restores = Restore::cached(requests);
+    restores.retain(|restore| restore.is_running() || mismatch::message(restore).is_some());
+    inputs.extend(
+        restores.iter().map(|restore| format!("{} {}", restore.uid(), restore.is_running())),
+    );
     inputs.extend(
         requests.list::<BackupReport>().iter().map(|report| report.spec.check_request.clone()),
     );
@@ -110,6 +113,7 @@ async fn pass(backups: &Backups, times: &BackupTimes) -> Result<Duration> {
 
     let restores = Restore::list(cluster).await?;
     let mut checks = pass.checks(&restores);
+    checks.extend(mismatch::check(&restores));
     checks.extend(host_paths::check(cluster).await?);
     checks.extend(leftovers::check(cluster, &pass.volumes, &pass.copies, &pass.catalogs).await?);
     let status = BackupReportStatus {

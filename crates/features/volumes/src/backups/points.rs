@@ -230,7 +230,6 @@ impl Attempt<'_> {
         if self.point.namespace.deletion_timestamp.is_some() {
             return Err(Error::NamespaceDeleted);
         }
-        self.point.namespace.managed_fields = None;
 
         let groups = self.groups(subjects).await?;
         let reachable = self.reachable(subjects).await;

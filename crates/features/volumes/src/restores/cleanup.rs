@@ -8,6 +8,7 @@ use kinds::ClusterRecoveryPoint;
 use volume_inventory::copies::NodeCopies;
 use wire::apiserver::VolumeRequest;
 
+use super::mismatch;
 use super::request::{Restore, STAGING_PREFIX};
 use crate::cluster::VolumeClient;
 use crate::error::Result;
@@ -67,7 +68,8 @@ fn expired(restores: &[Restore], now: Timestamp) -> Vec<&Restore> {
     let mut rehearsed = BTreeSet::new();
     for restore in restores.iter().rev().filter(|restore| !restore.is_running()) {
         let is_last_rehearsal = restore.spec.rehearsal && rehearsed.insert(&restore.spec.namespace);
-        let retention = if restore.is_left_incomplete() { INCOMPLETE_RETENTION } else { RETENTION };
+        let is_reported = restore.is_left_incomplete() || mismatch::message(restore).is_some();
+        let retention = if is_reported { INCOMPLETE_RETENTION } else { RETENTION };
 
         // A GitOps tool would create an object with a fixed name again, and so repeat the restore.
         if !is_last_rehearsal

@@ -71,6 +71,15 @@ impl<'a> DataCopy<'a> {
         }
     }
 
+    /// Returns whether this backup may be later than the backup `other`, whatever their times say.
+    /// Numbers order only the points of one target.
+    pub(crate) fn may_follow(&self, other: &Self, now: Timestamp) -> bool {
+        let (Some(own), Some(others)) = (self.point(), other.point()) else { return false };
+        let has_wrong_time = !is_plausible(own.created_at) || others.may_be_postdated(now);
+        let is_earlier = own.id == others.id || (1..others.revision).contains(&own.revision);
+        self.location != other.location && has_wrong_time && !is_earlier
+    }
+
     /// Returns whether the backup `other` has everything that this copy has.
     pub(crate) fn is_contained_in(&self, other: &Self) -> bool {
         self.is_origin_of(other)

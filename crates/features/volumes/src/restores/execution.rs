@@ -28,7 +28,7 @@ use wire::apiserver::{ReplaceVolumeRequest, TransferStart, VolumeRequest};
 use super::request::{Cause, Restore, STAGING_PREFIX};
 use super::steps::Step;
 use super::survey::Survey;
-use super::{plan, rehearsal};
+use super::{mismatch, plan, rehearsal};
 use crate::catalog::{Point, VolumeBackup, lineage};
 use crate::claims::actual_bytes;
 use crate::cluster::{CHUNK_BYTES, VolumeClient, node_error, report_progress, transfer_start};
@@ -315,7 +315,7 @@ impl Execution<'_> {
         let Self { cluster, restore, .. } = self;
         if cluster.find::<Namespace>("", &restore.target_namespace()).await?.is_none() {
             let located = self.locate(restore.status.recovery_point.as_deref()).await?;
-            self.author.create_if_missing(&self.new_namespace(&located.point)).await?;
+            Box::pin(self.create_namespace(&located.point)).await?;
         }
 
         for planned in &restore.status.volumes {
@@ -343,6 +343,9 @@ impl Execution<'_> {
         }
         let record = |status: &mut RestoreStatus| {
             status.notes.extend(outcome.lines_by_urgency().map(|note| printable(note)));
+            if let Some(failure) = outcome.failures.first() {
+                mismatch::record(status, failure, self.clock.now());
+            }
             self.set_phase(status, RestorePhase::Filling);
         };
         restore.update_status(cluster, record).await
@@ -352,6 +355,16 @@ impl Execution<'_> {
     async fn match_objects(&self, id: &str, outcome: &mut Outcome) -> Result<()> {
         let Self { cluster, author, restore, .. } = self;
         let located = self.locate(Some(id)).await?;
+        let point = &located.point;
+        if point.objects_digest.is_none() {
+            let failure = format!(
+                "the point {} has none, so the cluster's backup has supplied them",
+                point.name
+            );
+            outcome.failures.push(failure);
+            return Ok(());
+        }
+
         let namespace = &restore.spec.namespace;
         let objects = &self.read_objects(&located, outcome).await?;
         let matching = Matching { cluster, author, namespace, objects };
@@ -362,6 +375,7 @@ impl Execution<'_> {
             return Err(Error::Stalled(outcome.failures.join("; ")));
         }
         matching.replace_workloads(has_changed, outcome).await?;
+        outcome.failures.extend(gaps(point));
 
         // A later restore of another volume must not undo what the user has deployed by then.
         for volume in cluster.volumes().await? {
@@ -371,6 +385,20 @@ impl Execution<'_> {
                 let options = json!(RecoveryOptions { objects_revision: None, ..options });
                 cluster.annotate(&volume, json!({RECOVERY: options.to_string()})).await?;
             }
+        }
+        Ok(())
+    }
+
+    async fn create_namespace(&self, point: &Point) -> Result<()> {
+        let Self { author, restore, .. } = self;
+        author.create_if_missing(&self.new_namespace(point)).await?;
+
+        // Otherwise the next server-side apply could remove none of its labels.
+        if let Some(managers) = &point.namespace.managed_fields
+            && !restore.spec.rehearsal
+        {
+            let patch = Patch::Merge(json!({"metadata": {"managedFields": managers}}));
+            author.client.patch::<Namespace>("", &restore.target_namespace(), patch).await?;
         }
         Ok(())
     }
@@ -602,7 +630,7 @@ impl Execution<'_> {
 
         let record = |status: &mut RestoreStatus| {
             status.notes.extend(outcome.lines_by_urgency().map(|note| printable(note)));
-            match outcome.failures.first() {
+            match outcome.failures.first().map(String::as_str).or(mismatch::message(restore)) {
                 Some(failure) => {
                     self.conclude(status, &Cause::new(RestoreReason::Incomplete, failure))
                 }
@@ -617,9 +645,7 @@ impl Execution<'_> {
         let located = self.locate(self.restore.status.recovery_point.as_deref()).await?;
         let point = &located.point;
 
-        outcome
-            .failures
-            .extend(point.errors.iter().map(|error| format!("the point is partial: {error}")));
+        outcome.failures.extend(gaps(point));
         if point.objects_digest.is_none() {
             outcome.failures.push(
                 "the point has no objects. Restore them from a backup file of the cluster"
@@ -693,6 +719,11 @@ impl Execution<'_> {
         }
         self.enter(RestorePhase::Finished).await
     }
+}
+
+/// Says what a point lacks besides volumes.
+fn gaps(point: &Point) -> impl Iterator<Item = String> {
+    point.errors.iter().map(|error| format!("the point is partial: {error}"))
 }
 
 fn backup_for<'a>(planned: &RestoredVolume, point: &'a Point) -> Result<&'a VolumeBackup> {

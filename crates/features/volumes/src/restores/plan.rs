@@ -58,10 +58,11 @@ fn unsuitable<T>(message: String) -> Result<T, Cause> {
 }
 
 /// Returns whether the data that has outlived a lost host belongs to `point` rather than to the
-/// objects of the cluster's backup.
+/// objects of the cluster's backup. A point that has failed to save its objects may.
 pub(super) fn outdates_objects(point: &Point, options: &RecoveryOptions) -> bool {
+    let has_failed = point.objects_digest.is_none() && !point.is_legacy();
     options.replaced_node.is_some()
-        && options.objects_revision.is_some_and(|revision| point.revision > revision)
+        && options.objects_revision.is_some_and(|revision| has_failed || point.revision > revision)
 }
 
 pub(crate) fn plan(restore: &Restore, survey: &Survey) -> Plan {
@@ -173,6 +174,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the point whose objects fit the data that a claim gets after a restore of the cluster.
+    /// If it lacks them, the restore reports that.
     fn matching_point(&self, claim: &str, choice: &Choice<'a>) -> Option<&'a Point> {
         let Choice::Restore(copy) = choice else { return None };
         let options = self.target_volume(claim)?.recovery.as_ref()?;
@@ -188,8 +190,7 @@ impl<'a> Planner<'a> {
         }
 
         let last = self.tenant.copies(claim).iter().find_map(DataCopy::point);
-        let point = copy.point().or(last.filter(|point| outdates_objects(point, options)))?;
-        point.objects_digest.is_some().then_some(point)
+        copy.point().or(last.filter(|point| outdates_objects(point, options)))
     }
 
     /// Returns the claims that were created after the cluster's backup, and that the matching objects use.
@@ -357,8 +358,8 @@ impl<'a> Planner<'a> {
                 || all.iter().any(|copy| copy.kind == CopyKind::Current));
         let may_hold_target =
             self.target_volume(claim).is_some_and(|volume| copy.id == node_id(&volume.node));
-        let is_older =
-            copy.time.is_some() && (copy.time <= chosen.time || chosen.is_origin_of(copy));
+        let seems_older = copy.time <= chosen.time && !copy.may_follow(chosen, self.survey.now);
+        let is_older = copy.time.is_some() && (seems_older || chosen.is_origin_of(copy));
         if is_older || (is_second_claim && !may_hold_target) {
             return CopyVerdict::Unused;
         }
@@ -743,7 +744,7 @@ fn check_newer_copies(copies: &[KnownCopy]) -> Result<(), Cause> {
             CopyKind::Current | CopyKind::Leftover | CopyKind::Retained => {
                 format!("claim {claim_name} has newer data on {location} ({id})")
             }
-            _ => format!("claim {claim_name} has a newer backup that is damaged or partial ({id})"),
+            _ => format!("claim {claim_name} has a newer backup that is damaged, partial or dated by a wrong clock ({id})"),
         })
         .collect_set();
 
