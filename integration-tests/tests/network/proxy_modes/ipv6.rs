@@ -103,8 +103,12 @@ pub(super) fn services_reach_endpoints(mode: ProxyMode) {
         })
         .unwrap();
         // The Service works over TCP, its NodePort and UDP, from the node and from a pod.
+        // The userspace proxy opens its sockets one by one, and that of the NodePort last.
+        eventually_blocking(SYNC_TIMEOUT, "the NodePort is served", || {
+            Ok(TcpStream::connect("[fd00::1]:30080")?.read_exact(&mut [0])?)
+        })
+        .unwrap();
         eventually_blocking(SYNC_TIMEOUT, "IPv6 is served", || Ok(probe()?)).unwrap();
-        TcpStream::connect("[fd00::1]:30080").unwrap().read_exact(&mut [0]).unwrap();
 
         let socket = UdpSocket::bind("[::]:0").unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
