@@ -1,6 +1,10 @@
-//! Parses manifests: YAML or JSON documents that are separated by `---`.
+//! Parses manifests: YAML or JSON documents that are separated by `---`, or a stream of JSON objects.
 //!
 //! Upstream: `StreamVisitor` and `FlattenListVisitor` in `k8s.io/cli-runtime/pkg/resource`.
+
+use std::borrow::Cow;
+
+use serde::de::IgnoredAny;
 
 use crate::codec::yaml;
 use crate::error::{ApiError, Result};
@@ -27,7 +31,7 @@ pub const UNIDENTIFIED_MESSAGE: &str = "an object must have apiVersion, kind and
 /// Returns 400 with the line number if the text is not valid YAML, or has a duplicate key.
 pub fn parse(text: &str) -> Result<Vec<ManifestObject>> {
     let mut objects = Vec::new();
-    for yaml::Document { line, decoded } in yaml::parse_stream(text)? {
+    for yaml::Document { line, decoded } in yaml::parse_stream(&separate_json_objects(text))? {
         // Two objects without a `---` between them would otherwise count as the second alone.
         if let Some(duplicates) = decoded.strict_errors.first() {
             return Err(ApiError::BadRequest(format!(
@@ -46,6 +50,22 @@ pub fn parse(text: &str) -> Result<Vec<ManifestObject>> {
     }
 
     Ok(objects)
+}
+
+/// Turns consecutive JSON objects, as `jq` prints them, into YAML documents. Other text stays as it is.
+fn separate_json_objects(text: &str) -> Cow<'_, str> {
+    let mut stream = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
+    let mut documents = Vec::new();
+    let mut start = 0;
+
+    while let Some(value) = stream.next() {
+        if value.is_err() {
+            return text.into();
+        }
+        documents.push(text[start..stream.byte_offset()].trim_start());
+        start = stream.byte_offset();
+    }
+    if documents.len() < 2 { text.into() } else { documents.join("\n--- ").into() }
 }
 
 /// Returns whether `object` has the `apiVersion`, `kind` and `metadata.name` that an apply needs.
@@ -70,6 +90,7 @@ mod tests {
             ("\u{feff}kind: A\r\n---\r\nkind: B\r\n...\r\n", "AB"),
             ("kind: A\nkey: |\n  ---\n  kind: B\n", "A"),
             ("{\"kind\": \"List\", \"items\": [{\"kind\": \"A\"}]}", "A"),
+            ("{\n  \"kind\": \"A\"\n}\n{\"kind\": \"B\"}{\"kind\": \"C\"}\n", "ABC"),
             ("# only a comment\n", ""),
         ] {
             let objects = parse(text).unwrap();
