@@ -36,6 +36,10 @@ const MIN_DURATION: Duration = Duration::from_secs(20);
 /// How often its Event is then updated at most.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(15);
 
+/// The host agent's field managers whose rejected writes show in a status of their own.
+const SELF_REPORTING_MANAGERS: [&str; 4] =
+    ["ironclad-manifests", "ironclad-helm", "ironclad-compose", "ironclad-access"];
+
 const MAX_TRACKED_WRITES: usize = 4096;
 const MAX_QUEUED_EVENTS: usize = 256;
 
@@ -258,8 +262,11 @@ fn is_write_of_daemon(request: &Request) -> bool {
     };
 
     // The host agent has an administrator's credentials, and people write no status.
-    let is_host_agent =
-        request.user.in_group(MASTERS) && request.subresource == Some(Subresource::Status);
+    let is_host_agent = request.user.in_group(MASTERS) && {
+        let manager = field_manager(request);
+        request.subresource == Some(Subresource::Status)
+            || (manager.starts_with("ironclad") && !SELF_REPORTING_MANAGERS.contains(&manager))
+    };
     let is_lasting = request.resource.stored && request.resource.plural != "events" && !is_dry_run;
     is_lasting && (is_host_agent || is_automatic(request))
 }
