@@ -8,7 +8,7 @@ use client::{Cache, Client};
 use daemon::Channel;
 use host::facts::Role;
 use k8s_openapi::api::core::v1::Node;
-use kinds::host::{Host, HostRole, HostSpec};
+use kinds::host::{Host, HostRole, HostSpec, REVOKED_CREDENTIAL_ID};
 use membership::members;
 
 use crate::config::Config;
@@ -99,6 +99,9 @@ impl Registration {
         // A worker may have the name of a control-plane host only if that runs no node.
         if !spec.has_node {
             spec.credential_id.clone_from(&stored.spec.credential_id);
+        } else if !stored.spec.credential_id.is_empty() {
+            // Without an ID, the Host would accept a certificate that 0.3.0 gave that worker.
+            REVOKED_CREDENTIAL_ID.clone_into(&mut spec.credential_id);
         }
 
         if spec != stored.spec {

@@ -4,8 +4,11 @@
 //! Release 0.2.0 kept the removed nodes in a ConfigMap, which counts for as long as it exists. The host agent
 //! copies it to the Hosts, but only after the API server has begun to serve.
 
+use apimachinery::value::Value;
 use auth::User;
-use auth::node_component::{REMOVED_NODES, bound_node, credential_id};
+use auth::node_component::{
+    CONTROL_PLANE_CREDENTIAL_ID, REMOVED_NODES, REQUIRE_CREDENTIAL_IDS, bound_node, credential_id,
+};
 
 use crate::storage::cacher::WatchCache;
 use crate::storage::cacher::watcher_index::WatchScope;
@@ -28,19 +31,26 @@ pub(crate) fn is_certificate_revoked(cache: &WatchCache, holder: &User) -> bool 
     let presented = credential_id(&holder.groups).unwrap_or_default();
 
     let is_valid = match cache.resource(HOSTS).get(node) {
-        None => presented.is_empty(),
-        Some(entry) => {
-            let host = entry.parsed();
-            let spec = &host["spec"];
-
-            // A control-plane host issues its own certificates, without an ID.
-            let runs_on_control_plane =
-                spec["role"].text() == "ControlPlane" && spec["hasNode"].as_bool() == Some(true);
-            presented == spec["credentialID"].text()
-                || (presented.is_empty() && runs_on_control_plane)
+        Some(entry) => is_valid_for(&entry.parsed()["spec"], presented),
+        None if presented.is_empty() => {
+            let key = format!("kube-system/{REQUIRE_CREDENTIAL_IDS}");
+            cache.resource("configmaps").get(&key).is_none()
         }
+        None => presented == CONTROL_PLANE_CREDENTIAL_ID,
     };
     !is_valid && !is_removed(cache, node)
+}
+
+/// Returns whether the Host with `spec` accepts a credential ID, which is empty if the certificate has none.
+fn is_valid_for(spec: &Value, presented: &str) -> bool {
+    let recorded = spec["credentialID"].text();
+    if presented != CONTROL_PLANE_CREDENTIAL_ID {
+        return presented == recorded;
+    }
+
+    // A Host that follows from a Node is a worker's until the host agent has registered.
+    recorded.is_empty()
+        || (spec["role"].text() == "ControlPlane" && spec["hasNode"].as_bool() == Some(true))
 }
 
 fn legacy_key() -> String {
@@ -84,5 +94,30 @@ pub(crate) async fn wait_until_removed(cache: &WatchCache, node: &str) {
             return;
         }
         let _changed_or_relisted = futures::future::select_all(changes.into_iter().flatten()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_plane_host_does_not_readmit_the_worker_that_had_its_name() {
+        for (role, recorded, presented, is_valid) in [
+            ("ControlPlane", "revoked", CONTROL_PLANE_CREDENTIAL_ID, true),
+            ("ControlPlane", "revoked", "", false),
+            ("ControlPlane", "", "", true),
+            ("Worker", "", CONTROL_PLANE_CREDENTIAL_ID, true),
+            ("Worker", "join", CONTROL_PLANE_CREDENTIAL_ID, false),
+            ("Worker", "join", "join", true),
+            ("Worker", "join", "", false),
+        ] {
+            let spec = serde_json::json!({"role": role, "hasNode": true, "credentialID": recorded});
+            assert_eq!(
+                is_valid_for(&spec.into(), presented),
+                is_valid,
+                "{role} {recorded} {presented}"
+            );
+        }
     }
 }

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 
 use auth::cert_dir::{API_HOSTS, COMPONENTS, CertDir, read_pair, write_file};
+use auth::node_component::CONTROL_PLANE_CREDENTIAL_ID;
 use auth::pki::Subject;
 use host::address;
 use host::data_dir::DataDir;
@@ -45,7 +46,8 @@ pub fn ensure_certificates(settings: &Settings, host: &HostFacts) -> anyhow::Res
 
     if host.has_node {
         let subject = node_subject(&host.node_name);
-        issue(&pki, NODE_CERT, &subject)?;
+        let credential_id = Some(CONTROL_PLANE_CREDENTIAL_ID.to_owned());
+        issue(&pki, NODE_CERT, &Subject { credential_id, ..subject.clone() })?;
 
         let addresses = host.addresses.iter().map(IpAddr::to_string);
         issue(&pki, SERVING_CERT, &subject.serving([&host.node_name]).serving(addresses))?;

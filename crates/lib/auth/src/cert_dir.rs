@@ -7,7 +7,8 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as
 use std::path::{Path, PathBuf};
 
 use crate::ca_bundle;
-use crate::identity::MASTERS;
+use crate::identity::{MASTERS, User};
+use crate::node_component::credential_id;
 use crate::pki::{
     CertKeyPair, CertificateAuthority, LEAF_VALIDITY, PkiError, Subject, ValidityPeriod, has_host,
     validity_period,
@@ -191,12 +192,13 @@ impl CertDir {
     }
 
     /// Returns whether `pair` can stay in use: it is within the first 70% of its validity, comes
-    /// from the CA that signs now, and has the subject's hosts and the current chain.
+    /// from the CA that signs now, and has the subject's ID and hosts, and the current chain.
     #[must_use]
     pub fn is_current(&self, pair: &CertKeyPair, subject: &Subject) -> bool {
         usable_period(&pair.cert).is_some_and(|period| period.contains(&self.now))
             && ca_bundle::is_issued_by(&pair.cert, self.certificate_authority.certificate())
             && key_matches(pair)
+            && subject.credential_id.iter().all(|id| has_credential_id(&pair.cert, id))
             && subject.hosts.iter().all(|host| has_host(&pair.cert, host))
             && (subject.hosts.is_empty() || pair.cert.ends_with(&self.chain))
     }
@@ -386,6 +388,11 @@ pub fn write_file(path: &Path, text: &str) -> Result<(), CertDirError> {
         });
 
     result.map_err(|e| file_error(path, e))
+}
+
+fn has_credential_id(pem: &str, id: &str) -> bool {
+    let user = crate::pki::der(pem).ok().and_then(|der| User::from_certificate(&der));
+    user.is_some_and(|user| credential_id(&user.groups) == Some(id))
 }
 
 #[cfg(test)]

@@ -154,13 +154,9 @@ impl CertificateAuthority {
     }
 }
 
-/// Builds the subject. `rcgen` cannot repeat an attribute, so a second organization is written by
-/// OID.
 fn distinguished_name(request: &CertificateRequest) -> Result<DistinguishedName, PkiError> {
-    const ORGANIZATION: &[u64] = &[2, 5, 4, 10];
     let mut name = DistinguishedName::new();
-    let mut kinds =
-        [DnType::OrganizationName, DnType::CustomDnType(ORGANIZATION.to_vec())].into_iter();
+    let mut kinds = [DnType::OrganizationName, crate::pki::second_organization()].into_iter();
 
     for group in &request.groups {
         let kind = kinds.next().ok_or_else(|| {

@@ -19,6 +19,13 @@ pub const DNS_USER: &str = "system:serviceaccount:kube-system:dns";
 /// nodes. Such a node may not register, and so gets no rights back, until it joins with a token.
 pub const REMOVED_NODES: &str = "ironclad-removed-nodes";
 
+/// The credential ID of the node certificate that a control-plane host issues itself.
+pub const CONTROL_PLANE_CREDENTIAL_ID: &str = "control-plane";
+
+/// While `kube-system` has a ConfigMap of this name, a node's certificate without a credential ID needs a
+/// Host. A restore creates it if it cannot know which workers of 0.3.0 joined and were removed later.
+pub const REQUIRE_CREDENTIAL_IDS: &str = "ironclad-require-credential-ids";
+
 const NODE_GROUP_PREFIX: &str = "ironclad:node-components:";
 const CREDENTIAL_GROUP_PREFIX: &str = "ironclad:node-credential:";
 

@@ -12,6 +12,7 @@ use rustls::pki_types::pem::PemObject;
 use x509_parser::prelude::{GeneralName, X509Certificate};
 
 use crate::ca_bundle;
+use crate::node_component::credential_group;
 
 /// Validity of a generated CA certificate.
 pub const CA_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86400);
@@ -53,8 +54,10 @@ pub struct CertKeyPair {
 pub struct Subject {
     /// The common name, which is the user name.
     pub name: String,
-    /// The organization, which is the group. `rcgen` supports only one.
+    /// The organization, which is the group.
     pub group: Option<String>,
+    /// See [`crate::node_component`]. Only [`CertificateAuthority::issue`] writes it.
+    pub credential_id: Option<String>,
     /// The DNS names and IP addresses to serve. Empty for a client-only certificate.
     pub hosts: Vec<String>,
 }
@@ -63,7 +66,12 @@ impl Subject {
     /// Returns the subject of a client certificate.
     #[must_use]
     pub fn client(name: &str, group: Option<&str>) -> Self {
-        Self { name: name.into(), group: group.map(Into::into), hosts: Vec::new() }
+        Self {
+            name: name.into(),
+            group: group.map(Into::into),
+            credential_id: None,
+            hosts: Vec::new(),
+        }
     }
 
     /// Adds subject alternative names, which makes the certificate valid for serving.
@@ -206,6 +214,9 @@ impl CertificateAuthority {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params =
             certificate_params(&subject.name, subject.group.as_deref(), now, duration)?;
+        if let Some(id) = &subject.credential_id {
+            params.distinguished_name.push(second_organization(), credential_group(id));
+        }
         params.key_usages =
             vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -268,6 +279,11 @@ fn certificate_params(
 
     set_validity(&mut params, now, duration)?;
     Ok(params)
+}
+
+/// `rcgen` cannot repeat an attribute, so a second organization is written by OID.
+pub(crate) fn second_organization() -> DnType {
+    DnType::CustomDnType(vec![2, 5, 4, 10])
 }
 
 /// Sets a certificate's validity period.

@@ -171,7 +171,9 @@ pub(super) fn quorum_margin(cluster: &CachedCluster, name: &str) -> String {
 
 /// Returns the finding for a node that is silent because none of its certificates is valid.
 pub(super) fn revoked_certificates(cluster: &CachedCluster, node: &ObjectRef) -> Option<Finding> {
-    if find(cluster, &node.name)?.spec.credential_id != REVOKED_CREDENTIAL_ID {
+    let host = find(cluster, &node.name)?;
+    let has_own_certificate = host.is_control_plane() && host.spec.has_node;
+    if host.spec.credential_id != REVOKED_CREDENTIAL_ID || has_own_certificate {
         return None;
     }
 
