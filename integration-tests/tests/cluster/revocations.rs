@@ -228,7 +228,14 @@ async fn rotation_and_binding_last() -> anyhow::Result<()> {
     // A new host finds the backup of the last rotation beside the file.
     let new_host = restore_on_new_host(file, &["--allow-older"])?;
     ensure!(keys_of(&new_host.cluster) == rotated, "a retired key is back on the new host");
-    run(&new_host, "get secrets").map(drop)
+
+    // It cannot know that the binding was deleted, so that waits for an administrator.
+    let subjects = "get clusterrolebinding/ann -o jsonpath={.subjects}";
+    ensure!(!run(&new_host, subjects)?.contains("ann"), "a deleted binding is back");
+    let suspended = new_host.cluster.dir().join("suspended-bindings.yaml");
+    run(&new_host, &format!("apply -f {}", suspended.display()))?;
+    ensure!(run(&new_host, subjects)?.contains("ann"), "the binding cannot be given back");
+    Ok(())
 }
 
 async fn outlasts_its_namespace() -> anyhow::Result<()> {

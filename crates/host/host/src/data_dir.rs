@@ -191,6 +191,12 @@ impl DataDir {
         self.0.join("restored-at")
     }
 
+    /// Returns the manifest with the bindings that a restore could not trust.
+    #[must_use]
+    pub fn suspended_bindings_file(&self) -> PathBuf {
+        self.0.join("suspended-bindings.yaml")
+    }
+
     /// Returns the file that names the build that last ran here.
     pub fn release_file(&self) -> PathBuf {
         self.0.join("ironclad.release")

@@ -115,6 +115,14 @@ pub fn run(
     let now = apimachinery::time::format(daemon::Clock::system().now());
     transaction.write(&data_dir.restored_at_file(), now.as_bytes())?;
 
+    if let Some(Revocations::Unknown { suspended_bindings, .. }) = &revocations
+        && !suspended_bindings.is_empty()
+    {
+        let documents = suspended_bindings.iter().map(|binding| format!("--- {binding}\n"));
+        transaction
+            .write(&data_dir.suspended_bindings_file(), String::from_iter(documents).as_bytes())?;
+    }
+
     let pki = data_dir.pki();
     stage_tree(&mut transaction, &files, PKI_DIR, &pki)?;
 

@@ -5,7 +5,7 @@ mod rights;
 use std::collections::BTreeMap;
 
 use auth::identity::ADMIN_BINDING;
-use auth::node_component::REMOVED_NODES;
+use auth::node_component::{REMOVED_NODES, REQUIRE_CREDENTIAL_IDS};
 use kinds::cluster_config::SECRET_PREFIX as BACKUP_SECRET_PREFIX;
 use kinds::host::{HostSpec, REVOKED_CREDENTIAL_ID};
 use pki::admin_credentials::{GROUP_PREFIX, new_group_name};
@@ -39,10 +39,12 @@ pub enum Revocations {
         /// The restored state has their current versions.
         lost_rights: Vec<String>,
     },
-    /// They are unknown, so the admin kubeconfigs and all tokens are revoked.
+    /// They are unknown, so the admin kubeconfigs, all tokens and the rights of people are revoked.
     Unknown {
         /// The workers that must join again.
         workers: Vec<String>,
+        /// The bindings that have lost their users and groups, as manifests that would give them back.
+        suspended_bindings: Vec<Value>,
     },
 }
 
@@ -145,7 +147,11 @@ pub(super) fn plan(saved: &Objects, current: Option<&Objects>, has_later_keys: b
         None => {
             revoke_admin_kubeconfigs(saved, &mut changes);
             revoke_accounts(saved, &mut changes);
-            Revocations::Unknown { workers: revoke_workers(saved, &mut changes) }
+            let suspended_bindings = rights::suspend(saved, &mut changes);
+            Revocations::Unknown {
+                workers: revoke_workers(saved, &mut changes),
+                suspended_bindings,
+            }
         }
     };
     Plan { new_uids: new_uids(saved, &changes), changes, revocations }
@@ -212,7 +218,8 @@ fn remove(object: &mut Value, pointer: &str, key: &str) {
 fn carry_over_settings(saved: &Objects, current: &Objects, changes: &mut Changes) {
     let admin_binding = format!("{CLUSTER_ROLE_BINDINGS}{ADMIN_BINDING}");
     let removed_nodes = format!("{SYSTEM_CONFIG_MAPS}{REMOVED_NODES}");
-    for key in [admin_binding, removed_nodes] {
+    let require_ids = format!("{SYSTEM_CONFIG_MAPS}{REQUIRE_CREDENTIAL_IDS}");
+    for key in [admin_binding, removed_nodes, require_ids] {
         if saved.0.contains_key(&key) || current.0.contains_key(&key) {
             let change = Change::to_version(current.get(&key));
             changes.insert(key, change);
@@ -330,6 +337,13 @@ fn revoke_workers(saved: &Objects, changes: &mut Changes) -> Vec<String> {
         host["spec"]["credentialID"] = REVOKED_CREDENTIAL_ID.into();
         changes.insert(key, Change::Replace(host));
     }
+
+    // A worker that joined after the backup has no Host here.
+    let metadata =
+        json!({"namespace": "kube-system", "name": REQUIRE_CREDENTIAL_IDS, "uid": new_uid()});
+    let marker = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
+    changes
+        .insert(format!("{SYSTEM_CONFIG_MAPS}{REQUIRE_CREDENTIAL_IDS}"), Change::Replace(marker));
     workers
 }
 

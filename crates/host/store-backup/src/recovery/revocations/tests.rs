@@ -242,11 +242,39 @@ fn restore_on_a_new_host_revokes_what_can_be_issued_again() {
         let host = replacement(&plan, &format!("ironclad.io/hosts/{worker}"));
         assert_eq!(host["spec"]["credentialID"], "revoked");
     }
-    assert_eq!(plan.revocations, Revocations::Unknown { workers });
+    assert!(change(&plan, "configmaps/kube-system/ironclad-require-credential-ids").is_some());
+
+    let Revocations::Unknown { workers: named, suspended_bindings } = &plan.revocations else {
+        panic!("{:?}", plan.revocations)
+    };
+    assert_eq!(*named, workers);
 
     let subjects = &replacement(&plan, ADMIN_BINDING)["subjects"];
     assert_ne!(subjects[0]["name"], "ironclad:cluster-admins:1");
-    assert_eq!(subjects[1]["name"], "ann");
+    assert_eq!(
+        suspended_bindings[0]["subjects"],
+        json!([subjects[0], {"kind": "User", "name": "ann"}])
+    );
+    assert!(subjects[1].is_null());
 
     assert!(change(&plan, "serviceaccounts/shop/web").is_some());
+}
+
+#[test]
+fn restore_on_a_new_host_suspends_the_bindings_of_people() {
+    let path = "rolebindings/shop/team";
+    for (name, subject, is_suspended) in [
+        ("team", "ann", true),
+        ("system:team", "ann", true),
+        ("team", "system:authenticated", true),
+        ("system:discovery", "system:authenticated", false),
+        ("team", "system:kube-scheduler", false),
+        ("team", "system:serviceaccount:shop:web", false),
+    ] {
+        let mut saved = binding(Some("shop"), "edit", &[subject]);
+        saved["metadata"]["name"] = name.into();
+
+        let plan = plan(&objects(&[(path, saved)]), None, false);
+        assert_eq!(change(&plan, path).is_some(), is_suspended, "{name} {subject}");
+    }
 }

@@ -213,7 +213,7 @@ fn restore_cluster(
     if is_new_host && !args.take_over {
         print_copy_limits(&recovered);
     }
-    print_credentials(&recovered);
+    print_credentials(data_dir, &recovered);
     print_next_steps(data_dir, &recovered);
 
     if let Some(address) = &manifest.address
@@ -270,7 +270,7 @@ fn print_copy_limits(recovered: &Recovered) {
     }
 }
 
-fn print_credentials(recovered: &Recovered) {
+fn print_credentials(data_dir: &DataDir, recovered: &Recovered) {
     match &recovered.revocations {
         None => {}
         Some(Revocations::CarriedOver { lost_rights }) => {
@@ -279,12 +279,21 @@ fn print_credentials(recovered: &Recovered) {
                 outln!("{} stays as it is now", escape_terminal(object));
             }
         }
-        Some(Revocations::Unknown { workers }) => {
+        Some(Revocations::Unknown { workers, suspended_bindings }) => {
             outln!(
                 "This host cannot tell what was revoked since the backup. So all admin kubeconfigs \
-                 and tokens are revoked. Export or create them again. Pods get new tokens. If you have \
-                 deleted bindings or narrowed roles since, check that again."
+                 and tokens are revoked. Export or create them again. Pods get new tokens."
             );
+            if !suspended_bindings.is_empty() {
+                let file = data_dir.suspended_bindings_file().display().to_string();
+                outln!(
+                    "Users and groups have lost their rights in {} bindings. The file below has one on \
+                     each line. Delete those that you had revoked, check the roles of the others, and \
+                     once the cluster runs:\n  {}",
+                    suspended_bindings.len(),
+                    shell::command!("ironclad apply -f {}", file)
+                );
+            }
             if !workers.is_empty() {
                 outln!(
                     "These workers must join again, with the command from 'ironclad token create': {}. \

@@ -1,10 +1,11 @@
-//! Finds the rights that were taken away since a backup, by a change of a binding or of a role.
+//! Finds the rights that were taken away since a backup, by a change of a binding or of a role, or that
+//! may have been.
 
 use std::collections::BTreeSet;
 
 use apimachinery::selector::LabelSelector;
 use collect_btree::CollectBTree as _;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
     ACCOUNTS, CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, Change, Changes, Objects, ROLE_BINDINGS, ROLES,
@@ -48,6 +49,51 @@ pub(super) fn carry_over(saved: &Objects, current: &Objects, changes: &mut Chang
         }
     }
     lost
+}
+
+/// Removes the users and groups from all bindings, because no restore can revoke their certificates or
+/// their logins. Returns manifests of those bindings as they were.
+pub(super) fn suspend(saved: &Objects, changes: &mut Changes) -> Vec<Value> {
+    let mut suspended = Vec::new();
+
+    for (key, binding) in saved.under(CLUSTER_ROLE_BINDINGS).chain(saved.under(ROLE_BINDINGS)) {
+        let subjects = items(&binding["subjects"]);
+        if !subjects.iter().any(|subject| is_for_people(subject, binding)) {
+            continue;
+        }
+
+        // The admin kubeconfig's binding has a new group by now.
+        let original = match changes.remove(key) {
+            Some(Change::Replace(changed)) => changed,
+            _ => binding.clone(),
+        };
+        let mut narrowed = original.clone();
+        let others = items(&original["subjects"]).iter().filter(|own| !is_for_people(own, binding));
+        narrowed["subjects"] = others.cloned().collect();
+        changes.insert(key.to_owned(), Change::Replace(narrowed));
+
+        let mut manifest = original;
+        if let Some(metadata) = manifest["metadata"].as_object_mut() {
+            metadata
+                .retain(|key, _| ["name", "namespace", "labels", "annotations"].contains(&&**key));
+        }
+        suspended.push(manifest);
+    }
+    suspended
+}
+
+/// Returns whether a subject of `binding` is neither a ServiceAccount nor one of the cluster's own identities.
+fn is_for_people(subject: &Value, binding: &Value) -> bool {
+    let name = text(&subject["name"]);
+    let is_own = |name: &str| name.starts_with("system:") || name.starts_with("ironclad:");
+
+    if ["system:authenticated", "system:unauthenticated", "system:anonymous"].contains(&name) {
+        let metadata = &binding["metadata"];
+        let is_default =
+            metadata["labels"]["kubernetes.io/bootstrapping"] == json!("rbac-defaults");
+        return !is_default && !is_own(text(&metadata["name"]));
+    }
+    subject["kind"] != "ServiceAccount" && !is_own(name)
 }
 
 fn has_lost_a_subject(saved: &Value, existing: Option<&Value>, current: &Objects) -> bool {
