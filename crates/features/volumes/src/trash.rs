@@ -19,6 +19,7 @@ use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeCl
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
 use volume_inventory::trash::{TrashAction, TrashEntry, TrashReport, ask_nodes};
+use well_known::annotations::FOLDER;
 
 use crate::cluster::{VolumeClient, cached_volumes};
 use crate::error::{Error, Result};
@@ -154,7 +155,7 @@ async fn recreate_volume(
     Ok(())
 }
 
-/// Takes no path from the node, which remembers where the volume is.
+/// Leaves out the volume's directory, which the node remembers.
 fn build_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
@@ -170,6 +171,11 @@ fn build_volume(
     let annotations = volume.metadata.annotations.get_or_insert_default();
     annotations.remove(CREATE_ANNOTATION);
     annotations.insert(NAMESPACE_UID_ANNOTATION.to_owned(), trashed.namespace_uid.clone());
+
+    // Admission guards only a folder that it can see.
+    if !trashed.folder.is_empty() {
+        annotations.insert(FOLDER.name.to_owned(), trashed.folder.clone());
+    }
 
     let requested =
         local_volumes::describe(&volume).ok_or_else(|| Error::NotLocal(trashed.id.clone()))?;

@@ -2,6 +2,9 @@
 //!
 //! inotify reports all changes except writes through a memory mapping or with `io_submit`. It does
 //! report the end of such a file's use, so [`open_inodes`] covers the rest.
+//!
+//! It reports only the name that was used, which may be a hard link that is gone by the next pass. So fanotify
+//! adds the inode of each file that was written and closed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsString;
@@ -12,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::errno::Errno;
+use nix::sys::fanotify::{self, EventFFlags, Fanotify, MarkFlags, MaskFlags};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use parking_lot::Mutex;
 
@@ -46,11 +50,39 @@ pub(crate) struct ChangeTracker {
 struct Events {
     inotify: Inotify,
     changed: BTreeSet<(WatchDescriptor, Option<OsString>)>,
+    fanotify: Fanotify,
+    written_inodes: BTreeSet<u64>,
     is_complete: bool,
 }
 
 impl Events {
     fn read(&mut self) {
+        self.read_names();
+        self.read_inodes();
+    }
+
+    fn read_inodes(&mut self) {
+        let mut count = 0;
+        while count < MAX_CHANGED_NAMES && self.written_inodes.len() < MAX_CHANGED_NAMES {
+            let events = match self.fanotify.read_events() {
+                Ok(events) => events,
+                Err(Errno::EAGAIN) => return,
+                Err(_) => break,
+            };
+
+            // An event without a file reports an overflow.
+            count += events.len();
+            for event in events {
+                match event.fd().and_then(|file| nix::sys::stat::fstat(file).ok()) {
+                    Some(status) => drop(self.written_inodes.insert(status.st_ino)),
+                    None => self.is_complete = false,
+                }
+            }
+        }
+        self.is_complete = false;
+    }
+
+    fn read_names(&mut self) {
         // A pod must not keep the reader busy for good.
         let mut count = 0;
         while count < MAX_CHANGED_NAMES {
@@ -74,11 +106,26 @@ impl Events {
 }
 
 impl ChangeTracker {
-    /// Returns `None` if the host has no inotify instance or thread to spare.
+    /// Returns `None` without `CAP_SYS_ADMIN`, or if the host has no instance or thread to spare.
     pub(crate) fn start() -> Option<Self> {
         let limit: usize = fs::read_to_string(MAX_WATCHES_FILE).ok()?.trim().parse().ok()?;
         let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).ok()?;
-        let events = Events { inotify, changed: BTreeSet::new(), is_complete: false };
+        let fanotify = Fanotify::init(
+            fanotify::InitFlags::FAN_NONBLOCK
+                | fanotify::InitFlags::FAN_CLOEXEC
+                | fanotify::InitFlags::FAN_UNLIMITED_MARKS,
+            EventFFlags::O_RDONLY
+                | EventFFlags::O_NONBLOCK
+                | EventFFlags::O_CLOEXEC
+                | EventFFlags::O_LARGEFILE,
+        );
+        let events = Events {
+            inotify,
+            changed: BTreeSet::new(),
+            fanotify: fanotify.ok()?,
+            written_inodes: BTreeSet::new(),
+            is_complete: false,
+        };
         let events = Arc::new(Mutex::new(events));
 
         let shared = Arc::downgrade(&events);
@@ -96,7 +143,14 @@ impl ChangeTracker {
 
     /// Watches the directory at `path` before it is listed. Returns `None` if it cannot.
     pub(crate) fn watch(&mut self, path: &Path, relative: &Path) -> Option<WatchDescriptor> {
-        let watch = self.events.lock().inotify.add_watch(path, EVENTS).ok()?;
+        let events = self.events.lock();
+        let watch = events.inotify.add_watch(path, EVENTS).ok()?;
+        let closes = MaskFlags::FAN_CLOSE_WRITE | MaskFlags::FAN_EVENT_ON_CHILD;
+        events
+            .fanotify
+            .mark(MarkFlags::FAN_MARK_ADD, closes, nix::fcntl::AT_FDCWD, Some(path))
+            .ok()?;
+
         self.directories.insert(watch, relative.to_owned());
         (self.directories.len() <= self.max_watches).then_some(watch)
     }
@@ -111,10 +165,12 @@ impl ChangeTracker {
         BTreeSet::from_iter(watches.filter_map(|watch| self.directories.get(watch)).cloned())
     }
 
-    /// Returns what has changed since the last call, or `None` if that is not known.
-    pub(crate) fn take(&mut self) -> Option<Changes> {
+    /// Returns what has changed since the last call, or `None` if that is not known. Adds the files that were
+    /// written to `inodes`.
+    pub(crate) fn take(&mut self, inodes: &mut BTreeSet<u64>) -> Option<Changes> {
         let mut events = self.events.lock();
         events.read();
+        inodes.append(&mut events.written_inodes);
         let changed = std::mem::take(&mut events.changed);
         if !std::mem::replace(&mut events.is_complete, true) {
             return None;

@@ -11,6 +11,7 @@ use wire::apiserver::{ReplaceVolumeRequest, VolumeCopy};
 
 use crate::error::{Error, Result};
 use crate::host::{self, if_exists};
+use crate::last_write::WriteMark;
 use crate::record::{Deletion, Format, Record, State, TRASH_PREFIX};
 use crate::store::{VolumeStore, clear_incomplete};
 use crate::{directory, folder, trash};
@@ -40,24 +41,19 @@ impl VolumeStore {
                 continue;
             }
 
-            let linked = record.as_ref().and_then(|record| record.folder.clone());
-            let last_write = match record.and_then(|record| record.deletion) {
+            let deletion = record.as_ref().and_then(|record| record.deletion.as_ref());
+            let is_changing = matches!(copy.state(), CopyState::InUse | CopyState::Incomplete);
+            let last_write = match deletion {
                 Some(deletion) => deletion.last_write_millis.or(Some(deletion.deleted_millis)),
-                None if namespace.is_none()
-                    || matches!(copy.state(), CopyState::InUse | CopyState::Incomplete) =>
-                {
-                    None
-                }
-                None => host::last_write_millis(&path),
+                None if namespace.is_none() || is_changing => None,
+                None => WriteMark::read(&path, record.as_ref()).map(|mark| mark.last_write_millis),
             };
-            copy.last_write_millis = last_write.unwrap_or(self.clock.now().as_millisecond());
-            if let Some(linked) = linked
-                && namespace.is_some()
-            {
-                copy.last_write_millis = copy
-                    .last_write_millis
-                    .max(folder::last_write_millis(&linked).unwrap_or_default());
-            }
+
+            // Data that may still change is newer than its last backup, whatever the clock says.
+            let mark = record.as_ref().and_then(|record| record.write_mark);
+            let now = self.clock.now().as_millisecond();
+            copy.last_write_millis =
+                last_write.unwrap_or(mark.map_or(now, |mark| mark.later_write_at(now)));
             copies.push(copy);
         }
         Ok(copies)

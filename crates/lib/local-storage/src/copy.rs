@@ -92,7 +92,7 @@ impl<'a> TreeCopy<'a> {
         settled_before: i64,
         checkpoint: &dyn Fn() -> Result<()>,
     ) -> Result<()> {
-        let changes = self.tracker.as_mut().and_then(ChangeTracker::take);
+        let changes = self.tracker.as_mut().and_then(|tracker| tracker.take(&mut self.included));
         let included = std::mem::take(&mut self.included);
         let root = File::open(self.source)?;
 
@@ -605,7 +605,8 @@ mod tests {
         fs::write(from.join("busy/deep/1"), "changed").unwrap();
         fs::remove_file(from.join("busy/deep/2")).unwrap();
         copy.pass(i64::MAX, &count).unwrap();
-        assert!(visits.get() < 10, "{} visits", visits.get());
+        let can_track = nix::unistd::geteuid().is_root();
+        assert_eq!(visits.get() < 10, can_track, "{} visits", visits.get());
 
         // A directory stays watched under its new name, and a symlink in its old place leads nowhere.
         fs::rename(from.join("moves"), from.join("busy/moved")).unwrap();
@@ -618,6 +619,22 @@ mod tests {
                 diff.args(["-r", "--no-dereference"]).args([from, to]).status().unwrap().success()
             );
         }
+    }
+
+    #[test]
+    fn write_through_a_hard_link_that_is_gone_is_copied() {
+        let [source, destination] = directories();
+        let [from, to] = [source.path(), destination.path()];
+        fs::write(from.join("table"), "old").unwrap();
+        let mut copy = TreeCopy::new(from, to);
+        copy.pass(i64::MIN, &|| Ok(())).unwrap();
+
+        fs::hard_link(from.join("table"), from.join("link")).unwrap();
+        fs::write(from.join("link"), "new").unwrap();
+        fs::remove_file(from.join("link")).unwrap();
+
+        run_pass(&mut copy);
+        assert_eq!(fs::read(to.join("table")).unwrap(), b"new");
     }
 
     #[test]

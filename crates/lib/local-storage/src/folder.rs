@@ -70,12 +70,6 @@ pub(crate) fn remove_marker(record: &Record) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns when a linked volume's files last changed, in Unix milliseconds.
-pub(crate) fn last_write_millis(folder: &LinkedFolder) -> Option<i64> {
-    let paths = folder.entries.iter().map(|entry| folder.path.join(entry));
-    paths.filter_map(|path| host::last_write_millis(&path)).max()
-}
-
 fn is_whole(folder: &LinkedFolder) -> bool {
     folder.entries.iter().any(|entry| entry.as_os_str().is_empty())
 }

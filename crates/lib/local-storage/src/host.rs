@@ -97,12 +97,6 @@ pub(crate) fn used_bytes(path: &Path) -> Option<u64> {
     run("du", &options, &[path]).ok()?.split_whitespace().next()?.parse().ok()
 }
 
-/// Returns when anything in a tree last changed, in Unix milliseconds. A pod cannot set `ctime`.
-pub(crate) fn last_write_millis(path: &Path) -> Option<i64> {
-    let options = ["--summarize", "--one-file-system", "--time=ctime", "--time-style=+%s%3N", "--"];
-    run("du", &options, &[path]).ok()?.split_whitespace().nth(1)?.parse().ok()
-}
-
 /// Returns whether something is mounted at `path`.
 pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
     let Some(path) = if_exists(path.canonicalize())? else { return Ok(false) };

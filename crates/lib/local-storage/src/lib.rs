@@ -18,6 +18,7 @@ mod error;
 mod folder;
 mod host;
 mod image;
+mod last_write;
 mod linked_volumes;
 mod pause;
 mod record;

@@ -13,6 +13,7 @@ use well_known::annotations::LinkedFolder;
 
 use crate::error::{Error, Result};
 use crate::host::{if_exists, sync_parent};
+use crate::last_write::WriteMark;
 
 /// The only file in the directory of a volume that is not a plain directory.
 const IMAGE_FILE: &str = "disk.img";
@@ -121,6 +122,9 @@ pub(crate) struct Record {
     /// A restore has compared the files in `path` with those of the folder, and has chosen the former.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) replaces_folder: bool,
+    /// What the files were like before the last backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) write_mark: Option<WriteMark>,
 }
 
 /// Whose volume was deleted, and when.
@@ -173,6 +177,7 @@ impl Record {
             deletion: None,
             folder: None,
             replaces_folder: false,
+            write_mark: None,
         }
     }
 

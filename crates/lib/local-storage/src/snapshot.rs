@@ -13,6 +13,7 @@ use wire::apiserver::{CaptureStage, CapturedVolume, LocalVolume};
 use crate::changes::open_inodes;
 use crate::copy::TreeCopy;
 use crate::error::{Error, Result};
+use crate::last_write::WriteMark;
 use crate::pause::{MAX_PAUSE, Pause};
 use crate::record::{Format, Record, SNAPSHOT_PREFIX, State};
 use crate::rendezvous::Rendezvous;
@@ -159,7 +160,7 @@ impl VolumeStore {
             let ids = Vec::from_iter(
                 records.iter().map(|_| format!("{CAPTURE_PREFIX}{:016x}", rand::random::<u64>())),
             );
-            match self.take_snapshots(&records, &ids, TrashPolicy::Keep, rendezvous) {
+            match self.take_marked_snapshots(&records, &ids, rendezvous) {
                 Ok(captured_millis) => {
                     results.extend(records.drain(..).zip(ids).map(|(volume, snapshot_id)| {
                         CapturedVolume {
@@ -181,6 +182,29 @@ impl VolumeStore {
             }
         }
         results
+    }
+
+    /// Takes the snapshots of a backup, and records in each volume what its files were like before.
+    fn take_marked_snapshots(
+        &self,
+        volumes: &[Record],
+        ids: &[String],
+        rendezvous: &Rendezvous,
+    ) -> Result<i64, Failure> {
+        let marks = Vec::from_iter(volumes.iter().map(|own| WriteMark::read(&own.path, Some(own))));
+        let captured_millis = self.take_snapshots(volumes, ids, TrashPolicy::Keep, rendezvous)?;
+
+        for (volume, mark) in volumes.iter().zip(marks) {
+            let _guard = self.lock(&volume.id);
+            let write_mark = mark.map(|mark| mark.captured_at(captured_millis));
+            let record = self.volumes.get(&volume.id);
+            if let Err(error) =
+                record.and_then(|own| self.volumes.write(&Record { write_mark, ..own }))
+            {
+                tracing::warn!(%error, volume = volume.id, "failed to record the time of a backup");
+            }
+        }
+        Ok(captured_millis)
     }
 
     /// Deletes what a controller that has crashed has left of the last capture.

@@ -11,10 +11,12 @@ use std::time::Duration;
 
 use daemon::{Clock, ExpiryClock};
 use parking_lot::Mutex;
+use serde_json::json;
 use wire::apiserver::TrashedVolume;
 
 use crate::error::Result;
 use crate::host::{self, if_exists};
+use crate::last_write::WriteMark;
 use crate::record::{Deletion, Record, Records, State, TRASH_PREFIX};
 
 /// The most volumes in the trash of one node.
@@ -96,6 +98,7 @@ impl Trash {
             claim_uid: deletion.claim_uid,
             storage_class: deletion.storage_class,
             identity: identity.ok().flatten().unwrap_or_default(),
+            folder: record.folder.as_ref().map(|own| json!(own).to_string()).unwrap_or_default(),
             deleted_seconds,
             expires_seconds: deleted_seconds.saturating_add_unsigned(self.retention.as_secs()),
         }
@@ -122,7 +125,8 @@ impl Trash {
         let deletion = Some(Deletion {
             deleted_millis: self.clock.now().as_millisecond(),
             used_bytes: host::used_bytes(&record.path).unwrap_or_default(),
-            last_write_millis: host::last_write_millis(&record.path),
+            last_write_millis: WriteMark::read(&record.path, Some(record))
+                .map(|mark| mark.last_write_millis),
             ..deletion
         });
         let record = Record { state: State::Ready, operation: None, deletion, ..record.clone() };

@@ -1,0 +1,105 @@
+//! Finds out when a volume was last written to, even if the clock was behind then.
+//!
+//! A pod cannot set `ctime`, so the newest one is the answer under a steady clock. Each backup also leaves a
+//! [`WriteMark`], against which any later write shows, whatever time it has.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use walkdir::WalkDir;
+
+use crate::record::Record;
+
+/// What a walk has seen of a volume's files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct WriteMark {
+    /// The sum of all `ctime`s, in nanoseconds.
+    checksum: i64,
+    /// The last write before the walk, in Unix milliseconds.
+    pub(crate) last_write_millis: i64,
+    /// No write after the walk counts as this old, in Unix milliseconds.
+    floor_millis: i64,
+}
+
+impl WriteMark {
+    /// Walks the volume in `directory`, and its linked folder. Returns `None` if that fails.
+    pub(crate) fn read(directory: &Path, record: Option<&Record>) -> Option<Self> {
+        let mut roots = vec![directory.to_owned()];
+        if let Some(folder) = record.and_then(|record| record.folder.as_ref()) {
+            let entries = folder.entries.iter().map(|entry| folder.path.join(entry));
+            roots.extend(entries.filter(|path| path.exists()));
+        }
+
+        let seen = Self::walk(&roots)?;
+        Some(match record.and_then(|record| record.write_mark) {
+            Some(earlier) => seen.after(earlier),
+            None => seen,
+        })
+    }
+
+    fn walk(roots: &[PathBuf]) -> Option<Self> {
+        let mut mark = Self { checksum: 0, last_write_millis: 0, floor_millis: 0 };
+
+        for entry in roots.iter().flat_map(|root| WalkDir::new(root).same_file_system(true)) {
+            let metadata = match entry.and_then(|entry| entry.metadata()) {
+                Ok(metadata) => metadata,
+                // Its deletion has changed the directory, or will show in the next walk.
+                Err(error) if error.depth() > 0 && is_not_found(&error) => continue,
+                Err(_) => return None,
+            };
+
+            let nanos =
+                metadata.ctime().wrapping_mul(1_000_000_000).wrapping_add(metadata.ctime_nsec());
+            mark.checksum = mark.checksum.wrapping_add(nanos);
+            mark.last_write_millis = mark.last_write_millis.max(nanos / 1_000_000);
+        }
+        Some(mark)
+    }
+
+    /// Corrects the time with what an `earlier` walk has seen.
+    fn after(self, earlier: Self) -> Self {
+        if self.checksum == earlier.checksum {
+            return earlier;
+        }
+        Self { last_write_millis: earlier.later_write_at(self.last_write_millis), ..self }
+    }
+
+    /// Returns the time of a write after this walk, for which the clock said `millis`.
+    pub(crate) fn later_write_at(self, millis: i64) -> i64 {
+        millis.max(self.floor_millis + 1)
+    }
+
+    /// Returns the mark of a backup that was captured at `millis`, after this walk.
+    pub(crate) fn captured_at(self, millis: i64) -> Self {
+        Self { floor_millis: millis.max(self.last_write_millis), ..self }
+    }
+}
+
+fn is_not_found(error: &walkdir::Error) -> bool {
+    error.io_error().is_some_and(|error| error.kind() == std::io::ErrorKind::NotFound)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::record::Format;
+
+    #[test]
+    fn write_under_a_clock_that_is_behind_is_newer_than_the_backup() {
+        let volume = tempfile::tempdir().unwrap();
+        let mut record = Record::new("pvc-1", volume.path().to_owned(), Format::Directory, 0);
+        let read = |record: &Record| WriteMark::read(&record.path, Some(record)).unwrap();
+
+        let before = read(&record);
+        let backup_millis = before.last_write_millis + 3_600_000;
+        record.write_mark = Some(before.captured_at(backup_millis));
+        assert_eq!(read(&record).last_write_millis, before.last_write_millis);
+
+        fs::write(volume.path().join("table"), "rows").unwrap();
+        assert!(read(&record).last_write_millis > backup_millis);
+    }
+}
