@@ -17,6 +17,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::AccessGrant;
 use kinds::access_grant::{AccessGrantStatus, BINDING_PREFIX, GrantPhase, NAMESPACE};
 use kinds::condition::printable;
+use releases::retired_secrets;
 use serde_json::json;
 
 use crate::objects::{self, GrantObjects, MANAGED_BY, MANAGER};
@@ -36,6 +37,13 @@ pub async fn run(channel: Channel, ctx: Context) {
 
     let runner = Runner { client, channel, cache: cache.clone(), clock: ctx.clock.clone() };
     operation::run(Arc::new(runner), &[&cache], &ctx).await;
+}
+
+fn api_error(error: releases::Error) -> Error {
+    match error {
+        releases::Error::Api(error) => error,
+        undecodable => Error::Codec(undecodable.to_string()),
+    }
 }
 
 struct Runner {
@@ -90,6 +98,12 @@ impl Runner {
                 let resource_version = meta::resource_version(&object).to_owned();
                 let options = DeleteOptions { resource_version, ..DeleteOptions::default() };
                 client.delete_raw(&kind, &key, options).await.map(drop)
+            }
+            (Step::MoveRetiredSecrets, _) => {
+                for secret in &observed.retired_secrets {
+                    retired_secrets::move_away(&self.channel, secret).await.map_err(api_error)?;
+                }
+                Ok(())
             }
 
             (Step::Record(spec), _) => {
@@ -152,7 +166,13 @@ impl Operation for Runner {
             Some(namespace) => Survey::of_namespace_alone(&self.client, namespace).await?,
             None => Survey::default(),
         };
-        Ok(Observed { now: self.clock.now(), grant, objects, home, survey })
+
+        let pending = grant.as_ref().filter(|grant| grant.status.phase == GrantPhase::Pending);
+        let retired_secrets = match pending.and_then(|grant| grant.spec.deployed_namespace()) {
+            Some(name) => retired_secrets::find(&self.channel, name).await.map_err(api_error)?,
+            None => Vec::new(),
+        };
+        Ok(Observed { now: self.clock.now(), grant, objects, home, survey, retired_secrets })
     }
 
     fn next_step(observed: &Observed) -> Next<Step> {

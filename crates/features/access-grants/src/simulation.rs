@@ -163,6 +163,7 @@ impl World {
             },
             home: namespace(NAMESPACE),
             survey,
+            retired_secrets: Vec::new(),
         }
     }
 
@@ -181,6 +182,7 @@ impl World {
                 self.put(object);
             }
             Step::Delete(deleted) => self.delete(|object| *object == deleted),
+            Step::MoveRetiredSecrets => unreachable!("the model has no releases"),
             Step::Record(spec) => self.record(spec),
             Step::Forget => self.grant = None,
             Step::SetStatus(status) => self.grant.as_mut().unwrap().status = status,

@@ -7,6 +7,7 @@ use apimachinery::meta;
 use apimachinery::value::Value;
 use client::operation::Next;
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Secret;
 use kinds::AccessGrant;
 use kinds::access_grant::{
     AccessGrantSpec, AccessGrantStatus, GrantPhase, MAX_RISKS, NAMESPACE, UID_ANNOTATION,
@@ -31,6 +32,8 @@ pub(crate) struct Observed {
     pub(crate) home: Option<Value>,
     /// The namespace of this grant. Only that of a deployer has the rest.
     pub(crate) survey: Survey,
+    /// What a pending deployer must not find in its namespace. See [`releases::retired_secrets`].
+    pub(crate) retired_secrets: Vec<Secret>,
 }
 
 /// One write.
@@ -40,6 +43,7 @@ pub(crate) enum Step {
     /// A merge patch for this version of an object.
     Patch(Value, serde_json::Value),
     Delete(Value),
+    MoveRetiredSecrets,
     /// Create the grant.
     Record(AccessGrantSpec),
     /// Delete the grant.
@@ -133,6 +137,9 @@ impl State<'_> {
             && let Some(step) = self.confine()
         {
             return Some(step);
+        }
+        if !self.observed.retired_secrets.is_empty() {
+            return Some(Step::MoveRetiredSecrets);
         }
 
         if let Some(earlier) = objects.managed().find(|object| !self.is_own(object)) {

@@ -13,7 +13,7 @@ use shell::command;
 use tenancy::ENFORCE_LABEL;
 use tenancy::rbac::Binding;
 use volume_inventory::trash::{self, TrashAction};
-use well_known::annotations::{FOLDER, UNDELETED_FROM};
+use well_known::annotations::FOLDER;
 use well_known::workloads::{WORKLOADS, WorkloadKind};
 
 use crate::objects::{find, kind, list};
@@ -45,11 +45,8 @@ pub enum Risk {
         volume: Value,
         path: PathBuf,
     },
-    /// Only the node knows whether a deleted or undeleted claim is linked to a folder.
+    /// A deleted claim that is, or may be, linked to a folder.
     DeletedBindMounts {
-        claim: String,
-    },
-    UndeletedBindMounts {
         claim: String,
     },
     UnknownTrash {
@@ -123,10 +120,6 @@ impl Risk {
                 "The claim {claim} can be undeleted, and may lead to a folder of the host. Run: {}",
                 empty_trash(claim)
             ),
-            Self::UndeletedBindMounts { claim } => format!(
-                "The claim {claim} was undeleted, and may lead to a folder of the host. Run 'ironclad compose up' \
-                 in that folder."
-            ),
             Self::UnknownTrash { error } => {
                 format!("Its deleted volumes were not checked: {error}. Start or delete that node.")
             }
@@ -152,7 +145,6 @@ pub struct Survey {
     pub(crate) name: String,
     pub(crate) namespace: Option<Value>,
     pub(crate) workloads: Vec<Value>,
-    pub(crate) claims: Vec<Value>,
     pub(crate) trash: trash::TrashReport,
 
     /// These are of the whole cluster.
@@ -185,7 +177,6 @@ impl Survey {
                 .workloads
                 .extend(list(client, &kind(workload.group(), workload.plural()), name).await?);
         }
-        survey.claims = list(client, &kind("", "persistentvolumeclaims"), name).await?;
         survey.trash =
             trash::ask_nodes(client, channel, TrashAction::List, &Key::new(name, "")).await?;
         Ok(survey)
@@ -222,7 +213,7 @@ impl Survey {
             risks.push(Risk::PrivilegedNamespace);
         }
 
-        risks.extend(self.usable_volumes().filter_map(|volume| self.volume_risk(volume)));
+        risks.extend(self.usable_volumes().filter_map(volume_risk));
         for entry in self.trash.entries.iter().filter(|entry| is_files_claim(&entry.volume.claim)) {
             risks.push(Risk::DeletedBindMounts { claim: entry.volume.claim.clone() });
         }
@@ -253,22 +244,16 @@ impl Survey {
                 .is_none_or(|holder| holder == self.name)
         })
     }
+}
 
-    fn volume_risk(&self, volume: &Value) -> Option<Risk> {
-        // The node rejects a writable mount of the rest of a linked folder.
-        let path = tenancy::admission::host_paths(volume).into_iter().next();
-        if FOLDER.is_set(volume) {
-            return Some(Risk::WritableFolder { volume: volume.clone(), path: path? });
-        }
-        if let Some(path) = path {
-            return Some(Risk::HostVolume { volume: volume.clone(), path });
-        }
-
-        let name = claim_name(volume);
-        let claim = self.claims.iter().find(|claim| meta::name(claim) == name)?;
-        let is_undeleted = meta::annotation(claim, UNDELETED_FROM).is_some();
-        (is_undeleted && is_files_claim(name))
-            .then(|| Risk::UndeletedBindMounts { claim: name.to_owned() })
+fn volume_risk(volume: &Value) -> Option<Risk> {
+    // The node rejects a writable mount of the rest of a linked folder.
+    let path = tenancy::admission::host_paths(volume).into_iter().next()?;
+    let volume = volume.clone();
+    if FOLDER.is_set(&volume) {
+        Some(Risk::WritableFolder { volume, path })
+    } else {
+        Some(Risk::HostVolume { volume, path })
     }
 }
 

@@ -52,6 +52,10 @@ pub enum Error {
     #[error("it needs {0}, which was deleted. See 'ironclad undelete'")]
     Missing(String),
     #[error(
+        "it has variables or files that were replaced before a deployer got access, so only an administrator can return to it. Or deploy them again with 'ironclad compose up'"
+    )]
+    RetiredSecret,
+    #[error(
         "the external {kind} {name} does not exist. Create it first, or copy it from Docker with --adopt"
     )]
     MissingExternal { kind: &'static str, name: String },

@@ -16,11 +16,13 @@
 mod action;
 mod begin;
 pub mod data;
+mod drift;
 mod error;
 pub mod helper_pod;
 pub mod history;
 mod hostnames;
 pub mod images;
+mod legacy_variables;
 mod observed;
 mod outcome;
 pub mod pods;
@@ -28,6 +30,7 @@ pub mod ports;
 pub mod preflight;
 pub mod project;
 mod request;
+pub mod retired_secrets;
 mod runner;
 mod shutdown;
 #[cfg(test)]

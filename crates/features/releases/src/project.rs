@@ -15,6 +15,7 @@ use kinds::{ComposeCommand, ComposeRelease};
 use serde_json::{Value, json};
 use well_known::annotations::{APPLIED_BY, FINISHED_AT, HOST_PORTS};
 
+use crate::drift;
 use crate::error::{Error, Result};
 use crate::history::History;
 
@@ -271,11 +272,15 @@ impl ProjectClient {
             {
                 Ok(unchecked(manifest))
             }
+            // A dry run keeps what others have added, and the real apply does not.
+            Ok(_) if before.iter().any(|live| !drift::other_managers(live).is_empty()) => {
+                Ok(unchecked(manifest))
+            }
             result => result,
         }
     }
 
-    /// Creates or updates an object.
+    /// Creates or updates an object. A workload loses what others have added to its spec.
     pub async fn apply(&self, manifest: &Manifest) -> Result<Change> {
         let mut live = self.get(manifest).await?;
         if let Some(outdated) =
@@ -295,8 +300,9 @@ impl ProjectClient {
             let resource = resource_of(manifest.kind());
             let current = self.client.get_raw(&resource, &self.namespace, manifest.name()).await?;
             let key = self.key(manifest.name());
-            take_over_manifest_fields(&self.client, &resource, &key, current, &["kubectl-set"])
-                .await?;
+            let others = drift::other_managers(workload);
+            let others = Vec::from_iter(others.iter().map(String::as_str));
+            take_over_manifest_fields(&self.client, &resource, &key, current, &others).await?;
         }
         self.send(&self.client, manifest, live).await
     }

@@ -27,7 +27,7 @@ use crate::observed::Observed;
 use crate::pods::is_active;
 use crate::project::{ProjectClient, found};
 use crate::request::{Purpose, Request, Turn, next_turn};
-use crate::steps;
+use crate::{legacy_variables, steps};
 use execution::Execution;
 
 /// What the informers keep: enough to see that a project has work, or that its user has changed that.
@@ -54,6 +54,9 @@ pub async fn run(channel: Channel, host_name: String, ctx: Context) {
         .kind(InformerSpec::<ComposeRelease>::all().project(&CACHED_FIELDS).skip_undecodable())
         .kind(InformerSpec::<ComposeCommand>::all().project(&CACHED_FIELDS).skip_undecodable())
         .start_with_fast_reconnect(&ctx);
+    let conceal = legacy_variables::conceal_everywhere(channel.clone());
+    ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(conceal));
+
     let runner = Arc::new(Runner { channel, requests, clock: ctx.clock.clone() });
     let election = LeaderElectionConfig::new("kube-system", "ironclad-release-runner", &host_name);
 

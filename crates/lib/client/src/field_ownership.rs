@@ -15,7 +15,7 @@ pub const HISTORY_UNDO_MANAGER: &str = "ironclad-undo";
 const CONFLICT_ATTEMPTS: usize = 5;
 
 /// Makes this client the owner of the fields that `kubectl apply` or a rollback set, so that the next
-/// apply removes those that are not in the manifest. `others` are further managers whose updates end so.
+/// apply removes those that are not in the manifest. `others` are further managers whose fields end so.
 ///
 /// Upstream: `k8s.io/client-go/util/csaupgrade`.
 ///
@@ -67,7 +67,9 @@ fn merge_manifest_entries(
     let is_from_manifest = |entry: &serde_json::Value| {
         is_by(entry, "kubectl-client-side-apply", "Update")
             || is_by(entry, "kubectl", "Apply")
-            || others.iter().any(|other| is_by(entry, other, "Update"))
+            || others
+                .iter()
+                .any(|other| is_by(entry, other, "Update") || is_by(entry, other, "Apply"))
             || is_by(entry, ROLLOUT_UNDO_MANAGER, "Update")
             || is_by(entry, HISTORY_UNDO_MANAGER, "Update")
             || entry["fieldsV1"]["f:metadata"]["f:annotations"][format!("f:{ROLLED_BACK}")]

@@ -112,7 +112,7 @@ fn old<T: Object>(attrs: &AdmissionAttributes<'_>) -> Option<T> {
 /// Returns whether only the runner may make this write.
 fn check_release(attrs: &AdmissionAttributes<'_>) -> Result<bool, ApiError> {
     let new = decode::<ComposeRelease>(attrs)?.spec;
-    let Some(ComposeRelease { spec: old, status, .. }) = old(attrs) else {
+    let Some(stored) = old::<ComposeRelease>(attrs) else {
         if new.application.is_empty() && new.rollback_to.is_none() {
             return Err(attrs.forbidden("spec.application or spec.rollbackTo is required"));
         }
@@ -120,11 +120,15 @@ fn check_release(attrs: &AdmissionAttributes<'_>) -> Result<bool, ApiError> {
         return Ok(new.requester.is_some_and(is_forged));
     };
 
-    // The runner acts on the status, and gives a rollback the manifests of its target.
+    let has_ended = stored.phase().is_finished();
+    let ComposeRelease { spec: old, status, .. } = stored;
+
+    // The runner acts on the status, gives a rollback the manifests of its target, and takes the variables of
+    // 0.2.0 out of a finished release.
     if attrs.request.subresource.is_some() {
         return Ok(old.requester.is_some());
     }
-    if old.application.is_empty() && !new.application.is_empty() {
+    if old.application != new.application && (old.application.is_empty() || has_ended) {
         return Ok(true);
     }
 

@@ -19,15 +19,13 @@ use wire::apiserver::diagnosis_client::DiagnosisClient;
 
 use crate::action::{Action, Step, Writes};
 use crate::data::{DataReturn, Files};
+use crate::drift::RESTARTED_AT;
 use crate::error::{Error, Result};
 use crate::observed::Observed;
 use crate::preflight::{self, Changes};
 use crate::project::{POLL_INTERVAL, ProjectClient, found, resource_of};
 use crate::request::{Purpose, Request};
-use crate::{begin, hostnames, images, outcome, ports};
-
-/// The annotation with which `kubectl rollout restart` replaces pods.
-const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
+use crate::{begin, hostnames, images, legacy_variables, outcome, ports, retired_secrets};
 
 /// How long the diagnosis of a failure may delay the return to the previous release.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(8);
@@ -75,7 +73,7 @@ impl<'a> Execution<'a> {
     pub(super) async fn perform(&self, step: Step) -> Result<()> {
         let writes = match step {
             Step::CopyTarget(spec) => return self.replace_spec(*spec).await,
-            Step::Check => Box::pin(self.check()).await,
+            Step::Check => Box::pin(self.check_with_retired_secrets()).await,
             Step::Write(writes) => self.act(*writes).await,
         };
         let writes = match writes {
@@ -98,6 +96,24 @@ impl<'a> Execution<'a> {
             .update(&ComposeRelease { metadata, spec, ..ComposeRelease::default() })
             .await?;
         Ok(())
+    }
+
+    /// Brings back the Secrets that a grant has moved away, unless the request is then rejected.
+    async fn check_with_retired_secrets(&self) -> Result<Writes> {
+        if self.observed.request.is_command() {
+            return self.check().await;
+        }
+        let application = begin::whole_application(self.observed)?;
+        let returned =
+            retired_secrets::bring_back(&self.runner, &self.author, &application).await?;
+
+        let checked = self.check().await;
+        if checked.is_err() {
+            for secret in &returned {
+                self.runner.delete(secret).await?;
+            }
+        }
+        checked
     }
 
     /// Rejects whatever can be rejected before anything changes.
@@ -256,6 +272,8 @@ impl<'a> Execution<'a> {
                     for object in author.prunable(&application).await? {
                         self.delete(&object, &mut writes).await?;
                     }
+                    retired_secrets::prune(&self.runner, &self.observed.history).await?;
+                    legacy_variables::conceal(&self.runner).await?;
                 }
                 Action::Explain(workload) => {
                     writes.status.evidence = self.explain(&workload).await.unwrap_or_default()
