@@ -109,6 +109,19 @@ fail_to_adopt() {
     check_items feeds docker
 }
 
+# The command dies once it has stopped Docker's containers. Its release cannot succeed, so they must run again.
+kill_adoption() {
+    # shellcheck disable=SC2016
+    on n1 env --chdir /srv/feeds sh -c 'echo $$ >/tmp/adoption.pid; exec ironclad compose -f compose.yaml -f broken.yaml up --adopt' &
+    until [ "$(docker_containers feeds)" = 0 ]; do kill -0 $!; done
+    # shellcheck disable=SC2016
+    on n1 sh -c 'kill -9 $(cat /tmp/adoption.pid)'
+    wait $! || true
+
+    eventually prints '^2$' docker_containers feeds
+    check_items feeds docker
+}
+
 # adopt APP PATH: prints the longest time between two successful responses from a path that needs the database.
 adopt() {
     local times=$SCRATCH/$1.times visitor
@@ -192,6 +205,7 @@ run on n1 /release/ironclad install
 use_cluster n1
 rejected --adopt on n1 env --chdir /srv/feeds ironclad compose up
 run fail_to_adopt
+run kill_adoption
 
 # The copy of the failed attempt lacks this item.
 for app in "${APPS[@]}"; do

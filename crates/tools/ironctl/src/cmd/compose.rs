@@ -3,6 +3,7 @@
 
 mod addresses;
 mod adopt;
+mod adoption_guard;
 mod changes;
 mod copy;
 mod deployed;

@@ -13,7 +13,7 @@ use collect_btree::CollectBTree as _;
 use compose::{Manifest, Placement, Project, VolumeOrigin, labels};
 use daemon::{Clock, outln};
 use releases::helper_pod;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use well_known::annotations::COMPOSE_VOLUME;
 use wire::apiserver::ListCopiesRequest;
@@ -40,7 +40,7 @@ const RSYNC_CHANGED_CODES: [i32; 2] = [23, 24];
 const SETTLE_SECONDS: i64 = 2;
 
 /// The parts of `docker inspect` that matter here.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct DockerContainer {
     id: String,
@@ -51,39 +51,39 @@ struct DockerContainer {
     mounts: Vec<DockerMount>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ContainerConfig {
     labels: BTreeMap<String, String>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct HostConfig {
     restart_policy: RestartPolicy,
     port_bindings: Option<BTreeMap<String, Option<Vec<PortBinding>>>>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct PortBinding {
     host_port: String,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct RestartPolicy {
     name: String,
     maximum_retry_count: u32,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ContainerState {
     running: bool,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct DockerMount {
     /// Only a volume has one.
@@ -189,11 +189,13 @@ fn sync(path: &Path) -> anyhow::Result<()> {
 }
 
 /// The containers that Docker has for a project's folder.
+#[derive(Serialize, Deserialize)]
 pub(super) struct DockerProject {
     containers: Vec<DockerContainer>,
 }
 
 /// An adoption in progress.
+#[derive(Serialize, Deserialize)]
 pub(super) struct Adoption {
     docker: DockerProject,
     /// Docker's volume for each claim.
@@ -469,8 +471,42 @@ impl Adoption {
         plan.state.save(deployed).await
     }
 
+    /// Waits for a `docker stop` that a killed command has left running, which would undo a start.
+    pub(super) async fn await_stopped(&self, deployed: &Deployed) -> anyhow::Result<()> {
+        let state = ProjectState::load(deployed).await?;
+        for container in &self.docker.containers {
+            if state.stopped_containers.contains_key(&container.id) {
+                docker(&["stop", &container.id])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the app to Docker unless `result` is a success.
+    pub(super) async fn end<T>(
+        &self,
+        deployed: &Deployed,
+        result: anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        if result.is_ok() {
+            let mut state = ProjectState::load(deployed).await?;
+            state.stopped_containers.clear();
+            state.save(deployed).await?;
+            outln!("Docker's containers are stopped, and its volumes are as they were then.");
+            return result;
+        }
+
+        match self.give_back(deployed).await {
+            Ok(()) => result.context("the adoption has failed, and the app is back with Docker"),
+            Err(error) => result.context(format!(
+                "the adoption has failed, and so has the return to Docker ({error:#}). Run 'ironclad \
+                 compose down', and then 'docker compose up -d --force-recreate'"
+            )),
+        }
+    }
+
     /// Removes the project from the cluster, and starts Docker's containers again.
-    pub(super) async fn give_back(&self, deployed: &Deployed) -> anyhow::Result<()> {
+    async fn give_back(&self, deployed: &Deployed) -> anyhow::Result<()> {
         requests::cancel_all(deployed).await?;
         helper_pod::delete_all(&deployed.api).await?;
         let (claims, others): (Vec<_>, Vec<_>) =

@@ -43,6 +43,15 @@ pub(super) async fn locked<T>(
 
 impl<'a> ProjectLock<'a> {
     pub(super) async fn acquire(deployed: &'a Deployed) -> anyhow::Result<Self> {
+        let identity = format!("{}_{:08x}", identity::host_name(), rand::random::<u32>());
+        Self::acquire_as(deployed, identity).await
+    }
+
+    /// It need not wait if `identity` is that of the last holder.
+    pub(super) async fn acquire_as(
+        deployed: &'a Deployed,
+        identity: String,
+    ) -> anyhow::Result<Self> {
         let name = deployed.api.lock_name();
         let client = deployed.client().clone();
 
@@ -55,7 +64,6 @@ impl<'a> ProjectLock<'a> {
             _ => {}
         }
 
-        let identity = format!("{}_{:08x}", identity::host_name(), rand::random::<u32>());
         let election = LeaderElectionConfig::new(deployed.namespace(), &name, &identity)
             .with_lease_seconds(LEASE_SECONDS);
         let shutdown = CancellationToken::new();

@@ -75,6 +75,12 @@ pub(super) async fn wait_until_idle(deployed: &Deployed) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Waits until release `number` has ended, also across a restart of the API server.
+pub(super) async fn wait_for_release(deployed: &Deployed, number: u32) -> anyhow::Result<()> {
+    let name = format!("{}-{number}", deployed.project);
+    Request::new(deployed, Some(name), Some(number)).wait_for(ReleasePhase::Succeeded).await
+}
+
 /// Cancels what is in progress, and waits until it has ended. Returns whether there was anything.
 pub(super) async fn cancel_all(deployed: &Deployed) -> anyhow::Result<bool> {
     let mut requests = unfinished(deployed).await?;

@@ -10,14 +10,14 @@ use daemon::outln;
 use releases::project::unused_objects;
 
 use super::adopt::{Adoption, DockerProject};
+use super::adoption_guard::{self, AdoptionGuard, Orders};
 use super::deployed::Deployed;
 use super::deployment::{Deployment, ReleaseFlags};
 use super::images::{BuildPolicy, ImageOptions};
 use super::interruption::until_signal;
 use super::lock::ProjectLock;
 use super::plan::{Plan, PlanRequest};
-use super::state::ProjectState;
-use super::{Args, ProjectFlags, addresses, changes, folder, legacy};
+use super::{Args, ProjectFlags, addresses, changes, folder};
 use crate::cmd::image::engine::EngineFlag;
 
 #[derive(Debug, clap::Args)]
@@ -49,6 +49,8 @@ pub(super) struct UpArgs {
     /// Take over from Docker on this node: copy its volumes, and stop its containers
     #[arg(long, conflicts_with_all = ["services", "upload"])]
     adopt: bool,
+    #[arg(long = adoption_guard::FLAG, hide = true, requires = "adopt")]
+    guards_adoption: bool,
     /// Start a new project on empty volumes, although Docker has its data
     #[arg(long, conflicts_with = "adopt")]
     empty_volumes: bool,
@@ -93,6 +95,10 @@ fn parse_scale(text: &str) -> anyhow::Result<(String, u32)> {
 }
 
 pub(super) async fn run(args: &Args, flags: &UpArgs) -> anyhow::Result<()> {
+    if flags.guards_adoption {
+        return Box::pin(adoption_guard::run(args, &flags.project)).await;
+    }
+
     let project = args.load(&flags.project.file)?;
     let mut deployed = args.connect_for_changes(&flags.project, &project).await?;
     deployed.timeout = flags.wait_timeout;
@@ -120,6 +126,7 @@ pub(super) async fn run(args: &Args, flags: &UpArgs) -> anyhow::Result<()> {
 
     let lock = ProjectLock::acquire(&deployed).await?;
     let mut adoption = None;
+    let mut guard = None;
     let submit = async {
         let history = deployed.history().await?;
         let mut plan = Plan::make(&deployed, &project, &history, &request).await?;
@@ -129,7 +136,14 @@ pub(super) async fn run(args: &Args, flags: &UpArgs) -> anyhow::Result<()> {
                 "the cluster already runs {}. Leave out --adopt",
                 project.name
             );
-            adoption = Some(Adoption::plan(docker, &project, &mut plan)?);
+            let orders = Orders {
+                project: deployed.project.clone(),
+                lock_holder: lock.holder().to_owned(),
+                release: history.next_number(),
+                adoption: Adoption::plan(docker, &project, &mut plan)?,
+            };
+            guard = Some(AdoptionGuard::start(&orders).context("cannot start a second process")?);
+            adoption = Some(orders.adoption);
         }
         let deployment = flags.deployment(&deployed, &project, adoption.as_ref());
         let request = deployment.submit(&mut plan, history, lock.holder()).await?;
@@ -142,44 +156,21 @@ pub(super) async fn run(args: &Args, flags: &UpArgs) -> anyhow::Result<()> {
     };
     let mut submitted = lock.run(Box::pin(submit)).await;
     if let Some(adoption) = &adoption {
-        submitted = Box::pin(end_adoption(&deployed, adoption, submitted)).await;
+        submitted = Box::pin(adoption.end(&deployed, submitted)).await;
+    }
+    if let Some(guard) = guard {
+        guard.dismiss();
     }
     lock.release().await;
 
     if let Some(request) = submitted? {
         request.follow().await?;
     }
-    legacy::conceal_variables(&deployed).await.context(
-        "the project is up, but variables of 0.2.0 are still readable. Run the command again",
-    )?;
 
     until_signal(addresses::wait(&deployed)).await?;
     outln!("{} is up in namespace {}.", project.name, deployed.namespace());
     addresses::print(&deployed.api.list_public().await?);
     Ok(())
-}
-
-/// Returns the app to Docker unless `result` is a success.
-async fn end_adoption<T>(
-    deployed: &Deployed,
-    adoption: &Adoption,
-    result: anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    if result.is_ok() {
-        let mut state = ProjectState::load(deployed).await?;
-        state.stopped_containers.clear();
-        state.save(deployed).await?;
-        outln!("Docker's containers are stopped, and its volumes are as they were then.");
-        return result;
-    }
-
-    match adoption.give_back(deployed).await {
-        Ok(()) => result.context("the adoption has failed, and the app is back with Docker"),
-        Err(error) => result.context(format!(
-            "the adoption has failed, and so has the return to Docker ({error:#}). Run 'ironclad \
-             compose down', and then 'docker compose up -d --force-recreate'"
-        )),
-    }
 }
 
 impl UpArgs {
