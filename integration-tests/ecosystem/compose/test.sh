@@ -144,10 +144,14 @@ rejected 'no service was changed: the cluster rejects the pods' ironclad compose
 kubectl label namespace app pod-security.kubernetes.io/enforce-
 prints "$before" pods
 
-step "a release removes what kubectl set has added"
+step "a release removes what others have added, and so does an up that changes nothing else"
 kubectl set env -n app deployment/visitor STRAY=1
 VISITOR='sleep 9999' ironclad compose up visitor
 prints '' field '.spec.template.spec.containers[0].env[?(@.name=="STRAY")].value' deployment/visitor -n app
+kubectl patch -n app deployment/visitor -p '{"spec": {"template": {"spec": {"hostname": "stray"}}}}'
+rolled_out -n app deployment/visitor
+VISITOR='sleep 9999' ironclad compose up visitor
+prints visitor ironclad compose exec visitor sh -c 'hostname | cut -d- -f1'
 
 step "a schedule runs on the cluster, and run uses the release rather than the file"
 with 'services: {report: {image: sh, command: [-c, echo released], x-ironclad: {schedule: "0 3 * * *"}}}' up report
@@ -278,3 +282,9 @@ kubectl delete namespace local
 ironclad backup restore -n local --decline-newer
 rolled_out -n local statefulset/db
 prints '*a restored copy*' sh -c 'ironclad compose up --remove-orphans --keep-files 2>&1'
+
+step "the restored copy can become the folder again"
+ironclad compose stop
+mv data data.old
+ironclad compose up --take-over
+prints run cat data/runs

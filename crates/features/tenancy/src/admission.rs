@@ -82,10 +82,11 @@ fn pod_rights(namespace: &str, binding: Binding<'_>) -> Violation {
 fn check_volume(write: &Write<'_>, cluster: &impl Cluster) -> Result<(), Violation> {
     let holder = |volume| Value::str_at(volume, &["spec", "claimRef", "namespace"]);
     let volume = write.object;
-    if ALLOW_HOST_ACCESS.is_enabled(volume)
-        || !holder(volume).is_some_and(|name| is_confined(name, cluster))
-    {
+    if ALLOW_HOST_ACCESS.is_enabled(volume) {
         return Ok(());
+    }
+    if !holder(volume).is_some_and(|name| is_confined(name, cluster)) {
+        return folders::check_link(write, cluster);
     }
 
     let known =

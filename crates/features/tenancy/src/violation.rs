@@ -53,6 +53,17 @@ pub enum Violation {
     },
     /// See [`crate::folders`].
     #[error(
+        "{object} already mounts the project's files, and any user of the namespace may have written it. It \
+         would get root's access to {}, so delete it first", .path.display()
+    )]
+    EarlierMount {
+        /// The pod or the workload, as kubectl names it.
+        object: String,
+        /// The path on the node that would become writable.
+        path: PathBuf,
+    },
+    /// See [`crate::folders`].
+    #[error(
         "the project's containers can write to {} on their node as root, so only an administrator can change \
          them or run commands in them. To let the namespace's users do so, an administrator can run {}",
         .path.display(), accept_volume(.volume).in_sentence()

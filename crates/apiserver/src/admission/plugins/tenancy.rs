@@ -29,9 +29,10 @@ impl Cluster for AdmissionAttributes<'_> {
     }
 
     fn list(&self, resource: &str) -> Vec<Arc<Value>> {
+        let prefix = if resource == "replicationcontrollers" { "controllers" } else { resource };
         self.storage
             .cache
-            .resource(resource)
+            .resource(prefix)
             .list("", "")
             .iter()
             .map(|(_, entry)| entry.parsed())

@@ -28,8 +28,17 @@ impl Cluster for Fixture {
         }))
     }
 
-    fn list(&self, _: &str) -> Vec<Arc<Value>> {
-        vec![Arc::new(binding("wiki"))]
+    fn list(&self, resource: &str) -> Vec<Arc<Value>> {
+        let mount = json!({"name": "files", "subPath": "data/db"});
+        let volume = json!({"name": "files", "persistentVolumeClaim": {"claimName": "app.files"}});
+        let pod =
+            json!({"spec": {"initContainers": [{"volumeMounts": [mount]}], "volumes": [volume]}});
+        let metadata = json!({"namespace": "blog", "name": "planted"});
+
+        vec![Arc::new(match resource {
+            "deployments" => json!({"metadata": metadata, "spec": {"template": pod}}),
+            _ => binding("wiki"),
+        })]
     }
 }
 
@@ -126,5 +135,27 @@ fn what_steers_a_container_with_a_writable_folder_is_reserved() {
                 "{write:?}"
             );
         }
+    }
+}
+
+#[test]
+fn folder_does_not_become_writable_for_a_pod_that_came_first() {
+    let volume = |writable: &str| {
+        let mut volume = linked("blog", writable);
+        volume.set_at(&["spec", "claimRef", "name"], "app.files");
+        volume
+    };
+
+    for (old, new, is_rejected) in [
+        (json!({}), volume(r#"["data"]"#), true),
+        (volume("[]"), volume(r#"[""]"#), true),
+        (json!({}), volume("[]"), false),
+        (json!({}), accepted(volume(r#"["data"]"#)), false),
+        (volume(r#"["data"]"#), volume(r#"["data", "logs"]"#), false),
+    ] {
+        let write = Write { old: Some(&old), ..create(("", "persistentvolumes"), "", &new) };
+        let message = check(&write, &Fixture).err().map(|violation| violation.to_string());
+        assert_eq!(message.is_some(), is_rejected, "{old} {new}");
+        assert!(message.is_none_or(|message| message.starts_with("deployment/planted")));
     }
 }

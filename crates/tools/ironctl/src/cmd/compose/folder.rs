@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use client::client::Scope;
-use client::local_volumes::{self, VolumeFormat};
+use client::local_volumes::{self, CREATE_ANNOTATION, FIRST_USE, VolumeFormat, annotation};
 use client::{Kind, Patch};
 use collect_btree::CollectBTree as _;
 use compose::{Application, BindLocation, Manifest, Placement, Project, Service};
@@ -150,12 +150,21 @@ pub(super) async fn provision(
     Ok(volume)
 }
 
+/// What happens to the files of a claim that was used before it is linked to the folder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EarlierFiles {
+    /// Any user of the namespace may have written them.
+    Reject,
+    MoveToFolder,
+}
+
 /// Creates the missing sources of bind mounts, and makes those in `dir` the data of the project's claim.
 pub(super) async fn link(
     deployed: &Deployed,
     application: &Application,
     dir: &Path,
     node: &str,
+    earlier_files: EarlierFiles,
 ) -> anyhow::Result<()> {
     let mut wanted = application
         .services
@@ -169,6 +178,15 @@ pub(super) async fn link(
     };
     let linked = volume.as_ref().and_then(|volume| FOLDER.get(&volume.metadata));
     let earlier = linked.clone().map(|linked| linked.entries).unwrap_or_default();
+
+    let is_first_link = volume.is_some() && linked.is_none();
+    let is_used = volume.iter().any(|own| annotation(&own.metadata, CREATE_ANNOTATION).is_none());
+    ensure!(
+        !(is_first_link && is_used && earlier_files == EarlierFiles::Reject),
+        "the claim {} was used before it had this folder, so no service was changed. Delete it, or pass \
+         --take-over to move its files here",
+        Project::files_claim(&deployed.project)
+    );
 
     if let Some(old) = linked.as_ref().filter(|old| old.path != dir)
         && let Some(entry) =
@@ -211,7 +229,8 @@ pub(super) async fn link(
     }
 
     // Other services and earlier releases still need theirs.
-    let Some(name) = volume.and_then(|volume| volume.metadata.name) else { return Ok(()) };
+    let Some(PersistentVolume { metadata, .. }) = volume else { return Ok(()) };
+    let name = metadata.name.unwrap_or_default();
     wanted.extend(
         earlier.into_iter().filter(|entry| {
             dir.join(entry).canonicalize().is_ok_and(|real| real == dir.join(entry))
@@ -233,12 +252,36 @@ pub(super) async fn link(
         writable: outermost(&writable),
     };
 
-    if linked.as_ref() != Some(&folder) {
-        let patch =
-            json!({"metadata": {"annotations": {FOLDER.name: serde_json::to_string(&folder)?}}});
-        deployed.client().patch::<PersistentVolume>("", &name, Patch::Merge(patch)).await?;
+    if linked.as_ref() == Some(&folder) {
+        return Ok(());
     }
-    Ok(())
+
+    let path = |name: &str| format!("/metadata/annotations/{}", name.replace('/', "~1"));
+    let mut patch =
+        vec![json!({"op": "add", "path": path(FOLDER.name), "value": json!(folder).to_string()})];
+    match earlier_files {
+        _ if !is_first_link => {}
+        // A pod may have got the volume meanwhile.
+        EarlierFiles::Reject => {
+            patch.push(json!({"op": "test", "path": path(CREATE_ANNOTATION), "value": FIRST_USE}));
+        }
+        EarlierFiles::MoveToFolder => delete_stopped_writers(deployed).await?,
+    }
+
+    let linking = deployed.client().patch::<PersistentVolume>("", &name, Patch::Json(patch.into()));
+    linking.await.map(drop).context("cannot link the project's folder, so no service was changed")
+}
+
+/// Deletes the stopped workloads that wrote to a copy of the folder. Admission gives the real one to none
+/// that exists, and the release creates them again.
+async fn delete_stopped_writers(deployed: &Deployed) -> anyhow::Result<()> {
+    let claim = Project::files_claim(&deployed.project);
+    let mut workloads = deployed.api.list_public().await?;
+    workloads.retain(|object| {
+        (object.is_stopped() || object.job_outcome().is_some())
+            && object.writable_mounts().keys().any(|source| source.starts_with(&claim))
+    });
+    deployed.delete_all(workloads).await
 }
 
 #[cfg(test)]

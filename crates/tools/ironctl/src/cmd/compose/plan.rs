@@ -13,10 +13,10 @@ use compose::{
 use kinds::compose_release::ComposeReleaseSpec;
 use releases::history::History;
 use releases::pods::{containers, is_running, service_of};
-use well_known::annotations::{RESTORED_FROM, UNDELETED_FROM};
+use well_known::annotations::RESTORED_FROM;
 
 use super::deployed::Deployed;
-use super::folder::{self, Whereabouts};
+use super::folder::{self, EarlierFiles, Whereabouts};
 use super::images::{self, ImageOptions};
 use super::state::ProjectState;
 use super::{identity, legacy, print_problems, report};
@@ -50,6 +50,7 @@ pub(super) struct Plan {
     /// With the decisions of this plan. It is not saved yet.
     pub(super) state: ProjectState,
     pub(super) placement: Placement,
+    earlier_files: EarlierFiles,
     /// The project's folder, without links.
     pub(super) dir: PathBuf,
     /// The record of the release, without its manifests.
@@ -144,6 +145,11 @@ impl Plan {
             existing,
             state: ProjectState::load(deployed).await?,
             placement: Placement::default(),
+            earlier_files: if request.takes_over {
+                EarlierFiles::MoveToFolder
+            } else {
+                EarlierFiles::Reject
+            },
             dir: project.dir.canonicalize()?,
             spec,
         };
@@ -233,9 +239,7 @@ impl Plan {
                 self.existing.iter().find(|object| object.is_claim() && object.name() == files)
             && folder::linked_folder(deployed, claim).await?.is_none()
         {
-            // The node remembers the folder of a claim that was undeleted.
-            is_restored_copy = claim.annotation(RESTORED_FROM).is_some()
-                || (are_files_in_use && claim.annotation(UNDELETED_FROM).is_none());
+            is_restored_copy = claim.annotation(RESTORED_FROM).is_some() || are_files_in_use;
         }
         if is_restored_copy && !request.takes_over {
             eprintln!(
@@ -351,7 +355,7 @@ impl Plan {
         // The snapshot must have all that this release can write to.
         match (self.placement, &self.state.home_node) {
             (Placement::ThisFolder, Some(node)) => {
-                folder::link(deployed, &self.application, &self.dir, node).await
+                folder::link(deployed, &self.application, &self.dir, node, self.earlier_files).await
             }
             _ => Ok(()),
         }
