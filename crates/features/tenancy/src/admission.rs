@@ -10,7 +10,7 @@ use crate::rbac::Binding;
 pub use crate::violation::Violation;
 use crate::write::has_label;
 pub use crate::write::{Cluster, Write};
-use crate::{folders, pods, services};
+use crate::{copies, folders, pods, services};
 
 const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 
@@ -22,7 +22,12 @@ fn is_confined(namespace: &str, cluster: &impl Cluster) -> bool {
 ///
 /// # Errors
 /// If the write would give a deployer, or the pods that it has left, a way to a host or further rights.
+/// Also if it would lead out of an isolated copy.
 pub fn check(write: &Write<'_>, cluster: &impl Cluster) -> Result<(), Violation> {
+    if !write.is_delete {
+        copies::check(write, cluster)?;
+    }
+
     match write.resource {
         ("", "services") if is_confined(write.namespace, cluster) => services::check(write),
         _ if write.is_delete => Ok(()),

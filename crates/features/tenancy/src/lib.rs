@@ -7,8 +7,10 @@
 //! - [`pods`] and `services` say what a confined namespace cannot have.
 //! - [`rbac`] finds the bindings that give rights to its pods.
 //! - [`folders`] guards the folders of a node that a Compose project can write to, in any namespace.
+//! - [`copies`] keeps the isolated copy of a namespace away from its original.
 
 pub mod admission;
+pub mod copies;
 pub mod folders;
 pub mod pods;
 pub mod rbac;

@@ -29,6 +29,17 @@ pub enum Violation {
          allocateLoadBalancerNodePorts: false"
     )]
     NodePorts,
+    /// See [`crate::copies`].
+    #[error(
+        "namespace {namespace} is an isolated copy, which cannot use {way}. Leave that out, or end the isolation \
+         with {}", end_isolation(.namespace).in_sentence()
+    )]
+    LeavesCopy {
+        /// The copy.
+        namespace: String,
+        /// What the object uses.
+        way: &'static str,
+    },
     /// A deployer can act as any ServiceAccount of its namespace.
     #[error(
         "the deployers of namespace {namespace} and their pods would have the rights of {binding}. To accept \
@@ -78,4 +89,8 @@ pub enum Violation {
 
 fn accept_volume(name: &str) -> Command {
     command!("kubectl annotate pv {} {}=true", name, ALLOW_HOST_ACCESS.name)
+}
+
+fn end_isolation(namespace: &str) -> Command {
+    command!("kubectl delete networkpolicy -n {} {}", namespace, crate::copies::POLICY_NAME)
 }

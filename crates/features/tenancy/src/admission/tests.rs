@@ -22,6 +22,7 @@ impl Cluster for Fixture {
             ("persistentvolumeclaims", "blog/docs.files") => {
                 json!({"spec": {"volumeName": "read-only"}})
             }
+            ("networkpolicies", "staging/ironclad-copy") => json!({}),
             ("persistentvolumes", "writable") => linked("blog", r#"[""]"#),
             ("persistentvolumes", "read-only") => linked("blog", "[]"),
             _ => return None,
@@ -157,5 +158,27 @@ fn folder_does_not_become_writable_for_a_pod_that_came_first() {
         let message = check(&write, &Fixture).err().map(|violation| violation.to_string());
         assert_eq!(message.is_some(), is_rejected, "{old} {new}");
         assert!(message.is_none_or(|message| message.starts_with("deployment/planted")));
+    }
+}
+
+#[test]
+fn nothing_that_is_deployed_later_leads_out_of_a_copy() {
+    for (resource, spec, is_rejected) in [
+        ("pods", json!({"volumes": [{"secret": {}}]}), false),
+        ("pods", json!({"volumes": [{"hostPath": {}}]}), true),
+        ("pods", json!({"hostNetwork": true}), true),
+        ("pods", json!({"containers": [{"ports": [{"hostPort": 80}]}]}), true),
+        ("services", json!({"type": "ClusterIP"}), false),
+        ("services", json!({"type": "LoadBalancer"}), true),
+        ("persistentvolumes", linked("staging", "[]")["spec"].clone(), false),
+        (
+            "persistentvolumes",
+            json!({"local": {"path": "/srv"}, "claimRef": {"namespace": "staging"}}),
+            true,
+        ),
+    ] {
+        let object = json!({"spec": spec});
+        let result = check(&create(("", resource), "staging", &object), &Fixture);
+        assert_eq!(result.is_err(), is_rejected, "{object}");
     }
 }
