@@ -54,8 +54,14 @@ impl MutatingPlugin for ComposeOperations {
                 return Err(attrs.forbidden("the name must be PROJECT-NUMBER, such as shop-7"));
             };
 
-            let user = json!(attrs.request.user.name);
-            attrs.object.set_at(&["spec", "user"], user);
+            // An administrator's restore brings a record back under its author's name.
+            let keeps_user = is_record
+                && attrs.object["spec"].has("user")
+                && attrs.authorizer.is_administrator(&attrs.request.user).await;
+            if !keeps_user {
+                let user = json!(attrs.request.user.name);
+                attrs.object.set_at(&["spec", "user"], user);
+            }
             attrs.object.set_at(&["spec", "project"], json!(project));
             attrs.object.set_at(&["spec", "number"], json!(number));
             attrs.object.set_at(&["metadata", "labels", PROJECT_LABEL], json!(project));
