@@ -42,6 +42,7 @@ const SOFTWARE: &[(&str, &[&str])] = &[
             "ironclad-nodejs/bin/node",
         ],
     ),
+    ("compose-restores", &[]),
     ("compose-tenants", &[]),
     ("external-metrics", &["ironclad-ecosystem-go/bin/test-adapter"]),
     ("gateway-api", &["ironclad-ecosystem-go/bin/gateway-conformance"]),

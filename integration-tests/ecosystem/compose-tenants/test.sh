@@ -59,15 +59,17 @@ eventually prints '' field '.items[*].metadata.deletionTimestamp' pods -n shop
 ironclad access grant ci --role deployer -n shop >"$SCRATCH/ci"
 deployer() { KUBECONFIG=$SCRATCH/ci "$@"; }
 keys() { deployer field '.items[*].data.KEY' secrets -n shop; }
+# shellcheck disable=SC2016
+key() { ironclad compose exec web sh -c 'echo $KEY'; }
 
 prints "$(printf second | base64)" keys
 rejected 'only an administrator can return to it' deployer ironclad compose rollback --monitor 1s
 KEY=third deployer up
 deployer ironclad compose rollback --monitor 1s
-prints second ironclad compose exec web printenv KEY
+prints second key
 [[ $(keys) != *$(printf first | base64)* ]] || fail "a rejected rollback has left its Secret"
 ironclad compose rollback 1 --monitor 1s
-prints first ironclad compose exec web printenv KEY
+prints first key
 
 step "an upgrade removes a variable that 0.2.0 has left in a ReplicaSet"
 legacy='{metadata: {annotations: null}, spec: {containers: [{name: web, env: [{name: OLD, value: hunter2}]}]}}'

@@ -68,9 +68,17 @@ pub enum Error {
     #[error("only an isolated copy under another name can choose its hosts and workloads")]
     NoCopy,
     #[error(
-        "namespace {0} has pods, which a copy would cut off. Choose a new namespace, or pass --no-isolation"
+        "namespace {0} has workloads or data, which a copy would cut off. Choose a new namespace, or pass --no-isolation"
     )]
     NamespaceInUse(String),
+    #[error("the copy {0} exists. To refresh it with other hosts or workloads, pass --replace")]
+    CopyExists(String),
+    #[error("the host name {host} belongs to namespace {owner}. Choose another")]
+    HostTaken { host: String, owner: String },
+    #[error(
+        "{object} was changed after the point {point}, so its older version would run on newer data. Deploy it again, or bring it back with 'ironclad undelete'. To accept the older one, add --from {point}"
+    )]
+    OutdatedWorkload { object: String, point: String },
     #[error("the backup has no workload {name} that a copy can start. It has: {known}")]
     UnknownWorkload { name: String, known: String },
     #[error(

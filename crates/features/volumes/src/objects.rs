@@ -2,9 +2,11 @@
 #![allow(deprecated)] // See `passwords`.
 
 mod creation;
+mod destination;
 mod isolation;
 pub(crate) mod matching;
 mod outcome;
+pub(crate) mod outdated;
 mod revocations;
 mod selection;
 
@@ -20,7 +22,9 @@ use revival::Stage;
 use serde_json::Value;
 use store_backup::target::Target;
 
-pub use creation::{check_destination, create_missing};
+pub use creation::create_missing;
+pub use destination::check_destination;
+pub(crate) use destination::isolate_namespace;
 pub use outcome::Outcome;
 pub use revocations::Origin;
 pub use selection::prepare;

@@ -3,10 +3,7 @@
 use apimachinery::history::has_tracked_change;
 use client::{Key, Kind};
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::rbac::v1::RoleBinding;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kinds::restore::NamespaceRestoreSpec;
 use revival::{OnFailure, Restoration, Source, Stage};
 use serde_json::Value;
 use tenancy::rbac::{Binding, RevivalRisk};
@@ -14,9 +11,9 @@ use wire::apiserver::ResourceKind;
 
 use super::outcome::Outcome;
 use super::revocations::{self, Origin};
-use super::{isolation, text};
+use super::text;
 use crate::cluster::VolumeClient;
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 const IMAGES: (&str, &str) = (kinds::GROUP, "images");
 const CLAIMS: (&str, &str) = ("", "persistentvolumeclaims");
@@ -110,8 +107,11 @@ async fn find_missing(
             Ok(live)
                 if object.name == "serviceaccount/default"
                     && has_tracked_change(&live, &object.manifest()) => {}
-            Ok(_) => {
-                outcome.notes.push(format!("{} exists, and is unchanged", object.name));
+            Ok(live) => {
+                let differs = object.stage >= Stage::Workloads
+                    && live["spec"]["template"] != object.saved["spec"]["template"];
+                let remark = if differs { ", although the backup has another version" } else { "" };
+                outcome.kept.push(format!("{} exists, and is unchanged{remark}", object.name));
                 continue;
             }
             _ => {}
@@ -148,7 +148,7 @@ async fn revive(
             }
             revival::Outcome::Restored => outcome.notes.push(format!("{name} created")),
             revival::Outcome::Exists => {
-                outcome.notes.push(format!("{name} exists, and is unchanged"))
+                outcome.kept.push(format!("{name} exists, and is unchanged"))
             }
             revival::Outcome::RestoredWithNewAddresses => outcome
                 .failures
@@ -203,39 +203,8 @@ async fn adopt_claim(
             volume.is_some_and(|volume| can_bind(&volume, &object.key.namespace, &object.key.name));
     }
 
-    if has_data {
-        outcome.notes.push(format!("{} exists, and is unchanged", object.name));
-    } else {
+    if !has_data {
         outcome.failures.push(lacks_backup(&object.name));
-    }
-    Ok(())
-}
-
-/// Checks that the objects of the namespace that was `saved` can be restored to the namespace `name`.
-///
-/// # Errors
-/// If a deployer could write them, and `name` exists without confinement. They could then mount its
-/// host volumes, or take the paths of other namespaces. Also if a copy would isolate other pods.
-pub async fn check_destination(
-    cluster: &VolumeClient,
-    saved: &ObjectMeta,
-    spec: &NamespaceRestoreSpec,
-    name: &str,
-) -> Result<()> {
-    let Some(live) = cluster.find::<Namespace>("", name).await? else { return Ok(()) };
-    if tenancy::is_confined(saved) && !tenancy::is_confined(&live.metadata) {
-        let remedy = shell::command!("ironclad access grant NAME --role deployer -n {}", name);
-        return Err(Error::NotConfined {
-            namespace: name.to_owned(),
-            remedy: remedy.in_sentence(),
-        });
-    }
-
-    if spec.is_isolated()
-        && cluster.find::<NetworkPolicy>(name, isolation::POLICY_NAME).await?.is_none()
-        && !cluster.active_pods(name).await?.is_empty()
-    {
-        return Err(Error::NamespaceInUse(name.to_owned()));
     }
     Ok(())
 }

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use collect_btree::CollectBTree as _;
 use kinds::restore::{CopyHost, NamespaceRestoreSpec};
 use serde_json::{Value, json};
+use tenancy::copies::{POLICY_NAME, VOLUME_SOURCES};
+use well_known::annotations::{ALL_PORTS, DNS_ALIASES, FINISHED_AT, SERVE_UNREADY};
 use well_known::ingress_nodes;
 use well_known::labels::ISOLATES_COPY;
 use well_known::workloads::WorkloadKind;
@@ -14,9 +16,6 @@ use well_known::workloads::WorkloadKind;
 use super::outcome::Outcome;
 use super::{items_mut, remove_keys, text};
 use crate::error::{Error, Result};
-
-/// The name of the NetworkPolicy of a copy.
-pub(super) const POLICY_NAME: &str = "ironclad-copy";
 
 /// The only kinds in a copy. Any other may route traffic, grant rights, or make an operator act.
 const KINDS: [(&str, &[&str]); 3] = [
@@ -38,21 +37,20 @@ const KINDS: [(&str, &[&str]); 3] = [
     ("ironclad.io/v1", &["Image"]),
 ];
 
-/// The volumes whose data stays inside the namespace. Any other becomes an `emptyDir`.
-const VOLUME_SOURCES: [&str; 7] = [
-    "configMap",
-    "downwardAPI",
-    "emptyDir",
-    "image",
-    "persistentVolumeClaim",
-    "projected",
-    "secret",
-];
-
 /// The further kinds in a copy that people use.
 const STAGING_KINDS: [(&str, &[&str]); 2] = [
     ("rbac.authorization.k8s.io/v1", &["Role", "RoleBinding"]),
     ("networking.k8s.io/v1", &["Ingress", "NetworkPolicy"]),
+];
+
+/// The annotations that a copy keeps. Any other may publish a Service, copy a Secret to other namespaces, or
+/// protect an object from the cleanup.
+const ANNOTATIONS: [&str; 5] = [
+    "kubectl.kubernetes.io/last-applied-configuration",
+    ALL_PORTS.name,
+    DNS_ALIASES.name,
+    FINISHED_AT,
+    SERVE_UNREADY.name,
 ];
 
 /// The annotations of an Ingress that name further hosts.
@@ -72,7 +70,7 @@ fn is_workload(object: &Value) -> bool {
 }
 
 /// Returns the policy that lets the pods of a namespace reach only each other.
-fn network_policy(namespace: &str) -> Value {
+pub(super) fn network_policy(namespace: &str) -> Value {
     let own_pods = json!({"podSelector": {}});
     let (label, value) = ingress_nodes::POD_LABEL;
     let ingress_controller = json!({
@@ -112,10 +110,12 @@ pub(super) fn isolate(
         let kind = text(&object["kind"]).to_owned();
         let name = text(&object["metadata"]["name"]).to_owned();
 
-        // An annotation may publish a Service, or protect an object from the cleanup.
-        if !matches!(&*kind, "Ingress" | "Namespace" | "RoleBinding") {
-            remove_keys(&mut object["metadata"], &["annotations"]);
+        if !matches!(&*kind, "Ingress" | "Namespace" | "RoleBinding")
+            && let Some(Value::Object(annotations)) = object.pointer_mut("/metadata/annotations")
+        {
+            annotations.retain(|name, _| ANNOTATIONS.contains(&name.as_str()));
         }
+
         let mut is_kept = true;
         match &*kind {
             "Ingress" => is_kept = rename_hosts(&mut object, &hosts),
@@ -130,7 +130,9 @@ pub(super) fn isolate(
                 isolate_claim(&mut object);
             }
             _ if is_workload(&object) => {
-                isolate_workload(&mut object, spec);
+                for volume in isolate_workload(&mut object, spec, has_backup) {
+                    outcome.notes.push(format!("the volume {volume} of {name} starts empty"));
+                }
                 if !started.contains(&name) {
                     is_kept = object["spec"]["replicas"].is_number();
                     object["spec"]["replicas"] = json!(0);
@@ -207,15 +209,30 @@ fn rename_hosts(ingress: &mut Value, hosts: &BTreeMap<String, String>) -> bool {
     !rules.is_empty()
 }
 
-fn isolate_workload(object: &mut Value, restore: &NamespaceRestoreSpec) {
-    items_mut(object, "/spec/volumeClaimTemplates").for_each(isolate_claim);
+/// Returns the names of the volumes that it has replaced with empty ones.
+fn isolate_workload(
+    object: &mut Value,
+    restore: &NamespaceRestoreSpec,
+    has_backup: &dyn Fn(&str) -> bool,
+) -> Vec<String> {
+    // Only local volumes are backed up, and their classes lead to no shared data.
+    let name = text(&object["metadata"]["name"]).to_owned();
+    for claim in items_mut(object, "/spec/volumeClaimTemplates") {
+        let class = claim["spec"]["storageClassName"].take();
+        isolate_claim(claim);
+        if has_backup(&format!("{}-{name}-0", text(&claim["metadata"]["name"]))) && !class.is_null()
+        {
+            claim["spec"]["storageClassName"] = class;
+        }
+    }
+
     let is_pod = object["kind"] == "Pod";
     let spec = if is_pod { &mut object["spec"] } else { &mut object["spec"]["template"]["spec"] };
 
-    isolate_pod(spec);
     if restore.rehearsal {
         spec["terminationGracePeriodSeconds"] = json!(1);
     }
+    isolate_pod(spec)
 }
 
 /// Makes a claim an empty one of the default class, which cannot bind to existing data.
@@ -227,14 +244,16 @@ fn isolate_claim(claim: &mut Value) {
     );
 }
 
-fn isolate_pod(spec: &mut Value) {
+fn isolate_pod(spec: &mut Value) -> Vec<String> {
     remove_keys(
         spec,
         &["hostIPC", "hostNetwork", "hostPID", "preemptionPolicy", "priority", "priorityClassName"],
     );
 
+    let mut emptied = Vec::new();
     for volume in items_mut(spec, "/volumes") {
         if VOLUME_SOURCES.iter().all(|source| volume.get(source).is_none()) {
+            emptied.push(text(&volume["name"]).to_owned());
             *volume = json!({"name": volume["name"], "emptyDir": {}});
         }
     }
@@ -244,6 +263,7 @@ fn isolate_pod(spec: &mut Value) {
             remove_keys(port, &["hostIP", "hostPort"]);
         }
     }
+    emptied
 }
 
 #[cfg(test)]
@@ -294,6 +314,16 @@ mod tests {
             assert_eq!((objects.len(), &objects[0]), (count, &network_policy("copy")));
             assert!(!json!(objects).to_string().contains("outside"), "{objects:?}");
         }
+    }
+
+    #[test]
+    fn service_of_a_copy_keeps_the_annotations_that_its_clients_need() {
+        let annotations = json!({ALL_PORTS.name: "true", "ironclad.io/host-ports": "*"});
+        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"annotations": annotations}});
+
+        let spec = NamespaceRestoreSpec::default();
+        let copy = isolate(vec![service], &spec, "copy", &|_| false, &mut Outcome::default());
+        assert_eq!(copy.unwrap()[1]["metadata"]["annotations"], json!({ALL_PORTS.name: "true"}));
     }
 
     #[test]

@@ -1,13 +1,13 @@
-//! Gives a namespace the objects of a recovery point, in place of those from the cluster's backup.
+//! Gives a namespace the objects of a recovery point in place of its own, whose code may not fit the point's data.
 //!
-//! That backup is from another moment than the volumes, so its code may not fit their data. Rights
-//! stay as they are, and a workload that the point lacks is only stopped.
+//! No right is added, and a workload that the point lacks is only stopped.
 
 use std::time::Duration;
 
 use apimachinery::meta;
-use client::client::Scope;
+use client::client::{DeleteOptions, Scope};
 use client::{Key, Kind, Patch};
+use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::api::core::v1::Pod;
@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use super::creation::{restoration, writer};
 use super::outcome::Outcome;
+use super::selection::is_original;
 use super::text;
 use crate::cluster::VolumeClient;
 use crate::error::{Result, ResultExt as _};
@@ -27,6 +28,9 @@ const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
 /// How long a controller may take to notice that its workload has changed.
 const OBSERVATION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The API groups whose objects route traffic, give access or run pods, and hold no volume's data.
+const PRUNED_GROUPS: [&str; 4] = ["", "apps", "gateway.networking.k8s.io", "networking.k8s.io"];
 
 /// The objects of a point, and the namespace that gets them.
 pub(crate) struct Matching<'a> {
@@ -54,6 +58,64 @@ fn controller(metadata: &ObjectMeta) -> Option<&OwnerReference> {
 }
 
 impl Matching<'_> {
+    /// Fails if the API server would reject a replacement, as of a field that is immutable.
+    pub(crate) async fn check(&self) -> Result<()> {
+        let resources = self.cluster.client.resources().await?;
+        let objects = self.objects.iter().map(|object| restoration(&resources, object));
+
+        for object in Vec::from_iter(objects.filter(is_replaceable)) {
+            let client = writer(&object, self.cluster, self.author).client.dry_run();
+            match object.replace(&client).await {
+                Err(error) if error.is_not_found() => {}
+                result => drop(result.with_context(|| format!("cannot replace {}", object.name))?),
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes what the namespace has from an older backup, and had lost when the point was taken at `time`.
+    pub(crate) async fn prune(&self, time: Timestamp, outcome: &mut Outcome) -> Result<()> {
+        let scope = Scope { namespace: self.namespace.to_owned(), ..Scope::default() };
+        let resources = self.cluster.client.resources().await?;
+
+        for served in &resources {
+            let Some(resource) = served.resource.clone() else { continue };
+            let is_pruned = served.namespaced
+                && served.verbs.iter().any(|verb| verb == "list")
+                && (PRUNED_GROUPS.contains(&resource.group.as_str())
+                    || served.kind == "RoleBinding")
+                && !matches!(&*served.kind, "Deployment" | "StatefulSet" | "Endpoints" | "Event");
+            if !is_pruned {
+                continue;
+            }
+
+            let kind = Kind {
+                group: resource.group,
+                version: resource.version,
+                resource: resource.resource,
+            };
+            for listed in self.cluster.client.list_raw(&kind, &scope).await?.0 {
+                let live: Value = serde_json::from_slice(&listed.json)?;
+                let object = restoration(&resources, &live);
+                let created = text(&live["metadata"]["creationTimestamp"]).parse::<Timestamp>();
+
+                let was_deleted = self.find(&served.kind, &listed.name).is_none()
+                    && created.is_ok_and(|created| created < time)
+                    && is_original(&live);
+                if was_deleted && (is_replaceable(&object) || served.kind == "RoleBinding") {
+                    let options = DeleteOptions::default();
+                    match self.author.client.delete_raw(&kind, &object.key, options).await {
+                        Err(error) if !error.is_not_found() => return Err(error.into()),
+                        _ => outcome
+                            .notes
+                            .push(format!("{} is not in the point, and is deleted", object.name)),
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Does what must precede the creation of the missing objects. Returns whether anything has changed.
     pub(crate) async fn replace_dependencies(&self, outcome: &mut Outcome) -> Result<bool> {
         // A release that is in the point comes back as it was then.

@@ -38,7 +38,7 @@ pub fn prepare(
 }
 
 /// Returns `false` for an object that a controller recreates, or that was on its way out.
-fn is_original(object: &Value) -> bool {
+pub(super) fn is_original(object: &Value) -> bool {
     let kind = text(&object["kind"]);
     let metadata = &object["metadata"];
     let mut owners = metadata["ownerReferences"].as_array().into_iter().flatten();

@@ -109,17 +109,7 @@ impl Execution<'_> {
                 let request = self.replace_request(&volumes[index]).await?;
                 cluster.nodes().replace(request).await.map(drop).map_err(node_error)
             }
-            Step::Release => {
-                for planned in volumes {
-                    let volume = find_volume(cluster, restore, planned).await?;
-                    if let Some(volume) =
-                        volume.filter(|volume| hold::holder(volume) == Some(restore.uid()))
-                    {
-                        hold::release(cluster, &volume, &planned.node).await?;
-                    }
-                }
-                self.enter(RestorePhase::CreatingObjects).await
-            }
+            Step::Release => Box::pin(self.release()).await,
             Step::CreateObjects => Box::pin(self.create_objects()).await,
             Step::Enter(phase) => self.enter(phase).await,
             Step::Conclude(cause) => {
@@ -127,6 +117,34 @@ impl Execution<'_> {
             }
             Step::CleanUp => Box::pin(self.clean_up()).await,
         }
+    }
+
+    async fn release(&self) -> Result<()> {
+        let Self { cluster, restore, .. } = self;
+
+        // No pod has the restored data yet, and none has the replaced data any more.
+        let mut outcome = Outcome::default();
+        if let Some(id) = &restore.status.matching_point
+            && restore.spec.options.replace
+        {
+            Box::pin(self.match_objects(id, &mut outcome)).await?;
+        }
+
+        for planned in &restore.status.volumes {
+            let volume = find_volume(cluster, restore, planned).await?;
+            if let Some(volume) =
+                volume.filter(|volume| hold::holder(volume) == Some(restore.uid()))
+            {
+                hold::release(cluster, &volume, &planned.node).await?;
+            }
+        }
+
+        // The next phase reports what is still missing.
+        let record = |status: &mut RestoreStatus| {
+            status.notes.extend(outcome.notes.iter().map(|note| printable(note)));
+            self.set_phase(status, RestorePhase::CreatingObjects);
+        };
+        restore.update_status(cluster, record).await
     }
 
     async fn enter(&self, phase: RestorePhase) -> Result<()> {
@@ -174,7 +192,7 @@ impl Execution<'_> {
         }
         if plan.obstacle.is_none() {
             let checked = Box::pin(async {
-                self.check_destination(plan.point.as_deref()).await?;
+                self.check_objects(&plan).await?;
                 self.check_sources(&plan.volumes).await
             })
             .await;
@@ -224,20 +242,36 @@ impl Execution<'_> {
         Ok(())
     }
 
-    /// Checks that the objects of `point` may be created, before any volume is changed. A rehearsal
-    /// has a new namespace.
-    async fn check_destination(&self, point: Option<&str>) -> Result<()> {
-        let Self { cluster, restore, .. } = self;
-        if point.is_none() || restore.spec.rehearsal || !restore.spec.options.has_objects() {
+    /// Checks that the plan's objects may be written, before any volume is changed. A rehearsal has a new
+    /// namespace.
+    async fn check_objects(&self, plan: &plan::Plan) -> Result<()> {
+        let Self { cluster, author, restore, .. } = self;
+        let spec = &restore.spec;
+        if plan.point.is_none() || spec.rehearsal || spec.options.claim_name.is_some() {
             return Ok(());
         }
 
-        let located = self.locate(point).await?;
-        if !restore.spec.hosts.is_empty() || !restore.spec.start.is_empty() {
-            self.read_objects(&located, &mut Outcome::default()).await?;
+        let located = self.locate(plan.point.as_deref()).await?;
+        let namespace = &restore.target_namespace();
+        objects::check_destination(cluster, &located.point.namespace, spec, namespace).await?;
+
+        let replaces = spec.options.replace && plan.matching_point.is_some();
+        let may_be_outdated = plan.outruns_point && *namespace == spec.namespace;
+        let has_choices = !spec.hosts.is_empty() || !spec.start.is_empty();
+        let has_objects = spec.options.has_objects() && located.point.objects_digest.is_some();
+        if !has_objects || !(replaces || may_be_outdated || has_choices) {
+            return Ok(());
         }
-        let saved = &located.point.namespace;
-        objects::check_destination(cluster, saved, &restore.spec, &restore.target_namespace()).await
+
+        let objects = &self.read_objects(&located, &mut Outcome::default()).await?;
+        if may_be_outdated {
+            objects::outdated::check(cluster, &located.point, objects).await?;
+        }
+        if replaces {
+            let checked = Matching { cluster, author, namespace, objects }.check().await;
+            checked.map_err(|error| Error::Mismatched(error.to_string()))?;
+        }
+        Ok(())
     }
 
     /// Checks the rights, passwords and StorageClasses before anything is created.
@@ -317,6 +351,9 @@ impl Execution<'_> {
             let located = self.locate(restore.status.recovery_point.as_deref()).await?;
             Box::pin(self.create_namespace(&located.point)).await?;
         }
+        if restore.spec.is_isolated() {
+            objects::isolate_namespace(&self.author, &restore.target_namespace()).await?;
+        }
 
         for planned in &restore.status.volumes {
             match find_volume(cluster, restore, planned).await? {
@@ -336,10 +373,16 @@ impl Execution<'_> {
             }
         }
 
+        // After a restore of the cluster, the volumes are held from the start.
         let mut outcome = Outcome::default();
-        if let Some(id) = &restore.status.matching_point {
+        if let Some(id) = &restore.status.matching_point
+            && !restore.spec.options.replace
+        {
             let matched = Box::pin(self.match_objects(id, &mut outcome)).await;
             matched.map_err(|error| Error::Mismatched(error.to_string()))?;
+            if outcome.is_blocked {
+                return Err(Error::Mismatched(outcome.failures.join("; ")));
+            }
         }
         let record = |status: &mut RestoreStatus| {
             status.notes.extend(outcome.lines_by_urgency().map(|note| printable(note)));
@@ -351,7 +394,7 @@ impl Execution<'_> {
         restore.update_status(cluster, record).await
     }
 
-    /// Replaces the objects from the cluster's backup with those of a point, while the volumes are held.
+    /// Replaces the namespace's objects with those of a point, while the volumes are held.
     async fn match_objects(&self, id: &str, outcome: &mut Outcome) -> Result<()> {
         let Self { cluster, author, restore, .. } = self;
         let located = self.locate(Some(id)).await?;
@@ -365,26 +408,34 @@ impl Execution<'_> {
             return Ok(());
         }
 
-        let namespace = &restore.spec.namespace;
+        let namespace = &restore.target_namespace();
         let objects = &self.read_objects(&located, outcome).await?;
         let matching = Matching { cluster, author, namespace, objects };
 
         let has_changed = matching.replace_dependencies(outcome).await?;
         self.create_missing(&located, objects, outcome).await?;
+        outcome.kept.clear();
         if outcome.is_blocked {
-            return Err(Error::Stalled(outcome.failures.join("; ")));
+            return Ok(());
+        }
+
+        let mut recovering = Vec::new();
+        for volume in cluster.volumes().await? {
+            if volume.claim.namespace == *namespace {
+                recovering.extend(hold::recovery_options(&volume).map(|options| (volume, options)));
+            }
+        }
+        let mut revisions = recovering.iter().filter_map(|(_, options)| options.objects_revision);
+        if revisions.any(|revision| revision < point.revision) && point.errors.is_empty() {
+            matching.prune(point.time(), outcome).await?;
         }
         matching.replace_workloads(has_changed, outcome).await?;
         outcome.failures.extend(gaps(point));
 
         // A later restore of another volume must not undo what the user has deployed by then.
-        for volume in cluster.volumes().await? {
-            if let Some(options) = hold::recovery_options(&volume)
-                && volume.claim.namespace == *namespace
-            {
-                let options = json!(RecoveryOptions { objects_revision: None, ..options });
-                cluster.annotate(&volume, json!({RECOVERY: options.to_string()})).await?;
-            }
+        for (volume, options) in recovering {
+            let options = json!(RecoveryOptions { objects_revision: None, ..options });
+            cluster.annotate(&volume, json!({RECOVERY: options.to_string()})).await?;
         }
         Ok(())
     }
@@ -623,6 +674,9 @@ impl Execution<'_> {
         if restore.spec.options.has_objects() && restore.status.recovery_point.is_some() {
             Box::pin(self.restore_objects(&mut outcome)).await?;
         }
+        if restore.status.matching_point.is_some() {
+            outcome.kept.clear();
+        }
 
         for planned in restore.status.volumes.iter().filter(|planned| planned.identity.is_none()) {
             outcome.failures.push(format!("claim {} has no backup. Its pods wait until you accept the loss, as 'ironclad why' explains", planned.claim_name));
@@ -748,7 +802,7 @@ mod tests {
             notes: vec!["created".to_owned(); MAX_LISTED],
             omissions: vec!["left out".to_owned()],
             failures: vec!["failed".to_owned()],
-            is_blocked: false,
+            ..Outcome::default()
         };
         let mut notes = Vec::from_iter(outcome.lines_by_urgency().cloned());
 

@@ -29,6 +29,8 @@ pub(crate) struct Plan {
     pub(crate) point: Option<String>,
     /// See `RestoreStatus::matching_point`.
     pub(crate) matching_point: Option<String>,
+    /// Whether a claim keeps or gets later data than `point` has, which the user has not chosen.
+    pub(crate) outruns_point: bool,
     pub(crate) notes: Vec<String>,
     /// Why the restore must not start.
     pub(crate) obstacle: Option<Cause>,
@@ -110,7 +112,13 @@ impl<'a> Planner<'a> {
         plan.point = chosen.last().map(|point| point.id.clone()).or(plan.point.take());
         let matching =
             self.choices.iter().find_map(|(claim, choice)| self.matching_point(claim, choice));
+        let point = chosen.last().copied().or(eligible.last());
+        let matching = matching.or(point.copied().filter(|point| self.replaces_objects(point)));
         plan.matching_point = matching.map(|point| point.id.clone());
+
+        let is_point_chosen = self.named_point.is_some() || self.options.time.is_some();
+        let keeps_data = self.choices.values().any(|choice| matches!(choice, Choice::Keep));
+        plan.outruns_point = !is_point_chosen && (keeps_data || self.claim_from_a_node().is_some());
 
         for (claim, choice) in &self.choices {
             plan.copies.extend(self.judge_copies(claim, choice));
@@ -133,6 +141,7 @@ impl<'a> Planner<'a> {
             );
             return Err(Cause::new(RestoreReason::Ambiguous, message));
         }
+        self.check_named_copies()?;
         for (claim, choice) in &self.choices {
             plan.volumes.extend(self.place(claim, choice)?);
         }
@@ -191,6 +200,40 @@ impl<'a> Planner<'a> {
 
         let last = self.tenant.copies(claim).iter().find_map(DataCopy::point);
         copy.point().or(last.filter(|point| outdates_objects(point, options)))
+    }
+
+    /// Returns whether the request takes a whole namespace back to `point`, code included.
+    fn replaces_objects(&self, point: &Point) -> bool {
+        self.options.replace
+            && self.options.has_objects()
+            && point.objects_digest.is_some()
+            && !self.restore.spec.rehearsal
+            && self.restore.target_namespace() != "kube-system"
+            && self.claim_from_a_node().is_none()
+    }
+
+    /// Returns a claim that gets a copy on a node, such as one in the trash.
+    fn claim_from_a_node(&self) -> Option<&String> {
+        let is_from_node = |choice: &Choice<'_>| matches!(choice, Choice::Restore(copy) if copy.backup().is_none());
+        self.choices.iter().find_map(|(claim, choice)| is_from_node(choice).then_some(claim))
+    }
+
+    /// Keeps a request that names only some copies on nodes from replacing the other claims' data with backups.
+    fn check_named_copies(&self) -> Result<(), Cause> {
+        let Some(named) = self.claim_from_a_node() else { return Ok(()) };
+        if self.options.skip_companions || self.named_point.is_some() {
+            return Ok(());
+        }
+
+        let gets_backup = |(claim, choice): &(&String, &Choice<'_>)| {
+            matches!(choice, Choice::Restore(copy) if copy.backup().is_some())
+                && self.target_volume(claim).is_some_and(|volume| self.has_data(volume))
+        };
+        let Some((other, _)) = self.choices.iter().find(gets_backup) else { return Ok(()) };
+        let message = format!(
+            "claim {other} would get a backup, and {named} a copy from another time. Name a copy for each claim, or skip the companions"
+        );
+        Err(Cause::new(RestoreReason::Ambiguous, message))
     }
 
     /// Returns the claims that were created after the cluster's backup, and that the matching objects use.

@@ -166,7 +166,10 @@ pub(super) async fn remove(cluster: &VolumeClient, restore: &Restore) -> Result<
 /// Returns the last finished rehearsal of each namespace. `restores` are oldest first.
 fn last_rehearsals(restores: &[Restore]) -> BTreeMap<&str, &Restore> {
     let finished = restores.iter().filter(|restore| {
-        restore.spec.rehearsal && !restore.spec.options.dry_run && !restore.is_running()
+        // A copy that the user has named says nothing about the newest backup.
+        let options = &restore.spec.options;
+        let is_of_newest = options.from.is_empty() && options.time.is_none();
+        restore.spec.rehearsal && is_of_newest && !options.dry_run && !restore.is_running()
     });
     finished.map(|restore| (restore.spec.namespace.as_str(), restore)).collect_map()
 }

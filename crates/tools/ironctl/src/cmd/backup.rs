@@ -56,10 +56,16 @@ pub struct NamespaceArgs {
     #[arg(long, value_name = "NAMESPACE", requires = "namespace")]
     to: Option<String>,
     /// Serve the copy under this host name. If the original has several, pass ORIGINAL=NEW (repeatable)
-    #[arg(long, value_name = "NAME", requires = "to", value_parser = parse_host)]
+    #[arg(long, value_name = "NAME", requires = "to", conflicts_with = "skip_objects", value_parser = parse_host)]
     host: Vec<CopyHost>,
     /// Start only these services or workloads of the copy [default: all]
-    #[arg(long, value_name = "NAME", requires = "to", value_delimiter = ',')]
+    #[arg(
+        long,
+        value_name = "NAME",
+        requires = "to",
+        conflicts_with = "skip_objects",
+        value_delimiter = ','
+    )]
     start: Vec<String>,
     /// Let the copy use the original's ports, host names and connections, as when it replaces it
     #[arg(long, requires = "to", conflicts_with_all = ["host", "start"])]
@@ -292,8 +298,8 @@ pub async fn list(target: &ClusterFlags) -> anyhow::Result<()> {
 pub async fn restore_namespace(args: &NamespaceArgs) -> anyhow::Result<()> {
     let spec = args.spec()?;
     let client = Session::open(&args.target).await?.client;
-    let copy =
-        spec.target_namespace.clone().filter(|_| spec.is_isolated() && !spec.options.dry_run);
+    let creates_copy = spec.is_isolated() && !spec.options.dry_run;
+    let copy = if creates_copy { spec.target_namespace.clone() } else { None };
     RequestedRestore::with_own_rights(&client, spec).await?.follow().await?;
 
     if let Some(name) = copy {

@@ -209,6 +209,12 @@ impl RequestedRestore {
         find_true(&self.status.conditions, FAILED).map(|failed| failed.reason)
     }
 
+    /// Returns the plan and the progress, as they were last read.
+    #[must_use]
+    pub fn status(&self) -> &RestoreStatus {
+        &self.status
+    }
+
     /// Returns whether any copy of any claim exists or may exist.
     #[must_use]
     pub fn has_found_data(&self) -> bool {
@@ -282,9 +288,10 @@ impl RequestedRestore {
 }
 
 fn activity(status: &RestoreStatus) -> String {
+    let replaces_data = status.volumes.iter().any(|volume| volume.previous_node.is_some());
     match (find_true(&status.conditions, STALLED), status.phase) {
         (Some(stalled), _) => format!("trying again: {}", stalled.message),
-        (None, RestorePhase::Switching) => {
+        (None, RestorePhase::Switching) if replaces_data => {
             "stopping the pods, and switching to the restored data".to_owned()
         }
         (None, RestorePhase::Starting) => "waiting for the workloads".to_owned(),

@@ -1,5 +1,5 @@
-//! `ironclad backup restore FILE --namespace`. The file has the objects, and the password of the
-//! volumes' backups, so it may be from another cluster or from 0.2.0.
+//! `ironclad backup restore FILE --namespace`. The file has the password of the volumes' backups, so it may
+//! be from another cluster. It also has objects, for a namespace whose data comes without any.
 
 use anyhow::{Context as _, ensure};
 use client::Patch;
@@ -10,7 +10,7 @@ use ironctl::cmd::restore::RequestedRestore;
 use ironctl::printers::escape_terminal;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kinds::restore::{NamespaceRestoreSpec, RestoreReason};
+use kinds::restore::{NamespaceRestoreSpec, RestoreReason, RestoredVolume};
 use serde_json::json;
 use store_backup::archive::Backup;
 use store_backup::target::Target;
@@ -53,8 +53,11 @@ pub(super) async fn restore(
         }
         spec.namespace_uid.clone_from(&former.uid);
         spec.directory = target.dir.as_ref().map(|dir| dir.display().to_string());
-        spec.options.skip_objects = true;
+        spec.options.skip_objects |= !takes_objects_with_data(&cluster, &spec).await?;
         restore_claims(&cluster, &spec, &former).await?;
+        if !spec.options.skip_objects {
+            return Ok(());
+        }
     }
     if spec.options.dry_run || skips_objects {
         outln!("The backup has {} objects of the namespace.", objects.len());
@@ -77,7 +80,9 @@ pub(super) async fn restore(
     objects::create_missing(&cluster, &cluster, origin, &objects, restore_blobs, &mut outcome)
         .await?;
 
-    for line in outcome.notes.iter().chain(&outcome.omissions).chain(&outcome.failures) {
+    for line in
+        outcome.kept.iter().chain(&outcome.notes).chain(&outcome.omissions).chain(&outcome.failures)
+    {
         outln!("{}", escape_terminal(line));
     }
     ensure!(
@@ -85,6 +90,23 @@ pub(super) async fn restore(
         "the namespace is not restored completely. See the lines above. You can repeat this command"
     );
     Ok(())
+}
+
+/// Returns whether the volumes get their data from a point that has objects. Only those fit the data.
+async fn takes_objects_with_data(
+    cluster: &VolumeClient,
+    spec: &NamespaceRestoreSpec,
+) -> anyhow::Result<bool> {
+    // Only the plan of a replacement names that point.
+    let mut trial = spec.clone();
+    trial.options.dry_run = true;
+    trial.options.replace = true;
+    let planned = RequestedRestore::as_administrator(cluster.client(), &trial).await?;
+
+    let status = planned.status();
+    let gets_data =
+        |volume: &RestoredVolume| spec.options.replace || volume.previous_identity.is_none();
+    Ok(status.matching_point.is_some() && status.volumes.iter().any(gets_data))
 }
 
 /// Has the volume controller restore the claims. That creates the namespace if it is missing.
