@@ -19,21 +19,17 @@ use crate::cluster::rolling_upgrade::OLD_BINARY_VARIABLE;
 const DEBIAN_13: &str = "ironclad-debian13";
 
 /// What the storage drills need: in the cache directory, unless a path is absolute.
-const STORAGE_FILES: [&str; 4] = [
+const STORAGE_FILES: [&str; 5] = [
     "/usr/bin/pgbench",
+    "ironclad-debian13/usr/bin/docker",
     "ironclad-debian13/usr/bin/restic",
     "ironclad-ecosystem-go/modules/github.com/kubernetes-csi/external-snapshotter/client/v8",
     "ironclad-rclone/bin/rclone",
 ];
 
 /// What the Compose drills need in addition.
-const COMPOSE_FILES: [&str; 5] = [
-    "ironclad-debian13/usr/bin/docker",
-    "/usr/bin/docker-registry",
-    "/usr/bin/pebble",
-    "/usr/bin/redis-server",
-    "/usr/bin/skopeo",
-];
+const COMPOSE_FILES: [&str; 4] =
+    ["/usr/bin/docker-registry", "/usr/bin/pebble", "/usr/bin/redis-server", "/usr/bin/skopeo"];
 
 /// What the drill that adopts real applications from Docker needs beyond that.
 const ADOPTION_FILES: [&str; 2] = ["ironclad-compose/bin/docker-compose", "ironclad-compose-apps"];
@@ -241,6 +237,9 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_node_storage_drill_moves", || run_on_hosts(2, "moves.sh", "")),
             ("root_node_storage_drill_failover", || run_on_hosts(3, "failover.sh", "")),
             ("root_node_storage_drill_backups", || run_on_hosts(2, "backups.sh", "")),
+            ("root_node_storage_drill_recovery_points", || {
+                run_on_hosts(2, "recovery-points.sh", "")
+            }),
             ("root_node_storage_drill_runbook_with_services", || run_on_hosts(2, "runbook.sh", "")),
             ("root_node_storage_drill_runbook_with_one_process", || {
                 run_on_hosts(2, "runbook.sh", "--one-process")

@@ -70,6 +70,7 @@ load_postgresql() {
         add_shell
         add_directories "$POSTGRESQL" /usr/share/{postgresql,zoneinfo}
         ln -s "$POSTGRESQL" "$ROOTFS/postgresql"
+        install -d -o 1000 -g 1000 "$ROOTFS/data"
         write_image postgresql sh >"$SCRATCH/image.tar"
     fi
     on "$1" ironclad image load "${@:2}" - <"$SCRATCH/image.tar"
