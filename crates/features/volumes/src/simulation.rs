@@ -1,29 +1,37 @@
 //! A model-based test of backups and restores. Set `PROPTEST_CASES` for a longer run.
 //!
-//! One pod writes to two claims on one of two nodes. The model knows what each copy really holds,
+//! An app writes to two claims on one of two nodes. The model knows what each copy really holds,
 //! and the real decision code sees only what nodes and targets would report. The invariants are:
 //!
-//! 1. The pod starts only on the newest surviving data or on what the user chose, from one instant.
+//! 1. The app starts only on the newest surviving data, or on what the user chose.
 //! 2. What is called ok can be restored, and retention keeps the last backup that can.
 //! 3. No cluster changes the backups of another.
-//! 4. A restored cluster gets the objects of the point that its volumes come from.
+//! 4. What comes back was true at one moment: both volumes, and in a restored cluster also the
+//!    objects, unless the restore reports that it lacks them. Only data that has survived
+//!    in the volume of another pod may be newer.
+//! 5. Data that only a late host has is reported once that host has joined.
+//!
+//! `objects::simulation` has the invariants of objects and copies.
 
 mod model;
 mod target;
 
 use proptest::prelude::*;
-use proptest::test_runner::{Config, TestRunner};
+use proptest::strategy::ValueTree as _;
+use proptest::test_runner::{Config, TestCaseResult, TestRunner};
 
-use model::{Action, Fault, World};
+use model::{Action, Fault, Layout, World};
 
-fn actions() -> impl Strategy<Value = Vec<Action>> {
+fn histories() -> impl Strategy<Value = (Layout, Vec<Action>)> {
     let steps = || prop_oneof![3 => Just(usize::MAX), 1 => 0..12_usize];
     let action = prop_oneof![
         4 => Just(Action::Write),
         5 => prop_oneof![3 => Just(2), 1 => 0..2_usize].prop_map(|volumes| Action::BackUp { volumes }),
         1 => prop_oneof![Just(10), Just(-57)].prop_map(Action::BackUpWithWrongClock),
+        1 => Just(Action::BackUpWithoutObjects),
         2 => Just(Action::Deploy),
-        1 => Just(Action::Move),
+        3 => Just(Action::JoinWorker),
+        2 => Just(Action::Move),
         2 => Just(Action::DeleteClaims),
         1 => Just(Action::Undelete),
         1 => Just(Action::EmptyTrash),
@@ -36,40 +44,83 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
         2 => (0..900_i64, steps()).prop_map(|(hours, steps)| Action::Expire { hours, steps }),
         1 => Just(Action::StartSecondCluster),
     ];
-    proptest::collection::vec(action, 1..30)
+    let layout = prop_oneof![Just(Layout::OnePod), Just(Layout::TwoPods)];
+    (layout, proptest::collection::vec(action, 1..30))
 }
 
-fn check(actions: Vec<Action>, fault: Option<Fault>) -> Result<(), TestCaseError> {
-    let mut world = World::new(fault);
+fn check((layout, actions): (Layout, Vec<Action>), fault: Option<Fault>) -> TestCaseResult {
+    let mut world = World::new(layout, fault);
     actions.into_iter().try_for_each(|action| world.apply(action))
 }
 
 /// The seed is fixed, so that the gate gives the same result each time.
-fn runner() -> TestRunner {
+fn runner(min_cases: u32) -> TestRunner {
     let default = Config::default();
-    let config = Config { cases: default.cases.max(1000), failure_persistence: None, ..default };
+    let config =
+        Config { cases: default.cases.max(min_cases), failure_persistence: None, ..default };
     TestRunner::new_with_rng(config, TestRunner::deterministic().new_rng())
+}
+
+/// Panics with the shortest input that fails `test`.
+pub(crate) fn assert_holds<S: Strategy>(inputs: &S, test: impl Fn(S::Value) -> TestCaseResult) {
+    if let Err(failure) = runner(1000).run(inputs, test) {
+        panic!("{}", failure.to_string().split_whitespace().collect::<Vec<_>>().join(" "));
+    }
+}
+
+/// Returns whether any input fails `test` with the message `violation`.
+pub(crate) fn can_violate<S: Strategy>(
+    violation: &str,
+    inputs: &S,
+    test: impl Fn(S::Value) -> TestCaseResult,
+) -> bool {
+    let mut runner = runner(10_000);
+    (0..runner.config().cases).any(|_| {
+        let input = inputs.new_tree(&mut runner).unwrap().current();
+        test(input).is_err_and(|error| error.to_string().contains(violation))
+    })
 }
 
 #[test]
 fn backups_and_restores_keep_their_invariants() {
-    if let Err(failure) = runner().run(&actions(), |actions| check(actions, None)) {
-        panic!("{}", failure.to_string().split_whitespace().collect::<Vec<_>>().join(" "));
+    assert_holds(&histories(), |history| check(history, None));
+}
+
+#[test]
+fn wrong_clock_picks_no_older_data() {
+    use Action::{BackUp, BackUpWithWrongClock, ChangeTarget, LoseDisk, RestoreCluster, Write};
+
+    let ahead = BackUpWithWrongClock(10);
+    let back_up = BackUp { volumes: 2 };
+    let restore = Action::Restore { point: None, steps: usize::MAX };
+    for actions in [
+        [ahead, ChangeTarget, Write, back_up, LoseDisk(0), restore],
+        [
+            ahead,
+            BackUpWithWrongClock(-57),
+            LoseDisk(0),
+            RestoreCluster(0),
+            RestoreCluster(0),
+            back_up,
+        ],
+    ] {
+        check((Layout::OnePod, actions.to_vec()), None).unwrap();
     }
 }
 
 #[test]
 fn model_finds_the_faults_of_earlier_releases() {
-    for fault in [
-        Fault::IgnoresTrash,
-        Fault::RemembersOk,
-        Fault::AdoptsLeftovers,
-        Fault::OrdersByClock,
-        Fault::KeepsObjects,
+    for (fault, violation) in [
+        (Fault::IgnoresTrash, "the wrong data"),
+        (Fault::RemembersOk, "not restorable"),
+        (Fault::AdoptsLeftovers, "the wrong data"),
+        (Fault::OrdersByClock, "the wrong data"),
+        (Fault::KeepsObjects, "does not match the data"),
+        (Fault::HidesMissingObjects, "does not match the data"),
+        (Fault::CapturesOneByOne, "different moments"),
+        (Fault::IgnoresLateHosts, "passed over silently"),
     ] {
-        assert!(
-            runner().run(&actions(), |actions| check(actions, Some(fault))).is_err(),
-            "{fault:?}"
-        );
+        let test = |history| check(history, Some(fault));
+        assert!(can_violate(violation, &histories(), test), "{fault:?}");
     }
 }

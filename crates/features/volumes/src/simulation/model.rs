@@ -21,6 +21,7 @@ use wire::apiserver::volume_copy::State;
 
 use super::target::{self, is_restorable};
 use crate::backups::health::{WantedVolume, assess};
+use crate::backups::leftovers::find_unsaved;
 use crate::backups::retention::Upkeep;
 use crate::catalog::{Catalog, FailedVolume, Point, VolumeBackup, order};
 use crate::restores::plan::plan;
@@ -46,6 +47,8 @@ pub(super) enum Action {
     },
     /// The clock is off by this many years during the backup.
     BackUpWithWrongClock(i64),
+    /// The API server fails while the objects are read.
+    BackUpWithoutObjects,
     /// Changes the objects, and the data with them.
     Deploy,
     Move,
@@ -59,6 +62,8 @@ pub(super) enum Action {
     },
     LoseDisk(usize),
     ToggleWorker,
+    /// The worker joins for the first time, or again after a restore from before that.
+    JoinWorker,
     RestoreCluster(usize),
     ChangeTarget,
     LoseFile(usize),
@@ -77,6 +82,19 @@ pub(super) enum Fault {
     AdoptsLeftovers,
     OrdersByClock,
     KeepsObjects,
+    HidesMissingObjects,
+    CapturesOneByOne,
+    IgnoresLateHosts,
+}
+
+/// Which pods write to the two claims.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) enum Layout {
+    /// A database and its WAL.
+    #[default]
+    OnePod,
+    /// A database, and the uploads that its rows name. Only the namespace shows that they belong together.
+    TwoPods,
 }
 
 /// What a copy really holds: the time of the pod's last write, or of the user's last choice.
@@ -87,27 +105,33 @@ struct Directory {
     node: String,
     report: VolumeCopy,
     version: Version,
+    /// Whether it comes from a backup, and no pod has used it yet.
+    is_from_backup: bool,
 }
 
 /// A backup of the cluster's state.
 struct Archive {
     volumes: Vec<VolumeInfo>,
     code: i64,
+    knows_worker: bool,
 }
 
 #[derive(Default)]
 pub(super) struct World {
     fault: Option<Fault>,
+    layout: Layout,
     now: Timestamp,
     directories: Vec<Directory>,
     is_worker_down: bool,
+    knows_worker: bool,
     volumes: Vec<VolumeInfo>,
     deleted_volumes: Vec<VolumeInfo>,
     /// The version of the namespace's objects, which is also the store's revision.
     code: i64,
-    /// Whether a restored cluster has got data from another moment than its objects.
+    /// Whether a restored cluster has got data from another moment than its objects, without a word.
     has_mixed_times: bool,
     clock_error: SignedDuration,
+    is_api_failing: bool,
     archives: Vec<Archive>,
     /// The first is the configured one.
     targets: [Catalog; 2],
@@ -149,9 +173,9 @@ fn config() -> BackupConfig {
 }
 
 impl World {
-    pub(super) fn new(fault: Option<Fault>) -> Self {
+    pub(super) fn new(layout: Layout, fault: Option<Fault>) -> Self {
         let mut world =
-            Self { fault, now: "2027-01-01T00:00:00Z".parse().unwrap(), ..Self::default() };
+            Self { fault, layout, now: "2027-01-01T00:00:00Z".parse().unwrap(), ..Self::default() };
         "bucket".clone_into(&mut world.targets[0].location);
         for claim in CLAIMS {
             let volume = new_volume(&format!("pvc-{claim}"), claim, NODES[0]);
@@ -180,12 +204,21 @@ impl World {
             last_write_millis: self.now.as_millisecond(),
             path: String::new(),
         };
-        self.directories.push(Directory { node: volume.node.clone(), report, version });
+        self.directories.push(Directory {
+            node: volume.node.clone(),
+            report,
+            version,
+            is_from_backup: state == State::Incomplete,
+        });
         identity
     }
 
+    fn is_member(&self, node: &str) -> bool {
+        node == NODES[0] || self.knows_worker
+    }
+
     fn is_up(&self, node: &str) -> bool {
-        node == NODES[0] || !self.is_worker_down
+        node == NODES[0] || (self.knows_worker && !self.is_worker_down)
     }
 
     fn find(&self, node: &str, volume: &str, state: State) -> Option<usize> {
@@ -220,7 +253,7 @@ impl World {
             ..Survey::default()
         };
 
-        for node in NODES.map(str::to_owned) {
+        for node in NODES.into_iter().filter(|node| self.is_member(node)).map(str::to_owned) {
             if !self.is_up(&node) {
                 survey.nodes.unreachable.push(node);
                 continue;
@@ -247,6 +280,11 @@ impl World {
                 self.back_up(CLUSTER, Trigger::Scheduled, CLAIMS.len());
                 self.clock_error = SignedDuration::ZERO;
             }
+            Action::BackUpWithoutObjects => {
+                self.is_api_failing = true;
+                self.back_up(CLUSTER, Trigger::Scheduled, CLAIMS.len());
+                self.is_api_failing = false;
+            }
             Action::Deploy => {
                 self.code = self.now.as_second();
                 self.write();
@@ -262,6 +300,7 @@ impl World {
                 self.directories.retain(|directory| directory.node != NODES[node])
             }
             Action::ToggleWorker => self.is_worker_down = !self.is_worker_down,
+            Action::JoinWorker => self.knows_worker = true,
             Action::RestoreCluster(index) => {
                 if let Some(archive) = self.archives.iter().cycle().nth(index) {
                     let recovery = Some(RecoveryOptions {
@@ -269,6 +308,7 @@ impl World {
                         ..Default::default()
                     });
                     self.code = archive.code;
+                    self.knows_worker = archive.knows_worker;
                     self.volumes = archive
                         .volumes
                         .iter()
@@ -291,6 +331,7 @@ impl World {
 
         self.recover()?;
         prop_assert!(!self.has_mixed_times, "the code does not match the data");
+        self.check_leftovers()?;
         self.check_status()
     }
 
@@ -298,6 +339,7 @@ impl World {
         self.tick();
         for index in self.mounts() {
             self.directories[index].version = self.now;
+            self.directories[index].is_from_backup = false;
             self.directories[index].report.last_write_millis = self.now.as_millisecond();
         }
     }
@@ -313,14 +355,14 @@ impl World {
             sequence: (self.fault != Some(Fault::OrdersByClock))
                 .then(|| order::next_sequence(&self.targets[0].points)),
             revision: self.code,
-            objects_digest: Some(String::new()),
+            objects_digest: (!self.is_api_failing).then(String::new),
             trigger,
             namespace: namespace(cluster),
             ..Point::default()
         };
 
         for index in self.mounts() {
-            let Directory { node, report, version } = self.directories[index].clone();
+            let Directory { node, report, version, .. } = self.directories[index].clone();
             let volume = if cluster == CLUSTER {
                 report.volume_id
             } else {
@@ -344,7 +386,7 @@ impl World {
                 snapshot: format!("{}-{}", report.claim, point.id),
                 companions: CLAIMS
                     .into_iter()
-                    .filter(|claim| *claim != report.claim)
+                    .filter(|claim| self.layout == Layout::OnePod && *claim != report.claim)
                     .map(str::to_owned)
                     .collect(),
                 identity: Some(report.identity),
@@ -357,12 +399,20 @@ impl World {
             target::upload(&mut self.targets[0], &backup);
             self.snapshots.insert(backup.snapshot.clone(), version);
             point.volumes.push(backup);
+
+            if self.fault == Some(Fault::CapturesOneByOne) {
+                self.write();
+            }
         }
 
         self.targets[0].objects.insert(point.objects_path(), String::new());
         self.targets[0].points.push(Arc::new(point));
         order::sort(&mut self.targets[0].points);
-        self.archives.push(Archive { volumes: self.volumes.clone(), code: self.code });
+        self.archives.push(Archive {
+            volumes: self.volumes.clone(),
+            code: self.code,
+            knows_worker: self.knows_worker,
+        });
     }
 
     fn move_volumes(&mut self) {
@@ -405,7 +455,10 @@ impl World {
                 .iter()
                 .filter_map(|volume| self.find(&volume.node, &volume.name, State::Trashed)),
         );
-        if self.volumes.is_empty() && !self.is_worker_down && trashed.len() == CLAIMS.len() {
+        if self.volumes.is_empty()
+            && self.deleted_volumes.iter().all(|volume| self.is_up(&volume.node))
+            && trashed.len() == CLAIMS.len()
+        {
             self.volumes = std::mem::take(&mut self.deleted_volumes);
             for index in trashed {
                 self.directories[index].report.set_state(State::Idle);
@@ -443,6 +496,7 @@ impl World {
             Observed { restore: Restore { spec, ..Restore::default() }, ..Observed::default() };
         observed.restore.metadata.uid = Some(self.tick());
         let mut held = Vec::new();
+        let mut reports_mismatch = false;
 
         for _ in 0..steps {
             let planned = observed.restore.status.volumes.clone();
@@ -470,17 +524,23 @@ impl World {
                     if let Some(id) = &restore.status.matching_point
                         && self.fault != Some(Fault::KeepsObjects)
                     {
-                        self.code = self.point(id).revision;
+                        match self.point(id) {
+                            Point { objects_digest: Some(_), revision, .. } => {
+                                self.code = *revision
+                            }
+                            _ => reports_mismatch = self.fault != Some(Fault::HidesMissingObjects),
+                        }
                     }
                     restore.status.phase = RestorePhase::Filling;
                 }
-                Step::Fill(index) => match self.fill(&planned[index]) {
+                Step::Fill(index) => match self.fill(&planned[index], reports_mismatch) {
                     None => break,
                     identity => restore.status.volumes[index].identity = identity,
                 },
                 Step::Hold(index) => {
                     let volume = self.volume_mut(&planned[index].volume_name);
                     volume.is_held = true;
+                    volume.recovery.get_or_insert_default();
                     volume.node.clone_from(&planned[index].node);
                     held.push(volume.name.clone());
                 }
@@ -515,18 +575,21 @@ impl World {
         })
     }
 
-    fn fill(&mut self, planned: &RestoredVolume) -> Option<String> {
+    fn fill(&mut self, planned: &RestoredVolume, reports_mismatch: bool) -> Option<String> {
         let (point, backup) = self.restorable_backups().find(|(point, backup)| {
             planned.recovery_point.as_ref() == Some(&point.id)
                 && backup.claim_name() == planned.claim_name
         })?;
         let version = self.snapshots[&backup.snapshot];
 
-        let is_recovered = self
-            .volumes
-            .iter()
-            .any(|volume| volume.name == planned.volume_name && volume.recovery.is_some());
-        self.has_mixed_times |= is_recovered && point.revision != self.code;
+        let is_recovered = self.volumes.iter().any(|volume| {
+            volume.name == planned.volume_name
+                && volume
+                    .recovery
+                    .as_ref()
+                    .is_some_and(|options| options.objects_revision.is_some())
+        });
+        self.has_mixed_times |= is_recovered && point.revision != self.code && !reports_mismatch;
         Some(self.add_directory(
             &new_volume("staging", &planned.claim_name, &planned.node),
             version,
@@ -579,12 +642,11 @@ impl World {
             .flat_map(|target| target.backups().filter(|(_, backup)| is_restorable(target, backup)))
     }
 
-    /// A worker that is down counts too.
+    /// A worker that is down counts too, if the cluster knows of it.
     fn newest_version(&self) -> Version {
-        let on_nodes = self
-            .directories
-            .iter()
-            .filter(|directory| directory.report.state() != State::Incomplete);
+        let on_nodes = self.directories.iter().filter(|directory| {
+            directory.report.state() != State::Incomplete && self.is_member(&directory.node)
+        });
         let own = self.restorable_backups().filter(|(point, _)| is_own(point));
         on_nodes
             .map(|directory| directory.version)
@@ -593,8 +655,18 @@ impl World {
             .unwrap_or_default()
     }
 
-    /// Checks the first invariant, if the pod can start. Like a database, it then writes.
+    /// Checks the data, if the pod can start. Like a database, it then writes.
     fn start_pod(&mut self, expected: Version) -> TestCaseResult {
+        // A pod keeps data that has survived, although that of another pod comes from a backup.
+        let origins = self.mounts().into_iter().map(|index| self.directories[index].is_from_backup);
+        if self.layout == Layout::TwoPods && origins.collect_set().len() > 1 {
+            self.write();
+            return Ok(());
+        }
+
+        let versions = self.mounts().into_iter().map(|index| self.directories[index].version);
+        prop_assert!(versions.collect_set().len() <= 1, "the volumes are from different moments");
+
         for index in self.mounts() {
             prop_assert_eq!(
                 self.directories[index].version,
@@ -603,6 +675,33 @@ impl World {
             );
         }
         self.write();
+        Ok(())
+    }
+
+    fn check_leftovers(&self) -> TestCaseResult {
+        let Survey { nodes, catalogs, .. } = self.survey();
+        let is_saved = |directory: &Directory| {
+            self.restorable_backups().any(|(_, backup)| {
+                backup.claim_name() == directory.report.claim
+                    && self.snapshots[&backup.snapshot] == directory.version
+            })
+        };
+
+        for volume in self.volumes.iter().filter(|volume| !volume.is_held) {
+            let is_passed_over = |directory: &Directory| {
+                directory.report.claim == volume.claim.name
+                    && directory.report.state() == State::Idle
+                    && directory.node != volume.node
+                    && self.is_up(&directory.node)
+                    && !is_saved(directory)
+            };
+            let is_reported = self.fault != Some(Fault::IgnoresLateHosts)
+                && find_unsaved(volume, &nodes, &catalogs).is_some();
+            prop_assert!(
+                is_reported || !self.directories.iter().any(is_passed_over),
+                "data on another node is passed over silently"
+            );
+        }
         Ok(())
     }
 
@@ -691,7 +790,8 @@ impl World {
 
 #[test]
 fn restored_cluster_waits_for_a_worker_that_may_have_newer_data() {
-    let mut world = World::new(None);
+    let mut world = World::new(Layout::OnePod, None);
+    world.apply(Action::JoinWorker).unwrap();
     world.apply(Action::BackUp { volumes: CLAIMS.len() }).unwrap();
 
     // The volumes were restored onto the worker while the server was away with the originals.
@@ -716,7 +816,7 @@ fn restored_cluster_waits_for_a_worker_that_may_have_newer_data() {
 
 #[test]
 fn hourly_releases_neither_delay_nor_displace_other_backups() {
-    let mut world = World::new(None);
+    let mut world = World::new(Layout::OnePod, None);
     let VolumeInfo { claim, name, .. } = world.volumes[0].clone();
     let wanted = WantedVolume { claim, name, created_at: world.now, identity: None };
     world.back_up(CLUSTER, Trigger::Requested, CLAIMS.len());
