@@ -1,9 +1,9 @@
 #!/bin/bash
 # Loses more and more of a PostgreSQL that has its WAL on a second claim, under pgbench. Each time it runs the commands
-# that docs/operations/disaster-recovery.md gives. The argument is a flag of `ironclad install`.
+# that docs/operations/back-up-and-restore.md gives. The argument is a flag of `ironclad install`.
 source "$(dirname "$0")/storage.sh"
 
-PAGE=$(dirname "$0")/../../../docs/operations/disaster-recovery.md
+PAGE=$(dirname "$0")/../../../docs/operations/back-up-and-restore.md
 
 # commands_under HEADING: prints the shell blocks of one section of the page.
 commands_under() {
@@ -61,7 +61,7 @@ kubectl --as bob create -f - <<<'{apiVersion: ironclad.io/v1, kind: VolumeRestor
 eventually prints 'permission to delete' kubectl get volumerestore denied
 prints 'moves to the trash' kubectl get volumerestore denied -o 'jsonpath={.status.notes}'
 
-follow n1 "Nothing is lost yet"
+follow n1 "Take a backup and rehearse a restore"
 omits rehears kubectl get namespaces --field-selector status.phase=Active
 
 good=$(date --utc +%FT%TZ)
@@ -92,7 +92,7 @@ stop_load
 hosts=(n2)
 on n2 configure_s3
 newest=$(on n2 /release/ironclad backup list | grep -o 's3://.*tar.gz.age' | tail -n 1)
-follow n2 "The only control-plane host is lost" "s|FILE|$newest|; s|recovery-key.txt|/tmp/&|; s/ironclad install/& ${1:-}/"
+follow n2 "The host is lost" "s|FILE|$newest|; s|recovery-key.txt|/tmp/&|; s/ironclad install/& ${1:-}/"
 use_cluster n2
 kubectl config set-context --current --namespace shop
 run load_postgresql n2
