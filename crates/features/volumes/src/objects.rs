@@ -9,6 +9,8 @@ mod outcome;
 pub(crate) mod outdated;
 mod revocations;
 mod selection;
+#[cfg(test)]
+mod simulation;
 
 use std::io::{BufReader, Write as _};
 
