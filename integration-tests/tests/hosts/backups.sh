@@ -1,6 +1,6 @@
 #!/bin/bash
 # Backs up busy databases on n1, which has one service per daemon, and restores a claim and a namespace. Then n1 is
-# lost, and n2 takes over with one process and another name. It follows docs/operations/back-up-volumes.md.
+# lost, and n2 takes over with one process and another name. It follows docs/operations/back-up-and-restore.md.
 source "$(dirname "$0")/storage.sh"
 
 HOOKS="pre.hook.backup.velero.io/command: '[\"sh\", \"-c\", \"touch /data/during-backup; test ! -e /data/fail\"]',
@@ -121,11 +121,15 @@ check_database db
 prints cHJlY2lvdXM= kubectl get secret/login service/db -o yaml
 prints 'statefulset/db exists' on n1 ironclad backup restore "$backup" --namespace shop
 
-echo "# the only host is lost"
+echo "# the only host is lost, and its recovery points lack their objects"
 start_load && mark_recovery_point
 run on n1 ironclad backup create
 power_off n1
 stop_load
+kill "$s3" && wait "$s3" || true
+rm "$SCRATCH"/s3/bucket/lab/recovery-points/shop/*.objects
+sed -i 's/"objectsDigest": "[0-9a-f]*"/"objectsDigest": null/' "$SCRATCH"/s3/bucket/lab/recovery-points/shop/*.json
+start_s3
 hosts=(n2)
 on n2 configure_s3
 run on n2 sh -c "/release/ironclad backup restore --take-over \$(/release/ironclad backup list | grep -o 's3://.*tar.gz' | tail -n 1)"
@@ -138,6 +142,8 @@ check_database db
 on n2 check_difficult_files db
 connect limited
 prints 42 sql 'select * from note'
+eventually prints 'restored objects.*namespace shop.*another time' on n2 sh -c 'ironclad why --all-namespaces || true'
+kubectl delete namespacerestores --all
 run on n2 ironclad backup verify "$(newest_backup n2)"
 run on n2 ironclad node delete n1 --skip-drain --force
 run on n2 check_no_problem_is_open
