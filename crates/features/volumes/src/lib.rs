@@ -22,6 +22,8 @@ mod config;
 mod controller;
 mod error;
 mod hold;
+#[cfg(test)]
+mod model_checker;
 mod moves;
 pub mod objects;
 pub mod passwords;

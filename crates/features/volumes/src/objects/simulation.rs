@@ -18,7 +18,7 @@ use well_known::labels::ISOLATES_COPY;
 
 use super::creation::restoration;
 use super::{Outcome, prepare, text};
-use crate::simulation::{assert_holds, can_violate};
+use crate::model_checker::{assert_holds, can_violate};
 
 const ORIGINAL: &str = "shop";
 const COPY: &str = "staging";
