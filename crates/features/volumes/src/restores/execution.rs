@@ -192,6 +192,11 @@ impl Execution<'_> {
         }
         if plan.obstacle.is_none() {
             let checked = Box::pin(async {
+                if restore.requester.is_some()
+                    && plan.volumes.iter().any(|planned| planned.previous_node.is_some())
+                {
+                    self.check_rights().await?;
+                }
                 self.check_objects(&plan).await?;
                 self.check_sources(&plan.volumes).await
             })
@@ -274,14 +279,8 @@ impl Execution<'_> {
         Ok(())
     }
 
-    /// Checks the rights, passwords and StorageClasses before anything is created.
+    /// Checks the passwords and StorageClasses before anything is created.
     async fn check_sources(&self, volumes: &[RestoredVolume]) -> Result<()> {
-        if self.restore.requester.is_some()
-            && volumes.iter().any(|planned| planned.previous_node.is_some())
-        {
-            self.check_rights().await?;
-        }
-
         for id in
             volumes.iter().filter_map(|planned| planned.recovery_point.as_deref()).collect_set()
         {
