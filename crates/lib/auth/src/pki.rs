@@ -293,7 +293,9 @@ pub(crate) fn set_validity(
     duration: Duration,
 ) -> Result<(), PkiError> {
     let seconds = |d: Duration| i64::try_from(d.as_secs()).unwrap_or(i64::MAX);
-    params.not_before = to_datetime(now.saturating_sub(seconds(BACKDATE)))?;
+
+    // A host without a clock boots in 1970, and TLS libraries reject an earlier time.
+    params.not_before = to_datetime(now.saturating_sub(seconds(BACKDATE)).max(0))?;
     params.not_after = to_datetime(now.saturating_add(seconds(duration)))?;
     Ok(())
 }
@@ -388,6 +390,12 @@ mod tests {
         assert_eq!(user.name, "system:node:n1");
         assert_eq!(user.node(), Some("n1"));
         assert!(user.in_group(AUTHENTICATED), "{user:?}");
+    }
+
+    #[test]
+    fn certificate_from_a_boot_in_1970_starts_no_earlier() {
+        let ca = CertificateAuthority::generate("test-ca", 30).unwrap();
+        assert_eq!(validity_period(ca.certificate()).unwrap().not_before, 0);
     }
 
     #[test]
