@@ -101,7 +101,7 @@ pub fn origin(entry: &Path) -> Origin {
 }
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
-pub const MANAGED_FILES: [&str; 25] = [
+pub const MANAGED_FILES: [&str; 26] = [
     "addresses",
     "admin.kubeconfig",
     "backup-status.json",
@@ -121,6 +121,7 @@ pub const MANAGED_FILES: [&str; 25] = [
     "renew-certificates",
     "restore-volumes.json",
     "restored-at",
+    "suspended-bindings.yaml",
     "restored.toml",
     "servers",
     "shared-settings.json",
