@@ -41,16 +41,17 @@ impl VolumeStore {
                 continue;
             }
 
+            let folder = record.as_ref().and_then(|record| record.folder.as_ref());
+            let mark = record.as_ref().and_then(|record| record.write_mark);
             let deletion = record.as_ref().and_then(|record| record.deletion.as_ref());
             let is_changing = matches!(copy.state(), CopyState::InUse | CopyState::Incomplete);
             let last_write = match deletion {
                 Some(deletion) => deletion.last_write_millis.or(Some(deletion.deleted_millis)),
                 None if namespace.is_none() || is_changing => None,
-                None => WriteMark::read(&path, record.as_ref()).map(|mark| mark.last_write_millis),
+                None => WriteMark::read(&path, folder, mark).map(|mark| mark.last_write_millis),
             };
 
             // Data that may still change is newer than its last backup, whatever the clock says.
-            let mark = record.as_ref().and_then(|record| record.write_mark);
             let now = self.clock.now().as_millisecond();
             copy.last_write_millis =
                 last_write.unwrap_or(mark.map_or(now, |mark| mark.later_write_at(now)));

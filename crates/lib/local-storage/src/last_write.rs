@@ -8,8 +8,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use walkdir::WalkDir;
-
-use crate::record::Record;
+use well_known::annotations::LinkedFolder;
 
 /// What a walk has seen of a volume's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,18 +24,19 @@ pub(crate) struct WriteMark {
 
 impl WriteMark {
     /// Walks the volume in `directory`, and its linked folder. Returns `None` if that fails.
-    pub(crate) fn read(directory: &Path, record: Option<&Record>) -> Option<Self> {
+    pub(crate) fn read(
+        directory: &Path,
+        folder: Option<&LinkedFolder>,
+        earlier: Option<Self>,
+    ) -> Option<Self> {
         let mut roots = vec![directory.to_owned()];
-        if let Some(folder) = record.and_then(|record| record.folder.as_ref()) {
+        if let Some(folder) = folder {
             let entries = folder.entries.iter().map(|entry| folder.path.join(entry));
             roots.extend(entries.filter(|path| path.exists()));
         }
 
         let seen = Self::walk(&roots)?;
-        Some(match record.and_then(|record| record.write_mark) {
-            Some(earlier) => seen.after(earlier),
-            None => seen,
-        })
+        Some(earlier.map_or(seen, |earlier| seen.after(earlier)))
     }
 
     fn walk(roots: &[PathBuf]) -> Option<Self> {
@@ -86,20 +86,18 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::record::Format;
 
     #[test]
     fn write_under_a_clock_that_is_behind_is_newer_than_the_backup() {
         let volume = tempfile::tempdir().unwrap();
-        let mut record = Record::new("pvc-1", volume.path().to_owned(), Format::Directory, 0);
-        let read = |record: &Record| WriteMark::read(&record.path, Some(record)).unwrap();
+        let read = |earlier| WriteMark::read(volume.path(), None, earlier).unwrap();
 
-        let before = read(&record);
+        let before = read(None);
         let backup_millis = before.last_write_millis + 3_600_000;
-        record.write_mark = Some(before.captured_at(backup_millis));
-        assert_eq!(read(&record).last_write_millis, before.last_write_millis);
+        let mark = Some(before.captured_at(backup_millis));
+        assert_eq!(read(mark).last_write_millis, before.last_write_millis);
 
         fs::write(volume.path().join("table"), "rows").unwrap();
-        assert!(read(&record).last_write_millis > backup_millis);
+        assert!(read(mark).last_write_millis > backup_millis);
     }
 }

@@ -181,6 +181,11 @@ impl Record {
         }
     }
 
+    /// Finds out when the volume was last written to. It visits all files.
+    pub(crate) fn read_write_mark(&self) -> Option<WriteMark> {
+        WriteMark::read(&self.path, self.folder.as_ref(), self.write_mark)
+    }
+
     /// Returns whether the volume is sealed, by `operation` or by 0.2.0, which named none.
     pub(crate) fn is_sealed_by(&self, operation: &str) -> bool {
         self.state == State::Sealed && self.sealed_by.iter().all(|sealer| sealer == operation)

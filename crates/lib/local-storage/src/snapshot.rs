@@ -13,7 +13,6 @@ use wire::apiserver::{CaptureStage, CapturedVolume, LocalVolume};
 use crate::changes::open_inodes;
 use crate::copy::TreeCopy;
 use crate::error::{Error, Result};
-use crate::last_write::WriteMark;
 use crate::pause::{MAX_PAUSE, Pause};
 use crate::record::{Format, Record, SNAPSHOT_PREFIX, State};
 use crate::rendezvous::Rendezvous;
@@ -191,7 +190,7 @@ impl VolumeStore {
         ids: &[String],
         rendezvous: &Rendezvous,
     ) -> Result<i64, Failure> {
-        let marks = Vec::from_iter(volumes.iter().map(|own| WriteMark::read(&own.path, Some(own))));
+        let marks = Vec::from_iter(volumes.iter().map(Record::read_write_mark));
         let captured_millis = self.take_snapshots(volumes, ids, TrashPolicy::Keep, rendezvous)?;
 
         for (volume, mark) in volumes.iter().zip(marks) {

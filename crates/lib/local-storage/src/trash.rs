@@ -16,7 +16,6 @@ use wire::apiserver::TrashedVolume;
 
 use crate::error::Result;
 use crate::host::{self, if_exists};
-use crate::last_write::WriteMark;
 use crate::record::{Deletion, Record, Records, State, TRASH_PREFIX};
 
 /// The most volumes in the trash of one node.
@@ -125,8 +124,7 @@ impl Trash {
         let deletion = Some(Deletion {
             deleted_millis: self.clock.now().as_millisecond(),
             used_bytes: host::used_bytes(&record.path).unwrap_or_default(),
-            last_write_millis: WriteMark::read(&record.path, Some(record))
-                .map(|mark| mark.last_write_millis),
+            last_write_millis: record.read_write_mark().map(|mark| mark.last_write_millis),
             ..deletion
         });
         let record = Record { state: State::Ready, operation: None, deletion, ..record.clone() };

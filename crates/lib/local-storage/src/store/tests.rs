@@ -314,7 +314,7 @@ fn copy_keeps_its_identity_and_owner_after_a_purge() {
 
     let copies = node.store.list_copies(Some("shop"), &[]).unwrap();
     assert_eq!((&copies[0].identity, copies[0].claim.as_str()), (&identity, "db"));
-    let mark = crate::last_write::WriteMark::read(copies[0].path.as_ref(), None).unwrap();
+    let mark = crate::last_write::WriteMark::read(copies[0].path.as_ref(), None, None).unwrap();
     assert_eq!(mark.last_write_millis, copies[0].last_write_millis);
     assert!(node.store.list_copies(Some("other"), &[]).unwrap().is_empty());
 }
