@@ -7,8 +7,8 @@ use client::client::Scope;
 use collect_btree::CollectBTree as _;
 use compose::{Application, Manifest, ManifestKind, labels};
 use daemon::Channel;
-use k8s_openapi::api::core::v1::{Namespace, Secret};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::ComposeRelease;
 use kinds::access_grant::NAMESPACE;
 use serde_json::json;
@@ -61,30 +61,16 @@ pub async fn find(channel: &Channel, namespace: &str) -> Result<Vec<Secret>> {
     Ok(retired)
 }
 
-/// Moves a Secret that [`find`] has returned. The copy is deleted with the namespace.
+/// Moves a Secret that [`find`] has returned. The copy outlasts the namespace, which may be undeleted.
 ///
 /// # Errors
 /// If a request fails. The call can be repeated.
 pub async fn move_away(channel: &Channel, secret: &Secret) -> Result<()> {
     let client::Key { namespace, name } = client::Key::from_meta(&secret.metadata);
     let project = ProjectClient::new(channel.clone(), &namespace, "");
-    let owner = OwnerReference {
-        api_version: "v1".to_owned(),
-        kind: "Namespace".to_owned(),
-        name: namespace.clone(),
-        uid: project
-            .client
-            .get::<Namespace>("", &namespace)
-            .await?
-            .metadata
-            .uid
-            .unwrap_or_default(),
-        ..OwnerReference::default()
-    };
 
     let mut copy = renamed(secret, NAMESPACE, format!("{namespace}.{name}"));
     copy.metadata.labels.get_or_insert_default().insert(ORIGIN_LABEL.to_owned(), namespace);
-    copy.metadata.owner_references = Some(vec![owner]);
     match project.client.create(&copy).await {
         Err(error) if !error.is_already_exists() => Err(error.into()),
         _ => project.delete(&Manifest::Secret(Box::new(secret.clone()))).await,
