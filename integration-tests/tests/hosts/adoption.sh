@@ -203,6 +203,8 @@ kept_media=$(media_checksum '000?')
 
 run on n1 /release/ironclad install
 use_cluster n1
+# A scheduled backup could come after the last one, once the applications are back with Docker.
+run on n1 ironclad config set backup.interval_s=0
 rejected --adopt on n1 env --chdir /srv/feeds ironclad compose up
 run fail_to_adopt
 run kill_adoption
