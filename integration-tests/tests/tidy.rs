@@ -42,6 +42,7 @@ const CRATES: &[(&str, &[&str])] = &[
         "volumes",
         &[
             "apimachinery",
+            "auth",
             "store-backup",
             "client",
             "compose",
@@ -66,7 +67,10 @@ const CRATES: &[(&str, &[&str])] = &[
     ("revival", &["apimachinery", "client"]),
     ("change-history", &["revival", "tenancy", "apimachinery", "auth", "client", "daemon", "wire"]),
     ("tenancy", &["apimachinery", "component-helpers"]),
-    ("access-grants", &["apimachinery", "client", "daemon", "tenancy", "volume-inventory"]),
+    (
+        "access-grants",
+        &["apimachinery", "client", "daemon", "releases", "tenancy", "volume-inventory"],
+    ),
     ("volume-inventory", &["apimachinery", "client", "daemon", "wire"]),
     (
         "console",

@@ -66,17 +66,29 @@ prints new.test field '.items[*].spec.rules[*].host' ingresses -n staging
 
 step "a replacement takes the code back with the data, and the next up works"
 restart_control_plane
+kubectl create job -n shop later --image sh -- sleep 9999
+prints '*statefulset/web would be replaced*job/later*would be stopped*' ironclad backup restore -n shop --from "$first" --replace --dry-run
 ironclad backup restore -n shop --from "$first" --replace
 runs shop 1 1
-prints 'shop-1' field '.items[*].metadata.name' composereleases -n shop
-trashed=$(ironclad volume trash -n shop | grep media | grep -o 'n1/[0-9a-f]*')
-rejected 'Name a copy for each claim' ironclad backup restore -n shop --from "$trashed" --replace
+prints true field .spec.suspend job/later -n shop
+prints '*A restore has brought back release 1.' ironclad compose -p shop releases
+
+step "it is undone with all copies in the trash, and a rollback"
+trashed() { ironclad volume trash -n shop | grep " $1 " | grep -o 'n1/[0-9a-f]*'; }
+undo=(ironclad backup restore -n shop --replace --from "$(trashed media)")
+rejected 'Name a copy for each claim' "${undo[@]}"
+undo+=(--from "$(trashed data)")
+rejected 'has also replaced objects' "${undo[@]}"
+ironclad compose -p shop stop
+"${undo[@]}" --skip-objects
+ironclad compose -p shop rollback --monitor 1s
+runs shop 3 123
 deploy 4
-runs shop 4 14
+runs shop 4 1234
 
 step "a file does not put its code on the data of a later point"
 ironclad backup create -n shop
 kubectl delete namespace shop
 eventually ironclad backup restore "$SCRATCH/first.tar.gz" -n shop --decline-newer --data-dir "$CLUSTER_DIR"
-runs shop 4 14
+runs shop 4 1234
 prints '* kubernetes-admin *' ironclad compose -p shop releases

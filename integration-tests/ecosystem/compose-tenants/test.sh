@@ -55,6 +55,7 @@ mkdir "$SCRATCH/shop" && cd "$SCRATCH/shop"
 echo 'services: {web: {image: sh, command: [-c, sleep 9999], stop_grace_period: 1s, environment: {KEY: $KEY}}}' >compose.yaml
 KEY=first up
 KEY=second up
+ironclad backup create -n shop
 eventually prints '' field '.items[*].metadata.deletionTimestamp' pods -n shop
 ironclad access grant ci --role deployer -n shop >"$SCRATCH/ci"
 deployer() { KUBECONFIG=$SCRATCH/ci "$@"; }
@@ -62,6 +63,8 @@ keys() { deployer field '.items[*].data.KEY' secrets -n shop; }
 # shellcheck disable=SC2016
 key() { ironclad compose exec web sh -c 'echo $KEY'; }
 
+prints "$(printf second | base64)" keys
+ironclad backup restore -n shop --replace
 prints "$(printf second | base64)" keys
 rejected 'only an administrator can return to it' deployer ironclad compose rollback --monitor 1s
 KEY=third deployer up

@@ -248,7 +248,7 @@ impl Survey {
 
 fn volume_risk(volume: &Value) -> Option<Risk> {
     // The node rejects a writable mount of the rest of a linked folder.
-    let path = tenancy::admission::host_paths(volume).into_iter().next()?;
+    let path = tenancy::folders::host_paths(volume).into_iter().next()?;
     let volume = volume.clone();
     if FOLDER.is_set(&volume) {
         Some(Risk::WritableFolder { volume, path })

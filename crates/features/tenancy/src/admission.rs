@@ -1,11 +1,10 @@
 //! Decides whether a write keeps every confined namespace confined.
 
-use std::path::PathBuf;
-
 use apimachinery::meta;
 use apimachinery::value::Value;
 use well_known::annotations::ALLOW_HOST_ACCESS;
 
+use crate::folders::host_paths;
 use crate::rbac::Binding;
 pub use crate::violation::Violation;
 use crate::write::has_label;
@@ -101,17 +100,6 @@ fn check_volume(write: &Write<'_>, cluster: &impl Cluster) -> Result<(), Violati
         Some(path) => Err(Violation::HostVolume { path, volume: meta::name(volume).to_owned() }),
         None => Ok(()),
     }
-}
-
-/// Returns the paths of its node that a PersistentVolume opens. A provisioner's directory is made for its claim.
-#[must_use]
-pub fn host_paths(volume: &Value) -> Vec<PathBuf> {
-    let mut paths = folders::writable_paths(volume);
-    if meta::annotation(volume, "pv.kubernetes.io/provisioned-by").is_none() {
-        let sources = ["hostPath", "local"].map(|source| volume["spec"][source]["path"].as_str());
-        paths.extend(sources.into_iter().flatten().map(PathBuf::from));
-    }
-    paths
 }
 
 #[cfg(test)]

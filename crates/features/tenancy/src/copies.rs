@@ -5,6 +5,7 @@
 
 use apimachinery::value::Value;
 
+use crate::folders::host_paths;
 use crate::violation::Violation;
 use crate::write::{Cluster, Write};
 
@@ -32,7 +33,7 @@ pub(crate) fn check(write: &Write<'_>, cluster: &impl Cluster) -> Result<(), Vio
     if !is_copy || write.old.is_some_and(|old| way_out(write, old) == Some(way)) {
         return Ok(());
     }
-    Err(Violation::LeavesCopy { namespace: namespace.to_owned(), way })
+    Err(Violation::LeavesCopy { namespace: namespace.to_owned(), way, policy: POLICY_NAME })
 }
 
 fn way_out(write: &Write<'_>, object: &Value) -> Option<&'static str> {
@@ -44,7 +45,7 @@ fn way_out(write: &Write<'_>, object: &Value) -> Option<&'static str> {
             is_published.then_some("published ports")
         }
         ("", "persistentvolumes") => {
-            (!crate::admission::host_paths(object).is_empty()).then_some("a folder of the node")
+            (!host_paths(object).is_empty()).then_some("a folder of the node")
         }
         _ => way_out_of_pod(&write.pod_of(object)?["spec"]),
     }
@@ -52,6 +53,7 @@ fn way_out(write: &Write<'_>, object: &Value) -> Option<&'static str> {
 
 fn way_out_of_pod(spec: &Value) -> Option<&'static str> {
     let containers = spec["containers"].items().iter().chain(spec["initContainers"].items());
+    let mut privileges = containers.clone().map(|own| &own["securityContext"]["privileged"]);
     let mut ports = containers.flat_map(|container| container["ports"].items());
     let is_inside = |volume: &Value| {
         volume.has("ephemeral") || VOLUME_SOURCES.iter().any(|source| volume.has(source))
@@ -60,6 +62,8 @@ fn way_out_of_pod(spec: &Value) -> Option<&'static str> {
     if ["hostNetwork", "hostPID", "hostIPC"].iter().any(|name| spec[*name].as_bool() == Some(true))
     {
         Some("the host's network or processes")
+    } else if privileges.any(|is_privileged| is_privileged.as_bool() == Some(true)) {
+        Some("privileged containers")
     } else if ports.any(|port| port["hostPort"].as_int().is_some_and(|number| number != 0)) {
         Some("published ports")
     } else {

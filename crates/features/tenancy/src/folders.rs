@@ -15,9 +15,20 @@ use crate::violation::Violation;
 use crate::write::{Cluster, Write};
 
 /// Returns the paths of the node that pods can write to through a PersistentVolume.
-pub(crate) fn writable_paths(volume: &Value) -> Vec<PathBuf> {
+fn writable_paths(volume: &Value) -> Vec<PathBuf> {
     let Some(folder) = FOLDER.get(volume) else { return Vec::new() };
     folder.writable.iter().map(|tree| folder.path.join(tree)).collect()
+}
+
+/// Returns the paths of its node that a PersistentVolume opens. A provisioner's directory is made for its claim.
+#[must_use]
+pub fn host_paths(volume: &Value) -> Vec<PathBuf> {
+    let mut paths = writable_paths(volume);
+    if meta::annotation(volume, "pv.kubernetes.io/provisioned-by").is_none() {
+        let sources = ["hostPath", "local"].map(|source| volume["spec"][source]["path"].as_str());
+        paths.extend(sources.into_iter().flatten().map(PathBuf::from));
+    }
+    paths
 }
 
 /// Returns why a write or an exec needs its permission in all namespaces, if it does. A user who has that

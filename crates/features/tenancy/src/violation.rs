@@ -32,13 +32,15 @@ pub enum Violation {
     /// See [`crate::copies`].
     #[error(
         "namespace {namespace} is an isolated copy, which cannot use {way}. Leave that out, or end the isolation \
-         with {}", end_isolation(.namespace).in_sentence()
+         with {}", end_isolation(.namespace, .policy).in_sentence()
     )]
     LeavesCopy {
         /// The copy.
         namespace: String,
         /// What the object uses.
         way: &'static str,
+        /// The NetworkPolicy that isolates it.
+        policy: &'static str,
     },
     /// A deployer can act as any ServiceAccount of its namespace.
     #[error(
@@ -91,6 +93,6 @@ fn accept_volume(name: &str) -> Command {
     command!("kubectl annotate pv {} {}=true", name, ALLOW_HOST_ACCESS.name)
 }
 
-fn end_isolation(namespace: &str) -> Command {
-    command!("kubectl delete networkpolicy -n {} {}", namespace, crate::copies::POLICY_NAME)
+fn end_isolation(namespace: &str, policy: &str) -> Command {
+    command!("kubectl delete networkpolicy -n {} {}", namespace, policy)
 }

@@ -62,7 +62,7 @@ pub enum Error {
     #[error("{0} is missing")]
     MissingFile(String),
     #[error(
-        "cannot give the namespace the objects that match its data: {0}. To go on with other ones, pass --skip-objects"
+        "cannot give the namespace the objects that match its data: {0}. Delete an object that cannot change, or pass --skip-objects to restore only the data"
     )]
     Mismatched(String),
     #[error("only an isolated copy under another name can choose its hosts and workloads")]
@@ -71,6 +71,14 @@ pub enum Error {
         "namespace {0} has workloads or data, which a copy would cut off. Choose a new namespace, or pass --no-isolation"
     )]
     NamespaceInUse(String),
+    #[error(
+        "statefulset/{0} had fewer replicas, and would delete the claims of the others. Scale it down yourself, or pass --skip-objects"
+    )]
+    ScalingDeletesClaims(String),
+    #[error(
+        "the last restore has also replaced objects, and a copy on a node brings none back. Stop the app, repeat this with --skip-objects, and then deploy the code that fits the data"
+    )]
+    ObjectsWereReplaced,
     #[error("the copy {0} exists. To refresh it with other hosts or workloads, pass --replace")]
     CopyExists(String),
     #[error("the host name {host} belongs to namespace {owner}. Choose another")]

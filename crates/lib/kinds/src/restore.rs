@@ -193,6 +193,7 @@ pub struct RestoreOptions {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time: Option<Time>,
     /// Also restore claims that have data. Their pods are deleted, and the data goes to the trash.
+    /// Without claimName and skipObjects, the point's objects also replace the namespace's.
     pub replace: bool,
     /// The IDs of newer copies to pass over, from status.copies.
     #[schemars(length(max = 256), inner(length(max = 512)))]
@@ -237,7 +238,7 @@ pub struct RestoreStatus {
     /// The ID of the recovery point that has the namespace's metadata and objects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery_point: Option<String>,
-    /// After a restore of the cluster, the ID of the recovery point whose objects replace the namespace's.
+    /// The ID of the recovery point whose objects replace the namespace's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub matching_point: Option<String>,
     /// The copies of each claim when the restore began, newest first. Old backups are left out.

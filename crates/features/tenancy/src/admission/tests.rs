@@ -167,6 +167,7 @@ fn nothing_that_is_deployed_later_leads_out_of_a_copy() {
         ("pods", json!({"volumes": [{"secret": {}}]}), false),
         ("pods", json!({"volumes": [{"hostPath": {}}]}), true),
         ("pods", json!({"hostNetwork": true}), true),
+        ("pods", json!({"containers": [{"securityContext": {"privileged": true}}]}), true),
         ("pods", json!({"containers": [{"ports": [{"hostPort": 80}]}]}), true),
         ("services", json!({"type": "ClusterIP"}), false),
         ("services", json!({"type": "LoadBalancer"}), true),

@@ -1,12 +1,16 @@
 //! Creates the objects of a backup that a namespace lacks.
 
 use apimachinery::history::has_tracked_change;
+use apimachinery::meta;
 use client::{Key, Kind};
-use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
+use compose::labels;
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Secret};
 use k8s_openapi::api::rbac::v1::RoleBinding;
+use kinds::access_grant;
 use revival::{OnFailure, Restoration, Source, Stage};
 use serde_json::Value;
 use tenancy::rbac::{Binding, RevivalRisk};
+use well_known::workloads::WorkloadKind;
 use wire::apiserver::ResourceKind;
 
 use super::outcome::Outcome;
@@ -117,6 +121,12 @@ async fn find_missing(
             _ => {}
         }
 
+        if is_retired_secret(cluster, &object, objects, origin, &namespaces).await? {
+            outcome
+                .omissions
+                .push(format!("{} is left out, because a deployer must not read it", object.name));
+            continue;
+        }
         match reason_to_leave_out(cluster, &object, origin, &namespaces).await? {
             None => missing.push(object),
             Some(Omission { reason, is_grant }) => {
@@ -207,6 +217,33 @@ async fn adopt_claim(
         outcome.failures.push(lacks_backup(&object.name));
     }
     Ok(())
+}
+
+/// Returns whether `object` is a Secret that only a Compose rollback needs, from before a deployer's grant.
+async fn is_retired_secret(
+    cluster: &VolumeClient,
+    object: &Restoration,
+    all: &[Value],
+    origin: Origin<'_>,
+    namespaces: &[Namespace],
+) -> Result<bool> {
+    let Key { namespace, name } = &object.key;
+    let is_of_compose = meta::label(&object.saved, labels::MANAGED_BY) == Some(labels::MANAGER);
+    let has_deployer = namespaces.iter().any(|live| {
+        live.metadata.name.as_ref() == Some(namespace) && tenancy::is_confined(&live.metadata)
+    });
+    if object.resource() != ("", "secrets") || !is_of_compose || !has_deployer {
+        return Ok(false);
+    }
+
+    let mut workloads =
+        all.iter().filter(|other| WorkloadKind::find(text(&other["kind"])).is_some());
+    if workloads.any(|workload| workload["spec"].to_string().contains(name.as_str())) {
+        return Ok(false);
+    }
+    let moved =
+        cluster.find::<Secret>(access_grant::NAMESPACE, &format!("{namespace}.{name}")).await?;
+    Ok(moved.is_some() || !tenancy::is_confined(origin.saved))
 }
 
 /// Why a RoleBinding stays missing.

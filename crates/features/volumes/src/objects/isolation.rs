@@ -258,9 +258,15 @@ fn isolate_pod(spec: &mut Value) -> Vec<String> {
         }
     }
     for containers in ["/containers", "/initContainers"] {
-        for port in items_mut(spec, containers).flat_map(|container| items_mut(container, "/ports"))
-        {
-            remove_keys(port, &["hostIP", "hostPort"]);
+        for container in items_mut(spec, containers) {
+            items_mut(container, "/ports")
+                .for_each(|port| remove_keys(port, &["hostIP", "hostPort"]));
+            if let Some(context) = container.get_mut("securityContext") {
+                remove_keys(context, &["privileged"]);
+            }
+            for mount in items_mut(container, "/volumeMounts") {
+                remove_keys(mount, &["mountPropagation"]);
+            }
         }
     }
     emptied

@@ -1,36 +1,29 @@
 //! Gives a namespace the objects of a recovery point in place of its own, whose code may not fit the point's data.
 //!
-//! No right is added, and a workload that the point lacks is only stopped.
+//! No right is added, and no volume is deleted.
+
+mod records;
+mod surplus;
 
 use std::time::Duration;
 
-use apimachinery::meta;
-use client::client::{DeleteOptions, Scope};
-use client::{Key, Kind, Patch};
-use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::batch::v1::CronJob;
+use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use kinds::ComposeRelease;
 use revival::{Restoration, Stage};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::creation::{restoration, writer};
 use super::outcome::Outcome;
-use super::selection::is_original;
 use super::text;
 use crate::cluster::VolumeClient;
-use crate::error::{Result, ResultExt as _};
+use crate::error::{Error, Result, ResultExt as _};
 
 const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
 
 /// How long a controller may take to notice that its workload has changed.
 const OBSERVATION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The API groups whose objects route traffic, give access or run pods, and hold no volume's data.
-const PRUNED_GROUPS: [&str; 4] = ["", "apps", "gateway.networking.k8s.io", "networking.k8s.io"];
 
 /// The objects of a point, and the namespace that gets them.
 pub(crate) struct Matching<'a> {
@@ -58,75 +51,51 @@ fn controller(metadata: &ObjectMeta) -> Option<&OwnerReference> {
 }
 
 impl Matching<'_> {
-    /// Fails if the API server would reject a replacement, as of a field that is immutable.
-    pub(crate) async fn check(&self) -> Result<()> {
+    /// Returns a line for each object that would be replaced or stopped. It changes nothing.
+    ///
+    /// # Errors
+    /// If the API server would reject a replacement, as of a field that is immutable.
+    pub(crate) async fn preview(&self) -> Result<Vec<String>> {
         let resources = self.cluster.client.resources().await?;
         let objects = self.objects.iter().map(|object| restoration(&resources, object));
+        let mut lines = Vec::new();
 
         for object in Vec::from_iter(objects.filter(is_replaceable)) {
             let client = writer(&object, self.cluster, self.author).client.dry_run();
-            match object.replace(&client).await {
-                Err(error) if error.is_not_found() => {}
-                result => drop(result.with_context(|| format!("cannot replace {}", object.name))?),
-            }
-        }
-        Ok(())
-    }
-
-    /// Deletes what the namespace has from an older backup, and had lost when the point was taken at `time`.
-    pub(crate) async fn prune(&self, time: Timestamp, outcome: &mut Outcome) -> Result<()> {
-        let scope = Scope { namespace: self.namespace.to_owned(), ..Scope::default() };
-        let resources = self.cluster.client.resources().await?;
-
-        for served in &resources {
-            let Some(resource) = served.resource.clone() else { continue };
-            let is_pruned = served.namespaced
-                && served.verbs.iter().any(|verb| verb == "list")
-                && (PRUNED_GROUPS.contains(&resource.group.as_str())
-                    || served.kind == "RoleBinding")
-                && !matches!(&*served.kind, "Deployment" | "StatefulSet" | "Endpoints" | "Event");
-            if !is_pruned {
-                continue;
-            }
-
-            let kind = Kind {
-                group: resource.group,
-                version: resource.version,
-                resource: resource.resource,
+            let is_replaced = match object.replace(&client).await {
+                Err(error) if error.is_not_found() => false,
+                result => result.with_context(|| format!("cannot replace {}", object.name))?,
             };
-            for listed in self.cluster.client.list_raw(&kind, &scope).await?.0 {
-                let live: Value = serde_json::from_slice(&listed.json)?;
-                let object = restoration(&resources, &live);
-                let created = text(&live["metadata"]["creationTimestamp"]).parse::<Timestamp>();
+            if is_replaced {
+                lines.push(format!("{} would be replaced", object.name));
+            }
+        }
 
-                let was_deleted = self.find(&served.kind, &listed.name).is_none()
-                    && created.is_ok_and(|created| created < time)
-                    && is_original(&live);
-                if was_deleted && (is_replaceable(&object) || served.kind == "RoleBinding") {
-                    let options = DeleteOptions::default();
-                    match self.author.client.delete_raw(&kind, &object.key, options).await {
-                        Err(error) if !error.is_not_found() => return Err(error.into()),
-                        _ => outcome
-                            .notes
-                            .push(format!("{} is not in the point, and is deleted", object.name)),
-                    }
-                }
+        lines.extend(self.surplus_workloads().await?.iter().map(|own| own.describe("would be")));
+        Ok(lines)
+    }
+
+    /// Fails if a StatefulSet would get fewer replicas, and then delete the claims of the others.
+    pub(crate) async fn check_keeps_claims(&self) -> Result<()> {
+        for live in self.cluster.list::<StatefulSet>(self.namespace).await? {
+            let name = live.metadata.name.unwrap_or_default();
+            let Some(saved) = self.find("StatefulSet", &name).map(|own| &own["spec"]) else {
+                continue;
+            };
+
+            let replicas = live.spec.and_then(|spec| spec.replicas).map(i64::from);
+            if saved["persistentVolumeClaimRetentionPolicy"]["whenScaled"] == "Delete"
+                && saved["replicas"].as_i64() < replicas
+            {
+                return Err(Error::ScalingDeletesClaims(name));
             }
         }
         Ok(())
     }
 
-    /// Does what must precede the creation of the missing objects. Returns whether anything has changed.
-    pub(crate) async fn replace_dependencies(&self, outcome: &mut Outcome) -> Result<bool> {
-        // A release that is in the point comes back as it was then.
-        for release in self.cluster.list::<ComposeRelease>(self.namespace).await? {
-            let saved = self.find("ComposeRelease", &Key::from_meta(&release.metadata).name);
-            if release.phase().is_finished()
-                && saved.is_none_or(|saved| saved["status"]["phase"] != json!(release.status.phase))
-            {
-                self.cluster.delete::<ComposeRelease>(&release.metadata).await?;
-            }
-        }
+    /// Does what must precede the creation of the missing objects.
+    pub(crate) async fn replace_dependencies(&self, outcome: &mut Outcome) -> Result<()> {
+        self.delete_outdated_records(outcome).await?;
         self.replace(|stage| stage < Stage::Workloads, outcome).await
     }
 
@@ -137,13 +106,9 @@ impl Matching<'_> {
         outcome: &mut Outcome,
     ) -> Result<()> {
         self.replace(|stage| stage >= Stage::Workloads, outcome).await?;
-        self.stop_others("Deployment", Kind::of::<Deployment>(), json!({"replicas": 0}), outcome)
-            .await?;
-        self.stop_others("StatefulSet", Kind::of::<StatefulSet>(), json!({"replicas": 0}), outcome)
-            .await?;
-        self.stop_others("CronJob", Kind::of::<CronJob>(), json!({"suspend": true}), outcome)
-            .await?;
-        self.retire_pods(restarts_pods).await
+        self.stop_surplus_workloads(outcome).await?;
+        self.retire_pods(restarts_pods).await?;
+        self.record_return(outcome).await
     }
 
     fn find(&self, kind: &str, name: &str) -> Option<&Value> {
@@ -152,13 +117,12 @@ impl Matching<'_> {
             .find(|object| object["kind"] == kind && text(&object["metadata"]["name"]) == name)
     }
 
-    async fn replace(&self, is_due: fn(Stage) -> bool, outcome: &mut Outcome) -> Result<bool> {
+    async fn replace(&self, is_due: fn(Stage) -> bool, outcome: &mut Outcome) -> Result<()> {
         let resources = self.cluster.client.resources().await?;
         let mut objects =
             Vec::from_iter(self.objects.iter().map(|object| restoration(&resources, object)));
         objects.retain(|object| is_due(object.stage) && is_replaceable(object));
 
-        let mut has_changed = false;
         for object in objects {
             let client = &writer(&object, self.cluster, self.author).client;
             let is_replaced = match object.replace(client).await {
@@ -166,12 +130,11 @@ impl Matching<'_> {
                 result => result.with_context(|| format!("cannot replace {}", object.name))?,
             };
             if is_replaced {
-                has_changed = true;
                 outcome.notes.push(format!("{} replaced", object.name));
                 tokio::time::timeout(OBSERVATION_TIMEOUT, self.await_controller(&object)).await??;
             }
         }
-        Ok(has_changed)
+        Ok(())
     }
 
     /// Until then, the controller would replace a deleted pod with another of the old version.
@@ -188,32 +151,6 @@ impl Matching<'_> {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-    }
-
-    async fn stop_others(
-        &self,
-        name: &str,
-        kind: Kind,
-        stopped: Value,
-        outcome: &mut Outcome,
-    ) -> Result<()> {
-        let scope = Scope { namespace: self.namespace.to_owned(), ..Scope::default() };
-        for live in self.cluster.client.list_raw(&kind, &scope).await?.0 {
-            let object: Value = serde_json::from_slice(&live.json)?;
-            if self.find(name, &live.name).is_none() && meta::controller(&object.into()).is_none() {
-                let key = Key::new(self.namespace, &live.name);
-                self.author
-                    .client
-                    .patch_raw(&kind, &key, Patch::Merge(json!({"spec": stopped})))
-                    .await?;
-                outcome.notes.push(format!(
-                    "{}/{} is not in the point, and is stopped",
-                    name.to_lowercase(),
-                    live.name
-                ));
-            }
-        }
-        Ok(())
     }
 
     /// A rollout keeps the old pods until the new ones are ready, so both would start on the data.

@@ -7,7 +7,7 @@ pub struct Outcome {
     pub notes: Vec<String>,
     /// The objects that existed, and were left alone.
     pub kept: Vec<String>,
-    /// A line for each RoleBinding that is left out on purpose, and that the user need not decide on.
+    /// A line for each object that is left out on purpose, and that the user need not decide on.
     pub omissions: Vec<String>,
     /// A line for each other object that does not exist, or that lacks its data.
     pub failures: Vec<String>,

@@ -1,13 +1,14 @@
 //! Finds out whether a user or a group has lost a RoleBinding since it was backed up.
 
+use auth::node_component::REQUIRE_CREDENTIAL_IDS;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::api::rbac::v1::{RoleBinding, Subject};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use wire::apiserver::change::Operation;
 use wire::apiserver::history_client::HistoryClient;
 use wire::apiserver::list_changes_reply::Item;
-use wire::apiserver::{ListChangesRequest, ObjectKey};
+use wire::apiserver::{Change, ListChangesRequest, ObjectKey};
 
 use crate::cluster::VolumeClient;
 use crate::error::Result;
@@ -36,7 +37,10 @@ pub(super) async fn was_revoked(
     let mut people = binding.subjects.iter().flatten().filter(|subject| is_user_or_group(subject));
 
     if !namespaces.iter().any(|namespace| namespace.metadata.uid == origin.saved.uid) {
-        return Ok(people.next().is_some() && was_changed_by_hand(cluster, name, origin).await?);
+        let people = Vec::from_iter(people);
+        return Ok(
+            !people.is_empty() && was_lost_before_deletion(cluster, name, &people, origin).await?
+        );
     }
 
     let current = cluster.find::<RoleBinding>(namespace, name).await?;
@@ -49,12 +53,36 @@ fn is_user_or_group(subject: &Subject) -> bool {
     subject.kind != "ServiceAccount" && !subject.name.starts_with("system:serviceaccount")
 }
 
-/// Asks the history, which has no answer if it is turned off or on a new host.
-async fn was_changed_by_hand(
+/// Asks the history. Without an answer, only a restore that has suspended all bindings casts a doubt.
+async fn was_lost_before_deletion(
+    cluster: &VolumeClient,
+    name: &str,
+    people: &[&Subject],
+    origin: Origin<'_>,
+) -> Result<bool> {
+    let changes = changes_since_backup(cluster, name, origin).await?;
+    if changes.iter().any(|change| !change.automatic && change.operation() != Operation::Create) {
+        return Ok(true);
+    }
+
+    let deletion = changes.iter().find(|change| change.operation() == Operation::Delete);
+    match deletion.and_then(|change| client::json::from_slice::<RoleBinding>(&change.before).ok()) {
+        Some(last) => {
+            let remaining = last.subjects.unwrap_or_default();
+            Ok(people.iter().any(|subject| !remaining.contains(subject)))
+        }
+        None => {
+            Ok(cluster.find::<ConfigMap>("kube-system", REQUIRE_CREDENTIAL_IDS).await?.is_some())
+        }
+    }
+}
+
+/// Returns them newest first. There are none if the history is turned off.
+async fn changes_since_backup(
     cluster: &VolumeClient,
     name: &str,
     origin: Origin<'_>,
-) -> Result<bool, client::Error> {
+) -> Result<Vec<Change>, client::Error> {
     let request = ListChangesRequest {
         object: Some(ObjectKey {
             group: "rbac.authorization.k8s.io".to_owned(),
@@ -63,20 +91,22 @@ async fn was_changed_by_hand(
             name: name.to_owned(),
         }),
         since_millis: origin.saved_at.as_millisecond(),
+        automatic: true,
+        versions: true,
         ..ListChangesRequest::default()
     };
     let mut page = match HistoryClient::new(cluster.objects.clone()).list_changes(request).await {
-        Err(status) if status.code() == tonic::Code::FailedPrecondition => return Ok(false),
+        Err(status) if status.code() == tonic::Code::FailedPrecondition => return Ok(Vec::new()),
         response => response?.into_inner(),
     };
 
+    let mut changes = Vec::new();
     while let Some(reply) = page.message().await? {
         if let Some(Item::Change(change)) = reply.item
-            && change.operation() != Operation::Create
             && origin.saved.uid.as_ref() == Some(&change.namespace_uid)
         {
-            return Ok(true);
+            changes.push(change);
         }
     }
-    Ok(false)
+    Ok(changes)
 }

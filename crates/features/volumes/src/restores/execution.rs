@@ -45,6 +45,13 @@ use crate::targets::Targets;
 /// The most notes and copies in a status.
 const MAX_LISTED: usize = 500;
 
+/// The condition of a restore that has begun to replace objects.
+const OBJECTS_REPLACED: &str = "ObjectsReplaced";
+
+fn has_replaced_objects(restore: &Restore) -> bool {
+    condition::find(&restore.status.conditions, OBJECTS_REPLACED).is_some()
+}
+
 /// One step of one restore.
 pub(super) struct Execution<'a> {
     pub(super) cluster: &'a VolumeClient,
@@ -197,7 +204,7 @@ impl Execution<'_> {
                 {
                     self.check_rights().await?;
                 }
-                self.check_objects(&plan).await?;
+                self.check_objects(&mut plan).await?;
                 self.check_sources(&plan.volumes).await
             })
             .await;
@@ -216,6 +223,12 @@ impl Execution<'_> {
             status.notes = plan.notes.iter().map(|note| printable(note)).collect();
             status.recovery_point = plan.point;
             status.matching_point = plan.matching_point;
+            if let Some(plan::Survivor { claim, point }) = &plan.survivor
+                && plan.obstacle.is_none()
+                && dry_run.is_none()
+            {
+                mismatch::record_survivor(status, claim, point, self.clock.now());
+            }
 
             match plan.obstacle.or(dry_run) {
                 Some(cause) => self.conclude(status, &cause),
@@ -249,9 +262,25 @@ impl Execution<'_> {
 
     /// Checks that the plan's objects may be written, before any volume is changed. A rehearsal has a new
     /// namespace.
-    async fn check_objects(&self, plan: &plan::Plan) -> Result<()> {
+    async fn check_objects(&self, plan: &mut plan::Plan) -> Result<()> {
         let Self { cluster, author, restore, .. } = self;
         let spec = &restore.spec;
+        if plan.is_undo && spec.options.has_objects() {
+            let mut earlier = Restore::list(cluster).await?;
+            earlier.retain(|other| {
+                other.target_namespace() == restore.target_namespace()
+                    && !other.spec.options.dry_run
+                    && other.uid() != restore.uid()
+                    && other.status.volumes.iter().any(|volume| volume.recovery_point.is_some())
+            });
+            if earlier
+                .iter()
+                .max_by_key(|other| other.created_at())
+                .is_some_and(has_replaced_objects)
+            {
+                return Err(Error::ObjectsWereReplaced);
+            }
+        }
         if plan.point.is_none() || spec.rehearsal || spec.options.claim_name.is_some() {
             return Ok(());
         }
@@ -273,8 +302,13 @@ impl Execution<'_> {
             objects::outdated::check(cluster, &located.point, objects).await?;
         }
         if replaces {
-            let checked = Matching { cluster, author, namespace, objects }.check().await;
-            checked.map_err(|error| Error::Mismatched(error.to_string()))?;
+            let matching = Matching { cluster, author, namespace, objects };
+            matching.check_keeps_claims().await?;
+            let changes =
+                matching.preview().await.map_err(|error| Error::Mismatched(error.to_string()))?;
+            if spec.options.dry_run {
+                plan.notes.extend(changes);
+            }
         }
         Ok(())
     }
@@ -411,7 +445,24 @@ impl Execution<'_> {
         let objects = &self.read_objects(&located, outcome).await?;
         let matching = Matching { cluster, author, namespace, objects };
 
-        let has_changed = matching.replace_dependencies(outcome).await?;
+        // A second attempt would find nothing to replace, and restart no pod.
+        let has_changed = has_replaced_objects(restore) || !matching.preview().await?.is_empty();
+        if has_changed {
+            let replaced = Condition::new(
+                OBJECTS_REPLACED,
+                true,
+                RestoreReason::Restored,
+                "",
+                self.clock.now(),
+            );
+            restore
+                .update_status(cluster, |status| {
+                    condition::set(&mut status.conditions, replaced);
+                })
+                .await?;
+        }
+
+        matching.replace_dependencies(outcome).await?;
         self.create_missing(&located, objects, outcome).await?;
         outcome.kept.clear();
         if outcome.is_blocked {

@@ -1,7 +1,7 @@
-//! Reports a namespace whose objects may not fit its data after a restore of the cluster.
+//! Reports a namespace that is not as it was at one moment after a restore of the cluster, which no user follows.
 //!
-//! Such a namespace gets the objects of the point that has its data. Where the point lacks them, or
-//! the API server rejects them, those of the cluster's backup stay. No user follows that restore.
+//! It gets the objects of the point that has its data. Where the point lacks them, or the API server rejects
+//! them, those of the cluster's backup stay. And a volume that has survived keeps its newer data.
 
 use jiff::Timestamp;
 use kinds::backup_report::{Check, CheckState};
@@ -11,15 +11,35 @@ use shell::command;
 
 use super::request::Restore;
 
-/// The condition of a restore that has not brought back all objects of its matching point.
+/// The condition of a restore that has not brought back all of its point.
 const OBJECTS_MATCH: &str = "ObjectsMatch";
 
 /// Records why the objects may not fit the data.
 pub(super) fn record(status: &mut RestoreStatus, cause: &str, now: Timestamp) {
-    let message = format!("the objects may be from another time than the data: {cause}");
+    let message = format!(
+        "the objects may be from another time than the data: {cause}. Deploy the version that fits the data"
+    );
+    set(status, &message, now);
+}
+
+/// Records that the claim `survivor` has newer data than those that come from `point`.
+pub(super) fn record_survivor(
+    status: &mut RestoreStatus,
+    survivor: &str,
+    point: &str,
+    now: Timestamp,
+) {
+    let message = format!(
+        "claim {survivor} has kept newer data than others get from the point {point}. If they depend on each \
+         other, restore the namespace from that point with --replace"
+    );
+    set(status, &message, now);
+}
+
+fn set(status: &mut RestoreStatus, message: &str, now: Timestamp) {
     condition::set(
         &mut status.conditions,
-        Condition::new(OBJECTS_MATCH, false, RestoreReason::Incomplete, &message, now),
+        Condition::new(OBJECTS_MATCH, false, RestoreReason::Incomplete, message, now),
     );
 }
 
@@ -39,10 +59,7 @@ pub(crate) fn check(restores: &[Restore]) -> Option<Check> {
         Some(_) => command!("ironclad delete volumerestore -n {} {}", namespace, name),
         None => command!("ironclad delete namespacerestore {}", name),
     };
-    let message = format!(
-        "in namespace {namespace}, {message}. Deploy the version that fits the data, and then run {}",
-        delete.in_sentence()
-    );
+    let message = format!("in namespace {namespace}, {message}. Then run {}", delete.in_sentence());
     Some(Check {
         name: "restored objects".to_owned(),
         state: CheckState::Degraded,

@@ -31,9 +31,20 @@ pub(crate) struct Plan {
     pub(crate) matching_point: Option<String>,
     /// Whether a claim keeps or gets later data than `point` has, which the user has not chosen.
     pub(crate) outruns_point: bool,
+    /// Whether a copy on a node replaces data, as when a restore is undone. No objects come with that.
+    pub(crate) is_undo: bool,
+    /// After a restore of the cluster, a claim that has outlived the point of the others.
+    pub(crate) survivor: Option<Survivor>,
     pub(crate) notes: Vec<String>,
     /// Why the restore must not start.
     pub(crate) obstacle: Option<Cause>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Survivor {
+    pub(crate) claim: String,
+    /// The name of the point.
+    pub(crate) point: String,
 }
 
 /// What one claim gets.
@@ -120,10 +131,19 @@ impl<'a> Planner<'a> {
         let keeps_data = self.choices.values().any(|choice| matches!(choice, Choice::Keep));
         plan.outruns_point = !is_point_chosen && (keeps_data || self.claim_from_a_node().is_some());
 
+        let replaced = self.claim_from_a_node().and_then(|claim| self.target_volume(claim));
+        plan.is_undo = self.named_point.is_none() && replaced.is_some_and(|own| self.has_data(own));
+        if plan.is_undo {
+            plan.point = None;
+        }
+
         for (claim, choice) in &self.choices {
             plan.copies.extend(self.judge_copies(claim, choice));
         }
         plan.notes = self.notes();
+        if self.is_recovery() {
+            plan.survivor = chosen.last().and_then(|point| self.survivor(point));
+        }
 
         self.check_request(plan)?;
         check_newer_copies(&plan.copies)?;
@@ -202,6 +222,32 @@ impl<'a> Planner<'a> {
         copy.point().or(last.filter(|point| outdates_objects(point, options)))
     }
 
+    /// Finds a claim of `point` whose data on a node has changed since, and is not replaced.
+    fn survivor(&self, point: &Point) -> Option<Survivor> {
+        let has_outlived = |claim: &&str| {
+            let copies = self.tenant.copies(claim);
+            let is_backup =
+                |copy: &&DataCopy<'_>| copy.point().is_some_and(|own| own.id == point.id);
+            copies.iter().find(is_backup).is_some_and(|backup| {
+                copies.iter().any(|copy| {
+                    copy.kind != CopyKind::Trash
+                        && copy.is_origin_of(backup)
+                        && !copy.is_contained_in(backup)
+                })
+            })
+        };
+
+        // A time takes all claims back, one after the other.
+        if self.options.time.is_some() {
+            return None;
+        }
+        let mut others = point
+            .claims()
+            .filter(|claim| !matches!(self.choices.get(*claim), Some(Choice::Restore(_))));
+        let claim = others.find(has_outlived)?;
+        Some(Survivor { claim: claim.to_owned(), point: point.name.clone() })
+    }
+
     /// Returns whether the request takes a whole namespace back to `point`, code included.
     fn replaces_objects(&self, point: &Point) -> bool {
         self.options.replace
@@ -218,22 +264,29 @@ impl<'a> Planner<'a> {
         self.choices.iter().find_map(|(claim, choice)| is_from_node(choice).then_some(claim))
     }
 
-    /// Keeps a request that names only some copies on nodes from replacing the other claims' data with backups.
+    /// Keeps a request that names only some of the copies in the trash from mixing two moments.
     fn check_named_copies(&self) -> Result<(), Cause> {
         let Some(named) = self.claim_from_a_node() else { return Ok(()) };
-        if self.options.skip_companions || self.named_point.is_some() {
+        if self.options.skip_companions || !self.names_only_node_copies() {
             return Ok(());
         }
 
-        let gets_backup = |(claim, choice): &(&String, &Choice<'_>)| {
-            matches!(choice, Choice::Restore(copy) if copy.backup().is_some())
-                && self.target_volume(claim).is_some_and(|volume| self.has_data(volume))
+        let was_replaced = |(claim, choice): &(&String, &Choice<'_>)| {
+            matches!(choice, Choice::Keep)
+                && self.tenant.copies(claim).iter().any(|copy| copy.kind == CopyKind::Trash)
         };
-        let Some((other, _)) = self.choices.iter().find(gets_backup) else { return Ok(()) };
+        let Some((other, _)) = self.choices.iter().find(was_replaced) else { return Ok(()) };
         let message = format!(
-            "claim {other} would get a backup, and {named} a copy from another time. Name a copy for each claim, or skip the companions"
+            "claim {other} would keep its data, and {named} get a copy from another time. Name a copy for each claim that the trash has, or skip the companions"
         );
         Err(Cause::new(RestoreReason::Ambiguous, message))
+    }
+
+    /// Returns whether the request is for a namespace, and names copies but no point.
+    fn names_only_node_copies(&self) -> bool {
+        self.options.claim_name.is_none()
+            && self.named_point.is_none()
+            && !self.options.from.is_empty()
     }
 
     /// Returns the claims that were created after the cluster's backup, and that the matching objects use.
@@ -294,16 +347,17 @@ impl<'a> Planner<'a> {
     }
 
     fn choose(&self, claim: &str) -> Choice<'a> {
-        if !self.options.replace
-            && self.target_volume(claim).is_some_and(|volume| self.has_data(volume))
-        {
-            return Choice::Keep;
-        }
-
         let copies = self.tenant.copies(claim);
         let named = copies.iter().find(|copy| {
             matches!(copy.source, Source::Node(_)) && self.options.from.contains(&copy.id)
         });
+
+        let is_left_out = named.is_none() && self.names_only_node_copies();
+        if (!self.options.replace || is_left_out)
+            && self.target_volume(claim).is_some_and(|volume| self.has_data(volume))
+        {
+            return Choice::Keep;
+        }
 
         let backups = || {
             copies.iter().filter(|copy| copy.point().is_some_and(|point| self.is_eligible(point)))

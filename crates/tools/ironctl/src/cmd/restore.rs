@@ -31,7 +31,8 @@ pub struct RestoreFlags {
     /// Use the last backup before this time, such as 2027-01-01T09:00Z, 3h or 2d
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub at: Option<Timestamp>,
-    /// Also restore claims that have data. Their pods restart, and the data goes to the trash
+    /// Also restore claims that have data. Their pods restart, and the data goes to the trash. A
+    /// namespace also gets the backup's objects in place of its own
     #[arg(long)]
     pub replace: bool,
     /// Pass over this newer copy (repeatable)

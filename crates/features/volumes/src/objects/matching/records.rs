@@ -1,0 +1,125 @@
+//! Makes the records of Compose and Helm say which release runs after a restore.
+
+use collect_btree::CollectBTree as _;
+use k8s_openapi::api::core::v1::Secret;
+use kinds::ComposeRelease;
+use kinds::compose_release::{ComposeReleaseSpec, ComposeReleaseStatus};
+
+use super::Matching;
+use crate::error::Result;
+use crate::objects::outcome::Outcome;
+
+const HELM_RELEASE_TYPE: &str = "helm.sh/release.v1";
+
+/// Returns the release of `project` whose manifests were applied last.
+fn current<'a>(releases: &'a [ComposeRelease], project: &str) -> Option<&'a ComposeRelease> {
+    let applied =
+        releases.iter().filter(|own| own.spec.project == project && own.phase().leaves_changes());
+    applied.max_by_key(|release| release.spec.number)
+}
+
+/// Returns the record that makes the `saved` release of a project the current one again, unless it is.
+fn return_record(
+    live: &[ComposeRelease],
+    saved: &ComposeRelease,
+    namespace: &str,
+) -> Option<ComposeRelease> {
+    let ComposeReleaseSpec { project, number, application, .. } = &saved.spec;
+    let current = current(live, project)?;
+    if current.spec.number <= *number || current.spec.application == *application {
+        return None;
+    }
+
+    let numbers = live.iter().filter(|own| own.spec.project == *project).map(|own| own.spec.number);
+    let spec = ComposeReleaseSpec { requester: None, rollback_to: None, ..saved.spec.clone() };
+    let mut record =
+        ComposeRelease::new(namespace, project, numbers.max()?.saturating_add(1), spec);
+
+    let phase = saved.status.phase;
+    let message = format!("A restore has brought back release {number}.");
+    record.status =
+        ComposeReleaseStatus { phase, message, may_have_changed_data: true, ..Default::default() };
+    Some(record)
+}
+
+impl Matching<'_> {
+    fn saved_releases(&self) -> Result<Vec<ComposeRelease>> {
+        let saved = self.objects.iter().filter(|object| object["kind"] == "ComposeRelease");
+        Ok(saved
+            .map(|object| client::json::from_value(object.clone()))
+            .collect::<Result<_, _>>()?)
+    }
+
+    /// Deletes the Compose releases whose end only the point knows, so that they come back from it. Also deletes
+    /// Helm's revisions after the point, the last of which Helm would take for deployed.
+    pub(super) async fn delete_outdated_records(&self, outcome: &mut Outcome) -> Result<()> {
+        let saved = self.saved_releases()?;
+        for live in self.cluster.list::<ComposeRelease>(self.namespace).await? {
+            let is_outdated = saved.iter().any(|own| {
+                own.metadata.name == live.metadata.name
+                    && own.status.phase.is_finished()
+                    && own.status.phase != live.status.phase
+            });
+            if is_outdated && live.phase().is_finished() {
+                self.cluster.delete::<ComposeRelease>(&live.metadata).await?;
+            }
+        }
+
+        let revisions = self.objects.iter().filter(|object| object["type"] == HELM_RELEASE_TYPE);
+        let charts =
+            revisions.filter_map(|own| own["metadata"]["labels"]["name"].as_str()).collect_set();
+        for secret in self.cluster.list::<Secret>(self.namespace).await? {
+            let name = secret.metadata.name.as_deref().unwrap_or_default();
+            let chart = secret.metadata.labels.as_ref().and_then(|labels| labels.get("name"));
+            if secret.type_.as_deref() == Some(HELM_RELEASE_TYPE)
+                && chart.is_some_and(|chart| charts.contains(chart.as_str()))
+                && self.find("Secret", name).is_none()
+            {
+                self.author.delete::<Secret>(&secret.metadata).await?;
+                outcome.notes.push(format!("secret/{name} is not in the point, and is deleted"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a Compose release for what runs now. The later ones stay, so a rollback can return to them.
+    pub(super) async fn record_return(&self, outcome: &mut Outcome) -> Result<()> {
+        let saved = self.saved_releases()?;
+        let live = self.cluster.list::<ComposeRelease>(self.namespace).await?;
+
+        for project in saved.iter().map(|release| release.spec.project.as_str()).collect_set() {
+            let record =
+                current(&saved, project).and_then(|own| return_record(&live, own, self.namespace));
+            let Some(record) = record else { continue };
+
+            self.cluster.client.create(&record).await?;
+            outcome
+                .notes
+                .push(format!("release {} of {project} records what runs now", record.spec.number));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kinds::compose_release::ReleasePhase;
+
+    use super::*;
+
+    #[test]
+    fn return_to_an_earlier_release_is_recorded_once() {
+        let release = |number: u32| {
+            let spec = ComposeReleaseSpec { application: number.to_string(), ..Default::default() };
+            let mut release = ComposeRelease::new("shop", "shop", number, spec);
+            release.status.phase = ReleasePhase::Succeeded;
+            release
+        };
+        let mut live = vec![release(1), release(2)];
+        assert_eq!(return_record(&live, &release(2), "shop"), None);
+
+        live.extend(return_record(&live, &release(1), "shop"));
+        assert_eq!((live[2].spec.number, &*live[2].spec.application), (3, "1"));
+        assert_eq!(return_record(&live, &release(1), "shop"), None);
+    }
+}
