@@ -274,6 +274,9 @@ impl<'a> Pass<'a> {
         let mut points = Vec::from_iter(points.into_iter().chain(&recreated));
         points.sort_by_key(|point| point.status.time);
 
+        let is_restoring = volumes
+            .iter()
+            .any(|bound| hold::is_held(&bound.volume) && bound.volume.error().is_none());
         let mut due_times = Vec::new();
         for bound in volumes {
             let claim = &bound.volume.claim;
@@ -328,6 +331,11 @@ impl<'a> Pass<'a> {
             times.get_or_create(&labels).set(finding.verified_at.map_or(0, Timestamp::as_second));
             self.verified_namespaces.extend(finding.verified_at.map(|_| name.to_owned()));
             self.findings.push(finding);
+        }
+
+        // A point would be partial, and the end of the restore starts another pass.
+        if is_restoring {
+            return;
         }
 
         let Some(mut due_at) = due_times.into_iter().min() else { return };
