@@ -32,13 +32,24 @@ pub(crate) fn is_certificate_revoked(cache: &WatchCache, holder: &User) -> bool 
 
     let is_valid = match cache.resource(HOSTS).get(node) {
         Some(entry) => is_valid_for(&entry.parsed()["spec"], presented),
-        None if presented.is_empty() => {
-            let key = format!("kube-system/{REQUIRE_CREDENTIAL_IDS}");
-            cache.resource("configmaps").get(&key).is_none()
-        }
+        None if presented.is_empty() => !requires_credential_ids(cache),
         None => presented == CONTROL_PLANE_CREDENTIAL_ID,
     };
     !is_valid && !is_removed(cache, node)
+}
+
+fn requires_credential_ids(cache: &WatchCache) -> bool {
+    cache.resource("configmaps").get(&format!("kube-system/{REQUIRE_CREDENTIAL_IDS}")).is_some()
+}
+
+/// Returns whether only `host` rejects the certificates of its name that have no credential ID. A Node
+/// would get a new Host, which accepts them.
+pub(crate) fn is_only_record(cache: &WatchCache, host: &Value) -> bool {
+    let spec = &host["spec"];
+    let rejects =
+        spec["removed"].as_bool() == Some(true) || !spec["credentialID"].text().is_empty();
+    let has_node = cache.resource("minions").get(apimachinery::meta::name(host)).is_some();
+    rejects && (has_node || !requires_credential_ids(cache))
 }
 
 /// Returns whether the Host with `spec` accepts a credential ID, which is empty if the certificate has none.

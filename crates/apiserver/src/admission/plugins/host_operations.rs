@@ -5,13 +5,14 @@
 
 use apimachinery::error::ApiError;
 use apimachinery::meta;
-use auth::node_component::REMOVED_NODES;
+use auth::node_component::{REMOVED_NODES, REQUIRE_CREDENTIAL_IDS};
 use kinds::{ClusterUpgrade, Host, cluster_upgrade};
 use typed_objects::Object;
 
 use super::ValidatingPlugin;
 use crate::admission::AdmissionAttributes;
 use crate::authorization::rbac::Attributes;
+use crate::authorization::removed_nodes::is_only_record;
 
 /// Its CSR approver takes a joining node off the list of removed ones.
 const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
@@ -23,7 +24,8 @@ pub(super) struct HostOperations;
 impl ValidatingPlugin for HostOperations {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
         match (attrs.resource.group.as_ref(), attrs.resource.plural.as_ref()) {
-            (kinds::GROUP, "hosts") if !attrs.is_delete() => decode::<Host>(attrs).map(drop),
+            (kinds::GROUP, "hosts") if attrs.is_delete() => check_host_deletion(attrs),
+            (kinds::GROUP, "hosts") => decode::<Host>(attrs).map(drop),
             (kinds::GROUP, "clusterupgrades") => check_upgrade(attrs).await,
             ("", "configmaps") if is_legacy_record(attrs) => require_node_proxy(attrs).await,
             _ => Ok(()),
@@ -34,6 +36,17 @@ impl ValidatingPlugin for HostOperations {
 /// The schema cannot express every type, and every host must be able to read these objects.
 pub(super) fn decode<T: Object>(attrs: &AdmissionAttributes<'_>) -> Result<T, ApiError> {
     T::read(&attrs.object.to_bytes()).map_err(|error| attrs.forbidden(error.to_string()))
+}
+
+fn check_host_deletion(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    if !is_only_record(&attrs.storage.cache, attrs.object) {
+        return Ok(());
+    }
+    Err(attrs.forbidden(format!(
+        "deleting it would revive earlier certificates of that name. To revoke a worker, run \
+         'ironclad node delete'. The Host of a deleted Node can be deleted once the ConfigMap \
+         kube-system/{REQUIRE_CREDENTIAL_IDS} exists"
+    )))
 }
 
 async fn check_upgrade(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
