@@ -74,11 +74,11 @@ prints second key
 ironclad compose rollback 1 --monitor 1s
 prints first key
 
-step "an upgrade removes a variable that 0.2.0 has left in a ReplicaSet"
+step "an upgrade removes a variable that 0.2.0 has left in a ReplicaSet, also of a workload that it still runs"
 legacy='{metadata: {annotations: null}, spec: {containers: [{name: web, env: [{name: OLD, value: hunter2}]}]}}'
 kubectl patch -n shop deployment/web -p "spec: {template: $legacy}"
 rolled_out -n shop deployment/web
-kubectl rollout undo -n shop deployment/web
+kubectl set env -n shop deployment/web OLD-
 rolled_out -n shop deployment/web
 old_values() { field '.items[*].spec.template.spec.containers[0].env[?(@.name=="OLD")].value' replicasets -n shop; }
 prints hunter2 old_values

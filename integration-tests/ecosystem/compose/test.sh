@@ -146,6 +146,8 @@ prints "$before" pods
 
 step "a release removes what others have added, and so does an up that changes nothing else"
 kubectl set env -n app deployment/visitor STRAY=1
+diff=$(VISITOR='sleep 9999' ironclad compose up visitor --dry-run)
+[[ $diff == *STRAY* && $diff != *dnsPolicy* ]] || fail "the diff is not just the drift: $diff"
 VISITOR='sleep 9999' ironclad compose up visitor
 prints '' field '.spec.template.spec.containers[0].env[?(@.name=="STRAY")].value' deployment/visitor -n app
 kubectl patch -n app deployment/visitor -p '{"spec": {"template": {"spec": {"hostname": "stray"}}}}'

@@ -1,5 +1,6 @@
 //! Finds what others have changed in a workload, which an apply alone would keep.
 
+use client::Patch;
 use compose::{Manifest, labels};
 use serde_json::{Value, json};
 
@@ -32,6 +33,19 @@ pub(crate) fn other_managers(live: &Manifest) -> Vec<String> {
         }
     }
     managers
+}
+
+/// Returns the patch that gives a `live` workload the spec that it has once its drift is removed.
+pub(crate) fn replace_spec(live: &Manifest, manifest: &Manifest) -> Patch {
+    let mut desired = manifest.clone();
+    if let (Some(time), Some(template)) =
+        (live.pod_annotation(RESTARTED_AT), desired.template_mut())
+    {
+        let annotations =
+            template.metadata.get_or_insert_default().annotations.get_or_insert_default();
+        annotations.insert(RESTARTED_AT.to_owned(), time.to_owned());
+    }
+    Patch::Json(json!([{"op": "replace", "path": "/spec", "value": desired.to_json()["spec"]}]))
 }
 
 /// Compares two sets of fields in the format `FieldsV1`.

@@ -1,30 +1,31 @@
 //! Takes the variables that 0.2.0 has written into workloads out of the reach of the role `view`. The releases
 //! that have them keep them in Secrets, and the old revisions of the workloads are deleted.
 //!
-//! A workload that 0.2.0 has deployed keeps its own until its next release, because its containers would lose
-//! their `VOLUME`s.
+//! A running container keeps its own until its next release, because a new one would lose its `VOLUME`s.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use client::client::{DeleteOptions, Scope};
+use client::client::DeleteOptions;
 use client::{Client, Key, Kind};
-use collect_btree::CollectBTree as _;
 use compose::{Manifest, Service, labels};
 use daemon::Channel;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::apps::v1::{ControllerRevision, ReplicaSet};
-use k8s_openapi::api::core::v1::{EnvVarSource, Secret, SecretKeySelector};
+use k8s_openapi::api::core::v1::{EnvVarSource, Pod, Secret, SecretKeySelector};
 use kinds::ComposeRelease;
-use serde_json::Value;
+use serde_json::{Value, json};
 use well_known::annotations::IMAGE_ID;
 
 use crate::error::Result;
 use crate::history::{application_of, with_application};
-use crate::project::{ProjectClient, found};
+use crate::pods::is_active;
+use crate::project::{ProjectClient, find_projects, found};
 
 /// The API servers of the previous release reject a part of this until they are upgraded.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+const REVISION_LABELS: [&str; 2] = ["pod-template-hash", "controller-revision-hash"];
 
 /// Conceals the variables of all projects, as an upgrade must. Returns once that has succeeded.
 pub(crate) async fn conceal_everywhere(channel: Channel) {
@@ -35,16 +36,10 @@ pub(crate) async fn conceal_everywhere(channel: Channel) {
 }
 
 async fn try_everywhere(channel: &Channel) -> Result<()> {
-    let projection = ["metadata.namespace", "spec.project"].map(str::to_owned).into();
     let client = Client::new(channel.clone(), labels::MANAGER);
-    let (releases, _) =
-        client.list::<ComposeRelease>(&Scope { projection, ..Scope::default() }).await?;
-    let projects = releases.into_iter().map(|release| {
-        Key::new(release.metadata.namespace.unwrap_or_default(), release.spec.project)
-    });
 
     let mut result = Ok(());
-    for Key { namespace, name } in projects.collect_set() {
+    for Key { namespace, name } in find_projects(&client, "").await? {
         result = result.and(conceal(&ProjectClient::new(channel.clone(), &namespace, &name)).await);
     }
     result
@@ -116,10 +111,10 @@ pub(crate) async fn conceal(project: &ProjectClient) -> Result<()> {
     delete_old_revisions(project).await
 }
 
+/// Deletes the legacy revisions that no workload has, and no pod.
 async fn delete_old_revisions(project: &ProjectClient) -> Result<()> {
-    let mut converted = project.list_public().await?;
-    converted.retain(|object| object.is_workload() && !is_legacy_workload(object));
-    let owners = converted.iter().filter_map(|own| own.metadata().uid.as_deref()).collect_set();
+    let workloads = project.list_public().await?;
+    let pods = project.pods().await?;
 
     for (kind, template) in [
         (Kind::of::<ReplicaSet>(), "/spec/template"),
@@ -127,24 +122,32 @@ async fn delete_old_revisions(project: &ProjectClient) -> Result<()> {
     ] {
         for listed in project.client.list_raw(&kind, &project.scope()).await?.0 {
             let revision: Value = serde_json::from_slice(&listed.json)?;
-            let owner = &revision["metadata"]["ownerReferences"][0]["uid"];
-            let is_old = owner.as_str().is_some_and(|uid| owners.contains(uid))
-                && revision["spec"]["replicas"].as_u64().unwrap_or(0) == 0;
-            if !is_old || !revision.pointer(template).is_some_and(is_legacy_template) {
+            let Some(template) = revision.pointer(template).filter(|own| is_legacy_template(own))
+            else {
                 continue;
-            }
+            };
 
-            let key = Key::new(&project.namespace, listed.name.as_str());
-            found(project.client.delete_raw(&kind, &key, DeleteOptions::default()).await)?;
+            let owner = revision["metadata"]["ownerReferences"][0]["uid"].as_str();
+            let owner = workloads.iter().find(|own| own.metadata().uid.as_deref() == owner);
+            let is_old = owner.is_some_and(|owner| json!(owner.pod_spec()) != template["spec"]);
+            if is_old && !pods.iter().any(|pod| has_revision(pod, &listed.name)) {
+                let key = Key::new(&project.namespace, listed.name.as_str());
+                found(project.client.delete_raw(&kind, &key, DeleteOptions::default()).await)?;
+            }
         }
     }
     Ok(())
 }
 
+/// Returns whether a pod runs the ReplicaSet or ControllerRevision `name`, which ends with its hash.
+fn has_revision(pod: &Pod, name: &str) -> bool {
+    let labels = pod.metadata.labels.iter().flatten();
+    let mut hashes = labels.filter(|(key, _)| REVISION_LABELS.contains(&key.as_str()));
+    is_active(pod) && hashes.any(|(_, hash)| name.ends_with(hash.as_str()))
+}
+
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

@@ -1,5 +1,6 @@
 //! Reads and writes the objects of a project, which labels identify.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use client::client::{DeleteOptions, Scope};
@@ -10,7 +11,7 @@ use compose::{Application, Manifest, ManifestKind, labels};
 use daemon::Channel;
 use futures::future::try_join_all;
 use k8s_openapi::api::apps::v1::{ControllerRevision, ReplicaSet};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, Service};
 use kinds::{ComposeCommand, ComposeRelease};
 use serde_json::{Value, json};
 use well_known::annotations::{APPLIED_BY, FINISHED_AT, HOST_PORTS};
@@ -88,6 +89,34 @@ pub fn found<T>(result: std::result::Result<T, client::Error>) -> Result<Option<
     }
 }
 
+/// Returns the projects of a namespace, or of all if that is empty. A copy has no releases, nor has a
+/// project of 0.2.0.
+///
+/// # Errors
+/// If a request fails.
+pub async fn find_projects(
+    client: &Client,
+    namespace: &str,
+) -> std::result::Result<BTreeSet<Key>, client::Error> {
+    let scope = |labels: String| Scope {
+        namespace: namespace.to_owned(),
+        labels,
+        projection: vec!["metadata".to_owned(), "spec.project".to_owned()],
+        ..Scope::default()
+    };
+    let (releases, _) = client.list::<ComposeRelease>(&scope(String::new())).await?;
+    let managed = format!("{},{}={}", labels::PROJECT, labels::MANAGED_BY, labels::MANAGER);
+    let (services, _) = client.list::<Service>(&scope(managed)).await?;
+
+    let released = releases.into_iter().map(|own| (own.metadata.namespace, Some(own.spec.project)));
+    let running = services.into_iter().map(|Service { metadata, .. }| {
+        (metadata.namespace, metadata.labels.unwrap_or_default().remove(labels::PROJECT))
+    });
+    let keys =
+        released.chain(running).filter_map(|(namespace, name)| Some(Key::new(namespace?, name?)));
+    Ok(keys.collect_set())
+}
+
 /// Returns whether a Service must be deleted before `desired` can take effect.
 fn is_in_the_way(live: &Manifest, desired: &Manifest) -> bool {
     let (Manifest::Service(live), Manifest::Service(desired)) = (live, desired) else {
@@ -101,6 +130,10 @@ fn is_in_the_way(live: &Manifest, desired: &Manifest) -> bool {
     let keeps_node_ports = live.ports.iter().flatten().any(|port| port.node_port.is_some())
         && desired.allocate_load_balancer_node_ports == Some(false);
     was_headless != is_headless || keeps_node_ports
+}
+
+fn apply_patch(manifest: &Manifest) -> Patch {
+    Patch::Apply { body: manifest.to_json(), force: true }
 }
 
 /// Returns what the services of `application` no longer have. Claims are never among it.
@@ -231,9 +264,9 @@ impl ProjectClient {
         &self,
         client: &Client,
         manifest: &Manifest,
+        patch: Patch,
         before: Option<Manifest>,
     ) -> Result<Change> {
-        let patch = Patch::Apply { body: manifest.to_json(), force: true };
         let reply = client
             .patch_raw(&resource_of(manifest.kind()), &self.key(manifest.name()), patch)
             .await;
@@ -264,16 +297,13 @@ impl ProjectClient {
                 || is_in_the_way(live, manifest)
                 || live.claim_templates().len() + manifest.claim_templates().len() > 0
         });
-        match self.send(&self.client.dry_run(), manifest, before.clone()).await {
-            // What `rollout undo` has left is removed before the real apply.
-            Err(Error::Rejected { cause, .. })
-                if (is_recreated && cause.is_invalid())
-                    || cause.to_string().contains("may not specify more than") =>
-            {
-                Ok(unchecked(manifest))
-            }
-            // A dry run keeps what others have added, and the real apply does not.
-            Ok(_) if before.iter().any(|live| !drift::other_managers(live).is_empty()) => {
+        // The dry run of an apply would keep what others have added, and the real one does not.
+        let patch = match before.as_ref().filter(|live| !drift::other_managers(live).is_empty()) {
+            Some(live) => drift::replace_spec(live, manifest),
+            None => apply_patch(manifest),
+        };
+        match self.send(&self.client.dry_run(), manifest, patch, before.clone()).await {
+            Err(Error::Rejected { cause, .. }) if is_recreated && cause.is_invalid() => {
                 Ok(unchecked(manifest))
             }
             result => result,
@@ -304,7 +334,7 @@ impl ProjectClient {
             let others = Vec::from_iter(others.iter().map(String::as_str));
             take_over_manifest_fields(&self.client, &resource, &key, current, &others).await?;
         }
-        self.send(&self.client, manifest, live).await
+        self.send(&self.client, manifest, apply_patch(manifest), live).await
     }
 
     /// Changes some fields of an object.

@@ -32,12 +32,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use client::client::Scope;
 use collect_btree::CollectBTree as _;
 use compose::{Host, LoadOptions, Manifest, Options, Project, Rejected};
 use futures::FutureExt as _;
-use kinds::ComposeRelease;
 use kinds::compose_command::ServiceAction;
+use releases::project::find_projects;
 
 use crate::context::{ClusterFlags, Session};
 use crate::printers::escape_terminal;
@@ -268,18 +267,12 @@ impl Args {
         }
 
         let namespace = session.namespace.clone();
-        let scope = Scope {
-            namespace: namespace.clone(),
-            projection: vec!["spec.project".to_owned(), "metadata.name".to_owned()],
-            ..Scope::default()
-        };
-        let (releases, _) = session.client.list::<ComposeRelease>(&scope).await?;
-        let mut projects = releases.into_iter().map(|release| release.spec.project).collect_set();
+        let mut projects = find_projects(&session.client, &namespace).await?;
         ensure!(
             projects.len() <= 1,
             "namespace {namespace} has several projects. Name one with -p"
         );
-        Ok(Deployed::new(session, projects.pop_first().unwrap_or(namespace)))
+        Ok(Deployed::new(session, projects.pop_first().map_or(namespace, |key| key.name)))
     }
 
     /// Connects to a running project.

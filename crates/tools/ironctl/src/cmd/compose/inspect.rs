@@ -255,11 +255,8 @@ pub(super) async fn list_projects(
         })
         .collect_map();
 
-    // A project of 0.2.0 has no release.
-    let managed =
-        Scope { labels: format!("{}={}", labels::MANAGED_BY, labels::MANAGER), ..scope.clone() };
-    for service in client.list::<k8s_openapi::api::core::v1::Service>(&managed).await?.0 {
-        projects.entry(key_of(&service.metadata)).or_default();
+    for key in releases::project::find_projects(client, &scope.namespace).await? {
+        projects.entry(key).or_default();
     }
     for pod in
         client.list::<Pod>(&scope).await?.0.iter().filter(|pod| {
