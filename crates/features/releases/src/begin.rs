@@ -252,6 +252,9 @@ pub(crate) fn begin(
         && !request.spec.skip_snapshot
         && observed.bound_claims().next().is_some();
     if needs_snapshot {
+        if let Some(claim) = observed.foreign_claims.first() {
+            return Err(Error::ForeignVolume(claim.clone()));
+        }
         writes.log("Taking a snapshot of the volumes. --no-snapshot skips that");
         writes.enter(ReleasePhase::Snapshotting, observed.now);
     } else {

@@ -90,6 +90,11 @@ pub enum Error {
 
     #[error("its snapshot failed: {0}. To deploy without one, pass --no-snapshot")]
     SnapshotFailed(String),
+    #[error(
+        "its snapshot cannot include {0}, which is not a local volume. To deploy without one, pass \
+         --no-snapshot. To leave out only that claim, annotate it with ironclad.io/backup=false"
+    )]
+    ForeignVolume(String),
     #[error("the record of release {0} is gone. Choose a backup with 'ironclad volume restore'")]
     RecordGone(u32),
     #[error("release {0} took no snapshot. Choose a backup with 'ironclad volume restore'")]

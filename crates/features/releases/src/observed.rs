@@ -32,6 +32,8 @@ pub(crate) struct Observed {
     /// Whether a service listens on a port for which its rollout waits, if it has any and that was seen.
     pub(crate) listening: BTreeMap<String, bool>,
 
+    /// The claims that want backups, but whose driver is not the built-in one.
+    pub(crate) foreign_claims: Vec<String>,
     /// The request's own snapshot.
     pub(crate) snapshot: Option<RecoveryPoint>,
     /// The VolumeRestore that it waits for.

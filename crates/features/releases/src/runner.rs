@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use client::leader_election::{LeaderElectionConfig, run_as_leader};
 use client::operation::{self, Next, Operation};
-use client::{Cache, Client, InformerSpec, Key};
-use compose::{Project, labels};
+use client::{Cache, Client, InformerSpec, Key, local_volumes};
+use compose::{Manifest, Project, labels};
 use daemon::{Backoff, Channel, Clock, Context};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
@@ -161,12 +161,30 @@ async fn observe_listening(project: &ProjectClient, observed: &Observed) -> BTre
     listening
 }
 
+async fn foreign_claims(project: &ProjectClient, objects: &[Manifest]) -> Result<Vec<String>> {
+    let mut foreign = Vec::new();
+    for object in objects {
+        if let Manifest::PersistentVolumeClaim(claim) = object
+            && local_volumes::is_backed_up(claim)
+            && let Some(name) = object.volume_name()
+            && let Some(volume) = found(project.client.get::<PersistentVolume>("", name).await)?
+            && local_volumes::describe(&volume).is_none()
+        {
+            foreign.push(object.name().to_owned());
+        }
+    }
+    Ok(foreign)
+}
+
 /// Adds what only some phases and requests need.
 async fn observe_volumes(project: &ProjectClient, observed: &mut Observed) -> Result<()> {
     let request = &observed.request;
     let phase = request.status.phase;
     let may_restore = request.spec.on_failure == FailurePolicy::ReturnWithData;
 
+    if phase == ReleasePhase::Pending {
+        observed.foreign_claims = foreign_claims(project, &observed.objects).await?;
+    }
     if phase == ReleasePhase::Snapshotting || may_restore {
         observed.snapshot = project.find(&request.snapshot_name()).await?;
     }

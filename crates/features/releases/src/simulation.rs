@@ -60,6 +60,7 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
         1 => Just(Action::Run),
         1 => Just(Action::Cancel),
         1 => Just(Action::ToggleBackups),
+        1 => Just(Action::ToggleDriver),
         4 => (1..20_usize, 0..4_usize).prop_map(|(steps, writes)| Action::Crash { steps, writes }),
         3 => Just(Action::Finish),
     ];

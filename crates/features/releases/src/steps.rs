@@ -8,7 +8,7 @@ use collect_btree::CollectBTree as _;
 use kinds::Time;
 use kinds::compose_command::ServiceAction;
 use kinds::compose_release::ReleasePhase;
-use kinds::recovery_point::{BackupState, PointPhase};
+use kinds::recovery_point::{BackupState, PointPhase, PointVolume};
 use kinds::restore::{RestorePhase, RestoreReason};
 
 use crate::action::{Action, Step, Writes};
@@ -83,15 +83,12 @@ fn take_snapshot(observed: &Observed, writes: &mut Writes) -> Result<()> {
         PointPhase::Complete | PointPhase::Partial => {}
     }
 
-    for claim in observed.bound_claims() {
-        match point.status.volumes.iter().find(|volume| volume.claim_name == claim) {
-            Some(volume) if volume.state > BackupState::Unknown => {
-                return Err(Error::SnapshotFailed(format!("{claim}: {}", volume.message)));
-            }
-            Some(_) => {}
-            // It has opted out of backups, or its driver has its own.
-            None => writes.warn(&format!("the snapshot lacks the volume {claim}, as backups do")),
-        }
+    // A claim that the point lacks has opted out of backups, or has never been mounted.
+    let own =
+        |volume: &&PointVolume| observed.bound_claims().any(|claim| claim == volume.claim_name);
+    let mut volumes = point.status.volumes.iter().filter(own);
+    if let Some(failed) = volumes.find(|volume| volume.state > BackupState::Unknown) {
+        return Err(Error::SnapshotFailed(format!("{}: {}", failed.claim_name, failed.message)));
     }
     writes.status.recovery_point = Some(observed.request.snapshot_name());
     begin::start_changes(observed, writes);

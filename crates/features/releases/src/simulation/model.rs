@@ -62,6 +62,8 @@ pub(super) enum Action {
     Run,
     Cancel,
     ToggleBackups,
+    /// The volume gets another CSI driver, which no snapshot includes, or the built-in one again.
+    ToggleDriver,
     /// The runner works for some steps, and dies after some writes of the next.
     Crash {
         steps: usize,
@@ -89,6 +91,7 @@ pub(super) struct World {
     points: BTreeMap<String, RecoveryPoint>,
     restores: BTreeSet<String>,
     are_backups_down: bool,
+    is_volume_foreign: bool,
 
     /// The images that were built last.
     folder: [String; 3],
@@ -219,6 +222,8 @@ impl World {
             Action::Run => self.command(ServiceAction::Start, &["web"]),
             Action::Cancel => self.releases.last_mut().unwrap().spec.cancel = true,
             Action::ToggleBackups => self.are_backups_down ^= true,
+            Action::ToggleDriver if self.observe().is_none() => self.is_volume_foreign ^= true,
+            Action::ToggleDriver => {}
 
             Action::Crash { steps, writes } => {
                 (0..steps).try_for_each(|_| self.step(usize::MAX).map(drop))?;
@@ -263,6 +268,7 @@ impl World {
         Some(Observed {
             now,
             preempted_by,
+            foreign_claims: Vec::from_iter(self.is_volume_foreign.then(|| "data".to_owned())),
             history: History(others.cloned().collect()),
             objects: self.cluster.objects.clone(),
             pods: self.cluster.pods(),
@@ -369,7 +375,9 @@ impl World {
                     if has_failed { PointPhase::Failed } else { PointPhase::Complete };
 
                 self.points.insert(request.snapshot_name(), point);
-                self.saved.extend((!self.are_backups_down).then(|| request.uid().to_owned()));
+                if !self.are_backups_down && !self.is_volume_foreign {
+                    self.saved.insert(request.uid().to_owned());
+                }
             }
             Write::Restore(_) => {
                 assert!(
