@@ -48,6 +48,7 @@ echo '{apiVersion: ironclad.io/v1, kind: HostnameClaim, metadata: {name: blog.te
 rejected 'belongs to namespace blog' ironclad backup restore -n shop --to staging --host blog.test
 ironclad backup restore -n shop --to staging --host staging.test
 runs staging 2 12
+(cd / && ironclad compose -n staging exec web true)
 eventually prints rows in_web staging 'timeout 2 wget -qO- db:5000/table'
 ironclad backup restore -n shop --to data-only --skip-objects
 kubectl get -n data-only networkpolicy/ironclad-copy
