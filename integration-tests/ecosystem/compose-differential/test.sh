@@ -82,7 +82,7 @@ publish_base_image() {
   install -D image/peer "$ROOTFS/www/cgi-bin/peer"
 
   mkdir -m 1777 "$ROOTFS/tmp"
-  mkdir "$ROOTFS/etc"
+  mkdir -p "$ROOTFS/etc"
   printf '%s\n' root:x:0:0::/root:/bin/sh app:x:1000:1001::/var/lib/app:/bin/sh >"$ROOTFS/etc/passwd"
   printf '%s\n' root:x:0: app:x:1001: staff:x:50:app media:x:60: >"$ROOTFS/etc/group"
 
