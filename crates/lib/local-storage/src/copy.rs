@@ -55,8 +55,10 @@ pub(crate) struct TreeCopy<'a> {
     copied: HashMap<u64, Version>,
     /// Without one, each pass visits all files.
     tracker: Option<ChangeTracker>,
-    /// The inodes that the next pass visits, although no change of them is reported.
-    included: BTreeSet<u64>,
+    /// Returns the inodes of the files that are in use, and so may change without a report.
+    open_inodes: Box<dyn Fn() -> BTreeSet<u64> + 'a>,
+    /// What that has returned for the last pass.
+    were_open: BTreeSet<u64>,
 }
 
 impl<'a> TreeCopy<'a> {
@@ -68,7 +70,8 @@ impl<'a> TreeCopy<'a> {
             selection: None,
             copied: HashMap::new(),
             tracker: ChangeTracker::start(),
-            included: BTreeSet::new(),
+            open_inodes: Box::new(BTreeSet::new),
+            were_open: BTreeSet::new(),
         }
     }
 
@@ -78,9 +81,9 @@ impl<'a> TreeCopy<'a> {
         Self { selection: paths.map(|paths| paths.iter().map(in_destination).collect()), ..self }
     }
 
-    /// Has the next pass visit the files with these inodes, which may change without a report.
-    pub(crate) fn include(&mut self, inodes: &BTreeSet<u64>) {
-        self.included.extend(inodes);
+    /// Has each pass also visit the files with the inodes that `find` returns, then or for the pass before.
+    pub(crate) fn with_open_inodes(self, find: impl Fn() -> BTreeSet<u64> + 'a) -> Self {
+        Self { open_inodes: Box::new(find), ..self }
     }
 
     /// Makes the destination equal to the source, as far as that does not change meanwhile.
@@ -92,8 +95,10 @@ impl<'a> TreeCopy<'a> {
         settled_before: i64,
         checkpoint: &dyn Fn() -> Result<()>,
     ) -> Result<()> {
-        let changes = self.tracker.as_mut().and_then(|tracker| tracker.take(&mut self.included));
-        let included = std::mem::take(&mut self.included);
+        let mut included = std::mem::take(&mut self.were_open);
+        let changes = self.tracker.as_mut().and_then(|tracker| tracker.take(&mut included));
+        self.were_open = (self.open_inodes)();
+        included.extend(&self.were_open);
         let root = File::open(self.source)?;
 
         let mut pass = Pass {
@@ -353,7 +358,7 @@ impl Pass<'_> {
         if metadata.is_file() {
             self.copy_file(&File::open(fd_path(entry))?, destination)?;
         } else {
-            copy_special_file(entry, &metadata, destination)?;
+            copy_special_file(entry, destination)?;
         }
 
         let inode = destination.symlink_metadata()?.ino();
@@ -446,7 +451,8 @@ impl Pass<'_> {
 }
 
 /// Recreates a symlink, socket, pipe or device node.
-fn copy_special_file(entry: &File, metadata: &Metadata, destination: &Path) -> Result<()> {
+fn copy_special_file(entry: &File, destination: &Path) -> Result<()> {
+    let metadata = entry.metadata()?;
     if metadata.is_symlink() {
         rustix::fs::symlink(rustix::fs::readlinkat(entry, "", Vec::new())?, destination)?;
     } else {
@@ -512,6 +518,17 @@ mod tests {
     /// Treats every file as settled, so that only its `ctime` can reveal a change.
     fn run_pass(copy: &mut TreeCopy<'_>) {
         copy.pass(i64::MAX, &|| Ok(())).unwrap();
+    }
+
+    /// Runs a pass, and returns how many files and chunks it has looked at.
+    fn count_visits(copy: &mut TreeCopy<'_>) -> usize {
+        let visits = std::cell::Cell::new(0);
+        let count = || {
+            visits.set(visits.get() + 1);
+            Ok(())
+        };
+        copy.pass(i64::MAX, &count).unwrap();
+        visits.get()
     }
 
     fn directories() -> [tempfile::TempDir; 2] {
@@ -597,16 +614,10 @@ mod tests {
         let mut copy = TreeCopy::new(from, to);
         run_pass(&mut copy);
 
-        let visits = std::cell::Cell::new(0);
-        let count = || {
-            visits.set(visits.get() + 1);
-            Ok(())
-        };
         fs::write(from.join("busy/deep/1"), "changed").unwrap();
         fs::remove_file(from.join("busy/deep/2")).unwrap();
-        copy.pass(i64::MAX, &count).unwrap();
-        let can_track = nix::unistd::geteuid().is_root();
-        assert_eq!(visits.get() < 10, can_track, "{} visits", visits.get());
+        let visits = count_visits(&mut copy);
+        assert!(visits < 10, "{visits} visits");
 
         // A directory stays watched under its new name, and a symlink in its old place leads nowhere.
         fs::rename(from.join("moves"), from.join("busy/moved")).unwrap();
@@ -622,28 +633,59 @@ mod tests {
     }
 
     #[test]
-    fn write_through_a_hard_link_that_is_gone_is_copied() {
-        let [source, destination] = directories();
-        let [from, to] = [source.path(), destination.path()];
-        fs::write(from.join("table"), "old").unwrap();
-        let mut copy = TreeCopy::new(from, to);
-        copy.pass(i64::MIN, &|| Ok(())).unwrap();
+    fn change_through_a_hard_link_that_is_gone_is_copied() {
+        const IDLE_FILES: usize = 100;
+        let changes: [fn(&Path); 3] = [
+            |link| fs::write(link, "the new rows").unwrap(),
+            |link| fs::set_permissions(link, fs::Permissions::from_mode(0o400)).unwrap(),
+            |link| nix::unistd::truncate(link, 1).unwrap(),
+        ];
+        let cases = changes.into_iter().flat_map(|change| {
+            [("link", true), ("new/link", true), ("link", false), ("new/link", false)]
+                .map(|(link, has_fanotify)| (change, link, has_fanotify))
+        });
 
-        fs::hard_link(from.join("table"), from.join("link")).unwrap();
-        fs::write(from.join("link"), "new").unwrap();
-        fs::remove_file(from.join("link")).unwrap();
+        for (change, link, has_fanotify) in cases {
+            let [source, destination] = directories();
+            let [from, to] = [source.path(), destination.path()];
+            fs::write(from.join("table"), "old").unwrap();
+            (0..IDLE_FILES).for_each(|file| fs::write(from.join(file.to_string()), "").unwrap());
 
-        run_pass(&mut copy);
-        assert_eq!(fs::read(to.join("table")).unwrap(), b"new");
+            let mut copy = TreeCopy::new(from, to);
+            if !has_fanotify {
+                copy.tracker.as_ref().unwrap().stop_fanotify();
+            }
+            copy.pass(i64::MIN, &|| Ok(())).unwrap();
+
+            fs::create_dir(from.join("new")).unwrap();
+            fs::hard_link(from.join("table"), from.join(link)).unwrap();
+            change(&from.join(link));
+            fs::remove_file(from.join(link)).unwrap();
+            fs::remove_dir(from.join("new")).unwrap();
+
+            let visits = count_visits(&mut copy);
+            let [original, copied] = [from, to].map(|dir| dir.join("table"));
+            let state = |file: &Path| (fs::read(file).unwrap(), file.metadata().unwrap().mode());
+            assert_eq!(state(&copied), state(&original), "{link} {has_fanotify}");
+
+            let file_system = nix::sys::statfs::statfs(from).unwrap().filesystem_type();
+            let knows_inodes = has_fanotify
+                && nix::unistd::geteuid().is_root()
+                && crate::changes::KNOWN_HANDLES.contains(&file_system);
+            assert_eq!(visits < IDLE_FILES, knows_inodes, "{visits} visits");
+        }
     }
 
     #[test]
-    fn included_file_is_visited_although_nothing_reports_its_change() {
+    fn file_that_was_open_is_visited_although_nothing_reports_its_change() {
         let [source, destination] = directories();
         let [outside, _] = directories();
         let [from, to] = [source.path(), destination.path()];
         fs::write(from.join("table"), "old").unwrap();
-        let mut copy = TreeCopy::new(from, to);
+
+        let open = std::cell::Cell::new([from.join("table").metadata().unwrap().ino()].into());
+        let mut copy = TreeCopy::new(from, to).with_open_inodes(|| open.take());
+        copy.tracker.as_ref().unwrap().stop_fanotify();
         copy.pass(i64::MIN, &|| Ok(())).unwrap();
 
         // Like a write through a memory mapping, this one causes no event in the volume.
@@ -651,7 +693,6 @@ mod tests {
         fs::write(outside.path().join("link"), "new").unwrap();
         fs::remove_file(outside.path().join("link")).unwrap();
 
-        copy.include(&[from.join("table").metadata().unwrap().ino()].into());
         run_pass(&mut copy);
         assert_eq!(fs::read(to.join("table")).unwrap(), b"new");
     }

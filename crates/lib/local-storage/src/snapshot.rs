@@ -417,7 +417,9 @@ impl VolumeStore {
             .map(|copy| self.open_files(copy.volume).map_err(Failure::of(copy.volume)));
         let sources: Vec<Contents> = sources.collect::<Result<_, _>>()?;
         let mut trees = Vec::from_iter(copies.iter().zip(&sources).map(|(copy, source)| {
-            TreeCopy::new(source.path(), copy.destination.path()).only(source.entries())
+            TreeCopy::new(source.path(), copy.destination.path())
+                .only(source.entries())
+                .with_open_inodes(|| open_inodes(&self.cgroups_of_users(&copy.volume.id)))
         }));
 
         let mut live_passes = || {
@@ -428,7 +430,6 @@ impl VolumeStore {
                 host::sync_file_system(sources[index].path()).map_err(Failure::of(volume))?;
 
                 let started = self.clock.monotonic();
-                trees[index].include(&open_inodes(&self.cgroups_of_users(&volume.id)));
                 trees[index]
                     .pass(settled_before, &|| checkpoint(destination))
                     .map_err(Failure::of(volume))?;
@@ -468,7 +469,6 @@ impl VolumeStore {
         rendezvous.reach(CaptureStage::Paused);
 
         for (FileCopy { volume, destination }, tree) in copies.iter().zip(&mut trees) {
-            tree.include(&open_inodes(&self.cgroups_of_users(&volume.id)));
             let in_time = || match &pause {
                 Some(pause) if self.clock.monotonic() >= pause.deadline => {
                     Err(Error::PauseTooLong(MAX_PAUSE))
