@@ -139,6 +139,10 @@ pub enum Error {
     VolumeLost(String),
     #[error("{0:?} is not a StorageClass of local volumes. Pass --storage-class")]
     ForeignClass(String),
+    #[error("cannot look for a newer recovery point: {0}")]
+    NewestPointUnknown(String),
+    #[error("node {0} is not ready yet")]
+    NodeStarting(String),
     #[error("node {0} cannot restore volumes. Upgrade it")]
     NodeTooOld(String),
     #[error("{0} and its backup have different volumeModes")]

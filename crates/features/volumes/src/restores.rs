@@ -3,8 +3,9 @@
 //! A restore takes a `survey`, lists the `copies` of each claim, and makes a `plan`. Its `steps` fill
 //! new directories beside the volumes, and only then stop the pods and switch. So one that fails
 //! before that leaves the volumes as they were. `recovery` does the same for a cluster that was
-//! restored.
+//! restored, and `catch_up` for its namespaces without volumes.
 
+mod catch_up;
 pub(crate) mod cleanup;
 pub(crate) mod copies;
 mod execution;

@@ -111,6 +111,10 @@ pub struct NamespaceRestoreSpec {
     #[schemars(regex(pattern = "^/"))]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
+    /// The revision of the cluster's backup that the namespace has just come from. The objects of a later
+    /// point replace its own, unless they come with its volumes. A restore of the cluster sets this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub after_revision: Option<i64>,
     /// Restore into an isolated scratch namespace, wait until the workloads are ready, and delete it.
     pub rehearsal: bool,
     /// How long a rehearsal waits for the workloads. The default is 600.

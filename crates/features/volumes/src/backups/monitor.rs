@@ -274,9 +274,12 @@ impl<'a> Pass<'a> {
         let mut points = Vec::from_iter(points.into_iter().chain(&recreated));
         points.sort_by_key(|point| point.status.time);
 
-        let is_restoring = volumes
-            .iter()
-            .any(|bound| hold::is_held(&bound.volume) && bound.volume.error().is_none());
+        let restores = Restore::cached(&self.backups.requests);
+        let is_restoring =
+            restores.iter().any(|own| own.is_running() && own.target_namespace() == name)
+                || volumes
+                    .iter()
+                    .any(|bound| hold::is_held(&bound.volume) && bound.volume.error().is_none());
         let mut due_times = Vec::new();
         for bound in volumes {
             let claim = &bound.volume.claim;
@@ -333,7 +336,7 @@ impl<'a> Pass<'a> {
             self.findings.push(finding);
         }
 
-        // A point would be partial, and the end of the restore starts another pass.
+        // A point would be partial or have outdated objects, and the end of the restore starts another pass.
         if is_restoring {
             return;
         }

@@ -28,7 +28,7 @@ use wire::apiserver::{ReplaceVolumeRequest, TransferStart, VolumeRequest};
 use super::request::{Cause, Restore, STAGING_PREFIX};
 use super::steps::Step;
 use super::survey::Survey;
-use super::{mismatch, plan, rehearsal};
+use super::{catch_up, mismatch, plan, rehearsal};
 use crate::catalog::{Point, VolumeBackup, lineage};
 use crate::claims::actual_bytes;
 use crate::cluster::{CHUNK_BYTES, VolumeClient, node_error, report_progress, transfer_start};
@@ -179,6 +179,12 @@ impl Execution<'_> {
             Condition::new(type_, true, *reason, message, self.clock.now()),
         );
 
+        // No user follows this restore.
+        let is_unreported = !has_succeeded && mismatch::message(self.restore).is_none();
+        if is_unreported && self.restore.spec.after_revision.is_some() {
+            mismatch::record(status, message, self.clock.now());
+        }
+
         let has_started = status.phase != RestorePhase::Pending;
         self.set_phase(
             status,
@@ -188,10 +194,16 @@ impl Execution<'_> {
 
     async fn plan(&self) -> Result<()> {
         let Self { cluster, config, targets, restore, .. } = self;
-        let mut plan = plan::plan(
-            restore,
-            &Survey::take(cluster, config, targets, restore, self.clock.now()).await?,
-        );
+        let survey = Survey::take(cluster, config, targets, restore, self.clock.now()).await?;
+
+        let mut request = Restore::clone(restore);
+        if let Some(revision) = restore.spec.after_revision {
+            match catch_up::newer_point(restore, revision, &survey, &config.node_name)? {
+                Some(point) => request.spec.options.from = vec![point],
+                None => return restore.delete(cluster).await,
+            }
+        }
+        let mut plan = plan::plan(&request, &survey);
 
         if restore.spec.is_isolated() && !config.has_network_policies {
             let message = "a copy cannot be isolated while NetworkPolicies are disabled. With --to, you can pass --no-isolation";
@@ -475,8 +487,9 @@ impl Execution<'_> {
                 recovering.extend(hold::recovery_options(&volume).map(|options| (volume, options)));
             }
         }
-        let mut revisions = recovering.iter().filter_map(|(_, options)| options.objects_revision);
-        if revisions.any(|revision| revision < point.revision) && point.errors.is_empty() {
+        let revisions = recovering.iter().filter_map(|(_, options)| options.objects_revision);
+        let oldest = revisions.chain(restore.spec.after_revision).min();
+        if oldest.is_some_and(|revision| revision < point.revision) && point.errors.is_empty() {
             matching.prune(point.time(), outcome).await?;
         }
         matching.replace_workloads(has_changed, outcome).await?;

@@ -250,7 +250,7 @@ impl<'a> Planner<'a> {
 
     /// Returns whether the request takes a whole namespace back to `point`, code included.
     fn replaces_objects(&self, point: &Point) -> bool {
-        self.options.replace
+        (self.options.replace || self.restore.spec.after_revision.is_some())
             && self.options.has_objects()
             && point.objects_digest.is_some()
             && !self.restore.spec.rehearsal
@@ -296,13 +296,15 @@ impl<'a> Planner<'a> {
         let point =
             self.matching_point(claim, choice).filter(|point| Some(point.revision) > revision);
 
-        let mut claims =
-            Vec::from_iter(point.iter().flat_map(|point| point.claims()).map(str::to_owned));
-        claims.retain(|claim| {
+        point.map(|point| self.missing_claims(point)).unwrap_or_default()
+    }
+
+    fn missing_claims(&self, point: &Point) -> Vec<String> {
+        let is_missing = |claim: &&str| {
             self.target_volume(claim).is_none()
                 && !self.survey.claims.contains_key(&self.restore.target_claim(claim))
-        });
-        claims
+        };
+        point.claims().filter(is_missing).map(str::to_owned).collect()
     }
 
     /// Returns whether the named claim is one of those that come back after a restore of the cluster.
@@ -329,6 +331,10 @@ impl<'a> Planner<'a> {
     fn first_claims(&self, eligible: &[&Point]) -> Vec<String> {
         if let Some(claim) = &self.options.claim_name {
             return vec![claim.clone()];
+        }
+
+        if let (Some(_), Some(point)) = (self.restore.spec.after_revision, self.named_point) {
+            return self.missing_claims(point);
         }
 
         // A point of 0.2.0 has one volume.

@@ -15,7 +15,7 @@ use collect_btree::CollectBTree as _;
 use jiff::{SignedDuration, Timestamp};
 use kinds::NamespaceRestore;
 use kinds::condition::{find_true, printable};
-use kinds::restore::{CopyKind, FAILED, NamespaceRestoreSpec, RestoreOptions};
+use kinds::restore::{CopyKind, FAILED, NamespaceRestoreSpec};
 use shell::command;
 use store_backup::recovery::volumes::RecoveryOptions;
 use volume_inventory::Volume;
@@ -50,20 +50,8 @@ pub(crate) enum Decision {
     Ask(String),
 }
 
-/// Returns the restore of a namespace that the flags of the cluster's restore stand for.
 fn base_request(namespace: &str, options: &RecoveryOptions) -> Restore {
-    let spec = NamespaceRestoreSpec {
-        namespace: namespace.to_owned(),
-        directory: options.directory.as_ref().map(|dir| dir.display().to_string()),
-        options: RestoreOptions {
-            time: options.time.map(kinds::Time),
-            decline_all: options.decline_newer,
-            delete_unmanaged_pods: true,
-            ..RestoreOptions::default()
-        },
-        ..NamespaceRestoreSpec::default()
-    };
-    Restore { spec, ..Restore::default() }
+    Restore { spec: options.request(namespace), ..Restore::default() }
 }
 
 /// Decides which data a bound volume gets. `own_node` is the node of this host.

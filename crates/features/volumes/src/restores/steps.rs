@@ -73,6 +73,8 @@ pub(crate) fn exhaustion(restore: &Restore) -> Option<Cause> {
     let has_switched = status.phase == RestorePhase::CreatingObjects && !restore.spec.rehearsal;
     let limit = match status.phase {
         RestorePhase::CleaningUp | RestorePhase::Finished => return None,
+        // A new host may still be starting, and no user repeats this restore.
+        RestorePhase::Pending if restore.spec.after_revision.is_some() => MAX_SWITCH_FAILURES,
         _ if has_switched => MAX_SWITCH_FAILURES,
         RestorePhase::Switching | RestorePhase::Releasing => MAX_SWITCH_FAILURES,
         _ => MAX_FAILURES,

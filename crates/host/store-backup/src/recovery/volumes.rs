@@ -1,19 +1,22 @@
 //! Prepares the state of a backup for a cluster whose volumes have moved on since.
 //!
 //! Each local PersistentVolume comes back on hold. So no pod, on any node, starts on it before the
-//! volume controller has found its newest copy.
+//! volume controller has found its newest copy. On a new host, each namespace also gets a request for the
+//! objects of its newest recovery point.
 
 use std::path::PathBuf;
 
 use anyhow::Context as _;
 use bytes::Bytes;
 use jiff::Timestamp;
+use kinds::NamespaceRestore;
+use kinds::restore::{NamespaceRestoreSpec, RestoreOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use well_known::annotations::{POPULATE_FROM, RECOVERY};
 use well_known::labels::VOLUME_NODE;
 
-use super::stored_object::edit_object;
+use super::stored_object::{edit_object, encode};
 use crate::archive::Backup;
 use crate::namespace::load_keys;
 
@@ -21,6 +24,8 @@ use crate::namespace::load_keys;
 pub const RECOVERY_HOLD: &str = "recovery";
 
 const VOLUMES_PREFIX: &[u8] = b"/registry/persistentvolumes/";
+const NAMESPACES_PREFIX: &[u8] = b"/registry/namespaces/";
+const RESTORES_PREFIX: &[u8] = b"/registry/ironclad.io/namespacerestores/";
 
 /// The operations that must not run a second time, and the reports about another time.
 const DROPPED_PREFIXES: [&[u8]; 6] = [
@@ -28,7 +33,7 @@ const DROPPED_PREFIXES: [&[u8]; 6] = [
     b"/registry/ironclad.io/clusterproblems/",
     b"/registry/ironclad.io/backupreports/",
     b"/registry/ironclad.io/clusterrecoverypoints/",
-    b"/registry/ironclad.io/namespacerestores/",
+    RESTORES_PREFIX,
     b"/registry/ironclad.io/volumerestores/",
 ];
 
@@ -48,18 +53,72 @@ pub struct RecoveryOptions {
     pub objects_revision: Option<i64>,
 }
 
-/// Puts all local volumes of `backup` on hold, and drops its requests for backups and restores.
+impl RecoveryOptions {
+    /// Returns the restore of a namespace that the flags of the cluster's restore stand for.
+    #[must_use]
+    pub fn request(&self, namespace: &str) -> NamespaceRestoreSpec {
+        NamespaceRestoreSpec {
+            namespace: namespace.to_owned(),
+            directory: self.directory.as_ref().map(|dir| dir.display().to_string()),
+            options: RestoreOptions {
+                time: self.time.map(kinds::Time),
+                decline_all: self.decline_newer,
+                delete_unmanaged_pods: true,
+                ..RestoreOptions::default()
+            },
+            ..NamespaceRestoreSpec::default()
+        }
+    }
+
+    /// Returns the restore that gives a namespace its newest objects. A host that has survived goes back to
+    /// the backup on purpose, and the objects of `kube-system` must fit the release that runs.
+    fn catch_up(&self, namespace: &str) -> Option<NamespaceRestore> {
+        if self.replaced_node.is_none() || namespace == "kube-system" {
+            return None;
+        }
+
+        let after_revision = Some(self.objects_revision?);
+        let spec = NamespaceRestoreSpec { after_revision, ..self.request(namespace) };
+        let mut restore = NamespaceRestore { spec, ..NamespaceRestore::default() };
+
+        let uid = uuid::Uuid::new_v4().to_string();
+        let prefix = format!("recovery-{namespace}-");
+        let metadata = &mut restore.metadata;
+        metadata.name = Some(format!("{prefix}{uid:.5}"));
+        metadata.generate_name = Some(prefix);
+        metadata.uid = Some(uid);
+        metadata.generation = Some(1);
+        Some(restore)
+    }
+}
+
+/// Puts all local volumes of `backup` on hold, and replaces its requests for backups and restores.
 pub(super) async fn hold(backup: &mut Backup, options: &RecoveryOptions) -> anyhow::Result<()> {
     // A KMS plugin may not run yet, and is rarely needed for PersistentVolumes.
     let encryption = load_keys(backup).await.ok().flatten();
-    let options = serde_json::to_string(options)?;
+    let annotation = serde_json::to_string(options)?;
+    let now = apimachinery::time::format(daemon::Clock::system().now());
     let mut writes = Vec::new();
 
     for (key, value) in backup.state.entries() {
+        if let Some(namespace) = key.strip_prefix(NAMESPACES_PREFIX)
+            && let Some(restore) = options.catch_up(str::from_utf8(namespace)?)
+        {
+            let name = restore.metadata.name.as_deref().unwrap_or_default();
+            let key = [RESTORES_PREFIX, name.as_bytes()].concat();
+
+            let mut object = serde_json::to_value(&restore)?;
+            object["apiVersion"] = "ironclad.io/v1".into();
+            object["kind"] = "NamespaceRestore".into();
+            object["metadata"]["creationTimestamp"] = now.as_str().into();
+            let value = encode(&key, &object, encryption.as_ref())?;
+            writes.push((key.into(), Some(value)));
+        }
+
         let new_value = if DROPPED_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
             None
         } else if key.starts_with(VOLUMES_PREFIX) {
-            let hold = |volume: &mut Value| hold_volume(volume, &options);
+            let hold = |volume: &mut Value| hold_volume(volume, &annotation);
             let held = edit_object(key, value, encryption.as_ref(), hold).await;
             Some(held.with_context(|| format!("cannot read {}", String::from_utf8_lossy(key)))?)
         } else {
@@ -79,5 +138,25 @@ fn hold_volume(volume: &mut Value, options: &str) {
         let annotations = &mut volume["metadata"]["annotations"];
         annotations[POPULATE_FROM] = RECOVERY_HOLD.into();
         annotations[RECOVERY] = options.into();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_host_asks_for_newer_objects() {
+        for (replaced_node, namespace, expected) in
+            [(Some("n1"), "shop", Some(7)), (Some("n1"), "kube-system", None), (None, "shop", None)]
+        {
+            let options = RecoveryOptions {
+                replaced_node: replaced_node.map(str::to_owned),
+                objects_revision: Some(7),
+                ..RecoveryOptions::default()
+            };
+            let restore = options.catch_up(namespace);
+            assert_eq!(restore.and_then(|restore| restore.spec.after_revision), expected);
+        }
     }
 }

@@ -1,0 +1,158 @@
+//! Finds the newest objects of a namespace after a restore of the cluster on a new host. All of it is pure.
+//!
+//! Objects that belong to a volume's data come with that instead. See `recovery`.
+
+use client::Key;
+
+use super::copies::{Tenant, is_in_time};
+use super::request::Restore;
+use super::survey::Survey;
+use crate::error::{Error, Result};
+
+/// Returns the ID of the point whose objects replace those of the cluster's backup at `revision`, if any does.
+///
+/// # Errors
+/// If that is not known yet, or if the point has volumes and the host's node, `own_node`, is still starting.
+pub(super) fn newer_point(
+    restore: &Restore,
+    revision: i64,
+    survey: &Survey,
+    own_node: &str,
+) -> Result<Option<String>> {
+    let namespace = &restore.spec.namespace;
+    let options = &restore.spec.options;
+    if survey.namespace.as_ref().is_none_or(|live| live.deletion_timestamp.is_some()) {
+        return Ok(None);
+    }
+
+    if let Some(error) = survey.unreadable_targets.values().next()
+        && !options.decline_all
+    {
+        // The recovery of a volume reports it too, and must not wait for this restore.
+        let has_volume = survey.volumes.iter().any(|volume| {
+            volume.is_bound && volume.is_held && volume.claim.namespace == *namespace
+        });
+        return if has_volume { Ok(None) } else { Err(Error::NewestPointUnknown(error.clone())) };
+    }
+
+    let tenant = Tenant::of(restore, survey);
+    let tenant = tenant.map_err(|cause| Error::NewestPointUnknown(cause.message))?;
+    let newest = tenant.points.iter().map(|found| found.point).rfind(|point| {
+        point.revision > revision
+            && point.objects_digest.is_some()
+            && is_in_time(point.latest_time(), options)
+    });
+    let Some(point) = newest else { return Ok(None) };
+
+    let is_recovered = |claim: &str| {
+        survey.volume_of(&Key::new(namespace, claim)).is_some()
+            && tenant.copies(claim).iter().any(|copy| copy.point().is_some())
+    };
+    if point.claims().any(is_recovered) {
+        return Ok(None);
+    }
+
+    if !point.volumes.is_empty() && survey.nodes.unreachable.iter().any(|node| node == own_node) {
+        return Err(Error::NodeStarting(own_node.to_owned()));
+    }
+    Ok(Some(point.id.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use jiff::Timestamp;
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+    use super::*;
+    use crate::catalog::{Catalog, Point, VolumeBackup};
+    use crate::restores::plan::plan;
+    use crate::restores::survey::VolumeInfo;
+
+    /// The namespace has the points `10`, `20` and `30`, which are also their revisions and times. Those in
+    /// `with_data` have the claim `db`.
+    fn survey(with_data: &[i64]) -> Survey {
+        let namespace = ObjectMeta {
+            name: Some("shop".to_owned()),
+            uid: Some("uid".to_owned()),
+            ..ObjectMeta::default()
+        };
+        let mut backup = VolumeBackup::default();
+        backup.claim.metadata.name = Some("db".to_owned());
+
+        let points = [10, 20, 30].map(|revision| Point {
+            id: revision.to_string(),
+            cluster_id: Some("cluster".to_owned()),
+            created_at: Timestamp::from_second(revision).unwrap(),
+            revision,
+            namespace: namespace.clone(),
+            objects_digest: Some(String::new()),
+            volumes: Vec::from_iter(with_data.contains(&revision).then(|| backup.clone())),
+            ..Point::default()
+        });
+        Survey {
+            namespace: Some(namespace),
+            catalogs: vec![Catalog { points: points.map(Arc::new).into(), ..Catalog::default() }],
+            ..Survey::default()
+        }
+    }
+
+    fn held_volume() -> VolumeInfo {
+        let claim = Key::new("shop", "db");
+        VolumeInfo { claim, is_bound: true, is_held: true, ..VolumeInfo::default() }
+    }
+
+    fn request() -> Restore {
+        let mut restore = Restore::default();
+        restore.spec.namespace = "shop".to_owned();
+        restore
+    }
+
+    #[test]
+    fn namespace_gets_the_newest_objects_unless_they_come_with_a_volume() {
+        for (revision, time, has_volume, with_data, expected) in [
+            (15, None, false, &[][..], Some("30")),
+            (15, Some(25), false, &[], Some("20")),
+            (35, None, false, &[], None),
+            (15, None, true, &[10, 20, 30], None),
+            // The claim has opted out, was deleted after the cluster's backup, or was created after it.
+            (15, None, true, &[], Some("30")),
+            (15, None, true, &[10], Some("30")),
+            (15, None, false, &[30], Some("30")),
+        ] {
+            let mut survey = survey(with_data);
+            survey.volumes.extend(has_volume.then(held_volume));
+            let mut restore = request();
+            restore.spec.options.time =
+                time.map(|time| Timestamp::from_second(time).unwrap().into());
+
+            let found = newer_point(&restore, revision, &survey, "n1").unwrap();
+            assert_eq!(
+                found.as_deref(),
+                expected,
+                "{revision} {time:?} {has_volume} {with_data:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn unreadable_target_is_not_taken_for_an_empty_one() {
+        let mut survey = survey(&[]);
+        survey.unreadable_targets.insert("s3://bucket".to_owned(), "it is down".to_owned());
+        newer_point(&request(), 35, &survey, "n1").unwrap_err();
+    }
+
+    #[test]
+    fn plan_replaces_the_objects_and_leaves_held_volumes_to_their_recovery() {
+        let mut survey = survey(&[10]);
+        survey.volumes.push(held_volume());
+        let mut restore = request();
+        restore.spec.after_revision = Some(15);
+        restore.spec.options.from = vec!["30".to_owned()];
+
+        let plan = plan(&restore, &survey);
+        assert_eq!((plan.obstacle, plan.matching_point.as_deref()), (None, Some("30")));
+        assert!(plan.volumes.is_empty() && plan.copies.is_empty());
+    }
+}
