@@ -79,7 +79,7 @@ impl Backups {
         })
     }
 
-    /// Runs until it is dropped. `core` has the claims and the local volumes, and `nodes` the CSINodes.
+    /// Runs until it is dropped. `core` has the namespaces, the claims and the local volumes, and `nodes` the CSINodes.
     pub(crate) async fn run(
         self: Arc<Self>,
         core: &Cache,

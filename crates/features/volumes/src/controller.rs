@@ -7,7 +7,7 @@ use client::leader_election::{LeaderElectionConfig, run_as_leader};
 use client::local_volumes::NODE_LABEL;
 use client::{Cache, InformerSpec, Recorder, operation};
 use daemon::Context;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSINode, StorageClass};
 use kinds::{
     BackupReport, ClusterRecoveryPoint, NamespaceRestore, RecoveryPoint, VolumeMove, VolumeRestore,
@@ -84,6 +84,7 @@ impl Controller {
             .kind(InformerSpec::<PersistentVolume>::all().labels(NODE_LABEL))
             .kind(InformerSpec::<PersistentVolumeClaim>::all())
             .kind(InformerSpec::<StorageClass>::all())
+            .kind(InformerSpec::<Namespace>::all().skip_undecodable())
             .kind(crds)
             .start(ctx);
 

@@ -41,3 +41,4 @@ pub use cluster::{VolumeClient, node_error};
 pub use config::{BackupTargetUser, Config};
 pub use controller::run;
 pub use error::Error;
+pub use targets::readable_targets;

@@ -2,12 +2,34 @@
 
 use std::path::Path;
 
+use host::data_dir::{BACKUP_DIRECTORY, DataDir};
+use host::settings::BackupConfig;
 use store_backup::target::Target;
 use store_backup::writer;
 
 use crate::catalog::{Catalog, CatalogReader};
 use crate::config::Config;
 use crate::error::Result;
+
+/// Returns the configured target, and then the directories that may have other backups.
+///
+/// # Errors
+/// If the settings of one are invalid.
+pub fn readable_targets(
+    config: &BackupConfig,
+    data_dir: &DataDir,
+    directory: Option<&Path>,
+) -> Result<Vec<Target>> {
+    let default_dir = data_dir.dir().join(BACKUP_DIRECTORY);
+    let mut targets = vec![Target::open(config)?];
+
+    for dir in [&*config.dir, &default_dir].into_iter().chain(directory) {
+        if targets.iter().all(|target| target.dir.as_deref() != Some(dir)) {
+            targets.push(Target::in_directory(dir)?);
+        }
+    }
+    Ok(targets)
+}
 
 /// Opens and reads targets.
 pub(crate) struct Targets {
@@ -27,17 +49,9 @@ impl Targets {
         Ok(target)
     }
 
-    /// Returns the configured target, and then the directories that may have other backups.
+    /// See [`readable_targets`].
     pub(crate) fn readable(&self, directory: Option<&Path>) -> Result<Vec<Target>> {
-        let default_dir = self.config.data_dir.dir().join(host::data_dir::BACKUP_DIRECTORY);
-        let mut targets = vec![Target::open(&self.config.backup)?];
-
-        for dir in [&*self.config.backup.dir, &default_dir].into_iter().chain(directory) {
-            if targets.iter().all(|target| target.dir.as_deref() != Some(dir)) {
-                targets.push(Target::in_directory(dir)?);
-            }
-        }
-        Ok(targets)
+        readable_targets(&self.config.backup, &self.config.data_dir, directory)
     }
 
     /// Reads what `target` has of a namespace, or of all if that is empty.

@@ -1,12 +1,13 @@
 //! `BackupReport`: what the volume controller has last found in the backup target. See ADR 50.
 
-use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::condition::Time;
 use crate::definition::{Column, Definition, Scope};
+pub use crate::recovery_point::is_recent;
+use crate::recovery_point::{PointPhase, PointVolume, RecoveryPointStatus};
 
 /// How `BackupReport` is served.
 pub const DEFINITION: Definition = Definition::of::<BackupReport>(
@@ -25,14 +26,8 @@ pub const NAME: &str = "cluster";
 /// The name of the check that says whether all volumes can be restored.
 pub const VOLUMES_CHECK: &str = "volume backups";
 
-/// What the target held longer ago than this is unknown.
-const MAX_CHECK_AGE: SignedDuration = SignedDuration::from_mins(75);
-
-/// Returns whether a look at the target still counts.
-#[must_use]
-pub fn is_recent(check_time: Option<Time>, now: Timestamp) -> bool {
-    check_time.is_some_and(|time| now.duration_since(time.0).abs() <= MAX_CHECK_AGE)
-}
+/// The most points in [`BackupReportStatus::orphaned_points`], which must fit into one object.
+pub const MAX_ORPHANED_POINTS: usize = 1000;
 
 /// Says whether the backups of the local volumes can be restored. The volume controller lists the
 /// target every five minutes, and writes the object named cluster.
@@ -76,6 +71,43 @@ pub struct BackupReportStatus {
     pub is_target_failing: bool,
     /// The results.
     pub checks: Vec<Check>,
+    /// The recovery points of deleted namespaces, newest first. The oldest of more than 1000 are left out.
+    pub orphaned_points: Vec<PointSummary>,
+}
+
+/// One row of 'ironclad backup list'.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PointSummary {
+    /// The namespace that was backed up.
+    pub namespace: String,
+    /// The name of the point.
+    pub name: String,
+    /// When the backup began.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time: Option<Time>,
+    /// Whether it has everything.
+    pub phase: PointPhase,
+    /// The bucket, or the directory with its host.
+    pub location: String,
+    /// The local volumes of the namespace.
+    pub volumes: Vec<PointVolume>,
+}
+
+impl PointSummary {
+    /// Describes the point `name` of `namespace`.
+    #[must_use]
+    pub fn new(namespace: &str, name: &str, status: RecoveryPointStatus) -> Self {
+        let RecoveryPointStatus { time, phase, location, volumes, .. } = status;
+        Self {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            time,
+            phase,
+            location,
+            volumes,
+        }
+    }
 }
 
 /// One row of 'ironclad status'.

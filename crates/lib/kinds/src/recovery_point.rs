@@ -1,11 +1,10 @@
 //! `RecoveryPoint` and `ClusterRecoveryPoint`: backups of a namespace and of the cluster. See ADR 50.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::backup_report::is_recent;
 use crate::condition::{Condition, Time};
 use crate::definition::{Column, Definition, Scope};
 
@@ -34,6 +33,15 @@ pub const CLUSTER_DEFINITION: Definition = Definition::of::<ClusterRecoveryPoint
 
 /// The condition that the point has everything, and that all of it was found in the target.
 pub const VERIFIED: &str = "Verified";
+
+/// What the target held longer ago than this is unknown.
+const MAX_CHECK_AGE: SignedDuration = SignedDuration::from_mins(75);
+
+/// Returns whether a look at the target still counts.
+#[must_use]
+pub fn is_recent(check_time: Option<Time>, now: Timestamp) -> bool {
+    check_time.is_some_and(|time| now.duration_since(time.0).abs() <= MAX_CHECK_AGE)
+}
 
 /// Backs up the objects, local volumes and pushed images of its namespace, and then shows what the
 /// backup target has of them. Deleting the object deletes no backup.

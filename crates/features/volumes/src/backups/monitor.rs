@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use client::undeleted_claims::former_uids;
 use client::{Cache, Subresource};
 use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::backup_report::{
-    self, BackupReport, BackupReportStatus, Check, CheckState, VOLUMES_CHECK,
+    self, BackupReport, BackupReportStatus, Check, CheckState, PointSummary, VOLUMES_CHECK,
 };
 use kinds::condition::printable;
 use kinds::recovery_point::{BackupState, PointPhase, RecoveryPoint, Trigger};
@@ -20,7 +21,7 @@ use volume_inventory::copies::{self, NodeCopies};
 use wire::apiserver::volume_copy::State;
 
 use super::health::{self, WantedVolume};
-use super::views::{Views, Write};
+use super::views::{self, Views, Write};
 use super::{BackupTimes, Backups, host_paths, leftovers, maintenance};
 use crate::capacity::nodes_with_driver;
 use crate::catalog::Catalog;
@@ -38,7 +39,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 const PASS_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Runs until it is dropped. `core` has the local volumes.
+/// Runs until it is dropped. `core` has the local volumes and the namespaces.
 pub(super) async fn run(backups: &Backups, core: &Cache, nodes: &Cache, times: &BackupTimes) {
     core.wait_for_sync().await;
     backups.requests.wait_for_sync().await;
@@ -81,6 +82,11 @@ fn inputs(core: &Cache, nodes: &Cache, requests: &Cache) -> BTreeSet<String> {
         volumes.map(|volume| format!("{} on {}", volume.name(), volume.node)).collect_set();
     inputs.extend(nodes_with_driver(nodes));
 
+    // A namespace that has come back lacks the objects of its points.
+    let mut returned = core.list::<Namespace>();
+    returned.retain(|namespace| former_uids(&namespace.metadata).next().is_some());
+    inputs.extend(returned.iter().filter_map(|namespace| namespace.metadata.uid.clone()));
+
     // If one of these is deleted, its claims seem to be backed up until a pass has recreated it.
     let points = requests.list::<RecoveryPoint>();
     let partial = points.iter().filter(|point| point.status.phase == PointPhase::Partial);
@@ -103,11 +109,13 @@ async fn pass(backups: &Backups, times: &BackupTimes) -> Result<Duration> {
     let report = cluster.find::<BackupReport>("", backup_report::NAME).await?;
     let mut pass = Pass::observe(backups).await?;
 
+    let namespaces = cluster.list::<Namespace>("").await?;
+    let mut namespaces = Vec::from_iter(namespaces.into_iter().map(|namespace| namespace.metadata));
+    namespaces.retain(health::is_backed_up);
+
     times.clear();
-    for namespace in cluster.list::<Namespace>("").await? {
-        if health::is_backed_up(&namespace.metadata) {
-            pass.visit(&namespace.metadata, times).await;
-        }
+    for namespace in &namespaces {
+        pass.visit(namespace, times).await;
     }
     pass.request_maintenance().await?;
 
@@ -122,8 +130,14 @@ async fn pass(backups: &Backups, times: &BackupTimes) -> Result<Duration> {
         location: pass.catalogs.first().map(|catalog| catalog.location.clone()).unwrap_or_default(),
         is_target_failing: pass.access.is_err(),
         checks,
+        orphaned_points: pass.orphaned_points(&namespaces),
     };
-    publish(cluster, report, status).await?;
+
+    // A cluster that has never had a volume or a point gets no report.
+    let has_points = pass.catalogs.iter().any(|catalog| !catalog.points.is_empty());
+    if report.is_some() || has_points || !status.checks.is_empty() {
+        publish(cluster, report, status).await?;
+    }
 
     if let Some(due) =
         rehearsal::next_due(&restores, &pass.verified_namespaces, &backups.config.backup, pass.now)
@@ -137,7 +151,6 @@ async fn pass(backups: &Backups, times: &BackupTimes) -> Result<Duration> {
     Ok(delay.min(backups.config.backup.check_interval(INTERVAL)))
 }
 
-/// A cluster that has never had a volume gets no report.
 async fn publish(
     cluster: &VolumeClient,
     report: Option<BackupReport>,
@@ -145,7 +158,6 @@ async fn publish(
 ) -> Result<()> {
     let report = match report {
         Some(report) => report,
-        None if status.checks.is_empty() => return Ok(()),
         None => {
             let mut report = BackupReport::default();
             report.metadata.name = Some(backup_report::NAME.to_owned());
@@ -356,6 +368,15 @@ impl<'a> Pass<'a> {
             }
             None => {}
         }
+    }
+
+    fn orphaned_points(&self, namespaces: &[ObjectMeta]) -> Vec<PointSummary> {
+        let has_volume = |namespace: &str, name: &str| {
+            let mut volumes = self.volumes.iter().map(|bound| &bound.volume);
+            volumes.any(|volume| volume.claim.namespace == namespace && volume.name() == name)
+        };
+        let config = &self.backups.config.backup;
+        views::orphaned_points(&self.catalogs, namespaces, has_volume, config, self.now)
     }
 
     async fn request_maintenance(&self) -> Result<()> {

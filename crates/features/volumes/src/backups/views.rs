@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use host::settings::BackupConfig;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kinds::backup_report::{MAX_ORPHANED_POINTS, PointSummary};
 use kinds::condition::{self, printable};
 use kinds::recovery_point::{
     BackupState, PointPhase, PointVolume, RecoveryPoint, RecoveryPointSpec, RecoveryPointStatus,
@@ -89,6 +90,39 @@ pub(super) fn status(
         check_time: Some(now.into()),
         overdue_time: health::overdue_time(point.created_at, config).map(Into::into),
     }
+}
+
+/// Returns the points that belong to none of `namespaces`, and so have no objects. `has_volume` says whether a
+/// namespace has the PersistentVolume of a name.
+pub(super) fn orphaned_points(
+    catalogs: &[Catalog],
+    namespaces: &[ObjectMeta],
+    has_volume: impl Fn(&str, &str) -> bool,
+    config: &BackupConfig,
+    now: Timestamp,
+) -> Vec<PointSummary> {
+    let mut found = BTreeSet::new();
+    let mut orphans = Vec::new();
+
+    for catalog in catalogs {
+        for point in &catalog.points {
+            let name = point.namespace_name();
+            let is_shown = namespaces
+                .iter()
+                .any(|namespace| point.belongs_to(namespace, |volume| has_volume(name, volume)));
+            if !is_shown && found.insert(&point.id) {
+                orphans.push(PointSummary::new(
+                    name,
+                    &point.name,
+                    status(point, catalog, config, now),
+                ));
+            }
+        }
+    }
+
+    orphans.sort_by_key(|point| std::cmp::Reverse(point.time));
+    orphans.truncate(MAX_ORPHANED_POINTS);
+    orphans
 }
 
 /// What the objects of one namespace are derived from.
@@ -227,5 +261,37 @@ impl Views<'_> {
             vec![Condition::new(VERIFIED, verified, reason.to_owned(), &message, self.now)];
         status.message = message;
         self.update(object, status, SignedDuration::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn points_of_deleted_namespaces_are_reported_even_if_the_name_is_in_use_again() {
+        let namespace = |name: &str, uid: &str| ObjectMeta {
+            name: Some(name.to_owned()),
+            uid: Some(uid.to_owned()),
+            ..ObjectMeta::default()
+        };
+        let points =
+            [("shop", "former"), ("shop", "own"), ("blog", "deleted")].map(|(name, uid)| Point {
+                id: uid.to_owned(),
+                name: uid.to_owned(),
+                cluster_id: Some("cluster".to_owned()),
+                namespace: namespace(name, uid),
+                ..Point::default()
+            });
+        let catalog = Catalog { points: points.map(Into::into).into(), ..Catalog::default() };
+
+        let orphans = orphaned_points(
+            &[catalog.clone(), catalog],
+            &[namespace("shop", "own")],
+            |_, _| false,
+            &BackupConfig::default(),
+            Timestamp::UNIX_EPOCH,
+        );
+        assert_eq!(Vec::from_iter(orphans.iter().map(|point| &point.name)), ["former", "deleted"]);
     }
 }

@@ -263,7 +263,7 @@ fn list(target: &ClusterFlags) -> anyhow::Result<()> {
     }
 
     outcome?;
-    block_on(async { volumes::list(&Target::open(&config)?, target.namespace.as_deref()).await })
+    block_on(volumes::list(&config, &data_dir, target.namespace.as_deref()))
 }
 
 /// Adds the backups in the directory and the bucket to `backups`, oldest first.

@@ -7,12 +7,14 @@ use anyhow::{Context as _, ensure};
 use client::client::Scope;
 use client::{Client, Key};
 use daemon::{Clock, block_on, outln};
+use kinds::backup_report::{MAX_ORPHANED_POINTS, PointSummary};
 use kinds::recovery_point::{
     BackupState, ClusterRecoveryPoint, ClusterRecoveryPointSpec, ClusterRecoveryPointStatus,
     PointPhase, RecoveryPoint,
 };
 use kinds::restore::{CopyHost, NamespaceRestoreSpec, RestoreOptions};
 
+use super::backup_checks;
 use super::cluster_health::word;
 use super::restore::{RequestedRestore, RestoreFlags, START_PATIENCE, age, poll};
 use crate::context::{ClusterFlags, Session};
@@ -254,41 +256,46 @@ impl PointProgress {
     }
 }
 
-/// Prints the RecoveryPoints of one namespace, or of all.
+/// Prints the recovery points of one namespace, or of all, also if it was deleted.
 pub async fn list(target: &ClusterFlags) -> anyhow::Result<()> {
     let session = Session::open(target).await?;
+    let mut points = backup_checks::orphaned_points(&session.client).await?;
+    if points.len() >= MAX_ORPHANED_POINTS {
+        outln!("Older points of deleted namespaces are listed only on a control-plane host.");
+    }
+    if let Some(namespace) = &target.namespace {
+        points.retain(|point| point.namespace == *namespace);
+    }
+
     let list_in =
         async |namespace| volume_inventory::recovery_points(&session.client, namespace).await;
-    let mut points = match list_in(target.namespace.as_deref().unwrap_or_default()).await {
+    let objects = match list_in(target.namespace.as_deref().unwrap_or_default()).await {
         Err(error) if error.is_forbidden() => list_in(&session.namespace).await?,
         listed => listed?,
     };
+    for RecoveryPoint { metadata, status, .. } in objects {
+        let Key { namespace, name } = Key::from_meta(&metadata);
+        points.push(PointSummary::new(&namespace, &name, status));
+    }
     if points.is_empty() {
         outln!("No recovery points found. Take one with 'ironclad backup create'.");
         return Ok(());
     }
 
-    points.sort_by_key(|point| (point.metadata.namespace.clone(), point.status.time));
+    // A namespace that is being deleted still has some of its objects.
+    let order = |point: &PointSummary| (point.namespace.clone(), point.time, point.name.clone());
+    points.sort_by_key(order);
+    points.dedup_by_key(|point| order(point));
+
     let mut rows = vec![
         ["AGE", "NAMESPACE", "POINT", "PHASE", "LOCATION", "CLAIMS"].map(str::to_owned).to_vec(),
     ];
-    for RecoveryPoint { metadata, status, .. } in points {
-        let Key { namespace, name } = Key::from_meta(&metadata);
-        let claims = Vec::from_iter(
-            status
-                .volumes
-                .iter()
-                .map(|volume| format!("{} ({})", volume.claim_name, word(volume.state))),
-        );
-        let age = status.time.map_or("-".to_owned(), |time| age(time.0));
-        rows.push(vec![
-            age,
-            namespace,
-            name,
-            word(status.phase),
-            status.location,
-            claims.join(", "),
-        ]);
+    for PointSummary { namespace, name, time, phase, location, volumes } in points {
+        let claims = volumes.iter().map(|own| format!("{} ({})", own.claim_name, word(own.state)));
+        let claims = Vec::from_iter(claims).join(", ");
+        let age = time.map_or("-".to_owned(), |time| age(time.0));
+        let row = [&age, &namespace, &name, &word(phase), &location, &claims];
+        rows.push(row.map(|cell| escape_terminal(cell)).to_vec());
     }
     daemon::print_stdout(&Table::default().format_rows(&rows));
     Ok(())

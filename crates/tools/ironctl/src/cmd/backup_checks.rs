@@ -1,10 +1,13 @@
-//! The rows of `ironclad status` about the backups of volumes, from the BackupReport.
+//! The rows of `ironclad status` about the backups of volumes, and the points of deleted namespaces, from
+//! the BackupReport.
 
 use std::time::Duration;
 
 use client::{Client, Patch};
 use daemon::Clock;
-use kinds::backup_report::{BackupReport, Check, CheckState, NAME, VOLUMES_CHECK, is_recent};
+use kinds::backup_report::{
+    BackupReport, Check, CheckState, NAME, PointSummary, VOLUMES_CHECK, is_recent,
+};
 use serde_json::json;
 
 use super::restore::{age, poll};
@@ -24,12 +27,24 @@ pub async fn check_now(client: &Client) -> Vec<Check> {
     unconfirmed(last, &cause)
 }
 
+/// Has the target listed now, and returns the points of deleted namespaces. A user who may not ask for that, or a
+/// target that takes too long, gets those of the last listing.
+pub(super) async fn orphaned_points(client: &Client) -> Result<Vec<PointSummary>, client::Error> {
+    let mut last = None;
+    if let Ok(Err(error)) = tokio::time::timeout(CHECK_TIMEOUT, refresh(client, &mut last)).await
+        && !error.is_forbidden()
+    {
+        return Err(error);
+    }
+    Ok(last.unwrap_or_default().status.orphaned_points)
+}
+
 /// Keeps the latest version of the report in `last`.
 async fn refresh(
     client: &Client,
     last: &mut Option<BackupReport>,
 ) -> Result<Vec<Check>, client::Error> {
-    // The report is created with the first volume.
+    // The report is created with the first volume or point.
     while last.is_none() {
         match client.get("", NAME).await {
             Err(error) if error.is_not_found() => {

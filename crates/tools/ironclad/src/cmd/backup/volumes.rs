@@ -7,6 +7,7 @@ use client::client::Scope;
 use collect_btree::CollectBTree as _;
 use daemon::outln;
 use host::data_dir::DataDir;
+use host::settings::BackupConfig;
 use ironctl::cmd::restore::age;
 use ironctl::printers::{Table, escape_terminal};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
@@ -17,7 +18,7 @@ use store_backup::archive::Backup;
 use store_backup::namespace::read_resource;
 use store_backup::target::Target;
 use volume_inventory::Volume;
-use volumes::catalog::{Catalog, CatalogReader, Integrity};
+use volumes::catalog::{Catalog, CatalogReader, Integrity, Point};
 use volumes::repository::Repository;
 use volumes::{VolumeClient, passwords};
 
@@ -55,48 +56,67 @@ pub(super) async fn create(
     }
 }
 
-/// Prints the backups of the volumes of one namespace, or of all.
-pub(super) async fn list(target: &Target, namespace: Option<&str>) -> anyhow::Result<()> {
-    let catalog = CatalogReader::default().read(target, namespace.unwrap_or_default()).await?;
-    warn_of_stray_files(target, &catalog.stray_files);
-    let mut backups = Vec::from_iter(catalog.backups());
-    if backups.is_empty() {
-        return Ok(());
+/// Prints the recovery points of one namespace, or of all, from each target that a restore reads.
+pub(super) async fn list(
+    config: &BackupConfig,
+    data_dir: &DataDir,
+    namespace: Option<&str>,
+) -> anyhow::Result<()> {
+    for target in volumes::readable_targets(config, data_dir, None)? {
+        let catalog = CatalogReader::default().read(&target, namespace.unwrap_or_default()).await?;
+        warn_of_stray_files(&target, &catalog.stray_files);
+        if catalog.points.is_empty() {
+            continue;
+        }
+
+        let mut rows =
+            Vec::from_iter(catalog.points.iter().flat_map(|point| rows(point, &catalog)));
+        rows.sort_by(|first, second| first[1..3].cmp(&second[1..3]));
+        let heading = ["AGE", "NAMESPACE", "CLAIM", "TRIGGER", "ID", "VOLUME", "POINT", "STATE"];
+        rows.insert(0, heading.map(str::to_owned).to_vec());
+
+        outln!("\nRecovery points in {}:", target.location);
+        daemon::print_stdout(&Table::default().format_rows(&rows));
+    }
+    Ok(())
+}
+
+/// Returns a row for each volume that `point` has saved, or one for the point if it has saved none.
+fn rows(point: &Point, catalog: &Catalog) -> Vec<Vec<String>> {
+    let trigger = match point.trigger {
+        Trigger::Requested => "requested",
+        Trigger::Release => "release",
+        Trigger::Retry => "retry",
+        Trigger::Manual => "manual",
+        Trigger::Scheduled => "scheduled",
+    };
+    let row = |claim: &str, id: &str, volume: &str, state: &str| {
+        let age = age(point.time());
+        [&age, point.namespace_name(), claim, trigger, id, volume, &point.name, state]
+            .map(escape_terminal)
+            .to_vec()
+    };
+
+    if point.volumes.is_empty() {
+        let state = if catalog.lost_file(point).is_some() {
+            "damaged"
+        } else if point.errors.is_empty() && point.failed_volumes.is_empty() {
+            "verified"
+        } else {
+            "partial"
+        };
+        return vec![row("-", "-", "-", state)];
     }
 
-    backups.sort_by_key(|(point, backup)| (point.namespace_name(), backup.claim_name()));
-    let heading = ["AGE", "NAMESPACE", "CLAIM", "TRIGGER", "ID", "VOLUME", "POINT", "STATE"];
-    let mut rows = vec![heading.map(str::to_owned).to_vec()];
-    for (point, backup) in backups {
-        let trigger = match point.trigger {
-            Trigger::Requested => "requested",
-            Trigger::Release => "release",
-            Trigger::Retry => "retry",
-            Trigger::Manual => "manual",
-            Trigger::Scheduled => "scheduled",
-        };
+    Vec::from_iter(point.volumes.iter().map(|backup| {
         let state = match catalog.integrity(backup) {
             Integrity::Damaged(_) => "damaged",
             Integrity::Unchecked => "not verified",
             Integrity::Verified if backup.is_live => "verified, not crash-consistent",
             Integrity::Verified => "verified",
         };
-        let row = [
-            &age(point.time()),
-            point.namespace_name(),
-            backup.claim_name(),
-            trigger,
-            backup.short_id(),
-            &backup.volume,
-            &point.name,
-            state,
-        ];
-        rows.push(row.map(escape_terminal).to_vec());
-    }
-
-    outln!("");
-    daemon::print_stdout(&Table::default().format_rows(&rows));
-    Ok(())
+        row(backup.claim_name(), backup.short_id(), &backup.volume, state)
+    }))
 }
 
 fn warn_of_stray_files(target: &Target, paths: &[String]) {
@@ -223,4 +243,18 @@ async fn unprotected_claims(
         .filter(is_unprotected)
         .map(|volume| volume.claim)
         .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn point_without_volumes_is_listed() {
+        let mut point = Point { name: "friday".to_owned(), ..Point::default() };
+        point.namespace.name = Some("blog".to_owned());
+
+        let rows = rows(&point, &Catalog::default());
+        assert_eq!(rows[0][1..], ["blog", "-", "requested", "-", "-", "friday", "verified"]);
+    }
 }
