@@ -5,6 +5,7 @@ mod creation;
 mod destination;
 mod isolation;
 pub(crate) mod matching;
+pub(crate) mod mounts;
 mod outcome;
 pub(crate) mod outdated;
 mod revocations;

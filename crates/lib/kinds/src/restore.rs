@@ -375,6 +375,10 @@ pub struct RestoredVolume {
     /// Identifies the restored data on the node, once it is complete.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub identity: Option<String>,
+    /// For the bind mounts of a Compose project, the paths that the point's code could write to. Nothing else
+    /// in the project's folder is replaced.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub writable_paths: Option<Vec<String>>,
 }
 
 /// Why a condition of a restore has its status.

@@ -7,12 +7,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use wire::apiserver::volume_copy::State as CopyState;
-use wire::apiserver::{ReplaceVolumeRequest, VolumeCopy};
+use wire::apiserver::{LocalVolume, ReplaceVolumeRequest, VolumeCopy};
 
 use crate::error::{Error, Result};
 use crate::host::{self, if_exists};
 use crate::last_write::WriteMark;
-use crate::record::{Deletion, Format, Record, State, TRASH_PREFIX};
+use crate::record::{Deletion, Format, Record, Replacement, State, TRASH_PREFIX};
 use crate::store::{VolumeStore, clear_incomplete};
 use crate::{directory, folder, trash};
 
@@ -60,14 +60,24 @@ impl VolumeStore {
         Ok(copies)
     }
 
-    /// Makes another copy the data of a volume, and moves what that had to the trash.
+    /// Makes another copy the data of a volume, and moves what that had to the trash. In a linked folder, it
+    /// is renamed instead. A repeated call finishes the work.
     ///
     /// # Errors
     /// If the copy is gone, has another format, or either is in use.
     pub fn replace(&self, request: &ReplaceVolumeRequest) -> Result<()> {
         let volume = request.volume.clone().unwrap_or_default();
+        self.swap_directories(&volume, request)?;
+
+        if !request.dry_run && self.locate(&volume)?.0.replaces_folder {
+            self.link_folder(&volume.id, None)?;
+        }
+        Ok(())
+    }
+
+    fn swap_directories(&self, volume: &LocalVolume, request: &ReplaceVolumeRequest) -> Result<()> {
         let _guard = self.lock(&volume.id);
-        let (mut record, _) = self.locate(&volume)?;
+        let (mut record, _) = self.locate(volume)?;
         if directory::copy_identity(&record.path)?.as_ref() == Some(&request.source_identity) {
             return Ok(());
         }
@@ -99,8 +109,16 @@ impl VolumeStore {
 
         // The rename is last, so that a repeated call can tell that all is done.
         let capacity_bytes = source.as_ref().unwrap_or(&record).capacity_bytes;
+        let replacement = record.folder.is_some().then(|| Replacement {
+            writable: request
+                .writable
+                .as_ref()
+                .map(|own| own.paths.iter().map(Into::into).collect()),
+            suffix: self.replaced_suffix(),
+        });
         record = Record {
-            replaces_folder: record.folder.is_some(),
+            replaces_folder: replacement.is_some(),
+            replacement,
             folder: record.folder.or(source.as_ref().and_then(|source| source.folder.clone())),
             ..Record::new(&record.id, record.path, record.format, capacity_bytes)
         };

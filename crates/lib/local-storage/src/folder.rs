@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use well_known::annotations::LinkedFolder;
+use wire::apiserver::RenamedFile;
 
 use crate::error::{Error, Result};
 use crate::host::{self, if_exists};
@@ -83,16 +84,61 @@ fn names_in(dir: &Path) -> io::Result<BTreeSet<PathBuf>> {
     entries.map(|entry| Ok(entry?.file_name().into())).collect()
 }
 
-/// Returns the parts of a folder that a restore may write. A tenant can restore any of its volumes into
-/// this one, so what pods only read is never replaced.
+/// Returns the parts that two sets of paths have in common. No path of a set may be inside another.
+fn intersection(first: &[PathBuf], second: &[PathBuf]) -> Vec<PathBuf> {
+    let is_in = |path: &PathBuf, trees: &[PathBuf]| trees.iter().any(|tree| path.starts_with(tree));
+    let mut common = BTreeSet::from_iter(first.iter().filter(|path| is_in(path, second)));
+    common.extend(second.iter().filter(|path| is_in(path, first)));
+    common.into_iter().cloned().collect()
+}
+
+/// Returns the parts of a folder that a restore replaces. A tenant can restore any of its volumes into
+/// this one, so what pods only read is never among them. Nor is what only another release writes to.
+fn replaceable(record: &Record, folder: &LinkedFolder) -> Vec<PathBuf> {
+    let writable = intersection(&folder.entries, &folder.writable);
+    match record.replacement.as_ref().and_then(|replacement| replacement.writable.as_ref()) {
+        Some(of_restored_code) => intersection(&writable, of_restored_code),
+        None => writable,
+    }
+}
+
+/// Returns what the last restore has set aside.
+pub(crate) fn renamed_files(record: &Record) -> Vec<RenamedFile> {
+    let Some((folder, replacement)) = record.folder.as_ref().zip(record.replacement.as_ref())
+    else {
+        return Vec::new();
+    };
+
+    let mut names = BTreeSet::from_iter(replaceable(record, folder));
+    if names.remove(Path::new("")) {
+        let all = names_in(&folder.path).unwrap_or_default();
+        let renamed =
+            all.iter().filter_map(|name| name.to_str()?.strip_suffix(&replacement.suffix));
+        names.extend(renamed.map(PathBuf::from));
+    }
+
+    let mut files = Vec::new();
+    for from in names.iter().map(|name| folder.path.join(name)) {
+        let to = with_suffix(&from, &replacement.suffix);
+        if to.symlink_metadata().is_ok() {
+            files.push(RenamedFile {
+                from: from.display().to_string(),
+                to: to.display().to_string(),
+            });
+        }
+    }
+    files
+}
+
+/// Returns the parts of a folder that a restore may write: those that it replaces, and those that are missing.
 fn restorable(record: &Record, folder: &LinkedFolder) -> LinkedFolder {
+    let replaceable = replaceable(record, folder);
     let mut entries = Vec::new();
     for entry in &folder.entries {
-        let is_writable = folder.writable.iter().any(|path| entry.starts_with(path));
-        if !record.replaces_folder || is_writable || !folder.path.join(entry).exists() {
+        if !record.replaces_folder || !folder.path.join(entry).exists() {
             entries.push(entry.clone());
         } else {
-            entries.extend(folder.writable.iter().filter(|path| path.starts_with(entry)).cloned());
+            entries.extend(replaceable.iter().filter(|path| path.starts_with(entry)).cloned());
         }
     }
     LinkedFolder { entries, ..folder.clone() }

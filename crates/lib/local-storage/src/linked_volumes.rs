@@ -45,7 +45,8 @@ impl VolumeStore {
         record.folder = Some(folder.clone());
         self.volumes.write(&record)?;
 
-        let suffix = format!("{REPLACED_INFIX}{}", self.clock.now().strftime("%Y%m%d-%H%M%S%.3f"));
+        let suffix = record.replacement.as_ref().map(|replacement| replacement.suffix.clone());
+        let suffix = suffix.unwrap_or_else(|| self.replaced_suffix());
         deliver(&record, &folder, &suffix)?;
         if_exists(fs::remove_file(record.path.join(SWEPT_FILE)))?;
 
@@ -55,6 +56,11 @@ impl VolumeStore {
             host::sync_parent(&marker)?;
         }
         self.volumes.write(&Record { replaces_folder: false, ..record })
+    }
+
+    /// Returns what follows the names of the files that a restore sets aside now.
+    pub(crate) fn replaced_suffix(&self) -> String {
+        format!("{REPLACED_INFIX}{}", self.clock.now().strftime("%Y%m%d-%H%M%S%.3f"))
     }
 
     /// Returns where `sub_path` of the volume in `directory` is, if that is linked to a folder.

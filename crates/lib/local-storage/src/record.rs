@@ -122,9 +122,21 @@ pub(crate) struct Record {
     /// A restore has compared the files in `path` with those of the folder, and has chosen the former.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) replaces_folder: bool,
+    /// What the last restore changes or has changed in the folder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) replacement: Option<Replacement>,
     /// What the files were like before the last backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) write_mark: Option<WriteMark>,
+}
+
+/// How a restore replaces the files of a linked folder.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Replacement {
+    /// The relative paths that the code of the restored data could write to, if that is known.
+    pub(crate) writable: Option<Vec<PathBuf>>,
+    /// Follows the name of each file that is set aside.
+    pub(crate) suffix: String,
 }
 
 /// Whose volume was deleted, and when.
@@ -177,6 +189,7 @@ impl Record {
             deletion: None,
             folder: None,
             replaces_folder: false,
+            replacement: None,
             write_mark: None,
         }
     }

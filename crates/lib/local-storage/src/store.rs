@@ -302,6 +302,7 @@ impl VolumeStore {
             in_use: self.is_in_use(&record)?,
             identity: identity.unwrap_or_default(),
             pod_uids: self.users(&volume.id),
+            renamed_files: folder::renamed_files(&record),
         })
     }
 

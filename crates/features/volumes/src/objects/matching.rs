@@ -2,7 +2,7 @@
 //!
 //! No right is added, and no volume is deleted.
 
-mod records;
+pub(super) mod records;
 mod surplus;
 
 use std::time::Duration;

@@ -12,6 +12,7 @@ use daemon::Clock;
 use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
+use kinds::compose_release::files_claim;
 use kinds::condition::{self, Condition, printable};
 use kinds::restore::{
     COMPLETE, FAILED, RestorePhase, RestoreReason, RestoreStatus, RestoredVolume, STALLED,
@@ -21,9 +22,11 @@ use serde_json::{Value, json};
 use store_backup::recovery::volumes::RecoveryOptions;
 use store_backup::target::Target;
 use volume_inventory::Volume;
-use well_known::annotations::{RECOVERY, RESTORED_FROM};
+use well_known::annotations::{FOLDER, RECOVERY, RESTORED_FROM};
 use wire::apiserver::transfer_start::Kind;
-use wire::apiserver::{ReplaceVolumeRequest, TransferStart, VolumeRequest};
+use wire::apiserver::{
+    RelativePaths, RenamedFile, ReplaceVolumeRequest, TransferStart, VolumeRequest,
+};
 
 use super::request::{Cause, Restore, STAGING_PREFIX};
 use super::steps::Step;
@@ -112,10 +115,7 @@ impl Execution<'_> {
                 }
                 Ok(())
             }
-            Step::Replace(index) => {
-                let request = self.replace_request(&volumes[index]).await?;
-                cluster.nodes().replace(request).await.map(drop).map_err(node_error)
-            }
+            Step::Replace(index) => self.replace(&volumes[index]).await.map(drop),
             Step::Release => Box::pin(self.release()).await,
             Step::CreateObjects => Box::pin(self.create_objects()).await,
             Step::Enter(phase) => self.enter(phase).await,
@@ -126,11 +126,31 @@ impl Execution<'_> {
         }
     }
 
+    /// Switches a volume to its restored data, unless it has that. Returns what was renamed in its folder.
+    async fn replace(&self, planned: &RestoredVolume) -> Result<Vec<RenamedFile>> {
+        let request = self.replace_request(planned).await?;
+        let state = self.cluster.nodes().replace(request).await.map_err(node_error)?;
+        Ok(state.into_inner().renamed_files)
+    }
+
     async fn release(&self) -> Result<()> {
         let Self { cluster, restore, .. } = self;
+        let mut outcome = Outcome::default();
+
+        // A node shows the new identity before all files have reached a folder.
+        for planned in &restore.status.volumes {
+            let was_switched =
+                planned.identity.is_some() && planned.identity != planned.previous_identity;
+            if was_switched && find_volume(cluster, restore, planned).await?.is_some() {
+                for RenamedFile { from, to } in self.replace(planned).await? {
+                    outcome
+                        .notes
+                        .push(format!("{from} on {} was moved aside to {to}", planned.node));
+                }
+            }
+        }
 
         // No pod has the restored data yet, and none has the replaced data any more.
-        let mut outcome = Outcome::default();
         if let Some(id) = &restore.status.matching_point
             && restore.spec.options.replace
         {
@@ -641,6 +661,7 @@ impl Execution<'_> {
         let backup = backup_for(planned, &located.point)?;
 
         let volume = self.fit_volume(planned, backup).await?;
+        let writable_paths = self.writable_paths(&located, backup, &volume).await?;
         let staged = Volume { local: self.staging(index, volume.local.clone()), ..volume };
         let request = staged.request(&planned.node, restore.uid());
 
@@ -685,9 +706,31 @@ impl Execution<'_> {
 
         let record = |status: &mut RestoreStatus| {
             status.volumes[index].identity = Some(identity);
+            status.volumes[index].writable_paths = writable_paths;
             self.set_phase(status, RestorePhase::Filling);
         };
         restore.update_status(cluster, record).await
+    }
+
+    /// See [`RestoredVolume::writable_paths`].
+    async fn writable_paths(
+        &self,
+        located: &LocatedPoint,
+        backup: &VolumeBackup,
+        volume: &Volume,
+    ) -> Result<Option<Vec<String>>> {
+        // Only its node knows the folder of a claim that was undeleted.
+        let labels = backup.claim.metadata.labels.as_ref();
+        let project = labels.and_then(|labels| labels.get(compose::labels::PROJECT));
+        let may_be_folder = FOLDER.is_set(&volume.object.metadata)
+            || project.is_some_and(|project| files_claim(project) == volume.claim.name);
+        if !may_be_folder || located.point.objects_digest.is_none() {
+            return Ok(None);
+        }
+
+        let password = self.password(located).await?;
+        let objects = objects::read(&located.target, &password, &located.point).await?;
+        objects::mounts::writable_paths(&objects, backup.claim_name())
     }
 
     /// Checks the volume's mode. It may also have been expanded after the backup of the cluster.
@@ -728,6 +771,7 @@ impl Execution<'_> {
             claim: volume.claim.name,
             volume: Some(volume.local),
             dry_run: false,
+            writable: planned.writable_paths.clone().map(|paths| RelativePaths { paths }),
         })
     }
 

@@ -500,15 +500,15 @@ impl<'a> Planner<'a> {
                     self.restore.target_claim(claim).name
                 )),
                 Choice::Nothing => Some(format!("claim {claim} has no usable backup")),
-                Choice::Restore(_)
-                    if self.target_volume(claim).is_some_and(|volume| self.has_data(volume)) =>
-                {
-                    Some(format!(
-                        "claim {} has data, which a restore moves to the trash",
-                        self.restore.target_claim(claim)
-                    ))
+                Choice::Restore(_) => {
+                    let volume =
+                        self.target_volume(claim).filter(|volume| self.has_data(volume))?;
+                    let fate = match &volume.folder {
+                        Some(folder) => format!("renames in {}", folder.display()),
+                        None => "moves to the trash".to_owned(),
+                    };
+                    Some(format!("claim {} has data, which a restore {fate}", volume.claim))
                 }
-                Choice::Restore(_) => None,
             }));
 
         if self.options.claim_name.is_none() && !self.restore.spec.rehearsal {
@@ -717,6 +717,7 @@ impl<'a> Planner<'a> {
             volume_name,
             node,
             identity,
+            writable_paths: None,
         }))
     }
 

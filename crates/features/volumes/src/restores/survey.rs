@@ -1,7 +1,7 @@
 //! Asks the API server, the nodes and the targets for everything that a restore is planned from.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use client::Key;
@@ -14,6 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::RecoveryPoint;
 use store_backup::recovery::volumes::RecoveryOptions;
 use volume_inventory::copies::{self, NodeCopies};
+use well_known::annotations::FOLDER;
 use well_known::ingress_nodes::CONTROL_PLANE_LABEL;
 
 use super::request::Restore;
@@ -66,6 +67,8 @@ pub(crate) struct VolumeInfo {
     pub(crate) recovery: Option<RecoveryOptions>,
     /// Whether a move or a clone is working on it.
     pub(crate) is_busy: bool,
+    /// The user's folder that has its data.
+    pub(crate) folder: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -173,6 +176,7 @@ impl Survey {
                 is_held,
                 recovery: hold::recovery_options(&volume),
                 is_busy: !is_held && (volume.is_locked() || volume.is_populating()),
+                folder: FOLDER.get(&volume.object.metadata).map(|folder| folder.path),
                 node: volume.node,
                 claim: volume.claim,
             });

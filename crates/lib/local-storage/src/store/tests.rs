@@ -320,7 +320,7 @@ fn copy_keeps_its_identity_and_owner_after_a_purge() {
 }
 
 mod linked_folder {
-    use wire::apiserver::ReplaceVolumeRequest;
+    use wire::apiserver::{RelativePaths, ReplaceVolumeRequest};
 
     use super::*;
 
@@ -353,14 +353,23 @@ mod linked_folder {
         node.store.finish("pvc-2", "restore").unwrap();
     }
 
-    fn replace(node: &Node, folder: &LinkedFolder) {
+    /// Returns what was renamed, relative to the folder. `writable` is what the restored code mounts so.
+    fn replace(node: &Node, folder: &LinkedFolder, writable: Option<&[&str]>) -> Vec<PathBuf> {
+        let paths = writable.map(|paths| paths.iter().map(|path| (*path).to_owned()).collect());
         let request = ReplaceVolumeRequest {
             volume: Some(volume("pvc-1")),
             source_identity: node.store.inspect(&volume("pvc-2")).unwrap().identity,
+            writable: paths.map(|paths| RelativePaths { paths }),
             ..ReplaceVolumeRequest::default()
         };
         node.store.replace(&request).unwrap();
+        node.store.replace(&request).unwrap();
+
+        let renamed = node.store.inspect(&volume("pvc-1")).unwrap().renamed_files;
+        assert!(renamed.iter().all(|file| Path::new(&file.to).exists()));
         link(node, folder);
+        let relative = |path: &str| Path::new(path).strip_prefix(&folder.path).unwrap().to_owned();
+        renamed.iter().map(|file| relative(&file.from)).collect()
     }
 
     fn table(folder: &LinkedFolder) -> String {
@@ -421,7 +430,7 @@ mod linked_folder {
         fs::write(folder.path.join("data/db/table"), "second").unwrap();
 
         fs::write(folder.path.join("site.conf"), "second").unwrap();
-        replace(&node, &folder);
+        assert_eq!(replace(&node, &folder, None), [Path::new("data/db")]);
         assert_eq!(table(&folder), "first");
         assert_eq!(
             fs::read_to_string(folder.path.join("site.conf")).unwrap(),
@@ -432,6 +441,38 @@ mod linked_folder {
         assert!(siblings.any(|sibling| {
             fs::read(sibling.path().join("table")).is_ok_and(|rows| rows == b"second")
         }));
+    }
+
+    #[test]
+    fn replacement_leaves_what_only_another_release_writes_to() {
+        for (linked, restored_code, expected) in [
+            (&["data/db", "site.conf"][..], &["site.conf"][..], &["site.conf"][..]),
+            (&["data/db", "site.conf"], &[], &[]),
+            (&[""], &["data/db"], &["data/db"]),
+            (&["data/db"], &[""], &["data/db"]),
+        ] {
+            let node = Node::new();
+            let paths = Vec::from_iter(linked.iter().map(PathBuf::from));
+            let folder = LinkedFolder { entries: paths.clone(), writable: paths, ..project(&node) };
+            link(&node, &folder);
+            back_up(&node);
+
+            let files = ["data/db/table", "data/notes", "site.conf", "log"];
+            for file in files {
+                fs::write(folder.path.join(file), "second").unwrap();
+            }
+            let renamed = replace(&node, &folder, Some(restored_code));
+            assert_eq!(renamed, Vec::from_iter(expected.iter().map(Path::new)));
+
+            for file in files {
+                let is_reverted = fs::read(folder.path.join(file)).unwrap() == b"first";
+                assert_eq!(
+                    is_reverted,
+                    expected.iter().any(|path| file.starts_with(path)),
+                    "{file}"
+                );
+            }
+        }
     }
 
     #[test]
@@ -448,7 +489,7 @@ mod linked_folder {
             fs::write(folder.path.join(file), "second").unwrap();
         }
 
-        replace(&node, &folder);
+        assert_eq!(replace(&node, &folder, Some(&[""])), ["data", "log"].map(Path::new));
         assert_eq!(table(&folder), "first");
         assert!(!folder.path.join("log").exists());
         assert_eq!(fs::read_to_string(folder.path.join(".env")).unwrap(), "second");

@@ -4,6 +4,7 @@ use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::Secret;
 use kinds::ComposeRelease;
 use kinds::compose_release::{ComposeReleaseSpec, ComposeReleaseStatus};
+use serde_json::Value;
 
 use super::Matching;
 use crate::error::Result;
@@ -16,6 +17,18 @@ fn current<'a>(releases: &'a [ComposeRelease], project: &str) -> Option<&'a Comp
     let applied =
         releases.iter().filter(|own| own.spec.project == project && own.phase().leaves_changes());
     applied.max_by_key(|release| release.spec.number)
+}
+
+/// Returns the current release of each project among `objects`.
+pub(crate) fn current_releases(objects: &[Value]) -> Result<Vec<ComposeRelease>> {
+    let releases = releases_in(objects)?;
+    let projects = releases.iter().map(|release| release.spec.project.as_str()).collect_set();
+    Ok(projects.iter().filter_map(|project| current(&releases, project)).cloned().collect())
+}
+
+fn releases_in(objects: &[Value]) -> Result<Vec<ComposeRelease>> {
+    let saved = objects.iter().filter(|object| object["kind"] == "ComposeRelease");
+    Ok(saved.map(|object| client::json::from_value(object.clone())).collect::<Result<_, _>>()?)
 }
 
 /// Returns the record that makes the `saved` release of a project the current one again, unless it is.
@@ -43,17 +56,10 @@ fn return_record(
 }
 
 impl Matching<'_> {
-    fn saved_releases(&self) -> Result<Vec<ComposeRelease>> {
-        let saved = self.objects.iter().filter(|object| object["kind"] == "ComposeRelease");
-        Ok(saved
-            .map(|object| client::json::from_value(object.clone()))
-            .collect::<Result<_, _>>()?)
-    }
-
     /// Deletes the Compose releases whose end only the point knows, so that they come back from it. Also deletes
     /// Helm's revisions after the point, the last of which Helm would take for deployed.
     pub(super) async fn delete_outdated_records(&self, outcome: &mut Outcome) -> Result<()> {
-        let saved = self.saved_releases()?;
+        let saved = releases_in(self.objects)?;
         for live in self.cluster.list::<ComposeRelease>(self.namespace).await? {
             let is_outdated = saved.iter().any(|own| {
                 own.metadata.name == live.metadata.name
@@ -84,13 +90,11 @@ impl Matching<'_> {
 
     /// Adds a Compose release for what runs now. The later ones stay, so a rollback can return to them.
     pub(super) async fn record_return(&self, outcome: &mut Outcome) -> Result<()> {
-        let saved = self.saved_releases()?;
         let live = self.cluster.list::<ComposeRelease>(self.namespace).await?;
 
-        for project in saved.iter().map(|release| release.spec.project.as_str()).collect_set() {
-            let record =
-                current(&saved, project).and_then(|own| return_record(&live, own, self.namespace));
-            let Some(record) = record else { continue };
+        for saved in current_releases(self.objects)? {
+            let Some(record) = return_record(&live, &saved, self.namespace) else { continue };
+            let project = &record.spec.project;
 
             self.cluster.client.create(&record).await?;
             outcome
