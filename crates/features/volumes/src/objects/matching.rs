@@ -194,3 +194,55 @@ impl Matching<'_> {
         Ok(wanted.is_some() && wanted.as_ref() != own)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use testkit::fake_api::FakeApi;
+
+    use super::*;
+
+    fn stateful_set(replicas: i32, when_scaled: &str) -> Value {
+        let policy = json!({"whenScaled": when_scaled});
+        json!({
+            "apiVersion": "apps/v1", "kind": "StatefulSet",
+            "metadata": {"namespace": "shop", "name": "db"},
+            "spec": {
+                "replicas": replicas, "persistentVolumeClaimRetentionPolicy": policy,
+                "selector": {}, "template": {},
+            },
+        })
+    }
+
+    #[tokio::test]
+    async fn replacement_is_rejected_if_a_stateful_set_would_delete_claims() {
+        let api = FakeApi::new();
+        let cluster = &VolumeClient::new(api.channel(), api.channel());
+        api.put("apps", "statefulsets", stateful_set(2, "Retain"));
+
+        for (replicas, policy, is_rejected) in
+            [(1, "Delete", true), (2, "Delete", false), (1, "Retain", false)]
+        {
+            let objects = &[stateful_set(replicas, policy)];
+            let matching = Matching { cluster, author: cluster, namespace: "shop", objects };
+
+            let result = matching.check_keeps_claims().await;
+            assert_eq!(
+                matches!(result, Err(Error::ScalingDeletesClaims(_))),
+                is_rejected,
+                "{replicas} {policy}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn stateful_set_that_the_point_lacks_stops_and_keeps_its_claims() {
+        let api = FakeApi::new();
+        let cluster = &VolumeClient::new(api.channel(), api.channel());
+        api.put("apps", "statefulsets", stateful_set(2, "Delete"));
+
+        let matching = Matching { cluster, author: cluster, namespace: "shop", objects: &[] };
+        matching.replace_workloads(true, &mut Outcome::default()).await.unwrap();
+        assert_eq!(api.all("apps", "statefulsets")[0]["spec"], stateful_set(0, "Retain")["spec"]);
+    }
+}

@@ -9,6 +9,7 @@ use client::undeleted_claims::NAMESPACE_UID_ANNOTATION;
 use client::{Key, Patch};
 use collect_btree::CollectBTree as _;
 use daemon::Clock;
+use jiff::Timestamp;
 use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -53,6 +54,28 @@ const OBJECTS_REPLACED: &str = "ObjectsReplaced";
 
 fn has_replaced_objects(restore: &Restore) -> bool {
     condition::find(&restore.status.conditions, OBJECTS_REPLACED).is_some()
+}
+
+/// Returns whether `matching` changes anything, and records that before it does. An attempt after a crash
+/// would find nothing to replace, and restart no pod.
+async fn begin_replacement(
+    restore: &Restore,
+    matching: &Matching<'_>,
+    now: Timestamp,
+) -> Result<bool> {
+    if has_replaced_objects(restore) {
+        return Ok(true);
+    }
+    if matching.preview().await?.is_empty() {
+        return Ok(false);
+    }
+
+    let replaced = Condition::new(OBJECTS_REPLACED, true, RestoreReason::Restored, "", now);
+    let record = |status: &mut RestoreStatus| {
+        condition::set(&mut status.conditions, replaced);
+    };
+    restore.update_status(matching.cluster, record).await?;
+    Ok(true)
 }
 
 /// One step of one restore.
@@ -477,23 +500,7 @@ impl Execution<'_> {
         let objects = &self.read_objects(&located, outcome).await?;
         let matching = Matching { cluster, author, namespace, objects };
 
-        // A second attempt would find nothing to replace, and restart no pod.
-        let has_changed = has_replaced_objects(restore) || !matching.preview().await?.is_empty();
-        if has_changed {
-            let replaced = Condition::new(
-                OBJECTS_REPLACED,
-                true,
-                RestoreReason::Restored,
-                "",
-                self.clock.now(),
-            );
-            restore
-                .update_status(cluster, |status| {
-                    condition::set(&mut status.conditions, replaced);
-                })
-                .await?;
-        }
-
+        let has_changed = begin_replacement(restore, &matching, self.clock.now()).await?;
         matching.replace_dependencies(outcome).await?;
         self.create_missing(&located, objects, outcome).await?;
         outcome.kept.clear();
@@ -901,6 +908,8 @@ fn truncate_notes(notes: &mut Vec<String>) {
 
 #[cfg(test)]
 mod tests {
+    use testkit::fake_api::FakeApi;
+
     use super::*;
 
     #[test]
@@ -918,6 +927,41 @@ mod tests {
             truncate_notes(&mut notes);
             assert_eq!(notes[..3], ["failed", "left out", "created"]);
             assert_eq!(notes[MAX_LISTED - 1..], ["3 more lines are not shown"]);
+        }
+    }
+
+    #[tokio::test]
+    async fn replacement_restarts_the_pods_even_if_it_has_crashed_after_its_last_change() {
+        for has_changed in [true, false] {
+            let api = FakeApi::new();
+            let cluster = &VolumeClient::new(api.channel(), api.channel());
+            let matching = Matching { cluster, author: cluster, namespace: "shop", objects: &[] };
+            let begin = async || {
+                let restore = Restore::read(cluster, &Key::new("", "undo")).await.unwrap();
+                begin_replacement(&restore, &matching, Timestamp::UNIX_EPOCH).await.unwrap()
+            };
+
+            let restore = json!({
+                "apiVersion": "ironclad.io/v1", "kind": "NamespaceRestore", "metadata": {"name": "undo"},
+            });
+            api.put(kinds::GROUP, "namespacerestores", restore);
+            let owner = json!({
+                "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web-1", "uid": "web",
+                "controller": true,
+            });
+            let metadata = json!({"namespace": "shop", "name": "web", "ownerReferences": [owner]});
+            api.put("", "pods", json!({"metadata": metadata}));
+
+            // The first attempt deletes what the point lacks, and crashes.
+            if has_changed {
+                let metadata = json!({"namespace": "shop", "name": "later"});
+                api.put("apps", "daemonsets", json!({"kind": "DaemonSet", "metadata": metadata}));
+            }
+            begin().await;
+            api.remove("apps", "daemonsets", "shop", "later");
+
+            matching.replace_workloads(begin().await, &mut Outcome::default()).await.unwrap();
+            assert_eq!(api.all("", "pods").is_empty(), has_changed);
         }
     }
 }

@@ -108,8 +108,11 @@ impl Matching<'_> {
 #[cfg(test)]
 mod tests {
     use kinds::compose_release::ReleasePhase;
+    use serde_json::json;
+    use testkit::fake_api::FakeApi;
 
     use super::*;
+    use crate::cluster::VolumeClient;
 
     #[test]
     fn return_to_an_earlier_release_is_recorded_once() {
@@ -125,5 +128,29 @@ mod tests {
         live.extend(return_record(&live, &release(1), "shop"));
         assert_eq!((live[2].spec.number, &*live[2].spec.application), (3, "1"));
         assert_eq!(return_record(&live, &release(1), "shop"), None);
+    }
+
+    #[tokio::test]
+    async fn only_the_later_revisions_of_a_restored_helm_release_are_deleted() {
+        let secret = |name: &str, chart: &str, type_: &str| {
+            let metadata = json!({"namespace": "shop", "name": name, "labels": {"name": chart}});
+            json!({"apiVersion": "v1", "kind": "Secret", "type": type_, "metadata": metadata})
+        };
+        let live = [
+            secret("web.v1", "web", HELM_RELEASE_TYPE),
+            secret("web.v2", "web", HELM_RELEASE_TYPE),
+            secret("blog.v1", "blog", HELM_RELEASE_TYPE),
+            secret("password", "web", "Opaque"),
+        ];
+        let api = FakeApi::new();
+        live.iter().for_each(|secret| api.put("", "secrets", secret.clone()));
+
+        let cluster = &VolumeClient::new(api.channel(), api.channel());
+        let matching =
+            Matching { cluster, author: cluster, namespace: "shop", objects: &live[..1] };
+        matching.delete_outdated_records(&mut Outcome::default()).await.unwrap();
+
+        let names = api.all("", "secrets").into_iter().map(|own| own["metadata"]["name"].clone());
+        assert_eq!(Vec::from_iter(names), ["blog.v1", "password", "web.v1"]);
     }
 }
