@@ -1,9 +1,12 @@
 //! The restic repository of one volume: creates, checks and prunes it.
 
+mod read_cache;
 pub(crate) mod rest_server;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use jiff::Timestamp;
 use local_storage::tools::Tool;
 use store_backup::target::Target;
@@ -14,6 +17,7 @@ use crate::catalog::{
 use crate::cluster::CHUNK_BYTES;
 use crate::error::{Error, Result};
 use crate::passwords::Password;
+use read_cache::{ReadCache, is_intact};
 use rest_server::Access;
 
 /// Checks that writing `bytes` to a directory leaves the host enough space, and its trash alone.
@@ -24,19 +28,25 @@ pub fn check_free_space(target: &Target, bytes: usize) -> Result<(), local_stora
     target.dir.iter().try_for_each(|dir| local_storage::check_spare_space(dir, bytes as u64))
 }
 
-/// The restic repository of one volume.
+/// The restic repository of one volume. It remembers what it has read, so open it again for each operation.
 #[derive(Clone)]
 pub struct Repository {
     target: Target,
     name: String,
     password: Password,
+    cache: Arc<ReadCache>,
 }
 
 impl Repository {
     /// Returns the repository `NAMESPACE/CLAIM/VOLUME`, which need not exist yet.
     #[must_use]
     pub fn new(target: &Target, name: &str, password: &Password) -> Self {
-        Self { target: target.clone(), name: name.to_owned(), password: password.clone() }
+        Self {
+            target: target.clone(),
+            name: name.to_owned(),
+            password: password.clone(),
+            cache: Arc::default(),
+        }
     }
 
     fn path(&self, file: &str) -> String {
@@ -148,13 +158,13 @@ impl Repository {
         Ok(state)
     }
 
-    /// restic names each file after the digest of its contents.
     async fn find_corrupt_file(&self, paths: BTreeSet<String>) -> Result<Option<String>> {
-        for path in paths {
+        for path in paths.into_iter().filter(|path| self.cache.get(path).is_none()) {
             let data = self.target.read(&self.path(&path)).await?.unwrap_or_default();
-            if !path.ends_with(&catalog::sha256(&data)) {
+            if !is_intact(&path, &data) {
                 return Ok(Some(path));
             }
+            self.cache.insert(&path, &data);
         }
         Ok(None)
     }
@@ -172,7 +182,7 @@ impl Repository {
     /// Notes that a snapshot has expired. That outlasts a crash after its manifest is deleted.
     pub(crate) async fn add_tombstone(&self, snapshot: &str) -> Result<()> {
         let path = self.path(&format!("{TOMBSTONES_DIR}/{snapshot}"));
-        Ok(self.target.write(&path, bytes::Bytes::new()).await?)
+        Ok(self.target.write(&path, Bytes::new()).await?)
     }
 
     /// Deletes snapshots, the data that only they need, and their tombstones. Check it afterwards.
@@ -286,6 +296,26 @@ mod tests {
             state.record.next_file = sample.next_file;
             state.record.files = state.files.clone();
         }
+    }
+
+    #[tokio::test]
+    async fn each_operation_reads_a_file_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target::in_directory(dir.path()).unwrap();
+        let open = || Repository::new(&target, "shop/db/volume", &Password::from("secret"));
+        open().prepare().await.unwrap();
+
+        let repository = open();
+        let keys = repository.state().await.unwrap().files.into_keys();
+        let keys = BTreeSet::from_iter(keys.filter(|path| path.starts_with("keys/")));
+        assert_eq!(repository.find_corrupt_file(keys.clone()).await.unwrap(), None);
+
+        // restic would fail if it read the keys from the target again.
+        for key in &keys {
+            target.write(&repository.path(key), "corrupt".into()).await.unwrap();
+        }
+        assert!(repository.opens().await);
+        assert_eq!(open().find_corrupt_file(keys.clone()).await.unwrap().as_ref(), keys.first());
     }
 
     #[tokio::test]

@@ -142,8 +142,9 @@ impl Operation for Maintenance {
                 Ok(target.delete(&point.objects_path()).await?)
             }
             Step::Forget { repository, snapshots } => {
-                let forgotten = open(repository).forget(snapshots).await;
-                open(repository).check(budget_bytes, self.0.clock.now()).await?;
+                let repository = open(repository);
+                let forgotten = repository.forget(snapshots).await;
+                repository.check(budget_bytes, self.0.clock.now()).await?;
                 forgotten
             }
             Step::Delete { repository } => open(repository).delete().await,

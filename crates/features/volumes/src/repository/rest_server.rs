@@ -191,13 +191,19 @@ impl Session {
                 };
                 return self.save(&resource, body.to_bytes()).await;
             }
-            (Method::DELETE, _) => store.delete(&path).await.map(|()| empty(StatusCode::OK)),
+            (Method::DELETE, _) => {
+                self.repository.cache.remove(&resource.path());
+                store.delete(&path).await.map(|()| empty(StatusCode::OK))
+            }
             (Method::HEAD, _) => store.head(&path).await.map(|file| {
                 let mut response = empty(StatusCode::OK);
                 response.headers_mut().insert(header::CONTENT_LENGTH, file.size.into());
                 response
             }),
-            _ => self.load(&path, parts.headers.get(header::RANGE).and_then(parse_range)).await,
+            _ => {
+                self.load(&resource.path(), parts.headers.get(header::RANGE).and_then(parse_range))
+                    .await
+            }
         };
 
         match result {
@@ -211,26 +217,35 @@ impl Session {
 
     async fn load(
         &self,
-        path: &object_store::path::Path,
+        file: &str,
         range: Option<GetRange>,
     ) -> object_store::Result<Response<Full<Bytes>>> {
-        let store = &self.repository.target.store;
-        let whole_file = async || store.get(path).await?.bytes().await;
-        let Some(range) = range else {
-            return whole_file().await.map(|data| Response::new(data.into()));
-        };
+        let Repository { target, cache, .. } = &self.repository;
+        let path = self.repository.path(file).into();
+        let partial = |data: Bytes| empty(StatusCode::PARTIAL_CONTENT).map(|_| data.into());
+        let cached = cache.get(file);
 
-        let options = GetOptions { range: Some(range.clone()), ..GetOptions::default() };
-        let data = match store.get_opts(path, options).await {
-            Ok(part) => part.bytes().await?,
-            // Some S3 servers, such as rclone's, send a range with a status that `object_store` rejects.
-            Err(error) => {
-                let data = whole_file().await?;
-                let range = range.as_range(data.len() as u64).map_err(|_| error)?;
-                data.slice(range.start as usize..range.end as usize)
+        // Some S3 servers, such as rclone's, send a range with a status that `object_store` rejects.
+        if cached.is_none() && range.as_ref().is_some_and(|range| *range != GetRange::Offset(0)) {
+            let options = GetOptions { range: range.clone(), ..GetOptions::default() };
+            if let Ok(part) = target.store.get_opts(&path, options).await {
+                return Ok(partial(part.bytes().await?));
+            }
+        }
+
+        let data = match cached {
+            Some(data) => data,
+            None => {
+                let data = target.store.get(&path).await?.bytes().await?;
+                cache.insert(file, &data);
+                data
             }
         };
-        Ok(empty(StatusCode::PARTIAL_CONTENT).map(|_| data.into()))
+        let Some(range) = range else { return Ok(Response::new(data.into())) };
+        let range = range.as_range(data.len() as u64).map_err(|error| {
+            object_store::Error::Generic { store: "restic", source: error.into() }
+        })?;
+        Ok(partial(data.slice(range.start as usize..range.end as usize)))
     }
 
     async fn save(&self, resource: &Resource<'_>, data: Bytes) -> Result<Response<Full<Bytes>>> {
