@@ -93,3 +93,21 @@ kubectl delete namespace shop
 eventually ironclad backup restore "$SCRATCH/first.tar.gz" -n shop --decline-newer --data-dir "$CLUSTER_DIR"
 runs shop 4 1234
 prints '* kubernetes-admin *' ironclad compose -p shop releases
+
+step "a rollback with data undoes a migration of an external volume that the earlier release only reads"
+mkdir "$SCRATCH/archive" && cd "$SCRATCH/archive"
+kubectl create namespace archive
+kubectl create -n archive -f - <<<'{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: papers},
+  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}'
+archive() {
+  echo "{volumes: {papers: {external: true}}, services: {$2 web: {image: sh, stop_grace_period: 1s, restart: always,
+    command: [-c, sleep 9999], volumes: ['papers:/papers$1']}}}" >compose.yaml
+  ironclad compose -p archive up --monitor 1s
+}
+archive '' ''
+ironclad compose exec web sh -c 'echo good >/papers/one'
+archive :ro ''
+archive :ro "migrate: {image: sh, command: [-c, 'echo ruined >/papers/one'], volumes: ['papers:/papers'], x-ironclad: {job: true}},"
+prints ruined ironclad compose exec web cat /papers/one
+ironclad compose rollback --with-data --yes --monitor 1s
+prints good ironclad compose exec web cat /papers/one

@@ -153,7 +153,7 @@ fn may_be_one_shot(observed: &Observed, service: &Service) -> bool {
         return !service.workload.is_stopped();
     }
 
-    let has_data = observed.objects.iter().any(Manifest::is_claim) || service.has_data;
+    let has_data = observed.claims().next().is_some() || service.has_data;
     let has_exited = observed
         .pods_of(&service.name)
         .any(|pod| containers(pod).any(|container| has_exited_for_good(pod, container).is_some()));

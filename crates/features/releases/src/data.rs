@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use collect_btree::CollectBTree as _;
 use compose::{Application, Project, Service};
-use kinds::RecoveryPoint;
 use kinds::restore::RestoreOptions;
+use kinds::{ComposeRelease, RecoveryPoint};
 
 use crate::error::{Error, Result};
 use crate::history::{History, application_of};
@@ -49,12 +49,19 @@ impl DataReturn {
             check_not_widened(history, &name, &files_claim)?;
         }
 
-        // An upload changes files that the services only read. Another app may write to their other volumes.
+        // An upload or an undone release changes what the services only read. Another app may write to the rest.
+        let mut written = written_claims(application);
+        written.extend((files == Files::Uploaded).then_some(files_claim));
+        let is_earlier =
+            |release: &&ComposeRelease| release.status.recovery_point.as_ref() != Some(&name);
+        for undone in
+            history.0.iter().skip_while(is_earlier).filter(|own| !own.spec.application.is_empty())
+        {
+            written.extend(written_claims(&application_of(&undone.spec)?));
+        }
         let mounts = application.services.iter().flat_map(Service::claim_mounts);
-        let written = mounts.filter(|(claim, mount)| {
-            mount.read_only != Some(true) || (files == Files::Uploaded && *claim == files_claim)
-        });
-        let used = written.map(|(claim, _)| claim).collect_set();
+        let used =
+            mounts.map(|(claim, _)| claim).filter(|claim| written.contains(claim)).collect_set();
         let saved =
             point.status.volumes.iter().map(|volume| volume.claim_name.clone()).collect_set();
         let claims = Vec::from_iter(used.intersection(&saved).cloned());
@@ -84,6 +91,19 @@ impl DataReturn {
         };
         Ok(Self { claims, unsaved, restores })
     }
+}
+
+fn written_claims(application: &Application) -> BTreeSet<String> {
+    let mounts = application.services.iter().flat_map(Service::claim_mounts);
+    mounts.filter(|(_, mount)| mount.read_only != Some(true)).map(|(claim, _)| claim).collect_set()
+}
+
+/// Returns the claims that an application writes to, and that the file calls `external`.
+#[must_use]
+pub fn external_claims(application: &Application) -> BTreeSet<String> {
+    let mut claims = written_claims(application);
+    claims.retain(|name| application.claims().all(|own| own.name() != name));
+    claims
 }
 
 /// Returns the paths that an application mounts of the claim `files`.

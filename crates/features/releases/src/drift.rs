@@ -2,6 +2,7 @@
 
 use client::Patch;
 use compose::{Manifest, labels};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;
 use serde_json::{Value, json};
 
 /// The annotation with which `kubectl rollout restart` replaces pods.
@@ -37,9 +38,23 @@ pub(crate) fn other_managers(live: &Manifest) -> Vec<String> {
 
 /// Returns the patch that gives a `live` workload the spec that it has once its drift is removed.
 pub(crate) fn replace_spec(live: &Manifest, manifest: &Manifest) -> Patch {
+    let drifting = other_managers(live);
+    let owns_restart = |entry: &ManagedFieldsEntry| {
+        let path = format!(
+            "/f:spec/f:template/f:metadata/f:annotations/f:{}",
+            RESTARTED_AT.replace('/', "~1")
+        );
+        entry.fields_v1.as_ref().is_some_and(|fields| fields.0.pointer(&path).is_some())
+    };
+    let mut owners =
+        live.metadata().managed_fields.iter().flatten().filter(|entry| owns_restart(entry));
+    let keeps_restart =
+        owners.any(|entry| entry.manager.as_ref().is_some_and(|name| !drifting.contains(name)));
+
     let mut desired = manifest.clone();
-    if let (Some(time), Some(template)) =
-        (live.pod_annotation(RESTARTED_AT), desired.template_mut())
+    if keeps_restart
+        && let (Some(time), Some(template)) =
+            (live.pod_annotation(RESTARTED_AT), desired.template_mut())
     {
         let annotations =
             template.metadata.get_or_insert_default().annotations.get_or_insert_default();

@@ -32,6 +32,8 @@ pub(crate) struct Observed {
     /// Whether a service listens on a port for which its rollout waits, if it has any and that was seen.
     pub(crate) listening: BTreeMap<String, bool>,
 
+    /// The claims of others that the request's services write to.
+    pub(crate) external_claims: Vec<Manifest>,
     /// The claims that want backups, but whose driver is not the built-in one.
     pub(crate) foreign_claims: Vec<String>,
     /// The request's own snapshot.
@@ -72,8 +74,13 @@ impl Observed {
         own.filter(|pod| pod.metadata.deletion_timestamp.is_none())
     }
 
+    /// Returns the project's claims, and the external ones.
+    pub(crate) fn claims(&self) -> impl Iterator<Item = &Manifest> {
+        self.objects.iter().filter(|object| object.is_claim()).chain(&self.external_claims)
+    }
+
     /// Returns the names of the claims that have a volume.
     pub(crate) fn bound_claims(&self) -> impl Iterator<Item = &str> {
-        self.objects.iter().filter(|object| object.volume_name().is_some()).map(Manifest::name)
+        self.claims().filter(|object| object.volume_name().is_some()).map(Manifest::name)
     }
 }

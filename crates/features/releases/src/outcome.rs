@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use collect_btree::CollectBTree as _;
 use compose::Application;
+use kinds::ComposeRelease;
 use kinds::compose_release::{
     ComposeReleaseStatus, FailurePolicy, ReleasePhase, ServiceChange, ServiceState, ServiceStatus,
 };
@@ -139,7 +140,13 @@ fn plan_return(observed: &Observed, writes: &mut Writes) -> Option<ReleasePhase>
         FailurePolicy::ReturnWithData => {
             let point = status.recovery_point.as_ref().and(observed.snapshot.as_ref())?;
             let files = if observed.folder.is_some() { Files::Linked } else { Files::Uploaded };
-            let data = DataReturn::plan(&spec.project, &observed.history, &previous, point, files);
+            let mut history = observed.history.clone();
+            history.0.push(ComposeRelease {
+                spec: spec.clone(),
+                status: status.clone(),
+                ..Default::default()
+            });
+            let data = DataReturn::plan(&spec.project, &history, &previous, point, files);
 
             status.restores = data.ok()?.restores;
             status.stopped_services = observed.service_names().into_iter().collect();

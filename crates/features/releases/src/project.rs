@@ -132,6 +132,13 @@ fn is_in_the_way(live: &Manifest, desired: &Manifest) -> bool {
     was_headless != is_headless || keeps_node_ports
 }
 
+/// Decodes an object without [`APPLIED_BY`], which the user has not asked for, and so is in no diff.
+fn read_without_stamp(kind: ManifestKind, json: &[u8]) -> Result<Manifest> {
+    let mut object = kind.read(json)?;
+    object.metadata_mut().annotations.iter_mut().for_each(|own| drop(own.remove(APPLIED_BY)));
+    Ok(object)
+}
+
 fn apply_patch(manifest: &Manifest) -> Patch {
     Patch::Apply { body: manifest.to_json(), force: true }
 }
@@ -245,7 +252,7 @@ impl ProjectClient {
         let read = self.client.get_raw(&resource_of(kind), &self.namespace, manifest.name()).await;
         let Some(object) = found(read)? else { return Ok(None) };
 
-        let mut live = kind.read(&object.json)?;
+        let live = read_without_stamp(kind, &object.json)?;
         if live.label(labels::PROJECT) != Some(&self.name)
             || live.label(labels::MANAGED_BY) != Some(labels::MANAGER)
         {
@@ -254,9 +261,6 @@ impl ProjectClient {
                 namespace: self.namespace.clone(),
             });
         }
-
-        // It is no part of what the user has asked for, and so of no diff.
-        live.metadata_mut().annotations.iter_mut().for_each(|own| drop(own.remove(APPLIED_BY)));
         Ok(Some(live))
     }
 
@@ -271,7 +275,11 @@ impl ProjectClient {
             .patch_raw(&resource_of(manifest.kind()), &self.key(manifest.name()), patch)
             .await;
         let reply = reply.map_err(|cause| Error::Rejected { object: manifest.id(), cause })?;
-        Ok(Change { before, after: manifest.kind().read(&reply.json)?, warnings: reply.warnings })
+        Ok(Change {
+            before,
+            after: read_without_stamp(manifest.kind(), &reply.json)?,
+            warnings: reply.warnings,
+        })
     }
 
     /// Returns what an apply would do, and fails if the API server would reject it.

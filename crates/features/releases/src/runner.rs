@@ -21,8 +21,9 @@ use wire::apiserver::SocketsRequest;
 use wire::apiserver::node_client::NodeClient;
 
 use crate::action::{Step, Writes};
+use crate::data::external_claims;
 use crate::error::{Error, Result};
-use crate::history::History;
+use crate::history::{History, application_of};
 use crate::observed::Observed;
 use crate::pods::is_active;
 use crate::project::{ProjectClient, found};
@@ -161,9 +162,9 @@ async fn observe_listening(project: &ProjectClient, observed: &Observed) -> BTre
     listening
 }
 
-async fn foreign_claims(project: &ProjectClient, objects: &[Manifest]) -> Result<Vec<String>> {
+async fn foreign_claims(project: &ProjectClient, observed: &Observed) -> Result<Vec<String>> {
     let mut foreign = Vec::new();
-    for object in objects {
+    for object in observed.claims() {
         if let Manifest::PersistentVolumeClaim(claim) = object
             && local_volumes::is_backed_up(claim)
             && let Some(name) = object.volume_name()
@@ -182,8 +183,12 @@ async fn observe_volumes(project: &ProjectClient, observed: &mut Observed) -> Re
     let phase = request.status.phase;
     let may_restore = request.spec.on_failure == FailurePolicy::ReturnWithData;
 
-    if phase == ReleasePhase::Pending {
-        observed.foreign_claims = foreign_claims(project, &observed.objects).await?;
+    if matches!(phase, ReleasePhase::Pending | ReleasePhase::Snapshotting) {
+        for name in external_claims(&application_of(&request.spec).unwrap_or_default()) {
+            let claim = project.find(&name).await?.map(Box::new);
+            observed.external_claims.extend(claim.map(Manifest::PersistentVolumeClaim));
+        }
+        observed.foreign_claims = foreign_claims(project, observed).await?;
     }
     if phase == ReleasePhase::Snapshotting || may_restore {
         observed.snapshot = project.find(&request.snapshot_name()).await?;

@@ -167,8 +167,8 @@ fn restore(observed: &Observed, writes: &mut Writes) -> Result<()> {
         for volume in &restore.volumes {
             writes.log(&format!("persistentvolumeclaim/{} restored", volume.claim_name));
         }
-        writes
-            .log("The data that they had is in the trash, or in NAME.replaced-TIME of the folder");
+        restore.notes.iter().for_each(|note| writes.log(note));
+        writes.log("The data that they had is in the trash, or was moved aside in the folder");
         writes.status.restores.pop();
     }
     Ok(())

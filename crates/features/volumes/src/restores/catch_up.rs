@@ -3,11 +3,43 @@
 //! Objects that belong to a volume's data come with that instead. See `recovery`.
 
 use client::Key;
+use kinds::restore::RestoreReason;
+use shell::command;
 
 use super::copies::{Tenant, is_in_time};
-use super::request::Restore;
+use super::request::{Cause, Restore};
 use super::survey::Survey;
 use crate::error::{Error, Result};
+
+/// Returns why a user must choose, if another namespace has taken the name after the cluster's backup at
+/// `revision`, and has a point. It may be another tenant's.
+pub(super) fn recreation(restore: &Restore, revision: i64, survey: &Survey) -> Option<Cause> {
+    let options = &restore.spec.options;
+    if options.decline_all {
+        return None;
+    }
+
+    let tenant = Tenant::of(restore, survey).ok()?;
+    let last = tenant.points.iter().map(|found| found.point).rfind(|own| own.revision <= revision);
+    let point = tenant.foreign_points.iter().map(|found| found.point).rfind(|point| {
+        point.revision > revision
+            && last.is_none_or(|last| {
+                last.cluster_id == point.cluster_id && last.time() < point.time()
+            })
+            && is_in_time(point.latest_time(), options)
+    })?;
+
+    let namespace = &restore.spec.namespace;
+    let newest = command!(
+        "ironclad backup restore -n {} --from {} --replace --decline-newer",
+        namespace,
+        point.name
+    );
+    let message = format!(
+        "namespace {namespace} was deleted and created again after the cluster's backup. To get the later one, run '{newest}'"
+    );
+    Some(Cause::new(RestoreReason::Unsuitable, message))
+}
 
 /// Returns the ID of the point whose objects replace those of the cluster's backup at `revision`, if any does.
 ///
@@ -64,10 +96,12 @@ mod tests {
 
     use jiff::Timestamp;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+    use store_backup::recovery::volumes::RecoveryOptions;
 
     use super::*;
     use crate::catalog::{Catalog, Point, VolumeBackup};
     use crate::restores::plan::plan;
+    use crate::restores::recovery::{Decision, decide};
     use crate::restores::survey::VolumeInfo;
 
     /// The namespace has the points `10`, `20` and `30`, which are also their revisions and times. Those in
@@ -134,6 +168,29 @@ mod tests {
                 "{revision} {time:?} {has_volume} {with_data:?}"
             );
         }
+    }
+
+    #[test]
+    fn later_namespace_of_the_same_name_is_not_passed_over() {
+        let mut survey = survey(&[10]);
+        survey.volumes.push(held_volume());
+        assert_eq!(recreation(&request(), 15, &survey), None);
+
+        let last = survey.catalogs[0].points.last_mut().unwrap();
+        Arc::make_mut(last).namespace.uid = Some("recreated".to_owned());
+        assert!(recreation(&request(), 15, &survey).is_some());
+        assert_eq!(recreation(&request(), 35, &survey), None);
+
+        let options = RecoveryOptions {
+            replaced_node: Some("n1".to_owned()),
+            objects_revision: Some(15),
+            ..RecoveryOptions::default()
+        };
+        let decision = decide(&held_volume(), &survey, &options, "n1");
+        assert!(
+            matches!(&decision, Decision::Ask(cause) if cause.contains("created again")),
+            "{decision:?}"
+        );
     }
 
     #[test]

@@ -240,13 +240,17 @@ impl Execution<'_> {
         let survey = Survey::take(cluster, config, targets, restore, self.clock.now()).await?;
 
         let mut request = Restore::clone(restore);
+        let mut recreation = None;
         if let Some(revision) = restore.spec.after_revision {
+            recreation = catch_up::recreation(restore, revision, &survey);
             match catch_up::newer_point(restore, revision, &survey, &config.node_name)? {
                 Some(point) => request.spec.options.from = vec![point],
-                None => return restore.delete(cluster).await,
+                None if recreation.is_none() => return restore.delete(cluster).await,
+                None => {}
             }
         }
         let mut plan = plan::plan(&request, &survey);
+        plan.obstacle = recreation.or(plan.obstacle);
 
         if restore.spec.is_isolated() && !config.has_network_policies {
             let message = "a copy cannot be isolated while NetworkPolicies are disabled. With --to, you can pass --no-isolation";
@@ -737,7 +741,8 @@ impl Execution<'_> {
 
         let password = self.password(located).await?;
         let objects = objects::read(&located.target, &password, &located.point).await?;
-        objects::mounts::writable_paths(&objects, backup.claim_name())
+        let releases = self.cluster.list(&volume.claim.namespace).await?;
+        objects::mounts::writable_paths(&objects, &releases, backup.claim_name())
     }
 
     /// Checks the volume's mode. It may also have been expanded after the backup of the cluster.

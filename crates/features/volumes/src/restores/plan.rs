@@ -543,10 +543,8 @@ impl<'a> Planner<'a> {
             .unwrap_or_default();
         if let (Some(foreign), None) = (self.tenant.foreign_points.last(), &self.restore.requester)
         {
-            hint += &format!(
-                ". An earlier namespace of that name has the point {}",
-                foreign.point.name
-            );
+            hint +=
+                &format!(". Another namespace of that name has the point {}", foreign.point.name);
         }
 
         let chosen = Vec::from_iter(self.choices.values().filter_map(|choice| {

@@ -76,6 +76,11 @@ pub(crate) fn decide(
         request.spec.options.node = Some(own_node.to_owned());
     }
 
+    if let (Some(_), Some(revision)) = (&options.replaced_node, options.objects_revision)
+        && let Some(cause) = super::catch_up::recreation(&request, revision, survey)
+    {
+        return Decision::Ask(cause.message);
+    }
     let tenant = match Tenant::of(&request, survey) {
         Ok(tenant) => tenant,
         Err(cause) => return Decision::Ask(cause.message),

@@ -214,7 +214,8 @@ impl<'a> Deployment<'a, '_> {
             with_new_files.extend(scripts.map(|service| service.name.clone()));
         }
 
-        let has_data = plan.existing.iter().any(|object| object.volume_name().is_some());
+        let has_data = plan.existing.iter().any(|object| object.volume_name().is_some())
+            || !releases::data::external_claims(application).is_empty();
         let spec = ComposeReleaseSpec {
             services: application.service_names().into_iter().collect(),
             removed_services: removed.into_iter().collect(),

@@ -54,7 +54,7 @@ async fn describe_loss(
         data.claims.join(", ")
     );
     outln!(
-        "Today's data goes to the trash ('ironclad volume trash'). In the project's folder, it is renamed to NAME.replaced-TIME."
+        "Today's data goes to the trash ('ironclad volume trash'). In the project's folder, only what that release mounts is restored, and today's files there are renamed to NAME.replaced-TIME."
     );
     for unsaved in data.unsaved {
         outln!("{unsaved} is not in the snapshot, and keeps today's data.");
