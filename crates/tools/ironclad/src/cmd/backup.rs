@@ -257,7 +257,7 @@ fn list(target: &ClusterFlags) -> anyhow::Result<()> {
         print_archives(&backups);
     } else if outcome.is_ok() {
         outln!(
-            "No backups found in {}. Take one with 'ironclad backup create'.",
+            "No backups found of the whole cluster in {}. Take one with 'ironclad backup create'.",
             config.dir.display()
         );
     }
