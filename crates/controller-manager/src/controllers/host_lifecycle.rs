@@ -6,12 +6,13 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use auth::node_component::REQUIRE_CREDENTIAL_IDS;
 use client::client::DeleteOptions;
 use client::{Cache, Client, InformerSpec, Patch};
 use collect_btree::CollectBTree as _;
 use daemon::Context;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kinds::host::{
     DISK_SPACE_AVAILABLE, DaemonState, GRACE_PERIOD, Host, HostSpec, REVOKED_CREDENTIAL_ID,
 };
@@ -197,7 +198,16 @@ fn unknown_status(host: &Host, now: Timestamp) -> Value {
 async fn perform(client: &Client, action: Action) -> Result<(), client::Error> {
     match action {
         Action::Create(name) => {
-            client.create(&Host::new(&name, HostSpec::default())).await.map(drop)
+            // The name may be that of a removed worker whose Host was deleted.
+            let credential_id =
+                match client.get::<ConfigMap>("kube-system", REQUIRE_CREDENTIAL_IDS).await {
+                    Err(error) if error.is_not_found() => String::new(),
+                    found => found.map(|_| REVOKED_CREDENTIAL_ID.to_owned())?,
+                };
+            client
+                .create(&Host::new(&name, HostSpec { credential_id, ..HostSpec::default() }))
+                .await
+                .map(drop)
         }
         Action::Update(host) => client.update(&*host).await.map(drop),
         Action::Delete(host) => {
