@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 
 use apimachinery::compressed_json::{CompressedJson, Compressor};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use slab::Slab;
 
 use crate::client::{Key, Object};
 
@@ -42,10 +43,13 @@ pub(crate) type DecodeFn =
 /// Returns the values under which an object is indexed.
 pub(crate) type IndexFn = Box<dyn Fn(&dyn CachedObject) -> Vec<String> + Send + Sync>;
 
+/// The position of an object in `Store::entries`. With it, a query compares no keys.
+type Slot = usize;
+
 struct Index {
     name: &'static str,
     index_fn: IndexFn,
-    keys: BTreeMap<String, BTreeSet<Arc<Key>>>,
+    keys: BTreeMap<String, BTreeMap<Arc<Key>, Slot>>,
 }
 
 impl Index {
@@ -53,6 +57,7 @@ impl Index {
     fn update(
         &mut self,
         key: &Arc<Key>,
+        slot: Slot,
         old: Option<&dyn CachedObject>,
         new: Option<&dyn CachedObject>,
     ) {
@@ -70,7 +75,7 @@ impl Index {
         }
 
         for value in new {
-            self.keys.entry(value).or_default().insert(key.clone());
+            self.keys.entry(value).or_default().insert(key.clone(), slot);
         }
     }
 }
@@ -109,8 +114,9 @@ pub(crate) struct StoreChange {
 }
 
 pub(crate) struct Store {
-    /// The objects by key. Keys are shared with the indexes.
-    objects: BTreeMap<Arc<Key>, StoreEntry>,
+    /// Keys are shared with the indexes.
+    slots: BTreeMap<Arc<Key>, Slot>,
+    entries: Slab<StoreEntry>,
     pub(crate) decode: DecodeFn,
     compressor: Compressor,
     indexes: Vec<Index>,
@@ -130,7 +136,8 @@ impl Store {
     pub(crate) fn new(indexes: Vec<(&'static str, IndexFn)>, decode: DecodeFn) -> Self {
         let index = |(name, index_fn)| Index { name, index_fn, keys: BTreeMap::new() };
         Self {
-            objects: BTreeMap::new(),
+            slots: BTreeMap::new(),
+            entries: Slab::new(),
             decode,
             compressor: Compressor::default(),
             indexes: indexes.into_iter().map(index).collect(),
@@ -159,7 +166,7 @@ impl Store {
     /// Returns one object. Once too many objects are parsed, results are no longer retained, so a
     /// full scan uses little memory.
     pub(crate) fn get(&self, key: &Key) -> Option<Arc<dyn CachedObject>> {
-        let entry = self.objects.get(key)?;
+        let entry = &self.entries[*self.slots.get(key)?];
         Some(if self.has_too_many_parsed() {
             self.peek(entry)
         } else {
@@ -168,7 +175,7 @@ impl Store {
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<dyn CachedObject>> {
-        self.objects.values().map(|entry| self.parse_and_retain(entry)).collect()
+        self.slots.values().map(|slot| self.parse_and_retain(&self.entries[*slot])).collect()
     }
 
     /// Returns the object and keeps it parsed until it is evicted, unless too many are parsed.
@@ -199,13 +206,13 @@ impl Store {
     }
 
     pub(crate) fn keys(&self) -> Vec<Key> {
-        self.objects.keys().map(|key| Key::clone(key)).collect()
+        self.slots.keys().map(|key| Key::clone(key)).collect()
     }
 
     /// Drops the parsed form of objects that have their JSON and were not read since the last call.
     pub(crate) fn evict_parsed(&mut self) {
         *self.newly_parsed.get_mut() = 0;
-        for entry in self.objects.values_mut() {
+        for (_, entry) in &mut self.entries {
             if !std::mem::take(entry.recently_read.get_mut()) && entry.compressed.is_some() {
                 entry.parsed.take();
             }
@@ -213,20 +220,20 @@ impl Store {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.objects.len()
+        self.slots.len()
     }
 
     /// Returns the objects indexed under `value` in key order, or `None` if there is no such index.
     pub(crate) fn find(&self, index: &str, value: &str) -> Option<Vec<Arc<dyn CachedObject>>> {
         let index = self.indexes.iter().find(|i| i.name == index)?;
-        let keys = index.keys.get(value).into_iter().flatten();
-        Some(keys.filter_map(|key| Some(self.parse_and_retain(self.objects.get(key)?))).collect())
+        let slots = index.keys.get(value).into_iter().flat_map(BTreeMap::values);
+        Some(slots.map(|slot| self.parse_and_retain(&self.entries[*slot])).collect())
     }
 
     /// Returns the number of objects indexed under `value`, or `None` if there is no such index.
     pub(crate) fn count(&self, index: &str, value: &str) -> Option<usize> {
         let index = self.indexes.iter().find(|i| i.name == index)?;
-        Some(index.keys.get(value).map_or(0, BTreeSet::len))
+        Some(index.keys.get(value).map_or(0, BTreeMap::len))
     }
 
     /// Returns the values with `prefix` that have at least one object, or `None` if there is no such
@@ -263,7 +270,7 @@ impl Store {
     /// Returns the objects that the current relist has not included so far.
     pub(crate) fn unlisted_keys(&self) -> Vec<Arc<Key>> {
         let Some(listed_keys) = &self.relist else { return Vec::new() };
-        self.objects.keys().filter(|key| !listed_keys.contains(*key)).cloned().collect()
+        self.slots.keys().filter(|key| !listed_keys.contains(*key)).cloned().collect()
     }
 
     /// Records that an object exists but cannot be decoded. Its last readable version stays.
@@ -289,7 +296,10 @@ impl Store {
     ) -> Option<StoreChange> {
         let key = Key::from_meta(new.meta());
         self.undecodable.remove(&key);
-        let key = self.objects.get_key_value(&key).map_or_else(|| key.into(), |(k, _)| k.clone());
+        let (key, slot) = match self.slots.get_key_value(&key) {
+            Some((key, slot)) => (key.clone(), Some(*slot)),
+            None => (Arc::new(key), None),
+        };
 
         if let Some(listed_keys) = &mut self.relist {
             // Relist items arrive in key order, so their revisions say nothing about progress.
@@ -298,7 +308,7 @@ impl Store {
             self.advance_revision(version.revision);
         }
 
-        let old_entry = self.objects.get(&key);
+        let old_entry = slot.map(|slot| &self.entries[slot]);
         if version.revision != 0 && old_entry.is_some_and(|old| old.version == version) {
             return None;
         }
@@ -309,17 +319,23 @@ impl Store {
             self.evict_parsed();
         }
 
-        self.indexes.iter_mut().for_each(|index| index.update(&key, old.as_deref(), Some(&*new)));
         let compressed = json.map(|json| Box::new(self.compressor.compress(json)));
-        self.objects.insert(
-            key.clone(),
-            StoreEntry {
-                parsed: new.clone().into(),
-                compressed,
-                version,
-                recently_read: false.into(),
-            },
-        );
+        let entry = StoreEntry {
+            parsed: new.clone().into(),
+            compressed,
+            version,
+            recently_read: false.into(),
+        };
+        let slot = match slot {
+            Some(slot) => {
+                self.entries[slot] = entry;
+                slot
+            }
+            None => *self.slots.entry(key.clone()).or_insert(self.entries.insert(entry)),
+        };
+        self.indexes
+            .iter_mut()
+            .for_each(|index| index.update(&key, slot, old.as_deref(), Some(&*new)));
 
         Some(StoreChange { key, old, new: Some(new) })
     }
@@ -331,9 +347,10 @@ impl Store {
         }
 
         self.undecodable.remove(key);
-        let (key, old) = self.objects.remove_entry(key)?;
+        let (key, slot) = self.slots.remove_entry(key)?;
+        let old = self.entries.remove(slot);
         let old = self.peek(&old);
-        self.indexes.iter_mut().for_each(|index| index.update(&key, Some(&*old), None));
+        self.indexes.iter_mut().for_each(|index| index.update(&key, slot, Some(&*old), None));
         Some(StoreChange { key, old: Some(old), new: None })
     }
 }
@@ -440,7 +457,7 @@ mod tests {
             assert_eq!(Key::from_meta(store.get(&key).unwrap().meta()), key);
         }
 
-        let entries = || store.objects.values();
+        let entries = || store.entries.iter().map(|(_, entry)| entry);
         assert!(
             entries().filter(|entries| entries.parsed.get().is_some()).count()
                 <= MAX_NEWLY_PARSED + 2
@@ -481,7 +498,7 @@ mod tests {
 
         assert_eq!(names(&store, "n1").len(), count);
 
-        let parsed = store.objects.values().filter(|entry| entry.parsed.get().is_some());
+        let parsed = store.entries.iter().filter(|(_, entry)| entry.parsed.get().is_some());
         assert_eq!(parsed.count(), MAX_PARSED_BY_QUERIES);
     }
 }
