@@ -710,8 +710,7 @@ fn to_watch_event(event: WatchEvent, projection: &Projection) -> Result<pb::Watc
     let object = if kind == Type::Bookmark {
         pb::Object { revision: event.entry.revision, ..pb::Object::default() }
     } else {
-        let object =
-            projection.apply(event.entry.json(), Vec::new()).map_err(|e| to_grpc_status(&e))?;
+        let object = projection.apply_to_entry(&event.entry).map_err(|e| to_grpc_status(&e))?;
         pb::Object { revision: event.entry.revision, ..object }
     };
 

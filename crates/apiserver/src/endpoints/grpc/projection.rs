@@ -11,6 +11,7 @@ use storage_format::codec::metadata_brace;
 use wire::apiserver as pb;
 
 use super::json_struct;
+use crate::storage::cacher::entry::Entry;
 
 /// Maximum number of field paths in a projection.
 const MAX_PROJECTION_FIELDS: usize = 100;
@@ -26,6 +27,8 @@ pub(crate) struct Projection {
     pub(crate) cells: Option<(Arc<Resource>, daemon::Clock)>,
     /// Sends objects as `google.protobuf.Struct` where possible.
     pub(crate) as_struct: bool,
+    /// Whether `filter` drops `metadata.managedFields`.
+    pub(crate) drops_managed_fields: bool,
 }
 
 impl Projection {
@@ -53,9 +56,19 @@ impl Projection {
 
         if !keep_managed_fields {
             projection.filter.exclude(&["metadata", "managedFields"]);
+            projection.drops_managed_fields = true;
         }
 
         projection
+    }
+
+    /// Like [`Self::apply`], but does not scan the managed fields that it drops.
+    pub(crate) fn apply_to_entry(&self, entry: &Entry) -> Result<pb::Object, ApiError> {
+        let is_cut = self.drops_managed_fields && self.cells.is_none();
+        self.apply(
+            if is_cut { entry.json_without_managed_fields() } else { entry.json() },
+            Vec::new(),
+        )
     }
 
     /// Builds the gRPC object from stored JSON. Table cells are computed before any field is

@@ -3,9 +3,11 @@
 //! Watchers read a new entry within moments, and most entries are rarely read after that. So the
 //! cache then compresses them in place.
 
+use std::ops::Range;
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use apimachinery::compressed_json::{CompressedJson, Compressor};
+use apimachinery::raw_json::members;
 use apimachinery::value::Value;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -37,6 +39,8 @@ pub(crate) struct Entry {
     /// The revision that wrote the object or, for the last state of a deleted one, deleted it.
     pub(crate) revision: i64,
     json: RwLock<Json>,
+    /// Where the JSON has the member `managedFields`, with a comma. It is half of most objects.
+    managed_fields: OnceLock<Range<u32>>,
     selectable_attrs: OnceLock<SelectableAttrs>,
     parsed_object: OnceLock<Arc<Value>>,
     protobuf: Mutex<Option<Bytes>>,
@@ -62,6 +66,7 @@ impl Entry {
         Arc::new(Self {
             revision,
             json: RwLock::new(Json::Plain(bytes)),
+            managed_fields: OnceLock::new(),
             selectable_attrs: OnceLock::new(),
             parsed_object: OnceLock::new(),
             protobuf: Mutex::default(),
@@ -80,6 +85,17 @@ impl Entry {
             Json::Plain(json) => json.clone(),
             Json::Compressed(compressed) => compressed.decompress().into(),
         }
+    }
+
+    /// Returns the JSON without `metadata.managedFields`, which only the first call scans.
+    pub(crate) fn json_without_managed_fields(&self) -> Bytes {
+        let json = self.json();
+        let cut =
+            self.managed_fields.get_or_init(|| managed_fields_member(&json).unwrap_or_default());
+        if cut.is_empty() {
+            return json;
+        }
+        [&json[..cut.start as usize], &json[cut.end as usize..]].concat().into()
     }
 
     /// Returns the JSON as the store has it, without `resourceVersion`. Only the result of [`Self::new`] has one.
@@ -188,7 +204,7 @@ impl Entry {
         &self,
         extract: impl FnOnce(&[u8]) -> SelectableAttrs,
     ) -> &SelectableAttrs {
-        self.selectable_attrs.get_or_init(|| extract(&self.json()))
+        self.selectable_attrs.get_or_init(|| extract(&self.json_without_managed_fields()))
     }
 }
 
@@ -216,11 +232,26 @@ pub(crate) fn splice_revision(json: &[u8], revision: i64) -> Bytes {
 
 /// Finds the `resourceVersion` that `splice_revision` inserted. Returns `None` if it is not in that
 /// position.
-fn revision_digits(json: &[u8]) -> Option<std::ops::Range<usize>> {
+fn revision_digits(json: &[u8]) -> Option<Range<usize>> {
     let member = metadata_brace(json)? + 1;
     let rest = json[member..].strip_prefix(REVISION_MEMBER)?;
     let start = member + REVISION_MEMBER.len();
     Some(start..start + rest.iter().position(|byte| *byte == b'"')?)
+}
+
+/// Finds the member `metadata.managedFields`, with the comma that separates it from another.
+fn managed_fields_member(json: &[u8]) -> Option<Range<u32>> {
+    let brace = metadata_brace(json)?;
+    let mut start = brace + 1;
+    for (name, value) in members(&json[brace..]) {
+        let end = brace + value.end;
+        if name == b"managedFields" {
+            let end = end + usize::from(start == brace + 1 && json.get(end) == Some(&b','));
+            return Some(start.try_into().ok()?..end.try_into().ok()?);
+        }
+        start = end;
+    }
+    None
 }
 
 fn replace_revision(json: &[u8], revision: i64) -> Option<Bytes> {
@@ -255,6 +286,22 @@ mod tests {
             [r#"{"metadata":{}}"#, r#"{"a":{"resourceVersion":"1"},"metadata":{"name":"a"}}"#]
         {
             assert_eq!(Entry::new(stored.as_bytes(), 42).stored_json().unwrap(), stored);
+        }
+    }
+
+    #[test]
+    fn only_the_managed_fields_of_the_metadata_are_cut() {
+        for (metadata, expected) in [
+            (r#"{"a":1,"managedFields":[{"b":"]"}],"c":2}"#, r#"{"a":1,"c":2}"#),
+            (r#"{"a":1,"managedFields":[]}"#, r#"{"a":1}"#),
+            (r#"{"managedFields":[],"c":2}"#, r#"{"c":2}"#),
+            (r#"{"managedFields":[]}"#, "{}"),
+            (r#"{"labels":{"managedFields":""}}"#, r#"{"labels":{"managedFields":""}}"#),
+        ] {
+            let object =
+                |metadata| format!(r#"{{"metadata":{metadata},"z":{{"managedFields":1}}}}"#);
+            let entry = Entry::from_json(object(metadata).into(), 1);
+            assert_eq!(entry.json_without_managed_fields(), object(expected));
         }
     }
 

@@ -1,5 +1,6 @@
 //! Validation of pod status updates.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use collect_btree::CollectBTree as _;
@@ -317,7 +318,7 @@ fn should_restart(container: &Value, spec: &Value, code: i64) -> bool {
 
 /// Validates that `resourceClaimStatuses` match the claims in the spec.
 fn validate_claim_statuses(new: &Value, errs: &mut FieldErrors) {
-    let declared = field_values(new["spec"]["resourceClaims"].items(), "name");
+    let declared = LazyCell::new(|| field_values(new["spec"]["resourceClaims"].items(), "name"));
     let mut seen = BTreeSet::new();
     for (i, claim) in new["status"]["resourceClaimStatuses"].items().iter().enumerate() {
         let field_path = format_args!("status.resourceClaimStatuses[{i}]");
