@@ -2,12 +2,13 @@
 //! control-plane host, so that it outlives the API server. See ADR 53.
 //!
 //! `election` picks the host that does the work. There, the `recorder` has the API server scan each
-//! namespace, the `tracker` decides when a Problem opens and closes, and the `notifier` sends that.
+//! namespace when the `schedule` says so, the `tracker` decides when a Problem opens and closes, and the `notifier` sends that.
 
 mod election;
 mod metrics;
 mod notifier;
 mod recorder;
+mod schedule;
 mod tracker;
 
 use std::time::Duration;

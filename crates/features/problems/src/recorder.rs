@@ -1,6 +1,6 @@
 //! Has the API server scan each namespace in turn, and writes the Problems that the tracker wants.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
 use client::client::DeleteOptions;
@@ -17,21 +17,12 @@ use tokio::sync::watch;
 use wire::apiserver::ScanRequest;
 use wire::apiserver::diagnosis_client::DiagnosisClient;
 
+use crate::schedule::{ScanOutcome, Schedule};
 use crate::tracker::{Problems, Scan, Tracker};
-
-/// The pause between two scans of a namespace, without and with findings.
-const IDLE_INTERVAL: Duration = Duration::from_secs(10);
-const ALERT_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The pause is also this many times as long as the scan, which bounds what a tenant can cost.
-const PAUSE_FACTOR: u32 = 4;
 
 /// Scans of namespaces that run at once. That of the cluster never waits for them.
 const CONCURRENT_SCANS: usize = 2;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The list is not current while a scan is later than this.
-const MAX_DELAY: Duration = Duration::from_secs(60);
 
 const TICK: Duration = Duration::from_secs(1);
 
@@ -47,10 +38,13 @@ pub(crate) struct Recorder {
     pub(crate) check_time: watch::Sender<Option<Time>>,
 }
 
+#[derive(Default)]
 struct FinishedScan {
     namespace: String,
     scan: Scan,
-    duration: Duration,
+    outcome: ScanOutcome,
+    /// The results for namespaces that still hold, if this is a successful scan of the cluster.
+    unchanged_ids: Option<HashSet<u64>>,
 }
 
 pub(crate) fn stored_problems(cache: &Cache) -> Problems {
@@ -94,8 +88,7 @@ impl Recorder {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
-        // When each scan is due, with `None` while it runs.
-        let mut schedule = BTreeMap::<String, Option<Duration>>::new();
+        let mut schedule = Schedule::default();
         let mut running = FuturesUnordered::new();
 
         loop {
@@ -105,41 +98,31 @@ impl Recorder {
             };
             let now = self.clock.monotonic();
 
-            if let Some(FinishedScan { namespace, scan, duration }) = finished {
-                let is_on_time = |due: &Duration| now.saturating_sub(*due) <= MAX_DELAY;
-                if namespace.is_empty()
-                    && scan.is_complete
-                    && schedule.values().flatten().all(is_on_time)
-                {
-                    scanned_at.send_replace(Some(self.clock.now().into()));
+            if let Some(FinishedScan { namespace, scan, outcome, unchanged_ids }) = finished {
+                if let Some(unchanged_ids) = unchanged_ids {
+                    for unchanged in schedule.confirm(&unchanged_ids, now) {
+                        tracker.confirm(&unchanged, now);
+                    }
+                    if scan.is_complete && schedule.is_on_time(now) {
+                        scanned_at.send_replace(Some(self.clock.now().into()));
+                    }
                 }
-
-                let is_idle = scan.problems.is_empty() && scan.cluster_problems.is_empty();
-                let interval = if is_idle { IDLE_INTERVAL } else { ALERT_INTERVAL };
-                let throttle =
-                    if namespace.is_empty() { duration } else { duration * PAUSE_FACTOR };
                 tracker.record(&namespace, scan, self.clock.now(), now);
-                schedule.insert(namespace, Some(now + interval.max(throttle)));
+                schedule.finish(&namespace, outcome, now);
             } else {
                 let scopes = self.scopes();
                 tracker.set_scopes(&scopes);
+                schedule.set_scopes(&scopes, now);
                 open.send_replace(Some(tracker.open_problems(now)));
-
-                schedule.retain(|namespace, _| scopes.contains(namespace));
-                for namespace in scopes {
-                    schedule.entry(namespace).or_insert(Some(now));
-                }
             }
 
-            let mut due = Vec::from_iter(
-                schedule.iter_mut().filter(|(_, due)| due.is_some_and(|due| due <= now)),
-            );
-            due.sort_by_key(|(_, due)| **due);
-            for (namespace, due) in due {
-                if namespace.is_empty() || running.len() < CONCURRENT_SCANS {
-                    *due = None;
-                    running.push(self.scan(namespace.clone()));
-                }
+            if schedule.start_cluster_scan(now) {
+                running.push(self.scan(String::new()));
+            }
+            while running.len() < CONCURRENT_SCANS
+                && let Some(namespace) = schedule.start_namespace_scan(now)
+            {
+                running.push(self.scan(namespace));
             }
         }
     }
@@ -166,7 +149,7 @@ impl Recorder {
                 let error =
                     failure.ok().and_then(Result::err).map(|status| status.message().to_owned());
                 tracing::debug!(error, namespace, "failed to scan for problems, will retry");
-                return FinishedScan { namespace, scan: Scan::default(), duration: Duration::ZERO };
+                return FinishedScan { namespace, ..FinishedScan::default() };
             }
         };
 
@@ -175,7 +158,13 @@ impl Recorder {
             cluster_problems: decode(&reply.cluster_problems),
             is_complete: !reply.incomplete,
         };
-        FinishedScan { namespace, scan, duration: self.clock.monotonic().saturating_sub(started) }
+        let outcome = ScanOutcome {
+            result_id: reply.id,
+            has_findings: !scan.problems.is_empty() || !scan.cluster_problems.is_empty(),
+            duration: self.clock.monotonic().saturating_sub(started),
+        };
+        let unchanged_ids = namespace.is_empty().then(|| reply.unchanged_ids.into_iter().collect());
+        FinishedScan { namespace, scan, outcome, unchanged_ids }
     }
 
     /// Returns whether the API now has the `wanted` Problems, and no others.

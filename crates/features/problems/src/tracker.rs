@@ -184,6 +184,16 @@ impl Tracker {
         );
     }
 
+    /// Records that a scan of `namespace` would find the same as the last one.
+    pub(crate) fn confirm(&mut self, namespace: &str, now: Duration) {
+        let Some(Some(scope)) = self.scopes.get(namespace) else { return };
+        for key in scope.problems.keys() {
+            if let Some(sighting) = self.sightings.get_mut(key) {
+                sighting.last_seen = now;
+            }
+        }
+    }
+
     /// Returns the Problems that should exist.
     pub(crate) fn open_problems(&mut self, now: Duration) -> Problems {
         let mut found = Problems::new();

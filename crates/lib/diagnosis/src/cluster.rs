@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
 use apimachinery::time::human_duration;
 use jiff::Timestamp;
@@ -17,7 +19,7 @@ use kinds::problem::{FailingRoute, ProblemSpec};
 use kinds::route_traffic::RouteFailure;
 
 use crate::finding::{Assessment, Finding, MAX_FINDINGS};
-use crate::object::{GroupKind, Object, ObjectRef};
+use crate::object::{GroupKind, Object, ObjectJson, ObjectRef};
 use crate::reader::{
     Change, ClusterReader, ContainerLog, REJECTED_WRITE_REASON, ReadError, SchedulingExplanation,
     ServedKind,
@@ -43,6 +45,9 @@ const MAX_UNCHECKED: usize = 20;
 
 /// Requests count as still failing for this long after the last one did.
 const ONGOING_SECONDS: i64 = 20;
+
+/// A threshold of time is noticed at most this fraction of it late.
+const LATENESS_DIVISOR: u32 = 8;
 
 /// Assesses an object of any kind.
 pub(crate) type Rule = fn(&CachedCluster, &Object) -> Assessment;
@@ -151,7 +156,9 @@ pub(crate) type HostDenials = HashMap<String, Rc<Finding>>;
 pub(crate) struct CachedCluster<'a> {
     reader: &'a dyn ClusterReader,
     rule: Rule,
-    pub(crate) now: Timestamp,
+    now: Timestamp,
+    /// The smallest distance between `now` and a time that a rule has compared it with.
+    nearest_time: Cell<Duration>,
     pub(crate) purpose: Purpose,
     route_failures: RefCell<HashMap<String, RouteFailures>>,
     has_skipped_objects: Cell<bool>,
@@ -176,6 +183,7 @@ impl<'a> CachedCluster<'a> {
             reader,
             rule,
             now,
+            nearest_time: Cell::new(Duration::MAX),
             purpose: Purpose::Show,
             route_failures: RefCell::default(),
             has_skipped_objects: Cell::default(),
@@ -275,14 +283,28 @@ impl<'a> CachedCluster<'a> {
             self.record_failed_read(&kind, namespace, &error);
             Vec::new()
         });
-        events.into_iter().filter_map(|json| self.parse(&kind, json).ok()).collect()
+        events.into_iter().filter_map(|json| self.parse(&kind, Arc::new(json)).ok()).collect()
     }
 
     pub(crate) fn kinds(&self) -> Vec<ServedKind> {
         self.reader.kinds()
     }
 
+    /// Returns how long the findings hold if no object changes. The rules' thresholds are not known here, so
+    /// one may be noticed late by a fraction of it.
+    pub(crate) fn valid_for(&self) -> Duration {
+        self.nearest_time.get() / LATENESS_DIVISOR
+    }
+
+    /// Returns the time. Findings that depend on it hold only for this moment, so prefer [`Self::seconds_since`].
+    pub(crate) fn now(&self) -> Timestamp {
+        self.nearest_time.set(Duration::ZERO);
+        self.now
+    }
+
     pub(crate) fn seconds_since(&self, time: Timestamp) -> i64 {
+        self.nearest_time
+            .update(|nearest| nearest.min(self.now.duration_since(time).unsigned_abs()));
         self.now.as_second() - time.as_second()
     }
 
@@ -370,7 +392,8 @@ impl<'a> CachedCluster<'a> {
         let json = pod.to_string();
         self.account(json.len());
 
-        let pod = self.parse(&GroupKind::of::<core::Pod>(), json.into()).ok()?;
+        let pod =
+            self.parse(&GroupKind::of::<core::Pod>(), Arc::new(bytes::Bytes::from(json))).ok()?;
         self.deleted_pods.borrow_mut().insert(pod.reference.clone(), pod.clone());
         Some(pod)
     }
@@ -393,7 +416,8 @@ impl<'a> CachedCluster<'a> {
         }
 
         let read = self.reader.get(reference);
-        let read = read.and_then(|json| json.map(|j| self.parse(&reference.kind, j)).transpose());
+        let read = read
+            .and_then(|json| json.map(|j| self.parse(&reference.kind, Arc::new(j))).transpose());
         let lookup = match read {
             Ok(object) => object.map_or(Lookup::Missing, Lookup::Found),
             Err(error) => {
@@ -640,7 +664,7 @@ impl<'a> CachedCluster<'a> {
         list
     }
 
-    fn parse(&self, kind: &GroupKind, json: bytes::Bytes) -> Result<Rc<Object>, ReadError> {
+    fn parse(&self, kind: &GroupKind, json: Arc<dyn ObjectJson>) -> Result<Rc<Object>, ReadError> {
         if self.memory_bytes.get() > MAX_MEMORY_BYTES {
             return Err(ReadError::TooLarge);
         }

@@ -31,7 +31,7 @@ mod text;
 use jiff::Timestamp;
 
 pub use finding::{Assessment, Evidence, EvidenceSource, Finding, Fix, Health};
-pub use object::{GroupKind, ObjectRef};
+pub use object::{GroupKind, ObjectJson, ObjectRef};
 pub use problems::{Scan, scan};
 pub use reader::{
     Change, ChangeKind, ClusterReader, ContainerLog, REJECTED_WRITE_REASON, ReadError,

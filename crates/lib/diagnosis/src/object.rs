@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
+use std::sync::Arc;
 
 use apimachinery::meta::split_api_version;
 use apimachinery::raw_json::members;
@@ -96,14 +97,32 @@ impl fmt::Display for ObjectRef {
     }
 }
 
+/// The JSON of an object. It may be decompressed for each call, so a long list takes little memory.
+pub trait ObjectJson {
+    /// Returns the same bytes each time.
+    fn bytes(&self) -> Bytes;
+}
+
+impl ObjectJson for Bytes {
+    fn bytes(&self) -> Bytes {
+        self.clone()
+    }
+}
+
 /// An object of any kind. The JSON is shared with the reader, so a long list takes little memory.
-#[derive(Debug)]
 pub(crate) struct Object {
     pub(crate) reference: ObjectRef,
     pub(crate) metadata: Metadata,
-    json: Bytes,
-    /// Where `json` has its status. Rules read that often, and it comes after everything else.
+    json: Arc<dyn ObjectJson>,
+    /// Where `json` has these fields, which come after the long `managedFields`.
+    spec: Range<usize>,
     status: Range<usize>,
+}
+
+impl fmt::Debug for Object {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.reference, f)
+    }
 }
 
 /// The parts of `ObjectMeta` that relate objects to each other.
@@ -158,18 +177,22 @@ impl well_known::annotations::Annotated for Object {
 }
 
 impl Object {
-    pub(crate) fn new(kind: &GroupKind, json: Bytes) -> Self {
+    pub(crate) fn new(kind: &GroupKind, json: Arc<dyn ObjectJson>) -> Self {
+        let bytes = json.bytes();
         let mut metadata = Metadata::default();
+        let mut spec = Range::default();
         let mut status = Range::default();
-        for (key, value) in members(&json) {
+        for (key, value) in members(&bytes) {
             match key {
-                b"metadata" => metadata = parse_field(&json[value], &[]).unwrap_or_default(),
+                b"metadata" => metadata = parse_field(&bytes[value], &[]).unwrap_or_default(),
+                b"spec" => spec = value,
                 b"status" => status = value,
                 _ => {}
             }
         }
 
-        Self { reference: kind.named(&metadata.namespace, &metadata.name), metadata, json, status }
+        let reference = kind.named(&metadata.namespace, &metadata.name);
+        Self { reference, metadata, json, spec, status }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -186,16 +209,18 @@ impl Object {
 
     /// Parses the field at `path`. Returns the default if it is absent or has another type.
     pub(crate) fn field<T: DeserializeOwned + Default>(&self, path: &[&str]) -> T {
+        let json = self.json.bytes();
         let parsed = match path {
-            ["status", rest @ ..] => parse_field(&self.json[self.status.clone()], rest),
-            _ => parse_field(&self.json, path),
+            ["spec", rest @ ..] => parse_field(&json[self.spec.clone()], rest),
+            ["status", rest @ ..] => parse_field(&json[self.status.clone()], rest),
+            _ => parse_field(&json, path),
         };
         parsed.unwrap_or_default()
     }
 
     /// Returns whether the object's JSON has a text, which is much cheaper than parsing it.
     pub(crate) fn mentions(&self, text: &str) -> bool {
-        std::str::from_utf8(&self.json).is_ok_and(|json| json.contains(text))
+        std::str::from_utf8(&self.json.bytes()).is_ok_and(|json| json.contains(text))
     }
 
     pub(crate) fn spec<T: DeserializeOwned + Default>(&self) -> T {

@@ -4,6 +4,7 @@
 //! with the permissions of the namespace's viewers, so no rule can leak anything into it.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
@@ -37,6 +38,8 @@ pub struct Scan {
     pub cluster_problems: Vec<ProblemSpec>,
     /// Whether the scan ran out of time or memory.
     pub is_incomplete: bool,
+    /// How long a scan that reads the same objects has the same result.
+    pub valid_for: Duration,
 }
 
 /// Finds the problems of a namespace or, if that is empty, of the cluster-scoped objects.
@@ -56,7 +59,7 @@ pub fn scan(
     let mut scan = Scan { is_incomplete: cluster.is_incomplete(), ..Scan::default() };
     if namespace.is_empty() || causes.is_empty() {
         scan.cluster_problems = causes.iter().map(to_spec).collect();
-        return scan;
+        return Scan { valid_for: cluster.valid_for(), ..scan };
     }
 
     let restricted = CachedCluster::new(viewer, rules::assess, now).with_purpose(Purpose::Record);
@@ -102,7 +105,7 @@ pub fn scan(
     limit(&mut scan.problems, MAX_PROBLEMS, namespace);
     limit(&mut scan.cluster_problems, MAX_CLUSTER_PROBLEMS, namespace);
     scan.cluster_problems.append(&mut host_problems);
-    scan
+    Scan { valid_for: cluster.valid_for().min(restricted.valid_for()), ..scan }
 }
 
 /// A rehearsal reports its own result, and its scratch namespace serves no visitors.

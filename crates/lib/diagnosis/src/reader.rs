@@ -1,12 +1,13 @@
 //! The inputs of a diagnosis.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use jiff::Timestamp;
 use kinds::route_traffic::RouteTraffic;
 
-use crate::object::{GroupKind, ObjectRef};
+use crate::object::{GroupKind, ObjectJson, ObjectRef};
 
 /// The reason of the Events of [`ClusterReader::rejected_writes`], and of their findings.
 pub const REJECTED_WRITE_REASON: &str = "WriteRejected";
@@ -22,7 +23,11 @@ pub trait ClusterReader {
     fn get(&self, object: &ObjectRef) -> Result<Option<Bytes>, ReadError>;
 
     /// Lists the objects of a kind. An empty `namespace` selects all namespaces.
-    fn list(&self, kind: &GroupKind, namespace: &str) -> Result<Vec<Bytes>, ReadError>;
+    fn list(
+        &self,
+        kind: &GroupKind,
+        namespace: &str,
+    ) -> Result<Vec<Arc<dyn ObjectJson>>, ReadError>;
 
     /// Returns the latest changes that users made to an object, newest first.
     fn changes(&self, object: &ObjectRef) -> Result<Vec<Change>, ReadError>;

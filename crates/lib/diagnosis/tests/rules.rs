@@ -9,6 +9,7 @@ mod situations;
 
 use std::cell::Cell;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use diagnosis::{
@@ -98,13 +99,17 @@ impl ClusterReader for FakeCluster {
         Ok(self.objects.iter().find(|(object, _)| object == wanted).map(|(_, json)| json.clone()))
     }
 
-    fn list(&self, kind: &GroupKind, namespace: &str) -> Result<Vec<Bytes>, ReadError> {
+    fn list(
+        &self,
+        kind: &GroupKind,
+        namespace: &str,
+    ) -> Result<Vec<Arc<dyn diagnosis::ObjectJson>>, ReadError> {
         self.authorize(kind)?;
         let listed = self
             .objects
             .iter()
             .filter(|(o, _)| o.kind == *kind && ["", &o.namespace].contains(&namespace));
-        Ok(listed.map(|(_, json)| json.clone()).collect())
+        Ok(listed.map(|(_, json)| Arc::new(json.clone()) as _).collect())
     }
 
     fn changes(&self, object: &ObjectRef) -> Result<Vec<diagnosis::Change>, ReadError> {
@@ -142,7 +147,8 @@ impl ClusterReader for FakeCluster {
     }
 
     fn rejected_writes(&self, namespace: &str) -> Result<Vec<Bytes>, ReadError> {
-        let mut events = self.list(&GroupKind::new("", "Event"), namespace)?;
+        let listed = self.list(&GroupKind::new("", "Event"), namespace)?;
+        let mut events = Vec::from_iter(listed.iter().map(|json| json.bytes()));
         events.retain(|json| String::from_utf8_lossy(json).contains("rejected-write."));
         Ok(events)
     }

@@ -6,6 +6,7 @@
 mod convert;
 mod problem_list;
 mod reader;
+mod scan_inputs;
 
 use std::sync::Arc;
 
@@ -14,6 +15,7 @@ use auth::User;
 use daemon::keyed_limiter::{KeyedLimiter, Limits};
 use diagnosis::{ClusterReader, Connection, GroupKind, ObjectRef};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request as Call, Response as Reply, Status};
 use wire::apiserver as pb;
@@ -26,6 +28,7 @@ use crate::audit;
 use crate::host_reports::{self, Freshness};
 use crate::request::{Action, ListOptions};
 use reader::CallerReader;
+use scan_inputs::{ScanInputs, ScanResults};
 
 /// Maximum number of diagnoses that run at once. Each user runs one at a time.
 const MAX_CONCURRENT_DIAGNOSES: usize = 3;
@@ -44,6 +47,7 @@ pub(super) struct DiagnosisService {
     scheduler: ExplainService,
     /// Runs one call of each user at a time. The request's deadline bounds the wait.
     limiter: KeyedLimiter,
+    scan_results: ScanResults,
 }
 
 impl DiagnosisService {
@@ -53,7 +57,7 @@ impl DiagnosisService {
             ..Limits::queued(MAX_CONCURRENT_DIAGNOSES, 1)
         };
         let limiter = KeyedLimiter::new(limits).with_metric("diagnoses", &api.ctx.metrics);
-        Self { api, scheduler, limiter }
+        Self { api, scheduler, limiter, scan_results: ScanResults::default() }
     }
 
     /// Gets the subject of a call, so that the call fails as a plain `get` would.
@@ -213,18 +217,32 @@ impl Diagnosis for DiagnosisService {
                 cancelled.clone(),
             )
         };
-        let administrator = reader(user).for_scan(None);
-        let viewer =
-            reader(User::authenticated(SCAN_VIEWER, &[]).into()).for_scan(Some(namespace.clone()));
+        let inputs = Arc::<Mutex<ScanInputs>>::default();
+        let administrator = reader(user).for_scan(None, inputs.clone());
+        let viewer = reader(User::authenticated(SCAN_VIEWER, &[]).into())
+            .for_scan(Some(namespace.clone()), inputs.clone());
 
-        let now = self.api.ctx.clock.now();
+        let clock = &self.api.ctx.clock;
+        let now = clock.now();
+        let started = clock.monotonic();
+        let scanned = namespace.clone();
         let scan = tokio::task::spawn_blocking(move || {
-            diagnosis::scan(&administrator, &viewer, &namespace, now)
+            diagnosis::scan(&administrator, &viewer, &scanned, now)
         });
         let scan = scan
             .await
             .map_err(|_| Status::internal("the scan failed; see the API server's log"))?;
-        Ok(Reply::new(convert::scan(&scan)))
+
+        let mut reply = convert::scan(&scan);
+        if namespace.is_empty() {
+            let reports = host_reports::traffic(storage, "", now).into_iter();
+            let visited = reports.map(|traffic| traffic.route.namespace).collect();
+            reply.unchanged_ids = self.scan_results.unchanged_ids(&visited, clock.monotonic());
+        } else if !scan.is_incomplete {
+            let inputs = std::mem::take(&mut *inputs.lock());
+            reply.id = self.scan_results.insert(namespace, inputs, started, scan.valid_for);
+        }
+        Ok(Reply::new(reply))
     }
 
     async fn trace_connection(

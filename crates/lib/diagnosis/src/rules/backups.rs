@@ -23,7 +23,7 @@ pub(super) fn assess(cluster: &CachedCluster, report: &Object) -> Assessment {
     let mut findings = cluster.follow_all(&hosts);
     findings.retain(|finding| finding.root == report.reference);
 
-    if !backup_report::is_recent(status.check_time, cluster.now) {
+    if !backup_report::is_recent(status.check_time, cluster.now()) {
         let cause = format!("The volumes' backups have not been checked since {}.", checked.0);
         findings.push(backups_failing(cause).degraded());
         return Assessment::new(summary, findings);

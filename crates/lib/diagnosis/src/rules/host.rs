@@ -103,7 +103,7 @@ fn report_age_seconds(cluster: &CachedCluster, host: &Host) -> Option<i64> {
 }
 
 fn is_silent(cluster: &CachedCluster, host: &Host) -> bool {
-    host.stale_report_age(cluster.now).is_some()
+    host.stale_report_age(cluster.now()).is_some()
         || (host.status.heartbeat_time.is_some() && host.ready() == ConditionStatus::Unknown)
 }
 
@@ -344,7 +344,7 @@ fn unreachable_from(cluster: &CachedCluster, host: &Host) -> Option<Finding> {
 pub(super) fn just_fallen_silent(cluster: &CachedCluster) -> Option<Finding> {
     all(cluster).iter().find_map(|host| {
         let age = report_age_seconds(cluster, host)?;
-        if age <= MISSED_HEARTBEAT_SECONDS || host.stale_report_age(cluster.now).is_some() {
+        if age <= MISSED_HEARTBEAT_SECONDS || host.stale_report_age(cluster.now()).is_some() {
             return None;
         }
 

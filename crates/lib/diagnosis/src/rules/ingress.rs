@@ -200,7 +200,8 @@ fn invalid_certificate(
     let chain: ByteString = cluster.get(&secret).found()?.field(&["data", "tls.crt"]);
     let (_, pem) = x509_parser::pem::parse_x509_pem(&chain.0).ok()?;
     let leaf = pem.parse_x509().ok()?;
-    if leaf.validity().not_after.timestamp() < cluster.now.as_second() {
+    let expiry = jiff::Timestamp::from_second(leaf.validity().not_after.timestamp()).ok()?;
+    if cluster.seconds_since(expiry) > 0 {
         let cause = format!(
             "The certificate in {secret} has expired, so browsers reject {}.",
             ingress.reference

@@ -103,6 +103,7 @@ pub(super) fn scan(scan: &Scan) -> pb::ScanReply {
         problems: scan.problems.iter().map(encode).collect(),
         cluster_problems: scan.cluster_problems.iter().map(encode).collect(),
         incomplete: scan.is_incomplete,
+        ..pb::ScanReply::default()
     }
 }
 

@@ -19,7 +19,7 @@ pub(super) fn recorded(
     let list = |kind, namespace| {
         let objects = reader.list(&GroupKind::new(kinds::GROUP, kind), namespace)?;
         Ok::<_, ReadError>(Vec::from_iter(
-            objects.iter().filter_map(|json| serde_json::from_slice::<Problem>(json).ok()),
+            objects.iter().filter_map(|json| serde_json::from_slice::<Problem>(&json.bytes()).ok()),
         ))
     };
     let mut problems = list("Problem", namespace)?;

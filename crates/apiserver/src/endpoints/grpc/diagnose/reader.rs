@@ -1,6 +1,5 @@
 //! Reads the cluster for a diagnosis by calling the API's own gRPC handlers as the caller.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,11 +10,12 @@ use auth::User;
 use bytes::Bytes;
 use collect_btree::CollectBTree as _;
 use diagnosis::{
-    Change, ClusterReader, ContainerLog, GroupKind, ObjectRef, ReadError, SchedulingExplanation,
-    ServedKind,
+    Change, ClusterReader, ContainerLog, GroupKind, ObjectJson, ObjectRef, ReadError,
+    SchedulingExplanation, ServedKind,
 };
 use futures::TryStreamExt as _;
 use kinds::route_traffic::RouteTraffic;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request as Call, Status};
@@ -24,6 +24,7 @@ use wire::apiserver::node_server::Node as _;
 use wire::apiserver::placement_server::Placement as _;
 
 use super::convert;
+use super::scan_inputs::ScanInputs;
 use crate::audit::AuditContext;
 use crate::authorization::rbac::Attributes;
 use crate::endpoints::audit_details;
@@ -31,6 +32,7 @@ use crate::endpoints::grpc::GrpcService;
 use crate::endpoints::grpc::explain::ExplainService;
 use crate::registry::Outcome;
 use crate::request::{Action, ListOptions};
+use crate::storage::cacher::entry::Entry;
 use crate::{history, host_reports, rejected_writes};
 
 /// After this long, a diagnosis reports what it has found so far.
@@ -49,9 +51,6 @@ const MAX_LOG_BYTES: u32 = 300_000;
 
 /// How many changes of an object are searched for the cause of a failure.
 const MAX_CHANGES: u32 = 10;
-
-/// Maximum size of the objects that one diagnosis reads. It holds them decompressed.
-const MAX_READ_BYTES: usize = 768 << 20;
 
 /// The `resourceVersion` that lets the watch cache serve a read.
 const FROM_CACHE: &str = "0";
@@ -72,8 +71,8 @@ pub(super) struct CallerReader {
     runtime: Handle,
     /// The preferred version of each kind.
     resources: BTreeMap<GroupKind, Arc<Resource>>,
-    /// How much of `MAX_READ_BYTES` is left.
-    remaining_bytes: Cell<usize>,
+    /// Set for a scan.
+    inputs: Option<Arc<Mutex<ScanInputs>>>,
 }
 
 impl CallerReader {
@@ -92,7 +91,6 @@ impl CallerReader {
 
         let deadline = api.ctx.clock.monotonic() + DIAGNOSIS_TIMEOUT;
         let runtime = Handle::current();
-        let remaining_bytes = Cell::new(MAX_READ_BYTES);
         Self {
             api,
             scheduler,
@@ -104,14 +102,24 @@ impl CallerReader {
             only_namespace: None,
             runtime,
             resources,
-            remaining_bytes,
+            inputs: None,
         }
     }
 
-    /// Applies the limits of a scan.
-    pub(super) fn for_scan(self, only_namespace: Option<String>) -> Self {
+    /// Applies the limits of a scan, and records its reads in `inputs`.
+    pub(super) fn for_scan(
+        self,
+        only_namespace: Option<String>,
+        inputs: Arc<Mutex<ScanInputs>>,
+    ) -> Self {
         let deadline = self.api.ctx.clock.monotonic() + SCAN_TIMEOUT;
-        Self { deadline, read_timeout: SCAN_READ_TIMEOUT, only_namespace, ..self }
+        Self {
+            deadline,
+            read_timeout: SCAN_READ_TIMEOUT,
+            only_namespace,
+            inputs: Some(inputs),
+            ..self
+        }
     }
 
     fn check_namespace(&self, namespace: &str) -> Result<(), ReadError> {
@@ -121,10 +129,14 @@ impl CallerReader {
         }
     }
 
-    fn reserve(&self, bytes: usize) -> Result<(), ReadError> {
-        let remaining = self.remaining_bytes.get().checked_sub(bytes).ok_or(ReadError::TooLarge)?;
-        self.remaining_bytes.set(remaining);
-        Ok(())
+    fn follow(&self, resource: &Resource, scope: &str) {
+        if let Some(inputs) = &self.inputs {
+            inputs.lock().follow(&self.api.registry.storage.resource_cache(resource), scope);
+        }
+    }
+
+    fn mark_volatile(&self) {
+        self.inputs.iter().for_each(|inputs| inputs.lock().mark_volatile());
     }
 
     /// Runs one read to completion, within the time limits and under its own audit event.
@@ -148,6 +160,10 @@ impl CallerReader {
             resource.ok_or_else(|| Status::unimplemented("no such kind in this API group"))?;
         let namespace = if resource.namespaced { &*object.namespace } else { "" };
         self.check_namespace(namespace).map_err(|_| Status::permission_denied(""))?;
+        match namespace {
+            "" => self.follow(resource, &object.name),
+            _ => self.follow(resource, &format!("{namespace}/{}", object.name)),
+        }
 
         let resource = Some(pb::Resource {
             group: resource.group.to_string(),
@@ -156,10 +172,16 @@ impl CallerReader {
         });
         let key =
             pb::Key { resource, namespace: object.namespace.clone(), name: object.name.clone() };
-        self.block_on(self.api.run(self.user.clone(), Some(key), action))
+        self.block_on(self.api.run(self.user.clone(), Some(key), action)).inspect_err(|status| {
+            if !matches!(status.code(), Code::NotFound | Code::PermissionDenied) {
+                self.mark_volatile();
+            }
+        })
     }
 
+    /// Prepares a call to a node or the scheduler.
     fn call<T>(&self, message: T) -> Call<T> {
+        self.mark_volatile();
         let mut call = Call::new(message);
         call.extensions_mut().insert(self.user.clone());
         call
@@ -174,8 +196,15 @@ fn read_error(status: Status) -> ReadError {
     }
 }
 
+impl ObjectJson for Entry {
+    fn bytes(&self) -> Bytes {
+        self.json()
+    }
+}
+
 impl ClusterReader for CallerReader {
     fn kinds(&self) -> Vec<ServedKind> {
+        self.follow(&self.api.registry.storage.crd_resource(), "");
         let stored = self.resources.iter().filter(|(_, r)| r.stored && r.has_verb("list"));
         let kinds = stored.map(|(kind, resource)| ServedKind {
             kind: kind.clone(),
@@ -187,24 +216,22 @@ impl ClusterReader for CallerReader {
 
     fn get(&self, object: &ObjectRef) -> Result<Option<Bytes>, ReadError> {
         match self.request(object, Action::Get { version: FROM_CACHE.to_owned() }) {
-            Ok(Outcome::Object { object, .. }) => {
-                self.reserve(object.json.len())?;
-                Ok(Some(object.json))
-            }
+            Ok(Outcome::Object { object, .. }) => Ok(Some(object.json)),
             Ok(_) => Err(ReadError::Failed("not a single object".to_owned())),
             Err(status) if status.code() == Code::NotFound => Ok(None),
             Err(status) => Err(read_error(status)),
         }
     }
 
-    fn list(&self, kind: &GroupKind, namespace: &str) -> Result<Vec<Bytes>, ReadError> {
+    fn list(
+        &self,
+        kind: &GroupKind,
+        namespace: &str,
+    ) -> Result<Vec<Arc<dyn ObjectJson>>, ReadError> {
         let options = ListOptions { version: FROM_CACHE.to_owned(), ..ListOptions::default() };
 
         match self.request(&kind.named(namespace, ""), Action::List(options)).map_err(read_error)? {
-            Outcome::List(list) => {
-                self.reserve(list.items.iter().map(|entry| entry.json_bytes()).sum())?;
-                Ok(list.items.iter().map(|entry| entry.json()).collect())
-            }
+            Outcome::List(list) => Ok(list.items.into_iter().map(|entry| entry as _).collect()),
             _ => Err(ReadError::Failed("not a list".to_owned())),
         }
     }
@@ -264,7 +291,12 @@ impl ClusterReader for CallerReader {
     fn traffic(&self, namespace: &str) -> Result<Vec<RouteTraffic>, ReadError> {
         // A user who may list the Ingresses may see their traffic.
         self.list(&GroupKind::new("networking.k8s.io", "Ingress"), namespace)?;
-        Ok(host_reports::traffic(&self.api.registry.storage, namespace, self.api.ctx.clock.now()))
+        let reports =
+            host_reports::traffic(&self.api.registry.storage, namespace, self.api.ctx.clock.now());
+        if !reports.is_empty() {
+            self.mark_volatile();
+        }
+        Ok(reports)
     }
 
     fn rejected_writes(&self, namespace: &str) -> Result<Vec<Bytes>, ReadError> {
@@ -275,14 +307,13 @@ impl ClusterReader for CallerReader {
         }
 
         let storage = &self.api.registry.storage;
-        let events = if namespace.is_empty() {
+        self.follow(&storage.resource("", "v1", "events"), &format!("{namespace}/"));
+        Ok(if namespace.is_empty() {
             let all = storage.cache.resource("namespaces").list("", "");
             all.iter().flat_map(|(name, _)| rejected_writes::events_in(storage, name)).collect()
         } else {
             rejected_writes::events_in(storage, namespace)
-        };
-        self.reserve(events.iter().map(Bytes::len).sum())?;
-        Ok(events)
+        })
     }
 
     fn explain_scheduling(&self, pod: &ObjectRef) -> Result<SchedulingExplanation, ReadError> {
