@@ -9,11 +9,11 @@ use std::sync::Arc;
 use client::client::Object;
 use client::plan::Op;
 use client::{Action, EventType};
-use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::pod_control::{is_active, phase};
+use crate::slim_pod::Pod;
 
 /// Estimated memory for the objects that one reconcile creates.
 const BATCH_BYTES_MAX: usize = 4 << 20;

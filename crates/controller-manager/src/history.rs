@@ -12,11 +12,12 @@ use client::client::Object;
 use client::plan::controller_ref;
 use client::{Action, Plan};
 use k8s_openapi::api::apps::v1::ControllerRevision;
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use serde_json::{Value, json};
 
 use crate::pod_control::template_hash;
+use crate::slim_pod::Pod;
 
 /// The revision hash label on ControllerRevisions and pods.
 pub const REVISION_HASH_LABEL: &str = "controller-revision-hash";

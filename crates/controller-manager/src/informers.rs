@@ -11,7 +11,7 @@ use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Endpoints, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod,
+    ConfigMap, Endpoints, Namespace, Node, PersistentVolume, PersistentVolumeClaim,
     ReplicationController, ResourceQuota, Service, ServiceAccount,
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -30,6 +30,7 @@ use crate::controllers::{
     device_taint_eviction, node_ipam, podgc, reloader, resource_claim, taint_eviction,
 };
 use crate::pod_control::{self, index_orphans};
+use crate::slim_pod::Pod;
 use crate::{selector_index, transform};
 
 /// Configures the informers and indexes that the controllers share.
@@ -118,9 +119,9 @@ fn pod_informer() -> InformerSpec<Pod> {
         pod.spec.iter().filter_map(|s| s.node_name.clone()).collect()
     };
 
-    InformerSpec::compact()
-        .project(&transform::POD_FIELDS)
-        .trim(transform::trim_pod)
+    InformerSpec::all()
+        .project(&crate::slim_pod::POD_FIELDS)
+        .trim(crate::slim_pod::trim)
         .index("owner", owner_uids)
         .index("namespace", namespace_index)
         .index("orphans", index_orphans)

@@ -36,6 +36,8 @@ pub mod pod_control;
 mod replacement_backoff;
 mod selector_index;
 mod settings;
+mod shared_list;
+pub mod slim_pod;
 mod transform;
 
 pub use config::{Config, SigningConfig};

@@ -10,10 +10,12 @@ use client::informer::Delta;
 use client::plan::controller_ref;
 use client::{Action, Cache, Key, Patch, Plan};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodCondition, PodTemplateSpec};
+use k8s_openapi::api::core::v1::{PodCondition, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
+
+use crate::slim_pod::Pod;
 
 /// The label that identifies the ReplicaSet of a Deployment's pod.
 pub const POD_TEMPLATE_HASH_LABEL: &str = "pod-template-hash";

@@ -14,10 +14,10 @@ use client::client::Object;
 use client::informer::Delta;
 use client::{Action, Cache, EventType, Key, Plan};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
 use crate::pod_control::{condition, is_terminal, node_name_of};
+use crate::slim_pod::Pod;
 
 /// The delay after the first failure. It doubles with each further one.
 const INITIAL_DELAY: Duration = Duration::from_secs(1);

@@ -9,8 +9,10 @@ use std::sync::Arc;
 
 use client::client::Object;
 use client::{Cache, InformerSpec};
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+
+use crate::slim_pod::Pod;
 
 type Labels = BTreeMap<String, String>;
 

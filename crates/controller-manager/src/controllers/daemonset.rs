@@ -15,7 +15,7 @@ use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
 use k8s_openapi::api::core::v1::{
-    Affinity, Node, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec, Toleration,
+    self as core, Affinity, Node, NodeSelectorRequirement, NodeSelectorTerm, PodSpec, Toleration,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use parking_lot::Mutex;
@@ -31,6 +31,7 @@ use crate::pod_control::{
     seconds_until_available, selects_object,
 };
 use crate::replacement_backoff::{self, Backoff};
+use crate::slim_pod::Pod;
 
 /// Maximum number of pods created, and of pods deleted, per reconcile.
 const BURST_REPLICAS: usize = 250;
@@ -326,7 +327,9 @@ fn target_node(pod: &Pod) -> Option<&str> {
         return Some(name);
     }
 
-    let terms = &client::scheduling_helpers::required_node_affinity(spec)?.node_selector_terms;
+    let affinity = spec.affinity.as_ref()?.node_affinity.as_ref()?;
+    let terms =
+        &affinity.required_during_scheduling_ignored_during_execution.as_ref()?.node_selector_terms;
     let fields = terms.iter().flat_map(|t| t.match_fields.iter().flatten());
     let names = fields.filter(|f| f.key == "metadata.name" && f.operator == "In");
     names.flat_map(|f| f.values.iter().flatten()).next().map(String::as_str)
@@ -584,7 +587,7 @@ impl<'a> DaemonSetSync<'a> {
     }
 
     /// Builds a daemon pod for `node`.
-    fn new_pod(&self, node: &str) -> Pod {
+    fn new_pod(&self, node: &str) -> core::Pod {
         let template = self.set.spec.as_ref().map(|s| s.template.clone()).unwrap_or_default();
         let mut metadata = metadata_from_template(template.metadata);
         let name = self.set.metadata.name.as_deref().unwrap_or_default();
@@ -605,7 +608,7 @@ impl<'a> DaemonSetSync<'a> {
 
         pin_to_node(spec.affinity.get_or_insert_default(), node);
 
-        Pod { metadata, spec: Some(spec), status: None }
+        core::Pod { metadata, spec: Some(spec), status: None }
     }
 }
 

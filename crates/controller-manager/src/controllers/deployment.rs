@@ -12,7 +12,7 @@ use client::plan::controller_ref;
 use client::{Action, Cache, Controller, Error, EventType, Key, Patch, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, ReplicaSet};
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
@@ -22,6 +22,7 @@ use crate::pod_control::{
     POD_TEMPLATE_HASH_LABEL, RollingUpdateLimits, claim_objects, is_terminal, potential_adopters,
     selects_object, template_hash,
 };
+use crate::slim_pod::Pod;
 
 pub mod auto_rollback;
 mod rollback;

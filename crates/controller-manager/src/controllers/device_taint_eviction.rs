@@ -9,13 +9,13 @@ use std::time::Duration;
 use client::informer::Delta;
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
     DeviceRequestAllocationResult, DeviceTaint, DeviceToleration, ResourceClaim, ResourceSlice,
 };
 
 use super::resource_claim::{index_by_resource_claim, is_reserved};
 use crate::pod_control::{is_terminal, mark_disruption_target};
+use crate::slim_pod::Pod;
 
 /// A taint on an allocated device, with the tolerations of the allocation.
 #[derive(Debug)]

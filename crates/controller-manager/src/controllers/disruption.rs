@@ -14,7 +14,7 @@ use client::informer::Delta;
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Pod, ReplicationController};
+use k8s_openapi::api::core::v1::ReplicationController;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, OwnerReference, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -24,6 +24,7 @@ use crate::pod_control::{
     candidate_pods, is_ready, scaled_int_or_percent, selector_query, selects_object,
 };
 use crate::selector_index;
+use crate::slim_pod::Pod;
 
 pub mod scale;
 pub mod stale;

@@ -11,14 +11,14 @@ use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service,
-    ServicePort,
+    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Service, ServicePort,
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
 use crate::pod_control::{candidate_pods, condition, is_ready, is_terminal};
 use crate::selector_index;
+use crate::slim_pod::Pod;
 
 /// Label on the endpoints of a headless Service.
 pub(super) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";

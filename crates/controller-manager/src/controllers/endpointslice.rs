@@ -15,7 +15,7 @@ use client::plan::{Op, controller_ref};
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use serde_json::{Value, json};
 
@@ -26,6 +26,7 @@ use super::endpoints::{
 };
 use crate::creation_limits::json_bytes;
 use crate::pod_control::{is_ready, is_terminal};
+use crate::slim_pod::Pod;
 
 pub(crate) mod hints;
 pub mod mirroring;

@@ -8,7 +8,7 @@ use client::client::Object;
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 use well_known::annotations::{Annotated as _, FINISHED_AT, RESTART};
@@ -16,6 +16,7 @@ use well_known::annotations::{Annotated as _, FINISHED_AT, RESTART};
 use super::deployment::find_new_replica_set;
 use crate::history::pod_revision_hash;
 use crate::pod_control::{is_active, phase};
+use crate::slim_pod::Pod;
 
 /// A kind that can finish.
 pub trait Workload: Object {

@@ -16,7 +16,9 @@ use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
-use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, Namespace, ObjectFieldSelector, Pod};
+use k8s_openapi::api::core::v1::{
+    self as core, EnvVar, EnvVarSource, Namespace, ObjectFieldSelector,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use serde_json::{Value, json};
 
@@ -25,6 +27,7 @@ use crate::pod_control::{
     ClaimedObjects, adoptable_pods, claim_objects, is_active, is_ready, is_terminal,
     metadata_from_template, phase, potential_adopters, rank_for_deletion, selects_object,
 };
+use crate::slim_pod::Pod;
 use conditions::{FinishedCondition, JobResult, new_condition, set_condition};
 use index_set::IndexSet;
 use orphans::{is_tracked, track_adopted_pods, untrack};
@@ -655,7 +658,7 @@ impl<'a> JobSync<'a> {
             }
         }
 
-        let pod = Pod { metadata, spec: Some(spec), status: None };
+        let pod = core::Pod { metadata, spec: Some(spec), status: None };
         Action::create(&pod)
             .with_event(self.job, "SuccessfulCreate", "Created pod: {}")
             .with_failure_event("FailedCreate", "Error creating: {}")

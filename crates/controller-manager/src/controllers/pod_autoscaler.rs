@@ -22,7 +22,6 @@ use k8s_openapi::api::autoscaling::v2::{
     HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition, HorizontalPodAutoscalerSpec,
     MetricStatus,
 };
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 use tokio::sync::Notify;
@@ -35,6 +34,8 @@ mod replica_calculator;
 use behavior::{ConditionReason, DESIRED_WITHIN_RANGE, NormalizedReplicas, ScalingHistory};
 use metrics::{MetricError, MetricResult, ScaleTarget};
 use replica_calculator::Tolerance;
+
+use crate::slim_pod::Pod;
 
 /// Maximum number of HPAs reconciled concurrently.
 const MAX_CONCURRENT_SYNCS: usize = 16;

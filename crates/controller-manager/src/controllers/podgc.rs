@@ -16,11 +16,12 @@ use collect_btree::CollectBTree as _;
 use daemon::{Context, jitter};
 use futures::StreamExt as _;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use tokio_util::sync::CancellationToken;
 
 use super::node_lifecycle::{is_out_of_service, ready_status};
 use crate::pod_control::{is_terminal, mark_disruption_target, node_name_of};
+use crate::slim_pod::Pod;
 
 /// Interval between scans of the informer cache.
 const GC_CHECK_PERIOD: Duration = Duration::from_secs(20);

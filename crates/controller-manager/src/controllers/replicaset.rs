@@ -13,7 +13,7 @@ use client::{Action, Cache, Controller, Error, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition};
 use k8s_openapi::api::core::v1::{
-    Pod, PodTemplateSpec, ReplicationController, ReplicationControllerCondition,
+    self as core, PodTemplateSpec, ReplicationController, ReplicationControllerCondition,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use serde_json::{Value, json};
@@ -25,6 +25,7 @@ use crate::pod_control::{
     selects_object,
 };
 use crate::replacement_backoff::{self, Backoff};
+use crate::slim_pod::Pod;
 
 /// Maximum number of pods created per reconcile, about one second of work. Each reconcile rereads
 /// all pods, so small batches are slow.
@@ -348,7 +349,7 @@ impl ReplicaSpec<'_> {
     }
 
     /// Builds a pod from the template.
-    fn new_pod<T: Object>(&self, owner: &T) -> Pod {
+    fn new_pod<T: Object>(&self, owner: &T) -> core::Pod {
         let template = self.template.cloned().unwrap_or_default();
         let mut metadata = metadata_from_template(template.metadata);
         let name = owner.metadata().name.as_deref().unwrap_or_default();
@@ -356,7 +357,7 @@ impl ReplicaSpec<'_> {
         metadata.namespace.clone_from(&owner.metadata().namespace);
         metadata.owner_references = Some(vec![controller_ref(owner)]);
 
-        Pod { metadata, spec: template.spec, status: None }
+        core::Pod { metadata, spec: template.spec, status: None }
     }
 }
 

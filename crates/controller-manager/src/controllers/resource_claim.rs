@@ -13,7 +13,7 @@ use client::plan::controller_ref;
 use client::{Action, Cache, Controller, EventType, Key, Patch, Plan, Trigger};
 use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
+use k8s_openapi::api::core::v1::PodResourceClaim;
 use k8s_openapi::api::resource::v1::{
     ResourceClaim, ResourceClaimConsumerReference, ResourceClaimTemplate,
 };
@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 
 use crate::creation_limits::{CreationBatch, json_bytes};
 use crate::pod_control::is_terminal;
+use crate::slim_pod::Pod;
 
 /// Annotation that names the `spec.resourceClaims` entry for which a claim was generated.
 const POD_CLAIM_NAME_ANNOTATION: &str = "resource.kubernetes.io/pod-claim-name";

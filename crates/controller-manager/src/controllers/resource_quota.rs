@@ -16,7 +16,7 @@ use client::{Cache, Client, Kind, Subresource};
 use collect_btree::CollectBTree as _;
 use component_helpers::quota::{Usage, matches_scopes, object_usage, tracked_resource};
 use k8s_openapi::api::core::v1::{
-    PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service,
+    PersistentVolumeClaim, ResourceQuota, ResourceQuotaStatus, Service,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use parking_lot::Mutex;
@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use wire::apiserver::Object;
 
 use crate::pod_control::is_terminal;
+use crate::slim_pod::Pod;
 
 /// Interval of full recalculations, which catch deletions that were not observed.
 const RESYNC_PERIOD: Duration = Duration::from_secs(60);

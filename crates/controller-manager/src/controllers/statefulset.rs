@@ -14,7 +14,7 @@ use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{
-    PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, PodTemplateSpec, Volume,
+    self as core, PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, PodTemplateSpec, Volume,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -29,6 +29,7 @@ use crate::pod_control::{
     potential_adopters, scaled_int_or_percent, seconds_until_available, selects_object,
 };
 use crate::replacement_backoff::{self, Backoff};
+use crate::slim_pod::Pod;
 
 const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
@@ -513,7 +514,7 @@ impl<'a> StatefulSetSync<'a> {
         claim
     }
 
-    fn new_pod(&self, pod_ordinal: i32) -> Pod {
+    fn new_pod(&self, pod_ordinal: i32) -> core::Pod {
         let Revision { name: revision, template } = self.revision(pod_ordinal);
         let template = template.clone();
         let name = format!("{}-{pod_ordinal}", self.name());
@@ -550,7 +551,7 @@ impl<'a> StatefulSetSync<'a> {
         }
 
         spec.volumes = Some(volumes).filter(|v| !v.is_empty());
-        Pod { metadata, spec: Some(spec), status: None }
+        core::Pod { metadata, spec: Some(spec), status: None }
     }
 
     /// Deletes surplus pods, highest ordinal first. Returns `Break` if later steps must wait.

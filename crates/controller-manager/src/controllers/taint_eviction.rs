@@ -9,13 +9,14 @@ use std::time::Duration;
 use client::scheduling_helpers::tolerates;
 use client::{Action, Cache, Controller, EventType, Key, Patch, Plan, Trigger};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, Taint};
 use serde_json::json;
 
 use super::node_lifecycle::{
     UNREACHABLE, is_marked_down, no_execute_taints, ready_status, timed_no_execute_taints,
 };
 use crate::pod_control::{condition, mark_disruption_target, node_name_of};
+use crate::slim_pod::Pod;
 
 /// Upstream's default toleration of an unreachable node. A pod with a longer one has asked to stay.
 const DEFAULT_TOLERATION_SECONDS: i64 = 300;

@@ -9,11 +9,11 @@ use client::client::Object;
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 use well_known::annotations::{AUTO_ROLLBACK, ROLLED_BACK, ROLLED_OUT};
 
 use super::{available, find_new_replica_set, revision, without_hash_label};
+use crate::slim_pod::Pod;
 
 /// A Deployment that has opted in, and whose status describes its current template.
 #[derive(Debug)]

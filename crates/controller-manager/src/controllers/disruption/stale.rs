@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use client::{Action, Cache, Controller, Key, Patch, Plan, Trigger};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 use crate::pod_control::{condition, is_terminal};
+use crate::slim_pod::Pod;
 
 /// The deletion normally follows at once, so a condition older than this is stale.
 const STALE_AFTER: Duration = Duration::from_secs(120);

@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 use apimachinery::quantity::Quantity;
 use client::informer::Delta;
 use client::{Cache, Key};
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointHints, ForNode, ForZone};
 
 use super::ZONE_LABEL;
 use crate::controllers::node_lifecycle::ready_status;
+use crate::slim_pod::Pod;
 
 const TOPOLOGY_MODE_ANNOTATIONS: [&str; 2] =
     ["service.kubernetes.io/topology-mode", "service.kubernetes.io/topology-aware-hints"];

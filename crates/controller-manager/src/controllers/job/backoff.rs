@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use client::{Action, Patch};
 use collect_btree::CollectBTree as _;
-use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 use well_known::annotations::RECENT_FAILURES;
 
 use super::{JobSync, indexes, is_tracked};
 use crate::pod_control::phase;
+use crate::slim_pod::Pod;
 
 /// Delay in seconds after the first failure. It doubles with each further failure.
 const INITIAL_BACKOFF_SECONDS: i64 = 10;

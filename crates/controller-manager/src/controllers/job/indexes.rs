@@ -1,8 +1,7 @@
 //! Completion indexes of Indexed Jobs: the `1,3-5,7` status format and the pod annotations.
 
-use k8s_openapi::api::core::v1::Pod;
-
 use super::index_set::IndexSet;
+use crate::slim_pod::Pod;
 
 /// Key of the annotation and label with a pod's completion index.
 pub(super) const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 use super::{JOB_TRACKING_FINALIZER, is_externally_managed, is_finished};
+use crate::slim_pod::Pod;
 
 /// Strategic merge patch directive that removes finalizers.
 const DELETE_FINALIZERS: &str = "$deleteFromPrimitiveList/finalizers";

@@ -1,10 +1,10 @@
 //! Evaluates a Job's `podFailurePolicy` (KEP-3329) and `successPolicy` (KEP-3998).
 
 use k8s_openapi::api::batch::v1::{JobSpec, PodFailurePolicyRule};
-use k8s_openapi::api::core::v1::Pod;
 
 use super::index_set::IndexSet;
 use super::indexes;
+use crate::slim_pod::Pod;
 
 /// The action that the pod failure policy takes for a failed pod.
 #[derive(Debug, Clone, PartialEq, Eq)]

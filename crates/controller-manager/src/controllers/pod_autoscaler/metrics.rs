@@ -16,7 +16,6 @@ use k8s_openapi::api::autoscaling::v2::{
     MetricValueStatus, ObjectMetricSource, ObjectMetricStatus, PodsMetricStatus,
     ResourceMetricStatus,
 };
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
@@ -25,6 +24,7 @@ use super::replica_calculator::{
     self, CalculationError, PodMetric, PodMetrics, ReplicaProposal, Tolerance, UsageTarget,
 };
 use crate::pod_control::selector_query;
+use crate::slim_pod::Pod;
 
 const CUSTOM_METRICS_GROUP: &str = "custom.metrics.k8s.io";
 const EXTERNAL_METRICS_GROUP: &str = "external.metrics.k8s.io";

@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use apimachinery::quantity::Quantity;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::Container;
 
 use crate::pod_control::{condition, is_ready, phase};
+use crate::slim_pod::Pod;
 
 /// For this long after a pod starts, its CPU samples count only if taken after it became ready.
 const CPU_INITIALIZATION: SignedDuration = SignedDuration::from_secs(300);
@@ -204,7 +205,7 @@ fn pod_request(metrics: &PodMetrics<'_>, pod: &Pod) -> Result<i64, CalculationEr
         return Ok(pod_level.milli_value());
     }
 
-    let containers = spec.map(|s| s.containers.as_slice()).unwrap_or_default();
+    let containers = spec.map(|s| &*s.containers).unwrap_or_default();
     let sidecar = |c: &&Container| c.restart_policy.as_deref() == Some("Always");
     let sidecars = spec.iter().flat_map(|s| s.init_containers.iter().flatten()).filter(sidecar);
 

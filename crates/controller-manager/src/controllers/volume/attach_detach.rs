@@ -15,7 +15,7 @@ use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use collect_btree::CollectBTree as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod,
+    AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim,
 };
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use serde_json::json;
@@ -24,6 +24,7 @@ use sha2::{Digest as _, Sha256};
 use super::protection::pod_pvc_keys;
 use crate::controllers::node_lifecycle::{is_out_of_service, unready_since};
 use crate::pod_control::is_terminal;
+use crate::slim_pod::Pod;
 
 /// Seconds to wait for a NotReady node to unmount a volume before force-detaching it.
 const MAX_WAIT_FOR_UNMOUNT_SECONDS: i64 = 360;

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use client::plan::controller_ref;
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+
+use crate::slim_pod::Pod;
 
 /// A pod and the existing PVCs that have the names of its ephemeral volumes.
 #[derive(Debug)]

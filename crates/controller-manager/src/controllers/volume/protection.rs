@@ -9,9 +9,11 @@ use std::time::Duration;
 use client::client::Object;
 use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use serde_json::json;
+
+use crate::slim_pod::Pod;
 
 const PVC_PROTECTION_FINALIZER: &str = "kubernetes.io/pvc-protection";
 const PV_PROTECTION_FINALIZER: &str = "kubernetes.io/pv-protection";
