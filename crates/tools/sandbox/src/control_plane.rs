@@ -153,6 +153,7 @@ fn simulator_config(count: usize) -> simulator::Config {
         failing: 0,
         renew: LEASE_RENEW_INTERVAL,
         seed: 1,
+        watches_per_node: false,
         keep: true,
     }
 }

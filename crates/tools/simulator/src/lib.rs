@@ -39,6 +39,9 @@ const EPHEMERAL_STORAGE: &str = "1Ti";
 /// Number of API connections.
 const CONNECTIONS: usize = 4;
 
+/// Maximum number of watches on one connection, which leaves it streams for requests.
+const WATCHES_PER_CONNECTION: usize = 250;
+
 /// Maximum number of concurrent requests of one kind.
 const MAX_CONCURRENT_REQUESTS: usize = 128;
 
@@ -84,6 +87,8 @@ pub struct Config {
     pub renew: Duration,
     /// Random seed for delays and failures.
     pub seed: u64,
+    /// Whether each node also watches its own pods, which costs the API server what a real node does.
+    pub watches_per_node: bool,
     /// Keep the nodes on exit.
     pub keep: bool,
 }
@@ -129,7 +134,9 @@ pub fn run(
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let result = runtime.block_on(async {
         let ctx = Context::new(CancellationToken::new());
-        let clients = (0..CONNECTIONS).map(|_| Ok(Client::new(connect()?, FIELD_MANAGER)));
+        let watches = if config.watches_per_node { config.count } else { 0 };
+        let connections = watches.div_ceil(WATCHES_PER_CONNECTION).max(CONNECTIONS);
+        let clients = (0..connections).map(|_| Ok(Client::new(connect()?, FIELD_MANAGER)));
 
         let clients = clients.collect::<anyhow::Result<_>>()?;
         let simulator = NodeSimulator::new(config.clone(), clients, ctx.clone());
@@ -210,6 +217,7 @@ impl NodeSimulator {
             self.renew_leases(),
             self.restore_node_conditions(),
             self.simulate_pods(),
+            self.watch_per_node(),
             volumes
         );
     }
@@ -367,6 +375,26 @@ impl NodeSimulator {
                 self.counters.failed.fetch_add(1, Ordering::Relaxed)
             }
         };
+    }
+
+    /// Receives each node's pods as its agent would. One shared informer still drives the simulation.
+    async fn watch_per_node(&self) {
+        if !self.config.watches_per_node {
+            return;
+        }
+
+        let watch = |index: usize| async move {
+            let scope =
+                Scope { fields: format!("spec.nodeName={}", self.name(index)), ..Scope::default() };
+            loop {
+                match self.client(index).watch_raw(&Kind::of::<Pod>(), &scope, 0).await {
+                    Ok(mut events) => while let Ok(Some(_)) = events.message().await {},
+                    Err(error) => self.record_result(&self.counters.failed, 0, Err(error)),
+                }
+                tokio::time::sleep(self.config.renew).await;
+            }
+        };
+        futures::stream::iter(0..self.config.count).for_each_concurrent(None, watch).await;
     }
 
     /// Simulates the pods that are bound to the simulated nodes.

@@ -58,6 +58,9 @@ pub(crate) struct SimulateNodesArgs {
     /// Random seed for delays and failures
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Open a watch of its pods for each node, as real nodes do
+    #[arg(long)]
+    watch_per_node: bool,
     /// Keep the nodes on exit
     #[arg(long)]
     keep: bool,
@@ -78,6 +81,7 @@ impl From<SimulateNodesArgs> for Config {
             failing: args.failing,
             renew: args.renew,
             seed: args.seed,
+            watches_per_node: args.watch_per_node,
             keep: args.keep,
         }
     }
