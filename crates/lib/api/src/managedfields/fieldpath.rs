@@ -199,20 +199,18 @@ impl FieldSet {
 
 /// Returns whether `fields`, a `fieldsV1` text written by `FieldSet`, contains every path of `set`.
 pub fn covers(fields: &str, set: &FieldSet) -> bool {
-    (!set.is_member || is_member_text(fields))
-        && set
-            .children
-            .iter()
-            .all(|(k, s)| child_text(fields, k).is_some_and(|child| covers(child, s)))
+    let mut shared = shared_children(fields, set).take(set.children.len());
+    let covered =
+        shared.try_fold(0, |count, (text, child)| covers(text, child).then_some(count + 1));
+
+    (!set.is_member || is_member_text(fields)) && covered == Some(set.children.len())
 }
 
 /// Returns whether `fields`, a `fieldsV1` text written by `FieldSet`, contains no path of `set`.
 pub fn disjoint(fields: &str, set: &FieldSet) -> bool {
-    !(set.is_member && is_member_text(fields))
-        && set
-            .children
-            .iter()
-            .all(|(k, s)| child_text(fields, k).is_none_or(|child| disjoint(child, s)))
+    let mut shared = shared_children(fields, set).take(set.children.len());
+
+    !(set.is_member && is_member_text(fields)) && shared.all(|(text, child)| disjoint(text, child))
 }
 
 /// Returns whether the path to this `fieldsV1` node is itself in the set.
@@ -220,14 +218,22 @@ fn is_member_text(fields: &str) -> bool {
     fields == "{}" || fields.starts_with("{\".\"")
 }
 
-/// Returns the `fieldsV1` text under `element` without parsing it, since the text is usually long
-/// and the query short.
-fn child_text<'f>(fields: &'f str, element: &str) -> Option<&'f str> {
-    let mut quoted = Vec::with_capacity(element.len() + 16);
-    write_string(element, &mut quoted);
-    let name = quoted.get(1..quoted.len() - 1)?;
-    let (_, value) = members(fields.as_bytes()).find(|(key, _)| *key == name)?;
-    fields.get(value)
+/// Pairs the children of a `fieldsV1` text with those that `set` has under the same element. It
+/// scans the text once and does not parse it, since the text is usually long and the set small.
+fn shared_children<'a>(
+    fields: &'a str,
+    set: &'a FieldSet,
+) -> impl Iterator<Item = (&'a str, &'a FieldSet)> {
+    members(fields.as_bytes()).filter_map(|(escaped, value)| {
+        let escaped = std::str::from_utf8(escaped).ok()?;
+        let child = if escaped.contains('\\') {
+            let quoted = format!("\"{escaped}\"");
+            set.children.get(apimachinery::codec::json::parse(quoted.as_bytes()).ok()?.text())
+        } else {
+            set.children.get(escaped)
+        };
+        Some((fields.get(value)?, child?))
+    })
 }
 
 /// Canonicalizes the JSON in key and value elements, so that they compare as strings.
