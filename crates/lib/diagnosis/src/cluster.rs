@@ -1,7 +1,7 @@
 //! The view of the cluster that rules work with. It reads objects when a rule first needs them,
 //! indexes them, and records the reads that failed.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -18,8 +18,9 @@ use kinds::Problem;
 use kinds::problem::{FailingRoute, ProblemSpec};
 use kinds::route_traffic::RouteFailure;
 
+use crate::collection::Collection;
 use crate::finding::{Assessment, Finding, MAX_FINDINGS};
-use crate::object::{GroupKind, Object, ObjectJson, ObjectRef};
+use crate::object::{GroupKind, Labels, Object, ObjectJson, ObjectRef};
 use crate::reader::{
     Change, ClusterReader, ContainerLog, REJECTED_WRITE_REASON, ReadError, SchedulingExplanation,
     ServedKind,
@@ -74,34 +75,6 @@ impl Lookup {
     }
 }
 
-/// The objects of one kind in one namespace.
-#[derive(Debug, Default)]
-struct Collection {
-    by_name: BTreeMap<String, Rc<Object>>,
-    /// By the UID of each owner or, for Events, of the involved object.
-    by_parent: OnceCell<HashMap<String, Vec<Rc<Object>>>>,
-}
-
-impl Collection {
-    fn children(&self, parent: &Object) -> Vec<Rc<Object>> {
-        let index = self.by_parent.get_or_init(|| {
-            let mut index: HashMap<String, Vec<_>> = HashMap::new();
-            for object in self.by_name.values() {
-                let owners = object.metadata.owner_references.iter().map(|owner| owner.uid.clone());
-                let is_event = object.reference.is::<core::Event>();
-                let involved = is_event.then(|| object.field(&["involvedObject", "uid"]));
-
-                for uid in owners.chain(involved) {
-                    index.entry(uid).or_default().push(object.clone());
-                }
-            }
-            index
-        });
-
-        index.get(&parent.metadata.uid).cloned().unwrap_or_default()
-    }
-}
-
 /// The result of one list request, by namespace.
 type ListResult = Result<Rc<BTreeMap<String, Collection>>, ReadError>;
 
@@ -145,7 +118,6 @@ pub(crate) enum Purpose {
     Record,
 }
 
-/// The latest failure of each route, on any host.
 /// The last failure of each Service of a route, newest first.
 type RouteFailures = Rc<BTreeMap<ObjectRef, Vec<RouteFailure>>>;
 
@@ -157,8 +129,8 @@ pub(crate) struct CachedCluster<'a> {
     reader: &'a dyn ClusterReader,
     rule: Rule,
     now: Timestamp,
-    /// The smallest distance between `now` and a time that a rule has compared it with.
-    nearest_time: Cell<Duration>,
+    /// The time until a rule that has read the clock may decide otherwise.
+    valid_for: Cell<Duration>,
     pub(crate) purpose: Purpose,
     route_failures: RefCell<HashMap<String, RouteFailures>>,
     has_skipped_objects: Cell<bool>,
@@ -183,7 +155,7 @@ impl<'a> CachedCluster<'a> {
             reader,
             rule,
             now,
-            nearest_time: Cell::new(Duration::MAX),
+            valid_for: Cell::new(Duration::MAX),
             purpose: Purpose::Show,
             route_failures: RefCell::default(),
             has_skipped_objects: Cell::default(),
@@ -290,21 +262,39 @@ impl<'a> CachedCluster<'a> {
         self.reader.kinds()
     }
 
-    /// Returns how long the findings hold if no object changes. The rules' thresholds are not known here, so
-    /// one may be noticed late by a fraction of it.
+    /// Returns how long the findings hold if no object changes.
     pub(crate) fn valid_for(&self) -> Duration {
-        self.nearest_time.get() / LATENESS_DIVISOR
+        self.valid_for.get()
     }
 
-    /// Returns the time. Findings that depend on it hold only for this moment, so prefer [`Self::seconds_since`].
+    fn expire_within(&self, duration: Duration) {
+        self.valid_for.update(|valid_for| valid_for.min(duration));
+    }
+
+    /// Returns the time. Findings that depend on it hold only for this moment.
     pub(crate) fn now(&self) -> Timestamp {
-        self.nearest_time.set(Duration::ZERO);
+        self.expire_within(Duration::ZERO);
         self.now
     }
 
+    /// Returns whether fewer than `seconds` have passed since `time`. Findings that depend on it
+    /// hold until that changes.
+    pub(crate) fn is_within(&self, time: Timestamp, seconds: i64) -> bool {
+        let remaining = seconds - (self.now.as_second() - time.as_second());
+        if remaining > 0 {
+            self.expire_within(Duration::from_secs(remaining.unsigned_abs()));
+        }
+        remaining > 0
+    }
+
+    pub(crate) fn is_younger_than(&self, object: &Object, seconds: i64) -> bool {
+        self.is_within(object.metadata.creation_timestamp, seconds)
+    }
+
+    /// Returns the seconds since `time`. Findings that depend on it hold for a fraction of them, so
+    /// prefer [`Self::is_within`].
     pub(crate) fn seconds_since(&self, time: Timestamp) -> i64 {
-        self.nearest_time
-            .update(|nearest| nearest.min(self.now.duration_since(time).unsigned_abs()));
+        self.expire_within(self.now.duration_since(time).unsigned_abs() / LATENESS_DIVISOR);
         self.now.as_second() - time.as_second()
     }
 
@@ -455,14 +445,32 @@ impl<'a> CachedCluster<'a> {
 
     /// Returns the objects of kind `K` that `owner` owns.
     pub(crate) fn owned<K: Resource>(&self, owner: &Object) -> Option<Vec<Rc<Object>>> {
-        let kind = GroupKind::of::<K>();
-        let list = self.read_list(&kind, owner.namespace());
-        let list =
-            list.inspect_err(|e| self.record_failed_read(&kind, owner.namespace(), e)).ok()?;
+        self.select(&GroupKind::of::<K>(), owner.namespace(), &|objects| objects.children(owner))
+    }
 
-        Some(match owner.namespace() {
-            "" => list.values().flat_map(|collection| collection.children(owner)).collect(),
-            namespace => list.get(namespace).map(|c| c.children(owner)).unwrap_or_default(),
+    /// Returns the objects of kind `K` that have all of the `labels`.
+    pub(crate) fn labelled<K: Resource>(
+        &self,
+        namespace: &str,
+        labels: &Labels,
+    ) -> Option<Vec<Rc<Object>>> {
+        self.select(&GroupKind::of::<K>(), namespace, &|objects| objects.labelled(labels))
+    }
+
+    /// Returns what `find` finds in a namespace, or in all if that is empty.
+    fn select(
+        &self,
+        kind: &GroupKind,
+        namespace: &str,
+        find: &dyn Fn(&Collection) -> Vec<Rc<Object>>,
+    ) -> Option<Vec<Rc<Object>>> {
+        let list = self.read_list(kind, namespace);
+        let list =
+            list.inspect_err(|error| self.record_failed_read(kind, namespace, error)).ok()?;
+
+        Some(match namespace {
+            "" => list.values().flat_map(find).collect(),
+            namespace => list.get(namespace).map(find).unwrap_or_default(),
         })
     }
 

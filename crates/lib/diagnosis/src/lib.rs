@@ -18,6 +18,7 @@
 //! object's findings instead of its own symptom. Findings with the same cause are then merged.
 
 mod cluster;
+mod collection;
 mod command;
 mod finding;
 pub mod node_conditions;

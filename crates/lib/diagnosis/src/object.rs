@@ -117,6 +117,9 @@ pub(crate) struct Object {
     /// Where `json` has these fields, which come after the long `managedFields`.
     spec: Range<usize>,
     status: Range<usize>,
+    /// Many rules ask these of every pod, so they are read while the JSON is at hand.
+    is_ready: bool,
+    is_finished: bool,
 }
 
 impl fmt::Debug for Object {
@@ -191,8 +194,16 @@ impl Object {
             }
         }
 
+        let status_json = &bytes[status.clone()];
+        let conditions: Vec<Condition> =
+            parse_field(status_json, &["conditions"]).unwrap_or_default();
+        let ready = conditions.iter().find(|condition| condition.type_ == "Ready");
+        let is_ready = ready.is_some_and(Condition::is_true);
+        let phase: String = parse_field(status_json, &["phase"]).unwrap_or_default();
+        let is_finished = kind.kind == "Pod" && matches!(&*phase, "Succeeded" | "Failed");
+
         let reference = kind.named(&metadata.namespace, &metadata.name);
-        Self { reference, metadata, json, spec, status }
+        Self { reference, metadata, json, spec, status, is_ready, is_finished }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -241,7 +252,7 @@ impl Object {
 
     /// Returns whether this is a pod that will not run again.
     pub(crate) fn is_finished(&self) -> bool {
-        self.reference.kind.kind == "Pod" && matches!(&*self.phase(), "Succeeded" | "Failed")
+        self.is_finished
     }
 
     pub(crate) fn conditions(&self) -> Vec<Condition> {
@@ -253,7 +264,7 @@ impl Object {
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        self.condition("Ready").is_some_and(|ready| ready.is_true())
+        self.is_ready
     }
 
     /// Returns the owner that is marked as the object's controller.

@@ -164,7 +164,7 @@ fn unexplained(cluster: &CachedCluster, autoscaler: &Object, failure: &Condition
     let this = &autoscaler.reference;
     let detail = failure.message.split_once(": ").map_or(&*failure.message, |(_, detail)| detail);
     let is_warming_up = failure.reason == "FailedGetResourceMetric"
-        && cluster.age_seconds(autoscaler) < METRICS_GRACE_SECONDS;
+        && cluster.is_younger_than(autoscaler, METRICS_GRACE_SECONDS);
 
     Finding::new("ScalingInactive", this, format!("{this} cannot scale: {}.", text::clause(detail)))
         .progressing_if(is_warming_up)

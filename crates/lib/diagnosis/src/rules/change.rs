@@ -62,7 +62,7 @@ pub(crate) fn attribute(cluster: &CachedCluster, findings: &mut [Finding]) {
             // Deleting a policy lifts all of its restrictions, so a narrower fix comes first.
             let position = if change.kind == ChangeKind::Created { finding.fixes.len() } else { 0 };
             finding.fixes.insert(position, undo(""));
-        } else if cluster.seconds_since(change.time) <= RECENT_SECONDS {
+        } else if cluster.is_within(change.time, RECENT_SECONDS) {
             finding.add_change(format!("At {when}, {what}"));
             finding.fixes.push(undo(", if it is the cause"));
         } else {

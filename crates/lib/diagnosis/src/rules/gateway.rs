@@ -155,7 +155,7 @@ pub(super) fn assess_policy(_: &CachedCluster, policy: &Object) -> Assessment {
 }
 
 fn without_status(cluster: &CachedCluster, object: &Object) -> Assessment {
-    if cluster.age_seconds(object) < STATUS_GRACE_SECONDS {
+    if cluster.is_younger_than(object, STATUS_GRACE_SECONDS) {
         return Assessment::progressing("waits for its controller");
     }
 

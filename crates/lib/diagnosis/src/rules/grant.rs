@@ -26,7 +26,7 @@ pub(super) fn assess(cluster: &CachedCluster, object: &Object) -> Assessment {
 
     let finding = match (status.phase, status.risks.first()) {
         (GrantPhase::Pending, _)
-            if cluster.seconds_since(object.metadata.creation_timestamp) <= PATIENCE_SECONDS =>
+            if cluster.is_within(object.metadata.creation_timestamp, PATIENCE_SECONDS) =>
         {
             return Assessment::progressing(summary);
         }

@@ -607,7 +607,7 @@ fn check_controller(
 
     let finding = match &class {
         Some(class) if cluster.get(class).is_missing() => missing::not_found(cluster, class),
-        _ if cluster.age_seconds(ingress) < ADDRESS_GRACE_SECONDS => return None,
+        _ if cluster.is_younger_than(ingress, ADDRESS_GRACE_SECONDS) => return None,
         _ => {
             let cause = format!("No ingress controller has published an address for {this}.");
             Finding::new("IngressNotServed", this, cause)

@@ -318,7 +318,7 @@ fn readiness_gates(pod: &PodContext) -> Vec<Finding> {
     let closed = gates.find(|gate| !is_true(gate)).filter(|_| is_true("ContainersReady"));
     let finding = closed.map(|gate| {
         pod.finding("ReadinessGate", format!("The readiness gate {gate:?} is not true."))
-            .progressing_if(pod.age_seconds() < READINESS_GATE_GRACE_SECONDS)
+            .progressing_if(pod.is_younger_than(READINESS_GATE_GRACE_SECONDS))
             .status(pod.object.condition("Ready").unwrap_or_default())
             .advice("Check the controller that sets this condition")
             .fixes([pod.owner.edit("Remove the gate")])
@@ -363,7 +363,7 @@ fn stalled(pod: &PodContext) -> Vec<Finding> {
     let finding = pod
         .finding("PodStalled", cause)
         .degraded()
-        .progressing_if(pod.age_seconds() < START_TIMEOUT_SECONDS)
+        .progressing_if(pod.is_younger_than(START_TIMEOUT_SECONDS))
         .events(last_event)
         .fix("Inspect the pod", command::describe(&pod.object.reference))
         .fix("Check the node's components, on its host", command!("sudo ironclad status"));

@@ -77,7 +77,7 @@ fn is_ongoing(cluster: &CachedCluster, event: &Event) -> bool {
 
     let lasted = last.0.as_second() - first.0.as_second();
     let patience = (lasted + lasted / 4 + EVENT_LAG_SECONDS).min(MAX_RETRY_SECONDS.into());
-    cluster.seconds_since(last.0) <= patience
+    cluster.is_within(last.0, patience)
 }
 
 fn explain(cluster: &CachedCluster, event: &Event, reference: &ObjectRef) -> Option<Finding> {

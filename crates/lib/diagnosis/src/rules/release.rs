@@ -81,7 +81,7 @@ fn stall(cluster: &CachedCluster, object: &Object, release: &ComposeRelease) -> 
 
     let detail = if !status.stalled.is_empty() {
         text::clause(&status.stalled).to_owned()
-    } else if cluster.seconds_since(since) > patience {
+    } else if !cluster.is_within(since, patience) {
         format!("it has reached the phase {phase} {}", cluster.ago(since))
     } else {
         return None;

@@ -304,11 +304,9 @@ pub(crate) fn count_ready(slices: &[EndpointSlice]) -> usize {
 /// Returns the live pods of a Service, or `None` if it has no selector or they cannot be read.
 pub(crate) fn selected_pods(cluster: &CachedCluster, service: &Object) -> Option<Vec<Rc<Object>>> {
     let selector = service.spec::<ServiceSpec>().selector?;
-    let mut pods = cluster.list::<Pod>(service.namespace())?;
+    let mut pods = cluster.labelled::<Pod>(service.namespace(), &selector)?;
 
-    pods.retain(|pod| {
-        has_labels(&pod.metadata.labels, &selector) && !pod.is_terminating() && !pod.is_finished()
-    });
+    pods.retain(|pod| !pod.is_terminating() && !pod.is_finished());
     Some(pods)
 }
 
@@ -680,7 +678,7 @@ fn missing_address(
         format!("{this} has no external address: {detail}."),
     )
     .degraded()
-    .progressing_if(event.is_none() && cluster.age_seconds(service) < ADDRESS_GRACE_SECONDS)
+    .progressing_if(event.is_none() && cluster.is_younger_than(service, ADDRESS_GRACE_SECONDS))
     .events(event)
     .evidence(EvidenceSource::Spec, competitors)
     .advice(if HOST_PORTS.is_set(service) {

@@ -188,7 +188,7 @@ pub(crate) fn check_port(
 
     let is_starting = listeners.public.is_empty()
         && listeners.loopback.is_empty()
-        && cluster.age_seconds(pod) < LISTEN_GRACE_SECONDS;
+        && cluster.is_younger_than(pod, LISTEN_GRACE_SECONDS);
     let finding = Box::new(
         if serving.is_empty() { finding } else { finding.degraded() }.progressing_if(is_starting),
     );

@@ -162,7 +162,7 @@ fn not_undeleted(
     let Some(event) = cluster.last_event(claim, &["UndeleteFailed"]) else {
         let cause = format!("{this} was undeleted, and waits for its volume to return.");
         let finding = Finding::new("Undeleting", this, cause)
-            .progressing_if(cluster.age_seconds(claim) < PROVISIONING_GRACE_SECONDS)
+            .progressing_if(cluster.is_younger_than(claim, PROVISIONING_GRACE_SECONDS))
             .advice("Check that the node with its data is running");
         return Some(finding);
     };
@@ -214,7 +214,7 @@ fn unprovisioned(
     let provisioner = claim.annotation("volume.kubernetes.io/storage-provisioner")?;
     let cause = format!("The provisioner {provisioner:?} of {class} has not created a volume.");
     let finding = Finding::new("ProvisionerNotRunning", &class, cause)
-        .progressing_if(cluster.age_seconds(claim) < PROVISIONING_GRACE_SECONDS)
+        .progressing_if(cluster.is_younger_than(claim, PROVISIONING_GRACE_SECONDS))
         .fix(
             "Check that its CSI driver is installed and running",
             command!("ironclad get csidrivers"),

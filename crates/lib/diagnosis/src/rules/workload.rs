@@ -50,7 +50,7 @@ impl Replicas {
 
         if observed == 0
             && findings.is_empty()
-            && cluster.age_seconds(workload) > CONTROLLER_GRACE_SECONDS
+            && !cluster.is_younger_than(workload, CONTROLLER_GRACE_SECONDS)
         {
             let cause = format!("No controller has acted on {}.", workload.reference);
             let finding = Finding::new("ControllerNotRunning", &workload.reference, cause);
@@ -121,7 +121,7 @@ fn pod_findings(cluster: &CachedCluster, workload: &Object, desired: i32) -> Vec
     // A pod that exceeds its own storage limit is ready for most of the time.
     let is_recent_eviction = |pod: &Object| {
         pod.field::<String>(&["status", "message"]).contains(" limit")
-            && cluster.age_seconds(pod) < EVICTION_MEMORY_SECONDS
+            && cluster.is_younger_than(pod, EVICTION_MEMORY_SECONDS)
     };
     let evictions = finished.iter().filter(|pod| is_recent_eviction(pod)).count();
     let findings = cluster.follow_all(last_failed.filter(|pod| is_recent_eviction(pod)));
@@ -134,7 +134,7 @@ fn pod_findings(cluster: &CachedCluster, workload: &Object, desired: i32) -> Vec
 /// Explains a controller that delays new pods, although none of those that failed is left.
 fn evicted_at_once(cluster: &CachedCluster, workload: &Object) -> Option<Finding> {
     let event = cluster.last_event(workload, &["BackOff"])?;
-    if cluster.seconds_since(event.last_seen) > MAX_BACKOFF_SECONDS {
+    if !cluster.is_within(event.last_seen, MAX_BACKOFF_SECONDS) {
         return None;
     }
 

@@ -1,5 +1,7 @@
 //! What a scan records, from the reports of the hosts and of the edge.
 
+use std::time::Duration;
+
 use diagnosis::{GroupKind, Health, Scan};
 use serde_json::{Value, json};
 
@@ -67,6 +69,22 @@ fn with_failure(kind: &str, status: u16, age: i64) -> FakeCluster {
         traffic: serde_json::from_value(traffic).unwrap(),
         log: Some(ERROR_LOG),
         ..cluster(&json!({}))
+    }
+}
+
+#[test]
+fn scan_holds_until_a_grace_period_ends() {
+    for (ingress_age, valid_for) in [(20, Duration::from_secs(40)), (60, Duration::MAX)] {
+        let build = || {
+            let mut cluster = cluster(&json!({}));
+            let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+            let metadata = json!({"creationTimestamp": ago(ingress_age)});
+            let without_address =
+                json!({"metadata": metadata, "spec": {"defaultBackend": backend}});
+            cluster.add("Ingress.networking.k8s.io/shop/new", without_address);
+            cluster
+        };
+        assert_eq!(scan(build, "shop").valid_for, valid_for, "{ingress_age}");
     }
 }
 

@@ -72,7 +72,7 @@ pub(super) fn lingering(pod: &PodContext) -> Vec<Finding> {
         let fix = "If it is a sidecar, move it to initContainers with restartPolicy: Always";
         pod.finding("ContainerStillRunning", cause)
             .degraded()
-            .progressing_if(pod.cluster.seconds_since(time) < STABLE_SECONDS)
+            .progressing_if(pod.cluster.is_within(time, STABLE_SECONDS))
             .status(format!("{finished:?} completed {}", pod.cluster.ago(time)))
             .fixes([pod.owner.edit(fix)])
     });
@@ -97,6 +97,10 @@ fn check(container: &ContainerContext) -> Option<Finding> {
         return Some(note_restart_limit(container, explain_exit(container, exit)));
     };
 
+    if container.status.ready && container.role != Role::Init && container.last_exit().is_none() {
+        return None;
+    }
+
     // A container in a crash loop is running for part of the time.
     let uptime = container.pod.cluster.seconds_since(started);
     let recent_exit = container.last_exit().filter(|exit| is_recent(container, exit, uptime));
@@ -119,7 +123,7 @@ fn waiting_for_other_pod(container: &ContainerContext) -> Finding {
     let cause = format!("{container} has not started: {}.", container.waiting_message());
 
     pod.finding("WaitingForOtherPod", cause)
-        .progressing_if(pod.cluster.age_seconds(pod.object) < INIT_WAIT_SECONDS)
+        .progressing_if(pod.cluster.is_younger_than(pod.object, INIT_WAIT_SECONDS))
         .advice("Check the other pod")
 }
 

@@ -55,6 +55,10 @@ impl<'a> PodContext<'a> {
         self.cluster.age_seconds(self.object)
     }
 
+    pub(super) fn is_younger_than(&self, seconds: i64) -> bool {
+        self.cluster.is_younger_than(self.object, seconds)
+    }
+
     pub(super) fn service_account(&self) -> &str {
         self.spec.service_account_name.as_deref().unwrap_or("default")
     }

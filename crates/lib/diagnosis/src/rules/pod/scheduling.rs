@@ -84,7 +84,7 @@ pub(super) fn check(pod: &PodContext) -> Vec<Finding> {
 }
 
 fn not_attempted(pod: &PodContext) -> Option<Finding> {
-    let is_recent = pod.age_seconds() < SCHEDULING_GRACE_SECONDS;
+    let is_recent = pod.is_younger_than(SCHEDULING_GRACE_SECONDS);
     let name = pod.spec.scheduler_name.as_deref().unwrap_or("default-scheduler");
     let cause = format!("The scheduler {name:?} has not tried to schedule the pod.");
     let finding = (pod.finding("SchedulerNotRunning", cause).progressing_if(is_recent))
