@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods)] // Test code.
 
 use std::fs::File;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -42,6 +43,8 @@ pub struct ApiServers {
     servers: Vec<Option<Child>>,
     /// Extra API server settings, as `key=value`.
     pub settings: Vec<String>,
+    /// The name of the API servers' binary, as [`binary_path`] takes it.
+    pub server_binary: &'static str,
 }
 
 impl ApiServers {
@@ -58,7 +61,8 @@ impl ApiServers {
         let ports = (0..count + 2).map(|_| crate::ports::reserve()).collect::<Result<_, _>>()?;
         let servers = (0..count).map(|_| None).collect();
 
-        Ok(Self { dir, ports, store: None, servers, settings: Vec::new() })
+        let server_binary = "ironclad-apiserver";
+        Ok(Self { dir, ports, store: None, servers, settings: Vec::new(), server_binary })
     }
 
     /// Starts the store and `count` servers and waits until they are ready.
@@ -83,8 +87,8 @@ impl ApiServers {
         let log = File::options().create(true).append(true).open(log)?;
         let child = Command::new(binary_path(daemon)?)
             .args(settings.iter().flat_map(|setting| ["--set", setting.as_str()]))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
             .stderr(log)
             .spawn()?;
         Ok(child)
@@ -129,7 +133,7 @@ impl ApiServers {
         }
 
         settings.extend(self.settings.iter().cloned());
-        let child = self.spawn("ironclad-apiserver", &format!("server{index}"), &settings)?;
+        let child = self.spawn(self.server_binary, &format!("server{index}"), &settings)?;
         self.servers[index] = Some(child);
         Ok(())
     }
@@ -182,6 +186,21 @@ impl ApiServers {
     pub fn signal_server(&self, index: usize, signal: Signal) -> anyhow::Result<()> {
         let pid = self.servers[index].as_ref().context("the server is not running")?.id();
         Ok(nix::sys::signal::kill(Pid::from_raw(pid.try_into()?), signal)?)
+    }
+
+    /// Returns how often a server has allocated memory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it is not running. Its binary must be `examples/count_allocations`.
+    pub fn allocations(&mut self, index: usize) -> anyhow::Result<u64> {
+        let server = self.servers[index].as_mut().context("the server is not running")?;
+        writeln!(server.stdin.as_mut().context("no standard input")?)?;
+
+        let mut count = String::new();
+        let output = server.stdout.as_mut().context("no standard output")?;
+        BufReader::new(output).read_line(&mut count)?;
+        Ok(count.trim().parse()?)
     }
 
     /// Returns a server's listen address.

@@ -12,7 +12,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
 use crate::authorization::rbac::Attributes;
-use crate::storage::cacher::entry::DECODES;
+use crate::storage::cacher::entry::{DECODES, READ_BYTES};
 
 /// Upper bounds of the duration buckets, in seconds.
 const LATENCY_BUCKETS_SECONDS: [f64; 16] =
@@ -117,6 +117,9 @@ impl Metrics {
 
         let help = "Number of times that a stored object was parsed";
         registry.register("apiserver_storage_decodes", help, DECODES.clone());
+
+        let help = "Bytes of stored objects that were read from the watch cache";
+        registry.register("apiserver_storage_read_bytes", help, READ_BYTES.clone());
 
         let help = "Current depth of each internal work queue";
         registry.register("workqueue_depth", help, metrics.queues.clone());

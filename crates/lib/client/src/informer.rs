@@ -698,6 +698,8 @@ impl Informer {
         retry: Retry,
         ctx: &Context,
     ) {
+        self.store.write().decodes = crate::metrics::informer_decodes(&ctx.metrics, self.name);
+
         let shutdown = ctx.shutdown.clone();
         ctx.tasks.spawn_critical(self.name, async move {
             tokio::select! {
@@ -885,7 +887,7 @@ impl Informer {
                 changes.extend(self.store.write().remove(&key, revision));
             }
             Type::Added | Type::Modified => {
-                let decoded = (self.store.read().decode)(&object.json, revision);
+                let decoded = self.store.read().decode(&object.json, revision);
                 let json = self.compact.then_some(&*object.json);
                 let version = Version::new(revision, &object.json);
                 match decoded {

@@ -1,4 +1,5 @@
-//! The metrics of API requests, work queues and leader election, under client-go's names.
+//! The metrics of API requests, informers, work queues and leader election, under client-go's names
+//! where it has them.
 //!
 //! Upstream: `k8s.io/component-base/metrics/prometheus`.
 
@@ -163,4 +164,22 @@ impl MetricSet for LeaderFamily {
 pub(crate) fn leader_status(registry: &Metrics, name: &str) -> Gauge {
     let LeaderFamily(family) = registry.get_or_register();
     family.get_or_create_owned(&[("name", name.to_owned().into())])
+}
+
+#[derive(Clone, Default)]
+struct InformerFamily(CounterVec<1>);
+
+impl MetricSet for InformerFamily {
+    fn register(registry: &Metrics) -> Self {
+        let family = Self::default();
+        let help = "Number of times that an informer decoded an object, by kind";
+        registry.register("informer_decodes", help, family.0.clone());
+        family
+    }
+}
+
+/// Returns the counter of the objects of `kind` that this daemon's informers decode.
+pub(crate) fn informer_decodes(registry: &Metrics, kind: &'static str) -> Counter {
+    let InformerFamily(family) = registry.get_or_register();
+    family.get_or_create_owned(&[("kind", kind.into())])
 }

@@ -26,6 +26,9 @@ const REVISION_MEMBER: &[u8] = b"\"resourceVersion\":\"";
 /// How often this process has parsed an entry. It is global, so that no entry needs a pointer to it.
 pub(crate) static DECODES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
+/// The size of the JSON that entries have handed out, whether it was then parsed, scanned or sent.
+pub(crate) static READ_BYTES: LazyLock<Counter> = LazyLock::new(Counter::default);
+
 /// Canonical JSON with `metadata.resourceVersion`.
 #[derive(Debug)]
 enum Json {
@@ -81,10 +84,12 @@ impl Entry {
 
     /// Returns the canonical JSON, with `metadata.resourceVersion`. This may decompress it.
     pub(crate) fn json(&self) -> Bytes {
-        match &*self.json.read() {
+        let json = match &*self.json.read() {
             Json::Plain(json) => json.clone(),
             Json::Compressed(compressed) => compressed.decompress().into(),
-        }
+        };
+        READ_BYTES.inc_by(json.len() as u64);
+        json
     }
 
     /// Returns the JSON without `metadata.managedFields`, which only the first call scans.
@@ -116,17 +121,19 @@ impl Entry {
     }
 
     /// Returns whether the JSON is held in compressed form.
+    #[cfg(test)]
     pub(super) fn is_compressed(&self) -> bool {
         matches!(*self.json.read(), Json::Compressed(_))
     }
 
     /// Compresses the JSON, unless that would save less than a quarter.
     pub(super) fn compress(&self, compressor: &mut Compressor) {
-        if self.is_compressed() || self.json_bytes() < MIN_COMPRESSED_BYTES {
-            return;
-        }
+        let json = match &*self.json.read() {
+            Json::Plain(json) if json.len() >= MIN_COMPRESSED_BYTES => json.clone(),
+            _ => return,
+        };
 
-        let compressed = compressor.compress(&self.json());
+        let compressed = compressor.compress(&json);
         if compressed.compressed_bytes() < compressed.json_bytes() / 4 * 3 {
             *self.json.write() = Json::Compressed(compressed);
         }

@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 
 use apimachinery::compressed_json::{CompressedJson, Compressor};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use prometheus_client::metrics::counter::Counter;
 use slab::Slab;
 
 use crate::client::{Key, Object};
@@ -36,9 +37,10 @@ impl<T: Object> CachedObject for T {
     }
 }
 
+type DecodeResult = serde_json::Result<Arc<dyn CachedObject>>;
+
 /// Decodes an object from its JSON and revision.
-pub(crate) type DecodeFn =
-    Box<dyn Fn(&[u8], i64) -> serde_json::Result<Arc<dyn CachedObject>> + Send + Sync>;
+pub(crate) type DecodeFn = Box<dyn Fn(&[u8], i64) -> DecodeResult + Send + Sync>;
 
 /// Returns the values under which an object is indexed.
 pub(crate) type IndexFn = Box<dyn Fn(&dyn CachedObject) -> Vec<String> + Send + Sync>;
@@ -117,7 +119,8 @@ pub(crate) struct Store {
     /// Keys are shared with the indexes.
     slots: BTreeMap<Arc<Key>, Slot>,
     entries: Slab<StoreEntry>,
-    pub(crate) decode: DecodeFn,
+    decode: DecodeFn,
+    pub(crate) decodes: Counter,
     compressor: Compressor,
     indexes: Vec<Index>,
     revision: i64,
@@ -139,6 +142,7 @@ impl Store {
             slots: BTreeMap::new(),
             entries: Slab::new(),
             decode,
+            decodes: Counter::default(),
             compressor: Compressor::default(),
             indexes: indexes.into_iter().map(index).collect(),
             revision: 0,
@@ -156,6 +160,12 @@ impl Store {
 
     pub(crate) fn has_synced(&self) -> bool {
         self.synced
+    }
+
+    /// Decodes an object into the type of this store.
+    pub(crate) fn decode(&self, json: &[u8], revision: i64) -> DecodeResult {
+        self.decodes.inc();
+        (self.decode)(json, revision)
     }
 
     /// Returns whether an object is missing or stale, because the server or `decode` cannot read it.
@@ -196,7 +206,7 @@ impl Store {
     fn peek(&self, entry: &StoreEntry) -> Arc<dyn CachedObject> {
         entry.parsed.get().cloned().unwrap_or_else(|| {
             let compressed = entry.compressed.as_ref().expect("an evicted object keeps its JSON");
-            (self.decode)(&compressed.decompress(), entry.version.revision)
+            self.decode(&compressed.decompress(), entry.version.revision)
                 .expect("the JSON was decoded successfully before")
         })
     }
