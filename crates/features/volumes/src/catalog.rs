@@ -143,11 +143,13 @@ impl Point {
         self.time().max(self.created_at)
     }
 
-    /// Returns whether it may be older than [`Self::time`] says, because its clock was ahead. The
+    /// Returns whether it may be older than its times say, because its clock was ahead. The
     /// corrected time of one from 1970 may come from a clock that was ahead too.
     pub(crate) fn may_be_postdated(&self, now: Timestamp) -> bool {
         const MAX_SKEW: SignedDuration = SignedDuration::from_mins(5);
-        !self.correction.is_zero() || self.time().duration_since(now) > MAX_SKEW
+        let captures = self.volumes.iter().map(|backup| backup.captured_at);
+        let latest = captures.fold(self.created_at, Timestamp::max);
+        !self.correction.is_zero() || latest.duration_since(now) > MAX_SKEW
     }
 
     /// Returns the names of all its claims, also of those that have failed.

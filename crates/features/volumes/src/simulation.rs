@@ -24,10 +24,11 @@ use model::{Action, Fault, Layout, World};
 
 fn histories() -> impl Strategy<Value = (Layout, Vec<Action>)> {
     let steps = || prop_oneof![3 => Just(usize::MAX), 1 => 0..12_usize];
+    let years = || prop_oneof![Just(10), Just(0), Just(-57)];
     let action = prop_oneof![
         4 => Just(Action::Write),
         5 => prop_oneof![3 => Just(2), 1 => 0..2_usize].prop_map(|volumes| Action::BackUp { volumes }),
-        1 => prop_oneof![Just(10), Just(-57)].prop_map(Action::BackUpWithWrongClock),
+        1 => (years(), years()).prop_map(|(begin, capture)| Action::BackUpWithWrongClock { begin, capture }),
         1 => Just(Action::BackUpWithoutObjects),
         2 => Just(Action::Deploy),
         3 => Just(Action::JoinWorker),
@@ -62,19 +63,17 @@ fn backups_and_restores_keep_their_invariants() {
 fn wrong_clock_picks_no_older_data() {
     use Action::{BackUp, BackUpWithWrongClock, ChangeTarget, LoseDisk, RestoreCluster, Write};
 
-    let ahead = BackUpWithWrongClock(10);
+    let off_by = |begin, capture| BackUpWithWrongClock { begin, capture };
+    let ahead = off_by(10, 10);
     let back_up = BackUp { volumes: 2 };
     let restore = Action::Restore { point: None, steps: usize::MAX };
     for actions in [
         [ahead, ChangeTarget, Write, back_up, LoseDisk(0), restore],
-        [
-            ahead,
-            BackUpWithWrongClock(-57),
-            LoseDisk(0),
-            RestoreCluster(0),
-            RestoreCluster(0),
-            back_up,
-        ],
+        // The clock is set while a backup runs.
+        [Write, off_by(0, 10), Write, back_up, LoseDisk(0), restore],
+        [back_up, off_by(-57, 0), Write, back_up, LoseDisk(0), restore],
+        [Write, back_up, Write, off_by(0, -57), LoseDisk(0), restore],
+        [ahead, off_by(-57, -57), LoseDisk(0), RestoreCluster(0), RestoreCluster(0), back_up],
     ] {
         check((Layout::OnePod, actions.to_vec()), None).unwrap();
     }

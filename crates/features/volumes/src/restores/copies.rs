@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use client::Key;
 use collect_btree::CollectBTree as _;
 use daemon::clock::is_plausible;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::recovery_point::BackupState;
 use kinds::restore::{CopyKind, RestoreOptions, RestoreReason};
@@ -171,6 +171,7 @@ impl<'a> Tenant<'a> {
     pub(crate) fn copies(&self, claim: &str) -> Vec<DataCopy<'a>> {
         let mut copies =
             Vec::from_iter(self.points.iter().filter_map(|found| backup_copy(*found, claim)));
+        keep_order_of_points(&mut copies);
         copies.extend(
             self.survey.nodes.iter().filter_map(|(node, copy)| self.node_copy(claim, node, copy)),
         );
@@ -303,6 +304,21 @@ impl<'a> Tenant<'a> {
             }
         }
         copies
+    }
+}
+
+/// Moves the time of each backup before that of the next point's. Only the times at which points
+/// began are in order. A volume is captured later, and the clock may have been set meanwhile.
+fn keep_order_of_points(backups: &mut [DataCopy<'_>]) {
+    for index in (1..backups.len()).rev() {
+        let [earlier, later] = &mut backups[index - 1..=index] else { continue };
+
+        // Two targets may have the same point.
+        let id = |copy: &DataCopy<'_>| copy.point().map(|point| point.id.clone());
+        let gap = SignedDuration::from_millis((id(earlier) != id(later)).into());
+        if let Some(limit) = later.time.and_then(|time| time.checked_sub(gap).ok()) {
+            earlier.time = earlier.time.map(|time| time.min(limit));
+        }
     }
 }
 

@@ -45,8 +45,11 @@ pub(super) enum Action {
     BackUp {
         volumes: usize,
     },
-    /// The clock is off by this many years during the backup.
-    BackUpWithWrongClock(i64),
+    /// The clock is off by this many years when the backup begins, and when it captures the volumes.
+    BackUpWithWrongClock {
+        begin: i64,
+        capture: i64,
+    },
     /// The API server fails while the objects are read.
     BackUpWithoutObjects,
     /// Changes the objects, and the data with them.
@@ -131,6 +134,7 @@ pub(super) struct World {
     /// Whether a restored cluster has got data from another moment than its objects, without a word.
     has_mixed_times: bool,
     clock_error: SignedDuration,
+    capture_clock_error: SignedDuration,
     is_api_failing: bool,
     archives: Vec<Archive>,
     /// The first is the configured one.
@@ -275,10 +279,12 @@ impl World {
         match action {
             Action::Write => self.write(),
             Action::BackUp { volumes } => self.back_up(CLUSTER, Trigger::Scheduled, volumes),
-            Action::BackUpWithWrongClock(years) => {
-                self.clock_error = SignedDuration::from_hours(years * 365 * 24);
+            Action::BackUpWithWrongClock { begin, capture } => {
+                self.clock_error = SignedDuration::from_hours(begin * 365 * 24);
+                self.capture_clock_error = SignedDuration::from_hours(capture * 365 * 24);
                 self.back_up(CLUSTER, Trigger::Scheduled, CLAIMS.len());
                 self.clock_error = SignedDuration::ZERO;
+                self.capture_clock_error = SignedDuration::ZERO;
             }
             Action::BackUpWithoutObjects => {
                 self.is_api_failing = true;
@@ -390,7 +396,7 @@ impl World {
                     .map(str::to_owned)
                     .collect(),
                 identity: Some(report.identity),
-                captured_at: point.created_at,
+                captured_at: point.created_at - self.clock_error + self.capture_clock_error,
                 volume,
                 node,
                 ..VolumeBackup::default()
