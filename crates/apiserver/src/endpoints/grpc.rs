@@ -53,9 +53,8 @@ mod time_slice;
 mod usage_history;
 mod volumes;
 
-/// Maximum number of items of one batch that are processed concurrently. Each holds a parsed object
-/// until it is stored, and the scheduler sends a batch for each namespace.
-const BATCH_CONCURRENCY: usize = 32;
+/// Maximum number of batch items processed concurrently.
+const BATCH_CONCURRENCY: usize = 128;
 
 /// Maximum number of objects in one list chunk.
 const CHUNK_ITEMS: usize = 500;
