@@ -84,3 +84,33 @@ old_values() { field '.items[*].spec.template.spec.containers[0].env[?(@.name=="
 prints hunter2 old_values
 restart_control_plane
 eventually prints '' old_values
+
+step "it also takes them out of each kind of workload and its pods, and restarts none"
+kubectl create namespace old
+labels='{app.kubernetes.io/part-of: old, app.kubernetes.io/name: NAME}'
+legacy_object() {
+  echo "{apiVersion: $1, kind: $2, spec: {$3},
+    metadata: {name: NAME, labels: ${labels%\}}, app.kubernetes.io/managed-by: ironclad-compose}}}" |
+    sed "s/NAME/${2,,}/g" | kubectl apply -n old --server-side --field-manager ironclad-compose -f -
+}
+pod_template() {
+  echo "template: {metadata: {labels: $labels}, spec: {restartPolicy: $1, terminationGracePeriodSeconds: 0,
+    containers: [{name: sh, image: sh, args: [-c, $2], env: [{name: OLD, value: 'hunter\$\$2'}]}]}}"
+}
+legacy_object v1 Service 'clusterIP: None'
+legacy_object batch/v1 Job "$(pod_template Never exit)"
+for kind in Deployment StatefulSet DaemonSet; do
+  legacy_object apps/v1 $kind "selector: {matchLabels: $labels}, $(pod_template Always 'sleep 9999')"
+  rolled_out -n old "$kind/${kind,,}"
+done
+kubectl wait -n old job/job --for condition=Complete --timeout 2m
+containers() { field '.items[*].status.containerStatuses[0].containerID' pods -n old --field-selector status.phase=Running; }
+leftovers() { kubectl get all,controllerrevisions -n old -o yaml | grep -c 'hunter\|paused: true\|OnDelete' || true; }
+before=$(containers)
+restart_control_plane
+eventually prints 0 leftovers
+for kind in deployment statefulset daemonset; do rolled_out -n old $kind/$kind; done
+prints "$before" containers
+kubectl delete -n old pod/statefulset-0
+# shellcheck disable=SC2016
+eventually prints 'hunter$2' kubectl exec -n old statefulset-0 -- sh -c 'echo $OLD'

@@ -23,6 +23,8 @@ pub enum Error {
     Foreign { object: String, namespace: String },
     #[error("{0} is still being deleted")]
     StillTerminating(String),
+    #[error("{0} is busy, so it keeps the variables of 0.2.0 for now")]
+    NotConcealed(String),
     #[error("it was cancelled")]
     Cancelled,
     #[error("release {0} has taken its place")]

@@ -1,31 +1,34 @@
-//! Takes the variables that 0.2.0 has written into workloads out of the reach of the role `view`. The releases
-//! that have them keep them in Secrets, and the old revisions of the workloads are deleted.
+//! Takes the variables that 0.2.0 has written into workloads out of the reach of the role `view`. Releases,
+//! workloads and pods get them from a Secret, and old revisions are deleted.
 //!
-//! A running container keeps its own until its next release, because a new one would lose its `VOLUME`s.
+//! No container restarts, because a new one would lose its `VOLUME`s.
 
-use std::collections::BTreeMap;
+mod secret;
+mod workload;
+
 use std::time::Duration;
 
 use client::client::DeleteOptions;
 use client::{Client, Key, Kind};
-use compose::{Manifest, Service, labels};
+use compose::{Manifest, ManifestKind, labels};
 use daemon::Channel;
-use k8s_openapi::ByteString;
 use k8s_openapi::api::apps::v1::{ControllerRevision, ReplicaSet};
-use k8s_openapi::api::core::v1::{EnvVarSource, Pod, Secret, SecretKeySelector};
+use k8s_openapi::api::core::v1::Pod;
 use kinds::ComposeRelease;
 use serde_json::{Value, json};
-use well_known::annotations::IMAGE_ID;
+use well_known::annotations::{Annotated as _, IMAGE_ID};
 
 use crate::error::Result;
 use crate::history::{application_of, with_application};
-use crate::pods::is_active;
+use crate::pods::{is_active, service_of};
 use crate::project::{ProjectClient, find_projects, found};
+use secret::VariableSecret;
 
 /// The API servers of the previous release reject a part of this until they are upgraded.
-const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-const REVISION_LABELS: [&str; 2] = ["pod-template-hash", "controller-revision-hash"];
+/// The label with the hash of a StatefulSet's or DaemonSet's revision.
+const REVISION_LABEL: &str = "controller-revision-hash";
 
 /// Conceals the variables of all projects, as an upgrade must. Returns once that has succeeded.
 pub(crate) async fn conceal_everywhere(channel: Channel) {
@@ -40,7 +43,8 @@ async fn try_everywhere(channel: &Channel) -> Result<()> {
 
     let mut result = Ok(());
     for Key { namespace, name } in find_projects(&client, "").await? {
-        result = result.and(conceal(&ProjectClient::new(channel.clone(), &namespace, &name)).await);
+        let project = ProjectClient::new(channel.clone(), &namespace, &name);
+        result = result.and(conceal_history(&project).await).and(conceal_running(&project).await);
     }
     result
 }
@@ -53,65 +57,71 @@ fn is_legacy_template(template: &Value) -> bool {
     template.is_object() && template["metadata"]["annotations"][IMAGE_ID].is_null()
 }
 
-/// Replaces the values of a legacy service's variables with references, and returns the Secret that
-/// has them.
-fn move_variables_to_secret(service: &mut Service, release: &str) -> Option<Manifest> {
-    let name = format!("{release}-{}-env", service.name);
-    if !is_legacy_workload(&service.workload) {
-        return None;
-    }
-
-    let mut data = BTreeMap::new();
-    let container = service.workload.template_mut()?.spec.as_mut()?.containers.first_mut()?;
-    for variable in container.env.iter_mut().flatten() {
-        let Some(value) = variable.value.take() else { continue };
-
-        // The name of a variable need not be a valid key. Kubernetes expands no value of a Secret.
-        let key = data.len().to_string();
-        data.insert(key.clone(), ByteString(value.replace("$$", "$").into_bytes()));
-        let secret_key_ref = Some(SecretKeySelector { name: name.clone(), key, optional: None });
-        variable.value_from = Some(EnvVarSource { secret_key_ref, ..EnvVarSource::default() });
-    }
-    if data.is_empty() {
-        return None;
-    }
-
-    let mut own = service.workload.metadata().labels.clone().unwrap_or_default();
-    own.retain(|key, _| {
-        [labels::PROJECT, labels::SERVICE, labels::MANAGED_BY].contains(&key.as_str())
-    });
-    let mut secret = Secret { data: Some(data), ..Secret::default() };
-    secret.metadata.name = Some(name);
-    secret.metadata.labels = Some(own);
-
-    service.objects.push(Manifest::Secret(Box::new(secret)));
-    service.objects.last().cloned()
-}
-
-/// Conceals the variables of one project. `project` must have the runner's rights.
-pub(crate) async fn conceal(project: &ProjectClient) -> Result<()> {
+/// Conceals the variables in the releases and old revisions of a project. `project` must have the runner's rights.
+pub(crate) async fn conceal_history(project: &ProjectClient) -> Result<()> {
     for release in project.history().await?.0.into_iter().filter(|own| own.phase().is_finished()) {
         let Ok(mut application) = application_of(&release.spec) else { continue };
 
-        let name = release.metadata.name.clone().unwrap_or_default();
-        let services = application.services.iter_mut();
-        let secrets =
-            Vec::from_iter(services.filter_map(|service| move_variables_to_secret(service, &name)));
-        if secrets.is_empty() {
-            continue;
-        }
-        for secret in &secrets {
-            project.apply(secret).await?;
+        let mut has_changed = false;
+        for service in
+            application.services.iter_mut().filter(|own| is_legacy_workload(&own.workload))
+        {
+            let mut secret = VariableSecret::read(project, &service.name).await?;
+            let spec = service.workload.template_mut().and_then(|own| own.spec.as_mut());
+            if secret.take_from(spec) {
+                service.objects.push(ManifestKind::Secret.named(&secret.name()));
+                secret.save(project).await?;
+                has_changed = true;
+            }
         }
 
-        let spec = with_application(release.spec, &application);
-        project.client.update(&ComposeRelease { spec, ..release }).await?;
+        if has_changed {
+            let spec = with_application(release.spec, &application);
+            project.client.update(&ComposeRelease { spec, ..release }).await?;
+        }
     }
 
     delete_old_revisions(project).await
 }
 
-/// Deletes the legacy revisions that no workload has, and no pod.
+/// Conceals the variables in the workloads and pods of a project.
+async fn conceal_running(project: &ProjectClient) -> Result<()> {
+    let mut workloads = project.list_public().await?;
+    workloads.retain(is_legacy_workload);
+    if workloads.is_empty() {
+        return Ok(());
+    }
+
+    // An API server that rejects this must do so before a workload is paused.
+    conceal_pods(project).await?;
+
+    let mut result = Ok(());
+    for legacy in workloads {
+        result = result.and(workload::conceal(project, legacy).await);
+    }
+
+    // A controller may have created another meanwhile.
+    conceal_pods(project).await?;
+    result.and(delete_old_revisions(project).await)
+}
+
+async fn conceal_pods(project: &ProjectClient) -> Result<()> {
+    let mut pods = project.pods().await?;
+    pods.retain(|pod| {
+        pod.metadata.annotation_text(IMAGE_ID).is_none() && !service_of(pod).is_empty()
+    });
+
+    for mut pod in pods {
+        let mut secret = VariableSecret::read(project, service_of(&pod)).await?;
+        if secret.take_from(pod.spec.as_mut()) {
+            secret.save(project).await?;
+            found(project.client.update(&pod).await)?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the legacy revisions that their workload no longer has, except ReplicaSets with pods.
 async fn delete_old_revisions(project: &ProjectClient) -> Result<()> {
     let workloads = project.list_public().await?;
     let pods = project.pods().await?;
@@ -127,10 +137,13 @@ async fn delete_old_revisions(project: &ProjectClient) -> Result<()> {
                 continue;
             };
 
+            // The pods of a paused workload are still to be assigned to its new revision.
             let owner = revision["metadata"]["ownerReferences"][0]["uid"].as_str();
             let owner = workloads.iter().find(|own| own.metadata().uid.as_deref() == owner);
-            let is_old = owner.is_some_and(|owner| json!(owner.pod_spec()) != template["spec"]);
-            if is_old && !pods.iter().any(|pod| has_revision(pod, &listed.name)) {
+            let is_old = owner.is_some_and(|owner| {
+                json!(owner.pod_spec()) != template["spec"] && !workload::is_paused(owner)
+            });
+            if is_old && !pods.iter().any(|pod| has_replica_set(pod, &listed.uid)) {
                 let key = Key::new(&project.namespace, listed.name.as_str());
                 found(project.client.delete_raw(&kind, &key, DeleteOptions::default()).await)?;
             }
@@ -139,32 +152,6 @@ async fn delete_old_revisions(project: &ProjectClient) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether a pod runs the ReplicaSet or ControllerRevision `name`, which ends with its hash.
-fn has_revision(pod: &Pod, name: &str) -> bool {
-    let labels = pod.metadata.labels.iter().flatten();
-    let mut hashes = labels.filter(|(key, _)| REVISION_LABELS.contains(&key.as_str()));
-    is_active(pod) && hashes.any(|(_, hash)| name.ends_with(hash.as_str()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn variables_of_a_legacy_release_move_to_a_secret() {
-        let container = json!({"env": [{"name": "DSN", "value": "a$$(b)"}]});
-        let template = json!({"spec": {"containers": [container]}});
-        let workload =
-            Manifest::from_json(&json!({"kind": "Deployment", "spec": {"template": template}}))
-                .unwrap();
-        let mut service = Service { name: "db".to_owned(), workload, ..Service::default() };
-
-        let secret = move_variables_to_secret(&mut service, "shop-1").unwrap();
-        assert_eq!(secret.to_json()["data"]["0"], json!(ByteString(b"a$(b)".to_vec())));
-        assert_eq!(
-            json!(service.workload.container().unwrap().env),
-            json!([{"name": "DSN", "valueFrom": {"secretKeyRef": {"name": "shop-1-db-env", "key": "0"}}}])
-        );
-        assert_eq!(move_variables_to_secret(&mut service, "shop-1"), None);
-    }
+fn has_replica_set(pod: &Pod, uid: &str) -> bool {
+    is_active(pod) && pod.metadata.owner_references.iter().flatten().any(|owner| owner.uid == uid)
 }

@@ -16,3 +16,7 @@ pub mod ingress_nodes;
 pub mod labels;
 pub mod wireguard;
 pub mod workloads;
+
+/// How the name of a Secret ends to which an upgrade moves the variables of a Compose service of 0.2.0. The API
+/// server lets the variables of a running pod move there.
+pub const LEGACY_VARIABLES_SUFFIX: &str = ".legacy-variables";

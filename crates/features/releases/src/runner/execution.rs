@@ -273,7 +273,7 @@ impl<'a> Execution<'a> {
                         self.delete(&object, &mut writes).await?;
                     }
                     retired_secrets::prune(&self.runner, &self.observed.history).await?;
-                    legacy_variables::conceal(&self.runner).await?;
+                    legacy_variables::conceal_history(&self.runner).await?;
                 }
                 Action::Explain(workload) => {
                     writes.status.evidence = self.explain(&workload).await.unwrap_or_default()

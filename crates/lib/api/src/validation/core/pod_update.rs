@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use collect_btree::CollectBTree as _;
+use well_known::LEGACY_VARIABLES_SUFFIX;
 
 use super::pod::{MIRROR_POD_ANNOTATION, validate_pod_annotation_update};
 use crate::validation::FieldPath;
@@ -97,6 +98,9 @@ fn validate_immutable_spec_fields(new_spec: &Value, old_spec: &Value, errs: &mut
         if let Some(items) = munged.get_mut(list) {
             for (c, old) in items.items_mut().iter_mut().zip(old_containers) {
                 c.set("image", old["image"].clone());
+                if conceals_legacy_variables(&c["env"], &old["env"]) {
+                    c.set("env", old["env"].clone());
+                }
             }
         }
     }
@@ -125,6 +129,19 @@ fn validate_immutable_spec_fields(new_spec: &Value, old_spec: &Value, errs: &mut
             format!("{UPDATABLE_FIELDS_MESSAGE}{}", crate::validation::diff(old_spec, &munged)),
         );
     }
+}
+
+/// Returns whether values have only moved to a Secret with [`LEGACY_VARIABLES_SUFFIX`]. Upstream lacks this.
+fn conceals_legacy_variables(new: &Value, old: &Value) -> bool {
+    let has_moved = |new: &Value, old: &Value| {
+        let secret = new["valueFrom"]["secretKeyRef"]["name"].text();
+        new["name"] == old["name"] && old.has("value") && secret.ends_with(LEGACY_VARIABLES_SUFFIX)
+    };
+
+    let mut pairs = new.items().iter().zip(old.items());
+    new != old
+        && new.items().len() == old.items().len()
+        && pairs.all(|(new, old)| new == old || has_moved(new, old))
 }
 
 /// Restores one field from the old spec.
@@ -392,6 +409,19 @@ fn forbid_removed_resources(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn variable_can_move_only_to_the_secret_of_an_upgrade() {
+        let old = apimachinery::json!([{"name": "A", "value": "a"}]);
+        for (name, secret, expected) in [
+            ("A", "db.legacy-variables", true),
+            ("B", "db.legacy-variables", false),
+            ("A", "db", false),
+        ] {
+            let new = apimachinery::json!([{"name": name, "valueFrom": {"secretKeyRef": {"name": secret}}}]);
+            assert_eq!(conceals_legacy_variables(&new, &old), expected, "{name} {secret}");
+        }
+    }
 
     #[test]
     fn resize_keeps_qos_and_changes_only_cpu_and_memory() {
