@@ -14,6 +14,7 @@ mod actions;
 mod allocation;
 pub(crate) mod dispatcher;
 mod lifecycle;
+pub(crate) mod namespace_holds;
 pub(crate) mod registry;
 mod runtime_status;
 pub mod start;

@@ -33,6 +33,7 @@ use crate::pod::eviction::EvictionSignal;
 use crate::pod::node_info::NodeInfo;
 use crate::pod_workers::WorkerDependencies;
 use crate::pod_workers::dispatcher::PodDispatcher;
+use crate::pod_workers::namespace_holds::NamespaceHolds;
 use crate::pod_workers::registry::WorkerRegistry;
 use crate::pod_workers::start::StarterDependencies;
 use crate::pod_workers::start_limiter::StartLimiter;
@@ -293,6 +294,7 @@ impl Wiring<'_> {
             node: node.clone(),
             client: self.client.clone(),
             cache: self.cache.clone(),
+            holds: NamespaceHolds::start(&self.client, ctx),
             runtime: self.runtime.clone(),
             puller: self.puller.clone(),
             sandbox_starts: StartLimiter::new(config.max_parallel_pod_starts),

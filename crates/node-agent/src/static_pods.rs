@@ -37,6 +37,11 @@ pub(crate) fn is_mirror(pod: &Pod) -> bool {
     static_pod_uid(pod).is_some()
 }
 
+/// Returns whether a pod comes from a manifest file. One from the API server can only pretend to.
+pub(crate) fn is_static(pod: &Pod) -> bool {
+    annotation(pod, SOURCE_ANNOTATION).is_some_and(|source| source == "file")
+}
+
 /// Returns the UID of the static pod that a mirror pod represents.
 pub(crate) fn static_pod_uid(pod: &Pod) -> Option<&str> {
     annotation(pod, MIRROR_ANNOTATION).map(String::as_str)

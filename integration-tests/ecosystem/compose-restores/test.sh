@@ -111,3 +111,16 @@ archive :ro "migrate: {image: sh, command: [-c, 'echo ruined >/papers/one'], vol
 prints ruined ironclad compose exec web cat /papers/one
 ironclad compose rollback --with-data --yes --monitor 1s
 prints good ironclad compose exec web cat /papers/one
+
+step "no container starts while the restore that a new host has asked for has not brought its namespace's objects"
+kubectl create namespace held
+kubectl create -f - <<'YAML'
+apiVersion: ironclad.io/v1
+kind: NamespaceRestore
+metadata: {name: recovery-held, labels: {ironclad.io/holds-pods: held}}
+spec: {namespace: held, from: [missing]}
+YAML
+kubectl run -n held old --image sh --image-pull-policy Never -- -c 'sleep 9999'
+eventually prints NamespaceNotRestored field '.status.containerStatuses[0].state.waiting.reason' pod/old -n held
+kubectl delete namespacerestore recovery-held
+kubectl wait -n held pod/old --for condition=Ready --timeout 2m

@@ -9,6 +9,7 @@ use apimachinery::error::ApiError;
 use apimachinery::selector::{LabelSelector, Op, Requirement};
 use apimachinery::value::Value;
 use auth::User;
+use kinds::restore::HOLDS_PODS_LABEL;
 use well_known::annotations::CREATE_DIRECTORY;
 use well_known::labels::VOLUME_NODE;
 
@@ -170,6 +171,7 @@ pub(crate) fn authorize_node(
             let updates_status = subresource == "status" && matches!(verb, "update" | "patch");
             (is_get || is_list || updates_status) && name == node
         }
+        (kinds::GROUP, "namespacerestores") => is_list && attributes.labels == HOLDS_PODS_LABEL,
         (kinds::GROUP, "clusterupgrades") => {
             (is_get || is_list) && name == kinds::cluster_upgrade::NAME
         }

@@ -24,6 +24,14 @@ pub const VOLUME_DEFINITION: Definition =
 pub const NAMESPACE_DEFINITION: Definition =
     Definition::of::<NamespaceRestore>(Scope::Cluster, COLUMNS);
 
+/// The label of a `NamespaceRestore` that keeps nodes from starting containers in the namespace that it names.
+/// A restore on a new host sets it, because the pods of the cluster's backup may be outdated.
+pub const HOLDS_PODS_LABEL: &str = "ironclad.io/holds-pods";
+/// The waiting reason of such a container.
+pub const HELD_REASON: &str = "NamespaceNotRestored";
+
+/// The condition, always false, of a restore that has not brought back all of its point.
+pub const OBJECTS_MATCH: &str = "ObjectsMatch";
 /// The condition that everything was restored.
 pub const COMPLETE: &str = "Complete";
 /// The condition that the restore has stopped, or has left something out.

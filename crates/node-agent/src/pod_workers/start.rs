@@ -15,11 +15,13 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Container as ContainerSpec, ObjectReference, Pod, Secret, Service,
 };
 use k8s_openapi::api::node::v1::RuntimeClass;
+use kinds::restore::HELD_REASON;
 use oci::credentials::credentials_for_image;
 use oci::registry::PushedImage;
 use parking_lot::Mutex;
 use wire::apiserver::PodImage;
 
+use super::namespace_holds::NamespaceHolds;
 use super::start_limiter::StartLimiter;
 use crate::cm::device_manager::{ContainerRef, DeviceManager};
 use crate::cm::dra::DraManager;
@@ -74,7 +76,7 @@ impl StartFailure {
     pub(crate) fn event_message(&self) -> Option<String> {
         let WaitingReason { reason, message } = &self.waiting;
         match reason.as_str() {
-            "PostStartHookError" | "ContainerCreating" => None,
+            "PostStartHookError" | "ContainerCreating" | HELD_REASON => None,
             "ErrImagePull" | "ErrImageNeverPull" | "InvalidImageName" => {
                 Some(format!("Error: {reason}"))
             }
@@ -88,6 +90,11 @@ impl StartFailure {
 
     fn waiting_for_other_pod(message: String) -> Self {
         Self { retry_after: OTHER_POD_RETRY, ..Self::new("ContainerCreating", message) }
+    }
+
+    fn held() -> Self {
+        let message = "the namespace waits for the objects of its newest recovery point";
+        Self { retry_after: OTHER_POD_RETRY, ..Self::new(HELD_REASON, message) }
     }
 
     fn config_error(error: impl std::fmt::Display) -> Self {
@@ -174,6 +181,7 @@ pub(crate) struct StarterDependencies {
     pub(crate) client: Client,
     /// Provides the Services for environment variables.
     pub(crate) cache: Cache,
+    pub(crate) holds: NamespaceHolds,
     pub(crate) runtime: Runtime,
     pub(crate) puller: Arc<ImagePuller>,
     pub(crate) sandbox_starts: StartLimiter,
@@ -428,6 +436,13 @@ impl ContainerStarter {
         attempt: u32,
         placement: ContainerPlacement<'_>,
     ) -> Result<(), StartFailure> {
+        // A static pod must start without an API server.
+        if !crate::static_pods::is_static(pod)
+            && self.deps.holds.is_held(namespace(pod)).await.map_err(StartFailure::config_error)?
+        {
+            return Err(StartFailure::held());
+        }
+
         let ContainerPlacement { sandbox, target_id, ips } = placement;
         let options =
             ContainerOptions::parse(pod, container).map_err(StartFailure::config_error)?;

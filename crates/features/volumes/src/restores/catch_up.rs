@@ -1,15 +1,52 @@
-//! Finds the newest objects of a namespace after a restore of the cluster on a new host. All of it is pure.
+//! Finds the newest objects of a namespace after a restore of the cluster on a new host, and decides when its pods
+//! may start. All of it is pure.
 //!
 //! Objects that belong to a volume's data come with that instead. See `recovery`.
 
 use client::Key;
-use kinds::restore::RestoreReason;
+use kinds::restore::{HOLDS_PODS_LABEL, RestoreReason};
 use shell::command;
 
 use super::copies::{Tenant, is_in_time};
 use super::request::{Cause, Restore};
 use super::survey::Survey;
 use crate::error::{Error, Result};
+
+/// Where a namespace gets its objects from.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum NewestObjects {
+    ClusterBackup,
+    /// The recovery point with this ID.
+    Point(String),
+    /// The point that the recovery of its volumes chooses.
+    WithVolumes,
+}
+
+/// Returns whether nodes start no container in the namespace of `restore` because of it.
+pub(super) fn holds_pods(restore: &Restore) -> bool {
+    let mut labels = restore.metadata.labels.iter().flatten();
+    restore.requester.is_none() && labels.any(|(key, _)| key == HOLDS_PODS_LABEL)
+}
+
+/// Returns a restore whose hold on the pods can end. `restores` are those of one namespace, and `awaits_objects`
+/// says that one of its volumes is still to bring them.
+///
+/// After a failure, the user chooses: another restore, or the deletion of this one.
+pub(super) fn needless_hold(restores: &[Restore], awaits_objects: bool) -> Option<&Restore> {
+    let has_outcome = |restore: &Restore, reasons: &[RestoreReason]| {
+        restore.status.outcome().is_some_and(|outcome| reasons.contains(&outcome.reason))
+    };
+    let has_brought_objects = |restore: &Restore| {
+        restore.status.matching_point.is_some()
+            && has_outcome(restore, &[RestoreReason::Restored, RestoreReason::Incomplete])
+    };
+    let is_settled = |restore: &Restore| {
+        has_outcome(restore, &[RestoreReason::Restored]) || restores.iter().any(has_brought_objects)
+    };
+
+    let mut holds = restores.iter().filter(|restore| holds_pods(restore));
+    holds.find(|restore| !awaits_objects && is_settled(restore))
+}
 
 /// Returns why a user must choose, if another namespace has taken the name after the cluster's backup at
 /// `revision`, and has a point. It may be another tenant's.
@@ -41,20 +78,20 @@ pub(super) fn recreation(restore: &Restore, revision: i64, survey: &Survey) -> O
     Some(Cause::new(RestoreReason::Unsuitable, message))
 }
 
-/// Returns the ID of the point whose objects replace those of the cluster's backup at `revision`, if any does.
+/// Returns which objects replace those of the cluster's backup at `revision`.
 ///
 /// # Errors
 /// If that is not known yet, or if the point has volumes and the host's node, `own_node`, is still starting.
-pub(super) fn newer_point(
+pub(super) fn newest_objects(
     restore: &Restore,
     revision: i64,
     survey: &Survey,
     own_node: &str,
-) -> Result<Option<String>> {
+) -> Result<NewestObjects> {
     let namespace = &restore.spec.namespace;
     let options = &restore.spec.options;
     if survey.namespace.as_ref().is_none_or(|live| live.deletion_timestamp.is_some()) {
-        return Ok(None);
+        return Ok(NewestObjects::ClusterBackup);
     }
 
     if let Some(error) = survey.unreadable_targets.values().next()
@@ -64,7 +101,10 @@ pub(super) fn newer_point(
         let has_volume = survey.volumes.iter().any(|volume| {
             volume.is_bound && volume.is_held && volume.claim.namespace == *namespace
         });
-        return if has_volume { Ok(None) } else { Err(Error::NewestPointUnknown(error.clone())) };
+        if has_volume {
+            return Ok(NewestObjects::WithVolumes);
+        }
+        return Err(Error::NewestPointUnknown(error.clone()));
     }
 
     let tenant = Tenant::of(restore, survey);
@@ -74,20 +114,20 @@ pub(super) fn newer_point(
             && point.objects_digest.is_some()
             && is_in_time(point.latest_time(), options)
     });
-    let Some(point) = newest else { return Ok(None) };
+    let Some(point) = newest else { return Ok(NewestObjects::ClusterBackup) };
 
     let is_recovered = |claim: &str| {
         survey.volume_of(&Key::new(namespace, claim)).is_some()
             && tenant.copies(claim).iter().any(|copy| copy.point().is_some())
     };
     if point.claims().any(is_recovered) {
-        return Ok(None);
+        return Ok(NewestObjects::WithVolumes);
     }
 
     if !point.volumes.is_empty() && survey.nodes.unreachable.iter().any(|node| node == own_node) {
         return Err(Error::NodeStarting(own_node.to_owned()));
     }
-    Ok(Some(point.id.clone()))
+    Ok(NewestObjects::Point(point.id.clone()))
 }
 
 #[cfg(test)]
@@ -102,6 +142,7 @@ mod tests {
     use crate::catalog::{Catalog, Point, VolumeBackup};
     use crate::restores::plan::plan;
     use crate::restores::recovery::{Decision, decide};
+    use crate::restores::request::tests::finished;
     use crate::restores::survey::VolumeInfo;
 
     /// The namespace has the points `10`, `20` and `30`, which are also their revisions and times. Those in
@@ -145,15 +186,16 @@ mod tests {
 
     #[test]
     fn namespace_gets_the_newest_objects_unless_they_come_with_a_volume() {
+        let point = |id: &str| NewestObjects::Point(id.to_owned());
         for (revision, time, has_volume, with_data, expected) in [
-            (15, None, false, &[][..], Some("30")),
-            (15, Some(25), false, &[], Some("20")),
-            (35, None, false, &[], None),
-            (15, None, true, &[10, 20, 30], None),
+            (15, None, false, &[][..], point("30")),
+            (15, Some(25), false, &[], point("20")),
+            (35, None, false, &[], NewestObjects::ClusterBackup),
+            (15, None, true, &[10, 20, 30], NewestObjects::WithVolumes),
             // The claim has opted out, was deleted after the cluster's backup, or was created after it.
-            (15, None, true, &[], Some("30")),
-            (15, None, true, &[10], Some("30")),
-            (15, None, false, &[30], Some("30")),
+            (15, None, true, &[], point("30")),
+            (15, None, true, &[10], point("30")),
+            (15, None, false, &[30], point("30")),
         ] {
             let mut survey = survey(with_data);
             survey.volumes.extend(has_volume.then(held_volume));
@@ -161,12 +203,36 @@ mod tests {
             restore.spec.options.time =
                 time.map(|time| Timestamp::from_second(time).unwrap().into());
 
-            let found = newer_point(&restore, revision, &survey, "n1").unwrap();
-            assert_eq!(
-                found.as_deref(),
-                expected,
-                "{revision} {time:?} {has_volume} {with_data:?}"
-            );
+            let found = newest_objects(&restore, revision, &survey, "n1").unwrap();
+            assert_eq!(found, expected, "{revision} {time:?} {has_volume} {with_data:?}");
+        }
+    }
+
+    #[test]
+    fn pods_wait_until_the_namespace_has_its_newest_objects() {
+        use RestoreReason::{Incomplete, RequestFailed, Restored, Unsuitable};
+
+        let ended = |reason: RestoreReason, point: Option<&str>| {
+            let mut restore = finished("uid", reason);
+            restore.status.matching_point = point.map(str::to_owned);
+            restore
+        };
+        for (mut own, other, awaits_objects, is_released) in [
+            (request(), None, false, false),
+            (ended(Restored, Some("30")), None, false, true),
+            (ended(Incomplete, Some("30")), None, false, true),
+            (ended(RequestFailed, Some("30")), None, false, false),
+            // The objects come with the volumes.
+            (ended(Restored, None), None, true, false),
+            (ended(Restored, None), None, false, true),
+            // The user has restored the namespace, or only what it lacked.
+            (ended(Unsuitable, None), Some(ended(Restored, Some("30"))), false, true),
+            (ended(Unsuitable, None), Some(ended(Restored, None)), false, false),
+        ] {
+            own.metadata.labels = Some([(HOLDS_PODS_LABEL.to_owned(), "shop".to_owned())].into());
+            let restores = Vec::from_iter([own].into_iter().chain(other));
+            let released = needless_hold(&restores, awaits_objects);
+            assert_eq!(released.is_some(), is_released, "{restores:?}");
         }
     }
 
@@ -197,7 +263,7 @@ mod tests {
     fn unreadable_target_is_not_taken_for_an_empty_one() {
         let mut survey = survey(&[]);
         survey.unreadable_targets.insert("s3://bucket".to_owned(), "it is down".to_owned());
-        newer_point(&request(), 35, &survey, "n1").unwrap_err();
+        newest_objects(&request(), 35, &survey, "n1").unwrap_err();
     }
 
     #[test]

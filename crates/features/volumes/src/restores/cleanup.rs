@@ -8,8 +8,8 @@ use kinds::ClusterRecoveryPoint;
 use volume_inventory::copies::NodeCopies;
 use wire::apiserver::VolumeRequest;
 
-use super::mismatch;
 use super::request::{Restore, STAGING_PREFIX};
+use super::{catch_up, mismatch};
 use crate::cluster::VolumeClient;
 use crate::error::Result;
 
@@ -73,6 +73,7 @@ fn expired(restores: &[Restore], now: Timestamp) -> Vec<&Restore> {
 
         // A GitOps tool would create an object with a fixed name again, and so repeat the restore.
         if !is_last_rehearsal
+            && !catch_up::holds_pods(restore)
             && restore.metadata.generate_name.is_some()
             && now > restore.phase_time() + retention
         {

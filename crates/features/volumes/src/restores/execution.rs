@@ -29,6 +29,7 @@ use wire::apiserver::{
     RelativePaths, RenamedFile, ReplaceVolumeRequest, TransferStart, VolumeRequest,
 };
 
+use super::catch_up::NewestObjects;
 use super::request::{Cause, Restore, STAGING_PREFIX};
 use super::steps::Step;
 use super::survey::Survey;
@@ -243,10 +244,17 @@ impl Execution<'_> {
         let mut recreation = None;
         if let Some(revision) = restore.spec.after_revision {
             recreation = catch_up::recreation(restore, revision, &survey);
-            match catch_up::newer_point(restore, revision, &survey, &config.node_name)? {
-                Some(point) => request.spec.options.from = vec![point],
-                None if recreation.is_none() => return restore.delete(cluster).await,
-                None => {}
+            match catch_up::newest_objects(restore, revision, &survey, &config.node_name)? {
+                NewestObjects::Point(point) => request.spec.options.from = vec![point],
+                _ if recreation.is_some() => {}
+                NewestObjects::ClusterBackup => return restore.delete(cluster).await,
+                NewestObjects::WithVolumes => {
+                    let cause =
+                        Cause::new(RestoreReason::Restored, "the objects come with the volumes");
+                    return restore
+                        .update_status(cluster, |status| self.conclude(status, &cause))
+                        .await;
+                }
             }
         }
         let mut plan = plan::plan(&request, &survey);

@@ -6,13 +6,10 @@
 use jiff::Timestamp;
 use kinds::backup_report::{Check, CheckState};
 use kinds::condition::{self, Condition, printable};
-use kinds::restore::{RestoreReason, RestoreStatus};
+use kinds::restore::{OBJECTS_MATCH, RestoreReason, RestoreStatus};
 use shell::command;
 
 use super::request::Restore;
-
-/// The condition of a restore that has not brought back all of its point.
-const OBJECTS_MATCH: &str = "ObjectsMatch";
 
 /// Records why the objects may not fit the data.
 pub(super) fn record(status: &mut RestoreStatus, cause: &str, now: Timestamp) {

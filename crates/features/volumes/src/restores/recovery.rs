@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::Cache;
 use client::local_volumes::{ACCEPT_DATA_LOSS, CREATE_ANNOTATION};
 use client::operation::{Next, OnChange, Operation};
+use client::{Cache, Patch};
 use collect_btree::CollectBTree as _;
 use jiff::{SignedDuration, Timestamp};
 use kinds::NamespaceRestore;
 use kinds::condition::{find_true, printable};
-use kinds::restore::{CopyKind, FAILED, NamespaceRestoreSpec};
+use kinds::restore::{CopyKind, FAILED, HOLDS_PODS_LABEL, NamespaceRestoreSpec};
 use shell::command;
 use store_backup::recovery::volumes::RecoveryOptions;
 use volume_inventory::Volume;
@@ -23,7 +23,7 @@ use volume_inventory::Volume;
 use super::copies::{DataCopy, Source, Tenant, is_in_time, node_id};
 use super::request::Restore;
 use super::survey::{Survey, VolumeInfo};
-use super::{Restores, plan};
+use super::{Restores, catch_up, plan};
 use crate::cluster::cached_volumes;
 use crate::error::{Error, Result};
 use crate::hold;
@@ -77,7 +77,7 @@ pub(crate) fn decide(
     }
 
     if let (Some(_), Some(revision)) = (&options.replaced_node, options.objects_revision)
-        && let Some(cause) = super::catch_up::recreation(&request, revision, survey)
+        && let Some(cause) = catch_up::recreation(&request, revision, survey)
     {
         return Decision::Ask(cause.message);
     }
@@ -201,7 +201,7 @@ fn surviving_original<'a, 'b>(
         .then_some(candidate)
 }
 
-/// The operation that recovers the held volumes of one namespace, one after the other.
+/// The operation that recovers the held volumes of one namespace, one after the other, and releases its pods.
 pub(crate) struct Recovery {
     pub(crate) restores: Arc<Restores>,
     /// Has the local volumes.
@@ -212,7 +212,17 @@ pub(crate) struct Recovery {
 pub(crate) struct Observed {
     /// Empty while a restore writes to the namespace.
     decisions: Vec<(Volume, Decision)>,
+    /// The name of a `NamespaceRestore` that need not hold the pods any longer.
+    needless_hold: Option<String>,
     retry_delay: Duration,
+}
+
+#[derive(Debug)]
+pub(crate) enum Step {
+    /// Carry out the decision with this index.
+    Decide(usize),
+    /// End the hold of this `NamespaceRestore`.
+    ReleasePods(String),
 }
 
 impl Recovery {
@@ -277,8 +287,7 @@ impl Operation for Recovery {
     /// Whether a restore is running there.
     type Revision = bool;
     type Observed = Observed;
-    /// An index of the decisions.
-    type Step = usize;
+    type Step = Step;
     type Error = Error;
 
     fn outstanding(&self) -> BTreeMap<String, bool> {
@@ -287,9 +296,11 @@ impl Operation for Recovery {
             .filter(|volume| hold::is_held(volume) && !volume.is_deleted());
         let mut namespaces = held.map(|volume| (volume.claim.namespace, false)).collect_map();
 
-        for restore in
-            Restore::cached(&self.restores.requests).iter().filter(|restore| restore.is_running())
-        {
+        let restores = Restore::cached(&self.restores.requests);
+        let holds = restores.iter().filter(|restore| catch_up::holds_pods(restore));
+        namespaces.extend(holds.map(|restore| (restore.target_namespace(), false)));
+
+        for restore in restores.iter().filter(|restore| restore.is_running()) {
             namespaces
                 .entry(restore.target_namespace())
                 .and_modify(|is_running| *is_running = true);
@@ -308,26 +319,41 @@ impl Operation for Recovery {
         let mut restores = Restore::list(cluster).await?;
         restores.retain(|restore| restore.target_namespace() == *namespace);
 
-        if volumes.is_empty() || restores.iter().any(Restore::is_running) {
-            return Ok(Observed { decisions: Vec::new(), retry_delay });
+        let awaits_objects = (volumes.iter().filter_map(hold::recovery_options))
+            .any(|options| options.objects_revision.is_some());
+        let needless_hold = catch_up::needless_hold(&restores, awaits_objects)
+            .and_then(|restore| restore.metadata.name.clone());
+
+        let mut observed = Observed { decisions: Vec::new(), needless_hold, retry_delay };
+        if !volumes.is_empty() && !restores.iter().any(Restore::is_running) {
+            observed.decisions = self.decide_all(namespace, volumes, &restores).await?;
         }
-        Ok(Observed {
-            decisions: self.decide_all(namespace, volumes, &restores).await?,
-            retry_delay,
-        })
+        Ok(observed)
     }
 
-    fn next_step(observed: &Observed) -> Next<usize> {
+    fn next_step(observed: &Observed) -> Next<Step> {
+        if let Some(name) = &observed.needless_hold {
+            return Next::Step(Step::ReleasePods(name.clone()));
+        }
+
         let is_shown = |(volume, decision): &(Volume, Decision)| matches!(decision, Decision::Ask(cause) if volume.error() == Some(&error_message(volume, cause)));
-        observed
-            .decisions
-            .iter()
-            .position(|entry| !is_shown(entry))
-            .map_or(Next::Wait(observed.retry_delay), Next::Step)
+        match observed.decisions.iter().position(|entry| !is_shown(entry)) {
+            Some(index) => Next::Step(Step::Decide(index)),
+            None => Next::Wait(observed.retry_delay),
+        }
     }
 
-    async fn perform(&self, observed: &Observed, index: usize) -> Result<()> {
+    async fn perform(&self, observed: &Observed, step: Step) -> Result<()> {
         let cluster = &self.restores.cluster;
+        let index = match step {
+            Step::Decide(index) => index,
+            Step::ReleasePods(name) => {
+                let labels = serde_json::json!({"metadata": {"labels": {HOLDS_PODS_LABEL: null}}});
+                cluster.client.patch::<NamespaceRestore>("", &name, Patch::Merge(labels)).await?;
+                return Ok(());
+            }
+        };
+
         let (volume, decision) = &observed.decisions[index];
         let set_error = |message: Option<String>| {
             cluster.annotate(

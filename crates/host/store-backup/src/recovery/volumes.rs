@@ -2,7 +2,7 @@
 //!
 //! Each local PersistentVolume comes back on hold. So no pod, on any node, starts on it before the
 //! volume controller has found its newest copy. On a new host, each namespace also gets a request for the
-//! objects of its newest recovery point.
+//! objects of its newest recovery point, which holds its pods.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use jiff::Timestamp;
 use kinds::NamespaceRestore;
-use kinds::restore::{NamespaceRestoreSpec, RestoreOptions};
+use kinds::restore::{HOLDS_PODS_LABEL, NamespaceRestoreSpec, RestoreOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use well_known::annotations::{POPULATE_FROM, RECOVERY};
@@ -88,6 +88,7 @@ impl RecoveryOptions {
         metadata.generate_name = Some(prefix);
         metadata.uid = Some(uid);
         metadata.generation = Some(1);
+        metadata.labels = Some([(HOLDS_PODS_LABEL.to_owned(), namespace.to_owned())].into());
         Some(restore)
     }
 }

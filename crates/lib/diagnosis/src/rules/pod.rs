@@ -280,7 +280,8 @@ fn missing_volume_data(pod: &PodContext) -> Vec<Finding> {
 
 /// Reports a failure to prepare volumes, devices or the sandbox, which only Events describe.
 fn setup_failure(pod: &PodContext) -> Vec<Finding> {
-    if !pod.is_pending() {
+    // After a reboot or a restore, a pod needs a new sandbox in the phase `Running`.
+    if pod.containers().any(|container| container.running_since().is_some()) {
         return Vec::new();
     }
 

@@ -3,10 +3,11 @@
 use std::rc::Rc;
 
 use k8s_openapi::api::core::v1::Namespace;
-use kinds::condition::find_true;
+use kinds::condition::{find, find_true};
 use kinds::recovery_point::RecoveryPointSpec;
 use kinds::restore::{
-    NamespaceRestoreSpec, RestorePhase, RestoreStatus, STALLED, is_left_incomplete,
+    HOLDS_PODS_LABEL, NamespaceRestoreSpec, OBJECTS_MATCH, RestorePhase, RestoreStatus, STALLED,
+    is_left_incomplete,
 };
 use kinds::{NamespaceRestore, RecoveryPoint, VolumeRestore};
 use shell::command;
@@ -16,6 +17,13 @@ use crate::cluster::CachedCluster;
 use crate::finding::{Assessment, Finding};
 use crate::object::{GroupKind, Object, ObjectRef};
 use crate::text;
+
+/// How often a restore may fail while a new host is starting.
+const STARTUP_FAILURES: u32 = 3;
+
+fn holds_pods(restore: &Object) -> bool {
+    restore.metadata.labels.contains_key(HOLDS_PODS_LABEL)
+}
 
 pub(super) fn is_restore(object: &Object) -> bool {
     object.reference.is::<VolumeRestore>() || object.reference.is::<NamespaceRestore>()
@@ -43,12 +51,14 @@ pub(super) fn current_finding(cluster: &CachedCluster, object: &Object) -> Optio
         let finding = Finding::new("RestoreStalled", this, cause)
             .degraded()
             .advice("Remove that cause. The restore then continues by itself");
-        return Some(finding.progressing_if(status.phase < RestorePhase::Switching));
+        let has_stopped_pods = status.phase >= RestorePhase::Switching
+            || (holds_pods(object) && status.failures >= STARTUP_FAILURES);
+        return Some(finding.progressing_if(!has_stopped_pods));
     }
 
     let outcome = status.outcome()?;
     if !is_left_incomplete(&spec, &status) {
-        return None;
+        return failed_catch_up(object, &spec, &status);
     }
 
     // A repeat would put the old Secrets into the namespace of the next tenant with that name.
@@ -74,6 +84,35 @@ pub(super) fn current_finding(cluster: &CachedCluster, object: &Object) -> Optio
             .fix("Remove that cause, and create what is missing from the same point", repeat);
     }
     Some(finding.fix("If you need nothing more, delete the restore", crate::command::delete(this)))
+}
+
+/// Reports a restore that keeps the pods of a namespace waiting, because it has failed to bring their objects.
+fn failed_catch_up(
+    object: &Object,
+    spec: &NamespaceRestoreSpec,
+    status: &RestoreStatus,
+) -> Option<Finding> {
+    if !holds_pods(object) || find(&status.conditions, OBJECTS_MATCH).is_none() {
+        return None;
+    }
+
+    let namespace = &spec.namespace;
+    let cause = format!(
+        "The pods of namespace {namespace} wait, because its newest objects were not restored: {}.",
+        text::clause(&status.outcome()?.message)
+    );
+    let repeat = command!("ironclad backup restore -n {} --replace", namespace);
+    let finding = Finding::new("RestoreFailed", &object.reference, cause)
+        .fix("Remove that cause, and restore the newest point", repeat)
+        .fix("Or start the pods as they are", crate::command::delete(&object.reference));
+    Some(finding)
+}
+
+/// Explains a container that a restore holds. `waiting` is the finding for one that has not failed.
+pub(super) fn explain_hold(cluster: &CachedCluster, namespace: &str, waiting: Finding) -> Finding {
+    let restores = of_administrators(cluster, namespace);
+    let mut holds = restores.iter().filter(|restore| holds_pods(restore));
+    holds.find_map(|restore| current_finding(cluster, restore)).unwrap_or(waiting)
 }
 
 /// Returns whether a recreated namespace continues the one that a restore wrote to. It then lists

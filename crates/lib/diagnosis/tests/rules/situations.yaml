@@ -504,6 +504,35 @@ situations:
 - alarm: RestoreIncomplete
   ask: Namespace//r
   objects: {Namespace//r: {}, VolumeRestore.ironclad.io/r/first: *incomplete}
+- alarm: "RestoreFailed … pods of namespace r wait … no bucket … ironclad backup restore -n r --replace … ironclad delete"
+  ask: Namespace//r
+  objects:
+    Namespace//r: {}
+    NamespaceRestore.ironclad.io//recovery: {metadata: {labels: {ironclad.io/holds-pods: r}}, spec: {namespace: r}, status: &failed {phase: Finished, conditions: [
+      {type: Failed, status: "True", reason: RequestFailed, message: no bucket, lastTransitionTime: "2026-01-01T00:00:00Z"},
+      {type: ObjectsMatch, status: "False", reason: Incomplete, lastTransitionTime: "2026-01-01T00:00:00Z"}]}}
+- alarm: "RestoreStalled … no bucket"
+  ask: Namespace//r
+  objects:
+    Namespace//r: {}
+    NamespaceRestore.ironclad.io//recovery: {metadata: {labels: {ironclad.io/holds-pods: r}}, spec: {namespace: r}, status: {failures: 3, conditions: [
+      {type: Stalled, status: "True", reason: RequestFailed, message: no bucket, lastTransitionTime: "2026-01-01T00:00:00Z"}]}}
+- quiet: A failed restore on a new host that the user has repeated
+  ask: Namespace//r
+  objects: {Namespace//r: {}, NamespaceRestore.ironclad.io//recovery: {spec: {namespace: r}, status: *failed}}
+- alarm: "ContainerLost … was lost while it ran"
+  never: "137"
+  ask: Pod/r/once
+  objects:
+    Pod/r/once: {spec: {restartPolicy: Never, containers: [{name: app}]}, status: {phase: Failed, containerStatuses: [
+      {name: app, state: &lost {terminated: {exitCode: 137, reason: ContainerStatusUnknown}}}]}}
+- alarm: "FailedMount … is being restored"
+  never: "137"
+  ask: Pod/r/web
+  objects:
+    Node//n1: {status: {conditions: [{type: Ready, status: "True"}]}}
+    Pod/r/web: {metadata: {uid: web}, spec: {nodeName: n1, containers: [{name: app}]}, status: {phase: Running, containerStatuses: [{name: app, state: *lost}]}}
+    Event/r/mount: {involvedObject: {uid: web}, type: Warning, reason: FailedMount, message: the volume is being restored}
 - quiet: An incomplete restore that a later one has finished
   ask: Namespace//r
   objects: {Namespace//r: {}, VolumeRestore.ironclad.io/r/first: {status: {phase: Finished, supersededBy: second, conditions: [

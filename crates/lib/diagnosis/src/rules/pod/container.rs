@@ -2,6 +2,7 @@
 
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::ContainerStateTerminated;
+use kinds::restore::HELD_REASON;
 use serde_json::json;
 use well_known::annotations::{IMAGE_ID, RESTART};
 
@@ -9,6 +10,7 @@ use super::context::{ContainerContext, PodContext, Role, Run, explains_exit, log
 use super::{crash, image, log, mistakes, probe};
 use crate::command;
 use crate::finding::{EvidenceSource, Finding, Fix, Health};
+use crate::rules::restore;
 use crate::rules::sockets::Listeners;
 use crate::text;
 
@@ -86,6 +88,7 @@ fn check(container: &ContainerContext) -> Option<Finding> {
         "CreateContainerConfigError" | "CreateContainerError" | "RunContainerError" => {
             return Some(start_failure(container, container.waiting_message()));
         }
+        HELD_REASON => return Some(held_by_restore(container)),
         "ContainerCreating" if !container.waiting_message().is_empty() => {
             return Some(waiting_for_other_pod(container));
         }
@@ -94,6 +97,9 @@ fn check(container: &ContainerContext) -> Option<Finding> {
 
     let Some(started) = container.running_since() else {
         let exit = container.last_exit().filter(|exit| !is_expected(container, exit))?;
+        if was_lost(exit) && container.pod.spec.restart_policy.as_deref() != Some("Never") {
+            return None;
+        }
         return Some(note_restart_limit(container, explain_exit(container, exit)));
     };
 
@@ -127,6 +133,16 @@ fn waiting_for_other_pod(container: &ContainerContext) -> Finding {
         .advice("Check the other pod")
 }
 
+fn held_by_restore(container: &ContainerContext) -> Finding {
+    let pod = container.pod;
+    let cause = format!("{container} has not started: {}.", container.waiting_message());
+
+    let waiting = pod
+        .finding("WaitingForRestore", cause)
+        .advice("It starts by itself. If a volume needs a choice, 'ironclad volume list' says so");
+    restore::explain_hold(pod.cluster, pod.object.namespace(), waiting.progressing_if(true))
+}
+
 /// Adds that a failed container stays exited, if `ironclad.io/restart` has that effect.
 fn note_restart_limit(container: &ContainerContext, finding: Finding) -> Finding {
     let pod = container.pod.object;
@@ -156,10 +172,15 @@ fn is_expected(container: &ContainerContext, exit: &ContainerStateTerminated) ->
     }
 }
 
+/// Returns whether a container has gone with a reboot or with its host. That is no fault of its own, and its exit
+/// code is made up.
+fn was_lost(exit: &ContainerStateTerminated) -> bool {
+    matches!(exit.reason.as_deref(), Some("Unknown" | "ContainerStatusUnknown"))
+}
+
 /// Returns whether a running container may be about to exit again as it did before.
 fn is_recent(container: &ContainerContext, exit: &ContainerStateTerminated, uptime: i64) -> bool {
-    // The runtime reports these after a reboot, which is no fault of the container.
-    if matches!(exit.reason.as_deref(), Some("Unknown" | "ContainerStatusUnknown")) {
+    if was_lost(exit) {
         return false;
     }
 
@@ -179,6 +200,10 @@ fn explain_exit(container: &ContainerContext, exit: &ContainerStateTerminated) -
 
     let log = container.read_log(Run::Exited);
     let finding = match reason {
+        _ if was_lost(exit) => {
+            let cause = format!("{container} was lost while it ran, as when its node restarts.");
+            return container.pod.finding("ContainerLost", cause).advice("Run it again");
+        }
         "OOMKilled" => out_of_memory(container),
         "StartError" if message.contains("OOM-killed") => out_of_memory(container),
         "StartError" | "ContainerCannotRun" => return start_failure(container, message),
