@@ -25,12 +25,16 @@ pub const VOLUME_SOURCES: [&str; 7] = [
 
 /// Checks the write of a workload, a Service or a PersistentVolume. What it already had stays allowed.
 pub(crate) fn check(write: &Write<'_>, cluster: &impl Cluster) -> Result<(), Violation> {
-    let Some(way) = way_out(write, write.object) else { return Ok(()) };
-    let namespace =
-        write.object.str_at(&["spec", "claimRef", "namespace"]).unwrap_or(write.namespace);
+    let namespace = match write.resource {
+        ("", "persistentvolumes") => write.object["spec"]["claimRef"]["namespace"].text(),
+        _ => write.namespace,
+    };
+    if cluster.get("networkpolicies", &format!("{namespace}/{POLICY_NAME}")).is_none() {
+        return Ok(());
+    }
 
-    let is_copy = cluster.get("networkpolicies", &format!("{namespace}/{POLICY_NAME}")).is_some();
-    if !is_copy || write.old.is_some_and(|old| way_out(write, old) == Some(way)) {
+    let Some(way) = way_out(write, write.object) else { return Ok(()) };
+    if write.old.is_some_and(|old| way_out(write, old) == Some(way)) {
         return Ok(());
     }
     Err(Violation::LeavesCopy { namespace: namespace.to_owned(), way, policy: POLICY_NAME })
