@@ -277,6 +277,14 @@ impl<'a> CachedCluster<'a> {
         self.now
     }
 
+    /// Returns the time, for findings that hold until the next of `deadlines`.
+    pub(crate) fn now_until(&self, deadlines: impl Iterator<Item = Timestamp>) -> Timestamp {
+        for deadline in deadlines.filter(|deadline| *deadline >= self.now) {
+            self.expire_within(deadline.duration_since(self.now).unsigned_abs());
+        }
+        self.now
+    }
+
     /// Returns whether fewer than `seconds` have passed since `time`. Findings that depend on it
     /// hold until that changes.
     pub(crate) fn is_within(&self, time: Timestamp, seconds: i64) -> bool {

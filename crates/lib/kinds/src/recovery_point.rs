@@ -204,6 +204,12 @@ pub struct LastBackup {
 }
 
 impl LastBackup {
+    /// Iterates over the times at which a point that is unchanged gives [`Self::of`] another result.
+    pub fn deadlines(point: &RecoveryPoint) -> impl Iterator<Item = Timestamp> + use<> {
+        let stale = point.status.check_time.and_then(|time| time.0.checked_add(MAX_CHECK_AGE).ok());
+        stale.into_iter().chain(point.status.overdue_time.map(|time| time.0))
+    }
+
     /// Looks for the PersistentVolume `name` in the recovery points of its namespace.
     pub fn of<'a>(
         name: &str,

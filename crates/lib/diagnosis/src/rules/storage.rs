@@ -130,7 +130,8 @@ pub(super) fn failed_backup(
 
     let points = cluster.list_if_allowed(&GroupKind::of::<RecoveryPoint>(), claim.namespace());
     let points: Vec<RecoveryPoint> = points.iter().map(|point| point.field(&[])).collect();
-    let problem = LastBackup::of(volume, &points, cluster.now()).problem?;
+    let now = cluster.now_until(points.iter().flat_map(LastBackup::deadlines));
+    let problem = LastBackup::of(volume, &points, now).problem?;
 
     let cause =
         format!("{} is not backed up: {}.", claim.reference, backup_error(cluster, &problem));
