@@ -19,6 +19,8 @@ mod access;
 pub(crate) mod annotations;
 mod canary;
 pub(crate) mod class;
+pub(crate) mod groups;
+mod offers;
 mod redirects;
 mod snippet;
 #[cfg(test)]
@@ -29,7 +31,7 @@ mod widening;
 use crate::inputs::secrets::DataRef;
 use crate::inputs::{BackendError, DataError, Inputs, PortRef, RegexError, ServiceBackend};
 use crate::routing::backend::Backend;
-use crate::routing::builder::{Problems, TableBuilder};
+use crate::routing::builder::Problems;
 use crate::routing::filter::Filter;
 use crate::routing::header_rules::{HeaderTemplate, ResponseRules};
 use crate::routing::hostname::parent_wildcard;
@@ -38,12 +40,10 @@ use crate::routing::route::{HttpsRedirect, RedirectStyle, Route};
 use crate::routing::template::Variable;
 use crate::routing::tls::{BackendTlsSettings, ClientAuth, ClientAuthMode, ClientAuthSettings};
 use crate::routing::transport::Transport;
-use crate::routing::{
-    ACME_CHALLENGE_PATH, Condition, Origin, PathMatch, PortProtocol, Rule, RuleScope, SocketId,
-    path,
-};
+use crate::routing::{ACME_CHALLENGE_PATH, Condition, Origin, PathMatch, Rule, RuleScope, path};
 use access::AccessError;
 use annotations::{Annotations, BackendProtocol, Canary, Consequence};
+use offers::{Offer, Offers};
 use widening::ProtectedPath;
 
 /// Maximum number of annotations that an event names.
@@ -148,7 +148,7 @@ type Routes<'a> = BTreeMap<(Option<(&'a str, PortRef<'a>)>, RouteVariant<'a>), A
 
 struct Compiler<'a> {
     inputs: &'a Inputs<'a>,
-    table: &'a mut TableBuilder,
+    offers: &'a mut Offers,
     /// The namespace and name of each host and alias.
     hosts: HashSet<(&'a str, &'a str)>,
     /// The further names of a host, by namespace and host.
@@ -170,19 +170,20 @@ struct Compiler<'a> {
     paths_to_widen: Vec<ProtectedPath<'a>>,
 }
 
-/// Adds this controller's Ingresses to `table`. They must be sorted oldest first.
-pub(crate) fn compile(ingresses: &[Arc<Ingress>], inputs: &Inputs<'_>, table: &mut TableBuilder) {
+/// Returns whether another namespace has the name that an alias asks for. The alias's namespace follows it.
+type IsTaken<'a> = &'a dyn Fn(&str, &str) -> bool;
+
+/// Compiles Ingresses that no other one affects. They must be sorted oldest first.
+fn compile(ingresses: &[Arc<Ingress>], inputs: &Inputs<'_>, is_taken: IsTaken<'_>) -> Offers {
+    let mut offers = Offers::default();
     let parsed = ingresses
         .iter()
-        .filter_map(|ingress| ParsedIngress::new(ingress, inputs, &mut table.problems));
+        .filter_map(|ingress| ParsedIngress::new(ingress, inputs, &mut offers.problems));
     let parsed: Vec<ParsedIngress<'_>> = parsed.collect();
-    if !ingresses.is_empty() {
-        table.open_shared_ports();
-    }
 
     let mut compiler = Compiler {
         inputs,
-        table,
+        offers: &mut offers,
         hosts: HashSet::new(),
         aliases: HashMap::new(),
         written_paths: HashSet::new(),
@@ -193,7 +194,7 @@ pub(crate) fn compile(ingresses: &[Arc<Ingress>], inputs: &Inputs<'_>, table: &m
         path_owners: BTreeMap::new(),
         paths_to_widen: Vec::new(),
     };
-    compiler.collect_hosts(&parsed);
+    compiler.collect_hosts(&parsed, is_taken);
     parsed.iter().for_each(|ingress| compiler.collect_host_wide(ingress));
     for ingress in parsed.iter().filter(|ingress| ingress.annotations.canary.is_none()) {
         compiler.add_rules(ingress);
@@ -205,8 +206,9 @@ pub(crate) fn compile(ingresses: &[Arc<Ingress>], inputs: &Inputs<'_>, table: &m
         let message = format!(
             "This canary is not served, because no other Ingress of its namespace has {host}{path}."
         );
-        compiler.table.problems.add(&orphan.ingress.origin, "InvalidAnnotation", message);
+        compiler.offers.problems.add(&orphan.ingress.origin, "InvalidAnnotation", message);
     }
+    offers
 }
 
 impl<'a> ParsedIngress<'a> {
@@ -434,16 +436,10 @@ fn report_unsupported(
 
 impl<'a> Compiler<'a> {
     /// Records the hosts, and gives each alias that is no host to the first host that asks for it.
-    fn collect_hosts(&mut self, all: &'a [ParsedIngress<'a>]) {
+    fn collect_hosts(&mut self, all: &'a [ParsedIngress<'a>], is_taken: IsTaken<'_>) {
         let mains = || all.iter().filter(|ingress| ingress.annotations.canary.is_none());
-        let mut rule_hosts = HashSet::new();
         for ingress in mains() {
-            for (host, _) in ingress.rules() {
-                self.hosts.insert((&*ingress.origin.namespace, host));
-                if !self.table.claims.is_reserved_against(host, &ingress.origin.namespace) {
-                    rule_hosts.insert(host);
-                }
-            }
+            self.hosts.extend(ingress.rules().map(|(host, _)| (&*ingress.origin.namespace, host)));
         }
 
         for ingress in mains().filter(|ingress| !ingress.annotations.aliases.is_empty()) {
@@ -453,16 +449,14 @@ impl<'a> Compiler<'a> {
             let has_older_aliases = !aliases.is_empty();
 
             for alias in &ingress.annotations.aliases {
-                // A host of any namespace beats an alias, unless the alias had the name first.
-                let is_taken = rule_hosts.contains(alias.as_str())
-                    && self.table.claims.owner(alias) != Some(namespace);
+                let is_taken = is_taken(alias, namespace);
                 if !has_older_aliases && !is_taken && self.hosts.insert((namespace, alias)) {
                     aliases.push(alias);
                 } else if alias != host && !aliases.contains(&alias.as_str()) {
                     let message = format!(
                         "The server-alias {alias} is ignored: it is taken, or an older Ingress names the aliases of {host}."
                     );
-                    self.table.problems.add(&ingress.origin, "InvalidAnnotation", message);
+                    self.offers.problems.add(&ingress.origin, "InvalidAnnotation", message);
                 }
             }
         }
@@ -557,7 +551,7 @@ impl<'a> Compiler<'a> {
             let message = format!(
                 "An older Ingress has other CAs in auth-tls-secret for {host}. Clients need a certificate that both accept."
             );
-            self.table.problems.add(&ingress.origin, "InvalidAnnotation", message);
+            self.offers.problems.add(&ingress.origin, "InvalidAnnotation", message);
         }
 
         // Its own CAs, revocation lists and depth apply even if only the host requires a certificate.
@@ -573,7 +567,7 @@ impl<'a> Compiler<'a> {
 
     fn add_rules(&mut self, ingress: &'a ParsedIngress<'a>) {
         let origin = &ingress.origin;
-        self.table.open_port(SocketId::Http, PortProtocol::Http, 80, origin);
+        self.offers.add(Offer::UsesHttp(origin.clone()));
         let denied =
             || Arc::new(Route::rejecting(origin.clone(), StatusCode::FORBIDDEN, DENIED_TEXT));
         let mut routes = Routes::new();
@@ -591,7 +585,7 @@ impl<'a> Compiler<'a> {
                 client_auth,
             });
             let is_served = ingress.route.is_some() && policy.denied_by.is_none();
-            self.table.claim(host, origin);
+            self.offers.add(Offer::Host(host.into(), origin.clone()));
             if is_served {
                 self.add_redirects(ingress, host, paths, &scope);
             } else if ingress.route.is_some()
@@ -602,7 +596,7 @@ impl<'a> Compiler<'a> {
                     "All requests for {host} are denied, because the access control of Ingress {} may cover them, and cannot be applied.",
                     cause.key
                 );
-                self.table.problems.add(origin, "AccessControlInvalid", message);
+                self.offers.problems.add(origin, "AccessControlInvalid", message);
             }
 
             // Of two paths with the same length, ingress-nginx tries the later in the alphabet first.
@@ -687,9 +681,7 @@ impl<'a> Compiler<'a> {
     }
 
     fn add_to_web_ports(&mut self, host: &str, rule: Rule) {
-        let rule = Arc::new(rule);
-        self.table.add_rule(SocketId::Http, host, rule.clone());
-        self.table.add_rule(SocketId::Https, host, rule);
+        self.offers.add(Offer::Rule(host.into(), Arc::new(rule)));
     }
 
     /// Reports a path that an older Ingress of the same namespace has.
@@ -698,7 +690,7 @@ impl<'a> Compiler<'a> {
         {
             let message =
                 format!("An older Ingress already serves {}{}.", key.host, written_path(entry));
-            self.table.problems.add(origin, "PathConflict", message);
+            self.offers.problems.add(origin, "PathConflict", message);
         }
     }
 
@@ -714,7 +706,7 @@ impl<'a> Compiler<'a> {
             PathSyntax::Regex => {
                 let regex = self.path_regex(ingress, written);
                 let report = |error| {
-                    self.table.problems.add(
+                    self.offers.problems.add(
                         &ingress.origin,
                         "InvalidPath",
                         format!("A path is not served: {error}."),
@@ -828,7 +820,7 @@ impl<'a> Compiler<'a> {
         reference: &IngressBackend,
     ) -> Backend {
         let mut report = |reason, message: String| {
-            self.table.problems.add(owner, reason, message);
+            self.offers.problems.add(owner, reason, message);
             Backend::default()
         };
         let Some((name, port)) = service_port(reference) else {

@@ -2,13 +2,15 @@
 //! is recorded, so that only a change to such an object causes the next compilation.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hash;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use client::{Cache, Key};
 use collect_btree::CollectBTree as _;
 use daemon::net::tls::ClientIdentity;
+use foldhash::HashMap;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -17,6 +19,7 @@ use well_known::ingress_nodes;
 
 pub(crate) mod addresses;
 pub(crate) mod dependencies;
+pub(crate) mod lookups;
 pub(crate) mod memo;
 pub(crate) mod nodes;
 pub(crate) mod secrets;
@@ -32,7 +35,8 @@ use crate::routing::tls::{
     BackendTls, BackendTlsSettings, Certificate, ClientAuth, ClientAuthSettings, parse_roots,
 };
 use dependencies::Dependencies;
-use memo::Memos;
+use lookups::Lookup;
+use memo::{Memo, Memos};
 use nodes::Nodes;
 use secrets::{CA_KEY, CERTIFICATE_KEY, CRL_KEY, DataRef, HTPASSWD_KEY, PRIVATE_KEY_KEY};
 use topology::Topology;
@@ -69,6 +73,7 @@ pub(crate) struct Inputs<'a> {
     endpoints: RefCell<EndpointsByPort>,
     usage: RefCell<HashMap<String, NamespaceUsage>>,
     data: RefCell<BTreeMap<DataRef, Option<Arc<Secret>>>>,
+    lookups: RefCell<Vec<Lookup>>,
 }
 
 /// What [`Inputs`] reads from.
@@ -91,7 +96,7 @@ pub(crate) struct Sources<'a> {
     pub(crate) dependencies: &'a Dependencies,
 }
 
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 struct NamespaceUsage {
     endpoints: usize,
     regexes: usize,
@@ -157,15 +162,35 @@ impl<'a> Inputs<'a> {
             endpoints: RefCell::default(),
             usage: RefCell::default(),
             data: RefCell::default(),
+            lookups: RefCell::default(),
         }
     }
 
-    /// Returns the Secrets and ConfigMaps that were looked up, with `None` for missing ones.
-    pub(crate) fn into_data(self) -> BTreeMap<DataRef, Option<Arc<Secret>>> {
+    /// Ends the compilation. Returns the Secrets and ConfigMaps that were looked up, with `None` for missing ones.
+    pub(crate) fn finish(self) -> BTreeMap<DataRef, Option<Arc<Secret>>> {
+        self.sources.memos.finish_compilation();
+        self.sources.dependencies.finish_compilation();
         self.data.into_inner()
     }
 
+    fn memoized<K: Eq + Hash, V: Clone>(
+        &self,
+        memo: &Memo<K, V>,
+        key: K,
+        create: impl FnOnce(&K) -> V,
+    ) -> V {
+        let (value, pin) = memo.get_or_create(key, create);
+        self.note(Lookup::Memo(pin));
+        value
+    }
+
     pub(crate) fn service(&self, key: &Key) -> Option<Arc<Service>> {
+        let found = self.read_service(key);
+        self.note(Lookup::Service(key.clone(), found.clone()));
+        found
+    }
+
+    fn read_service(&self, key: &Key) -> Option<Arc<Service>> {
         self.sources.dependencies.record("Service", key);
         self.sources.core.get_by_key(key)
     }
@@ -252,12 +277,23 @@ impl<'a> Inputs<'a> {
         Some(cluster_ip.filter(|ip| ip != "None").unwrap_or_else(|| host.clone()))
     }
 
-    /// Returns the ready endpoints or, as kube-proxy does if there are none, the terminating ones
-    /// that still serve. Those on unreachable nodes are the last resort.
     fn endpoints(&self, service: &Key, uid: &str, port: &ServicePort) -> Arc<[Endpoint]> {
         let port_name = port.name.clone().unwrap_or_default();
+        let found = self.read_endpoints(service, uid, &port_name);
+        self.note(Lookup::Endpoints {
+            service: service.clone(),
+            uid: uid.to_owned(),
+            port_name,
+            found: found.clone(),
+        });
+        found
+    }
+
+    /// Returns the ready endpoints or, as kube-proxy does if there are none, the terminating ones
+    /// that still serve. Those on unreachable nodes are the last resort.
+    fn read_endpoints(&self, service: &Key, uid: &str, port_name: &str) -> Arc<[Endpoint]> {
         let mut known = self.endpoints.borrow_mut();
-        let entry = known.entry((service.clone(), port_name.clone()));
+        let entry = known.entry((service.clone(), port_name.to_owned()));
 
         let resolve = || {
             let mut usage = self.usage.borrow_mut();
@@ -318,6 +354,12 @@ impl<'a> Inputs<'a> {
 
     /// Returns a Secret, or a ConfigMap in the form of a Secret.
     fn data(&self, reference: &DataRef) -> Result<Arc<Secret>, DataError> {
+        let found = self.read_data(reference);
+        self.note(Lookup::Data(reference.clone(), found.clone()));
+        found.ok_or_else(|| DataError::NotFound(reference.clone()))
+    }
+
+    fn read_data(&self, reference: &DataRef) -> Option<Arc<Secret>> {
         let Sources { core, gateway_api, role, dependencies, .. } = self.sources;
         let read = || match (role, reference.kind) {
             (Role::Worker, _) => {
@@ -340,8 +382,7 @@ impl<'a> Inputs<'a> {
             }
         };
 
-        let found = self.data.borrow_mut().entry(reference.clone()).or_insert_with(read).clone();
-        found.ok_or_else(|| DataError::NotFound(reference.clone()))
+        self.data.borrow_mut().entry(reference.clone()).or_insert_with(read).clone()
     }
 
     /// Returns one key of a Secret or ConfigMap, as text.
@@ -367,7 +408,7 @@ impl<'a> Inputs<'a> {
         let reference = DataRef::secret(key.clone());
         let secret = self.data(&reference)?;
         let version = (key.clone(), secret.metadata.resource_version.clone());
-        self.sources.memos.certificates.get_or_create(version, |_| {
+        self.memoized(&self.sources.memos.certificates, version, |_| {
             secrets::certificate(&secret).map(Arc::new).map_err(|error| invalid(&reference, &error))
         })
     }
@@ -403,7 +444,7 @@ impl<'a> Inputs<'a> {
                 .map(drop)
                 .map_err(|error| Arc::new(error.context(CRL_KEY)))
         };
-        let checked = self.sources.memos.ca_bundles.get_or_create(bundle.clone(), check);
+        let checked = self.memoized(&self.sources.memos.ca_bundles, bundle.clone(), check);
         checked.map_err(|error| invalid(reference, &error))?;
         Ok(bundle)
     }
@@ -411,11 +452,9 @@ impl<'a> Inputs<'a> {
     pub(crate) fn htpasswd(&self, key: &Key) -> Result<Arc<Htpasswd>, DataError> {
         let reference = DataRef::secret(key.clone());
         let text = self.text(&reference, HTPASSWD_KEY)?;
-        let parsed = self
-            .sources
-            .memos
-            .htpasswd
-            .get_or_create(text, |text| Htpasswd::parse(text).map(Arc::new));
+        let parsed = self.memoized(&self.sources.memos.htpasswd, text, |text| {
+            Htpasswd::parse(text).map(Arc::new)
+        });
         parsed.map_err(|error| DataError::Invalid(reference, error.to_string()))
     }
 
@@ -423,15 +462,14 @@ impl<'a> Inputs<'a> {
     pub(crate) fn client_auth(&self, settings: ClientAuthSettings) -> Option<Arc<ClientAuth>> {
         let create =
             |settings: &ClientAuthSettings| ClientAuth::new(settings.clone()).ok().map(Arc::new);
-        self.sources.memos.client_auth.get_or_create(settings, create)
+        self.memoized(&self.sources.memos.client_auth, settings, create)
     }
 
     /// Like [`Self::client_auth`].
     pub(crate) fn backend_tls(&self, settings: BackendTlsSettings) -> Option<Arc<BackendTls>> {
-        self.sources
-            .memos
-            .backend_tls
-            .get_or_create(settings, |settings| BackendTls::new(settings).ok().map(Arc::new))
+        self.memoized(&self.sources.memos.backend_tls, settings, |settings| {
+            BackendTls::new(settings).ok().map(Arc::new)
+        })
     }
 
     /// Compiles `pattern`. An error quotes `written`, from which it was derived.
@@ -450,7 +488,7 @@ impl<'a> Inputs<'a> {
         }
 
         let regexes = &self.sources.memos.regexes;
-        let compiled = regexes.get_or_create((pattern, dialect), |(source, dialect)| {
+        let compiled = self.memoized(regexes, (pattern, dialect), |(source, dialect)| {
             Pattern::new(source, *dialect).map(Arc::new)
         });
         compiled.ok_or_else(|| RegexError::Invalid(written.to_owned()))

@@ -53,7 +53,6 @@ pub(super) fn writes(core: &Cache, held: &Records) -> Vec<Write> {
 
     for (namespace, claims) in held {
         let name = format!("{NAME_PREFIX}{namespace}");
-        let encoded = encode(claims);
 
         // During an upgrade, a host of 0.3.0 would add its entries for host names again.
         let mut current = core
@@ -61,6 +60,11 @@ pub(super) fn writes(core: &Cache, held: &Records) -> Vec<Write> {
             .and_then(|secret| parse(&secret))
             .unwrap_or_default();
         current.retain(|claim| !matches!(claim.words()[0], "host" | "former-host"));
+        if current == *claims {
+            continue;
+        }
+
+        let encoded = encode(claims);
         if encode(&current) != encoded {
             let data = [(DATA_KEY.to_owned(), ByteString(encoded))].into();
             let source = format!("the paths and ports of namespace {namespace}");

@@ -16,8 +16,10 @@ use super::shared_state::{self, SharedState};
 use super::{address_reservation, claim_records, logins};
 use crate::acme::{self, AcmeStatus};
 use crate::config::{Config, Role, RoutingSettings};
+use crate::gateway;
 use crate::gateway::resources::CustomResourceDefinition;
 use crate::ingresses::class::{CLASS, RequestedController, class_name};
+use crate::ingresses::groups::CompiledGroups;
 use crate::inputs::addresses::{HostAddresses, HostReports};
 use crate::inputs::dependencies::Dependencies;
 use crate::inputs::memo::Memos;
@@ -29,7 +31,6 @@ use crate::routing::host_claims::HostClaim;
 use crate::routing::ownership::{Holders, Records};
 use crate::routing::{Origin, RoutingTable, SocketId};
 use crate::writes::{Change, Write};
-use crate::{gateway, ingresses};
 
 /// If cert-manager is installed, the annotations that ask for a certificate are meant for it.
 const CERT_MANAGER_CRD: &str = "certificates.cert-manager.io";
@@ -71,6 +72,9 @@ pub(crate) struct Compiler {
     settings: RoutingSettings,
     has_acme: bool,
     memos: Memos,
+    ingresses: CompiledGroups,
+    /// Those with which `ingresses` were compiled.
+    last_settings: RoutingSettings,
     /// What each namespace held in the last compilation.
     held: Records,
     /// Likewise, the host names.
@@ -124,6 +128,8 @@ impl Compiler {
             settings: config.routing_settings(),
             has_acme: config.acme.email.is_some(),
             memos: Memos::default(),
+            ingresses: CompiledGroups::default(),
+            last_settings: config.routing_settings(),
             held: Records::new(),
             held_hosts: BTreeMap::new(),
             unbound: BTreeSet::new(),
@@ -159,6 +165,10 @@ impl Compiler {
             (Role::Worker, Some(recorded)) => recorded.settings.clone(),
             (Role::Worker, None) => return output,
         };
+
+        if std::mem::replace(&mut self.last_settings, settings.clone()) != settings {
+            self.ingresses = CompiledGroups::default();
+        }
 
         let state = recorded.clone().unwrap_or_default();
         let records = claim_records::read(core);
@@ -199,7 +209,7 @@ impl Compiler {
         let addresses =
             HostAddresses::new(&settings, &output.pool_addresses, &inputs.nodes, reports);
 
-        ingresses::compile(&owned, &inputs, &mut output.builder);
+        self.ingresses.compile(&owned, &inputs, &mut output.builder);
         let services = core.list::<Service>();
         if view.gateway_api.has_kind("Namespace") {
             let environment = gateway::Environment {
@@ -223,9 +233,7 @@ impl Compiler {
         output.table.cluster_id =
             api_service.and_then(|service| service.metadata.uid.clone()).unwrap_or_default();
         output.topology = inputs.topology.take();
-        let data = inputs.into_data();
-        self.memos.finish_compilation();
-        view.dependencies.finish_compilation();
+        let data = inputs.finish();
 
         if view.base.get::<CustomResourceDefinition>("", CERT_MANAGER_CRD).is_some() {
             output.builder.certificates.values_mut().for_each(|usage| usage.acme_hosts.clear());

@@ -226,6 +226,6 @@ fn open_listener(listener: &mut Listener<'_>, shadowed_by: Vec<String>, table: &
             mode: TlsMode::Https,
             accepts_default_certificate: false,
         };
-        table.add_tls_host(socket, host);
+        table.add_tls_host(socket, host.into());
     }
 }

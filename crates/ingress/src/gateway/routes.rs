@@ -194,10 +194,12 @@ fn program(
             Protocol::Tcp | Protocol::Udp => table.add_stream(socket, first.route.clone()),
             Protocol::TlsPassthrough => table.add_tls_host(
                 socket,
-                tls_host(hostname, TlsMode::Passthrough(first.route.clone())),
+                tls_host(hostname, TlsMode::Passthrough(first.route.clone())).into(),
             ),
-            Protocol::TlsTerminate => table
-                .add_tls_host(socket, tls_host(hostname, TlsMode::Terminate(first.route.clone()))),
+            Protocol::TlsTerminate => table.add_tls_host(
+                socket,
+                tls_host(hostname, TlsMode::Terminate(first.route.clone())).into(),
+            ),
             Protocol::Http | Protocol::Https => {
                 for CompiledRule { matches, route } in rules {
                     for (path, conditions) in matches.iter().cloned() {
@@ -208,7 +210,7 @@ fn program(
                             route: route.clone(),
                             is_widened: false,
                         };
-                        if !table.add_rule(socket, hostname, Arc::new(rule)) {
+                        if !table.add_rule(socket, hostname.into(), Arc::new(rule)) {
                             return;
                         }
                     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use component_helpers::ingress_annotations::NGINX_DOMAIN;
 
+use super::offers::Offer;
 use super::{CanaryPath, Compiler, ParsedIngress, PathKey};
 use crate::routing::pattern::Dialect;
 use crate::routing::route::{Affinity, AffinityCookie, Route, WeightedBackend};
@@ -81,14 +82,18 @@ impl<'a> Compiler<'a> {
         else {
             return self.add_rule(key.host, path, Vec::new(), scope, main);
         };
-        self.table.add_canary(key.host, &owner.origin, &ingress.origin);
+        self.offers.add(Offer::Canary {
+            host: key.host.into(),
+            main: owner.origin.clone(),
+            canary: ingress.origin.clone(),
+        });
 
         // Only the backend is the canary's own.
         if let Some(annotation) = own_access_control(ingress, owner) {
             let message = format!(
                 "This canary gets no requests, because only the access control of its main Ingress applies, which lacks its {annotation}."
             );
-            self.table.problems.add(&ingress.origin, "AccessControlInvalid", message);
+            self.offers.problems.add(&ingress.origin, "AccessControlInvalid", message);
             return self.add_rule(key.host, path, Vec::new(), scope, main);
         }
         let settings = if owner.annotations.protocol.is_some() { owner } else { ingress };
@@ -132,7 +137,7 @@ impl<'a> Compiler<'a> {
                         Ok(regex) => overrides.push((header(ValueMatch::Regex(regex)), &always)),
                         Err(error) => {
                             let message = format!("canary-by-header-pattern is ignored: {error}.");
-                            self.table.problems.add(&ingress.origin, "InvalidAnnotation", message);
+                            self.offers.problems.add(&ingress.origin, "InvalidAnnotation", message);
                         }
                     }
                 }

@@ -16,7 +16,7 @@ use crate::controller::compiler::{self, ClusterView, Compilation};
 use crate::gateway::resources::CustomResourceDefinition;
 use crate::inputs::SERVICE_INDEX;
 use crate::routing::path::PathError;
-use crate::routing::{RouteQuery, TlsMode};
+use crate::routing::{RouteQuery, SocketId, TlsMode};
 
 /// What [`Cluster::lookup`] returns for a request that is rejected.
 const DENIED: u16 = 403;
@@ -24,6 +24,7 @@ const DENIED: u16 = 403;
 /// A compiler with its last result. Each Service's endpoint port is the length of its name.
 struct Cluster {
     compiler: compiler::Compiler,
+    view: Option<ClusterView>,
     output: Compilation,
 }
 
@@ -37,8 +38,11 @@ impl Cluster {
     }
 
     fn with_config(config: &Config, specs: &[Value]) -> Self {
-        let mut cluster =
-            Self { compiler: compiler::Compiler::new(config), output: Compilation::default() };
+        let mut cluster = Self {
+            compiler: compiler::Compiler::new(config),
+            view: None,
+            output: Compilation::default(),
+        };
         cluster.update(specs);
         cluster
     }
@@ -89,8 +93,34 @@ impl Cluster {
             failing_hosts: BTreeSet::new(),
             only_hosts: None,
         };
+        self.view = Some(view);
+        self.compile();
+    }
+
+    fn compile(&mut self) {
+        let view = self.view.as_ref().unwrap();
         self.output =
-            self.compiler.compile(&view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);
+            self.compiler.compile(view, &AcmeStatus::default(), jiff::Timestamp::UNIX_EPOCH);
+    }
+
+    /// Changes one object of the namespace `ns`, and compiles again.
+    fn change(&mut self, kind: &str, name: &str, mut object: Value) {
+        object["metadata"]["namespace"] = "ns".into();
+        object["metadata"]["name"] = name.into();
+        let object = wire::apiserver::Object {
+            namespace: "ns".to_owned(),
+            name: name.to_owned(),
+            json: object.to_string().into(),
+            ..Default::default()
+        };
+        let r#type = wire::apiserver::watch_event::Type::Modified.into();
+        let event =
+            wire::apiserver::WatchEvent { r#type, object: Some(object), ..Default::default() };
+
+        let view = self.view.as_ref().unwrap();
+        let cache = if kind == "Ingress" { &view.base } else { view.core.as_ref().unwrap() };
+        cache.apply_event(kind, event);
+        self.compile();
     }
 
     fn route(
@@ -747,4 +777,44 @@ fn protected_pattern_is_served_on_a_host_with_too_many_patterns() {
 
     paths.push(("Prefix", "/extra", "a"));
     assert_eq!(Cluster::new(&[open(&paths)]).reasons("ns", 0), ["TooManyRules"]);
+}
+
+#[test]
+fn change_compiles_only_the_ingresses_that_it_affects() {
+    let site = |host: &str, path: &str, service: &str| {
+        let backend = json!({"service": {"name": service, "port": {"number": 80}}});
+        let paths = json!([{"path": path, "pathType": "Prefix", "backend": backend}]);
+        json!({"rules": [{"host": host, "http": {"paths": paths}}]})
+    };
+    let route =
+        |cluster: &Cluster, host| cluster.route(host, "/", &HeaderMap::new()).unwrap().unwrap();
+    let mut cluster = Cluster::new(&[site("a.test", "/", "a"), site("b.test", "/", "bb")]);
+    let untouched = route(&cluster, "b.test");
+
+    let slice = json!({
+        "metadata": {"labels": {"kubernetes.io/service-name": "a"}},
+        "ports": [{"name": "web", "port": 7}], "endpoints": [{"addresses": ["10.0.0.1"]}],
+    });
+    cluster.change("EndpointSlice", "a", slice);
+    assert_eq!(cluster.lookup("a.test", "/"), Some(7));
+
+    cluster.change("Service", "a", json!({"spec": {"ports": [{"name": "web", "port": 81}]}}));
+    assert!(!cluster.reasons("ns", 0).is_empty());
+    cluster.change("Ingress", "i0", json!({"spec": site("a.test", "/", "ccc")}));
+    assert_eq!(cluster.lookup("a.test", "/"), Some(3));
+
+    // An access control that cannot be applied denies the other Ingresses of its host, and then of all that match.
+    let denying = |host: &str, annotation: &str| json!({"metadata": {"annotations": {annotation: "missing"}}, "spec": site(host, "/admin", "ccc")});
+    cluster.change(
+        "Ingress",
+        "i2",
+        denying("a.test", "nginx.ingress.kubernetes.io/auth-tls-secret"),
+    );
+    assert_eq!(cluster.lookup("a.test", "/"), Some(DENIED));
+    assert!(Arc::ptr_eq(&untouched, &route(&cluster, "b.test")));
+
+    cluster.change("Ingress", "i2", denying("*.test", "haproxy.org/auth-type"));
+    assert_eq!(cluster.lookup("b.test", "/"), Some(DENIED));
+    cluster.change("Ingress", "i2", json!({"spec": site("c.test", "/", "ccc")}));
+    assert_eq!([cluster.lookup("a.test", "/"), cluster.lookup("b.test", "/")], [Some(3), Some(2)]);
 }

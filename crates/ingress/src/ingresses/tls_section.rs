@@ -7,13 +7,14 @@ use std::sync::Arc;
 use client::Key;
 use k8s_openapi::api::networking::v1::IngressBackend;
 
+use super::offers::Offer;
 use super::{Compiler, ParsedIngress, is_acme_challenge, written_path};
 use crate::acme::HOSTS_PER_CERTIFICATE_MAX;
 use crate::inputs::DataError;
 use crate::routing::backend::Backend;
 use crate::routing::route::Route;
 use crate::routing::tls::Certificate;
-use crate::routing::{PortProtocol, SocketId, TlsHost, TlsMode, hostname};
+use crate::routing::{TlsHost, TlsMode, hostname};
 
 /// How many names of an Ingress's certificates are compared with the hosts that it does not list.
 const CERTIFICATE_NAMES_MAX: usize = 10_000;
@@ -54,7 +55,7 @@ impl<'a> Compiler<'a> {
         {
             let message =
                 "The Ingress asks for a certificate, but names no Secret for it in spec.tls.";
-            self.table.problems.add(origin, "CertificateNotIssued", message);
+            self.offers.problems.add(origin, "CertificateNotIssued", message);
         }
 
         let rule_hosts = ingress.hosts();
@@ -128,10 +129,10 @@ impl<'a> Compiler<'a> {
         }
 
         if has_section || !hosts.is_empty() {
-            self.table.open_port(SocketId::Https, PortProtocol::Tls, 443, origin);
+            self.offers.add(Offer::UsesHttps(origin.clone()));
         }
         if let Some(certificate) = section.unnamed.clone() {
-            self.table.add_default_certificate(origin, certificate);
+            self.offers.add(Offer::DefaultCertificate(origin.clone(), certificate));
         }
 
         // `ssl-passthrough` uses the backend of the host's first path.
@@ -159,7 +160,7 @@ impl<'a> Compiler<'a> {
                 client_auth: policy.client_auth,
                 mode: passthrough.map_or(TlsMode::Https, TlsMode::Passthrough),
             };
-            self.table.add_tls_host(SocketId::Https, tls);
+            self.offers.add(Offer::TlsHost(Arc::new(tls)));
         }
     }
 
@@ -178,12 +179,15 @@ impl<'a> Compiler<'a> {
     ) -> Option<Arc<Certificate>> {
         let key = Key::new(&*ingress.origin.namespace, name);
         let loaded = self.inputs.certificate(&key);
-        let usage = self.table.use_certificate(key, &ingress.origin, loaded.as_ref().ok().cloned());
 
-        if ingress.requests_acme {
-            // One name too many makes the issuer report that.
-            usage.acme_hosts.extend(hosts.take(HOSTS_PER_CERTIFICATE_MAX + 1).map(str::to_owned));
-        }
+        // One name too many makes the issuer report that.
+        let acme_names = if ingress.requests_acme { HOSTS_PER_CERTIFICATE_MAX + 1 } else { 0 };
+        self.offers.add(Offer::Certificate {
+            secret: key,
+            origin: ingress.origin.clone(),
+            certificate: loaded.as_ref().ok().cloned(),
+            acme_hosts: hosts.take(acme_names).map(str::to_owned).collect(),
+        });
 
         let report = |error: DataError| {
             let reason = match error {
@@ -191,7 +195,7 @@ impl<'a> Compiler<'a> {
                 DataError::Invalid(..) => "InvalidCertificate",
             };
             let message = format!("TLS {error}. Its hosts get the default certificate.");
-            self.table.problems.add(&ingress.origin, reason, message);
+            self.offers.problems.add(&ingress.origin, reason, message);
         };
         loaded.map_err(report).ok()
     }

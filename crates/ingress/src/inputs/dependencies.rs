@@ -1,10 +1,9 @@
 //! The objects that the routing table depends on. Changes to other Services, EndpointSlices,
 //! Secrets and ConfigMaps are ignored.
 
-use std::collections::HashSet;
-
 use client::Key;
 use client::informer::service_key_index;
+use foldhash::HashSet;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 

@@ -29,7 +29,7 @@ pub(crate) struct Memos {
 }
 
 impl Memos {
-    /// Drops the values that the compilation has not used.
+    /// Drops the values that no lookup has pinned.
     pub(crate) fn finish_compilation(&self) {
         self.certificates.sweep();
         self.htpasswd.sweep();
@@ -40,12 +40,11 @@ impl Memos {
     }
 }
 
-pub(super) struct Memo<K, V>(Mutex<HashMap<K, Entry<V>>>);
+pub(super) struct Memo<K, V>(Mutex<HashMap<K, (V, MemoPin)>>);
 
-struct Entry<V> {
-    value: V,
-    is_used: bool,
-}
+/// Keeps a value in its [`Memo`].
+#[derive(Clone, Default)]
+pub(super) struct MemoPin(Arc<()>);
 
 impl<K, V> Default for Memo<K, V> {
     fn default() -> Self {
@@ -54,16 +53,12 @@ impl<K, V> Default for Memo<K, V> {
 }
 
 impl<K: Eq + Hash, V: Clone> Memo<K, V> {
-    pub(super) fn get_or_create(&self, key: K, create: impl FnOnce(&K) -> V) -> V {
+    pub(super) fn get_or_create(&self, key: K, create: impl FnOnce(&K) -> V) -> (V, MemoPin) {
         let mut entries = self.0.lock();
-        let entry = entries
-            .entry(key)
-            .or_insert_with_key(|key| Entry { value: create(key), is_used: true });
-        entry.is_used = true;
-        entry.value.clone()
+        entries.entry(key).or_insert_with_key(|key| (create(key), MemoPin::default())).clone()
     }
 
     fn sweep(&self) {
-        self.0.lock().retain(|_, entry| std::mem::take(&mut entry.is_used));
+        self.0.lock().retain(|_, (_, pin)| Arc::strong_count(&pin.0) > 1);
     }
 }

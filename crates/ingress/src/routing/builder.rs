@@ -1,9 +1,10 @@
 //! Collects what Ingresses and Gateways compile to, and settles the conflicts between them.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use client::Key;
+use foldhash::{HashMap, HashSet};
 
 use super::host_claims::HostClaims;
 use super::host_owners::{HostOwners, HostUsers};
@@ -59,6 +60,12 @@ impl Problems {
         }
     }
 
+    pub(crate) fn extend(&mut self, other: &Self) {
+        for ObjectProblems { origin, problems } in other.iter() {
+            problems.iter().for_each(|own| self.add(origin, own.reason, own.message.as_str()));
+        }
+    }
+
     pub(crate) fn of(
         &self,
         kind: &'static str,
@@ -84,7 +91,7 @@ pub(crate) struct CertificateUse {
 
 struct PendingRule {
     socket: SocketId,
-    hostname: String,
+    hostname: Arc<str>,
     rule: Arc<Rule>,
 }
 
@@ -101,8 +108,8 @@ pub(crate) struct TableBuilder {
     ports: BTreeMap<SocketId, Port>,
     rules: Vec<PendingRule>,
     rule_counts: HashMap<Arc<str>, usize>,
-    pattern_counts: HashMap<(Arc<str>, SocketId, String), usize>,
-    tls_hosts: Vec<(SocketId, TlsHost)>,
+    pattern_counts: HashMap<(Arc<str>, SocketId, Arc<str>), usize>,
+    tls_hosts: Vec<(SocketId, Arc<TlsHost>)>,
     streams: Vec<(SocketId, Arc<Route>)>,
     default_certificates: Vec<(Arc<Origin>, Arc<Certificate>)>,
     host_users: HostUsers,
@@ -142,6 +149,11 @@ impl TableBuilder {
             return;
         }
 
+        let users = self.host_users.get(hostname);
+        if users.and_then(|users| users.last()).is_some_and(|last| Arc::ptr_eq(last, origin)) {
+            return;
+        }
+
         // A wildcard such as `*.com` would take the names of everyone else.
         let is_too_wide = hostname.strip_prefix("*.").is_some_and(|parent| !parent.contains('.'));
         let matches_ips =
@@ -160,10 +172,7 @@ impl TableBuilder {
             return;
         }
 
-        let users = self.host_users.entry(hostname.to_owned()).or_default();
-        if !users.last().is_some_and(|last| Arc::ptr_eq(last, origin)) {
-            users.push(origin.clone());
-        }
+        self.host_users.entry(hostname.to_owned()).or_default().push(origin.clone());
     }
 
     /// Records that `canary` is served through the rules that `main` has for `hostname`.
@@ -190,7 +199,12 @@ impl TableBuilder {
 
     /// Adds a rule to an open port. Among equal rules, the first wins. Returns `false` once the
     /// route's namespace has too many.
-    pub(crate) fn add_rule(&mut self, socket: SocketId, hostname: &str, rule: Arc<Rule>) -> bool {
+    pub(crate) fn add_rule(
+        &mut self,
+        socket: SocketId,
+        hostname: Arc<str>,
+        rule: Arc<Rule>,
+    ) -> bool {
         let origin = &rule.route.origin;
         let count = self.rule_counts.entry(origin.namespace.clone()).or_default();
         *count += 1;
@@ -203,12 +217,12 @@ impl TableBuilder {
             return false;
         }
 
-        self.claim_for_route(hostname, &rule.scope.origin, origin);
+        self.claim_for_route(&hostname, &rule.scope.origin, origin);
         let is_pattern = matches!(rule.path, PathMatch::Regex { .. }) && !rule.is_widened;
         if !rule.conditions.is_empty() || is_pattern {
             let count = self
                 .pattern_counts
-                .entry((origin.namespace.clone(), socket, hostname.to_owned()))
+                .entry((origin.namespace.clone(), socket, hostname.clone()))
                 .or_default();
             *count += 1;
 
@@ -226,12 +240,12 @@ impl TableBuilder {
             }
         }
 
-        self.rules.push(PendingRule { socket, hostname: hostname.to_owned(), rule });
+        self.rules.push(PendingRule { socket, hostname, rule });
         true
     }
 
     /// Adds the TLS settings of a server name to an open port.
-    pub(crate) fn add_tls_host(&mut self, socket: SocketId, host: TlsHost) {
+    pub(crate) fn add_tls_host(&mut self, socket: SocketId, host: Arc<TlsHost>) {
         self.claim_for_route(&host.hostname, &host.origin, host.claimant());
         self.tls_hosts.push((socket, host));
     }
@@ -338,7 +352,7 @@ impl TableBuilder {
     }
 
     fn place_rules(&mut self, owners: &HostOwners) {
-        let mut is_ingress_host = HashMap::new();
+        let mut is_ingress_host = HashMap::default();
         let mut admitted = Vec::new();
         let mut written = Vec::new();
         for PendingRule { socket, hostname, rule } in std::mem::take(&mut self.rules) {
@@ -361,7 +375,7 @@ impl TableBuilder {
                 && owners.is_foreign(&hostname, namespace)
                 && !owners.claims.is_shared_with(&hostname, namespace)
             {
-                self.sharers.entry(hostname.clone()).or_default().insert(namespace.to_owned());
+                self.sharers.entry(hostname.to_string()).or_default().insert(namespace.to_owned());
             }
 
             let Some(port) = self.ports.get_mut(&socket) else { continue };
@@ -406,6 +420,10 @@ impl TableBuilder {
 
     /// Fills [`VirtualHost::written_rules`]. `written` has each admitted rule before its confinement.
     fn rank_written_rules(&mut self, mut written: Vec<PendingRule>) {
+        written.retain(|PendingRule { socket, hostname, .. }| {
+            let host = self.ports.get(socket).and_then(|port| port.hosts.get(hostname));
+            host.is_some_and(|host| !host.written_rules.is_empty())
+        });
         written.sort_by_cached_key(|pending| pending.rule.rank_within_namespace());
 
         for PendingRule { socket, hostname, rule } in written {
@@ -433,7 +451,7 @@ impl TableBuilder {
 
     /// Gives each host its rules, best match first, and reports the paths that others hold.
     fn rank_rules(&mut self, admitted: &[(Claim, PendingRule)]) {
-        let mut holders_scopes = HashSet::new();
+        let mut holders_scopes = HashSet::default();
         for (claim, PendingRule { rule, .. }) in admitted {
             if self.holders.holds(claim, &rule.route.origin) {
                 holders_scopes.insert((claim, Arc::as_ptr(&rule.scope.origin)));
@@ -510,7 +528,7 @@ impl TableBuilder {
 
         let mut admitted = Vec::new();
         for (socket, host) in hosts {
-            let TlsHost { hostname, origin, mode, .. } = &host;
+            let TlsHost { hostname, origin, mode, .. } = &*host;
             let claim = Claim::server_name(socket, hostname);
             if socket.is_shared() && owners.is_foreign(hostname, &origin.namespace) {
                 // Another namespace may add HTTPS to a host that has none, but never replace it.
@@ -546,7 +564,7 @@ impl TableBuilder {
             if let Some(port) = self.ports.get_mut(&socket) {
                 let entries = port.tls_hosts.get_or_insert_with(&host.hostname, Vec::new);
                 if entries.iter().all(|entry| entry.origin.namespace != host.origin.namespace) {
-                    entries.push(Arc::new(host));
+                    entries.push(host);
                 }
             }
         }

@@ -1,14 +1,16 @@
 //! Decides which namespace owns each host name in one compilation, from its users and its claim.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+
+use foldhash::HashMap;
 
 use super::Origin;
 use super::host_claims::{ClaimTerm, HostClaims};
 use super::hostname::parent_wildcard;
 
 /// The objects that use each host name or wildcard, and may own it.
-pub(crate) type HostUsers = BTreeMap<String, Vec<Arc<Origin>>>;
+pub(crate) type HostUsers = HashMap<String, Vec<Arc<Origin>>>;
 
 /// How the owner of a name uses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,7 +120,7 @@ impl HostOwners {
 
 /// Keeps a deployer's new wildcard from owning the future names of a domain that others use.
 fn disown_wildcards(users: &mut HostUsers, claims: &HostClaims) {
-    let mut below = HashMap::<String, BTreeSet<Arc<str>>>::new();
+    let mut below = HashMap::<String, BTreeSet<Arc<str>>>::default();
     let used = users
         .iter()
         .flat_map(|(host, origins)| origins.iter().map(move |origin| (host, &origin.namespace)));

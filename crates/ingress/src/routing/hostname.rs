@@ -1,6 +1,8 @@
 //! Host name patterns: an exact name, a wildcard such as `*.example.com`, or `""` for any host.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
+
+use foldhash::HashMap;
 
 /// The longest DNS name (RFC 1035, section 2.3.4).
 pub(crate) const LENGTH_MAX: usize = 253;
@@ -10,7 +12,7 @@ pub(crate) struct HostMap<T>(HashMap<String, T>);
 
 impl<T> Default for HostMap<T> {
     fn default() -> Self {
-        Self(HashMap::new())
+        Self(HashMap::default())
     }
 }
 
@@ -22,6 +24,10 @@ impl<T> HostMap<T> {
         create: impl FnOnce() -> T,
     ) -> &mut T {
         self.0.entry(pattern.trim_start_matches('*').to_owned()).or_insert_with(create)
+    }
+
+    pub(crate) fn get(&self, pattern: &str) -> Option<&T> {
+        self.0.get(pattern.trim_start_matches('*'))
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &T> {

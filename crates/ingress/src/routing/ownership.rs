@@ -4,8 +4,9 @@
 //! because anyone can edit an old object. So the control plane records what each namespace holds,
 //! and every host follows these [`Records`]. See ADR 35.
 
-use std::collections::HashMap;
 use std::sync::Arc;
+
+use foldhash::HashMap;
 
 pub(crate) use super::claim::{Claim, Records};
 use super::{Origin, SocketId};
@@ -38,7 +39,7 @@ pub(crate) struct Holders {
 impl Holders {
     /// `remembered` is the result of [`Self::into_records`] in the previous compilation.
     pub(crate) fn new(recorded: Records, remembered: Records) -> Self {
-        Self { recorded, remembered, current: HashMap::new() }
+        Self { recorded, remembered, current: HashMap::default() }
     }
 
     fn tenure(&self, claim: &Claim, namespace: &str) -> Tenure {
