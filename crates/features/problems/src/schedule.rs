@@ -16,6 +16,10 @@ const CONFIRMATION_PERIOD: Duration = Duration::from_secs(20);
 /// The pause is also this many times as long as the scan, which bounds what a tenant can cost.
 const PAUSE_FACTOR: u32 = 4;
 
+/// Without findings, a large namespace that keeps changing pauses this many times as long, up to the interval.
+const HEALTHY_PAUSE_FACTOR: u32 = 400;
+const MAX_HEALTHY_INTERVAL: Duration = Duration::from_secs(30);
+
 /// The list is not current while a scan is later than this.
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
@@ -82,7 +86,13 @@ impl Schedule {
     }
 
     pub(crate) fn finish(&mut self, name: &str, outcome: ScanOutcome, now: Duration) {
-        let interval = if outcome.has_findings { ALERT_INTERVAL } else { IDLE_INTERVAL };
+        let interval = match (outcome.has_findings, name) {
+            (true, _) => ALERT_INTERVAL,
+            (false, "") => IDLE_INTERVAL,
+            _ => {
+                (outcome.duration * HEALTHY_PAUSE_FACTOR).clamp(IDLE_INTERVAL, MAX_HEALTHY_INTERVAL)
+            }
+        };
         let factor = if name.is_empty() { 1 } else { PAUSE_FACTOR };
         let due = now + interval.max(outcome.duration * factor);
         if self.scopes.contains_key(name) {
