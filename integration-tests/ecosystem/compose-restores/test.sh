@@ -122,5 +122,6 @@ spec: {namespace: held, from: [missing]}
 YAML
 kubectl run -n held old --image sh --image-pull-policy Never -- -c 'sleep 9999'
 eventually prints NamespaceNotRestored field '.status.containerStatuses[0].state.waiting.reason' pod/old -n held
+rejected 'is being restored' ironclad backup create -n held
 kubectl delete namespacerestore recovery-held
 kubectl wait -n held pod/old --for condition=Ready --timeout 2m

@@ -39,6 +39,10 @@ pub enum Error {
     ManifestUnreadable(String),
     #[error("the namespace is being deleted")]
     NamespaceDeleted,
+    #[error(
+        "the namespace is being restored, and may still have older objects than its last backup"
+    )]
+    NamespaceHeld,
     #[error("{0} is being restored")]
     BeingRestored(Key),
     #[error("{0} has just moved")]

@@ -5,7 +5,7 @@
 //! before that leaves the volumes as they were. `recovery` does the same for a cluster that was
 //! restored, and `catch_up` for its namespaces without volumes.
 
-mod catch_up;
+pub(crate) mod catch_up;
 pub(crate) mod cleanup;
 pub(crate) mod copies;
 mod execution;

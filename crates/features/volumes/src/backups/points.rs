@@ -36,6 +36,8 @@ use crate::passwords::{self, Password};
 use crate::reconnects::Reconnects;
 use crate::repository::rest_server::{self, Access};
 use crate::repository::{Repository, check_free_space};
+use crate::restores::catch_up::holds_pods;
+use crate::restores::request::Restore;
 
 /// The operation that takes recovery points.
 pub(super) struct Points {
@@ -181,6 +183,11 @@ impl Points {
         let mut catalog = backups.targets.read(&target, namespace).await?;
 
         if catalog.points.iter().all(|point| point.id != request.id()) {
+            let restores = Restore::list(&backups.cluster).await?;
+            if restores.iter().any(|own| holds_pods(own) && own.target_namespace() == namespace) {
+                return Err(Error::NamespaceHeld);
+            }
+
             let password = passwords::own(&backups.cluster, &backups.config.backup).await?;
             let point = Point {
                 id: request.id().to_owned(),

@@ -23,7 +23,7 @@ pub(super) enum NewestObjects {
 }
 
 /// Returns whether nodes start no container in the namespace of `restore` because of it.
-pub(super) fn holds_pods(restore: &Restore) -> bool {
+pub(crate) fn holds_pods(restore: &Restore) -> bool {
     let mut labels = restore.metadata.labels.iter().flatten();
     restore.requester.is_none() && labels.any(|(key, _)| key == HOLDS_PODS_LABEL)
 }

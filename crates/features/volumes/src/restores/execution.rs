@@ -258,6 +258,12 @@ impl Execution<'_> {
             }
         }
         let mut plan = plan::plan(&request, &survey);
+        if plan.obstacle.is_some()
+            && restore.is_for_recovery()
+            && survey.nodes.unreachable.contains(&config.node_name)
+        {
+            return Err(Error::NodeStarting(config.node_name.clone()));
+        }
         plan.obstacle = recreation.or(plan.obstacle);
 
         if restore.spec.is_isolated() && !config.has_network_policies {
@@ -479,7 +485,11 @@ impl Execution<'_> {
             && !restore.spec.options.replace
         {
             let matched = Box::pin(self.match_objects(id, &mut outcome)).await;
-            matched.map_err(|error| Error::Mismatched(error.to_string()))?;
+            matched.map_err(|error| match restore.spec.after_revision {
+                // It has no data that --skip-objects could restore.
+                Some(_) => error,
+                None => Error::Mismatched(error.to_string()),
+            })?;
             if outcome.is_blocked {
                 return Err(Error::Mismatched(outcome.failures.join("; ")));
             }

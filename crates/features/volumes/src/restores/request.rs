@@ -140,6 +140,11 @@ impl Restore {
         self.status.phase != RestorePhase::Finished
     }
 
+    /// Returns whether the recovery of a cluster has asked for it, and no user.
+    pub(super) fn is_for_recovery(&self) -> bool {
+        self.metadata.generate_name == Some(format!("recovery-{}-", self.spec.namespace))
+    }
+
     /// See [`kinds::restore::is_left_incomplete`].
     pub(crate) fn is_left_incomplete(&self) -> bool {
         kinds::restore::is_left_incomplete(&self.spec, &self.status)

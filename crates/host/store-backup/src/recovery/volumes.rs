@@ -4,6 +4,7 @@
 //! volume controller has found its newest copy. On a new host, each namespace also gets a request for the
 //! objects of its newest recovery point, which holds its pods.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
@@ -12,11 +13,12 @@ use jiff::Timestamp;
 use kinds::NamespaceRestore;
 use kinds::restore::{HOLDS_PODS_LABEL, NamespaceRestoreSpec, RestoreOptions};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
+use storage_format::encryption::offline::OfflineEncryption;
 use well_known::annotations::{POPULATE_FROM, RECOVERY};
 use well_known::labels::VOLUME_NODE;
 
-use super::stored_object::{edit_object, encode};
+use super::stored_object::{decode, edit_object, encode};
 use crate::archive::Backup;
 use crate::namespace::load_keys;
 
@@ -70,14 +72,19 @@ impl RecoveryOptions {
         }
     }
 
+    /// Returns the options for a namespace that the backup has with the objects of an earlier one, at `revision`.
+    fn with_objects_of(&self, revision: Option<i64>) -> Self {
+        Self { objects_revision: revision.or(self.objects_revision), ..self.clone() }
+    }
+
     /// Returns the restore that gives a namespace its newest objects. A host that has survived goes back to
     /// the backup on purpose, and the objects of `kube-system` must fit the release that runs.
-    fn catch_up(&self, namespace: &str) -> Option<NamespaceRestore> {
-        if self.replaced_node.is_none() || namespace == "kube-system" {
+    fn catch_up(&self, namespace: &str, held_at: Option<i64>) -> Option<NamespaceRestore> {
+        if (self.replaced_node.is_none() && held_at.is_none()) || namespace == "kube-system" {
             return None;
         }
 
-        let after_revision = Some(self.objects_revision?);
+        let after_revision = Some(held_at.or(self.objects_revision)?);
         let spec = NamespaceRestoreSpec { after_revision, ..self.request(namespace) };
         let mut restore = NamespaceRestore { spec, ..NamespaceRestore::default() };
 
@@ -97,21 +104,29 @@ impl RecoveryOptions {
 pub(super) async fn hold(backup: &mut Backup, options: &RecoveryOptions) -> anyhow::Result<()> {
     // A KMS plugin may not run yet, and is rarely needed for PersistentVolumes.
     let encryption = load_keys(backup).await.ok().flatten();
-    let annotation = serde_json::to_string(options)?;
+    let held = held_namespaces(backup, encryption.as_ref()).await?;
     let now = apimachinery::time::format(daemon::Clock::system().now());
     let mut writes = Vec::new();
 
     for (key, value) in backup.state.entries() {
         if let Some(namespace) = key.strip_prefix(NAMESPACES_PREFIX)
-            && let Some(restore) = options.catch_up(str::from_utf8(namespace)?)
+            && let namespace = str::from_utf8(namespace)?
+            && let Some(restore) = options.catch_up(namespace, held.get(namespace).copied())
         {
             let name = restore.metadata.name.as_deref().unwrap_or_default();
+            let namespace_key = key;
             let key = [RESTORES_PREFIX, name.as_bytes()].concat();
 
             let mut object = serde_json::to_value(&restore)?;
             object["apiVersion"] = "ironclad.io/v1".into();
             object["kind"] = "NamespaceRestore".into();
             object["metadata"]["creationTimestamp"] = now.as_str().into();
+
+            // The hold must not outlast its namespace.
+            if let Ok(owner) = decode(namespace_key, value, encryption.as_ref()).await {
+                let uid = &owner["metadata"]["uid"];
+                object["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Namespace", "name": namespace, "uid": uid}]);
+            }
             let value = encode(&key, &object, encryption.as_ref())?;
             writes.push((key.into(), Some(value)));
         }
@@ -119,7 +134,7 @@ pub(super) async fn hold(backup: &mut Backup, options: &RecoveryOptions) -> anyh
         let new_value = if DROPPED_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
             None
         } else if key.starts_with(VOLUMES_PREFIX) {
-            let hold = |volume: &mut Value| hold_volume(volume, &annotation);
+            let hold = |volume: &mut Value| hold_volume(volume, options, &held);
             let held = edit_object(key, value, encryption.as_ref(), hold).await;
             Some(held.with_context(|| format!("cannot read {}", String::from_utf8_lossy(key)))?)
         } else {
@@ -131,14 +146,29 @@ pub(super) async fn hold(backup: &mut Backup, options: &RecoveryOptions) -> anyh
     writes.into_iter().try_for_each(|(key, value)| backup.state.write(key, value))
 }
 
-/// `options` is the JSON of the [`RecoveryOptions`].
-fn hold_volume(volume: &mut Value, options: &str) {
+/// Returns the namespaces that a restore on a new host still held when `backup` was taken, each with the revision
+/// that its objects are from.
+async fn held_namespaces(
+    backup: &Backup,
+    encryption: Option<&OfflineEncryption>,
+) -> anyhow::Result<BTreeMap<String, i64>> {
+    let mut held = BTreeMap::new();
+    for (key, value) in backup.state.entries().filter(|(key, _)| key.starts_with(RESTORES_PREFIX)) {
+        let restore = decode(key, value, encryption).await?;
+        let namespace = restore["metadata"]["labels"][HOLDS_PODS_LABEL].as_str();
+        held.extend(namespace.map(str::to_owned).zip(restore["spec"]["afterRevision"].as_i64()));
+    }
+    Ok(held)
+}
+
+fn hold_volume(volume: &mut Value, options: &RecoveryOptions, held: &BTreeMap<String, i64>) {
     if volume["metadata"]["labels"][VOLUME_NODE].is_string()
-        && volume["spec"]["claimRef"].is_object()
+        && let Some(namespace) = volume["spec"]["claimRef"]["namespace"].as_str()
     {
+        let options = json!(options.with_objects_of(held.get(namespace).copied()));
         let annotations = &mut volume["metadata"]["annotations"];
         annotations[POPULATE_FROM] = RECOVERY_HOLD.into();
-        annotations[RECOVERY] = options.into();
+        annotations[RECOVERY] = options.to_string().into();
     }
 }
 
@@ -148,15 +178,20 @@ mod tests {
 
     #[test]
     fn only_a_new_host_asks_for_newer_objects() {
-        for (replaced_node, namespace, expected) in
-            [(Some("n1"), "shop", Some(7)), (Some("n1"), "kube-system", None), (None, "shop", None)]
-        {
+        for (replaced_node, namespace, held_at, expected) in [
+            (Some("n1"), "shop", None, Some(7)),
+            (Some("n1"), "kube-system", None, None),
+            (None, "shop", None, None),
+            // The backup is from a host on which the namespace still had the objects of an earlier one.
+            (Some("n1"), "shop", Some(3), Some(3)),
+            (None, "shop", Some(3), Some(3)),
+        ] {
             let options = RecoveryOptions {
                 replaced_node: replaced_node.map(str::to_owned),
                 objects_revision: Some(7),
                 ..RecoveryOptions::default()
             };
-            let restore = options.catch_up(namespace);
+            let restore = options.catch_up(namespace, held_at);
             assert_eq!(restore.and_then(|restore| restore.spec.after_revision), expected);
         }
     }

@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::Namespace;
 use kinds::condition::{find, find_true};
 use kinds::recovery_point::RecoveryPointSpec;
 use kinds::restore::{
-    HOLDS_PODS_LABEL, NamespaceRestoreSpec, OBJECTS_MATCH, RestorePhase, RestoreStatus, STALLED,
-    is_left_incomplete,
+    HOLDS_PODS_LABEL, NamespaceRestoreSpec, OBJECTS_MATCH, RestorePhase, RestoreReason,
+    RestoreStatus, STALLED, is_left_incomplete,
 };
 use kinds::{NamespaceRestore, RecoveryPoint, VolumeRestore};
 use shell::command;
@@ -97,14 +97,22 @@ fn failed_catch_up(
     }
 
     let namespace = &spec.namespace;
+    let outcome = status.outcome()?;
     let cause = format!(
         "The pods of namespace {namespace} wait, because its newest objects were not restored: {}.",
-        text::clause(&status.outcome()?.message)
+        text::clause(&outcome.message)
     );
-    let repeat = command!("ironclad backup restore -n {} --replace", namespace);
-    let finding = Finding::new("RestoreFailed", &object.reference, cause)
-        .fix("Remove that cause, and restore the newest point", repeat)
-        .fix("Or start the pods as they are", crate::command::delete(&object.reference));
+    let mut finding = Finding::new("RestoreFailed", &object.reference, cause);
+
+    // Otherwise the cause names the choice.
+    if outcome.reason != RestoreReason::Unsuitable {
+        let repeat = command!("ironclad backup restore -n {} --replace", namespace);
+        finding = finding.fix("Remove that cause, and restore the newest point", repeat);
+    }
+    let finding = finding.fix(
+        "To start the pods as they are, delete the restore",
+        crate::command::delete(&object.reference),
+    );
     Some(finding)
 }
 

@@ -29,7 +29,7 @@ pub(super) async fn check_stoppable(
     };
     anyhow::ensure!(
         !deployed.api.pods().await?.iter().any(is_at_risk),
-        "Ironclad 0.2.0 has started these containers, which would lose the data in their VOLUMEs. Run \
+        "these containers run as Ironclad 0.2.0 has deployed them, and would lose any data in their VOLUMEs. Run \
          'ironclad compose up' first, or 'down --force'"
     );
     Ok(())
