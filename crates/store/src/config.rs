@@ -49,8 +49,8 @@ pub struct Config {
     pub auto_compaction: AutoCompaction,
     /// Defragment a store whose files are much larger than its data.
     pub auto_defragment: bool,
-    /// Minimum free disk space, in bytes. Writes are rejected below it, so that none is left
-    /// incomplete.
+    /// Minimum free disk space, in bytes. Below it, the disk counts as full, and only small
+    /// writes are accepted.
     pub disk_reserve_bytes: u64,
     /// Number of entries between snapshots. 64 MiB of WAL also triggers one. etcd:
     /// `--snapshot-count`.

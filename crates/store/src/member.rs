@@ -386,6 +386,7 @@ fn start_threads(
         persisted_revision: AtomicI64::new(revision),
         logged_bytes: AtomicU64::new(0),
         disk_full: AtomicBool::new(false),
+        reserve_used_bytes: AtomicU64::new(0),
         metrics,
     });
 

@@ -98,8 +98,8 @@ pub struct Server {
     pub identity: Identity,
     /// Size limit for keys and values, in bytes.
     pub quota_bytes: u64,
-    /// Free disk space, in bytes, below which growing writes are rejected. Leaves room for the WAL,
-    /// a snapshot and backend compaction.
+    /// Free disk space, in bytes, below which the disk counts as full. Leaves room for the WAL, a
+    /// snapshot and backend compaction.
     pub disk_reserve_bytes: u64,
     /// Number of entries between snapshots.
     pub snapshot_entries: u64,
@@ -134,6 +134,8 @@ pub struct Server {
     pub logged_bytes: AtomicU64,
     /// Whether the last check found the disk full.
     pub disk_full: AtomicBool,
+    /// Bytes logged since the disk has become full.
+    pub reserve_used_bytes: AtomicU64,
     /// Metric counters.
     pub metrics: ServerMetrics,
 }
@@ -250,12 +252,15 @@ impl Server {
         op: &Op,
     ) -> Result<Reply, RequestError> {
         self.check_quota().await?;
+        if let Op::Put(put) = op {
+            self.check_room_for(put)?;
+        }
         self.propose(proposer, op).await
     }
 
-    /// Checks the storage quota and free disk space.
+    /// Checks the storage quota, and the disk space of a cluster with several voters.
     ///
-    /// Raises this member's `NOSPACE` alarm when the quota, or the disk of a sole voter, is exhausted.
+    /// Raises this member's `NOSPACE` alarm when the quota is exhausted.
     /// It also clears the alarm, because a single-process cluster has no other way to.
     ///
     /// # Errors
@@ -273,8 +278,7 @@ impl Server {
 
         // Clear the alarm at a lower threshold to prevent flapping.
         let quota = if local_alarm { self.quota_bytes / 10 * 9 } else { self.quota_bytes };
-        let is_disk_full = if local_alarm { self.check_disk_space() } else { self.disk_is_full() };
-        let full = bytes > quota || (is_disk_full && self.is_sole_voter());
+        let full = bytes > quota;
 
         if full != local_alarm {
             self.set_space_alarm(local_id, full).await?;
@@ -331,11 +335,6 @@ impl Server {
         self.disk_full.load(Ordering::Relaxed) && !self.is_sole_voter()
     }
 
-    /// Returns whether the disk is full. Rechecks only if it was full last time.
-    fn disk_is_full(&self) -> bool {
-        self.disk_full.load(Ordering::Relaxed) && self.check_disk_space()
-    }
-
     /// Measures free disk space and returns whether it is below the reserve.
     pub fn check_disk_space(&self) -> bool {
         let was_full = self.disk_full.load(Ordering::Relaxed);
@@ -353,6 +352,7 @@ impl Server {
 
         if self.disk_full.swap(full, Ordering::Relaxed) != full {
             tracing::warn!(full, "disk full state changed");
+            self.reserve_used_bytes.store(0, Ordering::Relaxed);
         }
 
         full

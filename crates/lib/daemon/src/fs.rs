@@ -8,6 +8,7 @@
 use std::fmt::Debug;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -114,7 +115,22 @@ pub trait DiskFile: Read + Write + Debug + Send {
 
     /// Asks the kernel to drop the file's clean pages from the page cache.
     fn drop_cached_pages(&self) {}
+
+    /// Allocates disk space for `range` without changing the file's length, so that a write there succeeds on a
+    /// full disk. A file system that cannot do that succeeds too.
+    ///
+    /// # Errors
+    /// If the disk has too little space.
+    fn reserve(&self, _range: Range<u64>) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Frees what [`Self::reserve`] has allocated beyond the file's end.
+    fn release_reserve(&self) {}
 }
+
+/// With fewer inodes, a file system counts as full.
+const MIN_FREE_INODES: u64 = 32;
 
 /// The host's file system. Files are created with mode 0600 and directories with mode 0700.
 #[derive(Debug, Clone, Copy, Default)]
@@ -175,7 +191,8 @@ impl Disk for SystemDisk {
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
         let stats = rustix::fs::statvfs(dir)?;
-        Ok(stats.f_bavail * stats.f_frsize)
+        let lacks_inodes = stats.f_files > 0 && stats.f_favail < MIN_FREE_INODES;
+        Ok(if lacks_inodes { 0 } else { stats.f_bavail * stats.f_frsize })
     }
 }
 
@@ -191,5 +208,19 @@ impl DiskFile for File {
     fn drop_cached_pages(&self) {
         #[cfg(target_os = "linux")]
         let _only_advice = rustix::fs::fadvise(self, 0, None, rustix::fs::Advice::DontNeed);
+    }
+
+    #[cfg(target_os = "linux")]
+    fn reserve(&self, range: Range<u64>) -> io::Result<()> {
+        let flags = rustix::fs::FallocateFlags::KEEP_SIZE;
+        match rustix::fs::fallocate(self, flags, range.start, range.end - range.start) {
+            Err(error @ (rustix::io::Errno::NOSPC | rustix::io::Errno::DQUOT)) => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    fn release_reserve(&self) {
+        let _freed_with_the_file =
+            self.metadata().and_then(|metadata| self.set_len(metadata.len()));
     }
 }

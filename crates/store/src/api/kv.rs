@@ -15,6 +15,7 @@ use super::Services;
 use super::errors::{mvcc_status, unexpected_reply};
 use crate::error::RequestError;
 use crate::mvcc::{Error, Op, PageOptions, Reply, validate};
+use crate::server::Server;
 
 /// Maximum number of transactions in a batch.
 const BATCH_TXNS_MAX: usize = 128;
@@ -90,6 +91,7 @@ impl Kv for Services {
         } else {
             if may_grow_store(&request) {
                 self.server.check_quota().await?;
+                check_room(&self.server, &request)?;
             }
             into_txn_response(self.server.propose(&proposer, &Op::Txn(request)).await)?
         };
@@ -131,6 +133,7 @@ impl Batches for Services {
             validate::validate_txn(&txn)?;
             if may_grow_store(&txn) {
                 quota?;
+                check_room(&self.server, &txn)?;
             }
             Ok(Op::Txn(txn))
         };
@@ -159,6 +162,14 @@ fn into_txn_response(reply: Result<Reply, RequestError>) -> Result<TxnResponse, 
         Reply::Txn(response) => Ok(response),
         _ => Err(unexpected_reply()),
     }
+}
+
+fn check_room(server: &Server, request: &TxnRequest) -> Result<(), RequestError> {
+    request.success.iter().chain(&request.failure).try_for_each(|op| match &op.request {
+        Some(Nested::RequestPut(put)) => server.check_room_for(put),
+        Some(Nested::RequestTxn(nested)) => check_room(server, nested),
+        _ => Ok(()),
+    })
 }
 
 /// Whether a transaction may add data.

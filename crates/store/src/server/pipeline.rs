@@ -48,6 +48,9 @@ const BACKEND_FLUSH_DELAY: Duration = Duration::from_millis(50);
 const DEFERRED_COMMIT_DELAY: Duration = Duration::from_secs(60);
 const DEFERRED_BYTES_MAX: usize = 64 << 10;
 
+/// How often a commit that waits for disk space looks again.
+const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// How much a rewrite of the backend copies between two commits.
 const REWRITE_STEP_BYTES: usize = 2 << 20;
 
@@ -314,6 +317,7 @@ fn run_defragment_step(
 fn publish_status(server: &Server, replica: &Replica, output: &ReplicaOutput) {
     let node = replica.node();
     server.logged_bytes.fetch_add(output.logged_bytes as u64, Ordering::Relaxed);
+    server.reserve_used_bytes.fetch_add(output.logged_bytes as u64, Ordering::Relaxed);
     server.term.store(node.term(), Ordering::Relaxed);
 
     let previous_leader = server.leader.swap(node.leader(), Ordering::Relaxed);
@@ -594,7 +598,6 @@ pub fn backend_thread(
                 let elapsed = server.clock.monotonic().saturating_sub(started);
                 server.metrics.backend_commit_seconds.observe(elapsed.as_secs_f64());
                 server.persisted_revision.store(batch.revision, Ordering::Release);
-                server.check_disk_space();
 
                 SnapshotRequest::IfDue
             }
@@ -634,17 +637,23 @@ fn extend_batch(
 ) -> Option<BackendJob> {
     let deadline = server.clock.monotonic() + patience;
 
-    while batch.bytes < BATCH_BYTES_MAX {
-        let job = if server.is_full_among_peers() {
-            // The others go on writing, and a commit that fails would stop this member. The WAL's
-            // preallocated space lasts long enough for the host to report the disk.
-            jobs.recv_timeout(patience).ok()?
+    loop {
+        let job = if server.check_disk_space() {
+            // A commit that fails would stop this member, whose WAL still has room.
+            match jobs.recv_timeout(FULL_DISK_POLL_INTERVAL) {
+                Err(RecvTimeoutError::Timeout) => continue,
+                received => received.ok()?,
+            }
+        } else if batch.bytes >= BATCH_BYTES_MAX {
+            return None;
         } else if batch.bytes < DEFERRED_BYTES_MAX && batch.removed.is_empty() {
             // The WAL has grown regardless.
-            server.check_disk_space();
             let _busy = snapshots.try_send(SnapshotRequest::IfDue);
 
-            jobs.recv_timeout(deadline.saturating_sub(server.clock.monotonic())).ok()?
+            match jobs.recv_timeout(deadline.saturating_sub(server.clock.monotonic())) {
+                Err(RecvTimeoutError::Timeout) if server.check_disk_space() => continue,
+                received => received.ok()?,
+            }
         } else {
             jobs.try_recv().ok()?
         };
@@ -654,8 +663,6 @@ fn extend_batch(
             other => return Some(other),
         }
     }
-
-    None
 }
 
 /// Runs the snapshot thread until the backend thread exits, then closes the backend. Snapshots have

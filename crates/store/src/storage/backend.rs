@@ -14,7 +14,7 @@ use std::io;
 use std::ops::Bound;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -52,6 +52,9 @@ const MEMBERS_KEY: &[u8] = b"p";
 const AUTH_KEY: &[u8] = b"u";
 const KEY_BYTES: usize = 1 + REVISION_BYTES;
 const CACHE_BYTES: u64 = 16 << 20;
+
+/// How often sled collects its garbage. It then syncs its file, even if nothing has changed.
+const CLEANING_INTERVAL_MS: u64 = 60_000;
 const STATE_DIR: &str = "state";
 const MARK_FILE: &str = "state.mark";
 
@@ -75,6 +78,7 @@ pub struct DiskBackend {
     deferred: Mutex<DeferredDeletes>,
     rewrite: Mutex<RewriteState>,
     integrity: Integrity,
+    has_buffered_writes: AtomicBool,
     /// Cancelled when a read finds data missing.
     damaged: CancellationToken,
     /// Keeps other processes out of the data directory.
@@ -138,6 +142,7 @@ impl DiskBackend {
             deferred: Mutex::default(),
             rewrite: Mutex::default(),
             integrity,
+            has_buffered_writes: AtomicBool::new(false),
             damaged: CancellationToken::new(),
             _lock: lock,
         };
@@ -397,7 +402,25 @@ impl DiskBackend {
     /// Writes to the database, and to the copy of a rewrite in progress.
     fn apply_batch(&self, batch: sled::Batch) -> sled::Result<()> {
         self.rewrite.lock().mirror(&batch);
-        self.db()?.apply_batch(batch)
+        self.db()?.apply_batch(batch)?;
+        self.has_buffered_writes.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns whether [`Self::flush`] has anything to write.
+    #[must_use]
+    pub fn has_buffered_writes(&self) -> bool {
+        self.has_buffered_writes.load(Ordering::Relaxed)
+    }
+
+    /// Writes sled's buffers to its file, before the disk can fill up.
+    ///
+    /// # Errors
+    /// Fails on disk errors. So does each later write.
+    pub fn flush(&self) -> Result<(), BackendError> {
+        self.has_buffered_writes.store(false, Ordering::Relaxed);
+        self.db()?.flush()?;
+        Ok(())
     }
 
     /// Defers the deletion of compacted values until the guard is dropped.
@@ -707,7 +730,7 @@ fn open_database(path: &Path) -> sled::Result<sled::Db> {
         .path(path)
         .cache_capacity(CACHE_BYTES)
         .mode(sled::Mode::HighThroughput)
-        .flush_every_ms(Some(1000))
+        .flush_every_ms(Some(CLEANING_INTERVAL_MS))
         .open()
 }
 

@@ -40,6 +40,9 @@ const BLOCK_BYTES: usize = 4096;
 /// Number of bytes read from the start of a segment to find its first entry.
 const FIRST_ENTRY_SCAN_BYTES: u64 = 4 << 10;
 
+/// How much space the active segment owns beyond its records, for when something else fills the disk.
+pub(crate) const RESERVE_BYTES: u64 = 32 << 20;
+
 /// WAL size limits. The simulation uses smaller ones.
 #[derive(Debug, Clone, Copy)]
 pub struct WalSizes {
@@ -449,9 +452,15 @@ impl<D: Disk> Wal<D> {
             written.map_err(io_error("extend", &self.path))?;
             self.preallocated += self.sizes.preallocate_bytes;
             self.has_large_folios = true;
+            self.replenish_reserve();
         }
 
         Ok(())
+    }
+
+    fn replenish_reserve(&self) {
+        let start = self.preallocated as u64;
+        let _in_use_while_the_disk_is_full = self.file.reserve(start..start + RESERVE_BYTES);
     }
 
     /// Seals the active segment and starts the next. The new file is renamed only after the seal is
@@ -465,12 +474,16 @@ impl<D: Disk> Wal<D> {
                 }
                 created => created?,
             };
+        if file.reserve(0..RESERVE_BYTES).is_err() {
+            return self.disk.remove(&temp_path).map_err(io_error("remove", &temp_path));
+        }
+
         self.record(KIND_SEAL, &[]);
         self.write()?;
         self.file.sync().map_err(io_error("sync", &self.path))?;
 
         let path = std::mem::replace(&mut self.path, publish_segment(&self.disk, &temp_path)?);
-        self.file = file;
+        std::mem::replace(&mut self.file, file).release_reserve();
         self.sequence += 1;
         self.sealed.push_back(Segment { path, last_index: self.last_index });
         (self.offset, self.synced) = (HEADER_BYTES, HEADER_BYTES);

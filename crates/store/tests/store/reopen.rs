@@ -78,43 +78,37 @@ async fn clean_restart_preserves_state() {
     store.stop().await;
 }
 
-/// Below the disk reserve, puts are rejected but deletes still succeed.
+/// A sole member rations its reserve: first for small writes, then only for those to existing keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_disk_rejects_puts_until_space_is_available() {
+async fn full_disk_leaves_room_for_small_writes_and_deletions() {
     let dir = tempfile::tempdir().unwrap();
     let full = Config { disk_reserve_bytes: u64::MAX, ..config() };
     let store = RunningStore::start_with(dir.path(), full).await.unwrap();
     let server = store.server();
-    let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-    let op = Op::Put(put);
+    let put = |key: String, bytes: usize| {
+        Op::Put(PutRequest { key: key.into(), value: vec![0; bytes].into(), ..Default::default() })
+    };
+    let write = async |op: Op| server.propose_with_quota(&Proposer::Store, &op).await.map(drop);
 
-    // Free space is checked only after a write.
-    let mut accepted = 0;
-    while server.propose_with_quota(&Proposer::Store, &op).await.is_ok() {
-        accepted += 1;
-        tokio::task::yield_now().await;
+    assert!(server.check_disk_space());
+    assert_eq!(write(put("large".into(), 100_000)).await, Err(Error::NoSpace.into()));
+
+    let mut created = 0;
+    while write(put(created.to_string(), 16_000)).await.is_ok() {
+        created += 1;
     }
+    assert!((400..600).contains(&created), "{created}");
 
-    assert_eq!(server.propose_with_quota(&Proposer::Store, &op).await, Err(Error::NoSpace.into()));
-    assert!(server.applied.read().mvcc.has_no_space_alarm());
-
-    let delete = DeleteRangeRequest { key: "k".into(), ..Default::default() };
+    write(put("0".into(), 16_100)).await.unwrap();
+    let delete = DeleteRangeRequest { key: "0".into(), ..Default::default() };
     server.propose(&Proposer::Store, &Op::Delete(delete)).await.unwrap();
-
-    let deleted = accepted.min(1);
-    assert_eq!(server.current_header().revision, 1 + accepted + deleted);
     store.stop().await;
 
     // Restart with the normal disk reserve.
     let store = open_store(dir.path()).await;
     let server = store.server();
-    assert!(server.applied.read().mvcc.has_no_space_alarm(), "the alarm outlives a restart");
+    let op = put("large".into(), 100_000);
     server.propose_with_quota(&Proposer::Store, &op).await.unwrap();
-
-    assert!(
-        !server.applied.read().mvcc.has_no_space_alarm(),
-        "the alarm clears once space is available"
-    );
 
     // An alarm raised by another member is not cleared by this one.
     let alarm = AlarmRequest {

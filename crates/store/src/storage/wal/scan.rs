@@ -213,6 +213,8 @@ impl Scan {
             end_marker: None,
         };
 
+        wal.replenish_reserve();
+
         // The active segment must hold the hard state, because all older ones may be released.
         wal.save_hard_state(wal.hard_state);
         wal.sync()?;
