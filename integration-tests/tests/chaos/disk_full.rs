@@ -8,13 +8,14 @@ use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use auth::User;
 use auth::cert_dir::{read_pair, write_pair};
 use auth::csr::{CertificateRequest, generate_csr};
 use auth::identity::AUTHENTICATED;
 use auth::pki::{CertKeyPair, CertificateAuthority, LEAF_VALIDITY, Subject};
-use client::Client;
+use client::client::DeleteOptions;
+use client::{Client, Patch};
 use integration_tests::host::Trial;
 use integration_tests::load::{LoadGenerator, expose};
 use integration_tests::{Cluster, host};
@@ -26,7 +27,7 @@ use testkit::wait::{eventually, eventually_within};
 use crate::cluster::multi_node::config_map;
 
 const DAY_S: i64 = 86400;
-const DISK_MOUNT_OPTIONS: &str = "size=400m";
+const DISK_MOUNT_OPTIONS: &str = "size=800m";
 
 /// Time allowed for the cluster to notice that the disk is full or has space again.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(45);
@@ -34,8 +35,7 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(45);
 /// Free space below the store's reserve.
 pub(crate) const LOW_FREE_BYTES: u64 = 32 << 20;
 
-/// How long the disk stays full: enough for a failed process to restart and for the cluster to
-/// react.
+/// How long the disk stays full: enough for the cluster to react.
 const DISK_FULL_DURATION: Duration = Duration::from_secs(12);
 
 pub(crate) fn trials() -> Vec<Trial> {
@@ -99,11 +99,20 @@ pub(crate) async fn wait_for_renewal(certificate: &Path) -> anyhow::Result<()> {
     .await
 }
 
-/// Nearly fills a store's disk and waits until writes are rejected for lack of space.
-async fn exhaust_store_disk(client: &Client, filler: &Path) -> anyhow::Result<()> {
-    fill(filler, LOW_FREE_BYTES)?;
-    let rejection = write_until(client, "full", WriteOutcome::Rejected).await?;
-    ensure!(rejection.contains("database space exceeded"), "refused with {rejection}");
+/// Checks that only large writes are rejected, and that an object with a finalizer can be deleted.
+async fn check_api_on_full_disk(client: &Client) -> anyhow::Result<()> {
+    let mut large = config_map("large");
+    large.data = Some([("data".to_owned(), "x".repeat(100_000))].into());
+    let rejection = client.create(&large).await.err().context("a large write was accepted")?;
+    ensure!(rejection.to_string().contains("database space exceeded"), "{rejection}");
+
+    let mut held = config_map("held");
+    held.metadata.finalizers = Some(vec!["example.com/hold".to_owned()]);
+    client.create(&held).await?;
+    client.delete::<ConfigMap>("default", "held", DeleteOptions::default()).await?;
+    let release = Patch::Merge(json!({"metadata": {"finalizers": null}}));
+    client.patch::<ConfigMap>("default", "held", release).await?;
+    ensure!(client.get::<ConfigMap>("default", "held").await.is_err_and(|e| e.is_not_found()));
     Ok(())
 }
 
@@ -126,29 +135,15 @@ pub(crate) fn fill(file: &Path, leave: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How the API server responds to a write.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WriteOutcome {
-    Accepted,
-    Rejected,
-}
-
-/// Creates ConfigMaps until one has the `wanted` outcome, and returns its name or the error.
-pub(crate) async fn write_until(
-    client: &Client,
-    prefix: &str,
-    wanted: WriteOutcome,
-) -> anyhow::Result<String> {
+/// Creates ConfigMaps until one is accepted, and returns its name.
+pub(crate) async fn write_until_accepted(client: &Client, prefix: &str) -> anyhow::Result<String> {
     let mut attempt = 0;
-    eventually_within(DETECTION_TIMEOUT, &format!("the outcome of {prefix} writes"), async || {
+    eventually_within(DETECTION_TIMEOUT, &format!("a {prefix} write is accepted"), async || {
         let name = format!("{prefix}-{attempt}");
         attempt += 1;
 
-        match client.create(&config_map(&name)).await.map(drop).map_err(anyhow::Error::from) {
-            Ok(()) if wanted == WriteOutcome::Accepted => Ok(name),
-            Err(error) if wanted == WriteOutcome::Rejected => Ok(format!("{error:#}")),
-            result => bail!("{result:?}"),
-        }
+        client.create(&config_map(&name)).await?;
+        Ok(name)
     })
     .await
 }
@@ -175,16 +170,19 @@ async fn recovers_from_full_disk(disk: &Path) -> anyhow::Result<()> {
     watcher.wait_for_ready_pods("web", 2).await?;
     watcher.client.create(&config_map("kept")).await?;
 
-    // Under load, fill the disk until the store rejects writes.
     let load = LoadGenerator::start(&expose(&watcher, "web").await?);
     let fillers = ["most", "rest"].map(|name| disk.join(name));
-    exhaust_store_disk(&watcher.client, &fillers[0]).await?;
-
-    // With no space at all, the store exits and restarts until space is freed.
-    fill(&fillers[1], 0)?;
+    fill(&fillers[0], 0)?;
     tokio::time::sleep(DISK_FULL_DURATION).await;
+
+    // Evictions have freed a little.
+    fill(&fillers[1], 0)?;
+    check_api_on_full_disk(&watcher.client).await?;
+
+    cluster.run_cli(&["restart"])?;
+    write_until_accepted(&watcher.client, "restarted").await?;
     fillers.iter().try_for_each(std::fs::remove_file)?;
-    write_until(&watcher.client, "free", WriteOutcome::Accepted).await?;
+    write_until_accepted(&watcher.client, "free").await?;
 
     // After an eviction the Service has no backend, so failures are tolerated.
     let _evicted = load.report("the only node has a full disk, and may evict its pods").await;

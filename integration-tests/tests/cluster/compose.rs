@@ -18,7 +18,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use testkit::wait::eventually_blocking;
 
-use crate::chaos::disk_full::{self, WriteOutcome};
+use crate::chaos::disk_full;
 
 /// Timeout for Docker to start and for each cluster operation.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -192,8 +192,7 @@ async fn six_host_lab() -> anyhow::Result<()> {
         "https://10.77.0.12:6443",
         &docker.data_path("control2", "pki")?,
     )?;
-    let mut acknowledged =
-        vec![disk_full::write_until(&client, "first", WriteOutcome::Accepted).await?];
+    let mut acknowledged = vec![disk_full::write_until_accepted(&client, "first").await?];
     let slow = std::env::var_os("LAB_SLOW").is_some();
     if slow {
         upgrade(&docker, ip).await?;
@@ -217,13 +216,12 @@ async fn six_host_lab() -> anyhow::Result<()> {
             docker.exec("control2", &["ironclad", "node", verb, "worker1"])
         })?;
     }
-    acknowledged
-        .push(disk_full::write_until(&client, "two-of-three", WriteOutcome::Accepted).await?);
+    acknowledged.push(disk_full::write_until_accepted(&client, "two-of-three").await?);
     load.report("a worker is cut off and a member killed, with their backends").await?;
 
     // Restart all hosts at once, then check that no acknowledged write was lost.
     power_cut(&docker, ip).await?;
-    acknowledged.push(disk_full::write_until(&client, "skewed", WriteOutcome::Accepted).await?);
+    acknowledged.push(disk_full::write_until_accepted(&client, "skewed").await?);
     if slow {
         full_disk(&docker, &client, ip).await?;
     }
@@ -298,14 +296,14 @@ async fn full_disk(docker: &Docker, client: &Client, ip: &str) -> anyhow::Result
 
     // Make sure that the test does not fill the real disk.
     docker.exec("control3", &["grep", "/ironclad/store tmpfs", "/proc/mounts"])?;
-    disk_full::write_until(client, "small", WriteOutcome::Accepted).await?;
+    disk_full::write_until_accepted(client, "small").await?;
 
     let load = LoadGenerator::start(WORKER3_NODE_PORT);
     let filler = docker.data_path("control3", "store/filler")?;
     disk_full::fill(&filler, disk_full::LOW_FREE_BYTES)?;
-    disk_full::write_until(client, "full", WriteOutcome::Accepted).await?;
+    disk_full::write_until_accepted(client, "full").await?;
     std::fs::remove_file(filler)?;
-    disk_full::write_until(client, "free", WriteOutcome::Accepted).await?;
+    disk_full::write_until_accepted(client, "free").await?;
     println!("{} requests while a member's disk was full, none failed", load.stop().await?);
 
     Ok(())

@@ -3,6 +3,7 @@
 pub mod join_config;
 pub mod ownership;
 mod pid_file;
+mod spare_space;
 
 use std::path::{Path, PathBuf};
 

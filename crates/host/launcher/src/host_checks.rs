@@ -22,10 +22,12 @@ use well_known::labels::FLEET;
 use wire::apiserver::ListChangesRequest;
 
 mod disk_space;
+mod largest_volume;
 
 use crate::plan::HostPlan;
 use crate::status::{POD_NETWORK_PEERS_MAX, request_livez, undecodable_values};
 use disk_space::{DiskHistory, Usage};
+use largest_volume::LargestVolume;
 
 /// The limit for each check that needs the API server. The others must go on without it.
 const API_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,6 +40,8 @@ pub(crate) struct HostChecker {
     directories: Vec<PathBuf>,
     /// By device number.
     disks: BTreeMap<u64, DiskHistory>,
+    /// `None` without a node.
+    largest_volume: Option<LargestVolume>,
     /// `None` on a worker.
     own_api_server: Option<Channel>,
     /// The address of the `kubernetes` Service, if the proxy leads there.
@@ -70,6 +74,9 @@ impl HostChecker {
             data_dir: data_dir.clone(),
             directories,
             disks: BTreeMap::new(),
+            largest_volume: plan
+                .and_then(|plan| plan.node_agent.as_ref())
+                .map(|agent| LargestVolume::new(agent.local_path.clone())),
             own_api_server,
             api_service: if is_api_public {
                 node.as_ref().and_then(|node| node.api_service)
@@ -93,10 +100,14 @@ impl HostChecker {
 
         let mut shortages = Vec::new();
         for (device, (usage, path)) in tokio::task::spawn_blocking(measure).await.ok()? {
-            let shortage = self.disks.entry(device).or_default().observe(usage);
-            shortages.extend(
-                shortage.map(|shortage| format!("the disk of {} {shortage}", path.display())),
-            );
+            let Some(shortage) = self.disks.entry(device).or_default().observe(usage) else {
+                continue;
+            };
+            shortages.push(format!("the disk of {} {shortage}", path.display()));
+
+            if let Some(volumes) = self.largest_volume.as_mut().filter(|own| own.is_on(device)) {
+                shortages.extend(volumes.describe(time).await);
+            }
         }
         (!shortages.is_empty()).then(|| shortages.join("; "))
     }
@@ -146,6 +157,7 @@ fn disk_usage(path: &Path, time: Duration) -> Option<Usage> {
         time,
         available_bytes: stats.blocks_available() * stats.fragment_size(),
         total_bytes: stats.blocks() * stats.fragment_size(),
+        free_inodes_percent: (stats.files_available() * 100).checked_div(stats.files()),
     })
 }
 

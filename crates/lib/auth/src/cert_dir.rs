@@ -369,8 +369,17 @@ fn create_temporary_file(path: &Path) -> io::Result<fs::File> {
 ///
 /// Fails if the file cannot be written or synced.
 pub fn write_file(path: &Path, text: &str) -> Result<(), CertDirError> {
-    let temporary = path.with_extension("new");
+    // Each start writes the same files, and must succeed on a full disk.
+    let is_private = |old: fs::Metadata| {
+        old.is_file() && (old.mode() & 0o777 == 0o600 || is_shared_with_service(&old))
+    };
+    if fs::symlink_metadata(path).is_ok_and(is_private)
+        && fs::read(path).is_ok_and(|old| old == text.as_bytes())
+    {
+        return Ok(());
+    }
 
+    let temporary = path.with_extension("new");
     let result = create_temporary_file(&temporary)
         .and_then(|mut file| {
             keep_service_access(path, &file)?;

@@ -101,7 +101,7 @@ pub fn origin(entry: &Path) -> Origin {
 }
 
 /// Files that Ironclad creates in a data directory. Each may have a temporary `.new` sibling.
-pub const MANAGED_FILES: [&str; 26] = [
+pub const MANAGED_FILES: [&str; 27] = [
     "addresses",
     "admin.kubeconfig",
     "backup-status.json",
@@ -125,6 +125,7 @@ pub const MANAGED_FILES: [&str; 26] = [
     "restored.toml",
     "servers",
     "shared-settings.json",
+    "spare-space",
     "store-members",
     "super-admin.kubeconfig",
     "watchdog.pid",

@@ -9,6 +9,9 @@ use apimachinery::time::human_duration;
 const EVICTION_PERCENT: u64 = 10;
 const NEARLY_FULL_PERCENT: u64 = 12;
 
+/// It does so too below 5% of the inodes.
+const FEW_INODES_PERCENT: u64 = 7;
+
 /// A trend needs this many samples, each with less space than the one before.
 const SAMPLES: usize = 7;
 
@@ -31,6 +34,8 @@ pub(super) struct Usage {
     pub(super) time: Duration,
     pub(super) available_bytes: u64,
     pub(super) total_bytes: u64,
+    /// `None` if the file system has no fixed number of inodes.
+    pub(super) free_inodes_percent: Option<u64>,
 }
 
 /// The samples of one file system for each of [`TRENDS`], newest first.
@@ -53,6 +58,10 @@ impl DiskHistory {
                 .saturating_sub(reserve)
                 .checked_div(steady_bytes_per_second(samples));
             forecast = forecast.or(seconds.filter(|seconds| *seconds < trend.horizon.as_secs()));
+        }
+
+        if let Some(percent) = usage.free_inodes_percent.filter(|free| *free < FEW_INODES_PERCENT) {
+            return Some(format!("has too many files, with {percent}% of its inodes free"));
         }
 
         let percent = usage.available_bytes.checked_div(usage.total_bytes / 100)?;
@@ -91,6 +100,7 @@ mod tests {
             let mut result = String::new();
             for (percent, step) in free_percent.iter().zip(0..) {
                 let usage = Usage {
+                    free_inodes_percent: None,
                     time: Duration::from_secs(step * step_seconds),
                     available_bytes: percent << 30,
                     total_bytes: 100 << 30,

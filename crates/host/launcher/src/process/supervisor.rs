@@ -81,6 +81,7 @@ where
     // The PID file invites the signal, which would kill a process that does not handle it.
     let reload_signal =
         runtime.block_on(async { unix::signal(SignalKind::from_raw(RELOAD_SIGNAL as i32)) })?;
+    data_dir.make_room_to_start();
     let pid_file = PidFile::create(data_dir.pid_file())?;
 
     let outcome = runtime.block_on(async {

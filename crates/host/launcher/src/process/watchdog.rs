@@ -54,8 +54,8 @@ async fn watch(data_dir: &DataDir) -> anyhow::Result<ExitStatus> {
         bail!("the cluster in {} is already running (process {pid})", data_dir.dir().display());
     }
 
-    // A cluster must be able to start on a full disk. Without the file, `down` could not cancel a
-    // restart, so there is none.
+    // Without the file, `down` could not cancel a restart, so there is none.
+    data_dir.make_room_to_start();
     let pid_file = PidFile::create(data_dir.watchdog_pid_file());
     if let Err(error) = &pid_file {
         host::warning!("the cluster will not be restarted after a crash: {error:#}");

@@ -66,6 +66,7 @@ fn load(data_dir: &DataDir) -> anyhow::Result<HostConfig> {
 }
 
 fn prepare(data_dir: &DataDir, daemon: Daemon) -> anyhow::Result<()> {
+    data_dir.make_room_to_start();
     let config = load(data_dir)?;
     if daemon == Daemon::Store {
         startup::check_store(&config)?;
