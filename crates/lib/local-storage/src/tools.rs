@@ -61,6 +61,13 @@ const RESTIC_INCOMPLETE_CODE: i32 = 3;
 /// restic's exit code after SIGINT, and since 0.17 after SIGTERM.
 const RESTIC_CANCELLED_CODE: i32 = 130;
 
+/// How many files restic transfers at once. Its peer has each in memory.
+pub const RESTIC_CONNECTIONS: u32 = 2;
+
+/// Bounds the memory of restic, whose buffers grow with its threads and with its files of `RESTIC_PACK_SIZE` MiB.
+const RESTIC_ENVIRONMENT: [(&str, &str); 3] =
+    [("GOMAXPROCS", "2"), ("GOGC", "20"), ("RESTIC_PACK_SIZE", "8")];
+
 /// Whether a tool changes the volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
@@ -177,12 +184,15 @@ impl<'a> Tool<'a> {
     #[must_use]
     pub fn restic(password: &str, arguments: &[&str]) -> Self {
         let program = format!("rclone.program={BRIDGE_COMMAND}");
+        let connections = format!("rclone.connections={RESTIC_CONNECTIONS}");
         let options = [
             "restic",
             "--repo",
             "rclone:volume",
             "--option",
             &program,
+            "--option",
+            &connections,
             "--password-file",
             "../password",
             "--no-cache",
@@ -288,6 +298,7 @@ impl<'a> Tool<'a> {
         let mut command = Command::new("setsid");
         command.args(&self.command).current_dir(&working_dir).env_clear().env("TMPDIR", dir);
         command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command.envs(RESTIC_ENVIRONMENT);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
 
         // The thread's nice value and mount namespace live on in the tool, and disappear with it.

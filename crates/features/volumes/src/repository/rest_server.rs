@@ -11,7 +11,9 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::body::Body as _;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use local_storage::tools::RESTIC_CONNECTIONS;
 use object_store::{GetOptions, GetRange, ObjectMeta, ObjectStoreExt as _};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -22,10 +24,10 @@ use super::{Repository, check_free_space};
 use crate::catalog::{REPOSITORIES_DIR, is_digest, sha256};
 use crate::error::{Error, Result};
 
-/// restic aims for files of 16 MiB. The index of one huge directory can be larger.
+/// restic aims for files of 8 MiB, and did for 16 MiB in earlier backups. The index of one huge directory can be larger.
 pub(crate) const MAX_FILE_BYTES: usize = 128 << 20;
-/// restic uses five connections, and one more for its lock.
-const MAX_CONCURRENT_REQUESTS: u32 = 8;
+/// Each request holds a file in memory. restic needs one more than its connections, for its lock.
+const MAX_CONCURRENT_REQUESTS: u32 = RESTIC_CONNECTIONS + 1;
 const LIST_CONTENT_TYPE: &str = "application/vnd.x.restic.rest.v2";
 
 /// Held from the check for free space in a backup directory until the file is written.
@@ -146,6 +148,18 @@ pub(crate) async fn serve(
     }
 }
 
+/// Reads a file into one buffer of its size. Collecting the frames first would take twice that.
+async fn receive(body: hyper::body::Incoming) -> Option<Bytes> {
+    let announced = usize::try_from(body.size_hint().lower()).ok()?;
+    let mut file = Vec::with_capacity(announced.min(MAX_FILE_BYTES));
+
+    let mut frames = Limited::new(body, MAX_FILE_BYTES).into_data_stream();
+    while let Some(frame) = frames.try_next().await.ok()? {
+        file.extend_from_slice(&frame);
+    }
+    Some(file.into())
+}
+
 fn empty(status: StatusCode) -> Response<Full<Bytes>> {
     let mut response = Response::default();
     *response.status_mut() = status;
@@ -186,10 +200,10 @@ impl Session {
                 return Ok(response.body(json!(files).to_string().into())?);
             }
             (Method::POST, _) => {
-                let Ok(body) = Limited::new(body, MAX_FILE_BYTES).collect().await else {
+                let Some(file) = receive(body).await else {
                     return Ok(empty(StatusCode::BAD_REQUEST));
                 };
-                return self.save(&resource, body.to_bytes()).await;
+                return self.save(&resource, file).await;
             }
             (Method::DELETE, _) => {
                 self.repository.cache.remove(&resource.path());
