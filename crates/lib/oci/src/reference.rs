@@ -2,6 +2,7 @@
 //!
 //! Upstream: `github.com/distribution/reference`.
 
+const DOCKER_HUB: &str = "docker.io";
 const MAX_TAG_BYTES: usize = 128;
 
 pub(crate) fn is_tag(tag: &str) -> bool {
@@ -64,11 +65,13 @@ pub fn is_valid_reference(text: &str) -> bool {
 pub fn normalize_reference(name: &str) -> String {
     let (head, rest) = name.split_once('/').unwrap_or(("", name));
     let has_host = head.contains(['.', ':']) || head == "localhost";
-    let full = match (has_host, head) {
-        (true, _) => name.to_owned(),
-        (false, "") => format!("docker.io/library/{rest}"),
-        (false, _) => format!("docker.io/{name}"),
+    let (host, path) = match head {
+        "index.docker.io" => (DOCKER_HUB, rest),
+        _ if has_host => (head, rest),
+        _ => (DOCKER_HUB, name),
     };
+    let is_official = host == DOCKER_HUB && !path.contains('/');
+    let full = format!("{host}/{}{path}", if is_official { "library/" } else { "" });
 
     let last = full.rsplit('/').next().unwrap_or_default();
     if last.contains([':', '@']) { full } else { format!("{full}:latest") }
@@ -97,6 +100,17 @@ pub fn canonical_reference(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn all_spellings_of_an_official_image_are_one_name() {
+        for registry in ["", "docker.io/", "index.docker.io/"] {
+            for path in ["redis:7", "library/redis:7"] {
+                let name = normalize_reference(&format!("{registry}{path}"));
+                assert_eq!(name, "docker.io/library/redis:7", "{registry}{path}");
+            }
+        }
+        assert_eq!(normalize_reference("quay.io/redis"), "quay.io/redis:latest");
+    }
 
     #[test]
     fn image_references_are_validated() {
