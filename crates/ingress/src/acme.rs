@@ -257,6 +257,7 @@ impl Issuer {
             hosts.len() <= HOSTS_PER_CERTIFICATE_MAX,
             "it has more than {HOSTS_PER_CERTIFICATE_MAX} host names"
         );
+        let hosts = &ca::without_covered(hosts);
         let by_http = self.server.http01_hosts(&key.namespace, hosts)?;
 
         let account = self.server.account(&self.ledger).await?;

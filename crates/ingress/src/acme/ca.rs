@@ -22,6 +22,7 @@ use super::http::AcmeHttpClient;
 use super::ledger::Ledger;
 use crate::config::AcmeConfig;
 use crate::inputs::secrets;
+use crate::routing::hostname::parent_wildcard;
 
 const ACCOUNT_KEY: &str = "account.json";
 
@@ -38,12 +39,24 @@ pub(super) struct IssuedCertificate {
 
 pub(super) struct AcmeServer {
     directory: String,
-    contact: String,
+    /// A `mailto:` URL.
+    contact: Option<String>,
     external_account: Option<ExternalAccountKey>,
     http: AcmeHttpClient,
     dns: Option<DnsUpdater>,
     account: Mutex<Option<Account>>,
     client: Client,
+}
+
+/// Returns whether an address is in a domain of RFC 2606. Let's Encrypt rejects those, but needs none.
+fn is_example_address(email: &str) -> bool {
+    ["@example.com", "@example.net", "@example.org"].iter().any(|domain| email.ends_with(domain))
+}
+
+/// Leaves out the names that a wildcard among them covers. Let's Encrypt rejects an order with both.
+pub(super) fn without_covered(hosts: &BTreeSet<String>) -> BTreeSet<String> {
+    let is_covered = |host: &str| parent_wildcard(host).is_some_and(|wide| hosts.contains(&wide));
+    hosts.iter().filter(|host| !is_covered(host)).cloned().collect()
 }
 
 impl AcmeServer {
@@ -56,7 +69,7 @@ impl AcmeServer {
         let external_account = config.eab_key_id.clone().zip(config.read_eab_key()?);
         Ok(Self {
             directory: config.directory.clone(),
-            contact: format!("mailto:{email}"),
+            contact: (!is_example_address(email)).then(|| format!("mailto:{email}")),
             external_account: external_account.map(|(id, key)| ExternalAccountKey::new(id, &key)),
             http: AcmeHttpClient::new(config.read_ca()?),
             dns: DnsUpdater::new(&config.dns01, clock)?,
@@ -117,7 +130,7 @@ impl AcmeServer {
             .map_err(|error| self.describe(error))?;
 
         // The address may have changed since the account was created.
-        if let Err(error) = account.update_contacts(&[&self.contact]).await {
+        if let Err(error) = account.update_contacts(self.contact.as_deref().as_slice()).await {
             tracing::info!(%error, "failed to update the contact address of the ACME account");
         }
         Ok(cached.insert(account).clone())
@@ -128,11 +141,13 @@ impl AcmeServer {
         self.http.check_directory(&self.directory).await?;
 
         // Corrected settings get a new entry, and with it a new attempt at once.
-        let settings = format!("account {} {}", self.contact, self.external_account.is_some());
+        let contact = self.contact.as_deref();
+        let settings =
+            format!("account {} {}", contact.unwrap_or_default(), self.external_account.is_some());
         let attempt = ledger.begin("", &[settings].into()).await?;
         let creating = async {
             let account = NewAccount {
-                contact: &[&self.contact],
+                contact: contact.as_slice(),
                 terms_of_service_agreed: true,
                 only_return_existing: false,
             };
@@ -276,5 +291,17 @@ impl AcmeServer {
             }
         }
         bail!("the CA has left the order in the state {}", format!("{:?}", status?).to_lowercase())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn order_has_no_name_that_its_wildcard_covers() {
+        let hosts =
+            ["*.shop.test", "a.b.shop.test", "shop.test", "www.shop.test"].map(String::from);
+        assert_eq!(Vec::from_iter(without_covered(&hosts.clone().into())), hosts[..3]);
     }
 }
