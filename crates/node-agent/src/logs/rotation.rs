@@ -13,7 +13,12 @@ use jiff::Timestamp;
 use crate::pod::RuntimeState;
 use crate::runtime::Runtime;
 
-const PERIOD: Duration = Duration::from_secs(10);
+/// How often the logs are measured, and how often after one was too large. A container can log 100 MB a second.
+const PERIOD: Duration = Duration::from_secs(2);
+const BUSY_PERIOD: Duration = Duration::from_millis(200);
+
+/// For how many measurements the shorter period lasts.
+const BUSY_ROUNDS: u32 = 100;
 
 /// When container logs are rotated. Upstream: `LogRotatePolicy`.
 #[derive(Clone, Copy, Debug)]
@@ -32,10 +37,13 @@ pub(crate) async fn run(
     ctx: Context,
 ) -> anyhow::Result<()> {
     let mut first = true;
+    let mut busy_rounds = 0_u32;
     loop {
+        let period = if busy_rounds > 0 { BUSY_PERIOD } else { PERIOD };
+        busy_rounds = busy_rounds.saturating_sub(1);
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
-            () = tokio::time::sleep(PERIOD) => {}
+            () = tokio::time::sleep(period) => {}
         }
 
         let dir = root.clone();
@@ -77,6 +85,7 @@ pub(crate) async fn run(
                 continue;
             }
 
+            busy_rounds = BUSY_ROUNDS;
             let rotated = async {
                 let rotated_path = rotate(path, max_files, ctx.clock.now())?;
                 if let Err(error) = runtime.reopen_log(&container.id).await {
@@ -85,7 +94,7 @@ pub(crate) async fn run(
                     std::fs::rename(rotated_path, path)?;
                 }
 
-                io::Result::Ok(())
+                trim(path, max_bytes * (max_files as u64 - 1).max(1))
             };
 
             if let Err(error) = rotated.await {
@@ -139,9 +148,22 @@ fn rotate(log: &Path, max_files: usize, now: Timestamp) -> io::Result<PathBuf> {
         std::fs::remove_file(path)?;
     }
 
-    let rotated_path =
-        PathBuf::from(format!("{}.{}", log.display(), now.strftime("%Y%m%d-%H%M%S")));
+    let stamp = now.strftime("%Y%m%d-%H%M%S-%3f");
+    let rotated_path = PathBuf::from(format!("{}.{stamp}", log.display()));
     std::fs::rename(log, &rotated_path).map(|()| rotated_path)
+}
+
+/// Deletes the oldest rotated files of `log` that exceed `max_bytes` together. A file can be far above its limit
+/// when it is rotated, and then goes at the next rotation.
+fn trim(log: &Path, max_bytes: u64) -> io::Result<()> {
+    let mut total_bytes = 0;
+    for (age, path) in rotated_files(log)?.into_iter().rev().enumerate() {
+        total_bytes += path.metadata()?.len();
+        if age > 0 && total_bytes > max_bytes {
+            std::fs::remove_file(path)?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -164,6 +186,18 @@ mod tests {
             .collect();
         names.sort();
         assert_eq!(names.len(), 5, "{names:?}");
-        assert!(names.contains(&"0.log.19700112-134645".to_owned()), "{names:?}");
+        assert!(names.contains(&"0.log.19700112-134645-000".to_owned()), "{names:?}");
+    }
+
+    #[test]
+    fn oversized_files_do_not_add_up() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("0.log");
+        for (millisecond, bytes, kept) in [(0, 10, 1), (1, 10, 2), (2, 500, 1), (3, 10, 1)] {
+            std::fs::write(&log, vec![0; bytes]).unwrap();
+            rotate(&log, 5, Timestamp::from_millisecond(millisecond).unwrap()).unwrap();
+            trim(&log, 40).unwrap();
+            assert_eq!(rotated_files(&log).unwrap().len(), kept, "{millisecond}");
+        }
     }
 }
