@@ -45,6 +45,8 @@ const SETTLE_SECONDS: i64 = 2;
 struct DockerContainer {
     id: String,
     image: String,
+    /// Only the containerd image store has it, since Docker 28.
+    image_manifest_descriptor: Option<Descriptor>,
     config: ContainerConfig,
     host_config: HostConfig,
     state: ContainerState,
@@ -52,8 +54,16 @@ struct DockerContainer {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
+struct Descriptor {
+    digest: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ContainerConfig {
+    /// The name of the image.
+    #[serde(default)]
+    image: String,
     labels: BTreeMap<String, String>,
 }
 

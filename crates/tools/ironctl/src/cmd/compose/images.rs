@@ -9,7 +9,6 @@ use collect_btree::CollectBTree as _;
 use compose::{Application, Build, Image, ImageSource, PullPolicy};
 use daemon::{Clock, outln};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use oci::reference::{normalize_reference, repository_of};
 use oci::registry::{PushedImage, Repository, Version};
 use releases::images::{ImagePull, PullRequest};
 
@@ -81,8 +80,8 @@ struct Resolver<'a> {
     options: &'a ImageOptions,
     engine: Option<Engine>,
     built: Vec<(Build, Pushed)>,
-    /// The image that Docker runs for each name.
-    adopted_ids: BTreeMap<String, String>,
+    /// The names that must stand for one of Docker's images, with its ID.
+    dockers_ids: BTreeMap<String, String>,
     now_seconds: i64,
 }
 
@@ -100,7 +99,7 @@ pub(super) async fn resolve(
         options,
         engine: options.engine.select().ok(),
         built: Vec::new(),
-        adopted_ids: BTreeMap::new(),
+        dockers_ids: BTreeMap::new(),
         now_seconds,
     };
 
@@ -137,16 +136,7 @@ impl Resolver<'_> {
             return Ok(Some(PullRequest::if_missing(reference)));
         }
         if let Some(id) = self.options.adopted.get(service) {
-            // A pushed copy would count against the quota, and go into every backup.
-            let repository = |image: &str| repository_of(&normalize_reference(image)).to_owned();
-            let mut digests =
-                Engine::Docker.inspect(id).into_iter().flat_map(|local| local.digests);
-            self.adopted_ids.insert(name.clone(), id.clone());
-            if let Some(digest) = digests.find(|digest| repository(digest) == repository(name)) {
-                eprintln!("Pulling {name}");
-                return Ok(Some(self.pin(name, &normalize_reference(&digest), None)));
-            }
-            return self.push_local(name, Engine::Docker, id).await;
+            return self.request_dockers_image(name, id).await;
         }
 
         if let Some(build) = &source.build {
@@ -167,16 +157,38 @@ impl Resolver<'_> {
         if request.policy != "Always"
             && source.build.is_none()
             && let Some((engine, local)) = self.local_image(name)
-            && (local.digests.is_empty()
-                || pin.as_ref().is_some_and(|pin| pin.pushed_by == Some(host_name())))
         {
-            return self.push_local(name, engine, &local.id).await;
+            let was_pushed = pin.as_ref().is_some_and(|pin| pin.pushed_by == Some(host_name()));
+            if local.digests.is_empty() || was_pushed {
+                return self.push_local(name, engine, &local.id).await;
+            }
+
+            // The registry may have another image of that name.
+            if pin.is_none() && engine == Engine::Docker && local.has_unproven_digest() {
+                return self.request_dockers_image(name, &local.id).await;
+            }
         }
 
         if request.reference == *name && !PushedImage::has_host(name) {
             eprintln!("Pulling {name}");
         }
         Ok(Some(request))
+    }
+
+    /// Asks for exactly the image `id` of Docker: from a registry that has it, and otherwise from Docker.
+    async fn request_dockers_image(
+        &mut self,
+        name: &str,
+        id: &str,
+    ) -> anyhow::Result<Option<PullRequest>> {
+        self.dockers_ids.insert(name.to_owned(), id.to_owned());
+
+        // A pushed copy would count against the quota, and go into every backup.
+        if let Some(digest) = Engine::Docker.inspect(id).and_then(|local| local.digest_in(name)) {
+            eprintln!("Pulling {name}");
+            return Ok(Some(self.pin(name, &digest, None)));
+        }
+        self.push_local(name, Engine::Docker, id).await
     }
 
     fn local_image(&self, name: &str) -> Option<(Engine, LocalImage)> {
@@ -225,7 +237,7 @@ impl Resolver<'_> {
         // The engine may have credentials that the cluster lacks, or may have built the image.
         let mut pushed = BTreeMap::new();
         for (name, request) in requests.iter().filter(|(name, _)| results[*name].is_err()) {
-            if let Some(id) = self.adopted_ids.get(name).cloned() {
+            if let Some(id) = self.dockers_ids.get(name).cloned() {
                 pushed.extend(
                     self.push_local(name, Engine::Docker, &id)
                         .await?

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
 use oci::Digest;
+use oci::reference::{normalize_reference, repository_of};
 
 /// A container engine on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -57,6 +58,20 @@ impl EngineFlag {
             Some(error) => bail!(error),
             None => bail!("this needs docker, podman or buildah. Install one of them"),
         }
+    }
+}
+
+impl LocalImage {
+    /// Returns the name under which a registry has the image, if it was pulled as `name`.
+    pub(crate) fn digest_in(&self, name: &str) -> Option<String> {
+        let repository = |image: &str| repository_of(&normalize_reference(image)).to_owned();
+        let digest = self.digests.iter().find(|digest| repository(digest) == repository(name))?;
+        Some(normalize_reference(digest))
+    }
+
+    /// Returns whether Docker's containerd store has it, which also gives a digest to an image that it has built.
+    pub(crate) fn has_unproven_digest(&self) -> bool {
+        self.digests.iter().any(|digest| digest.ends_with(&self.id))
     }
 }
 
