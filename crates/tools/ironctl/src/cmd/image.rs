@@ -354,7 +354,7 @@ async fn pull(args: &PullArgs, host: &dyn HostSupport) -> anyhow::Result<()> {
                 username: username.clone(),
                 password: password.to_owned(),
             }),
-            None => credentials_from_auth_file(image, &credentials),
+            None => stored_login(image, &credentials)?,
         };
         let pulled = pull_on_nodes(&nodes, image, login.unwrap_or_default()).await;
         errors.extend(pulled.err().map(|error| error.to_string()));
@@ -362,6 +362,31 @@ async fn pull(args: &PullArgs, host: &dyn HostSupport) -> anyhow::Result<()> {
 
     ensure!(errors.is_empty(), "{}", errors.join("\n"));
     Ok(())
+}
+
+/// Returns the login for an image from an auth file, or from the credential helper that it names.
+fn stored_login(image: &str, file: &[u8]) -> anyhow::Result<Option<RegistryCredentials>> {
+    use docker_credential::{CredentialRetrievalError, DockerCredential};
+
+    if let Some(login) = credentials_from_auth_file(image, file) {
+        return Ok(Some(login));
+    }
+
+    let image = oci::reference::normalize_reference(image);
+    let server = match image.split('/').next().unwrap_or_default() {
+        "docker.io" => "https://index.docker.io/v1/",
+        host => host,
+    };
+    match docker_credential::get_credential_from_reader(file, server) {
+        Ok(DockerCredential::UsernamePassword(username, password)) => {
+            Ok(Some(RegistryCredentials { username, password }))
+        }
+        Err(error @ CredentialRetrievalError::HelperCommunicationError) => {
+            Err(error).context("cannot run Docker's credential helper. Pass --username instead")
+        }
+        // A helper also fails if it has no login for the registry.
+        Ok(DockerCredential::IdentityToken(_)) | Err(_) => Ok(None),
+    }
 }
 
 /// Reads the registry credentials file. A missing default file counts as empty.
