@@ -38,10 +38,11 @@ impl Usage {
     }
 }
 
-/// Returns the disk space of a directory, without the file systems that are mounted in it.
+/// Returns the size of a directory, without the space in reserve and the file systems that are mounted in it.
 pub(crate) fn disk_mib(dir: &std::path::Path) -> anyhow::Result<f64> {
     // `du` fails if a file disappears meanwhile, but still prints the total.
-    let output = std::process::Command::new("du").arg("-skx").arg(dir).output()?;
+    let options = ["-skx", "--apparent-size", "--exclude=spare-space"];
+    let output = std::process::Command::new("du").args(options).arg(dir).output()?;
     Ok(first_number(&String::from_utf8_lossy(&output.stdout))? / 1024.0)
 }
 
