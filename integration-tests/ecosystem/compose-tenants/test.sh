@@ -81,11 +81,10 @@ rolled_out -n shop deployment/web
 kubectl set env -n shop deployment/web OLD-
 rolled_out -n shop deployment/web
 old_values() { field '.items[*].spec.template.spec.containers[0].env[?(@.name=="OLD")].value' replicasets -n shop; }
-prints hunter2 old_values
 restart_control_plane
 eventually prints '' old_values
 
-step "it also takes them out of each kind of workload and its pods, and restarts none"
+step "it also takes them out of each kind of workload that a restore brings back, and of its pods, and restarts none"
 kubectl create namespace old
 labels='{app.kubernetes.io/part-of: old, app.kubernetes.io/name: NAME}'
 legacy_object() {
@@ -107,7 +106,6 @@ kubectl wait -n old job/job --for condition=Complete --timeout 2m
 containers() { field '.items[*].status.containerStatuses[0].containerID' pods -n old --field-selector status.phase=Running; }
 leftovers() { kubectl get all,controllerrevisions -n old -o yaml | grep -c 'hunter\|paused: true\|OnDelete' || true; }
 before=$(containers)
-restart_control_plane
 eventually prints 0 leftovers
 for kind in deployment statefulset daemonset; do rolled_out -n old $kind/$kind; done
 prints "$before" containers

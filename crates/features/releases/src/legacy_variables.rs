@@ -6,13 +6,16 @@
 mod secret;
 mod workload;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use client::client::DeleteOptions;
-use client::{Client, Key, Kind};
+use client::{Cache, Client, InformerSpec, Key, Kind, Object};
 use compose::{Manifest, ManifestKind, labels};
-use daemon::Channel;
-use k8s_openapi::api::apps::v1::{ControllerRevision, ReplicaSet};
+use daemon::{Channel, Context};
+use k8s_openapi::api::apps::v1::{
+    ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
+};
 use k8s_openapi::api::core::v1::Pod;
 use kinds::ComposeRelease;
 use serde_json::{Value, json};
@@ -24,18 +27,54 @@ use crate::pods::{is_active, service_of};
 use crate::project::{ProjectClient, find_projects, found};
 use secret::VariableSecret;
 
-/// The API servers of the previous release reject a part of this until they are upgraded.
+/// The API servers of the previous release reject a part of this until they are upgraded. A restore gets
+/// as long to finish.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The label with the hash of a StatefulSet's or DaemonSet's revision.
 const REVISION_LABEL: &str = "controller-revision-hash";
 
-/// Conceals the variables of all projects, as an upgrade must. Returns once that has succeeded.
-pub(crate) async fn conceal_everywhere(channel: Channel) {
-    while let Err(error) = try_everywhere(&channel).await {
-        tracing::debug!(%error, "failed to conceal the variables of earlier Compose releases");
+/// Conceals the variables of all projects, as an upgrade must, and again whenever a restore or `undelete` has
+/// brought a workload of 0.2.0 back. Runs until it is dropped.
+pub(crate) async fn conceal_everywhere(channel: Channel, ctx: Context) {
+    let workloads = Cache::builder(Client::new(channel.clone(), labels::MANAGER))
+        .kind(workload_informer::<Deployment>())
+        .kind(workload_informer::<StatefulSet>())
+        .kind(workload_informer::<DaemonSet>())
+        .start(&ctx);
+    let mut changes = workloads.changes();
+    workloads.wait_for_sync().await;
+
+    loop {
+        let concealed = legacy_versions(&workloads);
+        while let Err(error) = try_everywhere(&channel).await {
+            tracing::debug!(%error, "failed to conceal the variables of earlier Compose releases");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+
+        while legacy_versions(&workloads).is_subset(&concealed) {
+            let Ok(()) = changes.changed().await else { return };
+        }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
+}
+
+fn workload_informer<T: Object>() -> InformerSpec<T> {
+    let fields = ["metadata.uid", "metadata.generation", "spec.template.metadata.annotations"];
+    let managed = format!("{}={}", labels::MANAGED_BY, labels::MANAGER);
+    InformerSpec::all().labels(&managed).project(&fields).skip_undecodable()
+}
+
+/// Returns the UID and the generation of each workload of 0.2.0.
+fn legacy_versions(cache: &Cache) -> BTreeSet<String> {
+    let deployments = cache.list::<Deployment>().into_iter().map(|own| json!(*own));
+    let stateful_sets = cache.list::<StatefulSet>().into_iter().map(|own| json!(*own));
+    let daemon_sets = cache.list::<DaemonSet>().into_iter().map(|own| json!(*own));
+
+    let all = deployments.chain(stateful_sets).chain(daemon_sets);
+    all.filter(|own| own["spec"]["template"]["metadata"]["annotations"][IMAGE_ID].is_null())
+        .map(|own| format!("{} {}", own["metadata"]["uid"], own["metadata"]["generation"]))
+        .collect()
 }
 
 async fn try_everywhere(channel: &Channel) -> Result<()> {

@@ -55,7 +55,7 @@ pub async fn run(channel: Channel, host_name: String, ctx: Context) {
         .kind(InformerSpec::<ComposeRelease>::all().project(&CACHED_FIELDS).skip_undecodable())
         .kind(InformerSpec::<ComposeCommand>::all().project(&CACHED_FIELDS).skip_undecodable())
         .start_with_fast_reconnect(&ctx);
-    let conceal = legacy_variables::conceal_everywhere(channel.clone());
+    let conceal = legacy_variables::conceal_everywhere(channel.clone(), ctx.clone());
     ctx.tasks.spawn(ctx.shutdown.clone().run_until_cancelled_owned(conceal));
 
     let runner = Arc::new(Runner { channel, requests, clock: ctx.clock.clone() });
