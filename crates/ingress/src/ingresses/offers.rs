@@ -1,4 +1,4 @@
-//! What some Ingresses offer to the routing table, which decides anew in each compilation what it accepts.
+//! What some Ingresses offer to the routing table, which decides in each compilation what it accepts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
