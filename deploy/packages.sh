@@ -46,7 +46,7 @@ TEST_PACKAGES=(age etcd-server libfaketime protobuf-compiler-grpc python3-grpcio
 # Additional ones for the tests that need root.
 ROOT_TEST_PACKAGES=(busybox-static chromium chromium-driver conntrack crun debootstrap dnsmasq-base iptables pebble systemd)
 # Additional ones for `deploy/test.sh --full`. Keep any edition of Docker that is already installed.
-FULL_TEST_PACKAGES=(ansible-core apparmor buildah cpio ipvsadm jq openssh-client prometheus qemu-system-x86 secilc tcpdump
+FULL_TEST_PACKAGES=(ansible-core apparmor buildah cpio ipvsadm jq openssh-client prometheus qemu-system-common qemu-system-x86 secilc tcpdump
   wireguard-go)
 command -v dockerd >/dev/null || FULL_TEST_PACKAGES+=(docker.io docker-compose)
 # Tools for `deploy/release.sh`.
@@ -233,7 +233,7 @@ cloud_root() {
 }
 
 # debian13_root DIR: creates a Debian 13 root filesystem with a kernel, firewalls and a registry, none of which is
-# enabled. /opt/containerd2 has containerd and runc of Debian 14. Requires root.
+# enabled. /opt/containerd2 has containerd and runc of Debian 14, and /opt/newest its containerd, Docker and restic. Requires root.
 debian13_root() {
   # shellcheck disable=SC2016 # The inner shell expands it.
   unshare --mount debootstrap --variant=minbase trixie "$1" >/dev/null &&
@@ -250,10 +250,20 @@ debian13_root() {
       cd /tmp
       apt-get download -qq containerd runc
       for package in *.deb; do dpkg -x "$package" /opt/containerd2; done
+      rm runc*.deb
+      apt-get download -qq docker.io docker-buildx docker-cli restic
+      for package in *.deb; do dpkg -x "$package" /opt/newest; done
       sed -i s/forky/trixie/ /etc/apt/sources.list
       rm -r /usr/sbin/policy-rc.d /tmp/*.deb /var/cache/apt/archives/*.deb /var/lib/apt/lists/*
     ' sh systemd-sysv dbus kmod procps curl ca-certificates libmnl0 libnftnl11 "${NODE_PACKAGES[@]}" \
       attr btrfs-progs docker.io docker-buildx docker-cli docker-registry firewalld ufw xfsprogs >/dev/null
+}
+
+# uutils VERSION DIR: builds the coreutils that Ubuntu ships, with a link in DIR/bin for each.
+uutils() {
+  local name
+  CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --locked --debug --features unix --root "$2" "coreutils@$1" || return
+  for name in $("$2/bin/coreutils" --list); do ln -s coreutils "$2/bin/$name"; done
 }
 
 # fresh_debian_root DIR: like debian_root, but the dependencies of Ironclad's package are only in apt's cache.

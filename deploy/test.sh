@@ -104,6 +104,7 @@ install_full_tools() {
   go -C integration-tests/ecosystem/csi-sanity mod download || warn "cannot fetch the VolumeSnapshot CRDs"
 
   fetch debian13 debian13_root
+  fetch uutils uutils 0.8.0
   fetch debian-cloud cloud_root
   if [ -n "${IRONCLAD_ARM64_BINARY:-}" ]; then
     install_missing qemu-system-arm

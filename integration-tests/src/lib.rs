@@ -12,6 +12,7 @@ pub mod host;
 pub mod imports;
 pub mod load;
 pub mod netns;
+pub mod newest;
 pub mod ports;
 pub mod power_cut;
 pub mod processes;

@@ -1,5 +1,6 @@
 //! Tests of API servers that run as separate processes.
 
+pub(crate) mod former_crds;
 pub(crate) mod ha;
 pub(crate) mod health;
 pub(crate) mod history;
@@ -13,6 +14,7 @@ use integration_tests::host::Trial;
 /// Returns the tests of all submodules.
 pub(crate) fn trials() -> Vec<Trial> {
     [
+        former_crds::trials(),
         ha::trials(),
         health::trials(),
         history::trials(),

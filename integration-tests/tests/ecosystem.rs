@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
 use integration_tests::sandbox::sandbox_command;
-use integration_tests::{Cluster, binary_path, host, vm};
+use integration_tests::{Cluster, binary_path, host, newest, vm};
 
 const SCRIPTS_DIR: &str = "integration-tests/ecosystem";
 const OPERATOR: &str = "ironclad-ecosystem-go/bin/operator";
@@ -86,6 +86,16 @@ pub(crate) fn trials() -> Vec<Trial> {
         let name = format!("root_{}_works_across_a_restart", software.replace('-', "_"));
         trials.push(host::trial_unless_missing(&missing, name, move || run_on_cluster(software)));
     }
+
+    let differential = SOFTWARE.iter().filter(|(software, _)| *software == "compose-differential");
+    let files = differential.flat_map(|(_, files)| *files);
+    missing.extend(files.filter(|file| !host::cache_path(file).exists()));
+    missing.extend(newest::missing());
+    trials.push(host::trial_unless_missing(
+        &missing,
+        "root_compose_differential_with_newest_tools",
+        || newest::run_test("ecosystem::root_compose_differential_works_across_a_restart"),
+    ));
 
     trials.push(
         host::trial("operator_works_in_the_sandbox", operator_in_sandbox)

@@ -11,7 +11,7 @@ use integration_tests::host::{self, Trial};
 use integration_tests::netns::NetnsHost;
 use integration_tests::processes::repo_path;
 use integration_tests::systemd::{self, SystemdHost};
-use integration_tests::{binary_path, vm};
+use integration_tests::{binary_path, newest, vm};
 
 use crate::cluster::rolling_upgrade::OLD_BINARY_VARIABLE;
 
@@ -247,6 +247,33 @@ pub(crate) fn trials() -> Vec<Trial> {
         ],
     ));
 
+    let mut newest_missing = storage_missing.clone();
+    newest_missing.extend(newest::missing());
+    trials.extend(host::trials_unless_missing(
+        &newest_missing,
+        vec![
+            ("root_node_storage_drill_moves_with_newest_tools", || {
+                run_on_hosts_from(newest_root, 2, "moves.sh", "")
+            }),
+            ("root_node_storage_drill_runbook_with_newest_tools", || {
+                run_on_hosts_from(newest_root, 2, "runbook.sh", "--one-process")
+            }),
+        ],
+    ));
+
+    // The code of an unoptimized binary alone is most of the host's memory.
+    let mut small_missing = storage_missing.clone();
+    small_missing
+        .extend(["qemu-storage-daemon"].into_iter().filter(|tool| vm::which(tool).is_none()));
+    let is_optimized =
+        binary_path("ironclad").is_ok_and(|path| path.iter().any(|dir| dir == "release"));
+    small_missing.extend((!is_optimized).then_some("PROGRAMS=target/release"));
+    trials.push(host::trial_unless_missing(
+        &small_missing,
+        "root_node_storage_drill_with_256_mib_and_20_iops",
+        || run_on_hosts_from(systemd::debian_root, 1, "small-host.sh", "--one-process"),
+    ));
+
     let mut compose_missing = storage_missing;
     compose_missing
         .extend(COMPOSE_FILES.into_iter().filter(|file| !host::cache_path(file).exists()));
@@ -301,6 +328,19 @@ fn run(script: &mut Command) -> anyhow::Result<()> {
 
 fn run_on_hosts(count: usize, name: &str, argument: &str) -> anyhow::Result<()> {
     run_on_hosts_from(|| systemd::copy_root(DEBIAN_13), count, name, argument)
+}
+
+/// Returns Debian 13 with the tools of [`newest`].
+fn newest_root() -> anyhow::Result<tempfile::TempDir> {
+    let root = systemd::copy_root(DEBIAN_13)?;
+    let mut link = Command::new("sh");
+    link.args([
+        "-ec",
+        r#"cp -a "$0"/* ../../../opt/containerd2/usr/bin/* ../../../opt/newest/usr/bin/restic ."#,
+    ]);
+    link.arg(host::cache_path(newest::UUTILS));
+    run(link.current_dir(root.path().join("usr/local/bin")))?;
+    Ok(root)
 }
 
 fn bootstrap(tool: &str) -> anyhow::Result<()> {

@@ -14,8 +14,9 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use integration_tests::host::Trial;
 use integration_tests::processes::repo_path;
-use integration_tests::{host, vm};
+use integration_tests::{host, newest, vm};
 
+use crate::cluster::compose::Docker;
 use page::{Page, RunsOn, Step};
 use shell::Shell;
 
@@ -64,6 +65,13 @@ pub(crate) fn trials() -> Vec<Trial> {
 
     missing.extend(missing_tools(&["buildah", "restic"]));
     trials.push(host::trial_unless_missing(&missing, "root_tutorial_first_week", run_first_week));
+
+    missing.extend(newest::missing());
+    trials.push(host::trial_unless_missing(
+        &missing,
+        "root_tutorial_first_week_with_newest_tools",
+        || newest::run_test("tutorial::root_tutorial_first_week"),
+    ));
 
     let mut missing = vm::missing_prerequisites();
     missing.extend(missing_clients);
@@ -144,6 +152,16 @@ fn run_first_week() -> anyhow::Result<()> {
     let repo = repo_path("");
     let page = Page::read(&repo.join("docs/operations/first-week.md"))?;
     let shell = Shell::new(&repo, &clients_dir())?;
+
+    // Otherwise Buildah builds the image.
+    let docker = std::env::var_os(newest::VARIABLE).map(|_| Docker::start()).transpose()?;
+    if let Some(docker) = &docker {
+        shell.run(&format!("export DOCKER_HOST={}", docker.address()))?;
+        shell.run(&format!(
+            "mkdir ~/.docker && ln -s {} ~/.docker/cli-plugins",
+            std::env::var(newest::VARIABLE)?
+        ))?;
+    }
 
     with_cluster(&shell, &repo, || {
         let webhook = std::net::TcpListener::bind("127.0.0.1:0")?;

@@ -239,6 +239,9 @@ async fn build_server(
     bootstrap::ensure_bootstrap_objects(&registry, advertised, ctx)
         .await
         .context("failed to create the bootstrap objects")?;
+    controllers::former_crds::move_objects(&storage)
+        .await
+        .context("failed to migrate objects of 0.3.0")?;
     serving_names::start(&registry, config, advertised.ip(), store, ctx)?;
     crd::start(&registry, metrics.clone(), ctx);
     let has_registered =

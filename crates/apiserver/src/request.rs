@@ -7,6 +7,7 @@ use std::time::Duration;
 use api::resource::Resource;
 use apimachinery::Subresource;
 use apimachinery::error::ApiError;
+use apimachinery::raw_json::FieldFilter;
 use auth::User;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -55,6 +56,10 @@ pub(crate) struct WriteOptions {
     pub(crate) validation: FieldValidation,
     /// Whether an apply configuration may omit its name. gRPC allows that, and REST does not.
     pub(crate) named_by_key: bool,
+    /// The UID that a merge patch requires, as if it were in its metadata.
+    pub(crate) required_uid: Option<String>,
+    /// The same for the `resourceVersion`.
+    pub(crate) required_version: Option<String>,
 }
 
 /// The format of a patch.
@@ -86,6 +91,8 @@ pub(crate) struct WatchOptions {
     pub(crate) timeout: Option<Duration>,
     /// Leave undecodable objects out of the initial events, instead of failing.
     pub(crate) skip_undecodable: bool,
+    /// If set, a modification is sent only if it changes one of these fields.
+    pub(crate) relevant_fields: Option<FieldFilter>,
 }
 
 /// The options of a delete.

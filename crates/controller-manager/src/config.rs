@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use auth::pki::{CertKeyPair, CertificateAuthority};
-use client::leader_election::{self, Candidates};
+use client::leader_election;
 use daemon::config::value::{Cidrs, optional};
 use daemon::net::tls::TlsFiles;
 use daemon::{ListenAddress, ServerUrls, ensure_in_range};
@@ -45,9 +45,6 @@ pub struct Config {
     /// 3600. The leader steps down if it cannot renew its lease in two thirds of that time.
     /// Upstream: `--leader-elect-lease-duration`.
     pub leader_elect_lease_duration_s: u32,
-    /// Whether other replicas may exist. This is not a setting: `ironclad up` derives it from the store.
-    #[serde(skip)]
-    pub candidates: Candidates,
     /// Leader election identity. If empty, each process generates its own. A process that restarts
     /// with the same identity takes over its lease immediately.
     #[serde(with = "optional")]
@@ -119,7 +116,6 @@ impl Default for Config {
             load_balancer_pools: Vec::new(),
             leader_elect: true,
             leader_elect_lease_duration_s: leader_election::DEFAULT_LEASE_SECONDS,
-            candidates: Candidates::default(),
             identity: None,
             node_monitor_grace_period_s: 50,
             peer_check: false,

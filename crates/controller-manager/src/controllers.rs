@@ -2,12 +2,14 @@
 
 pub mod admission_policy_status;
 pub mod bootstrap;
+pub mod certificates;
 pub mod clusterrole_aggregation;
 pub mod cronjob;
 pub mod csr;
 pub mod daemonset;
 pub mod deployment;
 pub mod device_taint_eviction;
+pub mod device_taint_rule;
 pub mod disruption;
 pub mod endpoints;
 pub mod endpointslice;

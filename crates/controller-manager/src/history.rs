@@ -41,7 +41,7 @@ fn template_patch(template: &PodTemplateSpec) -> Value {
 /// Returns the pod template stored in a revision.
 #[must_use]
 pub fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
-    let mut template = revision.data.as_ref()?.0.get("spec")?.get("template")?.clone();
+    let mut template = revision.data.0.get("spec")?.get("template")?.clone();
     template.as_object_mut()?.remove("$patch");
     client::json::from_value(template).ok()
 }
@@ -78,21 +78,20 @@ pub fn sync_revisions<T: Object>(
     collisions: Option<i32>,
     is_name_taken: impl Fn(&str) -> bool,
 ) -> SyncedRevisions {
-    let highest = revisions.iter().map(|r| r.revision).max().unwrap_or(0);
+    let highest = revisions.iter().filter_map(|r| r.revision).max().unwrap_or(0);
     let data = template_patch(pod_template);
 
     // Other releases encode the same template differently. Kubernetes before 1.34 adds
     // `creationTimestamp: null`, for example.
     let has_template = |revision: &&Arc<ControllerRevision>| {
-        revision.data.as_ref().is_some_and(|stored| stored.0 == data)
-            || template(revision).as_ref() == Some(pod_template)
+        revision.data.0 == data || template(revision).as_ref() == Some(pod_template)
     };
     let mut newest_first: Vec<_> = revisions.iter().collect();
     newest_first.sort_by_key(|r| r.revision);
     newest_first.reverse();
 
     if let Some(existing) = newest_first.into_iter().find(has_template) {
-        let plan = if existing.revision == highest {
+        let plan = if existing.revision.unwrap_or(0) == highest {
             plan
         } else {
             plan.push(Action::merge(&**existing, json!({"revision": highest + 1})))
@@ -113,8 +112,11 @@ pub fn sync_revisions<T: Object>(
         return SyncedRevisions { plan, newest: None };
     }
 
-    let mut revision = ControllerRevision { revision: highest + 1, ..Default::default() };
-    revision.data = Some(RawExtension(data));
+    let mut revision = ControllerRevision {
+        revision: Some(highest + 1),
+        data: RawExtension(data),
+        ..Default::default()
+    };
     revision.metadata.name = Some(name.clone());
     revision.metadata.namespace.clone_from(&meta.namespace);
 

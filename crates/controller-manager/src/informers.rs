@@ -8,7 +8,9 @@ use k8s_openapi::api::apps::v1::{
 };
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
-use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use k8s_openapi::api::certificates::v1::{
+    CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest,
+};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{
     ConfigMap, Endpoints, Namespace, Node, PersistentVolume, PersistentVolumeClaim,
@@ -18,12 +20,15 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::rbac::v1::ClusterRole;
-use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate, ResourceSlice};
+use k8s_openapi::api::resource::v1::{
+    DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice,
+};
 use k8s_openapi::api::storage::v1::{
     CSIDriver, StorageClass, VolumeAttachment, VolumeAttributesClass,
 };
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
+use crate::controllers::certificates::SERVING_SIGNER;
 use crate::controllers::endpointslice::hints;
 use crate::controllers::volume::{attach_detach, persistent_volume, protection};
 use crate::controllers::{
@@ -106,6 +111,11 @@ pub fn shared_informers(client: &Client) -> CacheBuilder {
         .kind::<HorizontalPodAutoscaler>(InformerSpec::all())
         .kind::<APIService>(InformerSpec::all())
         .kind::<CertificateSigningRequest>(InformerSpec::all())
+        .kind::<ClusterTrustBundle>(
+            InformerSpec::all().fields(&format!("spec.signerName={SERVING_SIGNER}")),
+        )
+        .kind::<PodCertificateRequest>(InformerSpec::all().project(&["metadata.creationTimestamp"]))
+        .kind::<DeviceTaintRule>(InformerSpec::all())
         .kind::<Lease>(
             InformerSpec::compact()
                 .namespace("kube-node-lease")

@@ -104,6 +104,8 @@ pub const CONTROLLERS: &[ControllerDescriptor] = &[
     register::<serviceaccount::RootCaPublisher>(COMPONENT),
     register::<clusterrole_aggregation::ClusterRoleAggregationController>(COMPONENT),
     register::<csr::CsrSigningController>(COMPONENT),
+    register::<controllers::certificates::TrustBundlePublisher>(COMPONENT),
+    register::<controllers::certificates::PodCertificateRequestCleaner>(COMPONENT),
     // Storage.
     register::<protection::PvcProtectionController>(COMPONENT),
     register::<protection::PvProtectionController>("persistentvolume-controller"),
@@ -117,6 +119,7 @@ pub const CONTROLLERS: &[ControllerDescriptor] = &[
     register::<resource_claim::ResourceClaimController>("resource_claim"),
     register::<resource_claim::ResourceClaimReleaseController>(COMPONENT),
     register::<device_taint_eviction::DeviceTaintEvictionController>(COMPONENT),
+    register::<controllers::device_taint_rule::DeviceTaintRuleController>(COMPONENT),
 ];
 
 /// The `main` function of `ironclad-controller-manager`.
@@ -179,11 +182,9 @@ async fn run_with_leader_election(
     }
 
     let identity = config.identity.as_deref().unwrap_or_default();
-    let election = LeaderElectionConfig {
-        candidates: config.candidates.clone(),
-        ..LeaderElectionConfig::new("kube-system", "kube-controller-manager", identity)
-    }
-    .with_lease_seconds(config.leader_elect_lease_duration_s);
+    let election =
+        LeaderElectionConfig::among_hosts("kube-controller-manager", identity, &client, &ctx)
+            .with_lease_seconds(config.leader_elect_lease_duration_s);
     let leader_ctx = ctx.clone();
     let leader_client = client.clone();
 

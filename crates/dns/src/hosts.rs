@@ -12,7 +12,7 @@ use well_known::dns_hosts::{self, CONFIG_MAP, NAMESPACE, is_host_name};
 pub(crate) const CUSTOM_SOURCE: &str = "configmap/ironclad-dns";
 
 pub(crate) fn node_informer() -> InformerSpec<Node> {
-    InformerSpec::all().allow_partial_list(&[]).project(&["metadata.name", "status.addresses"])
+    InformerSpec::all().allow_partial_list(&[]).follow(&["metadata.name", "status.addresses"])
 }
 
 pub(crate) fn config_map_informer() -> InformerSpec<ConfigMap> {

@@ -103,7 +103,7 @@ async fn run_server(config: &Config, channel: Channel, ctx: Context) -> anyhow::
     // If even this one is unreadable, as while a KMS is down, the saved zone is the better one.
     let api_service = [Key::new("default", "kubernetes")];
     let cache = Cache::builder(client.clone())
-        .kind::<Namespace>(InformerSpec::all().allow_partial_list(&[]).project(&["metadata.name"]))
+        .kind::<Namespace>(InformerSpec::all().allow_partial_list(&[]).follow(&["metadata.name"]))
         .kind::<Service>(InformerSpec::all().allow_partial_list(&api_service))
         .kind::<EndpointSlice>(
             InformerSpec::all()

@@ -33,7 +33,9 @@ use host::data_dir::DataDir;
 use host::facts::Role;
 use host::node_address::AddressDetector;
 use host::settings::shared::SharedRecord;
-use kinds::host::{DISK_SPACE_AVAILABLE, DaemonState, DaemonStatus, Host, are_running};
+use kinds::host::{
+    DISK_RESPONSIVE, DISK_SPACE_AVAILABLE, DaemonState, DaemonStatus, Host, are_running,
+};
 use membership::turns::{Participant, Turns};
 use pki::credentials::NodeCredentials;
 use tokio::sync::watch;
@@ -163,12 +165,9 @@ impl HostAgent {
                 hosts: self.hosts.clone(),
                 observe: Box::new(move || problems::LocalState {
                     daemons: probes.borrow().daemons.clone(),
-                    disk_shortage: checks
-                        .borrow()
-                        .failures
-                        .get(DISK_SPACE_AVAILABLE)
-                        .cloned()
-                        .flatten(),
+                    disk_fault: [DISK_SPACE_AVAILABLE, DISK_RESPONSIVE]
+                        .into_iter()
+                        .find_map(|condition| checks.borrow().failures.get(condition)?.clone()),
                 }),
                 check_time,
             };

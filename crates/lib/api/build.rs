@@ -15,7 +15,7 @@ use flate2::Compression;
 use flate2::write::DeflateEncoder;
 
 /// The module of `k8s-openapi` for the Kubernetes version that Ironclad implements.
-const VERSION_MODULE: &str = "src/v1_36";
+const VERSION_MODULE: &str = "src/v1_37";
 
 /// Names the directory of `k8s-openapi`, for builds in which Cargo cannot be asked.
 const SOURCE_VARIABLE: &str = "IRONCLAD_K8S_OPENAPI_DIR";
@@ -36,8 +36,12 @@ fn main() -> Result<()> {
         })?,
     };
 
+    // A test compares our schemas with the same source.
+    let module_dir = crate_dir.join(VERSION_MODULE);
+    println!("cargo:rustc-env=K8S_OPENAPI_MODULE={}", module_dir.display());
+
     let mut descriptions = BTreeMap::new();
-    read_module(&crate_dir.join(VERSION_MODULE), &mut descriptions)?;
+    read_module(&module_dir, &mut descriptions)?;
     ensure!(!descriptions.is_empty(), "found no descriptions in {}", crate_dir.display());
 
     let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());

@@ -104,7 +104,7 @@ pub struct Config {
     /// `kubeReserved`.
     pub kube_reserved: BTreeMap<String, String>,
     /// Hard eviction thresholds, as quantities or percentages. Pods are evicted without a grace
-    /// period. The defaults are 100Mi for `memory.available`, 10% or 5Gi for `nodefs.available`,
+    /// period. The defaults are 10% or 100Mi for `memory.available`, 10% or 5Gi for `nodefs.available`,
     /// and 5% for `nodefs.inodesFree` and `pid.available`. Kubelet: `evictionHard`.
     pub eviction_hard: BTreeMap<String, String>,
     /// Soft eviction thresholds, which must be exceeded for their grace period. Kubelet:

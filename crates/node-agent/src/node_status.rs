@@ -263,6 +263,7 @@ pub fn build_status(
         node_info: Some(NodeSystemInfo {
             architecture: MachineInfo::architecture().to_owned(),
             boot_id: machine.boot_id.clone(),
+            running_in_user_namespace: None,
             container_runtime_version: observed.health.version.clone(),
             kernel_version: machine.kernel.clone(),
             kube_proxy_version: String::new(),

@@ -18,10 +18,12 @@ pub(crate) mod local;
 mod nfs;
 pub(crate) mod object_cache;
 pub(crate) mod plugin_name;
+mod pod_certificate;
 pub mod projected;
 mod pvc;
 pub mod quota;
 pub mod reclaim;
+pub(crate) mod selinux;
 pub(crate) mod stats;
 mod subpath;
 pub(crate) mod watch_manager;
@@ -57,6 +59,7 @@ use crate::pod::runtime_config::{Device, Mount, Propagation, resolve_recursive_r
 use crate::pod::{WaitingReason, is_projected, name, namespace, uid};
 use csi::registry::CsiDriverRegistry;
 use error::VolumeError;
+use pod_certificate::PodCertificate;
 use projected::{FetchedProjections, Medium, VolumeContent, fs_group};
 use quota::ProjectionQuota;
 pub use subpath::read_env_files;
@@ -119,6 +122,8 @@ pub struct VolumeManager {
     metrics: KubeletMetrics,
     /// The tokens by pod UID, then by volume name and path.
     tokens: Arc<Mutex<HashMap<String, HashMap<String, CachedToken>>>>,
+    /// The certificates by pod UID, then by volume name and index.
+    certificates: Arc<Mutex<HashMap<String, HashMap<String, PodCertificate>>>>,
     /// Bounds the concurrent token requests.
     token_requests: Arc<tokio::sync::Semaphore>,
     /// The mounted volumes by pod UID and volume name. They stay usable without the API server.
@@ -177,13 +182,16 @@ pub fn needs_refresh(pod: &Pod) -> bool {
 }
 
 /// Returns whether a pod has volumes that must be polled: PVCs for expansion, CSI volumes for
-/// republishing, and trust bundles.
+/// republishing, trust bundles and certificates.
 #[must_use]
 pub fn needs_polling(pod: &Pod) -> bool {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let is_claim = |v: &Volume| v.persistent_volume_claim.is_some() || v.ephemeral.is_some();
     volumes.into_iter().any(|v| {
-        v.csi.is_some() || is_claim(v) || projected::trust_bundle_projections(v).next().is_some()
+        v.csi.is_some()
+            || is_claim(v)
+            || projected::trust_bundle_projections(v).next().is_some()
+            || projected::certificate_projections(v).next().is_some()
     })
 }
 
@@ -216,6 +224,7 @@ impl VolumeManager {
             metrics: ctx.metrics.get_or_register(),
             tokens,
             mounted,
+            certificates: Arc::default(),
             token_requests: Arc::new(tokio::sync::Semaphore::new(MAX_CONCURRENT_TOKEN_REQUESTS)),
             stats_lock: Arc::default(),
             events: None,
@@ -754,6 +763,7 @@ impl VolumeManager {
     /// If a volume is still in use.
     pub async fn tear_down(&self, uid: &str) -> io::Result<()> {
         self.tokens.lock().remove(uid);
+        self.certificates.lock().remove(uid);
         self.mounted.lock().remove(uid);
 
         // A malformed UID must not resolve to the root directory or escape it.
@@ -776,13 +786,10 @@ impl VolumeManager {
             removed.map_err(|error| io::Error::other(format!("{error:#}")))?;
         }
 
-        match fs::remove_dir_all(dir.join("volumes")) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        daemon::file_tree::remove(&dir.join("volumes"))
     }
 
-    /// Returns the service account tokens and trust bundles of a projected volume, by path.
+    /// Returns the service account tokens, trust bundles and certificates of a projected volume, by path.
     async fn fetch_projections(
         &self,
         pod: &Pod,
@@ -816,6 +823,22 @@ impl VolumeManager {
             projections.extend(certificates.map(|text| (projection.path.clone(), text)));
         }
 
+        for (index, projection) in projected::certificate_projections(volume).enumerate() {
+            let key = format!("{}/{index}", volume.name);
+            let cached =
+                self.certificates.lock().get(uid(pod)).and_then(|all| all.get(&key).cloned());
+            let mut certificate = cached.unwrap_or_default();
+
+            let files =
+                Box::pin(certificate.files(&self.client, pod, projection, self.clock.now())).await;
+            self.certificates
+                .lock()
+                .entry(uid(pod).to_owned())
+                .or_default()
+                .insert(key, certificate);
+            projections.extend(files?);
+        }
+
         Ok(projections)
     }
 
@@ -833,6 +856,7 @@ impl VolumeManager {
 
         let request = TokenRequest {
             spec: Some(TokenRequestSpec {
+                attestations: None,
                 audiences: Some(projection.audience.iter().cloned().collect()),
                 expiration_seconds: Some(seconds),
                 bound_object_ref: Some(BoundObjectReference {

@@ -143,9 +143,9 @@ impl PolicySource {
 /// Starts the informers for what policies select. An absent pod or namespace is allowed nothing.
 fn start_informers(client: Client, ctx: &Context) -> Cache {
     Cache::builder(client)
-        .kind::<Pod>(InformerSpec::all().skip_undecodable().project(&POD_FIELDS))
+        .kind::<Pod>(InformerSpec::all().skip_undecodable().follow(&POD_FIELDS))
         .kind::<Namespace>(InformerSpec::all().skip_undecodable().project(&["metadata"]))
-        .kind::<Node>(InformerSpec::all().skip_undecodable().project(&[
+        .kind::<Node>(InformerSpec::all().skip_undecodable().follow(&[
             "metadata.labels",
             "spec",
             "status.addresses",

@@ -310,7 +310,7 @@ pub(crate) async fn run(
     let Config { node_name: name, node_ip: node_ips, pod_network_backend: backend, .. } = config;
     let fields = ["metadata.name", "spec.podCIDR", "spec.podCIDRs", "status.addresses"];
     let cache =
-        Cache::builder(client).kind::<Node>(InformerSpec::all().project(&fields)).start(&ctx);
+        Cache::builder(client).kind::<Node>(InformerSpec::all().follow(&fields)).start(&ctx);
     let (wake, mut changes) = watch::channel(());
     notify_on_change::<Node>(&cache, &wake, same_node);
 

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolume, PersistentVolumeClaim, Service,
 };
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
+use k8s_openapi::api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
@@ -363,7 +363,7 @@ impl SchedulerCache {
     /// Handles a CSIDriver event.
     pub fn driver_changed(&mut self, key: &Key, new: Option<&CSIDriver>) {
         self.snapshot.storage.update_driver(&key.name, new);
-        self.queue.move_on_event(ON_STORAGE_CHANGED);
+        self.queue.move_on_event(ON_STORAGE_CHANGED.union(ON_ATTACHMENTS_CHANGED));
     }
 
     /// Handles a CSIStorageCapacity event.
@@ -397,6 +397,14 @@ impl SchedulerCache {
         self.snapshot.devices.update_class(&key.name, new);
         // The class may back an extended resource.
         self.queue.move_on_event(ON_DEVICES_CHANGED.union(ON_RESOURCES_CHANGED));
+    }
+
+    /// Handles a DeviceTaintRule event.
+    pub fn taint_rule_changed(&mut self, key: &Key, new: Option<&Arc<DeviceTaintRule>>) {
+        let rules = &mut self.snapshot.devices.taint_rules;
+        rules.remove(&key.name);
+        rules.extend(new.map(|rule| (key.name.clone(), rule.clone())));
+        self.queue.move_on_event(ON_DEVICES_CHANGED);
     }
 
     /// Handles a ResourceSlice event.

@@ -8,7 +8,7 @@ pub(crate) mod plugin_args;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use client::leader_election::{self, Candidates};
+use client::leader_election;
 use daemon::config::value::optional;
 use daemon::net::tls::TlsFiles;
 use daemon::{ListenAddress, ServerUrls, ensure_in_range};
@@ -44,9 +44,6 @@ pub struct Config {
     /// 3600. The leader steps down if it cannot renew its lease in two thirds of that time.
     /// kube-scheduler: `--leader-elect-lease-duration`.
     pub leader_elect_lease_duration_s: u32,
-    /// Whether other replicas may exist. This is not a setting: `ironclad up` derives it from the store.
-    #[serde(skip)]
-    pub candidates: Candidates,
     /// Holder identity for leader election. Empty generates one per process. An instance that
     /// restarts with the same identity resumes its lease immediately.
     #[serde(with = "optional")]
@@ -64,7 +61,6 @@ impl Default for Config {
             profiles: None,
             leader_elect: true,
             leader_elect_lease_duration_s: leader_election::DEFAULT_LEASE_SECONDS,
-            candidates: Candidates::default(),
             identity: None,
         }
     }

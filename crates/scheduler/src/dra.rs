@@ -12,8 +12,9 @@ use std::sync::Arc;
 use cel::Program;
 use client::Key;
 use k8s_openapi::api::resource::v1::{
-    AllocationResult, DeviceClass, DeviceRequestAllocationResult, DeviceSelector, ResourceClaim,
-    ResourceClaimConsumerReference, ResourceClaimStatus, ResourceSlice,
+    AllocationResult, DeviceClaim, DeviceClass, DeviceRequestAllocationResult, DeviceSelector,
+    DeviceTaintRule, ResourceClaim, ResourceClaimConsumerReference, ResourceClaimStatus,
+    ResourceSlice,
 };
 
 use capacity::AllocatedDevices;
@@ -50,6 +51,7 @@ pub struct DraCache {
     /// The API server's current version of each assumed claim.
     pub(crate) informer_claims: HashMap<Key, Arc<ResourceClaim>>,
     pub(crate) classes: BTreeMap<String, Arc<DeviceClass>>,
+    pub(crate) taint_rules: BTreeMap<String, Arc<DeviceTaintRule>>,
     slices: BTreeMap<String, Arc<ResourceSlice>>,
     /// Slice names by node name. Slices that are not local to one node are under the empty name.
     slices_by_node: HashMap<String, BTreeSet<String>>,
@@ -100,7 +102,7 @@ impl DraCache {
             return;
         };
 
-        self.cache_selectors(class.spec.selectors.as_deref().unwrap_or_default());
+        self.cache_selectors(class_selectors(class));
         self.classes.insert(name.to_owned(), class.clone());
     }
 
@@ -134,7 +136,7 @@ impl DraCache {
                 allocator::alternatives(request).for_each(|a| self.compile(a.selectors));
             }
             for class in &classes {
-                self.compile(class.spec.selectors.as_deref().unwrap_or_default());
+                self.compile(class_selectors(class));
             }
         }
 
@@ -149,6 +151,14 @@ impl DraCache {
             }
         }
     }
+}
+
+pub(crate) fn class_selectors(class: &DeviceClass) -> &[DeviceSelector] {
+    class.spec.as_ref().and_then(|spec| spec.selectors.as_deref()).unwrap_or_default()
+}
+
+pub(crate) fn device_claim(claim: &ResourceClaim) -> Option<&DeviceClaim> {
+    claim.spec.as_ref()?.devices.as_ref()
 }
 
 pub(crate) fn status(claim: &ResourceClaim) -> Option<&ResourceClaimStatus> {

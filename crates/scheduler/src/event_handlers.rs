@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolume, PersistentVolumeClaim, Service,
 };
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
+use k8s_openapi::api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
@@ -95,6 +95,7 @@ kinds! {
     CSINode => |state, key, _, new| state.csi_node_changed(key, new.map(|n| &**n));
     VolumeAttachment => |state, key, _, new| state.attachment_changed(key, new.map(|n| &**n));
     DeviceClass => |state, key, _, new| state.device_class_changed(key, new);
+    DeviceTaintRule => |state, key, _, new| state.taint_rule_changed(key, new);
     ResourceSlice => |state, key, _, new| state.resource_slice_changed(key, new);
     ResourceClaim => |state, key, _, new| state.resource_claim_changed(key, new);
     Node => SchedulerCache::node_changed;

@@ -104,11 +104,8 @@ async fn run_with_leader_election(
     }
 
     let identity = config.identity.as_deref().unwrap_or_default();
-    let election = LeaderElectionConfig {
-        candidates: config.candidates.clone(),
-        ..LeaderElectionConfig::new("kube-system", "kube-scheduler", identity)
-    }
-    .with_lease_seconds(config.leader_elect_lease_duration_s);
+    let election = LeaderElectionConfig::among_hosts("kube-scheduler", identity, &client, &ctx)
+        .with_lease_seconds(config.leader_elect_lease_duration_s);
     let leader_client = client.clone();
     let leader_ctx = ctx.clone();
 

@@ -37,6 +37,11 @@ in_network() { nsenter --net --target "$@"; }
 
 start_docker() {
   echo '{}' >"$SCRATCH/daemon.json"
+  if [ -n "${NEWEST_DOCKER_PLUGINS:-}" ]; then
+    echo '{"features": {"containerd-snapshotter": true}}' >"$SCRATCH/daemon.json"
+    mkdir -p "$DOCKER_CONFIG" && ln -s "$NEWEST_DOCKER_PLUGINS" "$DOCKER_CONFIG/cli-plugins"
+    DOCKER_BUILDKIT=1
+  fi
   unshare --net --mount dockerd --config-file "$SCRATCH/daemon.json" --host "$DOCKER_HOST" --pidfile "$SCRATCH/docker.pid" \
     --data-root "$SCRATCH/docker-data" --exec-root "$SCRATCH/run" --exec-opt native.cgroupdriver=cgroupfs \
     --cgroup-parent "/$DOCKER_CGROUP" &>"$RESULTS_DIR/dockerd.log" &

@@ -11,8 +11,9 @@ use integration_tests::{Cluster, SimulatedNodes};
 use k8s_openapi::api::apps::v1::Deployment;
 use serde_json::{Value, json};
 use testkit::wait::{eventually, eventually_within};
-use wire::apiserver::ListChangesRequest;
 use wire::apiserver::history_client::HistoryClient;
+use wire::apiserver::objects_client::ObjectsClient;
+use wire::apiserver::{self as pb, ListChangesRequest};
 
 /// Enough that the API server's background work adds less than half to each count.
 const REQUESTS: u64 = 50;
@@ -157,6 +158,48 @@ async fn each_request_costs_at_most_one_store_call_fsync_and_decode() {
         }
     }
     assert!(differences.is_empty(), "{differences:#?}");
+}
+
+#[tokio::test]
+async fn watch_sends_nothing_for_an_unchanged_projection() -> anyhow::Result<()> {
+    const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+    let servers = ApiServers::start(1).await?;
+    let rest = servers.rest(0).await?;
+    let (_, created) =
+        rest.request(Method::POST, CONFIG_MAPS, r#"{"metadata":{"name":"a"}}"#).await?;
+    for patch in [r#"{"binaryData":{"skipped":""}}"#, r#"{"data":{"sent":""}}"#] {
+        ensure!(rest.request(Method::PATCH, &format!("{CONFIG_MAPS}/a"), patch).await?.0 == 200);
+    }
+
+    let resource =
+        pb::Resource { group: String::new(), version: "v1".into(), resource: "configmaps".into() };
+    let request = pb::WatchRequest {
+        key: Some(pb::Key {
+            resource: Some(resource),
+            namespace: "default".into(),
+            name: String::new(),
+        }),
+        revision: created["metadata"]["resourceVersion"].as_str().unwrap_or_default().parse()?,
+        projection: Some(pb::Projection { fields: vec!["data".into()], ..Default::default() }),
+        skip_unchanged: true,
+        ..Default::default()
+    };
+    let channel = integration_tests::channel(
+        &format!("https://{}", servers.address(0)),
+        &servers.pki(),
+        "admin",
+    )?;
+    let mut watch = ObjectsClient::new(channel).watch(request).await?.into_inner();
+
+    while let Some(event) = watch.message().await? {
+        if event.r#type() == pb::watch_event::Type::Modified {
+            let first: Value = serde_json::from_slice(&event.object.unwrap_or_default().json)?;
+            ensure!(first["data"] == json!({"sent": ""}), "{first}");
+            return Ok(());
+        }
+    }
+    anyhow::bail!("the watch ended")
 }
 
 #[tokio::test]

@@ -6,7 +6,6 @@ pub(crate) mod registry;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use futures::StreamExt as _;
@@ -15,7 +14,6 @@ use integration_tests::host::Trial;
 use integration_tests::load::fetch;
 use integration_tests::{Cluster, binary_path, host};
 use serde_json::json;
-use testkit::wait::eventually_blocking;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
@@ -74,15 +72,10 @@ struct CommandOutput {
 }
 
 const TRUST_BUNDLE_MANIFEST: &str = r#"
-apiVersion: certificates.k8s.io/v1beta1
+apiVersion: certificates.k8s.io/v1
 kind: ClusterTrustBundle
 metadata: {name: "example.com:ca:one"}
-spec:
-  signerName: example.com/ca
-  trustBundle: |
-    -----BEGIN CERTIFICATE-----
-    MQ==
-    -----END CERTIFICATE-----
+spec: {signerName: example.com/ca, trustBundle: PEM}
 ---
 apiVersion: v1
 kind: Pod
@@ -267,26 +260,16 @@ fn check_image_commands(terminal: &Terminal) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Pods can project ClusterTrustBundles once the CRD is installed.
 fn check_trust_bundles(terminal: &Terminal) -> anyhow::Result<()> {
-    let apply = |name: &str, text: &str| {
-        let file = terminal.path(name);
-        std::fs::write(&file, text)?;
-        terminal.ironclad(&["apply", "-f", &file.to_string_lossy()], "")
-    };
-
-    let crd = include_str!("../../../docs/examples/cluster-trust-bundles.yaml");
-    apply("kind.yaml", crd)?.expect_stdout("clustertrustbundles.certificates.k8s.io created")?;
-
-    eventually_blocking(Duration::from_secs(10), "the CRD is established", || {
-        apply("trust.yaml", TRUST_BUNDLE_MANIFEST)?.expect_stdout("pod/trusting created").map(drop)
-    })?;
+    let get_ca = ["get", "configmap", "kube-root-ca.crt", "-o", r"jsonpath={.data.ca\.crt}"];
+    let one = terminal.ironclad(&get_ca, "")?.out;
+    let manifest = TRUST_BUNDLE_MANIFEST.replace("PEM", &format!("{one:?}"));
+    terminal.ironclad(&["apply", "-f", "-"], &manifest)?.expect_stdout("pod/trusting created")?;
 
     terminal.ironclad(&["wait", "--for=condition=Ready", "pod/trusting"], "")?;
     let read = ["exec", "trusting", "--", "/demo", "cat", "/trust/signer", "/trust/one"];
     let read = terminal.ironclad(&read, "")?;
-    let one = "-----BEGIN CERTIFICATE-----\nMQ==\n-----END CERTIFICATE-----\n";
-    ensure!(read.out == [one, one].concat(), "{read:?}");
+    ensure!(read.out == one.repeat(2), "{read:?}");
 
     Ok(())
 }

@@ -12,7 +12,7 @@ use client::Client;
 use integration_tests::host::Trial;
 use integration_tests::load::LoadGenerator;
 use integration_tests::processes::repo_path;
-use integration_tests::{binary_path, host};
+use integration_tests::{binary_path, host, newest};
 use k8s_openapi::api::core::v1::ConfigMap;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -82,6 +82,9 @@ impl Docker {
                 "--host",
                 &format!("unix://{}", path_of("socket")),
             ])
+            .args(
+                std::env::var_os(newest::VARIABLE).map(|_| "--feature=containerd-snapshotter=true"),
+            )
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)

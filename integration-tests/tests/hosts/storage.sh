@@ -183,7 +183,7 @@ add_difficult_files() (
     echo linked >first && ln first second && chown 123:456 first && chmod 4750 first
     setfattr --name user.color --value blue first
     truncate --size 200M sparse && echo end >>sparse
-    ln -s /etc outside && mkfifo pipe
+    ln -s /etc outside && ln -s $'caf\xe9' latin1 && mkfifo pipe
 )
 
 check_difficult_files() (
@@ -191,6 +191,7 @@ check_difficult_files() (
     prints '^2 123:456 4750$' stat --format '%h %u:%g %a' second
     prints '^blue$' getfattr --only-values --name user.color second
     prints '^/etc$' readlink outside
+    [ "$(readlink latin1)" = $'caf\xe9' ]
     [ -p pipe ] && [ "$(tail --bytes 4 sparse)" = end ] && (($(du -k sparse | cut -f1) < 10000))
 )
 

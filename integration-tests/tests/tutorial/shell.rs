@@ -6,7 +6,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use integration_tests::{Cluster, binary_path, host};
+use integration_tests::{Cluster, binary_path, host, newest};
 use nix::sched::{CloneFlags, unshare};
 use regex::Regex;
 use tempfile::TempDir;
@@ -68,7 +68,8 @@ impl Shell {
     pub(super) fn new(repo: &Path, clients_dir: &Path) -> anyhow::Result<Self> {
         // `/usr/bin` has the Python interpreter that finds Debian's packages.
         let search_path = format!(
-            "{}:{}:/usr/bin:{}",
+            "{}{}:{}:/usr/bin:{}",
+            newest::path_prefix(),
             binary_path("ironclad")?.parent().context("no target directory")?.display(),
             clients_dir.display(),
             std::env::var("PATH")?

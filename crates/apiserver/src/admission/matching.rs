@@ -16,9 +16,10 @@ use crate::authorization::backup_secrets::is_backup_secret;
 use crate::conversion;
 use crate::request::{Action, FieldValidation, WriteOptions};
 
-/// The API group that is exempt from policies and webhooks, so that a broken one can always be
-/// removed.
-const EXEMPT_GROUP: &str = "admissionregistration.k8s.io";
+/// The API groups that are exempt from policies and webhooks, so that a broken one can always be
+/// removed, and cannot block authentication or authorization.
+const EXEMPT_GROUPS: [&str; 3] =
+    ["admissionregistration.k8s.io", "authentication.k8s.io", "authorization.k8s.io"];
 
 /// Returns whether policies and webhooks are skipped for this request.
 ///
@@ -32,7 +33,7 @@ pub(super) fn is_exempt(attrs: &AdmissionAttributes<'_>) -> bool {
         Action::Delete(_) => request.subresource == Some(Subresource::Eviction),
         _ => false,
     };
-    request.resource.group == EXEMPT_GROUP
+    EXEMPT_GROUPS.contains(&&*request.resource.group)
         || request.is_internal()
         || already_admitted
         || steers_backups(attrs)

@@ -61,7 +61,7 @@ pub(super) async fn matching_policies(
     let bindings = cache.resource(&[prefix, "admissionpolicybindings"].concat());
     let mut matching = Vec::new();
 
-    if bindings.len() == 0 || is_exempt(attrs) || is_review(attrs) {
+    if bindings.len() == 0 || is_exempt(attrs) {
         return Ok(matching);
     }
 
@@ -115,12 +115,6 @@ pub(super) async fn matching_policies(
         apimachinery::meta::name(&a.policy).cmp(apimachinery::meta::name(&b.policy))
     });
     Ok(matching)
-}
-
-/// Returns whether the request creates a review, such as a TokenReview. Policies cannot match
-/// these, so that a broken policy cannot block authentication or authorization.
-fn is_review(attrs: &AdmissionAttributes<'_>) -> bool {
-    matches!(&*attrs.request.resource.group, "authentication.k8s.io" | "authorization.k8s.io")
 }
 
 /// Returns whether a policy denies the requests that it cannot evaluate.

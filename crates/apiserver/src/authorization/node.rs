@@ -158,6 +158,11 @@ pub(crate) fn authorize_node(
             "list" | "watch" | "deletecollection" => selects_own_node(),
             _ => false,
         },
+        ("certificates.k8s.io", "podcertificaterequests") => match verb {
+            "create" => subresource.is_empty(),
+            _ if is_get => is_on_own_node(&format!("{namespace}/{name}")),
+            _ => is_list && selects_own_node(),
+        },
         ("storage.k8s.io", "volumeattachments") => is_get && is_on_own_node(name),
         ("coordination.k8s.io", "leases") | ("storage.k8s.io", "csinodes") => {
             // The name is unknown when a create is authorized.

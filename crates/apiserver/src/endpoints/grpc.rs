@@ -187,6 +187,7 @@ fn write_options(options: Option<pb::Options>) -> Result<WriteOptions, ApiError>
         manager_given,
         validation,
         named_by_key: true,
+        ..WriteOptions::default()
     })
 }
 
@@ -202,18 +203,6 @@ fn create_call(user: Arc<User>, message: pb::CreateRequest) -> Result<ObjectCall
     let options = write_options(message.options)?;
     let action = Action::Create { body: json_body(message.json), options };
     Ok(ObjectCall { user, key: message.key, subresource: message.subresource, action })
-}
-
-/// Returns the merge patch of a status update, with the item's preconditions added.
-fn status_patch(item: &pb::StatusPatch) -> Result<Bytes, ApiError> {
-    let mut patch = apimachinery::codec::json::parse(&item.merge_patch)?;
-    for (field, value) in [("uid", &item.uid), ("resourceVersion", &item.resource_version)] {
-        if !value.is_empty() {
-            patch.set_at(&["metadata", field], value.as_str());
-        }
-    }
-
-    Ok(patch.to_bytes().into())
 }
 
 impl GrpcService {
@@ -364,29 +353,25 @@ impl GrpcService {
     async fn patch_status(
         &self,
         user: Arc<User>,
-        mut item: pb::StatusPatch,
+        item: pb::StatusPatch,
     ) -> Result<Outcome, ApiError> {
-        let manager = user.name.rsplit(':').next().unwrap_or_default().to_owned();
+        let if_set = |text: String| (!text.is_empty()).then_some(text);
+        let options = WriteOptions {
+            manager: user.name.rsplit(':').next().unwrap_or_default().to_owned(),
+            required_uid: if_set(item.uid),
+            required_version: if_set(item.resource_version),
+            ..WriteOptions::default()
+        };
         let action = Action::Patch {
             kind: if item.strategic { PatchType::Strategic } else { PatchType::Merge },
-            body: json_body(Bytes::new()),
+            body: json_body(item.merge_patch),
             force: false,
-            options: WriteOptions { manager, ..WriteOptions::default() },
+            options,
         };
 
-        // Parse the patch only after authorization.
-        let call = ObjectCall {
-            user,
-            key: item.key.take(),
-            subresource: Subresource::Status.to_string(),
-            action,
-        };
-        let mut request = self.authorizer.authorize_objects(call).await?;
-        if let Action::Patch { body, .. } = &mut request.action {
-            body.bytes = status_patch(&item)?;
-        }
-
-        self.execute(&request).await
+        let subresource = Subresource::Status.to_string();
+        let call = ObjectCall { user, key: item.key, subresource, action };
+        self.execute(&self.authorizer.authorize_objects(call).await?).await
     }
 
     /// Runs the items of a batch concurrently and returns their results in order. The body limit
@@ -504,6 +489,7 @@ impl Objects for GrpcService {
             initial_events: wants_initial_events.then_some(true),
             timeout: None,
             skip_undecodable: message.skip_undecodable,
+            relevant_fields: message.skip_unchanged.then(|| projection.relevant_fields()),
         });
 
         let Outcome::Watch(watcher) = self.run(user, message.key, action).await? else {

@@ -104,7 +104,7 @@ impl Configuration {
         }
 
         let activate = |(name, schema): (String, FlowSchema)| {
-            let spec = schema.spec?;
+            let spec = schema.spec;
             let level_name = spec.priority_level_configuration.name.as_str();
             let level = levels.get(level_name)?.clone();
 
@@ -162,7 +162,7 @@ struct LevelSpec {
 
 impl LevelSpec {
     fn new(object: &PriorityLevelConfiguration) -> Self {
-        let spec = object.spec.clone().unwrap_or_default();
+        let spec = object.spec.clone();
         let number = |value: Option<i32>| value.and_then(|number| u64::try_from(number).ok());
         let count =
             |value: Option<i32>| value.and_then(|number| usize::try_from(number).ok()).unwrap_or(1);
@@ -177,7 +177,7 @@ impl LevelSpec {
             };
         };
 
-        let queuing = limited.limit_response.and_then(|response| response.queuing);
+        let queuing = limited.limit_response.queuing;
         Self {
             limiting: queuing.map_or(Limiting::Reject, |queuing| {
                 Limiting::Queue(Queuing {

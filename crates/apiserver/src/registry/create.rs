@@ -228,7 +228,7 @@ impl Registry {
         };
         admission::mutate(&mut attrs).await?;
 
-        drop_disabled_fields(attrs.object, None, resource, &self.storage.catalog.load());
+        drop_disabled_fields(attrs.object, None, resource);
         if !has_own_labels {
             (resource.strategy.reset_defaulted_labels)(attrs.object);
         }

@@ -135,7 +135,15 @@ impl Registry {
             return Err(ApiError::UnsupportedPatchType);
         }
 
-        let patch = parse_patch(body, kind)?;
+        let mut patch = parse_patch(body, kind)?;
+        let preconditions =
+            [("uid", &options.required_uid), ("resourceVersion", &options.required_version)];
+        for (field, required) in preconditions {
+            if let Some(required) = required {
+                patch.value.set_at(&["metadata", field], required.as_str());
+            }
+        }
+
         let change = |old: Option<&Value>| {
             let old = old.ok_or_else(|| request.not_found())?;
             patch_object(request, old, kind, &patch, options.validation)
@@ -492,7 +500,7 @@ impl Registry {
             old: Some(old),
         };
         admission::mutate(&mut attrs).await?;
-        drop_disabled_fields(attrs.object, Some(old), resource, &self.storage.catalog.load());
+        drop_disabled_fields(attrs.object, Some(old), resource);
 
         let normalized_old = strategy::align_quantity_notation(attrs.object, old, resource);
         let comparable_old = normalized_old.as_ref().unwrap_or(old);

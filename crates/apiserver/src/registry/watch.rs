@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use api::resource::Resource;
 use apimachinery::error::ApiError;
+use apimachinery::raw_json::FieldFilter;
 use apimachinery::value::Value;
 use storage_format::keys::cache_key;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -77,6 +78,8 @@ pub(crate) struct Watcher {
     /// Set while the watcher is caught up and waiting for a relevant change.
     wakeup: Option<Wakeup>,
     filter: SelectionPredicate,
+    /// See [`WatchOptions::relevant_fields`].
+    relevant_fields: Option<FieldFilter>,
     redaction: Redaction,
     /// The Node that the client's certificate depends on. The watch ends when it is deleted.
     node_binding: Option<NodeBinding>,
@@ -201,13 +204,37 @@ impl Watcher {
         let Some(last) = changes.last() else { return false };
         self.revision = last.revision;
 
+        let mut ends_with_skipped = false;
         for change in changes {
-            if let Some(event) = self.to_event(change) {
+            let Some(event) = self.to_event(change) else { continue };
+            ends_with_skipped = self.is_irrelevant(change, &event);
+            if !ends_with_skipped {
                 self.pending.push_back(event);
             }
         }
 
+        // The client may be waiting for the revision of a skipped change.
+        if ends_with_skipped {
+            self.pending.push_back(bookmark_event(
+                &self.resource,
+                self.revision,
+                Bookmark::Progress,
+            ));
+        }
         true
+    }
+
+    /// Returns whether `event` is a modification that changes none of the relevant fields. It
+    /// compares the objects as served, so it reveals nothing about a redacted field.
+    fn is_irrelevant(&self, change: &CacheEvent, event: &WatchEvent) -> bool {
+        let (Some(fields), Some(before), EventKind::Modified) =
+            (&self.relevant_fields, &change.before, event.kind)
+        else {
+            return false;
+        };
+
+        let before = self.make_event(event.kind, before.clone());
+        fields.project(&before.entry.json()) == fields.project(&event.entry.json())
     }
 
     /// Converts a change's objects to the watched version.
@@ -379,6 +406,7 @@ impl Registry {
                 filter.name(),
             ),
             filter,
+            relevant_fields: options.relevant_fields.clone(),
             redaction,
             node_binding: NodeBinding::for_request(
                 &self.storage.cache,

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use apimachinery::error::ApiError;
@@ -179,6 +180,8 @@ pub(crate) struct Etcd {
     batcher: TxnBatcher,
     /// Tracks the transactions in flight.
     in_flight: TaskTracker,
+    /// Whether the last transaction has timed out.
+    is_stalled: Arc<AtomicBool>,
 }
 
 impl Etcd {
@@ -192,6 +195,7 @@ impl Etcd {
             encryption,
             batcher: TxnBatcher::start(channel, ctx),
             in_flight: TaskTracker::new(),
+            is_stalled: Arc::default(),
         }
     }
 
@@ -324,6 +328,11 @@ impl Etcd {
         })
     }
 
+    /// Returns whether the store accepts writes, but does not complete them in time.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::Relaxed)
+    }
+
     /// Commits all writes atomically if every precondition holds.
     pub(crate) async fn txn(
         &self,
@@ -363,7 +372,10 @@ impl Etcd {
             }
         };
 
-        let response = with_timeout(call).await?;
+        let response = with_timeout(call).await.map_err(StoreError::from);
+        self.is_stalled.store(matches!(response, Err(StoreError::Timeout)), Ordering::Relaxed);
+
+        let response = response?;
         if response.succeeded {
             return Ok(TxnResult::Committed(response.header.unwrap_or_default().revision));
         }

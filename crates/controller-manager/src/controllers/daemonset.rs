@@ -116,7 +116,7 @@ pub struct DaemonSetState {
 pub struct DaemonSetController;
 
 fn selector(set: &DaemonSet) -> Option<&LabelSelector> {
-    set.spec.as_ref().map(|s| &s.selector)
+    Some(&set.spec.selector)
 }
 
 impl Controller for DaemonSetController {
@@ -184,7 +184,7 @@ impl Controller for DaemonSetController {
 
     fn reconcile(state: &DaemonSetState, now: Timestamp) -> Plan {
         let set = &*state.set;
-        let Some(spec) = &set.spec else { return Plan::new() };
+        let spec = &set.spec;
         let plan =
             claim_objects(Plan::new(), set, selector(set), &[], &state.orphaned_revisions).plan;
 
@@ -353,7 +353,7 @@ fn group_by_node(owned: &[Arc<Pod>]) -> PodsByNode<'_> {
 }
 
 fn compute_node_eligibility(set: &DaemonSet, nodes: &[Arc<Node>]) -> Arc<[NodeEligibility]> {
-    let spec = set.spec.as_ref().and_then(|s| s.template.spec.clone()).unwrap_or_default();
+    let spec = set.spec.template.spec.clone().unwrap_or_default();
     let pinned_node = spec.node_name.as_deref().filter(|n| !n.is_empty());
     let tolerations = daemon_tolerations(&spec);
 
@@ -426,10 +426,9 @@ struct DaemonSetSync<'a> {
 impl<'a> DaemonSetSync<'a> {
     /// Returns `maxSurge` and `maxUnavailable` as pod counts.
     fn rolling_update_limits(&self) -> RollingUpdateLimits {
-        let spec = self.set.spec.as_ref();
         let desired = self.nodes.iter().filter(|eligibility| eligibility.should_run);
         let desired = i32::try_from(desired.count()).unwrap_or(i32::MAX);
-        let rolling = spec.and_then(|s| s.update_strategy.as_ref());
+        let rolling = self.set.spec.update_strategy.as_ref();
         let rolling = rolling.and_then(|s| s.rolling_update.as_ref());
         let surge = scaled_int_or_percent(rolling.and_then(|r| r.max_surge.as_ref()), desired, 0);
         let unavailable =
@@ -441,7 +440,7 @@ impl<'a> DaemonSetSync<'a> {
     }
 
     fn is_available(&self, pod: &Pod) -> bool {
-        let min_ready_s = self.set.spec.as_ref().and_then(|s| s.min_ready_seconds).unwrap_or(0);
+        let min_ready_s = self.set.spec.min_ready_seconds.unwrap_or(0);
         seconds_until_available(pod, min_ready_s, self.now) == Some(0)
     }
 
@@ -513,7 +512,7 @@ impl<'a> DaemonSetSync<'a> {
 
         // Requeue when the next ready pod becomes available.
         for pod in self.by_node.values().flatten().filter(|p| is_ready(p)) {
-            let min_ready_s = self.set.spec.as_ref().and_then(|s| s.min_ready_seconds);
+            let min_ready_s = self.set.spec.min_ready_seconds;
             let until_available =
                 seconds_until_available(pod, min_ready_s.unwrap_or(0), self.now).unwrap_or(0);
 
@@ -588,7 +587,7 @@ impl<'a> DaemonSetSync<'a> {
 
     /// Builds a daemon pod for `node`.
     fn new_pod(&self, node: &str) -> core::Pod {
-        let template = self.set.spec.as_ref().map(|s| s.template.clone()).unwrap_or_default();
+        let template = self.set.spec.template.clone();
         let mut metadata = metadata_from_template(template.metadata);
         let name = self.set.metadata.name.as_deref().unwrap_or_default();
         metadata.generate_name = Some(crate::pod_control::pod_name_prefix(name));
@@ -640,7 +639,7 @@ fn update_status(
     now: Timestamp,
 ) -> Plan {
     let set = &*state.set;
-    let Some(spec) = &set.spec else { return plan };
+    let spec = &set.spec;
     let mut desired = 0;
     let mut current = 0;
     let mut misscheduled = 0;

@@ -132,7 +132,7 @@ impl Controller for DeploymentController {
 
     fn reconcile(state: &DeploymentState, now: Timestamp) -> Plan {
         let deployment = &*state.deployment;
-        let Some(spec) = &deployment.spec else { return Plan::new() };
+        let spec = &deployment.spec;
         if deployment.metadata.deletion_timestamp.is_some() {
             return status::plan(Plan::new(), state, now);
         }
@@ -206,11 +206,11 @@ impl Controller for DeploymentController {
 }
 
 fn selector(deployment: &Deployment) -> Option<&LabelSelector> {
-    deployment.spec.as_ref().map(|s| &s.selector)
+    Some(&deployment.spec.selector)
 }
 
 pub(crate) fn replicas(set: &ReplicaSet) -> i32 {
-    set.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1)
+    set.spec.replicas.unwrap_or(1)
 }
 
 /// Returns the sum of the sets' `spec.replicas`, each of which can be `i32::MAX`.
@@ -263,10 +263,8 @@ pub(crate) fn find_new_replica_set<'a>(
     deployment: &Deployment,
     sets: &'a [Arc<ReplicaSet>],
 ) -> Option<&'a Arc<ReplicaSet>> {
-    let desired = normalized_template(deployment.spec.as_ref().map(|s| &s.template));
-    sets.iter().find(|set| {
-        normalized_template(set.spec.as_ref().and_then(|s| s.template.as_ref())) == desired
-    })
+    let desired = normalized_template(Some(&deployment.spec.template));
+    sets.iter().find(|set| normalized_template(set.spec.template.as_ref()) == desired)
 }
 
 fn new_replica_set_name(deployment: &Deployment) -> String {
@@ -277,7 +275,7 @@ fn new_replica_set_name(deployment: &Deployment) -> String {
 }
 
 fn hash(deployment: &Deployment) -> String {
-    let template = without_hash_label(deployment.spec.as_ref().map(|s| &s.template));
+    let template = without_hash_label(Some(&deployment.spec.template));
     template_hash(&template, deployment.status.as_ref().and_then(|s| s.collision_count))
 }
 
@@ -314,7 +312,7 @@ pub(crate) fn resolve_fenceposts(spec: &DeploymentSpec) -> RollingUpdateLimits {
 /// Returns the patch and the event that scale a ReplicaSet to `count`, or `None` if it is up to
 /// date.
 fn scale_actions(state: &DeploymentState, set: &ReplicaSet, count: i32) -> Option<[Action; 2]> {
-    let spec = state.deployment.spec.as_ref()?;
+    let spec = &state.deployment.spec;
     let desired = spec.replicas.unwrap_or(1);
     let maximum = desired.saturating_add(resolve_fenceposts(spec).max_surge);
     let current = replicas(set);
@@ -446,7 +444,7 @@ fn scale_down_old_replica_sets(
 /// Handles a change of `spec.replicas`. During a rollout, scales the active ReplicaSets
 /// proportionally.
 fn scale_proportionally(plan: Plan, state: &DeploymentState) -> Plan {
-    let Some(spec) = &state.deployment.spec else { return plan };
+    let spec = &state.deployment.spec;
     let desired = spec.replicas.unwrap_or(1);
     let new = find_new_replica_set(&state.deployment, &state.sets);
     let mut running: Vec<&Arc<ReplicaSet>> =
@@ -565,7 +563,7 @@ fn create_replica_set(
     set.metadata.annotations = Some(annotations);
     set.metadata.owner_references = Some(vec![controller_ref(deployment)]);
 
-    let set_spec = set.spec.get_or_insert_default();
+    let set_spec = &mut set.spec;
     set_spec.replicas = Some(count);
     set_spec.min_ready_seconds = spec.min_ready_seconds;
     set_spec.selector = selector;
@@ -624,8 +622,8 @@ fn sync_new_replica_set(plan: Plan, state: &DeploymentState, new: &ReplicaSet) -
         patch.insert("metadata".into(), json!({ "annotations": annotations }));
     }
 
-    let desired = state.deployment.spec.as_ref().and_then(|s| s.min_ready_seconds);
-    if new.spec.as_ref().and_then(|s| s.min_ready_seconds).unwrap_or(0) != desired.unwrap_or(0) {
+    let desired = state.deployment.spec.min_ready_seconds;
+    if new.spec.min_ready_seconds.unwrap_or(0) != desired.unwrap_or(0) {
         patch.insert("spec".into(), json!({ "minReadySeconds": desired.unwrap_or(0) }));
     }
 

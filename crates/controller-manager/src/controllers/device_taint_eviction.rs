@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use client::informer::Delta;
 use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger};
+use component_helpers::device_taints::rule_selects;
 use jiff::Timestamp;
 use k8s_openapi::api::resource::v1::{
-    DeviceRequestAllocationResult, DeviceTaint, DeviceToleration, ResourceClaim, ResourceSlice,
+    DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, DeviceToleration, ResourceClaim,
+    ResourceSlice,
 };
 
 use super::resource_claim::{index_by_resource_claim, is_reserved};
@@ -40,12 +42,12 @@ pub fn index_by_pool(slice: &ResourceSlice) -> Vec<String> {
     vec![format!("{}/{}", slice.spec.driver, slice.spec.pool.name)]
 }
 
-fn allocation_results(claim: &ResourceClaim) -> &[DeviceRequestAllocationResult] {
+pub(super) fn allocation_results(claim: &ResourceClaim) -> &[DeviceRequestAllocationResult] {
     let devices = claim.status.as_ref().and_then(|s| s.allocation.as_ref()?.devices.as_ref());
     devices.and_then(|d| d.results.as_deref()).unwrap_or_default()
 }
 
-fn pods_using_claim(cache: &Cache, claim: &Key) -> Vec<Key> {
+pub(super) fn pods_using_claim(cache: &Cache, claim: &Key) -> Vec<Key> {
     let pods = cache.by_index::<Pod>("resource-claim", &claim.to_string());
     pods.iter().map(|pod| Key::from_meta(&pod.metadata)).collect()
 }
@@ -85,6 +87,10 @@ impl Controller for DeviceTaintEvictionController {
         }),
         Trigger::keys("ResourceClaim", |cache, changed| pods_using_claim(cache, changed.key)),
         Trigger::keys("ResourceSlice", pods_using_pool),
+        Trigger::keys("DeviceTaintRule", |cache, _| {
+            let claims = cache.keys("ResourceClaim");
+            claims.iter().flat_map(|claim| pods_using_claim(cache, claim)).collect()
+        }),
     ];
 
     fn observe(cache: &Cache, key: &Key) -> Option<DeviceTaintState> {
@@ -96,6 +102,7 @@ impl Controller for DeviceTaintEvictionController {
 
         let claims = claim_keys.iter().filter_map(|claim| claim.split_once('/'));
         let claims = claims.filter_map(|(ns, name)| cache.get::<ResourceClaim>(ns, name));
+        let rules = cache.list::<DeviceTaintRule>();
         let mut taints = Vec::new();
 
         for claim in claims.filter(|claim| is_reserved(claim, &pod)) {
@@ -111,11 +118,16 @@ impl Controller for DeviceTaintEvictionController {
                 let devices = slices.flat_map(|slice| slice.spec.devices.iter().flatten());
                 let device = devices.filter(|device| device.name == result.device);
                 let device_taints = device.flat_map(|device| device.taints.iter().flatten());
+                let rules = rules.iter().filter(|rule| {
+                    rule_selects(rule, &result.driver, &result.pool, &result.device)
+                });
                 let tolerations = result.tolerations.clone().unwrap_or_default();
-                taints.extend(device_taints.map(|taint| AllocatedTaint {
-                    taint: taint.clone(),
-                    tolerations: tolerations.clone(),
-                }));
+                taints.extend(device_taints.chain(rules.map(|rule| &rule.spec.taint)).map(
+                    |taint| AllocatedTaint {
+                        taint: taint.clone(),
+                        tolerations: tolerations.clone(),
+                    },
+                ));
             }
         }
 
@@ -152,7 +164,7 @@ impl Controller for DeviceTaintEvictionController {
 }
 
 /// Returns the seconds until the taint evicts the pod, or `None` if it never does.
-fn seconds_until_eviction(
+pub(super) fn seconds_until_eviction(
     taint: &DeviceTaint,
     tolerations: &[DeviceToleration],
     now: Timestamp,
@@ -215,6 +227,7 @@ mod tests {
                 InformerSpec::all(),
                 vec![client::json::from_value(claim).unwrap()],
             )
+            .with_objects::<DeviceTaintRule>(InformerSpec::all(), Vec::new())
             .with_objects(
                 InformerSpec::all().index("pool", index_by_pool),
                 vec![slice(1, &old), slice(2, &taints)],

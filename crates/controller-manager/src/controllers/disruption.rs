@@ -262,7 +262,7 @@ struct OwnerScale {
 fn cached_scale(cache: &Cache, namespace: &str, owner: &OwnerReference) -> Option<OwnerScale> {
     if owner.kind == "StatefulSet" {
         let set = cache.get::<StatefulSet>(namespace, &owner.name)?;
-        let replicas = set.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1);
+        let replicas = set.spec.replicas.unwrap_or(1);
         return Some(OwnerScale { uid: owner.uid.clone(), replicas });
     }
 
@@ -277,8 +277,8 @@ fn cached_scale(cache: &Cache, namespace: &str, owner: &OwnerReference) -> Optio
     let deployment = parent.and_then(|o| cache.get::<Deployment>(namespace, &o.name));
 
     let replicas = match &deployment {
-        Some(deployment) => deployment.spec.as_ref().and_then(|s| s.replicas),
-        None => set.spec.as_ref().and_then(|s| s.replicas),
+        Some(deployment) => deployment.spec.replicas,
+        None => set.spec.replicas,
     };
 
     let uid = parent.map_or(&owner.uid, |o| &o.uid);

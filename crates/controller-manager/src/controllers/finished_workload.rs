@@ -40,11 +40,11 @@ impl Workload for Deployment {
     const WORKLOAD_KIND: &'static str = "Deployment";
 
     fn template(&self) -> Option<&PodTemplateSpec> {
-        Some(&self.spec.as_ref()?.template)
+        Some(&self.spec.template)
     }
 
     fn replicas(&self) -> Option<i32> {
-        self.spec.as_ref()?.replicas
+        self.spec.replicas
     }
 
     fn current_pods(&self, cache: &Cache) -> Option<Vec<Arc<Pod>>> {
@@ -64,11 +64,11 @@ impl Workload for StatefulSet {
     const WORKLOAD_KIND: &'static str = "StatefulSet";
 
     fn template(&self) -> Option<&PodTemplateSpec> {
-        Some(&self.spec.as_ref()?.template)
+        Some(&self.spec.template)
     }
 
     fn replicas(&self) -> Option<i32> {
-        self.spec.as_ref()?.replicas
+        self.spec.replicas
     }
 
     fn current_pods(&self, cache: &Cache) -> Option<Vec<Arc<Pod>>> {

@@ -43,6 +43,9 @@ const MAX_CONCURRENT_SYNCS: usize = 16;
 /// Default fraction by which a metric may deviate from its target without causing scaling.
 const DEFAULT_TOLERANCE: f64 = 0.1;
 
+/// The condition that tells a target that the HPA has scaled to zero from one that a user has.
+const SCALED_TO_ZERO: &str = "ScaledToZero";
+
 /// The time between two reconciles of every HPA.
 #[derive(Clone, Copy, Debug)]
 pub struct HpaSyncPeriod(pub Duration);
@@ -296,7 +299,7 @@ impl HorizontalController<'_> {
                 self.ctx.clock.monotonic(),
             );
             status_builder.set_behavior_conditions(&normalized);
-            desired = normalized.replicas;
+            desired = normalized.replicas.max(spec.min_replicas.unwrap_or(1).into());
         } else if let Some(bound) = clamp_if_out_of_bounds(spec, scale.spec_replicas) {
             desired = bound;
         }
@@ -334,6 +337,7 @@ impl HorizontalController<'_> {
             "SucceededRescale",
             &message,
         );
+        status_builder.set_scaled_to_zero(desired == 0);
         status_builder.last_scale_time = Some(now);
         status_builder.desired = desired;
 
@@ -379,7 +383,8 @@ impl HorizontalController<'_> {
         namespace: &str,
         status_builder: &mut StatusBuilder<'_>,
     ) -> Result<Recommendation, RecommendationError> {
-        if scale.spec_replicas == 0 && spec.min_replicas != Some(0) {
+        // A workload that a user has scaled to zero stays there.
+        if scale.spec_replicas == 0 && !status_builder.has_scaled_to_zero() {
             let message = "scaling is disabled since the replica count of the target is zero";
             status_builder.set_condition(
                 "ScalingActive",
@@ -388,6 +393,14 @@ impl HorizontalController<'_> {
                 message,
             );
             return Ok(Recommendation::default());
+        }
+
+        if scale.spec_replicas == 0 && spec.min_replicas != Some(0) {
+            let reason = "Current number of replicas below Spec.MinReplicas".to_owned();
+            return Ok(Recommendation {
+                replicas: Some(spec.min_replicas.unwrap_or(1).into()),
+                reason,
+            });
         }
 
         if clamp_if_out_of_bounds(spec, scale.spec_replicas).is_some() {
@@ -567,11 +580,27 @@ impl<'a> StatusBuilder<'a> {
             reason: Some(reason.to_owned()),
             message: Some(message.to_owned()),
             last_transition_time: since,
+            observed_generation: self.hpa.metadata.generation,
         };
         match position {
             Some(position) => self.conditions[position] = condition,
             None => self.conditions.push(condition),
         }
+    }
+
+    fn has_scaled_to_zero(&self) -> bool {
+        self.conditions
+            .iter()
+            .any(|condition| condition.type_ == SCALED_TO_ZERO && condition.status == "True")
+    }
+
+    fn set_scaled_to_zero(&mut self, is_zero: bool) {
+        let (status, reason, verb) = match is_zero {
+            true => (ConditionStatus::True, "ScaledToZero", "scaled"),
+            false => (ConditionStatus::False, "NotScaledToZero", "did not scale"),
+        };
+        let message = format!("the HPA controller {verb} the workload to zero");
+        self.set_condition(SCALED_TO_ZERO, status, reason, &message);
     }
 
     /// Records the metric results and returns the highest proposed replica count.

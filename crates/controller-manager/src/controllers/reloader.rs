@@ -46,7 +46,7 @@ macro_rules! workloads {
     ($($kind:ty),*) => {
         $(impl Workload for $kind {
             fn pod_spec(&self) -> Option<&PodSpec> {
-                self.spec.as_ref()?.template.spec.as_ref()
+                self.spec.template.spec.as_ref()
             }
         })*
     };

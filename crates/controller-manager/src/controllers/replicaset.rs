@@ -92,7 +92,7 @@ impl Controller for ReplicaSetController {
 
 impl ReplicaSetState {
     fn replica_spec(&self) -> Option<ReplicaSpec<'_>> {
-        let spec = self.set.spec.as_ref()?;
+        let spec = &self.set.spec;
         let status = self.set.status.as_ref();
         Some(ReplicaSpec {
             replicas: spec.replicas.unwrap_or(1),
@@ -178,7 +178,13 @@ impl ReplicationControllerState {
 fn convert_condition(condition: &ReplicationControllerCondition) -> ReplicaSetCondition {
     let ReplicationControllerCondition { last_transition_time, message, reason, status, type_ } =
         condition.clone();
-    ReplicaSetCondition { last_transition_time, message, reason, status, type_ }
+    ReplicaSetCondition {
+        last_transition_time,
+        message,
+        reason,
+        status: Some(status),
+        type_: Some(type_),
+    }
 }
 
 /// Converts a ReplicationController's label map to a `LabelSelector`.
@@ -188,7 +194,7 @@ fn map_selector(rc: &ReplicationController) -> Option<LabelSelector> {
 }
 
 fn selector(set: &ReplicaSet) -> Option<&LabelSelector> {
-    set.spec.as_ref().map(|s| &s.selector)
+    Some(&set.spec.selector)
 }
 
 /// The fields that ReplicaSets and ReplicationControllers have in common.
@@ -281,11 +287,11 @@ impl ReplicaSpec<'_> {
         now: Timestamp,
     ) -> Vec<ReplicaSetCondition> {
         let mut conditions = self.conditions.clone();
-        let position = conditions.iter().position(|c| c.type_ == REPLICA_FAILURE);
+        let position = conditions.iter().position(|c| c.type_.as_deref() == Some(REPLICA_FAILURE));
         match (failure, position) {
             (Some((reason, error)), None) => conditions.push(ReplicaSetCondition {
-                type_: REPLICA_FAILURE.to_owned(),
-                status: "True".to_owned(),
+                type_: Some(REPLICA_FAILURE.to_owned()),
+                status: Some("True".to_owned()),
                 reason: Some(reason.to_owned()),
                 message: Some(error.to_string()),
                 last_transition_time: Some(Time(now)),

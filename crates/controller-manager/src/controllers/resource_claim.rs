@@ -258,8 +258,9 @@ fn claim_from_template(
         prefix = format!("{}-{}", shorten(pod_name), shorten(name));
     }
 
-    let mut claim = ResourceClaim { spec: template.spec.spec.clone(), ..ResourceClaim::default() };
-    let meta = template.spec.metadata.clone().unwrap_or_default();
+    let template_spec = template.spec.clone().unwrap_or_default();
+    let mut claim = ResourceClaim { spec: template_spec.spec, ..ResourceClaim::default() };
+    let meta = template_spec.metadata.unwrap_or_default();
     claim.metadata.generate_name = Some(prefix);
     claim.metadata.namespace.clone_from(&pod.metadata.namespace);
     claim.metadata.labels = meta.labels;

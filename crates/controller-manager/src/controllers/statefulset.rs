@@ -62,7 +62,7 @@ pub struct StatefulSetState {
 pub struct StatefulSetController;
 
 fn selector(set: &StatefulSet) -> Option<&LabelSelector> {
-    set.spec.as_ref().map(|s| &s.selector)
+    Some(&set.spec.selector)
 }
 
 /// Parses a pod's ordinal from its name.
@@ -143,7 +143,7 @@ impl Controller for StatefulSetController {
 
     fn reconcile(state: &StatefulSetState, now: Timestamp) -> Plan {
         let set = &*state.set;
-        let Some(spec) = &set.spec else { return Plan::new() };
+        let spec = &set.spec;
         let plan =
             claim_objects(Plan::new(), set, selector(set), &[], &state.orphaned_revisions).plan;
 
@@ -233,7 +233,7 @@ impl Controller for StatefulSetController {
 
 /// Returns the volume claim templates with their names.
 fn templates(set: &StatefulSet) -> impl Iterator<Item = (&str, &PersistentVolumeClaim)> {
-    let templates = set.spec.iter().flat_map(|s| s.volume_claim_templates.iter().flatten());
+    let templates = set.spec.volume_claim_templates.iter().flatten();
     templates.filter_map(|t| Some((t.metadata.name.as_deref()?, t)))
 }
 

@@ -1,8 +1,7 @@
 //! The storage version migrator (KEP-4192): rewrites every object of a resource in its current
 //! storage version.
 //!
-//! The resource exists only after `docs/examples/storage-version-migrations.yaml` is applied, so
-//! the garbage collector, which watches all resources, signals changes. An interrupted migration
+//! The garbage collector, which watches all resources, signals changes. An interrupted migration
 //! restarts from the beginning; objects that are already migrated cause no write.
 
 use std::sync::Arc;
@@ -29,8 +28,7 @@ const CRD_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The fields of a StorageVersionMigration that the migrator reads. A CRD serves the resource, so
-/// every field is optional.
+/// The fields of a StorageVersionMigration that the migrator reads.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Migration {
@@ -263,11 +261,7 @@ fn decode<T: DeserializeOwned>(object: &pb::Object) -> Result<T, Error> {
 }
 
 fn migration_resource() -> Kind {
-    Kind {
-        group: GROUP.into(),
-        version: "v1beta1".into(),
-        resource: "storageversionmigrations".into(),
-    }
+    Kind { group: GROUP.into(), version: "v1".into(), resource: "storageversionmigrations".into() }
 }
 
 fn crd_resource() -> Kind {

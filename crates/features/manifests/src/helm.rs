@@ -156,7 +156,12 @@ pub async fn run(config: Config, channel: Channel, ctx: Context) {
         lease_duration: Duration::from_secs(60),
         renew_deadline: Duration::from_secs(45),
         retry_period: Duration::from_secs(10),
-        ..LeaderElectionConfig::new("kube-system", "ironclad-helm-controller", &config.identity)
+        ..LeaderElectionConfig::among_hosts(
+            "ironclad-helm-controller",
+            &config.identity,
+            &client,
+            &ctx,
+        )
     };
     let events = Recorder::start(client.clone(), "helm-controller", "", &ctx);
 

@@ -83,13 +83,13 @@ impl Election {
 pub struct LocalState {
     /// The last probe of each daemon.
     pub daemons: Vec<DaemonStatus>,
-    /// Which disk is nearly full, if one is.
-    pub disk_shortage: Option<String>,
+    /// Which disk is nearly full or slow, if one is.
+    pub disk_fault: Option<String>,
 }
 
 /// Describes why a host is [`Role::CutOff`], from the probes of its own daemons.
 pub(crate) fn outage(host_name: &str, state: &LocalState) -> ProblemSpec {
-    let LocalState { daemons, disk_shortage } = state;
+    let LocalState { daemons, disk_fault } = state;
     let failing = |name: &str| {
         daemons.iter().find(|daemon| daemon.name == name && daemon.state != DaemonState::Healthy)
     };
@@ -110,8 +110,8 @@ pub(crate) fn outage(host_name: &str, state: &LocalState) -> ProblemSpec {
         ),
     };
 
-    let detail = match disk_shortage {
-        Some(shortage) => format!("{shortage}, and {detail}"),
+    let detail = match disk_fault {
+        Some(fault) => format!("{fault}, and {detail}"),
         None => detail,
     };
 
@@ -174,7 +174,7 @@ mod tests {
             message: "NOSPACE".into(),
         };
         let state =
-            LocalState { daemons: vec![store], disk_shortage: Some("the disk is full".into()) };
+            LocalState { daemons: vec![store], disk_fault: Some("the disk is full".into()) };
 
         assert!(
             outage("n1", &state).cause.contains("the disk is full, and its store reports: NOSPACE")

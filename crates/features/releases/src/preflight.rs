@@ -113,7 +113,7 @@ async fn check_pod(
 /// Returns whether a workload needs room for a new pod before it stops an old one.
 fn surges(workload: &Manifest) -> bool {
     let Manifest::Deployment(deployment) = workload else { return false };
-    let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
+    let strategy = deployment.spec.strategy.as_ref();
     let unavailable =
         strategy.and_then(|own| own.rolling_update.as_ref()?.max_unavailable.as_ref());
     is_rolling(workload) && unavailable.is_some_and(|count| serde_json::json!(count) == 0)

@@ -57,7 +57,7 @@ fn is_routing(manifest: &Manifest) -> bool {
 /// Returns whether the old pods of a workload run until the new ones are ready.
 pub(crate) fn is_rolling(workload: &Manifest) -> bool {
     let Manifest::Deployment(deployment) = workload else { return false };
-    let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
+    let strategy = deployment.spec.strategy.as_ref();
     strategy.is_some_and(|strategy| strategy.type_.as_deref() == Some("RollingUpdate"))
 }
 

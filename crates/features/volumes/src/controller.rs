@@ -50,7 +50,12 @@ pub async fn run(cluster: VolumeClient, config: Config, ctx: Context) {
         lease_duration: Duration::from_secs(60),
         renew_deadline: Duration::from_secs(45),
         retry_period: Duration::from_secs(10),
-        ..LeaderElectionConfig::new("kube-system", "ironclad-volume-controller", &config.node_name)
+        ..LeaderElectionConfig::among_hosts(
+            "ironclad-volume-controller",
+            &config.node_name,
+            &cluster.client,
+            &ctx,
+        )
     };
     let events = Recorder::start(cluster.client.clone(), COMPONENT, "", &ctx);
     let controller = Arc::new(Controller { cluster, config, events, nodes, backup_times });

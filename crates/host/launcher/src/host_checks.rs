@@ -9,13 +9,13 @@ use change_history::{History, HistoryError};
 use client::Client;
 use client::client::Scope;
 use collect_btree::CollectBTree as _;
-use daemon::{Channel, Clock};
+use daemon::{Channel, Clock, Context};
 use host::cluster_summary::NodeSummary;
 use host::data_dir::DataDir;
 use host_agent::{CheckResults, Checker};
 use k8s_openapi::api::core::v1::Node;
 use kinds::host::{
-    CERTIFICATES_VALID, DISK_SPACE_AVAILABLE, HISTORY_RECORDED, OBJECTS_READABLE,
+    CERTIFICATES_VALID, DISK_RESPONSIVE, DISK_SPACE_AVAILABLE, HISTORY_RECORDED, OBJECTS_READABLE,
     SERVICES_REACHABLE,
 };
 use well_known::labels::FLEET;
@@ -23,11 +23,13 @@ use wire::apiserver::ListChangesRequest;
 
 mod disk_space;
 mod largest_volume;
+mod sync_latency;
 
 use crate::plan::HostPlan;
 use crate::status::{POD_NETWORK_PEERS_MAX, request_livez, undecodable_values};
 use disk_space::{DiskHistory, Usage};
 use largest_volume::LargestVolume;
+use sync_latency::SyncLatency;
 
 /// The limit for each check that needs the API server. The others must go on without it.
 const API_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,6 +42,8 @@ pub(crate) struct HostChecker {
     directories: Vec<PathBuf>,
     /// By device number.
     disks: BTreeMap<u64, DiskHistory>,
+    /// Of the store's disk, or else of the data directory's.
+    sync_latency: SyncLatency,
     /// `None` without a node.
     largest_volume: Option<LargestVolume>,
     /// `None` on a worker.
@@ -57,7 +61,9 @@ impl HostChecker {
         data_dir: &DataDir,
         plan: Option<&HostPlan>,
         own_api_server: Option<Channel>,
+        ctx: &Context,
     ) -> Self {
+        let store_dir = plan.and_then(|plan| plan.settings.store_dir()).filter(|dir| dir.exists());
         let mut directories = vec![data_dir.dir().to_owned()];
         directories.extend(plan.and_then(|plan| plan.settings.store_dir()));
         if let Some(agent) = plan.and_then(|plan| plan.node_agent.as_ref()) {
@@ -74,6 +80,10 @@ impl HostChecker {
             data_dir: data_dir.clone(),
             directories,
             disks: BTreeMap::new(),
+            sync_latency: SyncLatency::start(
+                store_dir.unwrap_or_else(|| data_dir.dir().to_owned()),
+                ctx,
+            ),
             largest_volume: plan
                 .and_then(|plan| plan.node_agent.as_ref())
                 .map(|agent| LargestVolume::new(agent.local_path.clone())),
@@ -174,6 +184,7 @@ impl Checker for HostChecker {
     async fn check(&mut self) -> CheckResults {
         let mut results = CheckResults::default();
         results.failures.insert(DISK_SPACE_AVAILABLE, self.disk_shortage().await);
+        results.failures.insert(DISK_RESPONSIVE, self.sync_latency.failure(self.clock.monotonic()));
         results.failures.insert(CERTIFICATES_VALID, self.overdue_certificate());
         if let Some(address) = self.api_service {
             results.failures.insert(SERVICES_REACHABLE, service_failure(address).await);

@@ -227,7 +227,7 @@ fn start_host_agent(
     let supervised = progress.clone();
     let prober =
         HostProber::of_process(plan, move || supervised.report(true), agent.own_api_server());
-    let checker = HostChecker::new(plan.data_dir(), Some(plan), agent.own_api_server());
+    let checker = HostChecker::new(plan.data_dir(), Some(plan), agent.own_api_server(), ctx);
     agent.start_reporting(prober, checker, ctx);
 
     Ok(agent)

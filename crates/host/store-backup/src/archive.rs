@@ -103,6 +103,8 @@ pub(super) fn write(
     output: &File,
     encryption: &Encryption,
 ) -> anyhow::Result<Manifest> {
+    let mut pacer = daemon::pacing::WritePacer::default();
+    let output = pacer.writer(output);
     let Backup { mut manifest, files, state } = backup;
     manifest.digests =
         files.iter().map(|(path, bytes)| (path.clone(), digest(bytes))).collect_map();

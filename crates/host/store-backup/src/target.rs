@@ -2,10 +2,12 @@
 
 use std::io::Write as _;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use anyhow::anyhow;
 use bytes::Bytes;
+use daemon::pacing::WritePacer;
+use daemon::{Disk as _, SystemDisk};
 use futures::TryStreamExt as _;
 use host::settings::BackupConfig;
 use nix::sys::statfs;
@@ -13,6 +15,7 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
+use parking_lot::Mutex;
 
 use crate::name::{BackupName, StoredBackup};
 use crate::s3;
@@ -21,6 +24,26 @@ use crate::s3;
 const REMOTE_FILE_SYSTEMS: [u32; 5] = [0x6969, 0xFE53_4D42, 0xFF53_4D42, 0x00C3_6400, 0x6573_5546];
 
 const PROBE: &[u8] = b"Ironclad checks that it can write here.\n";
+
+/// Paces the writes to backup directories, which are often on the store's disk.
+static DIRECTORY_PACER: LazyLock<Mutex<WritePacer>> = LazyLock::new(Mutex::default);
+
+fn write_paced(path: &Path, data: &[u8]) -> std::io::Result<()> {
+    let dir = path.parent().unwrap_or(path);
+    SystemDisk.create_dir(dir)?;
+
+    // A listing leaves out a name that ends in `#` and digits.
+    let name = path.file_name().unwrap_or_default();
+    let suffix = format!("#{}", rand::random::<u32>());
+    let partial =
+        tempfile::Builder::new().prefix(name).rand_bytes(0).suffix(&suffix).tempfile_in(dir)?;
+
+    let mut pacer = DIRECTORY_PACER.lock();
+    pacer.writer(partial.as_file()).write_all(data)?;
+    partial.as_file().sync_all()?;
+    partial.persist(path)?;
+    SystemDisk.sync_dir(dir)
+}
 
 /// A directory or bucket with backups. Each method fails with a message that names it.
 #[derive(Debug, Clone)]
@@ -77,11 +100,14 @@ impl Target {
     /// Writes a file atomically and durably.
     pub async fn write(&self, path: &str, data: Bytes) -> anyhow::Result<()> {
         let write = async {
-            self.create_dirs(path.split_once('/').map(|(top, _)| top).as_slice())?;
-            self.store.put(&path.into(), data.into()).await?;
-            Ok(())
+            let Some(dir) = &self.dir else {
+                return Ok(self.store.put(&path.into(), data.into()).await.map(drop)?);
+            };
+
+            let file = dir.join(ObjectPath::from(path).as_ref());
+            Ok(tokio::task::spawn_blocking(move || write_paced(&file, &data)).await??)
         };
-        write.await.map_err(|error| self.explain(&error))
+        write.await.map_err(|error: anyhow::Error| self.explain(&error))
     }
 
     /// Checks that a file can be written. It creates no directory, whose disk may be mounted later.

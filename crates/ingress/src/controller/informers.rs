@@ -244,7 +244,7 @@ impl Informers {
         let core = Cache::builder(self.client.clone())
             .kind::<Service>(InformerSpec::all())
             .kind::<EndpointSlice>(InformerSpec::all().index(SERVICE_INDEX, service_key_index))
-            .kind::<Node>(InformerSpec::all().project(&nodes::FIELDS))
+            .kind::<Node>(InformerSpec::all().follow(&nodes::FIELDS))
             .kind(namespace_informer())
             .kind::<HostnameClaim>(InformerSpec::all().skip_undecodable())
             .kind(secret_spec)
@@ -287,7 +287,7 @@ impl Informers {
     }
 
     fn start_hosts(&self) -> Cache {
-        let spec = InformerSpec::<Host>::all().skip_undecodable().project(&["status.daemons"]);
+        let spec = InformerSpec::<Host>::all().skip_undecodable().follow(&["status.daemons"]);
         let hosts = Cache::builder(self.client.clone()).kind(spec).start(&self.ctx);
 
         self.wake_on(&hosts, "Host", |change| {

@@ -181,12 +181,7 @@ fn build_resource(spec: &Value, names: &Value, version: &Value, storage_version:
         columns: printer_columns(version),
         cells: None,
         immutable: Vec::new(),
-        // The name of a signer-linked ClusterTrustBundle starts with the signer name and a colon.
-        name_rule: if plural == "clustertrustbundles" && group == "certificates.k8s.io" {
-            NameRule::PathSegment
-        } else {
-            NameRule::Subdomain
-        },
+        name_rule: NameRule::Subdomain,
         generation: Generation::Spec,
         has_status_subresource: has_status,
         // The record of a release keeps its outcome. Admission removes the status of any other.

@@ -38,6 +38,7 @@ mod rbac;
 mod resource;
 mod scheduling;
 mod storage;
+mod storagemigration;
 
 /// One API group with its versions, preferred first.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,6 +83,7 @@ impl Catalog {
             discovery::RESOURCES,
             resource::RESOURCES,
             flowcontrol::RESOURCES,
+            storagemigration::RESOURCES,
         ] {
             resources.extend(definitions.iter().map(|definition| Arc::new(definition.build())));
         }

@@ -1,10 +1,9 @@
-//! Drops the fields of features whose gate is off by default in Kubernetes 1.36.
+//! Drops the fields of features whose gate is off by default in Kubernetes 1.37.
 //!
 //! A stored object that already uses such a feature keeps it, so that it can still be updated.
 //!
 //! Upstream: `DropDisabledPodFields` in `pkg/api/pod`, and each strategy's `dropDisabledFields`.
 
-use crate::catalog::Catalog;
 use crate::resource::{Resource, is_created_from_template};
 use apimachinery::value::Value;
 
@@ -18,11 +17,36 @@ const CONTAINER_STOP_SIGNALS: GatedFields = &[
     &["initContainers", "*", "lifecycle", "stopSignal"],
     &["ephemeralContainers", "*", "lifecycle", "stopSignal"],
 ];
-const CLUSTER_TRUST_BUNDLE_PROJECTION: GatedFields =
-    &[&["volumes", "*", "projected", "sources", "*", "clusterTrustBundle"]];
-const POD_CERTIFICATE_REQUEST: GatedFields =
-    &[&["volumes", "*", "projected", "sources", "*", "podCertificate"]];
 const GENERIC_WORKLOAD: GatedFields = &[&["schedulingGroup"]];
+const EVICTION_REQUEST_API: GatedFields = &[&["evictionResponders"]];
+const EMPTY_DIR_VOLUME_MODE: GatedFields = &[&["volumes", "*", "emptyDir", "mode"]];
+const ATOMIC_WRITE_VOLUME_USER_FIELDS: GatedFields = &[
+    &["volumes", "*", "*", "defaultUser"],
+    &["volumes", "*", "*", "items", "*", "user"],
+    &["volumes", "*", "projected", "sources", "*", "*", "user"],
+    &["volumes", "*", "projected", "sources", "*", "*", "items", "*", "user"],
+];
+const VOLUME_BIND_MOUNT_OPTIONS: GatedFields =
+    &[&[CONTAINERS, "*", "volumeMounts", "*", "bindMountOptions"]];
+const H2C_CONTAINER_PROBE: GatedFields = &[
+    &[CONTAINERS, "*", "*", "httpGet", "protocol"],
+    &[CONTAINERS, "*", "lifecycle", "*", "httpGet", "protocol"],
+];
+const GRPC_CONTAINER_PROBE_TLS: GatedFields = &[&[CONTAINERS, "*", "*", "grpc", "mode"]];
+
+/// Among the fields of a PodSpec, only the three lists of containers have what follows it in a path.
+const CONTAINERS: &str = "*";
+
+const POD_SPEC_GATES: [GatedFields; 8] = [
+    CONTAINER_STOP_SIGNALS,
+    GENERIC_WORKLOAD,
+    EVICTION_REQUEST_API,
+    EMPTY_DIR_VOLUME_MODE,
+    ATOMIC_WRITE_VOLUME_USER_FIELDS,
+    VOLUME_BIND_MOUNT_OPTIONS,
+    H2C_CONTAINER_PROBE,
+    GRPC_CONTAINER_PROBE_TLS,
+];
 
 // These paths start at the object.
 const IMAGE_VOLUME_WITH_DIGEST: GatedFields = &[
@@ -32,42 +56,59 @@ const IMAGE_VOLUME_WITH_DIGEST: GatedFields = &[
 ];
 const DRA_NODE_ALLOCATABLE_STATUS: GatedFields =
     &[&["status", "nodeAllocatableResourceClaimStatuses"]];
-const DRA_NODE_ALLOCATABLE_MAPPINGS: GatedFields =
-    &[&["spec", "devices", "*", "nodeAllocatableResourceMappings"]];
+const DRA_NODE_ALLOCATABLE_RESOURCES: GatedFields =
+    &[&["spec", "devices", "*", "nodeAllocatableResources"]];
+const DRA_DEVICE_COMPATIBILITY_GROUPS: GatedFields =
+    &[&["spec", "devices", "*", "consumesCounters", "*", "compatibilityGroups"]];
+const DRA_PARTITIONABLE_DEVICES_TYPE: GatedFields = &[&["spec", "partitionTypeAttribute"]];
+const DRA_OPTIONAL_NODE_OPERATIONS: GatedFields = &[
+    &["spec", "skipNodeOperations"],
+    &["status", "allocation", "devices", "results", "*", "skipNodeOperations"],
+];
+const DRA_DERIVED_ATTRIBUTES: GatedFields = &[
+    &["spec", "devices", "requests", "*", "exactly", "derivedAttributes"],
+    &["spec", "devices", "requests", "*", "firstAvailable", "*", "derivedAttributes"],
+    &["spec", "spec", "devices", "requests", "*", "exactly", "derivedAttributes"],
+    &["spec", "spec", "devices", "requests", "*", "firstAvailable", "*", "derivedAttributes"],
+];
+const CSI_VOLUME_HEALTH: GatedFields =
+    &[&["status", "volumeHealth"], &["status", "healthStatus"], &["status", "storageHealth"]];
+const WORKLOAD_WITH_JOB: GatedFields =
+    &[&["spec", "scheduling"], &["spec", "jobTemplate", "spec", "scheduling"]];
+const RESIZE_SCHEDULER_PREEMPTION: GatedFields = &[&["spec", "podPreemptionPolicy"]];
 const DRA_LIST_TYPE_ATTRIBUTES: GatedFields = &[
     &["spec", "devices", "*", "attributes", "*", "bools"],
     &["spec", "devices", "*", "attributes", "*", "ints"],
     &["spec", "devices", "*", "attributes", "*", "strings"],
     &["spec", "devices", "*", "attributes", "*", "versions"],
 ];
-const MAX_UNAVAILABLE_STATEFUL_SET: GatedFields =
-    &[&["spec", "updateStrategy", "rollingUpdate", "maxUnavailable"]];
 const COORDINATED_LEADER_ELECTION: GatedFields =
     &[&["spec", "strategy"], &["spec", "preferredHolder"]];
-const VOLUME_LIMIT_SCALING: GatedFields = &[&["spec", "preventPodSchedulingIfMissing"]];
 const DYNAMIC_KUBELET_CONFIG: GatedFields = &[&["spec", "configSource"], &["status", "config"]];
 
 /// Removes the fields of disabled features from `new`, unless the stored object `old` uses them.
 /// Call it after mutating admission and before the create or update strategy.
-///
-/// The `clusterTrustBundle` volume source is enabled while `catalog` serves ClusterTrustBundles.
-pub fn drop_disabled_fields(
-    new: &mut Value,
-    old: Option<&Value>,
-    resource: &Resource,
-    catalog: &Catalog,
-) {
+pub fn drop_disabled_fields(new: &mut Value, old: Option<&Value>, resource: &Resource) {
     if resource.custom {
         return;
     }
 
     let gates: &[GatedFields] = match resource.kind.as_ref() {
-        "Pod" => &[IMAGE_VOLUME_WITH_DIGEST, DRA_NODE_ALLOCATABLE_STATUS],
-        "StatefulSet" => &[MAX_UNAVAILABLE_STATEFUL_SET],
-        "ResourceSlice" => &[DRA_NODE_ALLOCATABLE_MAPPINGS, DRA_LIST_TYPE_ATTRIBUTES],
+        "Pod" => &[IMAGE_VOLUME_WITH_DIGEST, DRA_NODE_ALLOCATABLE_STATUS, CSI_VOLUME_HEALTH],
+        "PersistentVolumeClaim" | "CSINode" => &[CSI_VOLUME_HEALTH],
+        "Job" | "CronJob" => &[WORKLOAD_WITH_JOB],
+        "ResourceClaim" | "ResourceClaimTemplate" => {
+            &[DRA_DERIVED_ATTRIBUTES, DRA_OPTIONAL_NODE_OPERATIONS]
+        }
+        "ResourceSlice" => &[
+            DRA_NODE_ALLOCATABLE_RESOURCES,
+            DRA_LIST_TYPE_ATTRIBUTES,
+            DRA_DEVICE_COMPATIBILITY_GROUPS,
+            DRA_PARTITIONABLE_DEVICES_TYPE,
+            DRA_OPTIONAL_NODE_OPERATIONS,
+        ],
         "Lease" => &[COORDINATED_LEADER_ELECTION],
-        "CSIDriver" => &[VOLUME_LIMIT_SCALING],
-        "Node" => &[DYNAMIC_KUBELET_CONFIG],
+        "Node" => &[DYNAMIC_KUBELET_CONFIG, RESIZE_SCHEDULER_PREEMPTION],
         _ => &[],
     };
     for gate in gates {
@@ -81,12 +122,8 @@ pub fn drop_disabled_fields(
 
     let Some(spec) = new.at_mut(path) else { return };
     let old_spec = old.and_then(|old| old.at(path));
-    for gate in [CONTAINER_STOP_SIGNALS, POD_CERTIFICATE_REQUEST, GENERIC_WORKLOAD] {
+    for gate in POD_SPEC_GATES {
         drop_unless_in_use(spec, old_spec, gate);
-    }
-
-    if catalog.find_any_version("certificates.k8s.io", "clustertrustbundles").is_none() {
-        drop_unless_in_use(spec, old_spec, CLUSTER_TRUST_BUNDLE_PROJECTION);
     }
 }
 
@@ -137,6 +174,25 @@ fn remove_field(value: &mut Value, path: &[&str]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalog::Catalog;
+
+    #[test]
+    fn disabled_fields_are_dropped_and_their_namesakes_are_not() {
+        let catalog = Catalog::builtin();
+        let mut pod = apimachinery::json!({"spec": {
+            "containers": [{"ports": [{"protocol": "TCP"}], "livenessProbe": {"httpGet": {"port": 1, "protocol": "HTTP2"}}}],
+            "volumes": [{"rbd": {"user": "ceph"}}, {"secret": {"defaultUser": 1, "items": [{"mode": 1, "user": 1}]}}],
+        }});
+
+        drop_disabled_fields(&mut pod, None, catalog.find("", "v1", "pods").unwrap());
+        assert_eq!(
+            pod,
+            apimachinery::json!({"spec": {
+                "containers": [{"ports": [{"protocol": "TCP"}], "livenessProbe": {"httpGet": {"port": 1}}}],
+                "volumes": [{"rbd": {"user": "ceph"}}, {"secret": {"items": [{"mode": 1}]}}],
+            }})
+        );
+    }
 
     #[test]
     fn disabled_field_is_kept_only_if_a_stored_object_uses_it() {
@@ -148,14 +204,14 @@ mod tests {
 
         for (old, expected) in [(None, &plain), (Some(&plain), &plain), (Some(&stored), &gated)] {
             let mut new = gated.clone();
-            drop_disabled_fields(&mut new, old, pods, &catalog);
+            drop_disabled_fields(&mut new, old, pods);
             assert_eq!(new, *expected);
         }
 
         let mut controlled = gated.clone();
         let owners = apimachinery::json!([{"apiVersion": "apps/v1", "controller": true}]);
         controlled.set_at(&["metadata", "ownerReferences"], owners);
-        drop_disabled_fields(&mut controlled, None, pods, &catalog);
+        drop_disabled_fields(&mut controlled, None, pods);
         assert_eq!(controlled["spec"], gated["spec"]);
     }
 }

@@ -60,7 +60,7 @@ impl<'a> OpenApiGenerator<'a> {
         if has_only_custom(resources) {
             document.set("info", json!({"title": "Kubernetes CRD Swagger", "version": "v0.1.0"}));
         } else {
-            document.set("info", json!({"title": "Kubernetes", "version": "1.36"}));
+            document.set("info", json!({"title": "Kubernetes", "version": "1.37"}));
             document.set_at(&["components", "securitySchemes"], security_schemes());
         }
         document
@@ -76,7 +76,7 @@ impl<'a> OpenApiGenerator<'a> {
 
         let mut document = json!({
             "swagger": "2.0",
-            "info": {"title": "Kubernetes", "version": "1.36"},
+            "info": {"title": "Kubernetes", "version": "1.37"},
             "security": [{"BearerToken": []}],
             "securityDefinitions": security_schemes(),
         });

@@ -18,6 +18,7 @@ pub(crate) mod certificate_signing_request;
 pub(crate) mod custom_resource_definition;
 pub(crate) mod daemon_set;
 pub(crate) mod deployment;
+pub(crate) mod device_taint_rule;
 pub(crate) mod event;
 pub(crate) mod job;
 pub(crate) mod limit_range;

@@ -1,5 +1,7 @@
 //! Protobuf round trips of every built-in kind, and a generator of fully populated objects.
 
+mod upstream_shape;
+
 use apimachinery::codec::protobuf::{decode, decode_envelope, encode};
 use apimachinery::json;
 use apimachinery::schema::{self, SchemaOr, Shape};

@@ -20,12 +20,15 @@ mod ip;
 pub mod meta;
 pub mod networking;
 pub mod node;
+pub mod pod_certificate;
 pub mod policy;
 pub mod rbac;
 pub mod resource;
 pub mod scheduling;
 mod schema_path;
 pub mod storage;
+pub mod storagemigration;
+pub mod trust_bundle;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -363,6 +366,12 @@ pub(crate) fn validate_max_100_percent(path: FieldPath<'_>, v: &Value, errs: &mu
     if apimachinery::intstr::parse_percent(v).is_some_and(|p| p > 100) {
         errs.invalid(path, v.clone(), "must not be greater than 100%");
     }
+}
+
+/// Returns whether the status has the condition `kind` with the status `True`.
+pub(crate) fn is_condition_true(object: &Value, kind: &str) -> bool {
+    apimachinery::meta::condition(object, kind)
+        .is_some_and(|found| found["status"].text() == "True")
 }
 
 /// Validates that an update does not change these top-level fields.

@@ -3,6 +3,7 @@
 //! All inputs are base64, as in the API. The messages are those of Go's `crypto/x509` and
 //! `crypto/tls`, without the details of ASN.1 errors.
 
+use aws_lc_rs::signature::{ECDSA_P521_SHA512_ASN1, UnparsedPublicKey};
 use base64::Engine as _;
 use pem::Pem;
 use x509_parser::prelude::{FromDer, X509Certificate, X509CertificationRequest, X509Error};
@@ -88,6 +89,14 @@ pub(crate) fn check_certificate_request(encoded: &str) -> Result<(), PemError> {
     }
 }
 
+/// Verifies the signature of a request with a P-521 key, which `x509-parser` cannot.
+pub(crate) fn has_valid_p521_signature(request: &X509CertificationRequest<'_>) -> bool {
+    let info = &request.certification_request_info;
+    let key =
+        UnparsedPublicKey::new(&ECDSA_P521_SHA512_ASN1, &info.subject_pki.subject_public_key.data);
+    key.verify(info.raw, &request.signature_value.data).is_ok()
+}
+
 /// Checks that the PEM blocks are one or more well-formed certificates.
 pub(crate) fn check_certificate_chain(encoded: &str) -> Result<(), PemError> {
     let blocks = decode_blocks(encoded);
@@ -153,7 +162,7 @@ fn check_key_matches(certified: &SubjectPublicKeyInfo<'_>, key_der: &[u8]) -> Re
     }
 }
 
-fn parse_certificate(block: &Pem) -> Result<X509Certificate<'_>, PemError> {
+pub(crate) fn parse_certificate(block: &Pem) -> Result<X509Certificate<'_>, PemError> {
     let parsed = X509Certificate::from_der(block.contents());
     parsed.map(|(_, certificate)| certificate).map_err(|_| PemError::MalformedCertificate)
 }

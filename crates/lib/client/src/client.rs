@@ -171,6 +171,9 @@ pub struct Scope {
     pub managed_fields: bool,
     /// Start a watch without the objects that the server cannot decode, instead of failing.
     pub skip_undecodable: bool,
+    /// Leave out the changes that affect no projected field. The `resourceVersion` of an object is
+    /// then too old for a conditional write.
+    pub skip_unchanged: bool,
 }
 
 impl Scope {
@@ -385,6 +388,7 @@ impl Client {
             revision,
             projection: scope.projection(),
             skip_undecodable: scope.skip_undecodable,
+            skip_unchanged: scope.skip_unchanged,
         };
 
         self.call_watch(request).await

@@ -133,6 +133,14 @@ impl<T: Object> InformerSpec<T> {
         self
     }
 
+    /// Like [`Self::project`], and asks for no event unless one of these fields changes. Use this if
+    /// the objects are only read, because their `resourceVersion` falls behind.
+    #[must_use]
+    pub fn follow(mut self, paths: &[&str]) -> Self {
+        self.scope.skip_unchanged = true;
+        self.project(paths)
+    }
+
     /// Applies `trim` to each object before caching it. Use this to drop data that a projection
     /// cannot address, such as fields inside lists.
     #[must_use]

@@ -33,11 +33,13 @@ use daemon::{Context, jitter};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
+use kinds::Host;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::{Client, Error, Kind, Scope, parse};
+use crate::informer::{Cache, InformerSpec};
 
 /// Upstream's default lease duration, in seconds.
 pub const DEFAULT_LEASE_SECONDS: u32 = 15;
@@ -45,7 +47,7 @@ pub const DEFAULT_LEASE_SECONDS: u32 = 15;
 /// The lease durations that a daemon's settings accept, in seconds.
 pub const LEASE_SECONDS: RangeInclusive<u32> = 5..=3600;
 
-/// The factor by which the only candidate extends its lease duration and its renew deadline.
+/// How many times [`DEFAULT_LEASE_SECONDS`] the only candidate's lease lasts.
 const SOLE_CANDIDATE_FACTOR: u32 = 12;
 
 /// Tells a candidate whether it is the only one. By default there may always be others.
@@ -57,6 +59,35 @@ impl Candidates {
     #[must_use]
     pub fn counted_by(hosts: watch::Receiver<usize>) -> Self {
         Self(Some(hosts))
+    }
+
+    /// Follows the cluster's Hosts. A candidate is alone while it runs on the only control-plane host, which
+    /// has `identity` as its name or as the address of its store member.
+    fn among_hosts(client: &Client, identity: &str, ctx: &Context) -> Self {
+        let spec = InformerSpec::<Host>::all().follow(&["spec"]).skip_undecodable();
+        let hosts = Cache::builder(client.clone()).kind(spec).start(ctx);
+        let (sender, count) = watch::channel(0);
+
+        let identity = identity.to_owned();
+        let is_own = move |host: &Host| {
+            host.name() == identity
+                || host.spec.member_address.is_some_and(|address| address.to_string() == identity)
+        };
+        ctx.tasks.spawn_loop("candidate count", async move {
+            let mut changes = hosts.changes();
+            hosts.wait_for_sync().await;
+            loop {
+                let mut control_plane = hosts.list::<Host>();
+                control_plane.retain(|host| host.is_control_plane());
+                let is_listed = control_plane.iter().any(|host| is_own(host));
+                sender.send_replace(if is_listed { control_plane.len() } else { 0 });
+
+                if changes.changed().await.is_err() {
+                    return;
+                }
+            }
+        });
+        Self::counted_by(count)
     }
 
     fn is_alone(&self) -> bool {
@@ -86,10 +117,14 @@ impl LeaseLength {
         if election.candidates.is_alone() { Self::Extended } else { Self::Normal }
     }
 
-    fn scale(self, configured: Duration) -> Duration {
+    /// Stretches one of the intervals of `election`. A lease that is long already is stretched less.
+    fn scale(self, configured: Duration, election: &LeaderElectionConfig) -> Duration {
+        let lease_seconds = u32::try_from(election.lease_duration.as_secs()).unwrap_or(u32::MAX);
+        let factor = SOLE_CANDIDATE_FACTOR * DEFAULT_LEASE_SECONDS
+            / lease_seconds.max(DEFAULT_LEASE_SECONDS);
         match self {
             Self::Normal => configured,
-            Self::Extended => configured * SOLE_CANDIDATE_FACTOR,
+            Self::Extended => configured * factor.max(1),
         }
     }
 }
@@ -132,6 +167,13 @@ impl LeaderElectionConfig {
             retry_period: Duration::from_secs(2),
             candidates: Candidates::default(),
         }
+    }
+
+    /// Like [`Self::new`] in `kube-system`, for a daemon of which each control-plane host runs one.
+    #[must_use]
+    pub fn among_hosts(name: &str, identity: &str, client: &Client, ctx: &Context) -> Self {
+        let election = Self::new("kube-system", name, identity);
+        Self { candidates: Candidates::among_hosts(client, &election.identity, ctx), ..election }
     }
 
     /// Sets the lease duration, and keeps the default proportions of the other intervals.
@@ -186,8 +228,8 @@ fn next_lease_action(
     length: LeaseLength,
     now: Timestamp,
 ) -> LeaseAction {
-    let seconds =
-        i32::try_from(length.scale(election.lease_duration).as_secs()).unwrap_or(i32::MAX);
+    let seconds = i32::try_from(length.scale(election.lease_duration, election).as_secs())
+        .unwrap_or(i32::MAX);
     let Some(lease) = lease else {
         return LeaseAction::Create(Box::new(Lease {
             metadata: ObjectMeta {
@@ -351,8 +393,8 @@ async fn renew_loop(
     mut held: LeaseLength,
     ctx: &Context,
 ) {
-    let mut pause = held.scale(election.renew_deadline) / 3;
-    let mut deadline = ctx.clock.monotonic() + held.scale(election.renew_deadline);
+    let mut pause = held.scale(election.renew_deadline, election) / 3;
+    let mut deadline = ctx.clock.monotonic() + held.scale(election.renew_deadline, election);
     let mut observed = ObservedLease::default();
 
     while ctx.clock.monotonic() < deadline {
@@ -378,8 +420,8 @@ async fn renew_loop(
         match tokio::time::timeout(timeout, attempt).await {
             Ok(Ok(true)) => {
                 held = length;
-                deadline = started + held.scale(election.renew_deadline);
-                pause = held.scale(election.renew_deadline) / 3;
+                deadline = started + held.scale(election.renew_deadline, election);
+                pause = held.scale(election.renew_deadline, election) / 3;
             }
             Ok(Ok(false)) => return,
             Ok(Err(error)) => {

@@ -39,7 +39,7 @@ impl Controller for TestController {
     }
 
     fn reconcile(state: &ReplicaSetState, _: Timestamp) -> Plan {
-        let replicas = state.set.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1);
+        let replicas = state.set.spec.replicas.unwrap_or(1);
         let replicas = usize::try_from(replicas).unwrap_or(0);
         let mut pod = Pod::default();
         pod.metadata.namespace.clone_from(&state.set.metadata.namespace);

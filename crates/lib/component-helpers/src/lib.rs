@@ -16,6 +16,7 @@
 //! Upstream: `k8s.io/component-helpers`.
 
 pub mod cron;
+pub mod device_taints;
 pub mod dns_policy;
 pub mod ingress_annotations;
 pub mod label_selector;

@@ -17,8 +17,9 @@ pub mod clock;
 pub mod config;
 pub mod context;
 mod expiry;
-pub mod fs;
 #[cfg(target_os = "linux")]
+pub mod file_tree;
+pub mod fs;
 pub mod handover;
 pub mod health;
 pub mod keyed_limiter;
@@ -27,6 +28,7 @@ pub mod metrics;
 #[cfg(target_os = "linux")]
 pub mod mounts;
 pub mod net;
+pub mod pacing;
 mod permanent;
 pub mod private_files;
 mod runtime;

@@ -151,7 +151,7 @@ fn remove_around_mounts(
         return fs::remove_file(path);
     }
     if mounts.at_or_below(path).next().is_none() {
-        return fs::remove_dir_all(path);
+        return crate::file_tree::remove(path);
     }
 
     for entry in fs::read_dir(path)? {

@@ -258,6 +258,10 @@ impl<'a> CachedCluster<'a> {
         events.into_iter().filter_map(|json| self.parse(&kind, Arc::new(json)).ok()).collect()
     }
 
+    pub(crate) fn are_writes_stalled(&self) -> bool {
+        self.reader.are_writes_stalled()
+    }
+
     pub(crate) fn kinds(&self) -> Vec<ServedKind> {
         self.reader.kinds()
     }

@@ -48,6 +48,11 @@ pub trait ClusterReader {
     /// Asks the scheduler why a pod is unschedulable.
     fn explain_scheduling(&self, pod: &ObjectRef) -> Result<SchedulingExplanation, ReadError>;
 
+    /// Returns whether writes to the store time out. No host can report the cause then.
+    fn are_writes_stalled(&self) -> bool {
+        false
+    }
+
     /// Returns whether the diagnosis must stop and report what it has found so far.
     fn is_cancelled(&self) -> bool;
 }

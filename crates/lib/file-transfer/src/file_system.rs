@@ -135,13 +135,17 @@ pub(crate) fn is_kernel_interface(_file: &File) -> io::Result<bool> {
 }
 
 /// Writes the file system of a directory to disk.
+///
+/// # Errors
+/// If an earlier write has failed.
 #[cfg(target_os = "linux")]
-pub(crate) fn sync_file_system(directory: &File) -> io::Result<()> {
+pub fn sync_file_system(directory: &File) -> io::Result<()> {
     Ok(rustix::fs::syncfs(directory)?)
 }
 
+/// Writes all file systems to disk.
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn sync_file_system(_directory: &File) -> io::Result<()> {
+pub fn sync_file_system(_directory: &File) -> io::Result<()> {
     rustix::fs::sync();
     Ok(())
 }

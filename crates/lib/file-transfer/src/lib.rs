@@ -19,7 +19,7 @@ use std::path::Path;
 use wire::apiserver::FileEntry;
 
 #[cfg(target_os = "linux")]
-pub use file_system::{descriptor_path, reopen_regular};
+pub use file_system::{descriptor_path, reopen_regular, sync_file_system};
 pub use receiver::{Owners, Receiver, SpaceCheck};
 pub use sender::{FoundFile, Mounts, list, send, walk};
 

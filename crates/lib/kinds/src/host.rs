@@ -38,6 +38,8 @@ pub const BACKUPS_HEALTHY: &str = "BackupsHealthy";
 pub const MANIFESTS_APPLIED: &str = "ManifestsApplied";
 /// The condition that is false if a disk is nearly full, or will soon be.
 pub const DISK_SPACE_AVAILABLE: &str = "DiskSpaceAvailable";
+/// The condition that is false if a sync of the data directory has recently taken seconds.
+pub const DISK_RESPONSIVE: &str = "DiskResponsive";
 /// The condition that says whether the cluster's certificates on the host are far from expiry.
 pub const CERTIFICATES_VALID: &str = "CertificatesValid";
 /// The condition that says whether a request from the host reaches a Service.

@@ -16,7 +16,9 @@ use std::os::unix::fs::{
     DirEntryExt as _, FileExt as _, MetadataExt as _, PermissionsExt as _, fchown, lchown,
 };
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use daemon::pacing::WritePacer;
 use nix::sys::inotify::WatchDescriptor;
 use rustix::fs::{FallocateFlags, FileType, Mode, OFlags, SeekFrom, XattrFlags};
 use rustix::io::Errno;
@@ -32,6 +34,8 @@ const MAX_NAME_BYTES: usize = 256 << 20;
 /// A hole costs a tenant nothing, but a backup must read it.
 const MAX_HOLE_BYTES: u64 = 1 << 40;
 const CHUNK_BYTES: usize = 1 << 20;
+/// What a disk is assumed to do for even the smallest file, as the bytes that it could write instead.
+const FILE_COST_BYTES: usize = 8 << 10;
 /// The kernel's limit on an extended attribute, and on the list of their names.
 const XATTR_BYTES: usize = 64 << 10;
 
@@ -59,6 +63,7 @@ pub(crate) struct TreeCopy<'a> {
     open_inodes: Box<dyn Fn() -> BTreeSet<u64> + 'a>,
     /// What that has returned for the last pass.
     were_open: BTreeSet<u64>,
+    pacer: WritePacer,
 }
 
 impl<'a> TreeCopy<'a> {
@@ -72,6 +77,7 @@ impl<'a> TreeCopy<'a> {
             tracker: ChangeTracker::start(),
             open_inodes: Box::new(BTreeSet::new),
             were_open: BTreeSet::new(),
+            pacer: WritePacer::default(),
         }
     }
 
@@ -86,12 +92,29 @@ impl<'a> TreeCopy<'a> {
         Self { open_inodes: Box::new(find), ..self }
     }
 
-    /// Makes the destination equal to the source, as far as that does not change meanwhile.
+    /// Makes the destination equal to the source, as far as that does not change meanwhile. Returns how
+    /// long it has waited for the disk to keep up.
     ///
     /// Later passes skip a file only if its last change was before `settled_before`, in Unix
     /// seconds. `checkpoint` is called often, and its error ends the pass.
-    pub(crate) fn pass(
+    pub(crate) fn live_pass(
         &mut self,
+        settled_before: i64,
+        checkpoint: &dyn Fn() -> Result<()>,
+    ) -> Result<Duration> {
+        let earlier_waits = self.pacer.flush_time();
+        self.pass(Pace::Disk, settled_before, checkpoint)?;
+        Ok(self.pacer.flush_time() - earlier_waits)
+    }
+
+    /// Like [`Self::live_pass`], but does not wait for the disk, because the pods are paused.
+    pub(crate) fn last_pass(&mut self, checkpoint: &dyn Fn() -> Result<()>) -> Result<()> {
+        self.pass(Pace::Memory, i64::MIN, checkpoint)
+    }
+
+    fn pass(
+        &mut self,
+        pace: Pace,
         settled_before: i64,
         checkpoint: &dyn Fn() -> Result<()>,
     ) -> Result<()> {
@@ -104,6 +127,7 @@ impl<'a> TreeCopy<'a> {
         let mut pass = Pass {
             root: self.destination,
             tracker: &mut self.tracker,
+            pacer: (pace == Pace::Disk).then_some(&mut self.pacer),
             coverage: Coverage::Changes,
             copied: &mut self.copied,
             selection: self.selection.as_deref(),
@@ -128,6 +152,13 @@ impl<'a> TreeCopy<'a> {
     }
 }
 
+/// What limits the speed of a pass.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pace {
+    Disk,
+    Memory,
+}
+
 /// Which files a pass visits.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Coverage {
@@ -141,6 +172,7 @@ struct Pass<'a> {
     /// The top of the destination.
     root: &'a Path,
     tracker: &'a mut Option<ChangeTracker>,
+    pacer: Option<&'a mut WritePacer>,
     coverage: Coverage,
     copied: &'a mut HashMap<u64, Version>,
     selection: Option<&'a [PathBuf]>,
@@ -382,7 +414,18 @@ impl Pass<'_> {
         if rustix::fs::ioctl_ficlone(&copy, source).is_err() {
             self.copy_data(source, &copy, length)?;
         }
-        self.copy_metadata(source, &copy)
+        self.copy_metadata(source, &copy)?;
+        self.pace(&copy, FILE_COST_BYTES)
+    }
+
+    /// Counts a write to `copy`, and waits for the disk when enough have gathered.
+    fn pace(&mut self, copy: &File, bytes: usize) -> Result<()> {
+        if let Some(pacer) = &mut self.pacer
+            && pacer.count(bytes)
+        {
+            pacer.flush(|| Ok(rustix::fs::syncfs(copy)?))?;
+        }
+        Ok(())
     }
 
     /// Writes only the chunks that differ, because reading is much faster than writing.
@@ -416,6 +459,7 @@ impl Pass<'_> {
                 let old_count = copy.read_at(&mut self.old_data[..count], offset)?;
                 if *data != self.old_data[..old_count] {
                     copy.write_all_at(data, offset)?;
+                    self.pace(copy, count)?;
                 }
                 offset += count as u64;
             }
@@ -500,12 +544,7 @@ fn fd_path(file: &File) -> PathBuf {
 
 /// Deletes the contents of a directory that no pod uses.
 pub(crate) fn clear(dir: &Path) -> Result<()> {
-    host::run(
-        "find",
-        &[],
-        &[dir, "-xdev".as_ref(), "-mindepth".as_ref(), "1".as_ref(), "-delete".as_ref()],
-    )
-    .map(drop)
+    fs::read_dir(dir)?.try_for_each(|entry| host::remove_tree(&entry?.path()))
 }
 
 #[cfg(test)]
@@ -517,7 +556,7 @@ mod tests {
 
     /// Treats every file as settled, so that only its `ctime` can reveal a change.
     fn run_pass(copy: &mut TreeCopy<'_>) {
-        copy.pass(i64::MAX, &|| Ok(())).unwrap();
+        copy.live_pass(i64::MAX, &|| Ok(())).unwrap();
     }
 
     /// Runs a pass, and returns how many files and chunks it has looked at.
@@ -527,7 +566,7 @@ mod tests {
             visits.set(visits.get() + 1);
             Ok(())
         };
-        copy.pass(i64::MAX, &count).unwrap();
+        copy.live_pass(i64::MAX, &count).unwrap();
         visits.get()
     }
 
@@ -655,7 +694,7 @@ mod tests {
             if !has_fanotify {
                 copy.tracker.as_ref().unwrap().stop_fanotify();
             }
-            copy.pass(i64::MIN, &|| Ok(())).unwrap();
+            copy.live_pass(i64::MIN, &|| Ok(())).unwrap();
 
             fs::create_dir(from.join("new")).unwrap();
             fs::hard_link(from.join("table"), from.join(link)).unwrap();
@@ -686,7 +725,7 @@ mod tests {
         let open = std::cell::Cell::new([from.join("table").metadata().unwrap().ino()].into());
         let mut copy = TreeCopy::new(from, to).with_open_inodes(|| open.take());
         copy.tracker.as_ref().unwrap().stop_fanotify();
-        copy.pass(i64::MIN, &|| Ok(())).unwrap();
+        copy.live_pass(i64::MIN, &|| Ok(())).unwrap();
 
         // Like a write through a memory mapping, this one causes no event in the volume.
         fs::hard_link(from.join("table"), outside.path().join("link")).unwrap();
@@ -720,7 +759,7 @@ mod tests {
             let mut copy = TreeCopy::new(from, to);
             let leaked = (0..300).any(|_| {
                 let has_secret = |dir: PathBuf| !dir.is_symlink() && dir.join("secret").exists();
-                copy.pass(0, &|| Ok(())).is_err()
+                copy.live_pass(0, &|| Ok(())).is_err()
                     || has_secret(to.join("a"))
                     || has_secret(to.join("b"))
             });
@@ -737,12 +776,12 @@ mod tests {
         let [source, destination] = directories();
         let deep = source.path().join("d/".repeat(MAX_DEPTH + 1));
         fs::create_dir_all(deep).unwrap();
-        let result = TreeCopy::new(source.path(), destination.path()).pass(0, &|| Ok(()));
+        let result = TreeCopy::new(source.path(), destination.path()).live_pass(0, &|| Ok(()));
         assert!(matches!(result, Err(Error::TooComplex(_))), "{result:?}");
 
         let [source, destination] = directories();
         File::create(source.path().join("bomb")).unwrap().set_len(MAX_HOLE_BYTES + 1).unwrap();
-        let result = TreeCopy::new(source.path(), destination.path()).pass(0, &|| Ok(()));
+        let result = TreeCopy::new(source.path(), destination.path()).live_pass(0, &|| Ok(()));
         assert!(matches!(result, Err(Error::TooComplex(_))), "{result:?}");
     }
 }

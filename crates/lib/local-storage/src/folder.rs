@@ -10,6 +10,7 @@ use std::{fs, io};
 use well_known::annotations::LinkedFolder;
 use wire::apiserver::RenamedFile;
 
+use crate::copy::TreeCopy;
 use crate::error::{Error, Result};
 use crate::host::{self, if_exists};
 use crate::record::{Record, State};
@@ -277,9 +278,14 @@ fn move_or_copy(restored: &Path, target: &Path) -> Result<()> {
             let partial = with_suffix(target, PARTIAL_SUFFIX);
             host::remove_tree(&partial)?;
             host::check_free_space(parent, host::used_bytes(restored).unwrap_or_default())?;
-            host::run("cp", &["--archive", "--no-target-directory", "--"], &[restored, &partial])?;
+            fs::create_dir(&partial)?;
+
+            let name = [PathBuf::from(restored.file_name().unwrap_or_default())];
+            let source = restored.parent().unwrap_or(restored);
+            TreeCopy::new(source, &partial).only(Some(&name)).live_pass(i64::MIN, &|| Ok(()))?;
             host::sync_file_system(parent)?;
-            fs::rename(&partial, target)?;
+            fs::rename(partial.join(&name[0]), target)?;
+            fs::remove_dir(&partial)?;
         }
         result => result?,
     }

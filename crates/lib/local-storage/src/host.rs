@@ -5,6 +5,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
+use daemon::file_tree;
+
 use crate::error::{Error, Result};
 
 /// The share of a disk that volumes, snapshots and backups leave free, up to `MAX_RESERVE_BYTES`.
@@ -86,15 +88,14 @@ pub(crate) fn one_line(output: &[u8]) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(MAX_CHARS).collect()
 }
 
-/// Deletes a tree if it exists. Unlike `remove_dir_all`, `rm` handles any depth.
+/// Deletes a tree if it exists.
 pub(crate) fn remove_tree(path: &Path) -> Result<()> {
-    run("rm", &["--recursive", "--force", "--one-file-system", "--"], &[path]).map(drop)
+    Ok(file_tree::remove(path)?)
 }
 
-/// Returns the disk space that a tree occupies, in bytes. Like `rm`, `du` handles any depth.
+/// Returns the disk space that a tree occupies, in bytes.
 pub(crate) fn used_bytes(path: &Path) -> Option<u64> {
-    let options = ["--summarize", "--one-file-system", "--block-size=1", "--"];
-    run("du", &options, &[path]).ok()?.split_whitespace().next()?.parse().ok()
+    file_tree::usage(path).ok().map(|usage| usage.bytes)
 }
 
 /// Returns whether something is mounted at `path`.

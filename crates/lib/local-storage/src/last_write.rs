@@ -3,11 +3,11 @@
 //! A pod cannot set `ctime`, so the newest one is the answer under a steady clock. Each backup also leaves a
 //! [`WriteMark`], against which any later write shows, whatever time it has.
 
-use std::os::unix::fs::MetadataExt as _;
+use std::io;
 use std::path::{Path, PathBuf};
 
+use daemon::file_tree;
 use serde::{Deserialize, Serialize};
-use walkdir::WalkDir;
 use well_known::annotations::LinkedFolder;
 
 /// What a walk has seen of a volume's files.
@@ -29,33 +29,29 @@ impl WriteMark {
         folder: Option<&LinkedFolder>,
         earlier: Option<Self>,
     ) -> Option<Self> {
-        let mut roots = vec![directory.to_owned()];
+        let mut roots = vec![directory.canonicalize().ok()?];
         if let Some(folder) = folder {
             let entries = folder.entries.iter().map(|entry| folder.path.join(entry));
             roots.extend(entries.filter(|path| path.exists()));
         }
 
-        let seen = Self::walk(&roots)?;
+        let seen = Self::walk(&roots).ok()?;
         Some(earlier.map_or(seen, |earlier| seen.after(earlier)))
     }
 
-    fn walk(roots: &[PathBuf]) -> Option<Self> {
+    fn walk(roots: &[PathBuf]) -> io::Result<Self> {
         let mut mark = Self { checksum: 0, last_write_millis: 0, floor_millis: 0 };
 
-        for entry in roots.iter().flat_map(|root| WalkDir::new(root).same_file_system(true)) {
-            let metadata = match entry.and_then(|entry| entry.metadata()) {
-                Ok(metadata) => metadata,
-                // Its deletion has changed the directory, or will show in the next walk.
-                Err(error) if error.depth() > 0 && is_not_found(&error) => continue,
-                Err(_) => return None,
-            };
-
-            let nanos =
-                metadata.ctime().wrapping_mul(1_000_000_000).wrapping_add(metadata.ctime_nsec());
-            mark.checksum = mark.checksum.wrapping_add(nanos);
-            mark.last_write_millis = mark.last_write_millis.max(nanos / 1_000_000);
+        for root in roots {
+            file_tree::walk(root, |entry| {
+                let nanos = entry.stat.st_ctime.wrapping_mul(1_000_000_000);
+                let nanos = nanos.wrapping_add_unsigned(entry.stat.st_ctime_nsec);
+                mark.checksum = mark.checksum.wrapping_add(nanos);
+                mark.last_write_millis = mark.last_write_millis.max(nanos / 1_000_000);
+                Ok(())
+            })?;
         }
-        Some(mark)
+        Ok(mark)
     }
 
     /// Corrects the time with what an `earlier` walk has seen.
@@ -75,10 +71,6 @@ impl WriteMark {
     pub(crate) fn captured_at(self, millis: i64) -> Self {
         Self { floor_millis: millis.max(self.last_write_millis), ..self }
     }
-}
-
-fn is_not_found(error: &walkdir::Error) -> bool {
-    error.io_error().is_some_and(|error| error.kind() == std::io::ErrorKind::NotFound)
 }
 
 #[cfg(test)]

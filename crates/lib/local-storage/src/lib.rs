@@ -23,6 +23,7 @@ mod linked_volumes;
 mod pause;
 mod record;
 mod rendezvous;
+mod restic_gaps;
 mod snapshot;
 mod store;
 pub mod tools;

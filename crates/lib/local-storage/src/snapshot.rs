@@ -430,18 +430,19 @@ impl VolumeStore {
                 host::sync_file_system(sources[index].path()).map_err(Failure::of(volume))?;
 
                 let started = self.clock.monotonic();
-                trees[index]
-                    .pass(settled_before, &|| checkpoint(destination))
+                let waited = trees[index]
+                    .live_pass(settled_before, &|| checkpoint(destination))
                     .map_err(Failure::of(volume))?;
-                durations.push(self.clock.monotonic() - started);
+                durations.push((self.clock.monotonic() - started).saturating_sub(waited));
             }
             Ok(durations)
         };
 
         let mut last_passes = Vec::new();
         for _ in 0..MAX_LIVE_PASSES {
+            let started = self.clock.monotonic();
             last_passes = live_passes()?;
-            if last_passes.iter().sum::<Duration>() < SHORT_PASS {
+            if self.clock.monotonic() - started < SHORT_PASS {
                 break;
             }
         }
@@ -475,7 +476,7 @@ impl VolumeStore {
                 }
                 _ => checkpoint(destination),
             };
-            tree.pass(i64::MIN, &in_time).map_err(Failure::of(volume))?;
+            tree.last_pass(&in_time).map_err(Failure::of(volume))?;
         }
         for Reflink { volume, snapshot } in reflinks {
             if !self.reflink_image(volume, snapshot).map_err(Failure::of(volume))? {

@@ -380,7 +380,7 @@ impl VolumeStore {
             Source::Snapshot(id) => {
                 let snapshot = self.open_snapshot(id)?;
                 let mut copy = TreeCopy::new(snapshot.path(), destination.path());
-                copy.pass(i64::MIN, &|| self.checkpoint(&destination))?;
+                copy.live_pass(i64::MIN, &|| self.checkpoint(&destination))?;
 
                 // It may have been deleted during the copy.
                 self.open_snapshot(id).map(drop)

@@ -6,22 +6,27 @@
 //! A tool sees the volume as `data`, on a mount where the kernel follows no symlinks and opens no
 //! devices. So no content and no race can lead it outside.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use daemon::pacing::WritePacer;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::stat::Mode;
 use nix::unistd::{Pid, mkfifo};
+use rustix::fs::syncfs;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
+use tokio::task::spawn_blocking;
 
 use crate::error::{Error, Result};
 use crate::host;
+use crate::restic_gaps::{self, RawLinks};
 use crate::store::Contents;
 
 /// A backup gets a tenth of the default CPU weight. A move gets the default, because pods wait for it.
@@ -29,6 +34,9 @@ const RESTIC_NICE: i32 = 10;
 
 /// The name under which a tool sees the volume, and so the top directory of a backup.
 const DATA_DIR: &str = "data";
+
+/// The directory that holds it has room only for [`RawLinks`].
+const TOP_DIR_OPTIONS: &str = "size=16m,nr_inodes=8";
 
 /// The helpers. The tools run in a subdirectory of the one with the FIFOs. rsync waits for its helper
 /// to exit when the peer has finished, and restic when it has finished itself. restic takes the end
@@ -66,7 +74,7 @@ pub const RESTIC_CONNECTIONS: u32 = 2;
 
 /// Bounds the memory of restic, whose buffers grow with its threads and with its files of `RESTIC_PACK_SIZE` MiB.
 const RESTIC_ENVIRONMENT: [(&str, &str); 3] =
-    [("GOMAXPROCS", "2"), ("GOGC", "20"), ("RESTIC_PACK_SIZE", "8")];
+    [("GOMAXPROCS", "2"), ("GOGC", "20"), ("RESTIC_PACK_SIZE", "4")];
 
 /// Whether a tool changes the volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,15 +102,25 @@ impl RestoreOptions {
     /// # Errors
     /// If restic is not installed.
     pub fn prepare(contents: &Contents) -> Result<Self> {
-        // restic has these since 0.15 and 0.17.
+        // restic has these since 0.15, 0.17 and 0.18. SELinux forbids removing the label that a new file gets.
         let help = host::run("restic", &["restore", "--help"], &[])?;
-        let options: Vec<_> =
-            ["--sparse", "--delete"].into_iter().filter(|option| help.contains(option)).collect();
+        let mut options = vec!["--sparse", "--delete", "--exclude-xattr=security.selinux"];
+        options.retain(|option| help.contains(option.split('=').next().unwrap_or(option)));
+
         if !options.contains(&"--delete") {
             contents.clear()?;
         }
         Ok(Self(options))
     }
+}
+
+/// What a restic command needs besides its arguments, for a restore to be exact.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Supplement {
+    None,
+    SaveLinks,
+    RepairLinks,
+    RepairLinksAndHoles,
 }
 
 /// A command to run.
@@ -115,6 +133,7 @@ pub struct Tool<'a> {
     volume: Option<(&'a Contents, Access)>,
     /// An exit code besides 0 that means success.
     accepted_code: Option<i32>,
+    supplement: Supplement,
     nice: i32,
 }
 
@@ -123,7 +142,8 @@ impl<'a> Tool<'a> {
         let command = command.iter().map(ToString::to_string).collect();
         let bridge = if name == "rsync" { RSYNC_BRIDGE } else { RESTIC_BRIDGE };
         let files = vec![("bridge", bridge.to_owned())];
-        Self { name, command, files, volume: None, accepted_code: None, nice: 0 }
+        let supplement = Supplement::None;
+        Self { name, command, files, volume: None, accepted_code: None, supplement, nice: 0 }
     }
 
     /// Returns an rsync daemon that sends `contents` to one peer.
@@ -151,6 +171,9 @@ impl<'a> Tool<'a> {
             "--hard-links",
             "--acls",
             "--xattrs",
+            // A label belongs to its host. Any such filter replaces the default one, for `system.*`.
+            "--filter=-x security.selinux",
+            "--filter=-x system.*",
             "--sparse",
             "--numeric-ids",
             "--delete",
@@ -223,7 +246,7 @@ impl<'a> Tool<'a> {
         });
         let arguments = ["backup", "--force"].into_iter().chain(paths.iter().map(String::as_str));
         let tool = Self::restic(password, &Vec::from_iter(arguments));
-        Self { volume: Some((contents, Access::Read)), ..tool }
+        Self { volume: Some((contents, Access::Read)), supplement: Supplement::SaveLinks, ..tool }
     }
 
     /// Returns a restic command that restores a snapshot into `contents`.
@@ -236,7 +259,12 @@ impl<'a> Tool<'a> {
     ) -> Self {
         let command = ["restore", "--no-lock", "--verify", "--target", "."];
         let arguments = [&command[..], &options.0, &["--", snapshot]].concat();
-        Self { volume: Some((contents, Access::Write)), ..Self::restic(password, &arguments) }
+        let supplement = match options.0.contains(&"--sparse") {
+            true => Supplement::RepairLinks,
+            false => Supplement::RepairLinksAndHoles,
+        };
+        let tool = Self::restic(password, &arguments);
+        Self { volume: Some((contents, Access::Write)), supplement, ..tool }
     }
 
     /// Runs the tool with a temporary directory in `scratch`. Dropping the future kills it.
@@ -262,12 +290,13 @@ impl<'a> Tool<'a> {
         let from_tool = pipe::OpenOptions::new().open_receiver(&output)?;
         let output_writer = pipe::OpenOptions::new().open_sender(&output)?;
 
-        let mut child = self.spawn(dir.path())?;
+        let links = self.find_raw_links().await?;
+        let (mut child, top_dir) = self.spawn(dir.path(), &links)?;
         let group = ProcessGroup(child.id().map(|pid| Pid::from_raw(pid.cast_signed())));
         let (mut from_peer, mut to_peer) = tokio::io::split(peer);
 
         let receive = async {
-            let _peer_is_gone = tokio::io::copy(&mut from_peer, &mut to_tool).await;
+            let _peer_is_gone = self.feed(&mut from_peer, &mut to_tool).await;
             drop(to_tool);
             tokio::time::sleep(EXIT_TIMEOUT).await;
         };
@@ -287,16 +316,72 @@ impl<'a> Tool<'a> {
             (result, ()) = async { tokio::join!(exit, send) } => result,
             () = receive => Err(Error::Interrupted),
             error = self.wait_for_full_disk() => Err(error),
-        }
+        }?;
+        self.repair(top_dir).await
     }
 
-    fn spawn(&self, dir: &Path) -> Result<Child> {
+    /// Passes on what the peer sends, and no faster than the disk takes what the tool makes of it.
+    async fn feed(
+        &self,
+        peer: &mut (impl AsyncRead + Unpin),
+        tool: &mut pipe::Sender,
+    ) -> io::Result<()> {
+        let mut pacer = WritePacer::default();
+        let mut buffer = vec![0; BUFFER_BYTES];
+
+        while let count @ 1.. = peer.read(&mut buffer).await? {
+            tool.write_all(&buffer[..count]).await?;
+            if let Some((contents, Access::Write)) = self.volume
+                && pacer.count(count)
+            {
+                let volume = File::open(contents.path())?;
+                let flush = move || pacer.flush(|| Ok(syncfs(volume)?)).map(|()| pacer);
+                pacer = spawn_blocking(flush).await??;
+            }
+        }
+        Ok(())
+    }
+
+    async fn find_raw_links(&self) -> Result<RawLinks> {
+        let (Some((contents, _)), Supplement::SaveLinks) = (self.volume, self.supplement) else {
+            return Ok(RawLinks::default());
+        };
+
+        let root = contents.path().to_owned();
+        let entries = contents.entries().map(<[_]>::to_vec);
+        let find = move || RawLinks::find(&root, entries.as_deref());
+        spawn_blocking(find).await.or(Err(Error::Interrupted))
+    }
+
+    /// Completes a restore. `top_dir` is where restic has put what the backup has besides the volume.
+    async fn repair(&self, top_dir: File) -> Result<()> {
+        let supplement = self.supplement;
+        let (Some((contents, _)), Supplement::RepairLinks | Supplement::RepairLinksAndHoles) =
+            (self.volume, supplement)
+        else {
+            return Ok(());
+        };
+
+        let root = contents.path().to_owned();
+        let repair = move || {
+            RawLinks::load(&top_dir)?.restore(&root)?;
+            if supplement == Supplement::RepairLinksAndHoles {
+                restic_gaps::punch_holes(&root)?;
+            }
+            Ok(())
+        };
+        spawn_blocking(repair).await.unwrap_or(Err(Error::Interrupted))
+    }
+
+    /// Returns the tool's process, and its working directory as it sees that.
+    fn spawn(&self, dir: &Path, links: &RawLinks) -> Result<(Child, File)> {
         let working_dir = dir.join("work");
         fs::create_dir(&working_dir)?;
 
         // Without a session of its own, restic would take over the terminal.
         let mut command = Command::new("setsid");
         command.args(&self.command).current_dir(&working_dir).env_clear().env("TMPDIR", dir);
+        command.args((!links.is_empty()).then_some(RawLinks::FILE_NAME));
         command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.envs(RESTIC_ENVIRONMENT);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -309,10 +394,11 @@ impl<'a> Tool<'a> {
                 let _best_effort = rustix::process::setpriority_process(None, self.nice);
                 if let Some((contents, access)) = self.volume {
                     confine(&working_dir, contents.path(), access)?;
+                    links.save(&working_dir)?;
                 }
 
                 let _guard = runtime.enter();
-                Ok(command.spawn()?)
+                Ok((command.spawn()?, File::open(&working_dir)?))
             });
             spawn.join().unwrap_or(Err(Error::Interrupted))
         })
@@ -388,22 +474,20 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// Gives this thread a mount namespace in which `dir` is read-only and holds only the volume.
+/// Gives this thread a mount namespace in which `dir` is a small tmpfs with only the volume in it.
 fn confine(dir: &Path, volume: &Path, access: Access) -> Result<()> {
     let none = None::<&str>;
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(none, "/", none, MsFlags::MS_SLAVE | MsFlags::MS_REC, none)?;
 
     let data = dir.join(DATA_DIR);
-    mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::empty(), none)?;
+    let mut flags = MOUNT_NO_SYMLINKS | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | MsFlags::MS_NOSUID;
+    mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(TOP_DIR_OPTIONS))?;
     fs::create_dir(&data)?;
     mount(Some(volume), &data, none, MsFlags::MS_BIND, none)?;
 
-    let remount = MsFlags::MS_REMOUNT | MsFlags::MS_BIND;
-    let mut flags = MOUNT_NO_SYMLINKS | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | MsFlags::MS_NOSUID;
     flags.set(MsFlags::MS_RDONLY, access == Access::Read);
-    mount(none, &data, none, remount | flags, none)?;
-    mount(none, dir, none, remount | MsFlags::MS_RDONLY, none)?;
+    mount(none, &data, none, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | flags, none)?;
 
     // An older kernel ignores the flag.
     if rustix::fs::statvfs(&data)?.f_flag.bits() & STATVFS_NO_SYMLINKS == 0 {
@@ -472,7 +556,8 @@ mod tests {
         tool.command = ["sh", "-c", "nice >&2"].map(str::to_owned).into();
 
         let dir = tempfile::tempdir().unwrap();
-        let output = tool.spawn(dir.path()).unwrap().wait_with_output().await.unwrap();
+        let (child, _) = tool.spawn(dir.path(), &RawLinks::default()).unwrap();
+        let output = child.wait_with_output().await.unwrap();
         let nice: i32 = String::from_utf8_lossy(&output.stderr).trim().parse().unwrap();
         assert!(nice >= RESTIC_NICE, "{nice}");
     }

@@ -29,17 +29,19 @@ const STORAGE_READ_ERROR: &str = "StorageReadError";
 
 /// Beta versions that Kubernetes has used for storage and whose fields are those of `v1`, by the
 /// start of the kind.
-const VERSIONS_LIKE_V1: [(&str, &str); 10] = [
+const VERSIONS_LIKE_V1: [(&str, &str); 12] = [
     ("admissionregistration.k8s.io/v1beta1", "MutatingAdmissionPolicy"),
     ("admissionregistration.k8s.io/v1beta1", "ValidatingAdmissionPolicy"),
     ("apiregistration.k8s.io/v1beta1", "APIService"),
     ("batch/v1beta1", "CronJob"),
+    ("certificates.k8s.io/v1beta1", "ClusterTrustBundle"),
     ("flowcontrol.apiserver.k8s.io/v1beta3", ""),
     ("networking.k8s.io/v1beta1", "IPAddress"),
     ("networking.k8s.io/v1beta1", "ServiceCIDR"),
     ("resource.k8s.io/v1beta2", ""),
     ("storage.k8s.io/v1beta1", "CSIStorageCapacity"),
     ("storage.k8s.io/v1beta1", "VolumeAttributesClass"),
+    ("storagemigration.k8s.io/v1beta1", ""),
 ];
 
 /// Built on first use, which is rare in a store that only Ironclad has written.

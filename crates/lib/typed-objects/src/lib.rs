@@ -12,7 +12,6 @@ use k8s_openapi::api::authorization::v1 as authorization;
 use k8s_openapi::api::autoscaling::v2 as autoscaling;
 use k8s_openapi::api::batch::v1 as batch;
 use k8s_openapi::api::certificates::v1 as certificates;
-use k8s_openapi::api::certificates::v1beta1::ClusterTrustBundle;
 use k8s_openapi::api::coordination::v1 as coordination;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1 as discovery;
@@ -64,8 +63,6 @@ macro_rules! objects {
     };
 }
 
-impl Object for ClusterTrustBundle {}
-
 objects! {
     admissionregistration: ValidatingAdmissionPolicy;
     apiregistration: APIService;
@@ -74,7 +71,7 @@ objects! {
     authorization: SubjectAccessReview;
     autoscaling: HorizontalPodAutoscaler;
     batch: CronJob Job;
-    certificates: CertificateSigningRequest;
+    certificates: CertificateSigningRequest ClusterTrustBundle PodCertificateRequest;
     coordination: Lease;
     core: ConfigMap Endpoints Event Namespace Node PersistentVolume PersistentVolumeClaim Pod ReplicationController ResourceQuota Secret Service ServiceAccount;
     discovery: EndpointSlice;
@@ -82,7 +79,7 @@ objects! {
     node: RuntimeClass;
     policy: PodDisruptionBudget;
     rbac: ClusterRole ClusterRoleBinding Role RoleBinding;
-    resource: DeviceClass ResourceClaim ResourceClaimTemplate ResourceSlice;
+    resource: DeviceClass DeviceTaintRule ResourceClaim ResourceClaimTemplate ResourceSlice;
     scheduling: PriorityClass;
     storage: CSIDriver CSINode CSIStorageCapacity StorageClass VolumeAttachment VolumeAttributesClass;
 }

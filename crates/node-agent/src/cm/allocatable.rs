@@ -28,7 +28,10 @@ pub(crate) const SIGNALS: [(&str, EvictionSignal); 6] = [
 
 /// The resources that can be reserved, in the order of `NodeAllocatableConfig::reserved`.
 const RESERVABLE_RESOURCES: [&str; 4] = ["cpu", "memory", "ephemeral-storage", "pid"];
-const DEFAULT_MEMORY_THRESHOLD_BYTES: i64 = 100 << 20;
+
+/// Upstream's default memory threshold, which would keep the pods out of two fifths of a host with 256 MiB.
+const MAX_DEFAULT_MEMORY_THRESHOLD_BYTES: i64 = 100 << 20;
+const DEFAULT_MEMORY_THRESHOLD_PERCENT: f64 = 10.0;
 
 /// Caps the default disk threshold. Upstream's 10% is excessive on a large disk.
 const MAX_DEFAULT_DISK_THRESHOLD_BYTES: i64 = 5 << 30;
@@ -204,7 +207,9 @@ impl NodeAllocatableConfig {
         }
 
         match signal {
-            EvictionSignal::Memory => DEFAULT_MEMORY_THRESHOLD_BYTES,
+            EvictionSignal::Memory => Threshold::Percent(DEFAULT_MEMORY_THRESHOLD_PERCENT)
+                .resolve(capacity)
+                .min(MAX_DEFAULT_MEMORY_THRESHOLD_BYTES),
             EvictionSignal::Disk => Threshold::Percent(DEFAULT_DISK_THRESHOLD_PERCENT)
                 .resolve(capacity)
                 .min(MAX_DEFAULT_DISK_THRESHOLD_BYTES),

@@ -233,20 +233,41 @@ pub fn memory_available(path: &str) -> Option<i64> {
 /// Like `memory_available`, but uses `bytes` as the limit if given.
 #[must_use]
 pub fn memory_available_with_limit(path: &str, bytes: Option<i64>) -> Option<i64> {
-    let (hierarchy, limit, used, inactive_file) = match is_v2() {
-        true => ("", "max", "current", "inactive_file "),
-        false => ("memory", "limit_in_bytes", "usage_in_bytes", "total_inactive_file "),
-    };
+    let memory = MemoryUse::read(path)?;
+    Some((bytes.or(memory.limit)? - memory.used).saturating_add(memory.inactive_file))
+}
 
-    let read = |name| {
-        std::fs::read_to_string(format!("{CGROUP_MOUNT}/{hierarchy}/{path}/memory.{name}")).ok()
-    };
-    let number = |text: &str| text.trim().parse::<i64>().ok();
-    let inactive_file =
-        read("stat")?.lines().find_map(|line| number(line.strip_prefix(inactive_file)?))?;
-    let bytes = bytes.or_else(|| number(&read(limit)?))?;
+/// The memory of a cgroup and its descendants, in bytes.
+pub(crate) struct MemoryUse {
+    pub(crate) limit: Option<i64>,
+    pub(crate) used: i64,
+    pub(crate) inactive_file: i64,
+    pub(crate) active_file: i64,
+}
 
-    Some((bytes - number(&read(used)?)?).saturating_add(inactive_file))
+impl MemoryUse {
+    pub(crate) fn read(path: &str) -> Option<Self> {
+        let (hierarchy, limit, used, prefix) = match is_v2() {
+            true => ("", "max", "current", ""),
+            false => ("memory", "limit_in_bytes", "usage_in_bytes", "total_"),
+        };
+
+        let read = |name| {
+            std::fs::read_to_string(format!("{CGROUP_MOUNT}/{hierarchy}/{path}/memory.{name}")).ok()
+        };
+        let number = |text: &str| text.trim().parse::<i64>().ok();
+        let stat = read("stat")?;
+        let counter = |name: &str| {
+            stat.lines().find_map(|line| number(line.strip_prefix(prefix)?.strip_prefix(name)?))
+        };
+
+        Some(Self {
+            limit: read(limit).and_then(|text| number(&text)),
+            used: number(&read(used)?)?,
+            inactive_file: counter("inactive_file ")?,
+            active_file: counter("active_file ")?,
+        })
+    }
 }
 
 /// Returns how many processes of a pod the OOM killer has killed. It is always 0 on cgroup v1.

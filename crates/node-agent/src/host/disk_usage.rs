@@ -6,9 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use collect_btree::CollectBTree as _;
-
-/// The unit of `st_blocks`.
-const BLOCK_BYTES: u64 = 512;
+use daemon::file_tree;
 
 /// The disk usage of a directory tree.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,26 +23,11 @@ pub(crate) fn disk_usage_by_entry(dir: &Path) -> BTreeMap<String, DiskUsage> {
     entries.map(|entry| (name(&entry), disk_usage(&entry.path(), device))).collect_map()
 }
 
-/// Returns the disk usage of a tree on one device. Files deleted during the walk and other mounts,
-/// such as tmpfs, are skipped.
+/// Returns the disk usage of a tree, which is none if it is not on `device` or cannot be read.
 pub(crate) fn disk_usage(path: &Path, device: u64) -> DiskUsage {
-    let Some(metadata) =
-        fs::symlink_metadata(path).ok().filter(|metadata| metadata.dev() == device)
-    else {
-        return DiskUsage::default();
-    };
-
-    let bytes = i64::try_from(metadata.blocks() * BLOCK_BYTES).unwrap_or(i64::MAX);
-    let mut total = DiskUsage { bytes, inodes: 1 };
-    if metadata.is_dir() {
-        for entry in fs::read_dir(path).into_iter().flatten().flatten() {
-            let child = disk_usage(&entry.path(), device);
-            total.bytes = total.bytes.saturating_add(child.bytes);
-            total.inodes += child.inodes;
-        }
-    }
-
-    total
+    let is_on_device = path.symlink_metadata().is_ok_and(|metadata| metadata.dev() == device);
+    let usage = if is_on_device { file_tree::usage(path).ok() } else { None }.unwrap_or_default();
+    DiskUsage { bytes: usage.bytes.cast_signed(), inodes: usage.inodes.cast_signed() }
 }
 
 #[cfg(test)]

@@ -58,6 +58,17 @@ impl MachineInfo {
         let meminfo = Meminfo::current().ok();
         let memory = |field: fn(&Meminfo) -> u64| meminfo.as_ref().map_or(0, field).cast_signed();
 
+        // In a container, the root cgroup has the host's limit. Its page cache is available too.
+        let mut memory_bytes = memory(|meminfo| meminfo.mem_total);
+        let mut available_bytes = memory(|meminfo| meminfo.mem_available.unwrap_or(0));
+        if let Some(root) = super::cgroup::MemoryUse::read("")
+            && let Some(limit) = root.limit.filter(|limit| *limit < memory_bytes)
+        {
+            memory_bytes = limit;
+            available_bytes =
+                available_bytes.min(limit - root.used + root.inactive_file + root.active_file);
+        }
+
         // If the directory does not exist yet, use its nearest existing ancestor.
         let existing_dir = data_dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("/"));
         let disk = nix::sys::statvfs::statvfs(existing_dir).ok();
@@ -73,9 +84,9 @@ impl MachineInfo {
 
         Self {
             cpus: std::thread::available_parallelism().map_or(1, |n| n.get() as i64),
-            memory_bytes: memory(|meminfo| meminfo.mem_total),
+            memory_bytes,
             swap_bytes: memory(|meminfo| meminfo.swap_total),
-            available_bytes: memory(|meminfo| meminfo.mem_available.unwrap_or(0)),
+            available_bytes,
             disk_bytes: disk.map_or(0, |d| bytes(d.blocks(), d.fragment_size())),
             disk_free_bytes: disk.map_or(0, |d| bytes(d.blocks_available(), d.fragment_size())),
             inodes: disk.map_or(0, |d| inodes(d.files())),

@@ -156,7 +156,9 @@ pub fn check_spec(spec: &PodSpec) -> Result<(), LimitError> {
         .filter_map(|volume| volume.projected.as_ref()?.sources.as_ref())
         .flatten()
         .filter(|source| {
-            source.service_account_token.is_some() || source.cluster_trust_bundle.is_some()
+            source.service_account_token.is_some()
+                || source.cluster_trust_bundle.is_some()
+                || source.pod_certificate.is_some()
         });
     let what = "projected service account tokens and trust bundles";
     check_count(fetched_projections.count(), FETCHED_PROJECTIONS_MAX, what)?;

@@ -7,7 +7,7 @@ use collect_btree::CollectBTree as _;
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 use well_known::annotations::{
     DEVICES, FILL_FROM_IMAGE, Format, NETWORK_OF, NODE_NAMES, OWN_NAMES, PATIENT_STARTUP, RESTART,
-    SECRET_ARGUMENTS, STOP_SIGNAL, ULIMITS, UserOption,
+    SECRET_ARGUMENTS, SELINUX_RELABEL, STOP_SIGNAL, ULIMITS, UserOption,
 };
 
 /// The most items in one annotation.
@@ -43,6 +43,15 @@ pub(crate) struct Ulimit {
     pub(crate) hard: u64,
 }
 
+/// Who may use a mount's files under SELinux.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FileLabel {
+    /// All containers, as with Docker's `z`.
+    Shared,
+    /// Those of this pod, as with `Z`.
+    Private,
+}
+
 /// The annotations that affect how one container is created.
 #[derive(Debug)]
 pub(crate) struct ContainerOptions {
@@ -50,6 +59,8 @@ pub(crate) struct ContainerOptions {
     pub(crate) fill_from_image: Vec<PathBuf>,
     /// The mount paths that become devices.
     pub(crate) devices: Vec<PathBuf>,
+    /// The label for the files at each of these mount paths.
+    pub(crate) file_labels: Vec<(PathBuf, FileLabel)>,
     pub(crate) ulimits: Vec<Ulimit>,
     /// See [`network_owner_labels`].
     pub(crate) network_of: BTreeMap<String, String>,
@@ -92,6 +103,16 @@ impl ContainerOptions {
             devices: mount_paths(&DEVICES, "the mount path of a hostPath volume", |volume| {
                 volume.host_path.is_some()
             })?,
+            file_labels: parse_items(
+                pod,
+                &SELINUX_RELABEL,
+                "PATH=shared or PATH=private",
+                |item| match item.rsplit_once('=')? {
+                    (path, "shared") => Some((path.into(), FileLabel::Shared)),
+                    (path, "private") => Some((path.into(), FileLabel::Private)),
+                    _ => None,
+                },
+            )?,
             ulimits: parse_items(
                 pod,
                 &ULIMITS,

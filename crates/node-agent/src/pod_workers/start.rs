@@ -490,6 +490,11 @@ impl ContainerStarter {
         host_devices::convert_mounts(&mut config, &options.devices)
             .map_err(StartFailure::config_error)?;
         Box::pin(self.fill_volumes(pod, &options, &config)).await?;
+        if crate::host::machine_info::has_selinux() {
+            crate::volumes::selinux::relabel(&mut config.mounts, &options.file_labels)
+                .await
+                .map_err(StartFailure::config_error)?;
+        }
 
         let mut sandbox_spec = runtime_config::sandbox_config(pod, &deps.node, 0);
         sandbox_spec.userns_base = self.userns_base(pod).map_err(StartFailure::config_error)?;

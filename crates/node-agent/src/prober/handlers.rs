@@ -33,7 +33,7 @@ const MAX_REQUEST_HEADERS: usize = 1000;
 
 /// Hooks have no timeout of their own; only the pod's termination bounds them.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
-const USER_AGENT: &str = "kube-probe/1.36";
+const USER_AGENT: &str = "kube-probe/1.37";
 
 /// The client of all HTTP probes and hooks. It opens a direct connection for each request.
 static HTTP_CLIENT: LazyLock<anyhow::Result<reqwest::Client>> = LazyLock::new(|| {

@@ -7,7 +7,7 @@ use apimachinery::selector::LabelSelector;
 use client::Client;
 use client::client::Scope;
 use collect_btree::CollectBTree as _;
-use k8s_openapi::api::certificates::v1beta1::ClusterTrustBundle;
+use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::ClusterTrustBundleProjection;
 
 use super::error::VolumeError;
@@ -26,12 +26,17 @@ pub(super) async fn fetch_trust_bundle(
 ) -> Result<Option<Vec<u8>>, VolumeError> {
     let bundles = match &projection.name {
         Some(name) => client.get::<ClusterTrustBundle>("", name).await.map(|bundle| vec![bundle]),
-        None => client.list(&Scope::default()).await.map(|(items, _)| items),
+        None => {
+            let fields = format!(
+                "spec.signerName={}",
+                projection.signer_name.as_deref().unwrap_or_default()
+            );
+            client.list(&Scope { fields, ..Scope::default() }).await.map(|(items, _)| items)
+        }
     };
 
     let bundles = match bundles {
-        // Either the bundle or the whole API may be missing.
-        Err(error) if error.is_not_found() => Vec::new(),
+        Err(error) if error.is_not_found() && projection.name.is_some() => Vec::new(),
         bundles => bundles.map_err(VolumeError::ReadTrustBundles)?,
     };
 

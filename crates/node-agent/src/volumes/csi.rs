@@ -265,6 +265,12 @@ impl VolumeManager {
         let mut context = source.context.clone();
         context.extend(self.pod_volume_context(pod, source, &driver_spec).await?);
 
+        // Drivers log the context, but not the secrets.
+        let mut secrets = self.fetch_secret(source.publish_secret.as_ref()).await?;
+        if driver_spec.service_account_token_in_secrets == Some(true) {
+            secrets.extend(context.remove_entry("csi.storage.k8s.io/serviceAccount.tokens"));
+        }
+
         let request = pb::NodePublishVolumeRequest {
             volume_id: source.handle.clone(),
             publish_context,
@@ -272,7 +278,7 @@ impl VolumeManager {
             target_path: self.drivers.driver_path(&driver, &target),
             volume_capability: Some(capability),
             readonly: source.read_only,
-            secrets: self.fetch_secret(source.publish_secret.as_ref()).await?,
+            secrets,
             volume_context: context,
         };
 
@@ -401,7 +407,7 @@ impl VolumeManager {
                 audience: Some(token_request.audience.clone())
                     .filter(|audience| !audience.is_empty()),
                 expiration_seconds: token_request.expiration_seconds,
-                path: String::new(),
+                ..ServiceAccountTokenProjection::default()
             };
 
             let token = self.request_token(pod, &projection, self.clock.now()).await?;

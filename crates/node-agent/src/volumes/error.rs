@@ -64,6 +64,8 @@ pub(crate) enum VolumeError {
     TokenMissing,
     #[error(transparent)]
     TokenLifetime(jiff::Error),
+    #[error(transparent)]
+    PodCertificate(#[from] super::pod_certificate::CertificateError),
     #[error("cannot read ClusterTrustBundles: {0}")]
     ReadTrustBundles(client::Error),
     #[error("clustertrustbundle {0:?} not found")]

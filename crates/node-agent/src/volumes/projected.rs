@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use collect_btree::CollectBTree as _;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{
-    ClusterTrustBundleProjection, ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret,
-    ServiceAccountTokenProjection, Volume, VolumeProjection,
+    ClusterTrustBundleProjection, ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod,
+    PodCertificateProjection, Secret, ServiceAccountTokenProjection, Volume, VolumeProjection,
 };
 
 use super::atomic_writer::{FileProjection, Payload};
@@ -78,6 +78,12 @@ pub fn trust_bundle_projections(
 ) -> impl Iterator<Item = &ClusterTrustBundleProjection> {
     let sources = volume.projected.iter().flat_map(|p| p.sources.iter().flatten());
     sources.filter_map(|source| source.cluster_trust_bundle.as_ref())
+}
+
+/// Returns the certificate projections of a volume.
+pub fn certificate_projections(volume: &Volume) -> impl Iterator<Item = &PodCertificateProjection> {
+    let sources = volume.projected.iter().flat_map(|p| p.sources.iter().flatten());
+    sources.filter_map(|source| source.pod_certificate.as_ref())
 }
 
 /// Resolves a volume to its contents or host path.
@@ -329,18 +335,24 @@ impl<'a> Projector<'a, '_> {
             self.project_downward_api(v.items.as_deref().unwrap_or_default(), mode, files)?;
         }
 
-        if let Some(v) = &source.service_account_token {
-            let token = self.projections.get(&v.path);
-            let token = token.ok_or_else(|| format!("no token for {}", namespace(self.pod)))?;
-            let mut token = projected_file(token.clone(), mode);
+        let certificate_paths = source.pod_certificate.iter().flat_map(|v| {
+            [&v.credential_bundle_path, &v.key_path, &v.certificate_chain_path]
+                .into_iter()
+                .flatten()
+        });
+        for path in source.service_account_token.iter().map(|v| &v.path).chain(certificate_paths) {
+            let credential = self.projections.get(path);
+            let credential =
+                credential.ok_or_else(|| format!("no token for {}", namespace(self.pod)))?;
+            let mut file = projected_file(credential.clone(), mode);
 
-            // Make the token readable only by the pod's `fsGroup` or its single user.
+            // Make it readable only by the pod's `fsGroup` or its single user.
             let user = common_run_as_user(self.pod);
             if user.is_some() || fs_group(self.pod).is_some() {
-                (token.mode, token.owner) = (TOKEN_MODE, user);
+                (file.mode, file.owner) = (TOKEN_MODE, user);
             }
 
-            files.insert(&v.path, token)?;
+            files.insert(path, file)?;
         }
 
         if let Some(v) = &source.cluster_trust_bundle

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Component, Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Container;
@@ -78,7 +78,7 @@ fn read_file_beneath(volume: &Path, path: &str) -> io::Result<Option<String>> {
 }
 
 /// Returns the `/proc/self/fd` path of an open file, which is unaffected by renames.
-pub(super) fn proc_fd_path(file: &File) -> PathBuf {
+pub(super) fn proc_fd_path(file: &impl AsRawFd) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 

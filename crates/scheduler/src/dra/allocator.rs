@@ -10,6 +10,7 @@ use cel::Val;
 use client::Key;
 use client::scheduling_helpers::selector_matches;
 use collect_btree::CollectBTree as _;
+use component_helpers::device_taints::rule_selects;
 use k8s_openapi::api::core::v1::{Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, CapacityRequirements, Device, DeviceAllocationConfiguration,
@@ -48,7 +49,7 @@ fn device_count(mode: Option<&str>, count: Option<i64>) -> Option<usize> {
 
 /// Returns the claim's device requests.
 pub(crate) fn requests(claim: &ResourceClaim) -> impl Iterator<Item = &DeviceRequest> {
-    claim.spec.devices.iter().flat_map(|devices| devices.requests.iter().flatten())
+    super::device_claim(claim).into_iter().flat_map(|devices| devices.requests.iter().flatten())
 }
 
 /// Returns the ways to satisfy a request, in order of preference.
@@ -388,7 +389,7 @@ impl Allocator<'_> {
 
         let alternative = self.alternative(index);
         let class = self.devices.classes.get(alternative.class);
-        let class_selectors = class.and_then(|c| c.spec.selectors.as_deref()).unwrap_or_default();
+        let class_selectors = class.map(|class| super::class_selectors(class)).unwrap_or_default();
         let device = &self.candidates[candidate];
         let mut matched = true;
         let mut values = None;
@@ -460,10 +461,17 @@ impl Allocator<'_> {
                 || alternative.tolerations.iter().any(|t| tolerates(t, taint))
         };
 
-        let constraints = self.claims[index.claim].object.spec.devices.iter();
+        let constraints = super::device_claim(self.claims[index.claim].object).into_iter();
         let mut constraints = constraints.flat_map(|d| d.constraints.iter().flatten());
+        let rules = self.devices.taint_rules.values();
+        let rules = rules.filter(|rule| rule_selects(rule, &id.driver, &id.pool, &id.name));
         let fits = free
-            && device.taints.iter().flatten().all(tolerated)
+            && device
+                .taints
+                .iter()
+                .flatten()
+                .chain(rules.map(|rule| &rule.spec.taint))
+                .all(tolerated)
             && constraints.all(|c| self.satisfies_constraint(c, index, candidate));
 
         fits.then_some(share)
@@ -525,6 +533,7 @@ impl Allocator<'_> {
                 tolerations: Some(tolerations).filter(|list| !list.is_empty()),
                 share_id: shared.then(|| share_id(uid, number)),
                 consumed_capacity: shared.then(|| to_api_quantities(&picked.share)),
+                skip_node_operations: None,
                 binding_conditions: picked_device.binding_conditions.clone(),
                 binding_failure_conditions: picked_device.binding_failure_conditions.clone(),
             }
@@ -568,7 +577,7 @@ impl Allocator<'_> {
             }
         }
 
-        let spec = &self.claims[claim].object.spec.devices;
+        let spec = super::device_claim(self.claims[claim].object);
         let request_count = self.claims[claim].requests.len();
 
         // An empty request list means all requests.
@@ -584,7 +593,8 @@ impl Allocator<'_> {
 
         let mut config = Vec::new();
         for (class, names) in by_class {
-            let class = self.devices.classes.get(class).and_then(|c| c.spec.config.as_ref());
+            let class =
+                self.devices.classes.get(class).and_then(|c| c.spec.as_ref()?.config.as_ref());
             for setting in class.into_iter().flatten() {
                 config.push(entry("FromClass", names.clone(), &setting.opaque));
             }

@@ -104,6 +104,10 @@ pub struct StorageCache {
     pub(crate) classes: BTreeMap<String, StorageClassInfo>,
     /// The CSI drivers that publish storage capacity.
     pub(crate) capacity_drivers: HashSet<String>,
+    /// The CSI drivers that keep their pods from the nodes that lack them.
+    pub(crate) required_drivers: HashSet<String>,
+    /// The CSI drivers of each node.
+    pub(crate) node_drivers: HashMap<String, Vec<String>>,
     pub(crate) capacities: HashMap<Key, StorageCapacity>,
     /// The maximum volume count, by node and then by CSI driver.
     pub(crate) attach_limits: HashMap<String, BTreeMap<String, usize>>,
@@ -213,6 +217,11 @@ impl StorageCache {
 
     /// Records a CSIDriver update, or its deletion if `new` is `None`.
     pub fn update_driver(&mut self, name: &str, new: Option<&CSIDriver>) {
+        self.required_drivers.remove(name);
+        if new.is_some_and(|driver| driver.spec.prevent_pod_scheduling_if_missing == Some(true)) {
+            self.required_drivers.insert(name.to_owned());
+        }
+
         self.capacity_drivers.remove(name);
         self.capacity_drivers.extend(
             new.filter(|driver| driver.spec.storage_capacity == Some(true))
@@ -239,6 +248,11 @@ impl StorageCache {
 
     /// Records a CSINode update, or its deletion if `new` is `None`.
     pub fn update_csi_node(&mut self, name: &str, new: Option<&CSINode>) {
+        let names =
+            |node: &CSINode| node.spec.drivers.iter().map(|driver| driver.name.clone()).collect();
+        self.node_drivers.remove(name);
+        self.node_drivers.extend(new.map(|node| (name.to_owned(), names(node))));
+
         let drivers = new.iter().flat_map(|node| &node.spec.drivers).filter_map(|driver| {
             let limit = driver.allocatable.as_ref()?.count?;
             Some((driver.name.clone(), usize::try_from(limit).unwrap_or(0)))

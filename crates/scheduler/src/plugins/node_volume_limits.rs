@@ -50,6 +50,15 @@ impl<'a> FilterPlugin<'a> for NodeVolumeLimits<'a> {
     }
 
     fn filter(&self, node: &NodeInfo) -> Result<(), Rejection> {
+        let installed = self.storage.node_drivers.get(node.name()).map_or(&[][..], Vec::as_slice);
+        let mut drivers = self.volumes.iter().map(|volume| &volume.driver);
+        if drivers.any(|driver| {
+            self.storage.required_drivers.contains(driver) && !installed.contains(driver)
+        }) {
+            let reason = "node(s) do not have the required CSI driver installed";
+            return Err(Rejection::unschedulable(Plugin::NodeVolumeLimits, reason));
+        }
+
         let Some(limits) = self.storage.attach_limits.get(node.name()) else { return Ok(()) };
         let in_use = self.volumes_in_use(node);
         let to_attach = self.volumes.iter().filter(|volume| !in_use.contains(volume)).collect_set();

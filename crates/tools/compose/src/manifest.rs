@@ -235,9 +235,9 @@ impl Manifest {
     #[must_use]
     pub fn template(&self) -> Option<&PodTemplateSpec> {
         Some(match self {
-            Self::Deployment(workload) => &workload.spec.as_ref()?.template,
-            Self::StatefulSet(workload) => &workload.spec.as_ref()?.template,
-            Self::DaemonSet(workload) => &workload.spec.as_ref()?.template,
+            Self::Deployment(workload) => &workload.spec.template,
+            Self::StatefulSet(workload) => &workload.spec.template,
+            Self::DaemonSet(workload) => &workload.spec.template,
             Self::Job(workload) => &workload.spec.as_ref()?.template,
             Self::CronJob(workload) => &workload.spec.job_template.spec.as_ref()?.template,
             _ => return None,
@@ -247,9 +247,9 @@ impl Manifest {
     /// Returns the pod template of a workload, to change it.
     pub fn template_mut(&mut self) -> Option<&mut PodTemplateSpec> {
         Some(match self {
-            Self::Deployment(workload) => &mut workload.spec.as_mut()?.template,
-            Self::StatefulSet(workload) => &mut workload.spec.as_mut()?.template,
-            Self::DaemonSet(workload) => &mut workload.spec.as_mut()?.template,
+            Self::Deployment(workload) => &mut workload.spec.template,
+            Self::StatefulSet(workload) => &mut workload.spec.template,
+            Self::DaemonSet(workload) => &mut workload.spec.template,
             Self::Job(workload) => &mut workload.spec.as_mut()?.template,
             Self::CronJob(workload) => &mut workload.spec.job_template.spec.as_mut()?.template,
             _ => return None,
@@ -278,8 +278,7 @@ impl Manifest {
     #[must_use]
     pub fn claim_templates(&self) -> &[PersistentVolumeClaim] {
         let Self::StatefulSet(workload) = self else { return &[] };
-        let templates =
-            workload.spec.as_ref().and_then(|spec| spec.volume_claim_templates.as_deref());
+        let templates = workload.spec.volume_claim_templates.as_deref();
         templates.unwrap_or_default()
     }
 
@@ -287,8 +286,8 @@ impl Manifest {
     #[must_use]
     pub fn replicas(&self) -> Option<i32> {
         match self {
-            Self::Deployment(workload) => workload.spec.as_ref()?.replicas,
-            Self::StatefulSet(workload) => workload.spec.as_ref()?.replicas,
+            Self::Deployment(workload) => workload.spec.replicas,
+            Self::StatefulSet(workload) => workload.spec.replicas,
             _ => None,
         }
     }
@@ -305,8 +304,8 @@ impl Manifest {
     /// Makes [`Self::is_stopped`] true, if the kind allows that.
     pub fn stop(&mut self) {
         match self {
-            Self::Deployment(workload) => workload.spec.get_or_insert_default().replicas = Some(0),
-            Self::StatefulSet(workload) => workload.spec.get_or_insert_default().replicas = Some(0),
+            Self::Deployment(workload) => workload.spec.replicas = Some(0),
+            Self::StatefulSet(workload) => workload.spec.replicas = Some(0),
             Self::CronJob(workload) => workload.spec.suspend = Some(true),
             _ => {}
         }

@@ -1,5 +1,5 @@
-//! The CertificateSigning admission plugin: changing the status of a CertificateSigningRequest
-//! requires the `sign` verb on its signer.
+//! The CertificateSigning admission plugin: changing the status of a CertificateSigningRequest or a
+//! PodCertificateRequest requires the `sign` verb on its signer.
 //!
 //! Upstream: `plugin/pkg/admission/certificates/signing`.
 
@@ -8,7 +8,7 @@ use apimachinery::error::ApiError;
 use tonic::async_trait;
 
 use super::ValidatingPlugin;
-use super::certificate_signer::{authorize_signer, is_csr_subresource, signer_name};
+use super::certificate_signer::{GROUP, authorize_signer, signer_name};
 use crate::admission::AdmissionAttributes;
 
 #[derive(Debug)]
@@ -17,8 +17,10 @@ pub(super) struct CertificateSigning;
 #[async_trait]
 impl ValidatingPlugin for CertificateSigning {
     async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-        match attrs.old.filter(|_| is_csr_subresource(attrs, Subresource::Status)) {
-            Some(old) if old["status"] != attrs.object["status"] => {
+        let is_signing =
+            attrs.resource.group == GROUP && attrs.request.subresource == Some(Subresource::Status);
+        match attrs.old {
+            Some(old) if is_signing && old["status"] != attrs.object["status"] => {
                 authorize_signer(attrs, "sign", signer_name(old), "sign requests with").await
             }
             _ => Ok(()),

@@ -134,6 +134,9 @@ fn admit(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
             "can only access CSINode with the same name as the requesting node".to_owned(),
         )),
         ("resource.k8s.io", "resourceslices", None) => admit_resource_slice(attrs, node),
+        ("certificates.k8s.io", "podcertificaterequests", _) => {
+            admit_pod_certificate_request(attrs, node)
+        }
         (kinds::GROUP, "hosts", _) => admit_host(attrs, node),
         _ => Ok(()),
     };
@@ -154,6 +157,45 @@ fn target_name<'a>(attrs: &'a AdmissionAttributes<'_>) -> &'a str {
         "" => apimachinery::meta::name(attrs.object),
         name => name,
     }
+}
+
+/// A signer trusts the identities in a request. So a node may name only itself, one of its pods that
+/// projects a certificate of that signer, and the pod's ServiceAccount.
+fn admit_pod_certificate_request(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
+    let spec = &attrs.object["spec"];
+    if attrs.old.is_some() || attrs.is_delete() || spec["nodeName"].text() != node {
+        return Err(Denial(format!(
+            "node {node:?} can only create PodCertificateRequests with its own nodeName"
+        )));
+    }
+
+    let namespace = &attrs.request.namespace;
+    let named = |resource: &str, prefix: &str, subject: &str| {
+        let key = format!("{prefix}{}", spec[&*format!("{subject}Name")].text());
+        let object = attrs.storage.cache.resource(resource).get(&key).map(|entry| entry.parse());
+        let uid = spec[&*format!("{subject}UID")].text();
+        object
+            .filter(|object| apimachinery::meta::uid(object) == uid)
+            .ok_or_else(|| Denial(format!("there is no {subject} {key:?} with the UID {uid:?}")))
+    };
+    named("minions", "", "node")?;
+    named("serviceaccounts", &format!("{namespace}/"), "serviceAccount")?;
+    let pod = named("pods", &format!("{namespace}/"), "pod")?;
+
+    let volumes = pod["spec"]["volumes"].items().iter();
+    let mut sources = volumes.flat_map(|volume| volume["projected"]["sources"].items());
+    let fault = if spec_node_name(&pod) != node {
+        "is not running on the node named in the PodCertificateRequest"
+    } else if apimachinery::meta::annotation(&pod, MIRROR_POD_ANNOTATION).is_some() {
+        "is a mirror pod"
+    } else if pod["spec"]["serviceAccountName"] != spec["serviceAccountName"] {
+        "has another serviceAccountName"
+    } else if !sources.any(|source| source["podCertificate"]["signerName"] == spec["signerName"]) {
+        "does not mount a podCertificate projected volume for this signer"
+    } else {
+        return Ok(());
+    };
+    Err(Denial(format!("pod \"{namespace}/{}\" {fault}", apimachinery::meta::name(&pod))))
 }
 
 /// A node may write only the status of its own Host, and only if that is a worker's.
@@ -263,6 +305,7 @@ fn validate_mirror_pod(pod: &Value, node: &str, node_uid: Option<&str>) -> Decis
         (&["nodePublishSecretRef", "azureFile"], "secrets"),
         (&["configMapRef", "configMapKeyRef", "configMap"], "configmaps"),
         (&["clusterTrustBundle"], "clustertrustbundles"),
+        (&["podCertificate"], "podcertificates"),
         (&["persistentVolumeClaim", "ephemeral"], "persistentvolumeclaims"),
         (&["resourceClaims"], "resourceclaims"),
     ] {

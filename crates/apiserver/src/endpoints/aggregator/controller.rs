@@ -49,7 +49,7 @@ const AVAILABLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Upstream's `groupPriorityMinimum` and `versionPriority` for each built-in group.
-const GROUP_PRIORITIES: [(&str, i64, i64); 20] = [
+const GROUP_PRIORITIES: [(&str, i64, i64); 21] = [
     ("", 18000, 1),
     ("apps", 17800, 15),
     ("events.k8s.io", 17750, 15),
@@ -70,6 +70,7 @@ const GROUP_PRIORITIES: [(&str, i64, i64); 20] = [
     ("discovery.k8s.io", 16200, 15),
     ("resource.k8s.io", 16200, 21),
     ("flowcontrol.apiserver.k8s.io", 16100, 21),
+    ("storagemigration.k8s.io", 15800, 15),
 ];
 
 /// Starts the APIService registration and availability controller. `client_ca` is the client CA

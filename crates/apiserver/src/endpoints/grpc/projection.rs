@@ -62,6 +62,15 @@ impl Projection {
         projection
     }
 
+    /// Returns the fields whose change the client would see, apart from the `resourceVersion`.
+    pub(crate) fn relevant_fields(&self) -> FieldFilter {
+        // A table cell can depend on any field.
+        let mut fields =
+            if self.cells.is_some() { Self::all_fields().filter } else { self.filter.clone() };
+        fields.exclude(&["metadata", "resourceVersion"]);
+        fields
+    }
+
     /// Like [`Self::apply`], but does not scan the managed fields that it drops.
     pub(crate) fn apply_to_entry(&self, entry: &Entry) -> Result<pb::Object, ApiError> {
         let is_cut = self.drops_managed_fields && self.cells.is_none();

@@ -76,6 +76,7 @@ pub(crate) fn watch_options(query: &Query) -> Result<WatchOptions, ApiError> {
         initial_events,
         timeout: Some(Duration::from_secs(timeout.try_into().unwrap_or(0))),
         skip_undecodable: false,
+        relevant_fields: None,
     })
 }
 
@@ -132,7 +133,7 @@ pub(crate) fn write_options(
         manager,
         manager_given,
         validation,
-        named_by_key: false,
+        ..WriteOptions::default()
     })
 }
 

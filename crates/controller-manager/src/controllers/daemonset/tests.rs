@@ -87,7 +87,7 @@ impl Cluster {
                 {
                     for revision in &mut self.revisions {
                         if revision.metadata.name.as_deref() == Some(&key.name) {
-                            Arc::make_mut(revision).revision = change["revision"].as_i64().unwrap();
+                            Arc::make_mut(revision).revision = change["revision"].as_i64();
                         }
                     }
                 }
@@ -121,7 +121,7 @@ impl Cluster {
     }
 
     fn set_image(&mut self, image: &str) {
-        let spec = self.set.spec.as_mut().unwrap();
+        let spec = &mut self.set.spec;
         spec.template.spec.as_mut().unwrap().containers[0].image = Some(image.to_owned());
     }
 }
@@ -183,7 +183,7 @@ fn broken_rollout_stalls_and_rollback_recovers() {
 
     let counts: Vec<_> = (0..3).map(|_| cluster.step()).collect();
     assert_eq!(counts.last(), Some(&(3, 0)));
-    assert_eq!(cluster.revisions.iter().map(|r| r.revision).collect::<Vec<_>>(), [3, 2]);
+    assert_eq!(cluster.revisions.iter().flat_map(|r| r.revision).collect::<Vec<_>>(), [3, 2]);
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn backoff_on_one_node_does_not_delay_the_others() {
 #[test]
 fn on_delete_strategy_waits_for_pod_deletion() {
     let mut cluster = Cluster::new(&["a"], json!({}));
-    let strategy = cluster.set.spec.as_mut().unwrap().update_strategy.as_mut().unwrap();
+    let strategy = cluster.set.spec.update_strategy.as_mut().unwrap();
     strategy.type_ = Some("OnDelete".into());
     cluster.step();
     cluster.set_image("b");
@@ -232,7 +232,7 @@ fn on_delete_strategy_waits_for_pod_deletion() {
 #[test]
 fn revision_history_is_pruned() {
     let mut cluster = Cluster::new(&["a"], json!({}));
-    cluster.set.spec.as_mut().unwrap().revision_history_limit = Some(2);
+    cluster.set.spec.revision_history_limit = Some(2);
 
     for image in ["a", "b", "c", "d", "e", "f"] {
         cluster.set_image(image);
@@ -241,7 +241,7 @@ fn revision_history_is_pruned() {
         }
     }
 
-    let kept: Vec<i64> = cluster.revisions.iter().map(|r| r.revision).collect();
+    let kept: Vec<i64> = cluster.revisions.iter().flat_map(|r| r.revision).collect();
     assert_eq!(kept, [4, 5, 6]);
 }
 
@@ -250,7 +250,7 @@ fn a_duplicate_revision_replaces_no_pod() {
     let mut cluster = Cluster::new(&["a"], json!({}));
     cluster.step();
 
-    let mut copy = ControllerRevision { revision: 2, ..(*cluster.revisions[0]).clone() };
+    let mut copy = ControllerRevision { revision: Some(2), ..(*cluster.revisions[0]).clone() };
     copy.metadata.name = Some("copy".into());
     copy.metadata.labels = Some([(REVISION_HASH_LABEL.to_owned(), "copy".to_owned())].into());
     cluster.revisions.push(Arc::new(copy));
@@ -266,12 +266,12 @@ fn revision_that_an_older_kubernetes_encoded_replaces_no_pod() {
     let expected = cluster.plan().actions;
     let current = ControllerRevision::clone(&cluster.revisions[0]);
 
-    let data = &mut Arc::make_mut(&mut cluster.revisions[0]).data.as_mut().unwrap().0;
+    let data = &mut Arc::make_mut(&mut cluster.revisions[0]).data.0;
     data["spec"]["template"]["metadata"]["creationTimestamp"] = json!(null);
     assert_eq!(cluster.plan().actions, expected);
 
     // Kubernetes 1.34 added a second revision for the same template, but kept the pods.
-    let mut second = ControllerRevision { revision: 2, ..current };
+    let mut second = ControllerRevision { revision: Some(2), ..current };
     second.metadata.name = Some("new".into());
     second.metadata.labels = Some([(REVISION_HASH_LABEL.to_owned(), "new".to_owned())].into());
     cluster.revisions.push(Arc::new(second));

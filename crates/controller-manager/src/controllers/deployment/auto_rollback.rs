@@ -79,7 +79,7 @@ impl Controller for AutoRollbackController {
             cache.get_by_key::<Deployment>(key).filter(|deployment| has_opted_in(deployment))?;
         let is_observed =
             deployment.status.as_ref()?.observed_generation == deployment.metadata.generation;
-        if !is_observed || deployment.spec.as_ref()?.paused == Some(true) {
+        if !is_observed || deployment.spec.paused == Some(true) {
             return None;
         }
 
@@ -99,7 +99,8 @@ impl Controller for AutoRollbackController {
         let mut conditions =
             deployment.status.iter().flat_map(|status| status.conditions.iter().flatten());
         let progressing = conditions.find(|condition| {
-            condition.type_ == "Progressing" && names_current(condition.message.as_deref())
+            condition.type_.as_deref() == Some("Progressing")
+                && names_current(condition.message.as_deref())
         });
         let last_rollback = annotation(&**deployment, ROLLED_BACK);
 
@@ -144,8 +145,7 @@ fn roll_back(state: &RolloutState) -> Plan {
         quoted_name(target)
     );
 
-    let mut template =
-        json!(without_hash_label(target.spec.as_ref().and_then(|spec| spec.template.as_ref())));
+    let mut template = json!(without_hash_label(target.spec.template.as_ref()));
     template["$patch"] = "replace".into();
     let patch = json!({
         "metadata": {"resourceVersion": deployment.metadata.resource_version, "annotations": {ROLLED_BACK: message}},

@@ -43,8 +43,8 @@ pub(super) fn plan(state: &DeploymentState) -> Option<Plan> {
             (EventType::Warning, "DeploymentRollbackRevisionNotFound", message)
         }
         (Some(target_revision), Some(set)) => {
-            let template = without_hash_label(set.spec.as_ref().and_then(|s| s.template.as_ref()));
-            if template == without_hash_label(deployment.spec.as_ref().map(|s| &s.template)) {
+            let template = without_hash_label(set.spec.template.as_ref());
+            if template == without_hash_label(Some(&deployment.spec.template)) {
                 let message = format!(
                     "The rollback revision contains the same template as current deployment {name:?}"
                 );

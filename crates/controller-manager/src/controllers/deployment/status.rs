@@ -120,7 +120,7 @@ pub(super) fn is_complete(
     new: &ReplicaSet,
     sets: &[Arc<ReplicaSet>],
 ) -> bool {
-    let desired = deployment.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1);
+    let desired = deployment.spec.replicas.unwrap_or(1);
     let total: i32 = sets.iter().map(|set| status_replicas(set)).sum();
     let observed = |set: &ReplicaSet| {
         set.status.as_ref().and_then(|s| s.observed_generation) >= set.metadata.generation
@@ -147,7 +147,7 @@ impl Conditions {
     }
 
     fn get(&self, kind: &str) -> Option<&DeploymentCondition> {
-        self.items.iter().find(|c| c.type_ == kind)
+        self.items.iter().find(|c| c.type_.as_deref() == Some(kind))
     }
 
     fn reason(&self, kind: &str) -> &str {
@@ -156,21 +156,24 @@ impl Conditions {
 
     /// Sets a condition, unless its status and reason are unchanged.
     fn set(&mut self, kind: &str, status: &str, reason: &str, message: String) {
-        if self.get(kind).is_none_or(|c| c.status != status || self.reason(kind) != reason) {
+        if self
+            .get(kind)
+            .is_none_or(|c| c.status.as_deref() != Some(status) || self.reason(kind) != reason)
+        {
             self.refresh(kind, status, reason, message);
         }
     }
 
     /// Sets a condition and always refreshes `lastUpdateTime`.
     fn refresh(&mut self, kind: &str, status: &str, reason: &str, message: String) {
-        let unchanged = self.get(kind).filter(|c| c.status == status);
+        let unchanged = self.get(kind).filter(|c| c.status.as_deref() == Some(status));
         let since =
             unchanged.and_then(|c| c.last_transition_time.clone()).unwrap_or(Time(self.now));
         self.remove(kind);
 
         self.items.push(DeploymentCondition {
-            type_: kind.to_owned(),
-            status: status.to_owned(),
+            type_: Some(kind.to_owned()),
+            status: Some(status.to_owned()),
             reason: Some(reason.to_owned()),
             message: Some(message),
             last_transition_time: Some(since),
@@ -179,7 +182,7 @@ impl Conditions {
     }
 
     fn remove(&mut self, kind: &str) {
-        self.items.retain(|c| c.type_ != kind);
+        self.items.retain(|c| c.type_.as_deref() != Some(kind));
     }
 }
 
@@ -188,9 +191,9 @@ fn set_available_condition(
     state: &DeploymentState,
     available_replicas: i32,
 ) {
-    let spec = state.deployment.spec.clone().unwrap_or_default();
+    let spec = &state.deployment.spec;
     let (status, reason, verb) = if available_replicas
-        >= spec.replicas.unwrap_or(1) - resolve_fenceposts(&spec).max_unavailable
+        >= spec.replicas.unwrap_or(1) - resolve_fenceposts(spec).max_unavailable
     {
         ("True", "MinimumReplicasAvailable", "has")
     } else {
@@ -207,12 +210,17 @@ fn set_replica_failure_condition(conditions: &mut Conditions, state: &Deployment
         .chain(&state.sets)
         .flat_map(|set| set.status.iter().flat_map(|s| s.conditions.iter().flatten()));
 
-    match set_conditions.find(|c| c.type_ == REPLICA_FAILURE) {
+    match set_conditions.find(|c| c.type_.as_deref() == Some(REPLICA_FAILURE)) {
         Some(c) => {
             let reason = c.reason.as_deref();
             let message = c.message.clone();
             let reason = reason.unwrap_or_default();
-            conditions.set(REPLICA_FAILURE, &c.status, reason, message.unwrap_or_default());
+            conditions.set(
+                REPLICA_FAILURE,
+                c.status.as_deref().unwrap_or_default(),
+                reason,
+                message.unwrap_or_default(),
+            );
         }
         None => conditions.remove(REPLICA_FAILURE),
     }
@@ -227,7 +235,7 @@ fn set_progressing_condition(
     creates_replica_set: bool,
 ) -> Option<i64> {
     let deployment = &*state.deployment;
-    let spec = deployment.spec.as_ref()?;
+    let spec = &deployment.spec;
     let Some(deadline_s) = spec.progress_deadline_seconds.filter(|s| *s != i32::MAX) else {
         conditions.remove(PROGRESSING);
         return None;

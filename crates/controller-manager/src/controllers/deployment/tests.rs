@@ -35,7 +35,7 @@ fn apply_plan(plan: &Plan, sets: &mut Vec<Arc<ReplicaSet>>) {
                 {
                     let mut updated = (**set).clone();
                     if let Some(count) = change["spec"]["replicas"].as_i64() {
-                        updated.spec.get_or_insert_default().replicas = i32::try_from(count).ok();
+                        updated.spec.replicas = i32::try_from(count).ok();
                     }
 
                     for (k, v) in
@@ -155,7 +155,7 @@ fn rollback_annotation_restores_revision() {
 
 #[test]
 fn surge_rounds_up_and_unavailable_rounds_down() {
-    let mut spec = deployment(10, "a").spec.unwrap();
+    let mut spec = deployment(10, "a").spec;
     let rolling = spec.strategy.as_mut().unwrap().rolling_update.as_mut().unwrap();
     rolling.max_surge = Some(IntOrString::String("25%".into()));
     rolling.max_unavailable = Some(IntOrString::String("25%".into()));
@@ -195,7 +195,7 @@ fn scaling_during_rollout_is_proportional() {
     let mut sets = Vec::new();
     let rolling = |desired: i32, image: &str| {
         let mut deployment = deployment(desired, image);
-        let strategy = deployment.spec.as_mut().unwrap().strategy.as_mut().unwrap();
+        let strategy = deployment.spec.strategy.as_mut().unwrap();
         strategy.rolling_update.as_mut().unwrap().max_surge = Some(IntOrString::Int(3));
         deployment
     };
@@ -203,7 +203,7 @@ fn scaling_during_rollout_is_proportional() {
     step(&rolling(10, "b"), &mut sets);
 
     for (set, count) in sets.iter_mut().zip([8, 5]) {
-        Arc::make_mut(set).spec.as_mut().unwrap().replicas = Some(count);
+        Arc::make_mut(set).spec.replicas = Some(count);
     }
 
     assert_eq!(step(&rolling(30, "b"), &mut sets), ["20", "13"]);
@@ -248,7 +248,14 @@ fn reconcile_conditions(
 
     let status_conditions = deployment.status.iter().flat_map(|s| s.conditions.iter().flatten());
     status_conditions
-        .map(|c| format!("{}={}/{}", c.type_, c.status, c.reason.as_deref().unwrap()))
+        .map(|c| {
+            format!(
+                "{}={}/{}",
+                c.type_.as_ref().unwrap(),
+                c.status.as_ref().unwrap(),
+                c.reason.as_deref().unwrap()
+            )
+        })
         .collect()
 }
 
@@ -290,12 +297,12 @@ fn conditions_track_rollout_progress() {
     let available = "Available=True/MinimumReplicasAvailable";
     let complete = "Progressing=True/NewReplicaSetAvailable";
     assert_eq!(reconcile_conditions(&mut web, &sets, 700), [available, complete]);
-    web.spec.as_mut().unwrap().paused = Some(true);
+    web.spec.paused = Some(true);
     assert_eq!(
         reconcile_conditions(&mut web, &sets, 800),
         [available, "Progressing=Unknown/DeploymentPaused"]
     );
-    web.spec.as_mut().unwrap().paused = None;
+    web.spec.paused = None;
     assert_eq!(reconcile_conditions(&mut web, &sets, 900), [available, complete]);
 }
 

@@ -213,6 +213,7 @@ async fn populate(
     let meta = &secret.metadata;
     let request = TokenRequest {
         spec: Some(TokenRequestSpec {
+            attestations: None,
             audiences: Some(Vec::new()),
             expiration_seconds: Some(TOKEN_LIFETIME_SECONDS),
             bound_object_ref: Some(BoundObjectReference {

@@ -112,7 +112,7 @@ impl Cluster {
                 if kind.resource == "controllerrevisions" {
                     for revision in &mut self.revisions {
                         if revision.metadata.name.as_deref() == Some(&key.name) {
-                            Arc::make_mut(revision).revision = change["revision"].as_i64().unwrap();
+                            Arc::make_mut(revision).revision = change["revision"].as_i64();
                         }
                     }
                 }
@@ -130,7 +130,7 @@ impl Cluster {
     }
 
     fn spec_mut(&mut self) -> &mut StatefulSetSpec {
-        self.set.spec.as_mut().unwrap()
+        &mut self.set.spec
     }
 
     fn set_image(&mut self, image: &str) {
@@ -213,7 +213,7 @@ fn failed_pods_do_not_block_scale_down() {
         Arc::make_mut(pod).status = client::json::from_value(json!({"phase": "Failed"})).unwrap();
     }
 
-    cluster.set.spec.as_mut().unwrap().replicas = Some(1);
+    cluster.set.spec.replicas = Some(1);
     assert_eq!(cluster.steps(2), ["0a 1a", "0a"]);
 }
 

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::client::Object;
-use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use client::{Action, Cache, Controller, Key, Patch, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 
 use crate::slim_pod::Pod;
@@ -67,7 +68,7 @@ pub enum PvcUsage {
 /// Time allowed for the scheduler to observe a PVC's deletion.
 const DELETION_PROPAGATION_DELAY: Duration = Duration::from_secs(5);
 
-/// Removes the finalizer of deleted PVCs that no scheduled pod uses.
+/// Removes the finalizer of deleted PVCs that no scheduled pod uses, and reports whether the others are used.
 #[derive(Debug)]
 pub struct PvcProtectionController;
 
@@ -102,7 +103,9 @@ impl Controller for PvcProtectionController {
     }
 
     fn reconcile((claim, usage): &Self::State, now: Timestamp) -> Plan {
-        let Some(deleted) = &claim.metadata.deletion_timestamp else { return Plan::new() };
+        let Some(deleted) = &claim.metadata.deletion_timestamp else {
+            return Plan::new().push_optional(update_unused_condition(claim, *usage, now));
+        };
         let elapsed = Duration::try_from(now.duration_since(deleted.0)).unwrap_or_default();
         match usage {
             PvcUsage::ScheduledPod => Plan::new(),
@@ -114,6 +117,34 @@ impl Controller for PvcProtectionController {
             }
         }
     }
+}
+
+/// Keeps the condition `Unused` of a bound claim, whose time says since when no pod has used it.
+fn update_unused_condition(
+    claim: &PersistentVolumeClaim,
+    usage: PvcUsage,
+    now: Timestamp,
+) -> Option<Action> {
+    let claim_status =
+        claim.status.as_ref().filter(|status| status.phase.as_deref() == Some("Bound"))?;
+    let (status, reason, message) = match usage {
+        PvcUsage::Unused => {
+            ("True", "NoPodsUsingPVC", "No pods are currently referencing this PVC")
+        }
+        _ => ("False", "PodUsingPVC", "A pod is currently referencing this PVC"),
+    };
+
+    let mut conditions = claim_status.conditions.iter().flatten();
+    if conditions.any(|condition| condition.type_ == "Unused" && condition.status == status) {
+        return None;
+    }
+
+    let condition = json!({
+        "type": "Unused", "status": status, "reason": reason, "message": message, "lastTransitionTime": Time(now),
+    });
+    let patch =
+        json!({"metadata": {"uid": claim.metadata.uid}, "status": {"conditions": [condition]}});
+    Some(Action::patch_status(claim, Patch::Strategic(patch)))
 }
 
 /// Removes the finalizer of deleted PVs that are not bound.

@@ -140,7 +140,7 @@ impl Conversion<'_> {
         sets.retain(|set| self.owns(&set.metadata));
 
         for mut set in sets {
-            let spec = set.spec.as_mut().and_then(|spec| spec.template.as_mut()?.spec.as_mut());
+            let spec = set.spec.template.as_mut().and_then(|template| template.spec.as_mut());
             if self.secret.take_from(spec) {
                 self.secret.save(self.project).await?;
                 set = self.client.update(&set).await?;
@@ -165,7 +165,7 @@ impl Conversion<'_> {
 
         let mut equivalent = Vec::new();
         for revision in revisions {
-            let data = revision.data.map(|data| data.0).unwrap_or_default();
+            let data = revision.data.0;
             let mut own: PodTemplateSpec =
                 serde_json::from_value(data["spec"]["template"].clone())?;
 

@@ -83,7 +83,7 @@ impl Matching<'_> {
                 continue;
             };
 
-            let replicas = live.spec.and_then(|spec| spec.replicas).map(i64::from);
+            let replicas = live.spec.replicas.map(i64::from);
             if saved["persistentVolumeClaimRetentionPolicy"]["whenScaled"] == "Delete"
                 && saved["replicas"].as_i64() < replicas
             {
@@ -165,7 +165,7 @@ impl Matching<'_> {
                 controller(&other.metadata) == controller(&set.metadata)
                     && revision(&other.metadata) > revision(&set.metadata)
             };
-            let has_pods = set.spec.as_ref().is_some_and(|spec| spec.replicas != Some(0));
+            let has_pods = set.spec.replicas != Some(0);
             if has_pods && controller(&set.metadata).is_some() && sets.iter().any(is_successor) {
                 self.author.delete::<ReplicaSet>(&set.metadata).await?;
             }

@@ -21,7 +21,7 @@ use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
 use super::{Repository, check_free_space};
-use crate::catalog::{REPOSITORIES_DIR, is_digest, sha256};
+use crate::catalog::{is_digest, sha256};
 use crate::error::{Error, Result};
 
 /// restic aims for files of 8 MiB, and did for 16 MiB in earlier backups. The index of one huge directory can be larger.
@@ -282,8 +282,7 @@ impl Session {
             check_free_space(target, data.len())?;
         }
 
-        target.create_dirs(&[REPOSITORIES_DIR])?;
-        target.store.put(&self.repository.path(&resource.path()).into(), data.into()).await?;
+        target.write(&self.repository.path(&resource.path()), data).await?;
         if let Resource::File { directory: "snapshots", name } = resource {
             *self.snapshot.lock() = Some((*name).to_owned());
         }

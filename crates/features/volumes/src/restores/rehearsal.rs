@@ -80,7 +80,7 @@ pub(super) async fn unready(
         check(
             "deployment",
             metadata,
-            spec.and_then(|spec| spec.replicas),
+            spec.replicas,
             status.and_then(|status| status.ready_replicas),
         );
     }
@@ -88,7 +88,7 @@ pub(super) async fn unready(
         check(
             "statefulset",
             metadata,
-            spec.and_then(|spec| spec.replicas),
+            spec.replicas,
             status.and_then(|status| status.ready_replicas),
         );
     }
@@ -96,7 +96,7 @@ pub(super) async fn unready(
         check(
             "replicaset",
             metadata,
-            spec.and_then(|spec| spec.replicas),
+            spec.replicas,
             status.and_then(|status| status.ready_replicas),
         );
     }

@@ -5,16 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
-use walkdir::WalkDir;
 
 /// How long a result is used. A measurement visits every file.
 const MAX_AGE: Duration = Duration::from_secs(300);
 
 /// How long a check waits for a measurement. A later one gets the result of a slower one.
 const PATIENCE: Duration = Duration::from_secs(2);
-
-/// The unit of `st_blocks`.
-const BLOCK_BYTES: u64 = 512;
 
 /// What one directory of a volume occupies.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,14 +61,9 @@ fn measure(root: &Path) -> Vec<VolumeUsage> {
     let mut volumes = Vec::new();
     for entry in root.read_dir().into_iter().flatten().flatten() {
         let directory = entry.file_name().to_string_lossy().into_owned();
-        let mut usage = VolumeUsage { directory, bytes: 0, files: 0 };
-
-        let files = WalkDir::new(entry.path()).same_file_system(true).into_iter().flatten();
-        for metadata in files.filter_map(|file| file.metadata().ok()) {
-            usage.bytes += metadata.blocks() * BLOCK_BYTES;
-            usage.files += 1;
+        if let Ok(usage) = daemon::file_tree::usage(&entry.path()) {
+            volumes.push(VolumeUsage { directory, bytes: usage.bytes, files: usage.inodes });
         }
-        volumes.push(usage);
     }
     volumes
 }

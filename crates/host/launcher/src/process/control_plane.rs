@@ -8,7 +8,6 @@ use anyhow::Context as _;
 use apiserver::{LocalAgents, Server};
 use auth::User;
 use client::Client;
-use client::leader_election::Candidates;
 use daemon::{Channel, Context};
 use host::component_status::names;
 use host::data_dir::DataDir;
@@ -55,7 +54,7 @@ impl ControlPlane {
         };
 
         progress.starting(names::STORE);
-        let OpenStore { channel: store, candidates } = tokio::select! {
+        let store = tokio::select! {
             store = open_store(plan, &config, options, ctx) => store?,
             never = report_missing_quorum(data_dir, progress) => match never {},
         };
@@ -75,7 +74,7 @@ impl ControlPlane {
         control_plane.write_kubeconfigs(plan).await?;
         progress.running(names::API_SERVER);
 
-        control_plane.start_scheduler_and_controllers(plan, candidates, progress, ctx)?;
+        control_plane.start_scheduler_and_controllers(plan, progress, ctx)?;
         Ok(Some(control_plane))
     }
 
@@ -112,12 +111,10 @@ impl ControlPlane {
     fn start_scheduler_and_controllers(
         &self,
         plan: &HostPlan,
-        candidates: Candidates,
         progress: &Progress,
         ctx: &Context,
     ) -> anyhow::Result<()> {
         if let Some(config) = plan.scheduler.clone() {
-            let config = scheduler::Config { candidates: candidates.clone(), ..config };
             let channel = self.channel("system:kube-scheduler", &[]);
 
             supervise(Daemon::Scheduler.display_name(), progress, ctx, move |daemon_ctx| {
@@ -128,7 +125,6 @@ impl ControlPlane {
         }
 
         if let Some(config) = plan.controller_manager.clone() {
-            let config = controller_manager::Config { candidates, ..config };
             let channel = self.channel("system:kube-controller-manager", &[]);
             let ca = pki::key_rotation::read_pki_file(&plan.data_dir().pki(), "ca.crt")?;
 
@@ -158,24 +154,16 @@ async fn report_missing_quorum(data_dir: &DataDir, progress: &Progress) -> Infal
     std::future::pending().await
 }
 
-/// A connection to the store.
-struct OpenStore {
-    channel: Channel,
-    /// The control-plane hosts, which are known only if the store is embedded.
-    candidates: Candidates,
-}
-
 /// Opens the plan's store, or connects to the external one that the API server's settings name.
 async fn open_store(
     plan: &HostPlan,
     api: &apiserver::Config,
     options: RunOptions,
     ctx: &Context,
-) -> anyhow::Result<OpenStore> {
+) -> anyhow::Result<Channel> {
     let Some(mut config) = plan.store.clone() else {
         let tls = api.store.tls.client().context("apiserver.store.tls")?;
-        let channel = api.store.endpoints.connect(tls.as_ref())?;
-        return Ok(OpenStore { channel, candidates: Candidates::default() });
+        return api.store.endpoints.connect(tls.as_ref());
     };
     config.accept_data_loss = options.accept_data_loss;
 
@@ -200,7 +188,7 @@ async fn open_store(
         }
     }
 
-    Ok(OpenStore { channel, candidates: count_members(&store, ctx) })
+    Ok(channel)
 }
 
 /// Keeps the list of members on disk up to date.
@@ -214,18 +202,4 @@ fn record_members(store: &store::Store, data_dir: DataDir, ctx: &Context) {
             recorded_members::record(&data_dir, &members);
         }
     }));
-}
-
-/// Follows the number of store members. A joining host is a learner before it runs any candidate.
-fn count_members(store: &store::Store, ctx: &Context) -> Candidates {
-    let mut membership = store.server().members.subscribe();
-    let (sender, count) = tokio::sync::watch::channel(membership.borrow().members.len());
-
-    ctx.tasks.spawn_loop("store member count", async move {
-        while membership.changed().await.is_ok() {
-            sender.send_replace(membership.borrow_and_update().members.len());
-        }
-    });
-
-    Candidates::counted_by(count)
 }

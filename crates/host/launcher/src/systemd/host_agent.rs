@@ -43,7 +43,7 @@ pub(crate) async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
     let plan = status::service_plan(&data_dir).ok();
     agent.start_reporting(
         HostProber::of_services(&data_dir, plan.as_ref(), agent.own_api_server()),
-        HostChecker::new(&data_dir, plan.as_ref(), agent.own_api_server()),
+        HostChecker::new(&data_dir, plan.as_ref(), agent.own_api_server(), &ctx),
         &ctx,
     );
 

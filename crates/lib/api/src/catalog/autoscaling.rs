@@ -5,6 +5,7 @@ use apimachinery::Subresource;
 use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::conversion::autoscaling;
 use crate::defaults::kinds;
+use crate::resource::Generation;
 use crate::{printers, validation};
 
 const COLUMNS: &str = "Name, Reference, Targets, MinPods, MaxPods, Replicas, Age";
@@ -20,6 +21,7 @@ const fn hpa_definition(version: &'static str) -> ResourceDef {
     .categories(&["all"])
     .subresources(&[(Subresource::Status, "HorizontalPodAutoscaler", READ_WRITE_VERBS)])
     .with_status()
+    .generation(Generation::Spec)
     .validator(validation::autoscaling::validate_hpa)
     .status_validator(validation::autoscaling::validate_hpa_status)
 }

@@ -13,6 +13,18 @@ pub(super) const RESOURCES: &[ResourceDef] = &[
         .generation(Generation::Spec)
         .validator(validation::resource::claim::validate_device_class)
         .columns("Name, Age", printers::core::print_name_and_age),
+    ResourceDef::cluster(("resource.k8s.io", "v1"), "DeviceTaintRule", "devicetaintrules")
+        .strategy(strategy::device_taint_rule::STRATEGY)
+        .subresources(&[(Subresource::Status, "DeviceTaintRule", READ_WRITE_VERBS)])
+        .with_status()
+        .update_requires_resource_version()
+        .generation(Generation::Spec)
+        .columns(
+            "Name, Key, Value, Effect, TimeAdded, Age",
+            printers::resource::print_device_taint_rule,
+        )
+        .validator(validation::resource::taint_rule::validate_rule)
+        .status_validator(validation::resource::taint_rule::validate_rule_status),
     ResourceDef::namespaced(("resource.k8s.io", "v1"), "ResourceClaim", "resourceclaims")
         .strategy(strategy::resource_claim::STRATEGY)
         .subresources(&[(Subresource::Status, "ResourceClaim", READ_WRITE_VERBS)])

@@ -95,6 +95,7 @@ pub fn default_stateful_set(obj: &mut Value) {
             strategy.get_mut("rollingUpdate").filter(|rolling_update| !rolling_update.is_null())
     {
         rolling_update.default_to("partition", 0_i64);
+        rolling_update.default_to("maxUnavailable", 1_i64);
     }
 
     let retention =
@@ -394,10 +395,16 @@ pub fn default_csi_driver(obj: &mut Value) {
     spec.default_to("fsGroupPolicy", "ReadWriteOnceWithFSType");
     spec.default_to("requiresRepublish", false);
     spec.default_to("seLinuxMount", false);
+    spec.default_to("preventPodSchedulingIfMissing", false);
 
     if spec["volumeLifecycleModes"].is_empty() {
         spec.set("volumeLifecycleModes", vec![Value::from("Persistent")]);
     }
+}
+
+/// Sets the defaults of a PodCertificateRequest.
+pub fn default_pod_certificate_request(obj: &mut Value) {
+    spec_mut(obj).default_to("maxExpirationSeconds", 86_400_i64);
 }
 
 /// Sets the defaults of an IngressClass.

@@ -1,6 +1,6 @@
 //! Table printers for the `certificates.k8s.io` API group.
 
-use super::{age_cell, cell_or, name_cell};
+use super::{age_cell, cell_or, labels_cell, name_cell};
 use apimachinery::meta;
 use apimachinery::time::{self, Timestamp};
 use apimachinery::value::Value;
@@ -38,4 +38,21 @@ pub fn print_csr(obj: &Value, now: Timestamp) -> Vec<Value> {
         duration.into(),
         state.into(),
     ]
+}
+
+/// Returns the table cells of a ClusterTrustBundle.
+pub fn print_trust_bundle(obj: &Value, _: Timestamp) -> Vec<Value> {
+    vec![name_cell(obj), cell_or(&obj["spec"]["signerName"], "<none>")]
+}
+
+/// Returns the table cells of a PodCertificateRequest.
+pub fn print_pod_certificate_request(obj: &Value, _: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
+    let fields = ["podName", "serviceAccountName", "nodeName", "signerName"];
+
+    let mut cells = vec![name_cell(obj)];
+    cells.extend(fields.map(|field| spec[field].text().into()));
+    cells.push(crate::validation::pod_certificate::outcome(obj).unwrap_or("Pending").into());
+    cells.push(labels_cell(&spec["unverifiedUserAnnotations"]));
+    cells
 }

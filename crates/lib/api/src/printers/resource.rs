@@ -37,3 +37,15 @@ pub fn print_resource_slice(obj: &Value, now: Timestamp) -> Vec<Value> {
         age_cell(obj, now),
     ]
 }
+
+/// Returns the table cells of a DeviceTaintRule.
+pub fn print_device_taint_rule(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let taint = &obj["spec"]["taint"];
+    let mut cells = vec![name_cell(obj)];
+    cells.extend(["key", "value", "effect"].map(|field| taint[field].text().into()));
+    cells.extend([
+        apimachinery::time::age(taint["timeAdded"].as_str(), now).into(),
+        age_cell(obj, now),
+    ]);
+    cells
+}

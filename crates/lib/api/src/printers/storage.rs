@@ -72,3 +72,13 @@ pub fn print_volume_attachment(obj: &Value, now: Timestamp) -> Vec<Value> {
 pub fn print_volume_attributes_class(obj: &Value, now: Timestamp) -> Vec<Value> {
     vec![name_cell(obj), obj["driverName"].clone(), age_cell(obj, now)]
 }
+
+/// Returns the table cells of a StorageVersionMigration.
+pub fn print_storage_version_migration(obj: &Value, _: Timestamp) -> Vec<Value> {
+    let target = &obj["spec"]["resource"];
+    let name = format!("{}.{}", target["resource"].text(), target["group"].text());
+
+    let is_true = |kind: &&str| crate::validation::is_condition_true(obj, kind);
+    let status = ["Failed", "Succeeded", "Running"].into_iter().find(is_true).unwrap_or("Unknown");
+    vec![name_cell(obj), name.trim_end_matches('.').into(), status.into()]
+}

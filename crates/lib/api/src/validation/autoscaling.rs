@@ -26,9 +26,8 @@ const METRIC_SOURCES: [(&str, &str); 5] = [
 /// Validates a v1 or v2 HorizontalPodAutoscaler.
 pub fn validate_hpa(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
-    if spec["minReplicas"].as_int().is_some_and(|n| n < 1) {
-        let shown = spec["minReplicas"].clone();
-        errs.invalid("spec.minReplicas", shown, "must be greater than or equal to 1");
+    if spec["minReplicas"].as_int().is_some_and(|n| n < 0) {
+        errs.invalid("spec.minReplicas", spec["minReplicas"].clone(), NON_NEGATIVE);
     }
 
     let max = spec["maxReplicas"].as_int().unwrap_or(0);
@@ -73,8 +72,11 @@ pub fn validate_hpa(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     }
 
     let needs_no_pods = |metric: &Value| matches!(metric["type"].text(), "Object" | "External");
-    if spec["minReplicas"].as_int() == Some(0) && !spec["metrics"].items().iter().any(needs_no_pods)
-    {
+    let v1_metrics = apimachinery::meta::annotation(new, "autoscaling.alpha.kubernetes.io/metrics");
+    let v1_metrics =
+        apimachinery::codec::json::parse(v1_metrics.unwrap_or("[]").as_bytes()).unwrap_or_default();
+    let mut metrics = spec["metrics"].items().iter().chain(v1_metrics.items());
+    if spec["minReplicas"].as_int() == Some(0) && !metrics.any(needs_no_pods) {
         errs.forbidden(
             "spec.metrics",
             "must specify at least one Object or External metric to support scaling to zero \

@@ -2,3 +2,4 @@
 
 pub mod claim;
 pub mod slice;
+pub mod taint_rule;

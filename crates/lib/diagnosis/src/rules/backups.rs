@@ -5,7 +5,7 @@ use kinds::backup_report::{self, BackupReportStatus, CheckState, VOLUMES_CHECK};
 use kinds::host::{Host, HostRole, HostSpec};
 use well_known::labels::VOLUME_NODE;
 
-use super::host::backups_failing;
+use super::host::{backups_failing, slow_disk};
 use super::{node, storage};
 use crate::cluster::CachedCluster;
 use crate::finding::{Assessment, Finding, Health};
@@ -21,6 +21,15 @@ pub(super) fn assess(cluster: &CachedCluster, report: &Object) -> Assessment {
     let mut hosts = cluster.list_if_allowed(&GroupKind::of::<Host>(), "");
     hosts.retain(|host| host.spec::<HostSpec>().role == HostRole::ControlPlane);
     let mut findings = cluster.follow_all(&hosts);
+
+    // A target that times out while the host waits for its own disk is not at fault.
+    let is_failing =
+        status.is_target_failing || !backup_report::is_recent(status.check_time, cluster.now());
+    if is_failing
+        && let Some(finding) = hosts.iter().find_map(|host| slow_disk(cluster, host.name()))
+    {
+        return Assessment::new(summary, [finding]);
+    }
     findings.retain(|finding| finding.root == report.reference);
 
     if !backup_report::is_recent(status.check_time, cluster.now()) {

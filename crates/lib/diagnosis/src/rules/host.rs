@@ -138,6 +138,35 @@ pub(super) fn full_store_disk(cluster: &CachedCluster, name: &str) -> Option<Fin
     Some(on_host(Finding::new(reason, &this, cause).advice(advice)))
 }
 
+/// Reports a disk that holds up the writes of the host `name`. It explains why that host falls silent.
+///
+/// The disk of the only control-plane host holds up the writes of all.
+pub(super) fn slow_disk(cluster: &CachedCluster, name: &str) -> Option<Finding> {
+    let mut control_planes = all(cluster);
+    control_planes.retain(Host::is_control_plane);
+    let only_store = control_planes
+        .pop()
+        .filter(|host| control_planes.is_empty() && host.daemon("store").is_some());
+
+    let reported = |host: &Host| {
+        let disk = kinds::condition::find(&host.status.conditions, host::DISK_RESPONSIVE)?;
+        let detail = text::clause(&disk.message).to_owned();
+        (disk.status == ConditionStatus::False).then(|| (host.name().to_owned(), detail))
+    };
+    let (culprit, detail) = match &only_store {
+        Some(host) if cluster.are_writes_stalled() => {
+            (host.name().to_owned(), "its store cannot sync writes in time".to_owned())
+        }
+        _ => only_store.iter().chain(&find(cluster, name)).find_map(reported)?,
+    };
+
+    let this = ObjectRef::new::<Host>("", &culprit);
+    let finding = Finding::new("DiskSlow", &this, format!("{this} has a slow disk: {detail}."));
+    Some(finding.degraded().advice(
+        "Look for a busy writer or a failing disk, with 'iostat -x' and 'dmesg'. See docs/requirements.md",
+    ))
+}
+
 fn has_working_member(cluster: &CachedCluster, host: &Host) -> bool {
     !is_silent(cluster, host)
         && store_disk_shortage(host).is_none()
@@ -204,20 +233,29 @@ pub(super) fn assess(cluster: &CachedCluster, object: &Object) -> Assessment {
     if let Some(finding) = full_store_disk(cluster, host.name()) {
         return Assessment::new("out of disk space", [finding]);
     }
+    let slow_disk = slow_disk(cluster, host.name());
 
     // A dead host is one problem, which its Node reports.
     let node = ObjectRef::new::<Node>("", host.name());
     let is_node_down =
         host.spec.has_node && cluster.get(&node).found().is_some_and(|node| !node.is_ready());
     if is_silent(cluster, &host) {
-        let findings =
-            if is_node_down { cluster.follow(&node) } else { vec![silent(cluster, this)] };
+        let findings = match slow_disk {
+            Some(finding) => vec![finding],
+            None if is_node_down => cluster.follow(&node),
+            None => vec![silent(cluster, this)],
+        };
         return Assessment::new("not reporting", findings);
     }
 
-    let mut findings = Vec::from_iter(failing_daemons(cluster, &host));
+    // Daemons fail their probes, and backups time out, while they wait for their own disk.
+    let slow_disk = slow_disk.filter(|finding| finding.root == *this);
+    let mut conditions = failing_conditions(this, &host);
+    conditions.retain(|finding| finding.root == *this || slow_disk.is_none());
+
+    let mut findings = Vec::from_iter(slow_disk.or_else(|| failing_daemons(cluster, &host)));
     findings.extend(rejected_settings(this, &host));
-    findings.extend(failing_conditions(this, &host));
+    findings.extend(conditions);
     findings.extend(unreachable_from(cluster, &host));
     Assessment::new(format!("daemons: {}", host.status.daemon_summary), findings)
 }
@@ -351,7 +389,8 @@ pub(super) fn just_fallen_silent(cluster: &CachedCluster) -> Option<Finding> {
         let node = ObjectRef::new::<Node>("", host.name());
         let cause = format!("{node} is not reporting: its host or its network is down.");
         let is_ready = cluster.get(&node).found()?.is_ready();
-        is_ready.then(|| on_host(Finding::new("NodeNotReady", &node, cause)))
+        let down = || on_host(Finding::new("NodeNotReady", &node, cause));
+        is_ready.then(|| slow_disk(cluster, host.name()).unwrap_or_else(down))
     })
 }
 

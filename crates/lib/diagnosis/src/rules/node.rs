@@ -41,6 +41,7 @@ pub(super) fn outage(cluster: &CachedCluster, name: &str) -> Vec<Finding> {
 pub(super) fn problems(cluster: &CachedCluster, node: &Object) -> Vec<Finding> {
     if !node.is_ready() {
         let finding = host::full_store_disk(cluster, node.name())
+            .or_else(|| host::slow_disk(cluster, node.name()))
             .or_else(|| host::failed_node_agent(cluster, node.name()))
             .unwrap_or_else(|| not_ready(cluster, node));
         return vec![finding.progressing_if(host::is_rebooting(cluster, node.name()))];

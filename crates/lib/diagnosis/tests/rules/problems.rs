@@ -110,6 +110,8 @@ fn each_fault_of_a_host_is_one_problem() {
         (json!({"Node//n2": unknown, "Host//n2": failed("node-agent")}), "node-agent has failed"),
         (json!({"Host//n2": failing("BackupsHealthy")}), "does not back up"),
         (json!({"Host//n2": failing("DiskSpaceAvailable")}), "disk space"),
+        (json!({"Host//n2": failing("DiskResponsive")}), "slow disk"),
+        (json!({"Node//n2": unknown, "Host//n2": failing("DiskResponsive")}), "slow disk"),
         (
             json!({"Host//n1": misses_n2, "Host//n3": misses_n2}),
             "between Node \"n2\" and n1 and n3",

@@ -13,6 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use daemon::fs::{Disk as _, SystemDisk};
+use daemon::pacing::WritePacer;
 use parking_lot::Mutex;
 use wire::apiserver::{BlobInfo, BlobKey, WriteBlobOptions};
 
@@ -211,7 +212,7 @@ impl BlobStores {
         if options.offset.is_some_and(|offset| offset != bytes) {
             return Err(BlobError::WrongOffset(bytes));
         }
-        Ok(Upload { path, file, quota })
+        Ok(Upload { path, file, quota, pacer: Mutex::default() })
     }
 
     /// Verifies an upload and makes it a blob. One with other content is deleted.
@@ -313,6 +314,7 @@ pub(crate) struct Upload {
     path: PathBuf,
     file: File,
     quota: Quota,
+    pacer: Mutex<WritePacer>,
 }
 
 impl Upload {
@@ -333,7 +335,7 @@ impl Upload {
 impl Write for &Upload {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         self.quota.charge(data.len() as u64)?;
-        (&self.file).write_all(data)?;
+        self.pacer.lock().writer(&self.file).write_all(data)?;
         Ok(data.len())
     }
 

@@ -124,6 +124,8 @@ options! {
     ROTATE_WIREGUARD_KEY: String = "ironclad.io/rotate-wireguard-key", on "Node";
     /// Variables that begin with `IRONCLAD_ARG_` are also expanded in probes and hooks, and are left out of the container's environment.
     SECRET_ARGUMENTS: bool = "ironclad.io/secret-arguments", on "Pod";
+    /// On a node with SELinux, `PATH=shared` labels the files of that mount for all containers, and `PATH=private` for this pod. It also applies to `hostPath` volumes.
+    SELINUX_RELABEL: Vec<String> = "ironclad.io/selinux-relabel", on "Pod";
     /// While no endpoint is ready, those that are not ready get the traffic.
     SERVE_UNREADY: bool = "ironclad.io/serve-unready", on "Service";
     /// The object reserves none of its host names for its namespace.

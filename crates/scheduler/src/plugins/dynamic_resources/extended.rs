@@ -46,7 +46,8 @@ pub(crate) fn provides_extended_resource(
 /// resource itself.
 fn class_for<'a>(devices: &'a DraCache, resource: &str, node: &NodeInfo) -> Option<&'a String> {
     let classes = devices.classes.iter().filter(|(name, class)| {
-        class.spec.extended_resource_name.as_deref() == Some(resource)
+        class.spec.as_ref().and_then(|spec| spec.extended_resource_name.as_deref())
+            == Some(resource)
             || resource.strip_prefix(IMPLICIT_RESOURCE_PREFIX) == Some(name)
     });
 
@@ -100,7 +101,8 @@ pub(crate) fn build_extended_claim(
 
     (!requests.is_empty()).then(|| {
         let mut claim = ResourceClaim::default();
-        claim.spec.devices.get_or_insert_default().requests = Some(requests);
+        claim.spec.get_or_insert_default().devices.get_or_insert_default().requests =
+            Some(requests);
         ExtendedClaim { claim, mappings }
     })
 }

@@ -33,6 +33,8 @@ pub(super) struct Mounts {
     /// The targets at which an empty volume gets the image's files.
     pub(super) filled_targets: Vec<String>,
     pub(super) device_targets: Vec<String>,
+    /// The items of `ironclad.io/selinux-relabel`.
+    pub(super) relabeled_targets: Vec<String>,
     pub(super) binds: Vec<Bind>,
     /// The Secrets with files of the project.
     pub(super) copies: Vec<Value>,
@@ -77,6 +79,8 @@ struct Mount<'a> {
     creates_source: bool,
     /// The mode as Docker names it, such as `rslave`.
     propagation: Option<&'a str>,
+    /// `z` or `Z`.
+    selinux: Option<&'a str>,
 }
 
 impl<'a> Mount<'a> {
@@ -92,6 +96,7 @@ impl<'a> Mount<'a> {
             is_from_image: false,
             creates_source: true,
             propagation: None,
+            selinux: None,
         }
     }
 
@@ -137,7 +142,14 @@ impl<'a> Mount<'a> {
             Some(name) => Source::Named(name),
             None => Source::Anonymous,
         };
-        Some(Self { is_read_only, is_filled, propagation, ..Self::new(item, source, target) })
+        let selinux = options.split(',').find(|option| matches!(*option, "z" | "Z"));
+        Some(Self {
+            is_read_only,
+            is_filled,
+            propagation,
+            selinux,
+            ..Self::new(item, source, target)
+        })
     }
 
     fn from_volume(item: &Item<'a>) -> Option<Self> {
@@ -150,8 +162,9 @@ impl<'a> Mount<'a> {
         fields.accept(&["consistency"]);
         let mut creates_source = true;
         let mut propagation = None;
+        let mut selinux = None;
         if let Some(bind) = fields.fields("bind") {
-            bind.accept(&["selinux"]);
+            selinux = bind.text("selinux");
             bind.unsupported(
                 Warning,
                 &["recursive"],
@@ -188,6 +201,7 @@ impl<'a> Mount<'a> {
             is_filled,
             creates_source,
             propagation,
+            selinux,
             sub_path: volume_path.or(image_path),
             ..Self::new(item, source, target?)
         })
@@ -355,6 +369,11 @@ impl<'a> Converter<'a, '_> {
     fn add(&mut self, mount: &Mount<'a>) -> Option<()> {
         let Mount { item, target, .. } = mount;
         let definitions = &self.scope.definitions;
+
+        if let Some(option) = mount.selinux {
+            let label = if option == "Z" { "private" } else { "shared" };
+            self.mounts.relabeled_targets.push(format!("{target}={label}"));
+        }
 
         match &mount.source {
             Source::Named(name) => match definitions.volume(name, item)? {

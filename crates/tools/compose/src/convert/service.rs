@@ -7,7 +7,7 @@ use collect_btree::CollectBTree as _;
 use serde_json::Value;
 use well_known::annotations::{
     DEVICES, FILL_FROM_IMAGE, IMAGE_ID, NETWORK_OF, NODE_NAMES, OWN_NAMES, SECRET_ARGUMENTS,
-    STOP_SIGNAL, ULIMITS, USER_NAME,
+    SELINUX_RELABEL, STOP_SIGNAL, ULIMITS, USER_NAME,
 };
 
 use super::definitions::Network;
@@ -256,6 +256,7 @@ impl<'a> ServiceModel<'a> {
             (NETWORK_OF, network_labels.unwrap_or_default()),
             (NODE_NAMES, container::ExtraHosts::read(fields).node_names),
             (OWN_NAMES, own_names),
+            (SELINUX_RELABEL, self.mounts.relabeled_targets.clone()),
             (ULIMITS, container::ulimits(fields)),
         ] {
             if !values.is_empty() {

@@ -324,6 +324,14 @@ impl ClusterReader for CallerReader {
         Ok(convert::scheduling_explanation(reply.into_inner()))
     }
 
+    fn are_writes_stalled(&self) -> bool {
+        let is_stalled = self.api.registry.storage.etcd.is_stalled();
+        if is_stalled {
+            self.mark_volatile();
+        }
+        is_stalled
+    }
+
     fn is_cancelled(&self) -> bool {
         self.cancelled.is_cancelled() || self.api.ctx.clock.monotonic() > self.deadline
     }

@@ -639,6 +639,22 @@ fn validate_projected_sources(
             record_unique_path(&mut paths, field_path, path, path, errs);
         }
 
+        if let Some(certificate) = source.get("podCertificate") {
+            let source_path = format_args!("{source_path}.podCertificate");
+            crate::validation::pod_certificate::validate_projection(source_path, certificate, errs);
+
+            let fields = ["credentialBundlePath", "keyPath", "certificateChainPath"];
+            if fields.iter().all(|field| certificate[*field].is_empty()) {
+                let text = "specify at least one of credentialBundlePath, keyPath, and certificateChainPath";
+                errs.required(source_path, text);
+            }
+            for field in fields.into_iter().filter(|field| !certificate[*field].is_empty()) {
+                let path = certificate[field].text();
+                validate_file_path(format_args!("{source_path}.{field}"), path, errs);
+                record_unique_path(&mut paths, field_path, path, path, errs);
+            }
+        }
+
         if source.members().filter(|(_, s)| !s.is_null()).count() > 1 {
             errs.forbidden(source_path, "may not specify more than 1 volume type per source");
         }

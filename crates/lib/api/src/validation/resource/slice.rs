@@ -24,6 +24,27 @@ const MAX_COUNTER_SETS: usize = 8;
 const MAX_COUNTERS: usize = 32;
 const MAX_VALID_VALUES: usize = 10;
 
+pub(super) fn validate_device_taint(
+    field_path: FieldPath<'_>,
+    taint: &Value,
+    errs: &mut FieldErrors,
+) {
+    let [key, value] = ["key", "value"].map(|field| taint[field].text());
+    add_invalid(format_args!("{field_path}.key"), key, names::validate_qualified_name(key), errs);
+    add_invalid(
+        format_args!("{field_path}.value"),
+        value,
+        names::validate_label_value(value),
+        errs,
+    );
+    validate_required_enum(
+        format_args!("{field_path}.effect"),
+        &taint["effect"],
+        &TAINT_EFFECTS,
+        errs,
+    );
+}
+
 /// Validates a ResourceSlice.
 pub fn validate_resource_slice(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let old_spec = old.map(|old| &old["spec"]);
@@ -214,30 +235,7 @@ fn validate_device(field_path: FieldPath<'_>, device: &Value, errs: &mut FieldEr
         &device["taints"],
         MAX_TAINTS,
         errs,
-        |field_path, taint, errs| {
-            let key = taint["key"].text();
-            let value = taint["value"].text();
-            add_invalid(
-                format_args!("{field_path}.key"),
-                key,
-                names::validate_qualified_name(key),
-                errs,
-            );
-
-            add_invalid(
-                format_args!("{field_path}.value"),
-                value,
-                names::validate_label_value(value),
-                errs,
-            );
-
-            validate_required_enum(
-                format_args!("{field_path}.effect"),
-                &taint["effect"],
-                &TAINT_EFFECTS,
-                errs,
-            );
-        },
+        validate_device_taint,
     );
 
     let consumed = format_args!("{field_path}.consumesCounters");

@@ -3,7 +3,10 @@
 //! rsync copies the volumes while the containers run, and what has changed once they have stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io::Write as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -15,6 +18,7 @@ use daemon::{Clock, outln};
 use releases::helper_pod;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use walkdir::WalkDir;
 use well_known::annotations::COMPOSE_VOLUME;
 use wire::apiserver::ListCopiesRequest;
 use wire::apiserver::volumes_client::VolumesClient;
@@ -25,11 +29,13 @@ use super::state::ProjectState;
 use super::{folder, requests};
 
 const LABEL_PREFIX: &str = "com.docker.compose";
-const RSYNC_FLAGS: [&str; 7] = [
+const RSYNC_FLAGS: [&str; 9] = [
     "--archive",
     "--hard-links",
     "--acls",
     "--xattrs",
+    "--filter=-x security.selinux",
+    "--filter=-x system.*",
     "--sparse",
     "--numeric-ids",
     "--modify-window=-1",
@@ -56,6 +62,14 @@ struct DockerContainer {
 #[derive(Debug, Serialize, Deserialize)]
 struct Descriptor {
     digest: String,
+    #[serde(default)]
+    platform: Platform,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Platform {
+    os: String,
+    architecture: String,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -108,6 +122,34 @@ impl DockerContainer {
 
     fn service(&self) -> String {
         Project::workload_name(self.label("service"))
+    }
+
+    /// Returns the ID under which Docker has the container's image now.
+    ///
+    /// In the containerd store, an ID names an index, which includes attestations and so is new after each build.
+    /// Docker then drops the old index, although an unchanged container still runs the same manifest.
+    fn image_id(&self) -> anyhow::Result<String> {
+        let inspect =
+            |arguments: &[&str]| docker(&[&["image", "inspect"], arguments].concat()).ok();
+        if inspect(&["--", &self.image]).is_some() {
+            return Ok(self.image.clone());
+        }
+
+        let name = &self.config.image;
+        let same_manifest =
+            self.image_manifest_descriptor.as_ref().and_then(|Descriptor { digest, platform }| {
+                let id = inspect(&["--format={{.Id}}", "--", name])?;
+                let platform = format!("--platform={}/{}", platform.os, platform.architecture);
+                let manifest = inspect(&["--format={{.Descriptor.Digest}}", &platform, "--", &id])?;
+                (manifest == *digest).then_some(id)
+            });
+        same_manifest.with_context(|| {
+            format!(
+                "Docker no longer has the image that {} runs, so nothing was changed. Run 'docker compose up -d \
+                 --force-recreate' first",
+                self.service()
+            )
+        })
     }
 
     fn restart_flag(&self) -> String {
@@ -173,29 +215,25 @@ impl VolumeCopy {
     /// Completes the copy that began at `started_seconds`, now that nothing writes.
     fn finish(&self, started_seconds: i64) -> anyhow::Result<()> {
         // A write through a memory mapping can leave a file's size and time as the first pass saw them.
-        let since = format!("@{}", started_seconds - SETTLE_SECONDS);
-        let changed = Command::new("find")
-            .args([".", "-type", "f", "-newerct", &since, "-print0"])
-            .current_dir(&self.source)
-            .output()?;
-        ensure!(changed.status.success(), "cannot read {}", self.source.display());
+        let mut changed = Vec::new();
+        for file in WalkDir::new(&self.source) {
+            let file = file?;
+            if file.file_type().is_file()
+                && file.metadata()?.ctime() >= started_seconds - SETTLE_SECONDS
+            {
+                changed.extend(file.path().strip_prefix(&self.source)?.as_os_str().as_bytes());
+                changed.push(0);
+            }
+        }
 
-        self.rsync(
-            &["--ignore-times", "--force", "--from0", "--files-from=-"],
-            &changed.stdout,
-            &[],
-        )?;
+        self.rsync(&["--ignore-times", "--force", "--from0", "--files-from=-"], &changed, &[])?;
         self.rsync(&["--delete"], b"", &[])
     }
 }
 
 fn sync(path: &Path) -> anyhow::Result<()> {
-    ensure!(
-        Command::new("sync").arg("--file-system").arg(path).status()?.success(),
-        "cannot flush {}",
-        path.display()
-    );
-    Ok(())
+    file_transfer::sync_file_system(&File::open(path)?)
+        .with_context(|| format!("cannot flush {}", path.display()))
 }
 
 /// The containers that Docker has for a project's folder.
@@ -259,11 +297,13 @@ impl DockerProject {
     }
 
     /// Returns the ID of the image of each service.
-    pub(super) fn images(&self) -> BTreeMap<String, String> {
-        self.containers
-            .iter()
-            .map(|container| (container.service(), container.image.clone()))
-            .collect_map()
+    ///
+    /// # Errors
+    /// If Docker no longer has an image.
+    pub(super) fn images(&self) -> anyhow::Result<BTreeMap<String, String>> {
+        let of_container =
+            |container: &DockerContainer| Ok((container.service(), container.image_id()?));
+        self.containers.iter().map(of_container).collect()
     }
 }
 

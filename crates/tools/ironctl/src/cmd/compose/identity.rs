@@ -15,10 +15,7 @@ use super::deployed::Deployed;
 use crate::printers::escape_terminal;
 
 pub(super) fn host_name() -> String {
-    let output = Command::new("uname").arg("-n").output();
-    output
-        .map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-        .unwrap_or_default()
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 /// Only commands that run none of a repository's hooks, filters or monitors may be passed.

@@ -115,7 +115,8 @@ pub(super) async fn run(args: &Args, flags: &UpArgs) -> anyhow::Result<()> {
     } else if own_node.is_some() {
         check_docker(&deployed, &project, flags.empty_volumes).await?;
     }
-    request.images.adopted = docker.as_ref().map(DockerProject::images).unwrap_or_default();
+    request.images.adopted =
+        docker.as_ref().map(DockerProject::images).transpose()?.unwrap_or_default();
     request.own_node = if flags.upload { None } else { own_node };
 
     if flags.dry_run {

@@ -1,7 +1,7 @@
 //! Builds and exports images with the Docker, Podman or Buildah that the user has installed.
 
 use std::fs::File;
-use std::io::Write as _;
+use std::io::{Seek as _, Write as _};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
@@ -103,26 +103,35 @@ impl Engine {
         name: &str,
         platform: Option<&str>,
     ) -> anyhow::Result<Option<Digest>> {
-        let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
-        let id_file = dir.path().join("id");
         let mut command = self.command();
-        command.args(["build", "--tag", name, "--iidfile"]).arg(&id_file);
+        command.args(["build", "--tag", name]);
 
         // Cache layers and understand a Dockerfile as Docker does.
         if self != Self::Docker {
             command.args(["--layers", "--format=docker"]);
         }
+        // Docker from a snap has a /tmp of its own, so it gets no path of ours.
         if let Some(text) = &build.dockerfile {
-            let path = dir.path().join("Dockerfile");
-            File::create(&path)?.write_all(text.as_bytes())?;
-            command.arg("--file").arg(path);
+            let mut file = tempfile::tempfile().context("cannot create a temporary file")?;
+            file.write_all(text.as_bytes()).and_then(|()| file.rewind())?;
+            command.arg("--file=-").stdin(file);
         }
         if !build.arguments.iter().any(|flag| flag.starts_with("--platform=")) {
             command.args(platform.map(|platform| format!("--platform={platform}")));
         }
 
         self.run(command.args(&build.arguments).stdout(std::io::stderr()))?;
-        Ok(std::fs::read_to_string(id_file).ok().and_then(|id| id.trim().parse().ok()))
+        Ok(self.id_of(name))
+    }
+
+    fn id_of(self, name: &str) -> Option<Digest> {
+        let inspect = match self {
+            Self::Docker | Self::Podman => ["image", "inspect", "--format={{.Id}}"],
+            Self::Buildah => ["inspect", "--type=image", "--format={{.FromImageID}}"],
+        };
+        let output = self.command().args(inspect).args(["--", name]).output().ok()?;
+        let id = str::from_utf8(&output.stdout).ok()?.trim();
+        format!("sha256:{}", id.trim_start_matches("sha256:")).parse().ok()
     }
 
     /// Returns the image with this name, if Docker or Podman has it.
