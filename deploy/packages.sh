@@ -264,6 +264,8 @@ uutils() {
   local name
   CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --locked --debug --features unix --root "$2" "coreutils@$1" || return
   for name in $("$2/bin/coreutils" --list); do ln -s coreutils "$2/bin/$name"; done
+  # Ubuntu has these from other packages.
+  rm "$2"/bin/{hostname,kill,more,uptime}
 }
 
 # fresh_debian_root DIR: like debian_root, but the dependencies of Ironclad's package are only in apt's cache.

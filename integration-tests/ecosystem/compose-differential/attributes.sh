@@ -48,9 +48,11 @@ drop_rejected_attributes() {
 # observe_attributes [TOP_LEVEL_YAML]: starts all services, and runs the probes.
 observe_attributes() {
   local service name
-  until { print_services && echo "${1:-}"; } | project && up 2>&1 | tee up.log; do
+  until { print_services && echo "${1:-}"; } | project && up &>up.log; do
+    cat up.log
     drop_rejected_attributes up.log
   done
+  cat up.log
 
   for service in "${services[@]}"; do
     for name in ${attributes_of[$service]}; do

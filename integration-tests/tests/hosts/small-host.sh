@@ -1,6 +1,7 @@
 #!/bin/bash
 # Runs a Compose project with PostgreSQL on a host with 256 MiB, whose data is on a disk with 20 IOPS and 2 MB/s. It
 # deploys, backs up, stalls the disk and fills it. The argument is a flag of `ironclad install`.
+# shellcheck disable=SC2154,SC2016 # hosts.rs sets n1_init, and the host expands what is in single quotes.
 source "$(dirname "$0")/storage.sh"
 
 MEMORY_BYTES=$((256 << 20))
@@ -63,7 +64,6 @@ detach_slow_disk() {
 }
 
 # Makes the host read its binaries again, so that their pages count toward its limit.
-# shellcheck disable=SC2154 # hosts.rs sets n1_init.
 limit_memory() {
     local root=/proc/$n1_init/root limit=memory.max
     [ -e "$root/sys/fs/cgroup/$limit" ] || limit=memory/memory.limit_in_bytes

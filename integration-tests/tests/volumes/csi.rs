@@ -302,7 +302,8 @@ async fn check_node_expansion(
     eventually_within(WAIT_TIMEOUT, "the claim is larger", async || {
         let claim = watcher.client.get::<PersistentVolumeClaim>("default", "disk-1").await?;
         let status = json!(claim.status);
-        let is_finished = status["conditions"].as_array().is_none_or(Vec::is_empty)
+        let mut conditions = status["conditions"].as_array().into_iter().flatten();
+        let is_finished = conditions.all(|condition| condition["type"] == "Unused")
             && status["allocatedResourceStatuses"]
                 .as_object()
                 .is_none_or(|statuses| statuses.is_empty());

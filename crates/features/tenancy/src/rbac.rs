@@ -9,8 +9,9 @@ use kinds::access_grant::{self, BINDING_PREFIX};
 use well_known::annotations::ALLOW_HOST_ACCESS;
 
 /// The roles that every cluster binds to all users or all ServiceAccounts.
-const PUBLIC_ROLES: [&str; 4] = [
+const PUBLIC_ROLES: [&str; 5] = [
     "system:basic-user",
+    "system:cluster-trust-bundle-discovery",
     "system:discovery",
     "system:public-info-viewer",
     "system:service-account-issuer-discovery",

@@ -65,7 +65,7 @@ pub(crate) enum VolumeError {
     #[error(transparent)]
     TokenLifetime(jiff::Error),
     #[error(transparent)]
-    PodCertificate(#[from] super::pod_certificate::CertificateError),
+    PodCertificate(#[from] CertificateError),
     #[error("cannot read ClusterTrustBundles: {0}")]
     ReadTrustBundles(client::Error),
     #[error("clustertrustbundle {0:?} not found")]
@@ -90,4 +90,19 @@ impl From<VolumeError> for SetupError {
     fn from(error: VolumeError) -> Self {
         Self::Failed(error.to_string())
     }
+}
+
+/// Why a projection has no certificate. The messages are the kubelet's.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CertificateError {
+    #[error("credential bundle is not issued yet")]
+    Pending,
+    #[error(
+        "PodCertificateRequest was permanently {outcome}: reason={reason:?} message={message:?}"
+    )]
+    Rejected { outcome: String, reason: String, message: String },
+    #[error("while generating keypair: {0}")]
+    Key(#[from] rcgen::Error),
+    #[error("while requesting a certificate: {0}")]
+    Request(#[from] client::Error),
 }

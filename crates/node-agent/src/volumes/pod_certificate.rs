@@ -14,27 +14,13 @@ use k8s_openapi::api::core::v1::{Node, Pod, PodCertificateProjection, ServiceAcc
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, RsaKeySize};
 
+use super::error::CertificateError;
 use super::projected::FetchedProjections;
 use crate::pod::{name, namespace, uid};
 
 /// A pod's first certificate is awaited for this many polls. Later syncs of the pod look again.
 const FIRST_POLLS: u32 = 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Why a projection has no certificate. The messages are the kubelet's.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum CertificateError {
-    #[error("credential bundle is not issued yet")]
-    Pending,
-    #[error(
-        "PodCertificateRequest was permanently {outcome}: reason={reason:?} message={message:?}"
-    )]
-    Rejected { outcome: String, reason: String, message: String },
-    #[error("while generating keypair: {0}")]
-    Key(#[from] rcgen::Error),
-    #[error("while requesting a certificate: {0}")]
-    Request(#[from] client::Error),
-}
 
 /// A key and its certificate chain, as PEM.
 #[derive(Clone)]

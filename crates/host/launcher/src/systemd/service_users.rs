@@ -104,8 +104,9 @@ pub(super) fn check_access(plan: &HostPlan) -> anyhow::Result<()> {
         }
 
         for file in plan.named_files(daemon)? {
+            // It opens the file, because the `test -r` of uutils ignores supplementary groups.
             let mut test = Command::new("runuser");
-            test.args(["-u", &user, "--", "test", "-r"]).arg(&file);
+            test.args(["-u", &user, "--", "sh", "-c", r#"exec 2>&- <"$0""#]).arg(&file);
 
             // Without runuser, the daemon itself reports the problem.
             ensure!(
