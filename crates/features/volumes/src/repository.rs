@@ -170,6 +170,10 @@ impl Repository {
     }
 
     async fn find_structural_damage(&self) -> Result<Option<String>> {
+        // restic has one exit code for all failures, and only damage is sure to last.
+        if self.read_only_restic(&["check"]).await.is_ok() {
+            return Ok(None);
+        }
         let Err(error) = self.read_only_restic(&["check"]).await else { return Ok(None) };
 
         let is_damage = matches!(

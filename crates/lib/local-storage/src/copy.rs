@@ -20,7 +20,9 @@ use std::time::Duration;
 
 use daemon::pacing::WritePacer;
 use nix::sys::inotify::WatchDescriptor;
-use rustix::fs::{FallocateFlags, FileType, Mode, OFlags, SeekFrom, XattrFlags};
+use rustix::fs::{
+    AtFlags, FallocateFlags, FileType, Mode, OFlags, SeekFrom, Timespec, Timestamps, XattrFlags,
+};
 use rustix::io::Errno;
 
 use crate::changes::{ChangeTracker, Changes};
@@ -390,7 +392,7 @@ impl Pass<'_> {
         if metadata.is_file() {
             self.copy_file(&File::open(fd_path(entry))?, destination)?;
         } else {
-            copy_special_file(entry, destination)?;
+            copy_special_file(entry, destination, &mut self.buffer[..XATTR_BYTES])?;
         }
 
         let inode = destination.symlink_metadata()?.ino();
@@ -473,21 +475,7 @@ impl Pass<'_> {
         let metadata = source.metadata()?;
         fchown(copy, Some(metadata.uid()), Some(metadata.gid()))?;
 
-        let buffer = &mut self.buffer[..XATTR_BYTES];
-        let names = xattr_names(source, buffer)?;
-        for stale in xattr_names(copy, buffer)?.iter().filter(|name| !names.contains(name)) {
-            rustix::fs::fremovexattr(copy, stale)?;
-        }
-        for name in &names {
-            match rustix::fs::fgetxattr(source, name, &mut *buffer) {
-                Ok(size) => {
-                    rustix::fs::fsetxattr(copy, name, &buffer[..size], XattrFlags::empty())?
-                }
-                Err(Errno::NODATA) => {}
-                Err(errno) => return Err(errno.into()),
-            }
-        }
-
+        copy_xattrs(source, copy, &mut self.buffer[..XATTR_BYTES])?;
         copy.set_permissions(metadata.permissions())?;
         let times = FileTimes::new().set_accessed(metadata.accessed()?);
         Ok(copy.set_times(times.set_modified(metadata.modified()?))?)
@@ -495,7 +483,7 @@ impl Pass<'_> {
 }
 
 /// Recreates a symlink, socket, pipe or device node.
-fn copy_special_file(entry: &File, destination: &Path) -> Result<()> {
+fn copy_special_file(entry: &File, destination: &Path, buffer: &mut [u8]) -> Result<()> {
     let metadata = entry.metadata()?;
     if metadata.is_symlink() {
         rustix::fs::symlink(rustix::fs::readlinkat(entry, "", Vec::new())?, destination)?;
@@ -511,14 +499,43 @@ fn copy_special_file(entry: &File, destination: &Path) -> Result<()> {
     }
 
     lchown(destination, Some(metadata.uid()), Some(metadata.gid()))?;
+    let copy = rustix::fs::open(
+        destination,
+        OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
+    copy_xattrs(entry, &copy.into(), buffer)?;
     if !metadata.is_symlink() {
         fs::set_permissions(destination, fs::Permissions::from_mode(metadata.mode()))?;
+    }
+
+    let times = Timestamps {
+        last_access: Timespec { tv_sec: metadata.atime(), tv_nsec: metadata.atime_nsec() },
+        last_modification: Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() },
+    };
+    Ok(rustix::fs::utimensat(rustix::fs::CWD, destination, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+/// Goes through `/proc`, which also works for an `O_PATH` descriptor, and ends at a symlink itself.
+fn copy_xattrs(source: &File, copy: &File, buffer: &mut [u8]) -> Result<()> {
+    let [source, copy] = [source, copy].map(fd_path);
+    let names = xattr_names(&source, buffer)?;
+    for stale in xattr_names(&copy, buffer)?.iter().filter(|name| !names.contains(name)) {
+        rustix::fs::removexattr(&copy, stale)?;
+    }
+
+    for name in &names {
+        match rustix::fs::getxattr(&source, name, &mut *buffer) {
+            Ok(size) => rustix::fs::setxattr(&copy, name, &buffer[..size], XattrFlags::empty())?,
+            Err(Errno::NODATA) => {}
+            Err(errno) => return Err(errno.into()),
+        }
     }
     Ok(())
 }
 
-fn xattr_names(file: &File, buffer: &mut [u8]) -> Result<Vec<CString>> {
-    let size = match rustix::fs::flistxattr(file, &mut *buffer) {
+fn xattr_names(file: &Path, buffer: &mut [u8]) -> Result<Vec<CString>> {
+    let size = match rustix::fs::listxattr(file, &mut *buffer) {
         Err(Errno::OPNOTSUPP) => 0,
         result => result?,
     };
@@ -601,6 +618,34 @@ mod tests {
         );
         assert_eq!(fs::read_link(to.join("symlink")).unwrap(), Path::new("/etc/passwd"));
         assert!(!to.join("pipe").metadata().unwrap().is_file());
+    }
+
+    #[test]
+    fn symlinks_and_fifos_keep_their_times_and_attributes() {
+        let [source, destination, outside] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        symlink(outside.path(), source.path().join("symlink")).unwrap();
+        nix::unistd::mkfifo(&source.path().join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        let time = Timespec { tv_sec: 1_000_000_000, tv_nsec: 0 };
+        let times = Timestamps { last_access: time, last_modification: time };
+
+        // Only root can give these files an attribute.
+        let mut has_xattrs = false;
+        for path in ["symlink", "pipe"].map(|name| source.path().join(name)) {
+            has_xattrs =
+                rustix::fs::lsetxattr(&path, "trusted.a", b"b", XattrFlags::empty()).is_ok();
+            rustix::fs::utimensat(rustix::fs::CWD, &path, &times, AtFlags::SYMLINK_NOFOLLOW)
+                .unwrap();
+        }
+
+        run_pass(&mut TreeCopy::new(source.path(), destination.path()));
+
+        let has_attribute =
+            |path: &Path| rustix::fs::lgetxattr(path, "trusted.a", &mut [0; 8]).is_ok();
+        for path in ["symlink", "pipe"].map(|name| destination.path().join(name)) {
+            assert_eq!(path.symlink_metadata().unwrap().mtime(), time.tv_sec);
+            assert_eq!(has_attribute(&path), has_xattrs);
+        }
+        assert!(!has_attribute(outside.path()));
     }
 
     #[test]

@@ -70,7 +70,7 @@ const RESTIC_INCOMPLETE_CODE: i32 = 3;
 const RESTIC_CANCELLED_CODE: i32 = 130;
 
 /// How many files restic transfers at once. Its peer has each in memory.
-pub const RESTIC_CONNECTIONS: u32 = 2;
+const RESTIC_CONNECTIONS: u32 = 2;
 
 /// Bounds the memory of restic, whose buffers grow with its threads and with its files of `RESTIC_PACK_SIZE` MiB.
 const RESTIC_ENVIRONMENT: [(&str, &str); 3] =
@@ -426,6 +426,10 @@ impl<'a> Tool<'a> {
             (_, None) | ("restic", Some(RESTIC_CRASHED_CODE | RESTIC_CANCELLED_CODE)) => {
                 Err(Error::ToolKilled(self.name))
             }
+            // `restic check` goes on, and says that the repository contains errors.
+            ("restic", _) if output.contains("stdio connection already closed") => {
+                Err(Error::Interrupted)
+            }
             _ => Err(Error::ToolFailed {
                 tool: self.name,
                 output: host::one_line(output.as_bytes()),
@@ -548,6 +552,9 @@ mod tests {
         for code in [None, Some(2), Some(130)] {
             assert!(matches!(tool.judge(code, "signal received"), Err(Error::ToolKilled(_))));
         }
+
+        let dropped = "rclone stdio connection already closed\nFatal: repository contains errors";
+        assert!(matches!(tool.judge(Some(1), dropped), Err(Error::Interrupted)));
     }
 
     #[tokio::test]

@@ -13,7 +13,6 @@ use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Body as _;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use local_storage::tools::RESTIC_CONNECTIONS;
 use object_store::{GetOptions, GetRange, ObjectMeta, ObjectStoreExt as _};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -24,10 +23,11 @@ use super::{Repository, check_free_space};
 use crate::catalog::{is_digest, sha256};
 use crate::error::{Error, Result};
 
-/// restic aims for files of 8 MiB, and did for 16 MiB in earlier backups. The index of one huge directory can be larger.
+/// restic aims for files of 4 MiB, and did for 16 MiB in earlier backups. The index of one huge directory can be larger.
 pub(crate) const MAX_FILE_BYTES: usize = 128 << 20;
-/// Each request holds a file in memory. restic needs one more than its connections, for its lock.
-const MAX_CONCURRENT_REQUESTS: u32 = RESTIC_CONNECTIONS + 1;
+/// Each request holds a file in memory. restic has only a few at once, but also counts those that have just
+/// ended. At the limit it does not wait: it tries to open a second connection, and fails.
+const MAX_CONCURRENT_REQUESTS: u32 = 32;
 const LIST_CONTENT_TYPE: &str = "application/vnd.x.restic.rest.v2";
 
 /// Held from the check for free space in a backup directory until the file is written.
