@@ -7,7 +7,7 @@
 # - it is about a service attribute that `up` has named in a warning or an error.
 #
 # RESULTS_DIR keeps the observations and logs. Docker's are reused from there until the scenario or a helper changes.
-# ENGINES=docker runs only Docker, which helps to write a scenario.
+# SCENARIOS=REGEX selects scenarios. ENGINES=docker runs only Docker, which helps to write one.
 source "$(dirname "$0")/../lib.sh"
 
 PAGE=../../../docs/operations/compose.md
@@ -191,7 +191,7 @@ check_coverage() {
 }
 
 scenarios=("$@")
-[ $# -gt 0 ] || mapfile -t scenarios < <(basename --suffix .sh scenarios/*.sh)
+[ $# -gt 0 ] || mapfile -t scenarios < <(basename --suffix .sh scenarios/*.sh | grep -E "${SCENARIOS:-.}")
 mkdir -p "$RESULTS_DIR"
 check_coverage
 

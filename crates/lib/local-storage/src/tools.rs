@@ -41,7 +41,11 @@ const TOP_DIR_OPTIONS: &str = "size=16m,nr_inodes=8";
 /// The helpers. The tools run in a subdirectory of the one with the FIFOs. rsync waits for its helper
 /// to exit when the peer has finished, and restic when it has finished itself. restic takes the end
 /// of the error output for the helper's exit.
-const RSYNC_BRIDGE: &str = "exec 3<../in 4>../out 5<&0 2>/dev/null; cat <&5 >&4 & exec cat <&3";
+///
+/// rsync gives its helper a socket. The `cat` of uutils would splice that to a FIFO, and the kernel keeps
+/// a FIFO locked while a splice waits. That blocks even our non-blocking reads.
+const RSYNC_BRIDGE: &str =
+    "exec 3<../in 4>../out 5<&0 2>/dev/null; dd bs=256K <&5 >&4 & exec dd bs=256K <&3";
 const RESTIC_BRIDGE: &str = "exec 3<../in 4>../out; cat <&3 2>&- 4>&- & exec cat >&4";
 const BRIDGE_COMMAND: &str = "sh ../bridge";
 
