@@ -46,7 +46,7 @@ TEST_PACKAGES=(age etcd-server libfaketime protobuf-compiler-grpc python3-grpcio
 # Additional ones for the tests that need root.
 ROOT_TEST_PACKAGES=(busybox-static chromium chromium-driver conntrack crun debootstrap dnsmasq-base iptables pebble systemd)
 # Additional ones for `deploy/test.sh --full`. Keep any edition of Docker that is already installed.
-FULL_TEST_PACKAGES=(ansible-core apparmor buildah cpio ipvsadm jq openssh-client prometheus qemu-system-common qemu-system-x86 secilc tcpdump
+FULL_TEST_PACKAGES=(ansible-core apparmor buildah cpio ipvsadm jq libnbd-bin openssh-client prometheus qemu-system-common qemu-system-x86 secilc tcpdump
   wireguard-go)
 command -v dockerd >/dev/null || FULL_TEST_PACKAGES+=(docker.io docker-compose)
 # Tools for `deploy/release.sh`.

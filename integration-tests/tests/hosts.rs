@@ -263,8 +263,9 @@ pub(crate) fn trials() -> Vec<Trial> {
 
     // The code of an unoptimized binary alone is most of the host's memory.
     let mut small_missing = storage_missing.clone();
-    small_missing
-        .extend(["qemu-storage-daemon"].into_iter().filter(|tool| vm::which(tool).is_none()));
+    small_missing.extend(
+        ["qemu-storage-daemon", "nbdfuse"].into_iter().filter(|tool| vm::which(tool).is_none()),
+    );
     let is_optimized =
         binary_path("ironclad").is_ok_and(|path| path.iter().any(|dir| dir == "release"));
     small_missing.extend((!is_optimized).then_some("PROGRAMS=target/release"));

@@ -820,7 +820,7 @@ impl VolumeManager {
         for projection in projected::trust_bundle_projections(volume) {
             let certificates =
                 cluster_trust_bundle::fetch_trust_bundle(&self.client, projection).await?;
-            projections.extend(certificates.map(|text| (projection.path.clone(), text)));
+            projections.insert(projection.path.clone(), certificates);
         }
 
         for (index, projection) in projected::certificate_projections(volume).enumerate() {

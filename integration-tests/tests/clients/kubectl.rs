@@ -267,7 +267,8 @@ fn check_trust_bundles(terminal: &Terminal) -> anyhow::Result<()> {
     terminal.ironclad(&["apply", "-f", "-"], &manifest)?.expect_stdout("pod/trusting created")?;
 
     terminal.ironclad(&["wait", "--for=condition=Ready", "pod/trusting"], "")?;
-    let read = ["exec", "trusting", "--", "/demo", "cat", "/trust/signer", "/trust/one"];
+    let read =
+        ["exec", "trusting", "--", "/demo", "cat", "/trust/signer", "/trust/one", "/trust/missing"];
     let read = terminal.ironclad(&read, "")?;
     ensure!(read.out == one.repeat(2), "{read:?}");
 

@@ -6,6 +6,7 @@ source "$(dirname "$0")/storage.sh"
 
 MEMORY_BYTES=$((256 << 20))
 DISK_SIZE=1500M
+DISK_DIR=$(mktemp -d)
 STALL_SECONDS=30
 # A store whose sync takes longer than this is about to lose its leases.
 MAX_WRITE_MILLIS=8000
@@ -15,26 +16,30 @@ compose() { on n1 env --chdir /var/lib/ironclad/shop ironclad compose "$@" </dev
 query() { compose exec -T db /postgresql/bin/psql -h /tmp -U postgres -Atq -c "$1"; }
 reasons() { kubectl get problems --all-namespaces -o 'jsonpath={range .items[*]}{.spec.reason}{"\n"}{end}'; }
 
-# The daemon serves an image as a file, and the kernel uses that through a loop device.
+# The daemon throttles an image, nbdfuse shows it as a file, and the kernel uses that through a loop device. The
+# daemon's own FUSE export corrupts concurrent writes.
 attach_slow_disk() {
-    truncate --size $DISK_SIZE "$SCRATCH/image" && mkfs.ext4 -q -m 0 -E lazy_itable_init=0,lazy_journal_init=0 "$SCRATCH/image"
-    touch "$SCRATCH/disk"
-    qemu-storage-daemon --object throttle-group,id=card --blockdev "file,node-name=image,filename=$SCRATCH/image" \
+    truncate --size $DISK_SIZE "$DISK_DIR/image" && mkfs.ext4 -q -m 0 -E lazy_itable_init=0,lazy_journal_init=0 "$DISK_DIR/image"
+    touch "$DISK_DIR/disk"
+    qemu-storage-daemon --object throttle-group,id=card --blockdev "file,node-name=image,filename=$DISK_DIR/image" \
         --blockdev throttle,node-name=disk,throttle-group=card,file=image \
-        --export "fuse,id=disk,node-name=disk,mountpoint=$SCRATCH/disk,writable=on" \
-        --chardev "socket,id=monitor,path=$SCRATCH/monitor,server=on,wait=off" --monitor monitor &
+        --nbd-server "addr.type=unix,addr.path=$DISK_DIR/nbd" --export nbd,id=disk,node-name=disk,name=,writable=on \
+        --chardev "socket,id=monitor,path=$DISK_DIR/monitor,server=on,wait=off" --monitor monitor &
     disk_daemon=$!
     disown
-    eventually test -s "$SCRATCH/disk"
+    eventually nbdinfo --size "nbd+unix:///?socket=$DISK_DIR/nbd"
+    nbdfuse "$DISK_DIR/disk" --unix "$DISK_DIR/nbd" &
+    disown
+    eventually test -s "$DISK_DIR/disk"
 
-    device=$(losetup --find --show --direct-io=on "$SCRATCH/disk")
+    device=$(losetup --find --show --direct-io=on "$DISK_DIR/disk")
     on n1 mkdir -p /var/lib/ironclad
     on n1 mount "$device" /var/lib/ironclad
 }
 
 # throttle LIMITS
 throttle() {
-    python3 - "$SCRATCH/monitor" "$1" <<'PYTHON'
+    python3 - "$DISK_DIR/monitor" "$1" <<'PYTHON'
 import json, socket, sys
 monitor = socket.socket(socket.AF_UNIX)
 monitor.connect(sys.argv[1])
@@ -58,9 +63,10 @@ detach_slow_disk() {
     losetup --detach "$device"
     kill -KILL "$n1_init"
     eventually fails losetup "$device"
+    umount --lazy "$DISK_DIR/disk"
     kill "$disk_daemon"
     eventually fails kill -0 "$disk_daemon"
-    rm -rf "$SCRATCH"
+    rm -rf "$DISK_DIR"
 }
 
 # Makes the host read its binaries again, so that their pages count toward its limit.
@@ -125,7 +131,7 @@ limit_memory
 # Unpacking images at 2 MB/s would only make the drill longer.
 run on n1 /release/ironclad install ${1:+"$1"}
 use_cluster n1
-prints '^262144Ki$' kubectl get node n1 -o 'jsonpath={.status.capacity.memory}'
+prints '^256Mi$' kubectl get node n1 -o 'jsonpath={.status.capacity.memory}'
 run load_postgresql n1
 create_project
 on n1 sync --file-system /var/lib/ironclad

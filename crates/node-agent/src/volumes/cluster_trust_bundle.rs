@@ -15,15 +15,14 @@ use super::error::VolumeError;
 const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const PEM_END: &str = "-----END CERTIFICATE-----";
 
-/// Returns the PEM certificates that a projection selects, or `None` if there are none and it is
-/// optional.
+/// Returns the PEM certificates that a projection selects. An optional one may select none.
 ///
 /// # Errors
 /// If the bundles cannot be read, or a required projection matches none.
 pub(super) async fn fetch_trust_bundle(
     client: &Client,
     projection: &ClusterTrustBundleProjection,
-) -> Result<Option<Vec<u8>>, VolumeError> {
+) -> Result<Vec<u8>, VolumeError> {
     let bundles = match &projection.name {
         Some(name) => client.get::<ClusterTrustBundle>("", name).await.map(|bundle| vec![bundle]),
         None => {
@@ -46,8 +45,8 @@ pub(super) async fn fetch_trust_bundle(
     let text = merge_pem(selected.map(|bundle| bundle.spec.trust_bundle.as_str()));
 
     match (&projection.name, text.is_empty()) {
-        (_, false) => Ok(Some(text.into_bytes())),
-        _ if projection.optional == Some(true) => Ok(None),
+        (_, false) => Ok(text.into_bytes()),
+        _ if projection.optional == Some(true) => Ok(Vec::new()),
         (Some(name), _) => Err(VolumeError::TrustBundleNotFound(name.clone())),
         (None, _) => Err(VolumeError::NoMatchingTrustBundles),
     }
