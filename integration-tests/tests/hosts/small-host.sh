@@ -113,7 +113,10 @@ write_objects() {
 }
 
 check_no_write_is_lost() {
-    prints '^0$' wc --lines < <(grep -o '^write-\w*' "$SCRATCH/writes" | grep -vxFf <(kubectl get configmaps -o name | cut -d/ -f2))
+    kubectl get configmaps -o name | cut -d/ -f2 | sort >"$SCRATCH/stored"
+    grep -o '^write-\w*' "$SCRATCH/writes" | sort >"$SCRATCH/acknowledged"
+    omits . comm -23 "$SCRATCH/acknowledged" "$SCRATCH/stored"
+    echo "# all $(wc --lines <"$SCRATCH/acknowledged") acknowledged writes are stored"
     eventually prints "^$rows$" query 'select count(*) from orders'
 }
 
