@@ -182,7 +182,7 @@ impl Discovery {
                 let configuration = apimachinery::json!({
                     "issuer": issuer, "jwks_uri": format!("{issuer}/openid/v1/jwks"),
                     "response_types_supported": ["id_token"], "subject_types_supported": ["public"],
-                    "id_token_signing_alg_values_supported": ["RS256"],
+                    "id_token_signing_alg_values_supported": [(self.signer.algorithm_name())],
                 });
                 encode_response(&configuration, Format::Json)
             }

@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+/// The encoding of 1.3.6.1.4.1.57683.2, the attribute of a certificate's subject that has the user's UID.
+const UID_OID: [u8; 9] = [0x2b, 6, 1, 4, 1, 0x83, 0xc2, 0x53, 2];
+
 /// The group of all authenticated users.
 pub const AUTHENTICATED: &str = "system:authenticated";
 
@@ -82,12 +85,35 @@ impl User {
         let groups: Vec<&str> =
             subject.iter_organization().filter_map(|o| o.as_str().ok()).collect();
 
-        Some(Self::authenticated(name, &groups))
+        let mut uids = subject
+            .iter_attributes()
+            .filter(|attribute| attribute.attr_type().as_bytes() == UID_OID);
+        let uid = uids.next().map_or(Some(""), |uid| uid.as_str().ok())?;
+        if uids.next().is_some() {
+            return None;
+        }
+
+        Some(Self { uid: uid.to_owned(), ..Self::authenticated(name, &groups) })
     }
 
     /// Returns the node name if the user is `system:node:<name>` in the group `system:nodes`.
     #[must_use]
     pub fn node(&self) -> Option<&str> {
         self.name.strip_prefix("system:node:").filter(|_| self.in_group("system:nodes"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uid_comes_from_the_certificate_subject() {
+        let mut params = rcgen::CertificateParams::default();
+        let attribute = rcgen::DnType::CustomDnType(vec![1, 3, 6, 1, 4, 1, 57683, 2]);
+        params.distinguished_name.push(attribute, "42");
+        let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+
+        assert_eq!(User::from_certificate(certificate.der()).unwrap().uid, "42");
     }
 }

@@ -15,5 +15,6 @@ pub mod previous_certificate;
 pub mod pubkey_pin;
 pub mod serving_names;
 pub mod token;
+mod verification_key;
 
 pub use identity::User;

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der, PublicKeyX509Der};
+use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der};
 use aws_lc_rs::rsa::{KeyPair, KeySize};
-use aws_lc_rs::signature::KeyPair as _;
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+use base64::engine::general_purpose::STANDARD;
+use jsonwebtoken::{Algorithm, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 
 use crate::identity::User;
+use crate::verification_key::VerificationKey;
 
 /// Label with the date on which a legacy token Secret was last used, such as `2026-01-31`.
 pub const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
@@ -141,51 +141,18 @@ impl Claims {
     }
 }
 
-/// Signs and verifies service account tokens with RSA keys (RS256).
+/// Signs and verifies service account tokens with RSA keys (RS256) or P-256 keys (ES256).
 pub struct TokenSigner {
     key_pem: String,
     /// The ID of the key that signs.
     key_id: String,
+    algorithm: Algorithm,
     issuer: String,
     encoding: EncodingKey,
     /// The keys whose tokens are accepted. There are two while the key is rotated.
     verification_keys: Vec<VerificationKey>,
     /// Caches verified signatures, because a client sends the same token with every request.
     verified_cache: Mutex<VerifiedTokenCache>,
-}
-
-/// The public half of a service account key.
-struct VerificationKey {
-    /// The `kid` of its tokens: the SHA-256 of its `SubjectPublicKeyInfo`, as upstream.
-    id: String,
-    decoding: DecodingKey,
-    modulus: Vec<u8>,
-    exponent: Vec<u8>,
-}
-
-impl VerificationKey {
-    /// Derives the public key from one PKCS#8 or PKCS#1 private key in PEM.
-    fn from_private_key(key_pem: &str) -> Result<Self, TokenError> {
-        let body: String = key_pem.lines().filter(|l| !l.starts_with("-----")).collect();
-        let key_error = |e: &dyn std::fmt::Display| TokenError::Key(e.to_string());
-        let der = STANDARD.decode(body.trim()).map_err(|e| key_error(&e))?;
-        let key = KeyPair::from_pkcs8(&der)
-            .or_else(|_| KeyPair::from_der(&der))
-            .map_err(|e| key_error(&e))?;
-
-        let public = key.public_key();
-        let modulus = public.modulus().big_endian_without_leading_zero().to_vec();
-        let exponent = public.exponent().big_endian_without_leading_zero().to_vec();
-        let spki: PublicKeyX509Der<'_> = public.as_der().map_err(|e| key_error(&e))?;
-        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, spki.as_ref());
-
-        Ok(Self {
-            id: URL_SAFE_NO_PAD.encode(digest.as_ref()),
-            decoding: DecodingKey::from_rsa_raw_components(&modulus, &exponent),
-            modulus,
-            exponent,
-        })
-    }
 }
 
 /// Splits PEM text into its blocks.
@@ -258,20 +225,35 @@ impl TokenSigner {
     ///
     /// # Errors
     ///
-    /// Fails if the text contains no RSA key, or a block that is not one.
+    /// Fails if the text contains no such key, or a block that is not one.
     pub fn load(key_pem: &str, issuer: &str) -> Result<Self, TokenError> {
         let keys = split_keys(key_pem);
+        let public_half = |key: &String| {
+            VerificationKey::from_private_key(key)
+                .map_err(|error| TokenError::Key(error.to_string()))
+        };
         let signing_key = keys.first().ok_or_else(|| TokenError::Key("no PEM block".to_owned()))?;
-        let verification_keys = keys.iter().map(|key| VerificationKey::from_private_key(key));
+        let VerificationKey { id, algorithm, .. } = public_half(signing_key)?;
 
+        let encoding = match algorithm {
+            Algorithm::ES256 => EncodingKey::from_ec_pem(signing_key.as_bytes())?,
+            _ => EncodingKey::from_rsa_pem(signing_key.as_bytes())?,
+        };
         Ok(Self {
-            key_id: VerificationKey::from_private_key(signing_key)?.id,
+            key_id: id,
+            algorithm,
             issuer: issuer.to_owned(),
-            encoding: EncodingKey::from_rsa_pem(signing_key.as_bytes())?,
-            verification_keys: verification_keys.collect::<Result<_, _>>()?,
+            encoding,
+            verification_keys: keys.iter().map(public_half).collect::<Result<_, _>>()?,
             key_pem: key_pem.to_owned(),
             verified_cache: Mutex::default(),
         })
+    }
+
+    /// Returns the name of the algorithm that signs, such as `RS256`.
+    #[must_use]
+    pub fn algorithm_name(&self) -> String {
+        format!("{:?}", self.algorithm)
     }
 
     /// Returns the IDs of the keys, starting with the one that signs.
@@ -298,7 +280,7 @@ impl TokenSigner {
     ///
     /// Fails if signing fails, which is not expected with a loaded key.
     pub fn sign(&self, claims: &Claims) -> Result<String, TokenError> {
-        let mut header = Header::new(Algorithm::RS256);
+        let mut header = Header::new(self.algorithm);
         header.typ = None;
         header.kid = Some(self.key_id.clone());
         Ok(jsonwebtoken::encode(&header, claims, &self.encoding)?)
@@ -342,33 +324,36 @@ impl TokenSigner {
     ///
     /// Fails if the token is invalid or is not a legacy token.
     pub fn verify_legacy(&self, token: &str) -> Result<LegacyClaims, TokenError> {
-        let mut validation = Validation::new(Algorithm::RS256);
+        let mut validation = Validation::new(self.algorithm);
         validation.set_required_spec_claims(&["iss"]);
         validation.set_issuer(&[LEGACY_ISSUER]);
-        self.decode(token, &validation)
+        self.decode(token, validation)
     }
 
     fn check_signature(&self, token: &str) -> Result<Claims, TokenError> {
-        let mut validation = Validation::new(Algorithm::RS256);
+        let mut validation = Validation::new(self.algorithm);
         validation.validate_aud = false;
 
         // `verify` checks the times on every call, against the injected clock.
         validation.validate_exp = false;
         validation.validate_nbf = false;
         validation.set_issuer(&[&self.issuer]);
-        self.decode(token, &validation)
+        self.decode(token, validation)
     }
 
     /// Returns the claims of a token that any of the keys signed. Old tokens have no `kid`.
     fn decode<T: serde::de::DeserializeOwned>(
         &self,
         token: &str,
-        validation: &Validation,
+        mut validation: Validation,
     ) -> Result<T, TokenError> {
         let bad_signature = jsonwebtoken::errors::ErrorKind::InvalidSignature;
 
-        for key in &self.verification_keys {
-            match jsonwebtoken::decode(token, &key.decoding, validation) {
+        let algorithm = jsonwebtoken::decode_header(token)?.alg;
+        validation.algorithms = vec![algorithm];
+
+        for key in self.verification_keys.iter().filter(|key| key.algorithm == algorithm) {
+            match jsonwebtoken::decode(token, &key.decoding, &validation) {
                 Err(error) if *error.kind() == bad_signature => {}
                 decoded => return Ok(decoded?.claims),
             }
@@ -380,18 +365,7 @@ impl TokenSigner {
     /// Returns the public keys as a JSON Web Key Set, for `/openid/v1/jwks`.
     #[must_use]
     pub fn jwks(&self) -> serde_json::Value {
-        let to_jwk = |key: &VerificationKey| {
-            serde_json::json!({
-                "use": "sig",
-                "kty": "RSA",
-                "kid": key.id,
-                "alg": "RS256",
-                "n": URL_SAFE_NO_PAD.encode(&key.modulus),
-                "e": URL_SAFE_NO_PAD.encode(&key.exponent),
-            })
-        };
-
-        serde_json::json!({"keys": Vec::from_iter(self.verification_keys.iter().map(to_jwk))})
+        serde_json::json!({"keys": Vec::from_iter(self.verification_keys.iter().map(|key| &key.jwk))})
     }
 }
 
@@ -469,6 +443,23 @@ mod tests {
             nbf: 0,
             sub: "system:serviceaccount:ns:sa".into(),
         }
+    }
+
+    #[test]
+    fn p256_key_signs_and_an_earlier_rsa_key_still_verifies() {
+        let rsa = TokenSigner::generate_key().unwrap();
+        let earlier = TokenSigner::load(&rsa, "https://issuer").unwrap();
+        let p256 = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let signer = TokenSigner::load(&format!("{p256}{rsa}"), "https://issuer").unwrap();
+
+        for source in [&signer, &earlier] {
+            assert_eq!(
+                signer.verify(&source.sign(&claims(100)).unwrap(), 99).unwrap(),
+                claims(100)
+            );
+        }
+        assert!(earlier.verify(&signer.sign(&claims(100)).unwrap(), 99).is_err());
+        assert_eq!(signer.jwks()["keys"][0]["alg"], signer.algorithm_name());
     }
 
     #[test]
