@@ -117,7 +117,8 @@ fn validate_immutable_fields(
 
 /// Returns a diff of two values for error messages: one hunk between their common prefix and
 /// suffix.
-pub(crate) fn diff(old: &Value, new: &Value) -> String {
+#[must_use]
+pub fn diff(old: &Value, new: &Value) -> String {
     let lines = |v: &Value| -> Vec<String> {
         let mut out = Vec::new();
         flatten_leaves(v, String::new(), &mut out);

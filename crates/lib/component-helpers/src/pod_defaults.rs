@@ -159,7 +159,7 @@ fn default_host_ports(spec: &mut Value) {
     }
 }
 
-/// Defaults each missing container request to its limit, and then the pod-level requests.
+/// Defaults each missing container request to its limit.
 fn default_requests_from_limits(spec: &mut Value) {
     let fill = |container: &mut Value| {
         let Some(resources) = container.get_mut("resources") else { return };
@@ -177,50 +177,68 @@ fn default_requests_from_limits(spec: &mut Value) {
             items.items_mut().iter_mut().for_each(fill);
         }
     }
-
-    default_pod_level_hugepage_limits(spec);
-    default_pod_level_requests(spec);
 }
 
-/// Defaults the huge page limits of a pod that has pod-level resources to its containers' total.
-fn default_pod_level_hugepage_limits(spec: &mut Value) {
-    let lists = ["limits", "requests"];
-    if lists.iter().all(|list| spec["resources"][*list].is_empty()) {
+/// Completes the pod-level requests and limits of a pod that has some. It runs after admission has added its
+/// containers.
+pub fn default_pod_level_resources(spec: &mut Value) {
+    if !has_pod_level_resources(spec) {
         return;
     }
+    let requested = crate::quota::containers_total(spec, "requests");
+    let limited = crate::quota::containers_total(spec, "limits");
+    let has = |spec: &Value, list: &str, key: &str| spec["resources"][list].has(key);
 
-    for (key, total) in crate::quota::containers_total(spec, "limits").iter() {
-        let is_set = lists.iter().any(|list| spec["resources"][*list].has(key));
-        if key.starts_with("hugepages-") && !is_set {
+    for (key, total) in limited.iter().filter(|(key, _)| key.starts_with("hugepages-")) {
+        if !has(spec, "limits", key) && !has(spec, "requests", key) {
             spec.set_at(&["resources", "limits", key], total.to_string());
         }
     }
-}
 
-/// Defaults pod-level requests to the sum of the container requests, or else to the pod-level
-/// limit.
-pub fn default_pod_level_requests(spec: &mut Value) {
+    // A request is the containers' total, or else the pod's limit.
+    let totals = requested.iter().filter(|(key, _)| matches!(key.as_str(), "cpu" | "memory"));
+    let totals = totals.map(|(key, total)| (key.as_str(), Value::from(total.to_string())));
     let limits = spec["resources"]["limits"].clone();
-    if limits.is_empty() {
-        return;
+    let limits = limits.members().filter(|(key, _)| is_pod_level_resource(key));
+    for (key, amount) in totals.chain(limits.map(|(key, limit)| (key, limit.clone()))) {
+        if !has(spec, "requests", key) {
+            spec.set_at(&["resources", "requests", key], amount);
+        }
     }
 
-    let is_pod_level_resource = |key: &str| matches!(key, "cpu" | "memory");
-    let requested = crate::quota::containers_total(spec, "requests");
-    let requested = requested.iter().filter(|(key, _)| is_pod_level_resource(key));
-    let requested = requested.map(|(key, amount)| (key.as_str(), Value::from(amount.to_string())));
-    let limited = limits
-        .members()
-        .filter(|(key, _)| is_pod_level_resource(key) || key.starts_with("hugepages-"));
+    // The pod is limited if all of its containers are.
+    for (key, total) in limited.iter().filter(|(key, _)| is_pod_level_resource(key)) {
+        let lists = ["initContainers", "containers", "ephemeralContainers"];
+        let mut containers = lists.into_iter().flat_map(|list| spec[list].items());
+        let is_limited = containers.all(|container| has(container, "limits", key));
 
-    for (key, amount) in requested.chain(limited.map(|(key, limit)| (key, limit.clone()))) {
-        if !spec["resources"]["requests"].has(key) {
-            spec.set_at(&["resources", "requests", key], amount);
+        if let Ok(request) = Quantity::parse(spec["resources"]["requests"][key.as_str()].text())
+            && is_limited
+            && !has(spec, "limits", key)
+        {
+            spec.set_at(&["resources", "limits", key], request.max(*total).to_string());
         }
     }
 }
 
+/// Returns whether a pod has a request or a limit of its own. Upstream: `IsPodLevelResourcesSet`.
+pub fn has_pod_level_resources(spec: &Value) -> bool {
+    let lists = ["requests", "limits"].into_iter();
+    lists
+        .flat_map(|list| spec["resources"][list].members())
+        .any(|(key, _)| is_pod_level_resource(key))
+}
+
+fn is_pod_level_resource(key: &str) -> bool {
+    matches!(key, "cpu" | "memory") || key.starts_with("hugepages-")
+}
+
 fn default_container(container: &mut Value) {
+    // The schema keeps an empty list, which is an error only at the pod's level.
+    if container["resources"]["claims"].as_array().is_some_and(|claims| claims.is_empty()) {
+        container.remove_at(&["resources", "claims"]);
+    }
+
     if !container.has("imagePullPolicy") || container["imagePullPolicy"].text().is_empty() {
         let policy = default_pull_policy(container["image"].text());
         container.set("imagePullPolicy", policy);

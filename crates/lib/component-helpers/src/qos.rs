@@ -8,7 +8,7 @@ use apimachinery::value::Value;
 /// requests and limits.
 pub fn qos_class(spec: &Value) -> &'static str {
     let pod_level = &spec["resources"];
-    let resource_blocks: Vec<&Value> = if !pod_level.is_null() {
+    let resource_blocks: Vec<&Value> = if crate::pod_defaults::has_pod_level_resources(spec) {
         vec![pod_level]
     } else {
         let lists = [&spec["containers"], &spec["initContainers"]];

@@ -62,7 +62,7 @@ pub(crate) async fn create(registry: &Registry, request: &Request) -> Result<Out
         writer,
     );
 
-    validate_expiration(&token_request)?;
+    validate_spec(&token_request)?;
 
     // A token bound to a Secret is meant to be long-lived, and deleting the Secret revokes it.
     let secret_bound = token_request["spec"]["boundObjectRef"]["kind"].text() == "Secret";
@@ -246,7 +246,7 @@ fn token_request_resource(registry: &Registry) -> std::sync::Arc<api::resource::
     super::resource_for_kind(registry, "authentication.k8s.io", "v1", "TokenRequest")
 }
 
-fn validate_expiration(token_request: &Value) -> Result<(), ApiError> {
+fn validate_spec(token_request: &Value) -> Result<(), ApiError> {
     let mut errors = FieldErrors::new();
     let field = "spec.expirationSeconds";
     let expiration_seconds =
@@ -266,6 +266,12 @@ fn validate_expiration(token_request: &Value) -> Result<(), ApiError> {
             expiration_seconds,
             "may not specify a duration larger than 2^32 seconds",
         );
+    }
+
+    let attestations = &token_request["spec"]["attestations"];
+    if !attestations.is_empty() {
+        let detail = "attestations may only be specified with a webhook bound object reference";
+        errors.invalid("spec.attestations", attestations.clone(), detail);
     }
 
     if errors.is_empty() {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use apimachinery::value::Value;
 use apimachinery::{Subresource, meta};
+use component_helpers::pod_defaults::default_pod_level_resources;
 
 use crate::resource::{Resource, StatusMetadata, Strategy, SubresourceStrategy};
 use crate::validation::core::pod_update::{
@@ -13,6 +14,7 @@ use crate::validation::core::pod_update::{
 
 pub(crate) const STRATEGY: Strategy = Strategy {
     prepare_for_create,
+    prepare_for_update: preserve_pod_level_resources,
     convert_deprecated_input: crate::apparmor::copy_annotations_to_fields,
     prepare_for_status_update: preserve_omitted_status,
     status_metadata: StatusMetadata::Restore(&[
@@ -55,6 +57,7 @@ fn prepare_for_create(obj: &mut Value) {
         merge_match_label_keys(obj);
     }
 
+    obj.get_mut("spec").into_iter().for_each(default_pod_level_resources);
     let class = component_helpers::qos::qos_class(&obj["spec"]);
     obj.set("status", apimachinery::json!({"phase": "Pending", "qosClass": class}));
 
@@ -109,11 +112,24 @@ fn merge_match_label_keys(obj: &mut Value) {
     }
 }
 
-/// Keeps a pod's QoS class and observed generations if an update omits them, as older clients do.
+/// Keeps a pod's own resources if an update omits them, as older clients do.
+fn preserve_pod_level_resources(pod: &mut Value, old: &Value) {
+    // An untouched spec stays raw JSON.
+    if pod["spec"] != old["spec"] && !pod["spec"].has("resources") && old["spec"].has("resources") {
+        pod.set_at(&["spec", "resources"], old["spec"]["resources"].clone());
+    }
+}
+
+/// Keeps a pod's QoS class, claims and observed generations if an update omits them, as older clients do.
 fn preserve_omitted_status(pod: &mut Value, old: &Value) {
     let old_status = &old["status"];
-    for field in ["qosClass", "observedGeneration"] {
-        if pod["status"][field].is_empty() && old_status.has(field) {
+    for field in
+        ["qosClass", "observedGeneration", "resourceClaimStatuses", "extendedResourceClaimStatus"]
+    {
+        let written = &pod["status"][field];
+        if written.as_array().is_some_and(|items| items.is_empty()) {
+            pod.remove_at(&["status", field]);
+        } else if written.is_empty() && old_status.has(field) {
             pod.set_at(&["status", field], old_status[field].clone());
         }
     }
@@ -164,10 +180,10 @@ fn prepare_resize(object: &mut Value, old: &Value, _: &Resource) {
         }
     }
 
-    match written.get("resources") {
-        Some(resources) => spec.set("resources", resources.clone()),
-        None => drop(spec.remove("resources")),
+    if let Some(resources) = written.get("resources") {
+        spec.set("resources", resources.clone());
     }
+    default_pod_level_resources(&mut spec);
 
     object.set("spec", spec);
     keep_only(object, old, &[&["spec"]]);

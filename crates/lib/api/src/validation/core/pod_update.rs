@@ -18,15 +18,8 @@ tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it
 
 /// Validates an update of the main pod resource.
 pub fn validate_pod_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
-    // A pod stored without pod-level request defaults gets them now, which must not count as a
-    // change. An untouched spec stays raw JSON.
-    let spec_changed = new["spec"] != old["spec"];
-    let mut defaulted_old =
-        (spec_changed && old["spec"].has("resources")).then(|| old["spec"].clone());
-    defaulted_old.iter_mut().for_each(component_helpers::pod_defaults::default_pod_level_requests);
-
     let new_spec = &new["spec"];
-    let old_spec = defaulted_old.as_ref().unwrap_or(&old["spec"]);
+    let old_spec = &old["spec"];
     if new_spec == old_spec {
         // An unchanged spec is not revalidated. Most updates change only labels, annotations or
         // finalizers.

@@ -415,8 +415,22 @@ fn validate_valid_range(
         );
     }
 
+    // A range with a fraction counts in thousandths.
+    let amounts = [("default", default), ("min", min), ("max", max), ("step", step)];
+    let is_fraction =
+        |amount: Quantity| amount.value() < i64::MAX / 1000 && amount.milli_value() % 1000 != 0;
+    let has_fraction = amounts.iter().any(|(_, amount)| is_fraction(quantity_or_zero(amount)));
+    let units = |amount: Quantity| if has_fraction { amount.milli_value() } else { amount.value() };
+    for (name, value) in amounts {
+        let amount = quantity_or_zero(value);
+        if has_fraction && Quantity::from_milli(amount.milli_value()) != amount {
+            let detail = "value cannot be represented as a milli value";
+            return errs.invalid(format_args!("{field_path}.{name}"), value.clone(), detail);
+        }
+    }
+
     let field_path = format_args!("{field_path}.step");
-    let step_size = quantity_or_zero(step).value();
+    let step_size = units(quantity_or_zero(step));
     if step.is_null() {
         return;
     }
@@ -431,7 +445,7 @@ fn validate_valid_range(
     }
 
     for value in [default, max].into_iter().filter(|value| !value.is_null()) {
-        if quantity_or_zero(value).value().wrapping_sub(min_value.value()) % step_size != 0 {
+        if units(quantity_or_zero(value)).wrapping_sub(units(min_value)) % step_size != 0 {
             let step = step.text();
             let min = min.text();
             let text = format!("value is not a multiple of a given step ({step}) from ({min})");
