@@ -39,10 +39,8 @@ fn node_hosts(node: &Node, domain: &str) -> Vec<(String, IpAddr)> {
     names.extend(Some(name).filter(|name| !name.contains('.') && name != "localhost"));
     names.retain(|name| is_host_name(name));
 
-    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    let addresses = addresses
-        .filter(|address| address.type_ == "InternalIP")
-        .filter_map(|address| address.address.parse().ok());
+    let addresses = well_known::node_addresses::cluster_addresses(node)
+        .filter_map(|address| address.parse().ok());
     addresses.flat_map(|address| names.iter().map(move |name| (name.clone(), address))).collect()
 }
 

@@ -248,12 +248,9 @@ pub(crate) fn pod_cidrs(node: &Node) -> Vec<IpNet> {
     cidrs.into_iter().filter_map(|cidr| parse_cidr(cidr).ok()).collect()
 }
 
-/// Returns a node's `InternalIP` addresses.
+/// Returns the addresses at which other nodes reach a node.
 pub(crate) fn internal_ips(node: &Node) -> impl Iterator<Item = IpAddr> {
-    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    addresses
-        .filter(|address| address.type_ == "InternalIP")
-        .filter_map(|address| address.address.parse().ok())
+    well_known::node_addresses::cluster_addresses(node).filter_map(|address| address.parse().ok())
 }
 
 /// Returns what a node has published about its WireGuard interface.

@@ -135,7 +135,9 @@ impl NodeConnections {
 
         let object = entry.parse();
         let addresses = object.at(&["status", "addresses"]).map(Value::items).unwrap_or_default();
-        let internal = addresses.iter().find(|a| a.str_at(&["type"]) == Some("InternalIP"));
+        let types = addresses.iter().map(|address| address["type"].text());
+        let type_ = well_known::node_addresses::cluster_address_type(types);
+        let internal = addresses.iter().find(|address| address["type"].text() == type_);
         let host = internal.and_then(|a| a.str_at(&["address"])).ok_or_else(|| {
             ApiError::Internal(format!("no preferred addresses found for node {node:?}"))
         })?;

@@ -22,7 +22,7 @@ use client::{Action, Cache, Controller, EventType, Key, Plan, Trigger, ingress_p
 use collect_btree::CollectBTree as _;
 use ipnet::IpNet;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, NodeAddress, PortStatus, Service};
+use k8s_openapi::api::core::v1::{Node, PortStatus, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use serde_json::json;
@@ -456,18 +456,18 @@ fn node_ips(
     };
 
     let ips = nodes.iter().filter(is_candidate).flat_map(|node| {
-        let addresses = eligible_addresses(node).into_iter().flatten();
-        let internal: Vec<_> = addresses.filter(|a| a.type_ == "InternalIP").collect();
-        let first_of_family =
-            |family: &String| internal.iter().find(|a| ip_family(&a.address) == family).copied();
-        families.iter().filter_map(first_of_family).map(|a| a.address.clone()).collect::<Vec<_>>()
+        let addresses = eligible_addresses(node).unwrap_or_default();
+        let first_of_family = |family: &String| {
+            addresses.iter().copied().find(|address| ip_family(address) == family)
+        };
+        families.iter().filter_map(first_of_family).map(str::to_owned).collect::<Vec<_>>()
     });
     ips.collect_set()
 }
 
 /// Returns the node's addresses if it is Ready and not excluded, without those that rest on its own
 /// word alone. The result is stable across heartbeats.
-fn eligible_addresses(node: &Node) -> Option<Vec<&NodeAddress>> {
+fn eligible_addresses(node: &Node) -> Option<Vec<&str>> {
     let status = node.status.as_ref()?;
     let ready =
         status.conditions.iter().flatten().any(|c| c.type_ == "Ready" && c.status == "True");
@@ -483,10 +483,10 @@ fn eligible_addresses(node: &Node) -> Option<Vec<&NodeAddress>> {
 
     let annotations = node.metadata.annotations.as_ref();
     let unverified = annotations.and_then(|annotations| annotations.get(UNVERIFIED_ADDRESSES));
-    let is_verified = |entry: &&NodeAddress| {
-        unverified.is_none_or(|list| list.split(',').all(|address| address != entry.address))
+    let is_verified = |address: &&str| {
+        unverified.is_none_or(|list| list.split(',').all(|other| other != *address))
     };
-    Some(status.addresses.as_ref()?.iter().filter(is_verified).collect())
+    Some(well_known::node_addresses::cluster_addresses(node).filter(is_verified).collect())
 }
 
 fn managed_services(cache: &Cache) -> Vec<Key> {

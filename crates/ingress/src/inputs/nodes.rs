@@ -34,9 +34,8 @@ impl NodeInfo {
     pub(crate) fn of(node: &Node) -> Self {
         let status = node.status.clone().unwrap_or_default();
         let addresses = status.addresses.unwrap_or_default();
-        let internal = addresses.iter().filter(|address| address.type_ == "InternalIP");
-        let internal: Vec<IpAddr> =
-            internal.filter_map(|address| address.address.parse().ok()).collect();
+        let internal = well_known::node_addresses::cluster_addresses(node);
+        let internal: Vec<IpAddr> = internal.filter_map(|address| address.parse().ok()).collect();
         let first = |is_ipv4| internal.iter().copied().find(|ip| ip.is_ipv4() == is_ipv4);
         let pod_cidrs = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
 

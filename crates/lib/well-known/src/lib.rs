@@ -5,6 +5,7 @@
 //! - [`labels`] has the labels that several daemons read.
 //! - [`dns_hosts`] is the ConfigMap with additional names for the cluster DNS.
 //! - [`ingress_nodes`] names the nodes that run the built-in Ingress controller.
+//! - [`node_addresses`] says at which of its addresses a node is reached.
 //! - [`wireguard`] defines what nodes publish to encrypt pod traffic.
 //! - [`workloads`] is the table of the kinds that run containers.
 //!
@@ -14,6 +15,7 @@ pub mod annotations;
 pub mod dns_hosts;
 pub mod ingress_nodes;
 pub mod labels;
+pub mod node_addresses;
 pub mod wireguard;
 pub mod workloads;
 

@@ -12,6 +12,7 @@ use auth::User;
 use collect_btree::CollectBTree as _;
 use tonic::async_trait;
 use well_known::annotations::UNVERIFIED_ADDRESSES;
+use well_known::node_addresses::cluster_address_type;
 
 use super::MutatingPlugin;
 use crate::admission::AdmissionAttributes;
@@ -67,7 +68,8 @@ impl MutatingPlugin for NodeAddresses {
 
 fn internal_ips(node: &Value) -> BTreeSet<&str> {
     let addresses = node["status"]["addresses"].items().iter();
-    let internal = addresses.filter(|address| address["type"].text() == "InternalIP");
+    let type_ = cluster_address_type(addresses.clone().map(|address| address["type"].text()));
+    let internal = addresses.filter(|address| address["type"].text() == type_);
     internal.map(|address| address["address"].text()).collect_set()
 }
 
