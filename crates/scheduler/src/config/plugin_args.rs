@@ -111,10 +111,8 @@ fn apply_plugin_args(
                 errs.invalid(format!("{path}.bindTimeoutSeconds"), timeout, text);
             }
 
-            if !args["shape"].is_null() {
-                let text = "unexpected field `shape`, remove it or turn on the feature gate \
-                            StorageCapacityScoring";
-                errs.invalid(format!("{path}.shape"), args["shape"].clone(), text);
+            if !args["shape"].is_empty() {
+                profile.volume_shape = parse_shape(&format!("{path}.shape"), &args["shape"], errs);
             }
         }
         _ => {}

@@ -99,7 +99,7 @@ pub struct WeightedPlugin {
 }
 
 /// All in-tree score plugins.
-pub const SCORE_PLUGINS: [WeightedPlugin; 8] = [
+pub const SCORE_PLUGINS: [WeightedPlugin; 9] = [
     WeightedPlugin { plugin: Plugin::TaintToleration, weight: 3 },
     WeightedPlugin { plugin: Plugin::NodeAffinity, weight: 2 },
     WeightedPlugin { plugin: Plugin::PodTopologySpread, weight: 2 },
@@ -108,6 +108,7 @@ pub const SCORE_PLUGINS: [WeightedPlugin; 8] = [
     WeightedPlugin { plugin: Plugin::NodeResourcesBalancedAllocation, weight: 1 },
     WeightedPlugin { plugin: Plugin::ImageLocality, weight: 1 },
     WeightedPlugin { plugin: Plugin::DynamicResources, weight: 2 },
+    WeightedPlugin { plugin: Plugin::VolumeBinding, weight: 1 },
 ];
 
 /// A bit set of plugins.

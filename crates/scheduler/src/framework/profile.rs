@@ -29,6 +29,8 @@ pub struct Profile {
     pub fit: NodeResourcesFitArgs,
     /// The resources that NodeResourcesBalancedAllocation compares.
     pub balanced_resources: Vec<String>,
+    /// How VolumeBinding scores the share of a node's storage that a pod's new volumes take.
+    pub volume_shape: Vec<ShapePoint>,
     /// The arguments of InterPodAffinity.
     pub inter_pod_affinity: InterPodAffinityArgs,
     /// PodTopologySpread's constraints for pods that specify none. `None` selects the system
@@ -127,6 +129,10 @@ impl Default for Profile {
                 resources: cpu_and_memory.iter().map(|name| ResourceWeight::new(name, 1)).collect(),
             },
             balanced_resources: cpu_and_memory.to_vec(),
+            volume_shape: vec![
+                ShapePoint { utilization: 0, score: 100 },
+                ShapePoint { utilization: 100, score: 0 },
+            ],
             inter_pod_affinity: InterPodAffinityArgs {
                 hard_pod_affinity_weight: 1,
                 ignore_existing_preferred_terms: false,

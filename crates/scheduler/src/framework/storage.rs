@@ -94,6 +94,8 @@ pub(crate) struct StorageCapacity {
     pub(crate) class: String,
     pub(crate) nodes: LabelSelector,
     pub(crate) bytes: i64,
+    /// The space for all volumes together.
+    pub(crate) total_bytes: i64,
 }
 
 /// The scheduler's view of all storage objects.
@@ -237,10 +239,11 @@ impl StorageCache {
             let class = published.storage_class_name.clone();
             let nodes = convert_selector(Some(published.node_topology.as_ref()?));
 
-            Some((
-                key.clone(),
-                StorageCapacity { class, nodes, bytes: Quantity::parse(&max_size.0).ok()?.value() },
-            ))
+            let bytes = Quantity::parse(&max_size.0).ok()?.value();
+            let total_bytes =
+                Quantity::parse(&published.capacity.as_ref().unwrap_or(max_size).0).ok()?.value();
+
+            Some((key.clone(), StorageCapacity { class, nodes, bytes, total_bytes }))
         });
         self.capacities.remove(key);
         self.capacities.extend(entry);

@@ -3,7 +3,24 @@
 //! Upstream: `pkg/scheduler/framework/plugins/helper`.
 
 use crate::framework::interface::MAX_NODE_SCORE;
+use crate::framework::profile::ShapePoint;
 use crate::framework::snapshot::{NodeInfo, PodClass, Snapshot};
+
+/// Evaluates a piecewise linear function, which is constant before the first point and after the
+/// last.
+pub(super) fn interpolate(shape: &[ShapePoint], utilization: i64) -> i64 {
+    match shape.iter().position(|point| utilization <= point.utilization) {
+        Some(0) => shape[0].score,
+        Some(index) => {
+            let low = shape[index - 1];
+            let high = shape[index];
+            low.score
+                + (high.score - low.score) * (utilization - low.utilization)
+                    / (high.utilization - low.utilization)
+        }
+        None => shape.last().map_or(0, |point| point.score),
+    }
+}
 
 /// Applies `score_node` to each node.
 pub(super) fn score_each_node(

@@ -4,10 +4,11 @@
 
 use std::borrow::Cow;
 
+use super::helper::interpolate;
 use crate::framework::interface::{FilterPlugin, MAX_NODE_SCORE, Rejection, ScorePlugin};
 use crate::framework::plugin_names::Plugin;
 use crate::framework::pod_info::PodInfo;
-use crate::framework::profile::{ResourceWeight, ScoringStrategy, ShapePoint};
+use crate::framework::profile::{ResourceWeight, ScoringStrategy};
 use crate::framework::snapshot::{NodeInfo, Snapshot};
 use crate::plugins::dynamic_resources::provides_extended_resource;
 use crate::plugins::resource_allocation::{ResourceUsage, score_each_node_memoized};
@@ -115,21 +116,5 @@ impl ScorePlugin for NodeResourcesFit<'_> {
                 }
             },
         )
-    }
-}
-
-/// Evaluates a piecewise linear function, which is constant before the first point and after the
-/// last.
-fn interpolate(shape: &[ShapePoint], utilization: i64) -> i64 {
-    match shape.iter().position(|point| utilization <= point.utilization) {
-        Some(0) => shape[0].score,
-        Some(index) => {
-            let low = shape[index - 1];
-            let high = shape[index];
-            low.score
-                + (high.score - low.score) * (utilization - low.utilization)
-                    / (high.utilization - low.utilization)
-        }
-        None => shape.last().map_or(0, |point| point.score),
     }
 }

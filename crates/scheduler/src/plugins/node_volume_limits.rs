@@ -141,6 +141,17 @@ mod tests {
     }
 
     #[test]
+    fn node_without_a_required_driver_is_rejected() {
+        let mut snapshot = snapshot(2);
+        snapshot.storage.update_csi_node("n", None);
+        schedule(&mut snapshot, &pod("a", &[0])).unwrap();
+
+        snapshot.storage.required_drivers.insert("d".to_owned());
+        let message = schedule(&mut snapshot, &pod("b", &[1])).unwrap_err();
+        assert!(message.contains("do not have the required CSI driver"), "{message}");
+    }
+
+    #[test]
     fn volumes_still_attached_count_toward_limit() {
         let mut snapshot = snapshot(2);
         schedule(&mut snapshot, &pod("a", &[0])).unwrap();

@@ -21,7 +21,7 @@ use crate::plugins::node_unschedulable::NodeUnschedulable;
 use crate::plugins::node_volume_limits::NodeVolumeLimits;
 use crate::plugins::pod_topology_spread::PodTopologySpread;
 use crate::plugins::taint_toleration::TaintToleration;
-use crate::plugins::volume_binding::VolumeBinding;
+use crate::plugins::volume_binding::{VolumeBinding, VolumeCapacity};
 use crate::plugins::volume_restrictions::VolumeRestrictions;
 use crate::plugins::volume_zone::VolumeZone;
 
@@ -70,6 +70,7 @@ fn score(plugin: Plugin, pod: &PodInfo, snapshot: &Snapshot, nodes: &[usize]) ->
         }
         Plugin::ImageLocality => ImageLocality::score(pod, snapshot, nodes),
         Plugin::DynamicResources => DynamicResources::score(pod, snapshot, nodes),
+        Plugin::VolumeBinding => VolumeCapacity::score(pod, snapshot, nodes),
         _ => Vec::new(),
     }
 }

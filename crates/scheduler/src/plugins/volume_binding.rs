@@ -13,7 +13,8 @@ use client::Key;
 use client::scheduling_helpers::selector_matches;
 use k8s_openapi::api::core::v1::{Node, NodeSelector};
 
-use crate::framework::interface::{FilterPlugin, Rejection};
+use super::helper::{interpolate, score_each_node};
+use crate::framework::interface::{FilterPlugin, Rejection, ScorePlugin};
 use crate::framework::plugin_names::Plugin;
 use crate::framework::pod_info::{PodInfo, matches_labels};
 use crate::framework::snapshot::{NodeInfo, Snapshot};
@@ -203,21 +204,84 @@ fn find_conflict(
             return Some("node(s) didn't find available persistent volumes to bind");
         }
 
-        let labels = node.metadata.labels.as_ref().unwrap_or(const { &BTreeMap::new() });
-        let has_capacity = |capacity: &StorageCapacity| {
-            capacity.bytes >= claim.bytes
-                && capacity.class == claim.class
-                && matches_labels(&capacity.nodes, labels)
-        };
-
         if storage.capacity_drivers.contains(&class.provisioner)
-            && !storage.capacities.values().any(has_capacity)
+            && find_capacity(storage, claim, node).is_none()
         {
             return Some("node(s) did not have enough free storage");
         }
     }
 
     None
+}
+
+/// Returns the largest published capacity from which the claim could be provisioned on the node.
+fn find_capacity<'a>(
+    storage: &'a StorageCache,
+    claim: &ClaimInfo,
+    node: &Node,
+) -> Option<&'a StorageCapacity> {
+    let labels = node.metadata.labels.as_ref().unwrap_or(const { &BTreeMap::new() });
+    let fits = |capacity: &&StorageCapacity| {
+        capacity.bytes >= claim.bytes
+            && capacity.class == claim.class
+            && matches_labels(&capacity.nodes, labels)
+    };
+    storage.capacities.values().filter(fits).max_by_key(|capacity| capacity.total_bytes)
+}
+
+/// Scores nodes by how much of their storage the pod's unbound claims would take (KEP-4049).
+pub struct VolumeCapacity;
+
+impl ScorePlugin for VolumeCapacity {
+    fn score(pod: &PodInfo, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
+        let claims = pod_volume_claims(&snapshot.storage, pod).unbound;
+        if claims.is_empty() {
+            return Vec::new();
+        }
+
+        score_each_node(snapshot, nodes, |node| {
+            let utilizations = class_utilizations(&snapshot.storage, &claims, &node.node);
+            let sum: i64 = utilizations
+                .iter()
+                .map(|percent| interpolate(&pod.profile.volume_shape, *percent))
+                .sum();
+            let count = i64::try_from(utilizations.len()).unwrap_or(i64::MAX).max(1);
+            (sum + count / 2) / count
+        })
+    }
+}
+
+/// The bytes that claims of one class request, and those that they choose from.
+#[derive(Default)]
+struct ClassUsage {
+    requested: i128,
+    capacity: i128,
+}
+
+/// Returns the utilization in percent of each class: of the existing volumes that the claims would get, or else of
+/// the capacity that they would be provisioned from.
+fn class_utilizations(storage: &StorageCache, claims: &[&ClaimInfo], node: &Node) -> Vec<i64> {
+    let mut existing = BTreeMap::<&str, ClassUsage>::new();
+    let mut provisioned = BTreeMap::<&str, ClassUsage>::new();
+    let mut chosen_volumes: Vec<&str> = Vec::new();
+
+    for claim in claims {
+        if let Some(volume) = find_matching_volume(storage, claim, node, &chosen_volumes) {
+            chosen_volumes.push(&volume.name);
+            let usage = existing.entry(&claim.class).or_default();
+            usage.requested += i128::from(claim.bytes);
+            usage.capacity += i128::from(volume.bytes);
+        } else if let Some(capacity) = find_capacity(storage, claim, node) {
+            let usage = provisioned.entry(&claim.class).or_default();
+            usage.requested += i128::from(claim.bytes);
+            usage.capacity = capacity.total_bytes.into();
+        }
+    }
+
+    let percent =
+        |usage: &ClassUsage| (usage.requested * 100).checked_div(usage.capacity)?.try_into().ok();
+    let classes = if existing.is_empty() { provisioned } else { existing };
+    classes.values().map(|usage| percent(usage).unwrap_or(100)).collect()
 }
 
 /// Returns the volume that is pre-bound to the claim, or else the smallest available one that
@@ -364,6 +428,25 @@ mod tests {
             find_conflict(&annotated, &pod_volume_claims(&annotated, &pod_info), &node("b"))
                 .is_some()
         );
+    }
+
+    #[test]
+    fn utilization_is_that_of_an_existing_volume_or_else_of_the_published_capacity() {
+        let (mut storage, pod_info) =
+            storage(WAIT_FOR_FIRST_CONSUMER, &json!({}), &[volume("v", "a")]);
+        for (name, size) in [("a", "100Gi"), ("b", "4Gi"), ("c", "10Gi")] {
+            let topology = json!({"matchLabels": {"kubernetes.io/hostname": name}});
+            let capacity = json!({"metadata": {}, "storageClassName": "fast", "capacity": size, "nodeTopology": topology});
+            storage.update_capacity(
+                &Key::new("ns", name),
+                client::json::from_value(capacity).ok().as_ref(),
+            );
+        }
+
+        let claims = pod_volume_claims(&storage, &pod_info).unbound;
+        let utilizations =
+            ["a", "b", "c", "d"].map(|name| class_utilizations(&storage, &claims, &node(name)));
+        assert_eq!(utilizations, [vec![100], vec![25], vec![10], vec![]]);
     }
 
     #[test]
