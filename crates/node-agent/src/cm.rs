@@ -9,5 +9,6 @@ pub mod cpu_manager;
 pub mod device_manager;
 pub mod dra;
 pub(crate) mod pod_cgroups;
+pub(crate) mod pod_resources;
 pub(crate) mod state;
 pub mod topology_manager;

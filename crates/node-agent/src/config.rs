@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use config_file::{ConfigFile, ConfigFileError};
 use daemon::config::value::{IpAddresses, optional};
 use daemon::net::tls::TlsFiles;
 use daemon::{HostPort, ListenAddress, ServerUrls, ensure_in_range};
@@ -18,6 +19,7 @@ use well_known::wireguard::PodEncryption;
 
 use crate::cm::allocatable::{AllocatableSettings, NodeAllocatableConfig};
 use crate::cm::topology_manager::{ResourceTopology, TopologyPolicy};
+use crate::images::credential_providers::config::ProviderConfig;
 use crate::images::gc::ImageGcPolicy;
 use crate::node_shutdown::ShutdownPolicy;
 use crate::node_status::NodeSettings;
@@ -25,7 +27,9 @@ use crate::pod::node_info::MemoryQos;
 use crate::runtime::containerd::cgroup_driver::CgroupDriver;
 use crate::runtime::containerd::registries::{self, HttpProxy, Registry};
 use crate::runtime::containerd::snapshotter::Snapshotter;
-pub use policies::{CpuList, ManagerPolicy, MemoryReservationPolicy, SwapBehavior, TopologyScope};
+pub use policies::{
+    CloudProvider, CpuList, ManagerPolicy, MemoryReservationPolicy, SwapBehavior, TopologyScope,
+};
 
 /// A bind address and an unreachable documentation address for each family. The route to the latter
 /// reveals the host's default source address.
@@ -61,6 +65,15 @@ pub struct Config {
     pub labels: BTreeMap<String, String>,
     /// Taints to register the node with, as `key=value:Effect`. Kubelet: `registerWithTaints`.
     pub taints: Vec<String>,
+    /// `none`, or `external` if a cloud controller manager initializes the node and owns its addresses. Kubelet:
+    /// `--cloud-provider`.
+    pub cloud_provider: CloudProvider,
+    /// The cloud's ID of this host, for a cloud controller that cannot find it by name. Kubelet: `providerID`.
+    #[serde(with = "optional")]
+    pub provider_id: Option<String>,
+    /// The longest wait before a crashed container restarts, from 1 to 300 seconds. Kubelet:
+    /// `crashLoopBackOff.maxContainerRestartPeriod`.
+    pub max_container_restart_period_s: u32,
     /// Maximum number of pods on the node. Kubelet: `maxPods`.
     pub pods_max: u32,
     /// Unsafe sysctls that pods may set, as names or patterns such as `kernel.msg*`. The defaults
@@ -156,6 +169,12 @@ pub struct Config {
     pub max_parallel_image_pulls: usize,
     /// Get the layers of an image from another node that has pulled it, before asking its registry.
     pub pull_from_peers: bool,
+    /// Path to a CredentialProviderConfig, or empty for none. It is read at startup. Kubelet:
+    /// `--image-credential-provider-config`.
+    #[serde(with = "optional")]
+    pub image_credential_provider_config: Option<PathBuf>,
+    /// Directory with the binaries of those providers. Kubelet: `--image-credential-provider-bin-dir`.
+    pub image_credential_provider_bin_dir: PathBuf,
     /// Maximum number of pod sandboxes, and of containers, that are started at once. 0 means twice
     /// the number of CPUs.
     pub max_parallel_pod_starts: usize,
@@ -260,6 +279,9 @@ impl Default for Config {
             .map(str::to_owned)
             .into(),
             seccomp_default: false,
+            cloud_provider: CloudProvider::None,
+            provider_id: None,
+            max_container_restart_period_s: 300,
             enable_system_log_handler: true,
             cluster_dns: None,
             cluster_domain: "cluster.local".into(),
@@ -290,6 +312,8 @@ impl Default for Config {
             image_maximum_gc_age_s: 0,
             max_parallel_image_pulls: 4,
             pull_from_peers: true,
+            image_credential_provider_config: None,
+            image_credential_provider_bin_dir: "/usr/local/bin".into(),
             max_parallel_pod_starts: 0,
             registries_dir: "/etc/containerd/certs.d".into(),
             registries: BTreeMap::new(),
@@ -354,6 +378,11 @@ impl daemon::Config for Config {
         ensure_in_range("max_parallel_image_pulls", self.max_parallel_image_pulls, 1..=1000)?;
         ensure_in_range("max_parallel_pod_starts", self.max_parallel_pod_starts, 0..=1000)?;
         ensure_in_range("node_lease_duration_s", self.node_lease_duration_s, 4..=3600)?;
+        ensure_in_range(
+            "max_container_restart_period_s",
+            self.max_container_restart_period_s,
+            1..=300,
+        )?;
 
         ensure!(
             self.container_log_max_size_mib > 0,
@@ -397,6 +426,7 @@ impl daemon::Config for Config {
         let client_ca = TlsFiles { ca: self.serving.ca.clone(), ..TlsFiles::default() };
         client_ca.check("serving")?;
 
+        self.credential_providers()?;
         registries::check_files(&self.registries)
     }
 }
@@ -462,6 +492,13 @@ impl Config {
             pod_scope: self.topology_manager_scope == TopologyScope::Pod,
             ..ResourceTopology::default()
         })
+    }
+
+    /// Reads the configuration of the image credential providers.
+    pub(crate) fn credential_providers(&self) -> Result<Vec<ProviderConfig>, ConfigFileError> {
+        let Some(path) = &self.image_credential_provider_config else { return Ok(Vec::new()) };
+        let file = ConfigFile::read("node-agent.image_credential_provider_config", path)?;
+        ProviderConfig::load(&file, &self.image_credential_provider_bin_dir)
     }
 
     /// Returns the memory QoS settings.
@@ -545,6 +582,11 @@ impl Config {
             ips: self.node_ips()?.iter().map(ToString::to_string).collect(),
             labels: self.labels.clone(),
             taints: self.taints.iter().map(|text| parse_taint(text)).collect::<Result<_, _>>()?,
+            has_cloud_controller: self.cloud_provider == CloudProvider::External,
+            provider_id: self.provider_id.clone(),
+            max_restart_delay: Some(SignedDuration::from_secs(
+                self.max_container_restart_period_s.into(),
+            )),
             port: self.listen.port(),
             lease_duration: Duration::from_secs(self.node_lease_duration_s.into()),
             report_peers: self.report_peers,

@@ -5,6 +5,7 @@
 
 pub mod builtin;
 pub(crate) mod content;
+pub(crate) mod credential_providers;
 pub(crate) mod gc;
 pub mod import;
 pub(crate) mod inspect;

@@ -72,7 +72,8 @@ use wire::apiserver::volumes_server::VolumesServer;
 use crate::runtime::Runtime;
 use crate::startup::start_agent;
 pub use config::{
-    Config, CpuList, ManagerPolicy, MemoryReservationPolicy, SwapBehavior, TopologyScope,
+    CloudProvider, Config, CpuList, ManagerPolicy, MemoryReservationPolicy, SwapBehavior,
+    TopologyScope,
 };
 use host::cni::CniProvider;
 use host::{cgroup, cni};

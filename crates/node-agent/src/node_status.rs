@@ -44,6 +44,13 @@ use crate::volumes::VolumeManager;
 
 /// Declares that the attach/detach controller, not the node, attaches volumes.
 const ATTACHED_BY_CONTROLLER: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+
+/// Tells a cloud controller which of the host's addresses the node uses.
+const PROVIDED_NODE_IP: &str = "alpha.kubernetes.io/provided-node-ip";
+
+/// Keeps pods off a node until a cloud controller has initialized it.
+const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
+
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 
 /// How many times the Lease is renewed within its duration, as in the kubelet.
@@ -80,6 +87,12 @@ pub struct NodeSettings {
     pub labels: BTreeMap<String, String>,
     /// Taints to register the node with.
     pub taints: Vec<Taint>,
+    /// Whether a cloud controller manager initializes the node and owns its addresses.
+    pub has_cloud_controller: bool,
+    /// The cloud's ID of the host, if it is configured.
+    pub provider_id: Option<String>,
+    /// The longest crash loop backoff, if it is configured.
+    pub max_restart_delay: Option<SignedDuration>,
     /// The port that the agent serves on.
     pub port: u16,
     /// The duration of the heartbeat Lease.
@@ -129,6 +142,7 @@ pub fn build_node_info(settings: &NodeSettings, machine: &MachineInfo) -> NodeIn
         memory_qos: if cgroup::is_v2() { settings.memory_qos } else { MemoryQos::default() },
         pod_pids_limit: settings.pod_pids_limit,
         max_pods: settings.max_pods,
+        max_restart_delay: settings.max_restart_delay,
         unsafe_sysctls: settings.unsafe_sysctls.clone(),
         cluster_dns: settings.cluster_dns.clone(),
         cluster_domain: settings.cluster_domain.clone(),
@@ -169,6 +183,43 @@ fn node_labels(settings: &NodeSettings) -> BTreeMap<String, String> {
     well_known.into_iter().chain(settings.labels.clone()).collect_map()
 }
 
+fn node_annotations(settings: &NodeSettings) -> BTreeMap<String, String> {
+    let mut annotations = BTreeMap::from([(ATTACHED_BY_CONTROLLER.to_owned(), "true".to_owned())]);
+    if settings.has_cloud_controller {
+        annotations.insert(PROVIDED_NODE_IP.to_owned(), settings.ips.join(","));
+    }
+    annotations
+}
+
+/// Returns the merge patch that restores the agent's labels and annotations, or `None` if the Node has them.
+fn metadata_patch(stored: &ObjectMeta, settings: &NodeSettings) -> Option<Value> {
+    let missing = |mut wanted: BTreeMap<String, String>,
+                   current: Option<&BTreeMap<String, String>>| {
+        wanted.retain(|name, value| current.and_then(|current| current.get(name)) != Some(value));
+        wanted
+    };
+    let labels = missing(node_labels(settings), stored.labels.as_ref());
+    let annotations = missing(node_annotations(settings), stored.annotations.as_ref());
+
+    let is_complete = labels.is_empty() && annotations.is_empty();
+    (!is_complete).then(|| json!({"metadata": {"labels": labels, "annotations": annotations}}))
+}
+
+/// Returns the node's addresses. Once it has some, they belong to the cloud controller, if there is one.
+fn node_addresses(old: Option<&NodeStatus>, settings: &NodeSettings) -> Vec<NodeAddress> {
+    let stored = old.and_then(|old| old.addresses.clone()).unwrap_or_default();
+    if settings.has_cloud_controller && !stored.is_empty() {
+        return stored;
+    }
+
+    let address = |type_: &str, address: &String| NodeAddress {
+        type_: type_.to_owned(),
+        address: address.clone(),
+    };
+    let ips = settings.ips.iter().map(|ip| address("InternalIP", ip));
+    ips.chain([address("Hostname", &settings.name)]).collect()
+}
+
 /// The observed state that goes into the node status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedNode {
@@ -196,15 +247,28 @@ pub fn initial_node(
     observed: &ObservedNode,
     now: Timestamp,
 ) -> Node {
-    let taints = (!settings.taints.is_empty()).then(|| settings.taints.clone());
+    let mut taints = settings.taints.clone();
+    if settings.has_cloud_controller {
+        taints.push(Taint {
+            key: UNINITIALIZED_TAINT.to_owned(),
+            value: Some("true".to_owned()),
+            effect: "NoSchedule".to_owned(),
+            time_added: None,
+        });
+    }
+
     Node {
         metadata: ObjectMeta {
             name: Some(settings.name.clone()),
             labels: Some(node_labels(settings)),
-            annotations: Some([(ATTACHED_BY_CONTROLLER.to_owned(), "true".to_owned())].into()),
+            annotations: Some(node_annotations(settings)),
             ..Default::default()
         },
-        spec: Some(NodeSpec { taints, ..Default::default() }),
+        spec: Some(NodeSpec {
+            taints: Some(taints),
+            provider_id: settings.provider_id.clone(),
+            ..Default::default()
+        }),
         status: Some(build_status(None, settings, machine, observed, now)),
     }
 }
@@ -218,14 +282,6 @@ pub fn build_status(
     observed: &ObservedNode,
     now: Timestamp,
 ) -> NodeStatus {
-    let mut addresses: Vec<NodeAddress> = Vec::new();
-    for ip in &settings.ips {
-        addresses.push(NodeAddress { type_: "InternalIP".to_owned(), address: ip.clone() });
-    }
-
-    let name = settings.name.clone();
-    addresses.push(NodeAddress { type_: "Hostname".to_owned(), address: name });
-
     let NodeResources { mut capacity, mut allocatable } =
         capacity_and_allocatable(settings, machine);
 
@@ -245,7 +301,7 @@ pub fn build_status(
     let old_conditions = old.and_then(|o| o.conditions.clone()).unwrap_or_default();
     let endpoint = Some(DaemonEndpoint { port: settings.port.into() });
     NodeStatus {
-        addresses: Some(addresses),
+        addresses: Some(node_addresses(old, settings)),
         capacity: Some(capacity),
         allocatable: Some(allocatable),
         conditions: Some(build_conditions(&old_conditions, observed, now)),
@@ -263,7 +319,7 @@ pub fn build_status(
         node_info: Some(NodeSystemInfo {
             architecture: MachineInfo::architecture().to_owned(),
             boot_id: machine.boot_id.clone(),
-            running_in_user_namespace: None,
+            running_in_user_namespace: Some(machine.is_in_user_namespace),
             container_runtime_version: observed.health.version.clone(),
             kernel_version: machine.kernel.clone(),
             kube_proxy_version: String::new(),
@@ -679,7 +735,9 @@ impl NodeStatusUpdater {
             };
         };
 
-        self.reconcile_labels(stored).await?;
+        if let Some(patch) = metadata_patch(&stored.metadata, &self.settings) {
+            self.client.patch::<Node>("", &self.settings.name, Patch::Merge(patch)).await?;
+        }
 
         let old = stored.status.clone().unwrap_or_default();
         let mut desired = build_status(Some(&old), &self.settings, &machine, observed, now);
@@ -692,22 +750,6 @@ impl NodeStatusUpdater {
         let name = &self.settings.name;
         let patch = Patch::Merge(patch);
         self.client.patch_status::<Node>("", name, patch).await.map(drop)
-    }
-
-    /// Restores the well-known and configured labels. Other labels are left alone.
-    async fn reconcile_labels(&self, stored: &Node) -> Result<(), Error> {
-        let current = stored.metadata.labels.clone().unwrap_or_default();
-        let missing: BTreeMap<String, String> = node_labels(&self.settings)
-            .into_iter()
-            .filter(|(name, value)| current.get(name) != Some(value))
-            .collect_map();
-
-        if missing.is_empty() {
-            return Ok(());
-        }
-
-        let patch = Patch::Merge(json!({"metadata": {"labels": missing}}));
-        self.client.patch::<Node>("", &self.settings.name, patch).await.map(drop)
     }
 
     async fn run_lease_loop(&self) {
@@ -834,6 +876,27 @@ mod tests {
     fn ready(status: &NodeStatus) -> (String, String) {
         let current = status.conditions.iter().flatten().find(|c| c.type_ == "Ready").unwrap();
         (current.status.clone(), current.reason.clone().unwrap_or_default())
+    }
+
+    #[test]
+    fn cloud_controller_gets_a_tainted_node_and_keeps_its_addresses() {
+        let cloud = NodeSettings {
+            has_cloud_controller: true,
+            provider_id: Some("cloud://7".into()),
+            ..settings()
+        };
+        let node = json!(initial_node(&cloud, &machine(), &observed(""), at(0)));
+        assert_eq!(node["spec"]["providerID"], "cloud://7");
+        assert_eq!(node["spec"]["taints"][0]["key"], UNINITIALIZED_TAINT);
+        assert_eq!(node["metadata"]["annotations"][PROVIDED_NODE_IP], "192.0.2.1");
+        assert_eq!(node["status"]["nodeInfo"]["kubeProxyVersion"], "");
+
+        let addresses =
+            vec![NodeAddress { type_: "ExternalIP".into(), address: "192.0.2.1".into() }];
+        let initialized =
+            NodeStatus { addresses: Some(addresses.clone()), ..NodeStatus::default() };
+        assert_eq!(node_addresses(Some(&initialized), &cloud), addresses);
+        assert_eq!(node_addresses(Some(&initialized), &settings())[0].type_, "InternalIP");
     }
 
     #[test]

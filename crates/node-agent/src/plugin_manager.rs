@@ -14,14 +14,15 @@ use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::{Context as _, anyhow};
-use client::Client;
+use client::{Cache, Client, InformerSpec};
 use collect_btree::CollectBTree as _;
 use daemon::{Backoff, Context};
+use k8s_openapi::api::storage::v1::CSIDriver;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::net::unix::pipe;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use wire::registration::registration_client::RegistrationClient;
-use wire::registration::{InfoRequest, RegistrationStatus};
+use wire::registration::{InfoRequest, PluginInfo, RegistrationStatus};
 
 use crate::cm::dra::{DraError, DraManager};
 use crate::plugin_registration::{PluginSocket, REGISTRATION_TIMEOUT};
@@ -96,7 +97,7 @@ impl PluginManager {
                     let removed = CancellationToken::new();
                     let shutdown = ctx.shutdown.clone();
                     let manager = self.clone();
-                    let removed_signal = removed.clone();
+                    let plugin_ctx = ctx.scoped(removed.clone());
 
                     ctx.tasks.spawn(async move {
                         tokio::select! {
@@ -104,7 +105,7 @@ impl PluginManager {
                             // plugins.
                             biased;
                             () = shutdown.cancelled() => {}
-                            () = manager.handle_socket(&socket, &removed_signal) => {}
+                            () = manager.handle_socket(&socket, &plugin_ctx) => {}
                         }
                     });
 
@@ -119,19 +120,49 @@ impl PluginManager {
         }
     }
 
-    /// Registers the plugin behind a socket, and deregisters it when the socket disappears.
-    async fn handle_socket(&self, socket: &PluginSocket, removed: &CancellationToken) {
-        tokio::select! {
-            () = removed.cancelled() => {}
-            () = async {
-                retry_forever(&socket.path, || self.register_plugin(socket)).await;
-                removed.cancelled().await;
-            } => {}
-        }
+    /// Registers the plugin behind a socket, and deregisters it when the socket disappears, which ends `ctx`.
+    async fn handle_socket(&self, socket: &PluginSocket, ctx: &Context) {
+        let serve = async {
+            let plugin = retry_forever(&socket.path, || self.register_plugin(socket)).await;
+            if plugin.r#type == CSI_PLUGIN_TYPE {
+                self.follow_volume_limit(socket, &plugin.name, ctx).await;
+            }
+            std::future::pending::<()>().await;
+        };
+        ctx.shutdown.run_until_cancelled(serve).await;
 
         self.claims.deregister_plugin(socket);
         if self.drivers.deregister(socket) {
             retry_forever(&socket.path, || self.publish_csi_node()).await;
+        }
+    }
+
+    /// Updates a driver's volume limit in the CSINode as often as its CSIDriver says (KEP-4876).
+    async fn follow_volume_limit(&self, socket: &PluginSocket, driver: &str, ctx: &Context) {
+        let spec = InformerSpec::<CSIDriver>::all().fields(&format!("metadata.name={driver}"));
+        let cache = Cache::builder(self.client.clone()).kind(spec).start(ctx);
+        let mut changes = cache.changes();
+
+        loop {
+            let seconds = cache
+                .get::<CSIDriver>("", driver)
+                .and_then(|object| object.spec.node_allocatable_update_period_seconds);
+            let period = Duration::from_secs(seconds.unwrap_or_default().unsigned_abs());
+            tokio::select! {
+                Ok(()) = changes.changed() => continue,
+                () = tokio::time::sleep(period), if seconds.is_some() => {}
+                else => return,
+            }
+
+            match self.drivers.refresh_volume_limit(driver).await {
+                Ok(true) => retry_forever(&socket.path, || self.publish_csi_node()).await,
+                Ok(false) => {}
+                Err(status) => tracing::info!(
+                    driver,
+                    error = status.message(),
+                    "failed to get a CSI driver's volume limit"
+                ),
+            }
         }
     }
 
@@ -141,7 +172,7 @@ impl PluginManager {
 
     /// Performs the registration handshake: `GetInfo`, the handler, then
     /// `NotifyRegistrationStatus`.
-    async fn register_plugin(&self, socket: &PluginSocket) -> anyhow::Result<()> {
+    async fn register_plugin(&self, socket: &PluginSocket) -> anyhow::Result<PluginInfo> {
         let mut registrar = RegistrationClient::new(crate::runtime::unix_channel(&socket.path));
         let info =
             registrar.get_info(crate::runtime::with_timeout(InfoRequest {}, REGISTRATION_TIMEOUT));
@@ -182,22 +213,24 @@ impl PluginManager {
             _ => {
                 tracing::info!(plugin = name, kind, error, "plugin registration finished");
                 self.drivers.plugin_registered.notify_one();
-                Ok(())
+                Ok(info)
             }
         }
     }
 }
 
 /// Retries `attempt` with backoff until it succeeds.
-async fn retry_forever<F>(socket: &Path, mut attempt: impl FnMut() -> F)
+async fn retry_forever<T, F>(socket: &Path, mut attempt: impl FnMut() -> F) -> T
 where
-    F: Future<Output = anyhow::Result<()>>,
+    F: Future<Output = anyhow::Result<T>>,
 {
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-    while let Err(error) = attempt().await {
-        let socket = socket.display();
-        let error = format!("{error:#}");
-        tracing::info!(%socket, error, "plugin registration failed, retrying");
+    loop {
+        let error = match attempt().await {
+            Ok(value) => return value,
+            Err(error) => format!("{error:#}"),
+        };
+        tracing::info!(socket = %socket.display(), error, "plugin registration failed, retrying");
         tokio::time::sleep(backoff.delay()).await;
     }
 }

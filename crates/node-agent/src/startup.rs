@@ -19,12 +19,14 @@ use tunnel::agent::TunnelHealth;
 
 use crate::allocation::AllocationManager;
 use crate::cm::pod_cgroups::PodCgroupManager;
+use crate::cm::pod_resources::PodResourcesService;
 use crate::cm::{device_manager, dra, state};
 use crate::config::Config;
 use crate::eviction::EvictionManager;
 use crate::host::cni::CniProvider;
 use crate::host::machine_info::{DnsSettings, MachineInfo};
 use crate::host::{cgroup, cni};
+use crate::images::credential_providers::CredentialProvider;
 use crate::images::{builtin, content, gc, puller, unpack};
 use crate::logs::deleted_pods::{DeletedPodLogs, RetentionPolicy};
 use crate::logs::rotation;
@@ -126,7 +128,11 @@ pub(crate) async fn start_agent(
         config.resource_manager_config()?,
         settings.allocatable_config.reserved_memory(host.memory_bytes),
     )?;
+    let provider = |config| CredentialProvider::new(config, client.clone(), ctx.clock.clone());
+    let providers =
+        config.credential_providers().map_err(config_file::ConfigFileError::into_permanent)?;
     let wiring = Wiring {
+        credential_providers: providers.into_iter().map(provider).collect(),
         config,
         ctx,
         node: Arc::new(node_info),
@@ -252,6 +258,7 @@ struct Wiring<'a> {
     cache: Cache,
     runtime: Runtime,
     puller: Arc<puller::ImagePuller>,
+    credential_providers: Arc<[CredentialProvider]>,
     events: Recorder,
     volumes: VolumeManager,
     retained: Arc<RetainedData>,
@@ -297,6 +304,7 @@ impl Wiring<'_> {
             holds: NamespaceHolds::start(&self.client, ctx),
             runtime: self.runtime.clone(),
             puller: self.puller.clone(),
+            credential_providers: self.credential_providers.clone(),
             sandbox_starts: StartLimiter::new(config.max_parallel_pod_starts),
             container_starts: StartLimiter::new(config.max_parallel_pod_starts),
             volumes: self.volumes.clone(),
@@ -381,11 +389,22 @@ impl Wiring<'_> {
         }
     }
 
-    /// Starts the registration of device, CSI and DRA plugins.
+    /// Starts the registration of device, CSI and DRA plugins, and the API that lists what they have assigned.
     fn start_plugins(&self, csi_drivers: Arc<registry::CsiDriverRegistry>) {
         let tasks = &self.ctx.tasks;
         tasks.spawn_critical("device plugins", self.devices.clone().run(self.ctx.clone()));
         tasks.spawn_critical("DRA manager", self.dra.clone().run(self.ctx.clone()));
+
+        let pod_resources = PodResourcesService {
+            cache: self.cache.clone(),
+            devices: self.devices.clone(),
+            dra: self.dra.clone(),
+            assignments: self.assignments.clone(),
+        };
+        tasks.spawn_critical(
+            "pod resources",
+            pod_resources.serve(self.config.data_dir.clone(), self.ctx.clone()),
+        );
 
         let manager = Arc::new(plugin_manager::PluginManager {
             client: self.client.clone(),

@@ -13,6 +13,7 @@ use procfs::net::DeviceStatus;
 use procfs::{KernelStats, Meminfo};
 use serde_json::{Value, json};
 
+use crate::host::cgroup::pressure::{self, Pressure, ResourcePressure};
 use crate::host::cgroup::usage::{CgroupUsage, DeviceIo};
 use crate::runtime::ContainerStats;
 
@@ -269,6 +270,28 @@ pub fn cadvisor_cgroup_metrics(
         write(name, help, rows.collect());
     }
 
+    type StallMicros = fn(ResourcePressure) -> u64;
+    let stalls: [(&str, &str, StallMicros); 2] = [
+        ("waiting", "some", |pressure| pressure.some.total),
+        ("stalled", "all", |pressure| pressure.full.total),
+    ];
+    for (index, resource) in pressure::RESOURCES.into_iter().enumerate() {
+        for (state, tasks, micros) in stalls {
+            let rows = containers().filter_map(|(c, usage)| {
+                Some((
+                    cadvisor_labels(c, images, ""),
+                    format_seconds(micros(usage.pressure[index]?) * 1000),
+                ))
+            });
+            let name = format!("container_pressure_{resource}_{state}_seconds_total");
+            write(
+                &name,
+                &format!("Time for which {tasks} tasks have waited for {resource}."),
+                rows.collect(),
+            );
+        }
+    }
+
     type IoValue = fn(&DeviceIo) -> u64;
     let by_device: [(&str, &str, IoValue); 4] = [
         ("container_fs_reads_total", "Number of completed reads.", |io| io.reads),
@@ -475,6 +498,37 @@ pub fn summary(
     })
 }
 
+/// Adds the pressure on the node, its pods and their containers to a summary. `usage` is keyed by container ID.
+pub(crate) fn add_pressure(
+    summary: &mut Value,
+    node: &Pressure,
+    sample: &StatsSample,
+    usage: &HashMap<String, CgroupUsage>,
+) {
+    let add = |entry: &mut Value, pressure: &Pressure| {
+        for (resource, pressure) in pressure::RESOURCES.into_iter().zip(pressure) {
+            if let Some(pressure) = pressure {
+                entry[resource]["time"] = json!(apimachinery::time::format(sample.timestamp));
+                entry[resource]["psi"] = json!(pressure);
+            }
+        }
+    };
+    add(&mut summary["node"], node);
+
+    for pod in summary["pods"].as_array_mut().into_iter().flatten() {
+        let uid = pod["podRef"]["uid"].clone();
+        for container in sample.containers.iter().filter(|container| uid == container.uid) {
+            let Some(usage) = usage.get(&container.id) else { continue };
+            add(pod, &usage.pod_pressure);
+
+            let entries = pod["containers"].as_array_mut().into_iter().flatten();
+            entries
+                .filter(|entry| entry["name"] == container.container)
+                .for_each(|entry| add(entry, &usage.pressure));
+        }
+    }
+}
+
 /// Adds the start times of `pod` and its running containers to its entry in the summary.
 pub(crate) fn add_start_times(entry: &mut Value, pod: &Pod) {
     let Some(status) = &pod.status else { return };
@@ -579,5 +633,38 @@ mod tests {
         assert_eq!(container["cpu"]["usageNanoCores"], 200_000_000);
         assert_eq!(output["pods"][0]["podRef"]["uid"], "u");
         assert_eq!(output["node"]["memory"]["workingSetBytes"], 40 << 10);
+    }
+
+    #[test]
+    fn pressure_is_in_the_summary_and_the_metrics() {
+        let cgroup = tempfile::tempdir().unwrap();
+        let text = "some avg10=1.50 avg60=0.00 avg300=0.00 total=2500000\nfull avg10=0.00 avg60=0.00 avg300=0.00 total=7\n";
+        std::fs::write(cgroup.path().join("io.pressure"), text).unwrap();
+        let pressure = pressure::of_cgroup(cgroup.path());
+
+        let container =
+            ContainerStats { id: "1".into(), container: "c".into(), ..ContainerStats::default() };
+        let sample = StatsSample {
+            timestamp: Timestamp::UNIX_EPOCH,
+            node: NodeUsage::default(),
+            containers: vec![container],
+        };
+        let usage = HashMap::from([(
+            "1".to_owned(),
+            CgroupUsage { pressure, pod_pressure: pressure, ..CgroupUsage::default() },
+        )]);
+        let mut output = summary("n1", &sample, None, &[]);
+        add_pressure(&mut output, &pressure, &sample, &usage);
+
+        for entry in [&output["node"], &output["pods"][0], &output["pods"][0]["containers"][0]] {
+            assert_eq!(entry["io"]["psi"]["some"]["avg10"], 1.5);
+            assert_eq!(entry["io"]["psi"]["full"]["total"], 7);
+            assert!(entry["cpu"]["psi"].is_null());
+        }
+        let metrics = cadvisor_cgroup_metrics(&sample, &HashMap::new(), &usage);
+        let waiting = metrics
+            .lines()
+            .find(|line| line.starts_with("container_pressure_io_waiting_seconds_total{"));
+        assert!(waiting.unwrap().ends_with("} 2.5 0"), "{metrics}");
     }
 }

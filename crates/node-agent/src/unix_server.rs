@@ -8,6 +8,14 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
+/// Listens on a new socket at `path`, in place of that of an earlier process.
+pub(crate) fn bind(path: &std::path::Path) -> std::io::Result<UnixListener> {
+    if path.exists() {
+        std::fs::remove_file(path)?;
+    }
+    UnixListener::bind(path)
+}
+
 /// Serves `routes` until shutdown. It accepts the socket's path as the authority, which Go's clients
 /// send.
 pub(crate) fn serve(

@@ -854,21 +854,7 @@ impl VolumeManager {
         let service_account = service_account.filter(|name| !name.is_empty()).unwrap_or("default");
         let seconds = projection.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS);
 
-        let request = TokenRequest {
-            spec: Some(TokenRequestSpec {
-                attestations: None,
-                audiences: Some(projection.audience.iter().cloned().collect()),
-                expiration_seconds: Some(seconds),
-                bound_object_ref: Some(BoundObjectReference {
-                    api_version: Some("v1".to_owned()),
-                    kind: Some("Pod".to_owned()),
-                    name: Some(name(pod).to_owned()),
-                    uid: Some(uid(pod).to_owned()),
-                }),
-            }),
-            ..TokenRequest::default()
-        };
-
+        let request = pod_token_request(pod, projection.audience.as_deref(), seconds);
         let key = Key::new(namespace(pod), service_account);
         let _permit = self.token_requests.acquire().await;
         let reply =
@@ -884,6 +870,22 @@ impl VolumeManager {
         let refresh_at = now.checked_add(lifetime).map_err(VolumeError::TokenLifetime)?;
         Ok(CachedToken { token: text.into_bytes(), refresh_at, expires_at: expires.0 })
     }
+}
+
+/// Returns the request for a token that is bound to `pod`. Without an audience, it is for the API server.
+pub(crate) fn pod_token_request(pod: &Pod, audience: Option<&str>, seconds: i64) -> TokenRequest {
+    let spec = TokenRequestSpec {
+        attestations: None,
+        audiences: Some(audience.into_iter().map(str::to_owned).collect()),
+        expiration_seconds: Some(seconds),
+        bound_object_ref: Some(BoundObjectReference {
+            api_version: Some("v1".to_owned()),
+            kind: Some("Pod".to_owned()),
+            name: Some(name(pod).to_owned()),
+            uid: Some(uid(pod).to_owned()),
+        }),
+    };
+    TokenRequest { spec: Some(spec), ..TokenRequest::default() }
 }
 
 /// Returns the containerd snapshot key of an image volume.

@@ -24,6 +24,8 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
 use wire::dra as pb;
 use wire::dra::dra_plugin_server::{DraPlugin, DraPluginServer};
+use wire::pod_resources::GetPodResourcesRequest;
+use wire::pod_resources::pod_resources_lister_client::PodResourcesListerClient;
 
 const DRIVER: &str = "toys.example.com";
 const CDI_DIR: &str = "/var/run/cdi";
@@ -180,6 +182,28 @@ async fn create_dra_objects(watcher: &ClusterWatcher) -> anyhow::Result<()> {
         .await
 }
 
+async fn check_pod_resources_has_the_claim(cluster: &Cluster) -> anyhow::Result<()> {
+    let channel =
+        node_agent::runtime::unix_channel(&cluster.dir().join("node/pod-resources/kubelet.sock"));
+    let request =
+        GetPodResourcesRequest { pod_name: "first".into(), pod_namespace: "default".into() };
+    let pod = PodResourcesListerClient::new(channel)
+        .get(request)
+        .await?
+        .into_inner()
+        .pod_resources
+        .unwrap_or_default();
+
+    let claims = pod.containers.iter().flat_map(|container| &container.dynamic_resources);
+    let mut devices =
+        claims.filter(|claim| claim.claim_name == "toys").flat_map(|claim| &claim.claim_resources);
+    ensure!(
+        devices.any(|device| device.driver_name == DRIVER && device.pool_name == "n1"),
+        "{pod:?}"
+    );
+    Ok(())
+}
+
 async fn containers_get_claimed_devices() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
@@ -226,6 +250,7 @@ async fn containers_get_claimed_devices() -> anyhow::Result<()> {
         ensure!(visible_devices("none")? == [false, false], "devices that were not asked for");
     }
     ensure!(driver.prepared.lock().values().eq([&1]), "one claim, prepared once for both pods");
+    check_pod_resources_has_the_claim(&cluster).await?;
 
     // The node remembers prepared claims across a crash.
     let delete = async |watcher: &ClusterWatcher, name: &'static str| {

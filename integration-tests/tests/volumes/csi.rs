@@ -50,6 +50,9 @@ struct FakeCsiDriver {
     expanded: Arc<Mutex<Vec<(String, i64)>>>,
     /// How many more calls of `NodeUnpublishVolume` fail.
     unpublish_failures: Arc<AtomicU32>,
+    volume_limit: Arc<AtomicU32>,
+    /// The names of the secrets that `NodePublishVolume` has received.
+    secret_names: Arc<Mutex<Vec<String>>>,
 }
 
 impl FakeCsiDriver {
@@ -148,6 +151,7 @@ impl Node for FakeCsiDriver {
         } else {
             PathBuf::from(&req.staging_target_path)
         };
+        self.secret_names.lock().extend(req.secrets.into_keys());
         self.bind_mount(&from, &req.target_path, req.volume_context)?;
 
         Ok(Response::new(pb::NodePublishVolumeResponse {}))
@@ -203,7 +207,7 @@ impl Node for FakeCsiDriver {
         let segments = HashMap::from([("disks.example.com/rack".to_owned(), "r1".to_owned())]);
         Ok(Response::new(pb::NodeGetInfoResponse {
             node_id: "here".into(),
-            max_volumes_per_node: 3,
+            max_volumes_per_node: self.volume_limit.load(Ordering::SeqCst).into(),
             accessible_topology: Some(pb::Topology { segments }),
         }))
     }
@@ -439,6 +443,35 @@ async fn check_orphan_is_unmounted_on_registration(
     wait_until_unmounted(cluster, watcher, disks).await
 }
 
+fn check_tokens_are_secrets(disks: &FakeCsiDriver) -> anyhow::Result<()> {
+    const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
+    ensure!(
+        disks.secret_names.lock().iter().any(|name| name == TOKENS),
+        "no secret has the tokens"
+    );
+    ensure!(
+        disks.mounts.lock().values().all(|context| !context.contains_key(TOKENS)),
+        "a context has the tokens"
+    );
+    Ok(())
+}
+
+async fn check_volume_limit_is_updated(watcher: &ClusterWatcher) -> anyhow::Result<()> {
+    eventually_within(WAIT_TIMEOUT, "the CSINode has the new limit", async || {
+        let drivers = json!(watcher.client.get::<CSINode>("", "n1").await?.spec.drivers);
+        ensure!(
+            drivers
+                .as_array()
+                .into_iter()
+                .flatten()
+                .any(|driver| driver["allocatable"]["count"] == 4),
+            "{drivers}"
+        );
+        Ok(())
+    })
+    .await
+}
+
 async fn mounts_csi_volumes() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
@@ -451,13 +484,17 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
         mounts: Arc::default(),
         expanded: Arc::default(),
         unpublish_failures: Arc::default(),
+        volume_limit: Arc::new(3.into()),
+        secret_names: Arc::default(),
     };
     fs::create_dir(driver_dir.path().join("disk-1"))?;
     fs::write(driver_dir.path().join("disk-1/text"), "from the disk")?;
     watcher
         .create::<CSIDriver>(json!({
             "metadata": {"name": DRIVER},
-            "spec": {"podInfoOnMount": true, "volumeLifecycleModes": ["Persistent", "Ephemeral"]},
+            "spec": {"podInfoOnMount": true, "volumeLifecycleModes": ["Persistent", "Ephemeral"],
+                "tokenRequests": [{"audience": "disks"}], "serviceAccountTokenInSecrets": true,
+                "nodeAllocatableUpdatePeriodSeconds": 10},
         }))
         .await?;
     // Register the driver with the node.
@@ -476,6 +513,8 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
             (node["metadata"]["labels"]["disks.example.com/rack"] == "r1").then_some(())
         })
         .await?;
+
+    disks.volume_limit.store(4, Ordering::SeqCst);
 
     // Two pods share a volume. It is mounted only after it is attached: staged once and published
     // twice.
@@ -510,12 +549,15 @@ async fn mounts_csi_volumes() -> anyhow::Result<()> {
         })
         .await?;
 
+    check_tokens_are_secrets(&disks)?;
     check_node_expansion(&watcher, &disks).await.context("a volume grows")?;
     let _device = check_block_volume(&cluster, &watcher, &disks)
         .await
         .context("a volume that is a device")?;
 
     check_pod_outlasts_its_mounts(&watcher, &disks).await.context("a failing unmount")?;
+
+    check_volume_limit_is_updated(&watcher).await?;
 
     // An inline ephemeral volume shares the pod's lifetime.
     watcher.create::<Pod>(reader("own", json!({"csi": {"driver": DRIVER}}))).await?;

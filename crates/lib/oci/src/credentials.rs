@@ -31,6 +31,18 @@ pub fn credentials_from_auth_file(image: &str, file: &[u8]) -> Option<RegistryCr
     matching_credentials(image, auth_entries(file["auths"].clone())).into_iter().next()
 }
 
+/// Returns the credentials that match `image` in a JSON object of logins by registry, most specific first.
+#[must_use]
+pub fn credentials_from_logins(image: &str, logins: Value) -> Vec<RegistryCredentials> {
+    matching_credentials(image, auth_entries(logins))
+}
+
+/// Returns whether `image` matches a pattern such as `*.dkr.ecr.*.amazonaws.com` or `example.com/team`.
+#[must_use]
+pub fn image_matches(pattern: &str, image: &str) -> bool {
+    registry_matches(&normalize_registry(pattern), &normalize_reference(image))
+}
+
 fn matching_credentials(
     image: &str,
     entries: impl IntoIterator<Item = (String, Value)>,

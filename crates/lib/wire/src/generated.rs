@@ -52,6 +52,11 @@ mod ironclad {
     }
 }
 
+/// The kubelet's PodResources API (`proto/kubelet`).
+pub mod pod_resources {
+    tonic::include_proto!("v1");
+}
+
 /// The kubelet plugin registration API (`proto/kubelet`).
 pub mod registration {
     tonic::include_proto!("pluginregistration");

@@ -15,7 +15,6 @@ use collect_btree::CollectBTree as _;
 use daemon::Context;
 use k8s_openapi::api::core::v1::{Pod, ResourceHealth, ResourceStatus};
 use parking_lot::Mutex;
-use tokio::net::UnixListener;
 use tokio::sync::Notify;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
@@ -103,11 +102,8 @@ impl DeviceManager {
         let socket = self.dir.join(SOCKET_FILE);
 
         // Plugins watch for the socket to be recreated and then register again.
-        if socket.exists() {
-            std::fs::remove_file(&socket).context("cannot remove the old socket")?;
-        }
-
-        let listener = UnixListener::bind(&socket).context("cannot listen for device plugins")?;
+        let listener =
+            crate::unix_server::bind(&socket).context("cannot listen for device plugins")?;
         let service =
             RegistrationServer::new(RegistrationService { devices: self, ctx: ctx.clone() });
         crate::unix_server::serve(listener, Routes::new(service), &ctx).await

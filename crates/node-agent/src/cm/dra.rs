@@ -242,6 +242,8 @@ impl DraManager {
                 let devices = devices.map(|device| PreparedDevice {
                     requests: device.request_names,
                     cdi: device.cdi_device_ids,
+                    pool: device.pool_name,
+                    name: device.device_name,
                 });
                 prepared.push((key, driver.clone(), devices.collect()));
             }
@@ -273,6 +275,18 @@ impl DraManager {
         container: &Container,
     ) -> Result<Vec<String>, DraError> {
         Ok(claim_info::container_cdi_devices(&self.claim_cache.lock(), pod, container)?)
+    }
+
+    /// Returns the prepared devices of a container.
+    ///
+    /// # Errors
+    /// If a claim is not prepared.
+    pub(crate) fn claimed_devices(
+        &self,
+        pod: &Pod,
+        container: &Container,
+    ) -> Result<Vec<claim_info::ClaimedDevice>, DraError> {
+        Ok(claim_info::container_devices(&self.claim_cache.lock(), pod, container)?)
     }
 
     /// Returns the UIDs of the pods that hold claims.

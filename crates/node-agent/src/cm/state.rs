@@ -115,6 +115,10 @@ impl AssignmentState {
         })
     }
 
+    pub(crate) fn topology(&self) -> &ResourceTopology {
+        &self.machine
+    }
+
     /// Returns the name of the manager whose static policy forbids in-place resize, if any.
     pub(crate) fn static_policy_name(&self) -> Option<&'static str> {
         let memory = self.machine.static_memory_policy.then_some("Memory Manager");

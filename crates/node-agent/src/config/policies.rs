@@ -60,3 +60,13 @@ impl From<CpuList> for String {
         format_cpuset(&list.0)
     }
 }
+
+/// Who initializes the node. Kubelet: `--cloud-provider`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CloudProvider {
+    /// The node agent.
+    None,
+    /// A cloud controller manager.
+    External,
+}

@@ -6,6 +6,7 @@
 //!
 //! Upstream: `pkg/kubelet/cm`.
 
+pub mod pressure;
 pub mod systemd;
 pub mod usage;
 

@@ -34,6 +34,8 @@ pub struct MachineInfo {
     pub huge_pages: BTreeMap<i64, i64>,
     /// Whether AppArmor is enabled.
     pub apparmor: bool,
+    /// Whether the agent runs in a user namespace, as in a system container.
+    pub is_in_user_namespace: bool,
     /// The contents of `/etc/machine-id`.
     pub machine_id: String,
     /// The kernel's boot ID.
@@ -86,6 +88,9 @@ impl MachineInfo {
             cpus: std::thread::available_parallelism().map_or(1, |n| n.get() as i64),
             memory_bytes,
             swap_bytes: memory(|meminfo| meminfo.swap_total),
+            // The initial namespace maps all IDs.
+            is_in_user_namespace: std::fs::read_to_string("/proc/self/uid_map")
+                .is_ok_and(|map| !map.contains("4294967295")),
             available_bytes,
             disk_bytes: disk.map_or(0, |d| bytes(d.blocks(), d.fragment_size())),
             disk_free_bytes: disk.map_or(0, |d| bytes(d.blocks_available(), d.fragment_size())),

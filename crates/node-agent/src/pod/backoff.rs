@@ -22,13 +22,19 @@ pub fn is_valid_wait(remaining: &SignedDuration) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrashLoopBackoff {
     initial_delay: SignedDuration,
+    max_delay: SignedDuration,
     delay: SignedDuration,
     updated: Option<Timestamp>,
 }
 
 impl Default for CrashLoopBackoff {
     fn default() -> Self {
-        Self { initial_delay: INITIAL_DELAY, delay: SignedDuration::ZERO, updated: None }
+        Self {
+            initial_delay: INITIAL_DELAY,
+            max_delay: SignedDuration::from_secs(MAX_DELAY_SECONDS),
+            delay: SignedDuration::ZERO,
+            updated: None,
+        }
     }
 }
 
@@ -36,11 +42,11 @@ impl CrashLoopBackoff {
     /// Returns the backoff for a container of `pod`. With Docker's restart policy, the first retries
     /// are as fast as Docker's.
     #[must_use]
-    pub fn for_pod(pod: &Pod) -> Self {
-        match RESTART.get(&pod.metadata) {
-            Some(_) => Self { initial_delay: DOCKER_INITIAL_DELAY, ..Self::default() },
-            None => Self::default(),
-        }
+    pub fn for_pod(pod: &Pod, max_delay: Option<SignedDuration>) -> Self {
+        let default = Self::default();
+        let initial_delay =
+            if RESTART.get(&pod.metadata).is_some() { DOCKER_INITIAL_DELAY } else { INITIAL_DELAY };
+        Self { initial_delay, max_delay: max_delay.unwrap_or(default.max_delay), ..default }
     }
 
     /// Returns whether the last restart was so long before `at` that the delay starts over.
@@ -64,8 +70,8 @@ impl CrashLoopBackoff {
     /// Records that a container that exited at `finished` is being restarted, and doubles the
     /// delay.
     pub fn record_restart(&mut self, finished: Timestamp, now: Timestamp) {
-        let next = (self.delay * 2).min(SignedDuration::from_secs(MAX_DELAY_SECONDS));
-        self.delay = if self.has_expired(finished) { self.initial_delay } else { next };
+        let delay = if self.has_expired(finished) { self.initial_delay } else { self.delay * 2 };
+        self.delay = delay.min(self.max_delay);
         self.updated = Some(now);
     }
 
@@ -115,5 +121,21 @@ mod tests {
         assert_eq!(backoff.remaining(at(700), at(700)), None);
         backoff.record_restart(at(700), at(700));
         assert_eq!(backoff.format_delay(), "10s");
+    }
+
+    #[test]
+    fn configured_maximum_also_limits_the_first_delay() {
+        let delays = |max_seconds: i64| {
+            let mut backoff = CrashLoopBackoff::for_pod(
+                &Pod::default(),
+                Some(SignedDuration::from_secs(max_seconds)),
+            );
+            [(); 3].map(|()| {
+                backoff.record_restart(Timestamp::UNIX_EPOCH, Timestamp::UNIX_EPOCH);
+                backoff.format_delay()
+            })
+        };
+        assert_eq!(delays(30), ["10s", "20s", "30s"]);
+        assert_eq!(delays(2), ["2s", "2s", "2s"]);
     }
 }

@@ -30,6 +30,8 @@ pub struct NodeInfo {
     pub pod_pids_limit: Option<i64>,
     /// The maximum number of pods. 0 means unlimited.
     pub max_pods: i64,
+    /// The longest crash loop backoff, if it is configured.
+    pub max_restart_delay: Option<jiff::SignedDuration>,
     /// The unsafe sysctls that pods may set. A trailing `*` matches any suffix.
     pub unsafe_sysctls: Vec<String>,
 

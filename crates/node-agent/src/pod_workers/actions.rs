@@ -48,7 +48,9 @@ impl PodWorker {
                 PodAction::Start { name, attempt, last_exit, sandbox } => {
                     if let Some(last_exit) = last_exit {
                         let backoff = self.state.backoff.entry(name.clone());
-                        let backoff = backoff.or_insert_with(|| CrashLoopBackoff::for_pod(pod));
+                        let backoff = backoff.or_insert_with(|| {
+                            CrashLoopBackoff::for_pod(pod, self.deps.node.max_restart_delay)
+                        });
                         backoff.record_restart(last_exit, now);
                     }
 

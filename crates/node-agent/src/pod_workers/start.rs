@@ -27,6 +27,7 @@ use crate::cm::device_manager::{ContainerRef, DeviceManager};
 use crate::cm::dra::DraManager;
 use crate::cm::state::AssignmentState;
 use crate::events::object_ref;
+use crate::images::credential_providers::CredentialProvider;
 use crate::images::puller::{ImagePuller, Pull, RegistryOutage};
 use crate::pod::env::{EnvSources, build_environment};
 use crate::pod::expansion::ArgumentExpander;
@@ -184,6 +185,7 @@ pub(crate) struct StarterDependencies {
     pub(crate) holds: NamespaceHolds,
     pub(crate) runtime: Runtime,
     pub(crate) puller: Arc<ImagePuller>,
+    pub(crate) credential_providers: Arc<[CredentialProvider]>,
     pub(crate) sandbox_starts: StartLimiter,
     /// Separate from `sandbox_starts`, so that a pod that has its sandbox does not wait for those of
     /// all later pods.
@@ -856,6 +858,33 @@ impl ContainerStarter {
         secrets
     }
 
+    /// Returns the credentials for an image: those of the pod's pull secrets, and then those of the node's providers.
+    async fn image_credentials(
+        &self,
+        pod: &Pod,
+        image: &str,
+    ) -> Vec<oci::credentials::RegistryCredentials> {
+        let mut credentials = credentials_for_image(image, &self.pull_secrets(pod).await);
+        for provider in &*self.deps.credential_providers {
+            match provider.credentials(pod, image).await {
+                Ok(provided) => credentials.extend(provided),
+                Err(error) => {
+                    let message = format!(
+                        "Image credential provider {:?} has no login for {image:?}: {error}",
+                        provider.name()
+                    );
+                    self.deps.events.record(
+                        object_ref(pod, None),
+                        EventType::Warning,
+                        "FailedToRetrieveImageCredentials",
+                        message,
+                    );
+                }
+            }
+        }
+        credentials
+    }
+
     /// Makes an image available according to the pull policy. Upstream: `EnsureImageExists`.
     async fn ensure_image(
         &mut self,
@@ -896,7 +925,7 @@ impl ContainerStarter {
 
         let credentials = match is_unrestricted && policy != "Always" {
             true => Vec::new(),
-            false => credentials_for_image(name, &self.pull_secrets(pod).await),
+            false => Box::pin(self.image_credentials(pod, name)).await,
         };
 
         // A pod keeps access to an image that it has used, even if its pull secrets change.

@@ -155,6 +155,14 @@ impl NodeService {
             return Ok(summary);
         }
 
+        let usage = self.cgroup_usage(&sample).await;
+        stats::add_pressure(
+            &mut summary,
+            &crate::host::cgroup::pressure::of_host(),
+            &sample,
+            &usage,
+        );
+
         let volumes = self.volume_stats(VolumeFilter::All).await;
         let time = apimachinery::time::format(sample.timestamp);
         let fs_stats_of =

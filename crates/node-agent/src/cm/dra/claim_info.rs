@@ -24,6 +24,23 @@ pub struct PreparedDevice {
     pub requests: Vec<String>,
     /// The CDI device IDs, as `vendor.com/class=name`.
     pub cdi: Vec<String>,
+    /// The device's pool. It is empty in a checkpoint of 0.3.0.
+    #[serde(default)]
+    pub pool: String,
+    /// The device's name in that pool.
+    #[serde(default)]
+    pub name: String,
+}
+
+/// A prepared device that a container uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClaimedDevice {
+    /// The name of the ResourceClaim.
+    pub claim: String,
+    /// The name of the driver.
+    pub driver: String,
+    /// What the driver has prepared.
+    pub device: PreparedDevice,
 }
 
 /// The state of a ResourceClaim that pods on this node use.
@@ -258,6 +275,26 @@ pub fn container_cdi_devices(
     container: &Container,
 ) -> Result<Vec<String>, ClaimError> {
     let mut device_ids: Vec<String> = Vec::new();
+    for id in
+        container_devices(cache, pod, container)?.into_iter().flat_map(|claimed| claimed.device.cdi)
+    {
+        if !device_ids.contains(&id) {
+            device_ids.push(id);
+        }
+    }
+    Ok(device_ids)
+}
+
+/// Returns the devices of the requests that a container references, claim by claim.
+///
+/// # Errors
+/// If a claim is not prepared.
+pub fn container_devices(
+    cache: &ClaimInfoCache,
+    pod: &Pod,
+    container: &Container,
+) -> Result<Vec<ClaimedDevice>, ClaimError> {
+    let mut claimed = Vec::new();
     let claim_refs =
         container.resources.iter().flat_map(|resources| resources.claims.iter().flatten());
     let mut requested = Vec::new();
@@ -291,16 +328,16 @@ pub fn container_cdi_devices(
                 || requests.iter().any(|device_request| Some(device_request) == request)
         };
 
-        for id in
-            claim.drivers.values().flatten().filter(is_requested).flat_map(|device| &device.cdi)
-        {
-            if !device_ids.contains(id) {
-                device_ids.push(id.clone());
-            }
+        for (driver, devices) in &claim.drivers {
+            claimed.extend(devices.iter().filter(is_requested).map(|device| ClaimedDevice {
+                claim: name.clone(),
+                driver: driver.clone(),
+                device: device.clone(),
+            }));
         }
     }
 
-    Ok(device_ids)
+    Ok(claimed)
 }
 
 #[cfg(test)]
@@ -422,6 +459,7 @@ mod tests {
         let device = |request: &str, cdi: &str| PreparedDevice {
             requests: if request.is_empty() { Vec::new() } else { vec![request.to_owned()] },
             cdi: vec![cdi.to_owned()],
+            ..PreparedDevice::default()
         };
 
         let devices_ = vec![device("", "all"), device("a", "a"), device("b", "b")];

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use collect_btree::CollectBTree as _;
 
+use super::pressure::{self, Pressure};
 use super::{CGROUP_MOUNT, is_v2, pod_cgroup_paths};
 
 /// How often a CPU limit has applied.
@@ -36,7 +37,7 @@ pub struct DeviceIo {
 }
 
 /// The usage of one container. A value is missing if the kernel does not account for it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct CgroupUsage {
     /// `None` if the container has no CPU limit.
     pub throttling: Option<Throttling>,
@@ -46,6 +47,10 @@ pub struct CgroupUsage {
     pub swap_bytes: Option<u64>,
     /// The I/O by device path, such as `/dev/sda`.
     pub io: BTreeMap<String, DeviceIo>,
+    /// The pressure on the container.
+    pub pressure: Pressure,
+    /// The pressure on its whole pod.
+    pub pod_pressure: Pressure,
 }
 
 /// Reads the usage of a container. `root` is the cgroup of all pods. Returns `None` if the
@@ -73,6 +78,9 @@ pub fn read_container(root: &str, pod_uid: &str, container_id: &str) -> Option<C
     let mut usage = if is_v2 { parse_v2(read) } else { parse_v1(read) };
 
     usage.io = usage.io.into_iter().map(|(number, io)| (device_path(&number), io)).collect_map();
+    let container_dir = dir("memory", &path);
+    usage.pressure = pressure::of_cgroup(&container_dir);
+    usage.pod_pressure = pressure::of_cgroup(container_dir.parent()?);
     Some(usage)
 }
 
@@ -120,6 +128,7 @@ fn parse_v1(read: impl Fn(&str) -> String) -> CgroupUsage {
         cache_bytes: value(&memory, "total_cache"),
         swap_bytes: value(&memory, "total_swap"),
         io: io.collect_map(),
+        ..CgroupUsage::default()
     }
 }
 
@@ -146,6 +155,7 @@ fn parse_v2(read: impl Fn(&str) -> String) -> CgroupUsage {
         cache_bytes: value(&read("memory.stat"), "file"),
         swap_bytes: read("memory.swap.current").trim().parse().ok(),
         io: io.collect_map(),
+        ..CgroupUsage::default()
     }
 }
 
@@ -178,6 +188,7 @@ mod tests {
             cache_bytes: Some(4096),
             swap_bytes: Some(512),
             io: [("8:0".to_owned(), io)].into(),
+            ..CgroupUsage::default()
         };
         assert_eq!(v1, expected);
         assert_eq!(v2, expected);

@@ -143,6 +143,19 @@ impl CsiDriverRegistry {
         Ok(())
     }
 
+    /// Asks a driver again how many volumes the node can take. Returns whether that has changed.
+    pub(crate) async fn refresh_volume_limit(&self, name: &str) -> Result<bool, Status> {
+        let Ok(driver) = self.get(name) else { return Ok(false) };
+        let request = runtime::with_timeout(pb::NodeGetInfoRequest {}, REGISTRATION_TIMEOUT);
+        let limit =
+            driver.node_client().node_get_info(request).await?.into_inner().max_volumes_per_node;
+
+        if let Some((_, driver)) = self.drivers_by_name.lock().get_mut(name) {
+            driver.info.max_volumes_per_node = limit;
+        }
+        Ok(limit != driver.info.max_volumes_per_node)
+    }
+
     /// Registers the built-in driver, which needs no registration socket.
     pub(crate) async fn register_built_in(&self, socket: PathBuf) -> Result<(), Status> {
         let info = PluginInfo {
