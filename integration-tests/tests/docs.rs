@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use ::host::settings::links;
+use api::feature_gates::Support;
 use integration_tests::processes::{DAEMONS, EXAMPLE_CONFIG, repo_path};
 use integration_tests::source::{check_golden_file, files, sources};
 use integration_tests::{binary_path, host};
@@ -341,6 +342,46 @@ fn user_documents_name_no_commit_hashes() {
     }
 
     assert!(violations.is_empty(), "name a version instead of a commit: {violations:#?}");
+}
+
+#[test]
+fn feature_gates_name_tests_that_exist_and_the_gaps_are_documented() {
+    const PAGE: &str = "docs/compatibility.md";
+    const HEADER: &str = "| Gates | In Ironclad |\n|---|---|\n";
+
+    let read = |path: &str| std::fs::read_to_string(repo_path(path)).unwrap();
+    let mut texts = Vec::from_iter(sources().into_iter().map(|source| source.text));
+    texts.extend(files("integration-tests/scenarios", ".scenario").iter().map(|path| read(path)));
+
+    let mut gates_by_reason = BTreeMap::<&str, Vec<String>>::new();
+    for (gate, support) in api::feature_gates::all() {
+        match support {
+            Support::Tested(name) => {
+                let definitions =
+                    [format!("fn {name}("), format!("\"{name}\""), format!("\n## {name}\n")];
+                let exists = texts
+                    .iter()
+                    .any(|text| definitions.iter().any(|definition| text.contains(definition)));
+                assert!(exists, "{gate}: no test is named {name:?}");
+            }
+            Support::Gap(reason) => {
+                gates_by_reason.entry(reason).or_default().push(format!("`{gate}`"))
+            }
+            Support::Internal(_) => {}
+        }
+    }
+
+    let mut rows = Vec::from_iter(
+        gates_by_reason
+            .iter()
+            .map(|(reason, gates)| format!("| {} | {reason} |\n", gates.join(", "))),
+    );
+    rows.sort();
+    let page = read(PAGE);
+    let (before, table) = page.split_once(HEADER).unwrap();
+    let after: String =
+        table.split_inclusive('\n').skip_while(|line| line.starts_with('|')).collect();
+    check_golden_file(PAGE, &[before, HEADER, &rows.concat(), &after].concat()).unwrap();
 }
 
 #[test]

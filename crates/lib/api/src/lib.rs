@@ -22,6 +22,7 @@ pub mod defaults;
 mod descriptions;
 pub mod disabled_fields;
 pub mod expressions;
+pub mod feature_gates;
 pub mod field_selector;
 mod go_format;
 pub mod managedfields;
