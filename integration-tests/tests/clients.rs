@@ -2,6 +2,7 @@
 
 pub(crate) mod client_access;
 pub(crate) mod drain;
+pub(crate) mod envtest;
 pub(crate) mod grants;
 pub(crate) mod grpc;
 pub(crate) mod helm;
@@ -19,6 +20,7 @@ pub(crate) fn trials() -> Vec<Trial> {
     [
         client_access::trials(),
         drain::trials(),
+        envtest::trials(),
         grants::trials(),
         grpc::trials(),
         helm::trials(),

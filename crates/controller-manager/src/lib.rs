@@ -157,6 +157,24 @@ pub fn start<'a>(
     Box::pin(run_with_leader_election(config, channel, ca, ctx))
 }
 
+/// Runs only the garbage collector and the namespace controller, until shutdown.
+pub async fn run_deletion_controllers(channel: Channel, ctx: Context) {
+    let client = Client::new(channel, COMPONENT);
+    let namespaces = client::InformerSpec::<k8s_openapi::api::core::v1::Namespace>::all();
+    let cache = Cache::builder(client.clone()).kind(namespaces).start(&ctx);
+
+    tokio::join!(
+        garbage_collector::run(
+            client.clone(),
+            ctx.clone(),
+            Arc::default(),
+            Arc::default(),
+            ctx.shutdown.clone()
+        ),
+        namespace::run(client, cache, ctx.clone(), ctx.shutdown.clone()),
+    );
+}
+
 async fn run_with_leader_election(
     config: &Config,
     channel: Channel,

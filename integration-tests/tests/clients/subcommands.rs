@@ -180,6 +180,7 @@ fn every_subcommand_runs() -> anyhow::Result<()> {
     tour.fails("config set @ backup.kept=3", "kept")?;
     tour.fails("config unset @ backup.kept", "kept")?;
     tour.succeeds("kubeconfig @", "client-key-data")?;
+    tour.succeeds("envtest", "envtest-")?;
     tour.succeeds("sandbox -- printenv KUBECONFIG", "ironclad-sandbox-")?;
     tour.succeeds("version @", "Server Version")?;
     tour.succeeds("completion bash", "--stop-containers")?;

@@ -8,6 +8,7 @@ pub(crate) mod config;
 pub(crate) mod daemon;
 pub(crate) mod doctor;
 pub(crate) mod down;
+pub(crate) mod envtest;
 pub(crate) mod image_prune;
 pub(crate) mod ingress;
 pub(crate) mod install;

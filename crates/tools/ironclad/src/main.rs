@@ -101,6 +101,8 @@ enum Command {
 
     /// Run a command against a temporary cluster with simulated nodes
     Sandbox(cmd::sandbox::Args),
+    /// Print a directory for KUBEBUILDER_ASSETS, to run Go tests against Ironclad
+    Envtest(cmd::envtest::Args),
     /// Copy a Kubernetes cluster from its etcd into a new data directory
     Migrate(cmd::migrate::Args),
     /// Print a shell completion script
@@ -140,7 +142,9 @@ fn print_report(message: host::report::Message<'_>) {
 
 fn main() -> ExitCode {
     daemon::private_files::tighten_umask();
-    if let Some(exit_code) = sandbox::cleanup::run_if_requested() {
+    if let Some(exit_code) =
+        sandbox::cleanup::run_if_requested().or_else(sandbox::envtest::run_if_requested)
+    {
         return exit_code;
     }
 
@@ -202,6 +206,7 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Client(command) => run_client_command(command),
         Command::Daemon(args) => exit_success(cmd::daemon::main(&args)),
         Command::Sandbox(args) => Ok(cmd::sandbox::main(args)),
+        Command::Envtest(args) => exit_success(cmd::envtest::main(args)),
         Command::Simulate(command) => exit_success(cmd::simulate::main(command)),
     }
 }

@@ -14,7 +14,7 @@ pub(crate) mod exec;
 pub(crate) mod get;
 pub(crate) mod history;
 pub mod image;
-pub(crate) mod kubectl;
+pub mod kubectl;
 pub(crate) mod logs;
 pub mod node;
 pub(crate) mod notify;

@@ -39,7 +39,7 @@ pub const GROUPS: [(&str, &[&str]); 6] = [
             "attach", "ui",
         ],
     ),
-    ("Other commands", &["sandbox", "migrate", "version", "completion"]),
+    ("Other commands", &["sandbox", "envtest", "migrate", "version", "completion"]),
     ("Expert commands", &["daemon", "simulate"]),
 ];
 

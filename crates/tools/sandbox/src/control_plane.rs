@@ -23,7 +23,7 @@ pub(crate) const NODE_PREFIX: &str = "node-";
 const POD_CIDR: &str = "10.128.0.0/12";
 
 /// The store's quota. It is lower than usual because the files may be in memory.
-const STORE_QUOTA_BYTES: u64 = 2 << 30;
+pub(crate) const STORE_QUOTA_BYTES: u64 = 2 << 30;
 
 /// Average time for a simulated pod to start or terminate.
 const POD_TRANSITION_TIME: Duration = Duration::from_millis(20);
@@ -86,7 +86,7 @@ pub(crate) async fn start(
 }
 
 /// Returns a context with separate metrics, whose tasks still belong to the sandbox.
-fn daemon_context(name: &'static str, ctx: &Context) -> Context {
+pub(crate) fn daemon_context(name: &'static str, ctx: &Context) -> Context {
     Context { metrics: ctx.metrics.for_embedded_daemon(name), ..ctx.clone() }
 }
 

@@ -6,6 +6,8 @@
 //! the user's manifests, in which `webhooks` redirects webhooks to the command. `command` then runs
 //! the command with its `environment`. A second process, in `cleanup`, owns the sandbox's directory
 //! and stops leftover `processes`, even if this process is killed.
+//!
+//! `envtest` offers the store and the API server alone, in place of envtest's binaries.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -20,6 +22,7 @@ mod command;
 mod control_plane;
 mod credentials;
 mod environment;
+pub mod envtest;
 mod preload;
 mod processes;
 mod readiness;

@@ -98,7 +98,8 @@ fn flag_value<'a>(
 }
 
 /// Returns the kubectl in `PATH`, or else the one that was installed with this binary.
-pub(crate) fn find() -> Option<PathBuf> {
+#[must_use]
+pub fn find() -> Option<PathBuf> {
     std::env::var_os("PATH").and_then(|search_path| find_in(&search_path)).or_else(|| {
         let own = std::env::current_exe().ok()?;
         find_in(own.parent()?.parent()?.join(PACKAGED_KUBECTL_DIR).as_os_str())
