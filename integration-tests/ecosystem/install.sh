@@ -33,10 +33,20 @@ build_go() {
   done
 
   # Compiling without optimization is faster.
-  CGO_ENABLED=0 go -C "$1" build -trimpath -gcflags=all='-N -l' -ldflags '-s -w' -o "$go_dir/bin/" work tool
+  CGO_ENABLED=${CGO_ENABLED:-0} go -C "$1" build -trimpath -gcflags=all='-N -l' -ldflags '-s -w' -o "$go_dir/bin/" work tool
 }
 
-[ "$(id -u)" -ne 0 ] || install_missing buildah docker-registry git knot postgresql redis-server skopeo
+# k8s.io/kubernetes cannot be a dependency, but it has the release of k8s.io/api. Flannel needs cgo.
+build_upstream() {
+  local version
+  CGO_ENABLED=1 build_go upstream k8s.io/api github.com/flannel-io/flannel || return
+
+  version=v1$(go -C upstream list -m -f '{{.Version}}' k8s.io/api | cut -c3-)
+  go -C / mod download "k8s.io/kubernetes@$version" &&
+    ln -sfn "$(go env GOMODCACHE)/k8s.io/kubernetes@$version" "$go_dir/modules/k8s.io/kubernetes"
+}
+
+[ "$(id -u)" -ne 0 ] || install_missing buildah docker-registry git knot make postgresql redis-server skopeo
 fetch ecosystem-conda from_conda argocd-cli=3.4.3 opentofu=1.11.5 terraform-provider-kubernetes=3.1.0 traefik=3.7.1
 fetch alertmanager from_debian prometheus-alertmanager
 fetch nginx from_debian nginx
@@ -47,13 +57,17 @@ fetch compose-apps from_debian13 base-files coreutils dash grep hostname sed uti
 fetch ansible from_pypi ansible==12.3.0 kubernetes==36.0.3 jsonpatch==1.33
 fetch patroni from_pypi 'patroni[kubernetes]==4.1.6' psycopg2-binary==2.9.13
 
+fetch controller-runtime envtest/build.sh sigs.k8s.io/controller-runtime@v0.25.3 ./pkg/...
+fetch kueue envtest/build.sh sigs.k8s.io/kueue@v0.17.8 ./test/integration/...
+
 # This runs every time, because the operator's source may have changed. Old binaries must not pass for new ones.
 if ! build_go . github.com/cert-manager/cert-manager k8s.io/kube-state-metrics/v2 sigs.k8s.io/{custom-metrics-apiserver,kueue} ||
   ! build_go csi-sanity github.com/kubernetes-csi/external-snapshotter/client/v8 ||
   ! build_go gateway-api sigs.k8s.io/gateway-api ||
   ! build_go metrics-server sigs.k8s.io/metrics-server ||
   ! build_go registry ||
-  ! build_go snapshot-controller; then
+  ! build_go snapshot-controller ||
+  ! build_upstream; then
   rm -rf "$go_dir"
   echo "warning: cannot build the Go binaries of the ecosystem tests. They need the Go version that go.mod names." >&2
 fi

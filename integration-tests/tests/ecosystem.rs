@@ -1,6 +1,8 @@
 //! Runs third-party software on a cluster. The tests are the scripts in
 //! `integration-tests/ecosystem`, which are read at run time.
 
+mod upstream;
+
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
@@ -97,6 +99,18 @@ pub(crate) fn trials() -> Vec<Trial> {
         || newest::run_test("ecosystem::root_compose_differential_works_across_a_restart"),
     ));
 
+    for (suite, dir) in
+        [("controller_runtime", "ironclad-controller-runtime"), ("kueue", "ironclad-kueue")]
+    {
+        let mut missing = host::missing_prerequisites();
+        missing.extend(
+            [dir, "ironclad-kubernetes"].into_iter().filter(|dir| !host::cache_path(dir).exists()),
+        );
+        let name = format!("root_envtest_passes_the_suites_of_{suite}");
+        trials.push(host::trial_unless_missing(&missing, name, move || run_envtest_suites(dir)));
+    }
+
+    trials.extend(upstream::trials());
     trials.push(
         host::trial("operator_works_in_the_sandbox", operator_in_sandbox)
             .requires(OPERATOR, host::cache_path(OPERATOR).exists())
@@ -115,6 +129,11 @@ fn run_on_cluster(software: &str) -> anyhow::Result<()> {
     let mut script = Command::new(repo_path(&format!("{SCRIPTS_DIR}/{software}/test.sh")));
     script.env("PATH", format!("{}:{}", binaries.display(), std::env::var("PATH")?));
     run(script.env("CLUSTER_DIR", cluster.dir()))
+}
+
+fn run_envtest_suites(dir: &str) -> anyhow::Result<()> {
+    let mut script = Command::new(repo_path(&format!("{SCRIPTS_DIR}/envtest/test.sh")));
+    run(script.arg(binary_path("ironclad")?).arg(host::cache_path(dir)))
 }
 
 fn operator_in_sandbox() -> anyhow::Result<()> {

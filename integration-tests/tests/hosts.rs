@@ -52,6 +52,8 @@ const DEBIAN_CLOUD: &str = "ironclad-debian-cloud";
 const BOOTSTRAP_FILES: [&str; 4] =
     [DEBIAN_CLOUD, "/usr/bin/ansible-playbook", "/usr/bin/ssh", "/bin/busybox"];
 
+const CLOUD_CONTROLLER: &str = "ironclad-ecosystem-go/bin/cloud-controller";
+
 const ARM64_BINARY_VARIABLE: &str = "IRONCLAD_ARM64_BINARY";
 
 /// The test's own address, and the default gateway of the hosts.
@@ -73,6 +75,14 @@ pub(crate) fn trials() -> Vec<Trial> {
             ("root_node_works_behind_firewalld", || run_on_hosts(2, "firewall.sh", "firewalld")),
         ],
     );
+
+    let mut cloud_missing = missing.clone();
+    cloud_missing.extend(host::missing_kubectl());
+    cloud_missing
+        .extend([CLOUD_CONTROLLER].into_iter().filter(|file| !host::cache_path(file).exists()));
+    trials.push(host::trial_unless_missing(&cloud_missing, "root_node_cloud_drill", || {
+        run_on_hosts(2, "cloud.sh", "")
+    }));
 
     // These need nothing of Debian 13.
     let mut undelete_missing = systemd::missing_prerequisites();
