@@ -96,9 +96,8 @@ fn replace_link(root: &File, parent: &Path, name: &OsStr, target: &OsStr) -> Res
     }
 
     let own = AtFlags::SYMLINK_NOFOLLOW;
-    let [dir_stat, link_stat] =
-        [OsStr::new("."), name].map(|name| rustix::fs::statat(&dir, name, own));
-    let (dir_stat, link_stat) = (dir_stat?, link_stat?);
+    let dir_stat = rustix::fs::statat(&dir, ".", own)?;
+    let link_stat = rustix::fs::statat(&dir, name, own)?;
 
     rustix::fs::unlinkat(&dir, name, AtFlags::empty())?;
     rustix::fs::symlinkat(target, &dir, name)?;
