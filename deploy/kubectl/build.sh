@@ -9,7 +9,7 @@ flags=(-trimpath -buildvcs=false)
 output=$(realpath -m "$2")
 cd "$(dirname "$0")"
 
-# The module v0.36.6 is the code of Kubernetes v1.36.6.
+# The module v0.37.3 is the code of Kubernetes v1.37.3.
 module=$(go list -m -f '{{.Version}}' k8s.io/kubectl)
 minor=$(cut -d. -f2 <<<"$module")
 ldflags='-s -w'

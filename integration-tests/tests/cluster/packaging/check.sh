@@ -117,7 +117,7 @@ debian_package() {
     local version
     version=$(dpkg-query -W -f '${Version}' ironclad)
 
-    prints 'Client Version: v1.36.' kubectl version --client
+    prints 'Client Version: v1.37.' kubectl version --client
     prints Running env PATH=/nonexistent /usr/bin/ironclad kubectl get pods -n hello
     prints 'Lifetime of the token' zcat /usr/share/man/man1/ironclad-token-create.1.gz
     ls /usr/share/{bash-completion/completions/ironclad,zsh/vendor-completions/_ironclad,ironclad/proto/apiserver/objects.proto}
@@ -149,7 +149,7 @@ debian_package() {
     prints 'another kubectl' kubectl
 
     sh install.sh --prefix /opt/tarball
-    prints 'Client Version: v1.36.' env PATH=/nonexistent /opt/tarball/bin/ironclad kubectl version --client
+    prints 'Client Version: v1.37.' env PATH=/nonexistent /opt/tarball/bin/ironclad kubectl version --client
 }
 
 serves_page() {
