@@ -261,8 +261,8 @@ struct Verifier {
     /// The standard verifier. `None` accepts every certificate, for probes and
     /// `insecureSkipTLSVerify`.
     webpki: Option<Arc<WebPkiServerVerifier>>,
-    /// The configured CA certificates, which are also accepted as server certificates. Many
-    /// webhooks use a self-signed certificate, which webpki accepts only as a CA.
+    /// The configured CA certificates, which are also accepted as server certificates, as in Go.
+    /// Many webhooks use a self-signed certificate, and envtest's bundle is the server's own.
     ca_certs: Vec<CertificateDer<'static>>,
 }
 
@@ -294,11 +294,11 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let Some(webpki) = &self.webpki else { return Ok(ServerCertVerified::assertion()) };
         match webpki.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
-            // webpki checks the validity period before the CA flag and reports it separately, so
-            // expired certificates do not get here.
-            Err(rustls::Error::InvalidCertificate(CertificateError::Other(_)))
-                if self.ca_certs.contains(end_entity) =>
-            {
+            // webpki checks the validity period before the CA flag and the issuer, and reports it
+            // separately, so expired certificates do not get here.
+            Err(rustls::Error::InvalidCertificate(
+                CertificateError::Other(_) | CertificateError::UnknownIssuer,
+            )) if self.ca_certs.contains(end_entity) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }
@@ -418,38 +418,37 @@ mod tests {
     }
 
     #[test]
-    fn self_signed_server_cert_is_accepted_if_in_ca_bundle() {
+    fn server_cert_is_accepted_if_it_is_in_the_ca_bundle() {
         install_provider();
-        let mut params = CertificateParams::new(vec!["hook.ns.svc".to_owned()]).unwrap();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.not_after = rcgen::date_time_ymd(2030, 1, 1);
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let mut leaf = CertificateParams::new(vec!["hook.ns.svc".to_owned()]).unwrap();
+        leaf.not_after = rcgen::date_time_ymd(2030, 1, 1);
 
-        let self_signed = params
-            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
-            .unwrap()
-            .der()
-            .clone();
-        let verifier = |ca_certs: Vec<CertificateDer<'static>>| {
-            let mut roots = RootCertStore::empty();
-            roots.add(self_signed.clone()).unwrap();
-            let webpki = Some(
-                WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
-                    .build()
-                    .unwrap(),
-            );
-            Verifier { webpki, ca_certs }
-        };
+        let mut authority = leaf.clone();
+        authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        authority.distinguished_name.push(rcgen::DnType::CommonName, "authority");
+        let self_signed = authority.self_signed(&key).unwrap();
+        let issued = leaf.signed_by(&key, &rcgen::Issuer::new(authority, &key)).unwrap();
 
-        let check = |verifier: &Verifier, name: &'static str, year: u64| {
-            let name = ServerName::try_from(name).unwrap();
-            let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 31_557_600));
-            verifier.verify_server_cert(&self_signed, &[], &name, &[], now).map(drop)
-        };
+        for cert in [self_signed.der(), issued.der()] {
+            let is_accepted = |ca_certs: &[CertificateDer<'static>], name: &str, year: u64| {
+                let mut roots = RootCertStore::empty();
+                roots.add(cert.clone()).unwrap();
+                let webpki = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
+                let verifier =
+                    Verifier { webpki: Some(webpki.build().unwrap()), ca_certs: ca_certs.to_vec() };
 
-        let trusting = verifier(vec![self_signed.clone()]);
-        assert_eq!(check(&trusting, "hook.ns.svc", 2026), Ok(()));
-        assert!(check(&trusting, "other.ns.svc", 2026).is_err());
-        assert!(check(&trusting, "hook.ns.svc", 2031).is_err());
-        assert!(check(&verifier(Vec::new()), "hook.ns.svc", 2026).is_err());
+                let name = ServerName::try_from(name).unwrap();
+                let now =
+                    UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 31_557_600));
+                verifier.verify_server_cert(cert, &[], &name, &[], now).is_ok()
+            };
+
+            let bundle = [cert.clone()];
+            assert!(is_accepted(&bundle, "hook.ns.svc", 2026));
+            assert!(!is_accepted(&bundle, "other.ns.svc", 2026));
+            assert!(!is_accepted(&bundle, "hook.ns.svc", 2031));
+            assert!(!is_accepted(&[], "hook.ns.svc", 2026));
+        }
     }
 }
