@@ -449,7 +449,8 @@ mod tests {
     fn p256_key_signs_and_an_earlier_rsa_key_still_verifies() {
         let rsa = TokenSigner::generate_key().unwrap();
         let earlier = TokenSigner::load(&rsa, "https://issuer").unwrap();
-        let p256 = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let p256 =
+            rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
         let signer = TokenSigner::load(&format!("{p256}{rsa}"), "https://issuer").unwrap();
 
         for source in [&signer, &earlier] {
