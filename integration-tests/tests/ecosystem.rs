@@ -132,6 +132,8 @@ fn run_on_cluster(software: &str) -> anyhow::Result<()> {
 }
 
 fn run_envtest_suites(dir: &str) -> anyhow::Result<()> {
+    // kube-apiserver does not start without a default route.
+    host::add_uplink("192.0.2.10", "192.0.2.1")?;
     let mut script = Command::new(repo_path(&format!("{SCRIPTS_DIR}/envtest/test.sh")));
     run(script.arg(binary_path("ironclad")?).arg(host::cache_path(dir)))
 }

@@ -2,7 +2,8 @@
 # Usage: test.sh IRONCLAD DIR
 #
 # Runs the test suites that build.sh has compiled in DIR, with Ironclad in place of envtest's binaries. A spec may fail
-# only if it fails with etcd and kube-apiserver too.
+# only if it fails with etcd and kube-apiserver too. Some suites try to download files, so run this in a network
+# namespace whose default route leads nowhere.
 #
 # SUITES=REGEX selects packages, JOBS runs several at once, and COMPARE=1 runs each on both. LOG_DIR keeps their output.
 set -euo pipefail
