@@ -67,7 +67,7 @@ pub(crate) async fn post_review(
         })?);
     }
 
-    url.push_str(query);
+    let url = without_empty_segments(&url) + query;
     let endpoint = HttpEndpoint {
         url: &url,
         dialer: backend.as_ref().map(|backend| &backend.dialer),
@@ -102,6 +102,13 @@ pub(crate) async fn post_review(
     Ok(response)
 }
 
+/// Cleans the path as client-go does. envtest's URLs have two slashes before it, to which a Go
+/// server would respond with a redirect.
+fn without_empty_segments(url: &str) -> String {
+    let segments: Vec<_> = url.split('/').filter(|segment| !segment.is_empty()).collect();
+    segments.join("/").replacen(":/", "://", 1)
+}
+
 /// Decodes `caBundle` to PEM. Returns an empty string if it is unset.
 ///
 /// # Errors
@@ -115,4 +122,15 @@ pub(crate) fn decode_ca_bundle(config: &Value) -> Result<String, WebhookError> {
 /// Returns the newest review version that the webhook supports.
 pub(crate) fn review_version(supported: &Value) -> &'static str {
     if supported.items().iter().any(|version| version.text() == "v1") { "v1" } else { "v1beta1" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_loses_repeated_and_trailing_slashes() {
+        assert_eq!(without_empty_segments("https://[::1]:8443//a//b/"), "https://[::1]:8443/a/b");
+        assert_eq!(without_empty_segments("https://hook.example"), "https://hook.example");
+    }
 }
