@@ -37,6 +37,7 @@ pub(crate) async fn create(registry: &Registry, request: &Request) -> Result<Out
         .await?
         .ok_or_else(|| request.not_found())?
         .parse();
+    check_account_uid(request, &token_request, &account)?;
     api::defaults::apply_defaults(&mut token_request, &token_request_resource(registry));
 
     if let Some(spec) = token_request.get_mut("spec") {
@@ -97,7 +98,7 @@ pub(crate) async fn create(registry: &Registry, request: &Request) -> Result<Out
         token_request.set_at(&["spec", "boundObjectRef"], Value::Null);
     }
 
-    token_request.set_at(&["metadata", "uid"], uuid::Uuid::new_v4().to_string());
+    token_request.set_at(&["metadata", "uid"], apimachinery::meta::uid(&account));
     token_request.set_at(&["metadata", "name"], request.name.as_str());
     token_request.set_at(&["metadata", "namespace"], request.namespace.as_str());
     token_request.set_at(&["metadata", "creationTimestamp"], apimachinery::time::format(now));
@@ -105,6 +106,26 @@ pub(crate) async fn create(registry: &Registry, request: &Request) -> Result<Out
     let kind = Some(("authentication.k8s.io".to_owned(), "TokenRequest".to_owned()));
     let object = Object { json: token_request.to_bytes().into(), kind };
     Ok(Outcome::Object { object, created: true })
+}
+
+/// Rejects a request that was meant for an earlier account of the same name.
+fn check_account_uid(
+    request: &Request,
+    token_request: &Value,
+    account: &Value,
+) -> Result<(), ApiError> {
+    let [wanted, actual] = [token_request, account].map(apimachinery::meta::uid);
+    if wanted.is_empty() || wanted == actual {
+        return Ok(());
+    }
+
+    Err(ApiError::Conflict {
+        resource: request.resource.resource_name(),
+        name: request.name.clone(),
+        message: format!(
+            "the UID in the token request ({wanted}) does not match the UID of the service account ({actual})"
+        ),
+    })
 }
 
 /// Signs a token for the request's service account.
