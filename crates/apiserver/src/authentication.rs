@@ -110,13 +110,15 @@ impl Authenticator {
         }
 
         if let Some(token) = bearer_token(parts) {
-            return match self.authenticate_token(token, &self.audiences).await {
-                Ok(token) => Ok(Arc::new(token.user)),
+            match self.authenticate_token(token, &self.audiences).await {
+                Ok(token) => return Ok(Arc::new(token.user)),
+                // Kubernetes looks at no token beside a certificate, so clients send stray ones.
+                Err(TokenError::Invalid) if certificate.is_some() => {}
                 Err(error) => {
                     tracing::debug!(%error, "rejected a bearer token");
-                    Err(ApiError::Unauthorized)
+                    return Err(ApiError::Unauthorized);
                 }
-            };
+            }
         }
 
         match certificate {
