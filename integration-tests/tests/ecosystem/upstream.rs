@@ -56,7 +56,7 @@ fn round_trip(file: &Path, type_: &Type) -> anyhow::Result<()> {
         ensure!(unknown.is_empty(), "unknown fields: {unknown:?}");
 
         let mut decoded = protobuf::decode(envelope.raw, type_)?;
-        for field in ["apiVersion", "kind"] {
+        for field in ["apiVersion", "kind"].into_iter().filter(|field| object.has(field)) {
             decoded.set(field, object[field].clone());
         }
         ensure!(

@@ -74,7 +74,7 @@ on n2 configure
 run on n1 /release/ironclad install
 use_cluster n1
 read -ra join_flags <<<"$(on n1 ironclad token create | sed -n 's/.*join //p')"
-run on n2 /release/ironclad install --one-process --server "${join_flags[@]}"
+run on n2 /release/ironclad install --one-process "${join_flags[@]}"
 
 echo "# the cloud controller initializes the nodes, and owns their addresses"
 prints $UNINITIALIZED node_field n2 .spec.taints
