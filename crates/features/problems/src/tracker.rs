@@ -118,6 +118,7 @@ fn not_checked(namespace: &str) -> ProblemSpec {
         fixes: vec![Fix {
             description: "See what cannot be read".to_owned(),
             command: Some("ironclad why".to_owned()),
+            action: None,
         }],
         ..ProblemSpec::default()
     }

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use indexmap::IndexMap;
-use kinds::problem::{FailingRoute, SuspectedChange};
+use kinds::problem::{Action, FailingRoute, SuspectedChange};
 use shell::Command;
 
+use crate::command::Remedy;
 use crate::object::ObjectRef;
 use crate::reader::ContainerLog;
 use crate::text;
@@ -163,6 +164,8 @@ pub struct Fix {
     pub description: String,
     /// The command that makes the change.
     pub command: Option<Command>,
+    /// What the command does, if it changes one object.
+    pub action: Option<Action>,
 }
 
 impl Finding {
@@ -295,8 +298,8 @@ impl Finding {
         Self { log: Some(log), ..self }
     }
 
-    pub(crate) fn fix(self, description: impl Display, command: Command) -> Self {
-        self.fixes([Fix::new(description, command)])
+    pub(crate) fn fix(self, description: impl Display, remedy: impl Into<Remedy>) -> Self {
+        self.fixes([Fix::new(description, remedy)])
     }
 
     /// Puts a fix before the others.
@@ -318,12 +321,13 @@ impl Finding {
 }
 
 impl Fix {
-    pub(crate) fn new(description: impl Display, command: Command) -> Self {
-        Self { description: text::truncate(description), command: Some(command) }
+    pub(crate) fn new(description: impl Display, remedy: impl Into<Remedy>) -> Self {
+        let Remedy { command, action } = remedy.into();
+        Self { description: text::truncate(description), command: Some(command), action }
     }
 
     pub(crate) fn advice(description: impl Display) -> Self {
-        Self { description: text::truncate(description), command: None }
+        Self { description: text::truncate(description), command: None, action: None }
     }
 }
 

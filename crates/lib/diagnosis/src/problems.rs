@@ -164,13 +164,11 @@ fn host_outage(namespace: &str, affected: BTreeSet<ObjectRef>) -> ProblemSpec {
 
 /// Leaves out the evidence, which has log lines, the output of probes and changed values.
 fn to_spec(finding: &Finding) -> ProblemSpec {
-    let fixes = finding.fixes.iter().take(MAX_FIXES).map(|fix| problem::Fix {
-        description: printable(&fix.description),
-        command: fix
-            .command
-            .as_ref()
-            .map(ToString::to_string)
-            .filter(|command| command.len() <= MAX_COMMAND_BYTES),
+    let fixes = finding.fixes.iter().take(MAX_FIXES).map(|fix| {
+        let command = fix.command.as_ref().map(ToString::to_string);
+        let command = command.filter(|command| command.len() <= MAX_COMMAND_BYTES);
+        let action = fix.action.clone().filter(|_| command.is_some());
+        problem::Fix { description: printable(&fix.description), command, action }
     });
 
     ProblemSpec {

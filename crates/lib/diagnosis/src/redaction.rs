@@ -125,6 +125,7 @@ fn apply(redactor: &Redactor, finding: &mut Finding) {
     for fix in &mut finding.fixes {
         fix.description = redactor.redact(&fix.description);
         fix.command.take_if(|command| !redactor.is_clean(command.as_str()));
+        fix.action.take_if(|_| fix.command.is_none());
     }
 
     let root = &mut finding.root;

@@ -137,4 +137,38 @@ pub struct Fix {
     /// A shell command. Words in capitals are placeholders.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
+    /// What the command does, if it changes one object.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub action: Option<Action>,
+}
+
+/// The change of a fix, for clients that run no commands.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Action {
+    /// What to do.
+    pub verb: Verb,
+    /// The object to do it with.
+    pub object: ObjectName,
+    /// Depends on the verb.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub argument: String,
+}
+
+/// What a fix does with its object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum Verb {
+    /// Let the user edit it, who must choose a value.
+    Edit,
+    /// Apply the argument: a JSON patch if it is an array, or else a strategic merge patch.
+    Patch,
+    /// Create it from the JSON in the argument. Without one, the user chooses the content.
+    Create,
+    /// Delete it.
+    Delete,
+    /// Replace its pods.
+    Restart,
+    /// Return to the revision in the argument.
+    RollBack,
+    /// Undo the change whose ID is the argument.
+    Undo,
 }

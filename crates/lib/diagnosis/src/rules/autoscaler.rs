@@ -11,7 +11,7 @@ use shell::command;
 
 use super::missing;
 use crate::cluster::{CachedCluster, Lookup};
-use crate::command;
+use crate::command::{self, Remedy};
 use crate::finding::{Assessment, EvidenceSource, Finding};
 use crate::object::{Condition, GroupKind, Object, ObjectRef};
 use crate::text;
@@ -133,16 +133,19 @@ fn missing_request(target: &ObjectRef, template: &PodSpec, metric: &MetricSpec) 
     let cause = format!(
         "Container {name:?} of {target} has no {resource} request, so its utilization is undefined."
     );
-    let request = if resource == "cpu" { command!("cpu=100m") } else { command!("memory=128Mi") };
+    let amount = if resource == "cpu" { "100m" } else { "128Mi" };
     let command = command!(
-        "kubectl set resources {} -c {} --requests={}",
+        "kubectl set resources {} -c {} --requests={}={}",
         command::target(target),
         name,
-        request
+        resource,
+        amount
     );
+    let container = json!({"name": name, "resources": {"requests": {resource: amount}}});
+    let patch = super::template::pod_spec_patch(target, &json!({"containers": [container]}));
     Some(
         Finding::new("MissingResourceRequest", target, cause)
-            .fix("Set a request, for example", command),
+            .fix("Set a request, for example", Remedy::patching(command, target, &patch)),
     )
 }
 

@@ -2,11 +2,12 @@
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use kinds::condition::printable;
-use kinds::problem::SuspectedChange;
+use kinds::problem::{SuspectedChange, Verb};
 use shell::command;
 
 use super::{pod, template};
 use crate::cluster::CachedCluster;
+use crate::command::Remedy;
 use crate::finding::{EvidenceSource, Finding, Fix};
 use crate::object::{Object, ObjectRef};
 use crate::reader::{Change, ChangeKind};
@@ -50,7 +51,9 @@ pub(crate) fn attribute(cluster: &CachedCluster, findings: &mut [Finding]) {
                 ChangeKind::Updated => "Undo that change",
                 ChangeKind::Deleted => "Bring the deleted object back",
             };
-            Fix::new(format!("{effect}{condition}"), command!("ironclad undo {}", change.id))
+            let command = command!("ironclad undo {}", change.id);
+            let remedy = Remedy::new(command, Verb::Undo, &object, change.id.to_string());
+            Fix::new(format!("{effect}{condition}"), remedy)
         };
 
         if is_terminating(cluster, &object) {

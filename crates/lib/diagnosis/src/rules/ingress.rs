@@ -478,6 +478,8 @@ fn assess_route(cluster: &CachedCluster, ingress: &Object, route: &Route) -> Ass
 
     let wanted = wanted.name.unwrap_or_else(|| wanted.number.unwrap_or(0).to_string());
     let (finding, suggestion) = service::unknown_port(&backend, &wanted);
+    // The Service works for its other clients.
+    let finding = Finding { root: this.clone(), ..finding };
     let finding = match suggestion {
         Some(number) => finding.fix(
             format!("Did you mean port {number}? If so, change the route"),

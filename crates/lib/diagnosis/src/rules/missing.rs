@@ -1,9 +1,10 @@
 //! Reports references to objects that do not exist.
 
+use kinds::problem::Verb;
 use shell::command;
 
 use crate::cluster::{CachedCluster, Purpose};
-use crate::command;
+use crate::command::{self, Remedy};
 use crate::finding::{Finding, Fix};
 use crate::object::{GroupKind, ObjectRef};
 use crate::text;
@@ -98,5 +99,6 @@ pub(super) fn create(missing: &ObjectRef) -> Fix {
         _ => command!("ironclad apply -f FILE"),
     };
 
-    Fix::new(format!("Create the {kind}"), command)
+    let remedy = Remedy::new(command, Verb::Create, missing, String::new());
+    Fix::new(format!("Create the {kind}"), remedy)
 }

@@ -290,7 +290,8 @@ fn grant(account: &ObjectRef, request: &Request) -> Fix {
         "The request is quoted from the container's own log. Only if every pod of this \
          ServiceAccount should be able to {verb} {resource}, grant it with a Role"
     );
-    Fix::new(description, command!("{} && {}", command::apply(&role), command::apply(&binding)))
+    let [role, binding] = [role, binding].map(|manifest| command::apply(&manifest).command);
+    Fix::new(description, command!("{} && {}", role, binding))
 }
 
 pub(super) fn assess_binding(cluster: &CachedCluster, object: &Object) -> Assessment {

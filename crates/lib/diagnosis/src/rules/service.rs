@@ -19,7 +19,7 @@ use super::selector::{self, MISMATCH_DISTANCE, correct};
 use super::sockets::{self, PortState};
 use super::{missing, network_policy, template};
 use crate::cluster::{CachedCluster, Lookup};
-use crate::command;
+use crate::command::{self, Remedy};
 use crate::finding::{Assessment, EvidenceSource, Finding, Health};
 use crate::object::{GroupKind, Labels, Object, ObjectRef, has_labels};
 use crate::text;
@@ -388,9 +388,12 @@ fn unmatched_selector(cluster: &CachedCluster, service: &Object, selector: &Labe
 
         let corrected = text::labels(&correction.selector);
         let command = command!("kubectl set selector {} {}", command::target(this), corrected);
+        let patch =
+            json!([{"op": "replace", "path": "/spec/selector", "value": correction.selector}]);
+        let remedy = Remedy::patching(command, this, &patch);
         return finding
             .spec(format!("{} has the labels {}", pod.reference, text::labels(labels)))
-            .fix(format!("Did you mean {corrected}? If so, change the selector"), command);
+            .fix(format!("Did you mean {corrected}? If so, change the selector"), remedy);
     }
 
     let everywhere = cluster.list_if_allowed(&GroupKind::of::<Pod>(), "");
@@ -407,7 +410,10 @@ fn unmatched_selector(cluster: &CachedCluster, service: &Object, selector: &Labe
         .spec(format!("Pod labels in this namespace: {}", text::list(in_use)))
         .fix(
             "Select existing pods",
-            command!("kubectl set selector {} KEY=VALUE", command::target(this)),
+            Remedy::editing(
+                command!("kubectl set selector {} KEY=VALUE", command::target(this)),
+                this,
+            ),
         )
         .advice("Deploy the workload that the Service is for")
 }

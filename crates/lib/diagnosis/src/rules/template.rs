@@ -6,12 +6,13 @@ use std::rc::Rc;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{Node, Pod};
+use kinds::problem::Verb;
 use serde_json::{Value, json};
 use shell::{Command, command};
 use well_known::workloads::WorkloadKind;
 
 use crate::cluster::CachedCluster;
-use crate::command;
+use crate::command::{self, Remedy};
 use crate::finding::Fix;
 use crate::object::{Labels, Object, ObjectRef};
 
@@ -83,31 +84,35 @@ impl TemplateOwner {
         self.change(description, command::edit(&self.reference))
     }
 
-    /// Returns a fix that runs `kubectl set image`.
-    pub(crate) fn set_image(&self, description: impl Display, container: &str, image: &str) -> Fix {
-        let target = command::target(&self.reference);
-        let command = command!("kubectl set image {} {}={}", target, container, image);
+    /// Returns a fix that runs `kubectl set image`, which has the effect of the patch `pod_spec`.
+    pub(crate) fn set_image(
+        &self,
+        description: impl Display,
+        assignment: Command,
+        pod_spec: &Value,
+    ) -> Fix {
+        let this = &self.reference;
+        let command = command!("kubectl set image {} {}", command::target(this), assignment);
+        let remedy = Remedy::patching(command, this, &pod_spec_patch(this, pod_spec));
 
         // The image is the one field of this kind that a running pod accepts.
-        if self.reference.is::<Pod>() {
-            return Fix::new(description, command);
+        if this.is::<Pod>() {
+            return Fix::new(description, remedy);
         }
-        self.change(description, command)
+        self.change(description, remedy)
     }
 
-    /// Returns a fix that runs `kubectl set resources`.
+    /// Returns a fix that runs `kubectl set resources`, with placeholders in its `flags`.
     pub(crate) fn set_resources(&self, description: impl Display, flags: Command) -> Fix {
-        let target = command::target(&self.reference);
-        self.change(description, command!("kubectl set resources {} {}", target, flags))
+        let this = &self.reference;
+        let command = command!("kubectl set resources {} {}", command::target(this), flags);
+        self.change(description, Remedy::editing(command, this))
     }
 
     /// Returns a fix that applies a strategic merge patch to the pod spec.
     pub(crate) fn patch(&self, description: impl Display, pod_spec: &Value) -> Fix {
-        let mut patch = json!({"spec": {"template": {"spec": pod_spec}}});
-        if self.reference.is::<CronJob>() {
-            patch = json!({"spec": {"jobTemplate": patch}});
-        }
-        self.change(description, command::patch(&self.reference, &patch))
+        let this = &self.reference;
+        self.change(description, command::patch(this, &pod_spec_patch(this, pod_spec)))
     }
 
     /// Returns the fix that replaces the pods, if the workload can do that.
@@ -116,10 +121,8 @@ impl TemplateOwner {
         let can_restart =
             this.is::<Deployment>() || this.is::<StatefulSet>() || this.is::<DaemonSet>();
         can_restart.then(|| {
-            Fix::new(
-                "Restart the pods",
-                command!("kubectl rollout restart {}", command::target(this)),
-            )
+            let command = command!("kubectl rollout restart {}", command::target(this));
+            Fix::new("Restart the pods", Remedy::new(command, Verb::Restart, this, String::new()))
         })
     }
 
@@ -128,10 +131,10 @@ impl TemplateOwner {
         self.patch("Raise the emptyDir's sizeLimit", &patch)
     }
 
-    fn change(&self, description: impl Display, command: Command) -> Fix {
+    fn change(&self, description: impl Display, remedy: Remedy) -> Fix {
         let is_immutable = self.reference.is::<Pod>() || self.reference.is::<Job>();
         match &self.manager {
-            _ if !is_immutable => Fix::new(description, command),
+            _ if !is_immutable => Fix::new(description, remedy),
             None => recreate(&self.reference, description),
             Some(node) if node.is::<Node>() => {
                 Fix::advice(format!("{description}, in the static pod's manifest on {node}"))
@@ -142,6 +145,17 @@ impl TemplateOwner {
             ),
         }
     }
+}
+
+/// Turns the patch of a pod spec into that of the pod or workload that has it.
+pub(super) fn pod_spec_patch(owner: &ObjectRef, pod_spec: &Value) -> Value {
+    let pod = json!({"spec": pod_spec});
+    if owner.is::<Pod>() {
+        return pod;
+    }
+
+    let workload = json!({"spec": {"template": pod}});
+    if owner.is::<CronJob>() { json!({"spec": {"jobTemplate": workload}}) } else { workload }
 }
 
 /// Returns the fix for a field that cannot be updated. It deletes only `object`, because the file

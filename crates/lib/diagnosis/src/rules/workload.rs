@@ -5,6 +5,7 @@ use k8s_openapi::api::apps::v1::{
     StatefulSetSpec, StatefulSetStatus,
 };
 use k8s_openapi::api::core::v1::{Node, Pod, Service, ServiceSpec};
+use kinds::problem::Verb;
 use serde_json::json;
 use shell::command;
 use well_known::annotations::FINISHED_AT;
@@ -12,7 +13,7 @@ use well_known::annotations::FINISHED_AT;
 use super::template::TemplateOwner;
 use super::{admission, selector};
 use crate::cluster::CachedCluster;
-use crate::command;
+use crate::command::{self, Remedy};
 use crate::finding::{Assessment, EvidenceSource, Finding, Fix, Health};
 use crate::object::{GroupKind, Labels, Object, has_labels};
 use crate::text;
@@ -197,7 +198,11 @@ pub(super) fn assess_deployment(cluster: &CachedCluster, deployment: &Object) ->
             Finding::new("RolloutPaused", this, format!("The rollout of {this} is paused."));
         findings.push(finding.degraded().fix(
             "If it is not paused on purpose, resume it",
-            command!("kubectl rollout resume {}", command::target(this)),
+            Remedy::patching(
+                command!("kubectl rollout resume {}", command::target(this)),
+                this,
+                &json!({"spec": {"paused": null}}),
+            ),
         ));
     }
 
@@ -242,10 +247,10 @@ fn outlives_template(finding: &Finding) -> bool {
 fn rollback(deployment: &Object, revision: i64) -> Fix {
     let this = &deployment.reference;
     let Some(release) = deployment.annotation("meta.helm.sh/release-name") else {
-        return Fix::new(
-            "Roll back to the revision that is still serving",
-            command!("ironclad rollout undo {} --to-revision={}", command::target(this), revision),
-        );
+        let target = command::target(this);
+        let command = command!("ironclad rollout undo {} --to-revision={}", target, revision);
+        let remedy = Remedy::new(command, Verb::RollBack, this, revision.to_string());
+        return Fix::new("Roll back to the revision that is still serving", remedy);
     };
 
     // The annotations are the tenant's, and must not point a command at another namespace.

@@ -237,18 +237,20 @@ fn summary(frame: &Frame, finding: &pb::Finding) -> Markup {
     }
 }
 
-fn fix_button(frame: &mut Frame, command: &str) -> Option<Markup> {
-    let Some(id) = fixes::undone_change(command) else {
-        return Some(fixes::button(&frame.catalog, command)?.render(frame));
-    };
+fn fix_button(frame: &mut Frame, fix: &pb::finding::Fix) -> Option<Markup> {
+    let action = fix.action.as_ref()?;
+    if action.verb() != pb::finding::Verb::Undo {
+        return Some(fixes::button(&frame.catalog, action)?.render(frame));
+    }
 
+    let id = action.argument.parse().ok()?;
     let request = pb::ListChangesRequest { id, limit: 1, automatic: true, ..Default::default() };
     let journal = frame.journal(request);
     timeline::undo_button(frame, history::entries(&journal).first()?)
 }
 
 fn explanation(frame: &mut Frame, finding: &pb::Finding) -> Markup {
-    let buttons: Vec<_> = finding.fixes.iter().map(|fix| fix_button(frame, &fix.command)).collect();
+    let buttons: Vec<_> = finding.fixes.iter().map(|fix| fix_button(frame, fix)).collect();
     let link =
         |to: &pb::ObjectReference| object_link(frame, &to.group, &to.kind, &to.namespace, &to.name);
     let others: Vec<_> =

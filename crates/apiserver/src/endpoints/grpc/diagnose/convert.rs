@@ -6,7 +6,7 @@ use diagnosis::{
     Assessment, Finding, Health, ObjectRef, Report, Scan, SchedulingExplanation, SchedulingHint,
     Trace,
 };
-use kinds::problem::{MAX_AFFECTED, ObjectName, ProblemSpec};
+use kinds::problem::{Action, MAX_AFFECTED, ObjectName, ProblemSpec, Verb};
 use kinds::route_traffic::{PERIOD_SECONDS, RouteTraffic};
 use wire::apiserver as pb;
 
@@ -70,6 +70,7 @@ fn finding(finding: Finding) -> pb::Finding {
     let fixes = finding.fixes.into_iter().map(|fix| pb::finding::Fix {
         description: fix.description,
         command: fix.command.map(|command| command.to_string()).unwrap_or_default(),
+        action: fix.action.map(action),
     });
 
     pb::Finding {
@@ -89,6 +90,19 @@ fn finding(finding: Finding) -> pb::Finding {
 fn reference(object: &ObjectRef) -> pb::ObjectReference {
     let ObjectRef { kind, namespace, name } = object.clone();
     pb::ObjectReference { group: kind.group, kind: kind.kind, namespace, name }
+}
+
+pub(super) fn action(Action { verb, object, argument }: Action) -> pb::finding::Action {
+    let verb = match verb {
+        Verb::Edit => pb::finding::Verb::Edit,
+        Verb::Patch => pb::finding::Verb::Patch,
+        Verb::Create => pb::finding::Verb::Create,
+        Verb::Delete => pb::finding::Verb::Delete,
+        Verb::Restart => pb::finding::Verb::Restart,
+        Verb::RollBack => pb::finding::Verb::RollBack,
+        Verb::Undo => pb::finding::Verb::Undo,
+    };
+    pb::finding::Action { verb: verb.into(), object: Some(object_reference(object)), argument }
 }
 
 pub(super) fn object_reference(

@@ -8,7 +8,7 @@ use kinds::Problem;
 use kinds::problem::Severity;
 use wire::apiserver as pb;
 
-use super::convert::object_reference;
+use super::convert::{action, object_reference};
 
 /// Returns the Problems of a namespace or, if that is empty, all Problems and ClusterProblems.
 pub(super) fn recorded(
@@ -51,6 +51,7 @@ fn finding(Problem { metadata, spec }: Problem) -> pb::Finding {
     let fixes = spec.fixes.into_iter().map(|fix| pb::finding::Fix {
         description: fix.description,
         command: fix.command.unwrap_or_default(),
+        action: fix.action.map(action),
     });
 
     pb::Finding {

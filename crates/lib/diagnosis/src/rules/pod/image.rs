@@ -142,11 +142,11 @@ fn fixes(container: &ContainerContext, error: PullError) -> Vec<Fix> {
         PullError::Untrusted => {
             let description = "Configure the registry's CA or plain HTTP on the nodes; see \
                                docs/operations/registries-and-proxies.md";
-            vec![Fix { description: description.to_owned(), command: None }]
+            vec![Fix::advice(description)]
         }
         PullError::UnknownHost | PullError::Unreachable => {
             let description = "Check the node's DNS, firewall and HTTP proxy settings".to_owned();
-            vec![rename, Fix { description, command: None }, load]
+            vec![rename, Fix::advice(description), load]
         }
         _ => vec![rename, load],
     }
@@ -207,7 +207,9 @@ fn rename(container: &ContainerContext) -> Fix {
         Some(name) => format!("Did you mean {name}, which the node has? If so, change the image"),
         None => "Correct the image's name or tag".to_owned(),
     };
-    pod.owner.set_image(description, &container.spec.name, similar.unwrap_or("IMAGE"))
+    let image = similar.unwrap_or("IMAGE");
+    let pod_spec = container.as_pod_spec(serde_json::json!({"image": image}));
+    pod.owner.set_image(description, command!("{}={}", container.spec.name, image), &pod_spec)
 }
 
 fn create_pull_secret(secret: &ObjectRef) -> Command {

@@ -390,10 +390,16 @@ fn is_reserved_label(key: &str) -> bool {
 fn hint_fix(pod: &PodContext, hint: &SchedulingHint) -> Fix {
     let SchedulingHint { change, node } = hint;
     let description = format!("To use {node}, {change}");
+    let patching = |command, patch| {
+        crate::command::Remedy::patching(command, &ObjectRef::new::<Node>("", node), &patch)
+    };
 
     if change.starts_with("kubectl uncordon") {
         let command = command!("ironclad node uncordon {}", node);
-        Fix::new(format!("Uncordon {node}"), command)
+        Fix::new(
+            format!("Uncordon {node}"),
+            patching(command, json!({"spec": {"unschedulable": null}})),
+        )
     } else if change.starts_with("label the node: ")
         && let Some((key, value)) =
             change.rsplit(' ').next().and_then(|label| label.split_once('='))
@@ -403,7 +409,10 @@ fn hint_fix(pod: &PodContext, hint: &SchedulingHint) -> Fix {
         }
         Fix::new(
             format!("If {node} qualifies, and no pod needs the label's current value, label it"),
-            command!("kubectl label node {} {}={} --overwrite", node, key, value),
+            patching(
+                command!("kubectl label node {} {}={} --overwrite", node, key, value),
+                json!({"metadata": {"labels": {key: value}}}),
+            ),
         )
     } else if let Some(resource) = text::between(change, "reduce the ", " request") {
         pod.owner.set_resources(description, command!("--requests={}=AMOUNT", resource))
