@@ -20,6 +20,7 @@ use wire::apiserver::list_changes_reply::Item;
 use wire::apiserver::{Change, Gap, ListChangesRequest, ObjectKey, PurgeRequest};
 
 pub use diff::{Diff, DiffLine};
+pub use revert::{Reverted, revert};
 pub use revival::{Outcome, Restoration};
 pub use undelete::Undelete;
 

@@ -9,15 +9,16 @@ use serde_json::json;
 
 /// The result of [`revert`].
 #[derive(Debug)]
-pub(super) struct Reverted {
+pub struct Reverted {
     /// Has the earlier value also in each conflicting field.
-    pub(super) object: Value,
+    pub object: Value,
     /// The paths of the fields that both the change and a later one set.
-    pub(super) conflicts: Vec<String>,
+    pub conflicts: Vec<String>,
 }
 
 /// Applies to `current` the change from `after` back to `before`.
-pub(super) fn revert(before: &Value, after: &Value, current: &Value) -> Reverted {
+#[must_use]
+pub fn revert(before: &Value, after: &Value, current: &Value) -> Reverted {
     let mut conflicts = Vec::new();
     let versions = Versions { before: Some(before), after: Some(after), current: Some(current) };
     let object = versions.revert("", &mut conflicts).unwrap_or_default();

@@ -120,6 +120,7 @@ impl Undelete {
             check_claims(history, root, &plan.objects[0].saved, is_planned).await?;
         }
 
+        plan.objects[0].check(&history.client).await?;
         revival::sort(&mut plan.objects);
         Ok(plan)
     }

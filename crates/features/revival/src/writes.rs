@@ -37,6 +37,23 @@ impl Outcome {
 }
 
 impl Restoration {
+    /// Creates it in a dry run.
+    ///
+    /// # Errors
+    /// If the API server would reject it.
+    pub async fn check(&self, client: &Client) -> Result<(), client::Error> {
+        let mut manifest = self.manifest();
+        if self.resource() == ("", "services") {
+            release_addresses(&mut manifest);
+        }
+
+        let body = manifest.to_bytes().into();
+        match client.dry_run().create_raw(&self.kind, &self.key.namespace, body).await {
+            Err(error) if !error.is_already_exists() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     pub(crate) async fn create(&self, client: &Client) -> Result<Outcome, client::Error> {
         let create = async |object: &Value| {
             client.create_raw(&self.kind, &self.key.namespace, object.to_bytes().into()).await
