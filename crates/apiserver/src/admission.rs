@@ -113,6 +113,21 @@ impl AdmissionAttributes<'_> {
         self.old.is_some_and(|old| old["spec"] == self.object["spec"])
     }
 
+    /// Returns an object that an earlier dry run would have created, if this one builds on it.
+    fn assumed(&self, kind: &str, namespace: &str, name: &str) -> Option<Arc<Value>> {
+        let (Action::Create { options, .. } | Action::Patch { options, .. }) = &self.request.action
+        else {
+            return None;
+        };
+
+        let is_wanted = |object: &&Arc<Value>| {
+            object["kind"].text() == kind
+                && apimachinery::meta::namespace(object) == namespace
+                && apimachinery::meta::name(object) == name
+        };
+        options.assumed.iter().find(is_wanted).cloned()
+    }
+
     fn is_delete(&self) -> bool {
         matches!(self.request.action, Action::Delete(_) | Action::DeleteCollection { .. })
     }

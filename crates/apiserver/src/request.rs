@@ -8,6 +8,7 @@ use api::resource::Resource;
 use apimachinery::Subresource;
 use apimachinery::error::ApiError;
 use apimachinery::raw_json::FieldFilter;
+use apimachinery::value::Value;
 use auth::User;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -49,6 +50,8 @@ pub(crate) enum FieldValidation {
 pub(crate) struct WriteOptions {
     /// Run every step except persisting the result.
     pub(crate) dry_run: bool,
+    /// What earlier dry runs would have created. Empty unless this is a dry run.
+    pub(crate) assumed: Vec<Arc<Value>>,
     /// The `fieldManager`, defaulted from the client's user agent.
     pub(crate) manager: String,
     /// Whether the client set `fieldManager` explicitly.

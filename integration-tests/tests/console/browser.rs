@@ -22,6 +22,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 // WebDriver's codes for special keys.
 pub(super) const ENTER: &str = "\u{e007}";
 pub(super) const ESCAPE: &str = "\u{e00c}";
+pub(super) const SHIFT: &str = "\u{e008}";
+pub(super) const TAB: &str = "\u{e004}";
 pub(super) const CONTROL: &str = "\u{e009}";
 
 /// Records script errors and violations of the Content Security Policy.
@@ -178,12 +180,12 @@ impl Browser {
         .await
     }
 
-    /// Presses keys one after the other. `CONTROL` is held until the end.
+    /// Presses keys one after the other. `CONTROL` and `SHIFT` are held until the end.
     pub(super) async fn press(&self, keys: &str) -> anyhow::Result<()> {
         let mut actions = KeyActions::new("keyboard".to_owned());
         for value in keys.chars() {
             actions = actions.then(KeyAction::Down { value });
-            if !CONTROL.contains(value) {
+            if !CONTROL.contains(value) && !SHIFT.contains(value) {
                 actions = actions.then(KeyAction::Up { value });
             }
         }

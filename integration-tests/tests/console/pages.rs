@@ -65,6 +65,7 @@ fn objects() -> anyhow::Result<()> {
         kinds::run(&session).await?;
         tabs_survive_an_api_server_restart(&session).await?;
         delete_needs_confirmation(&session).await?;
+        create_checks_objects_that_need_each_other(&session).await?;
         namespace_user_has_only_their_own_access(&session).await?;
         session.browser.check_faults().await
     })
@@ -164,7 +165,14 @@ async fn node_is_cordoned_and_drained(session: &Session) -> anyhow::Result<()> {
 
     browser.click("[name=force]").await?;
     browser.counts(".plan", "has no controller", 0).await?;
+    session.apply(
+        "{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: strict},
+          spec: {maxUnavailable: 0, selector: {matchLabels: {app: web}}}}",
+    )?;
     browser.click(CONFIRM).await?;
+    browser.sees(".plan", "cannot evict pod default/web-").await?;
+    browser.sees(".plan", "strict").await?;
+    session.cli("delete pdb strict")?;
     browser.sees(".toast", "n1 drained").await?;
 
     browser.open(MAP).await?;
@@ -288,7 +296,55 @@ async fn edit_is_a_dry_run_until_saved(session: &Session) -> anyhow::Result<()> 
     browser.sees(".diff", "green").await?;
     session.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: hostile}, data: {a: b}}")?;
     browser.click(CONFIRM).await?;
-    browser.sees(ALERT, "changed after you opened").await
+    browser.sees("#action .banner", "changed after you opened").await?;
+    ensure!(color()?.trim() == "blue");
+
+    browser.click(CONFIRM).await?;
+    browser.counts("#action", "", 0).await?;
+    ensure!(
+        session.cli("get configmap hostile -o jsonpath={.data.a}{.data.color}")?.trim() == "bgreen"
+    );
+
+    browser.click("[data-action=edit]").await?;
+    session.preview_edit("color: green", "color: black").await?;
+    browser.click("#action [data-close]").await?;
+    browser.client.dismiss_alert().await?;
+    browser.sees(".diff ins", "black").await?;
+    browser.click("#action [data-close]").await?;
+    Ok(browser.client.accept_alert().await?)
+}
+
+async fn create_checks_objects_that_need_each_other(session: &Session) -> anyhow::Result<()> {
+    const MANIFEST: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: fresh}}
+---
+{apiVersion: v1, kind: ServiceAccount, metadata: {name: app, namespace: fresh}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: app, namespace: fresh},
+ spec: {serviceAccountName: app, containers: [{name: c, imgae: a}]}}";
+
+    let browser = &session.browser;
+    browser.open("/?namespace=fresh").await?;
+    browser.sees("h1", "Namespace not found").await?;
+
+    browser.open("/").await?;
+    browser.click("[data-action=create]").await?;
+    session.preview_edit("apiVersion", &format!("{MANIFEST}\n---\napiVersion")).await?;
+    browser.sees(ALERT, "Pod app at line").await?;
+    ensure!(session.cli("get namespace fresh").is_err());
+
+    session.preview_edit("imgae", "image").await?;
+    browser.sees("#action", "The dry run succeeded").await?;
+    browser.click(CONFIRM).await?;
+    browser.sees(".toast", "ServiceAccount app, Pod app").await?;
+
+    session.apply(
+        "{apiVersion: autoscaling/v2, kind: HorizontalPodAutoscaler, metadata: {name: auto},
+          spec: {maxReplicas: 3, scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: example}}}",
+    )?;
+    browser.open("/resources/deployments.apps/example?namespace=default").await?;
+    browser.click("[data-action=scale]").await?;
+    browser.sees("#action .banner", "HorizontalPodAutoscaler auto").await?;
+    session.cli("delete namespace/fresh deployment/example hpa/auto --wait=false").map(drop)
 }
 
 async fn keyboard_navigates(session: &Session) -> anyhow::Result<()> {
@@ -382,7 +438,7 @@ async fn namespace_user_has_only_their_own_access(session: &Session) -> anyhow::
 
     let mut console = ConsoleProcess::start(kubeconfig.path())?;
     browser.open(&console.next_link()?).await?;
-    browser.sees("#navigation", "system:serviceaccount:team:viewer").await?;
+    browser.sees("#navigation", "viewer (ServiceAccount in team)").await?;
     browser.sees(".tile", "of 105").await?;
     browser.sees(".finding", "many").await?;
     browser.sees("#live", "Live").await?;
@@ -391,6 +447,9 @@ async fn namespace_user_has_only_their_own_access(session: &Session) -> anyhow::
     browser.click(".workload > .box[href*=deployments]").await?;
     browser.sees("[data-action=delete]:disabled[title*='may not delete']", "").await?;
     browser.counts(".page-header [data-action]:enabled", "", 0).await?;
+
+    browser.open("/backups").await?;
+    browser.sees("#main", "No local volumes").await?;
 
     browser.open("/resources/secrets").await?;
     browser.sees("#main", "No access").await?;

@@ -9,7 +9,7 @@ use testkit::wait::{eventually, eventually_within};
 use wire::apiserver::UsageHistoryRequest;
 use wire::apiserver::node_client::NodeClient;
 
-use super::browser::ENTER;
+use super::browser::{ENTER, SHIFT, TAB};
 use super::session::{CONFIRM, Session};
 
 /// A node agent takes a sample once a minute.
@@ -38,6 +38,8 @@ pub(super) async fn run(session: &Session) -> anyhow::Result<()> {
     shell_runs_commands_and_exits_with_its_dialog(session).await?;
     service_port_is_forwarded_until_stopped(session).await?;
     fix_shows_its_diff_first(session).await?;
+    fix_changes_an_init_container(session).await?;
+    filter_and_download_cover_the_whole_log(session).await?;
     log_of_a_manual_job_outlives_it(session).await?;
     usage_is_shown_against_limits(session).await?;
     session.cli("delete pod shell").map(drop)
@@ -55,7 +57,13 @@ async fn shell_runs_commands_and_exits_with_its_dialog(session: &Session) -> any
 
     let shell_is_running = || session.cli("exec shell -- busybox pidof sh").is_ok();
     ensure!(shell_is_running());
-    browser.click("#action [data-close]").await?;
+
+    // Neither Ctrl-C nor Ctrl-D would end this.
+    browser.press(&format!("trap '' INT; echo $((6*8))x; sleep 1000{ENTER}")).await?;
+    browser.sees(".xterm-rows", "48x").await?;
+    browser.press(&format!("{SHIFT}{TAB}")).await?;
+    browser.sees("[data-close]:focus", "Close").await?;
+    browser.press(ENTER).await?;
     eventually("the shell exits", async || {
         ensure!(!shell_is_running());
         Ok(())
@@ -99,6 +107,38 @@ async fn fix_shows_its_diff_first(session: &Session) -> anyhow::Result<()> {
     browser.click(CONFIRM).await?;
     browser.sees("#main", "No problems found").await?;
     session.cli("delete service typo").map(drop)
+}
+
+async fn fix_changes_an_init_container(session: &Session) -> anyhow::Result<()> {
+    session.apply(
+        "{apiVersion: v1, kind: Pod, metadata: {name: init}, spec: {terminationGracePeriodSeconds: 0,
+          initContainers: [{name: setup, image: 'ironclad/demo:0.1.1', imagePullPolicy: Never}],
+          containers: [{name: main, image: 'ironclad/demo:0.1.0'}]}}",
+    )?;
+
+    let browser = &session.browser;
+    browser.open("/resources/pods/init?namespace=default").await?;
+    browser.click(".finding [data-action=fix]").await?;
+    browser.sees(".diff del", "ironclad/demo:0.1.1").await?;
+    session.cli("delete pod init").map(drop)
+}
+
+async fn filter_and_download_cover_the_whole_log(session: &Session) -> anyhow::Result<()> {
+    let script = "echo needle >/proc/1/fd/1; seq 300 >/proc/1/fd/1";
+    session.cluster.run_cli(&["exec", "shell", "--", "sh", "-c", script])?;
+
+    let browser = &session.browser;
+    browser.open("/resources/pods/shell?namespace=default&tab=logs").await?;
+    browser.counts("#log > div", "", 200).await?;
+    browser.click("[href*='lines=']").await?;
+    browser.sees("#log", "needle").await?;
+
+    browser.open("/resources/pods/shell?namespace=default&tab=logs&q=NEEDLE").await?;
+    browser.counts("#log > div", "", 1).await?;
+
+    browser.run("URL.createObjectURL = (blob) => (blob.text().then((text) => (document.querySelector('#log').textContent = text)), 'data:,')").await?;
+    browser.click("[data-download]").await?;
+    browser.sees("#log", "Z 300").await
 }
 
 async fn log_of_a_manual_job_outlives_it(session: &Session) -> anyhow::Result<()> {

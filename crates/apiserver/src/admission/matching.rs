@@ -69,7 +69,8 @@ fn has_own_kind(attrs: &AdmissionAttributes<'_>) -> bool {
 /// Returns the request's Namespace object from the watch cache, if any.
 pub(super) fn request_namespace(attrs: &AdmissionAttributes<'_>) -> Option<Arc<Value>> {
     let namespace_object = attrs.storage.cache.resource("namespaces").get(&attrs.request.namespace);
-    namespace_object.map(|entry| entry.parsed())
+    let assumed = || attrs.assumed("Namespace", "", &attrs.request.namespace);
+    namespace_object.map(|entry| entry.parsed()).or_else(assumed)
 }
 
 /// Returns the admission operation: `CREATE`, `UPDATE`, `DELETE` or `CONNECT`.

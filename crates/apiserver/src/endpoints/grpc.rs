@@ -179,10 +179,16 @@ fn write_options(options: Option<pb::Options>) -> Result<WriteOptions, ApiError>
         }
     };
 
+    if !options.dry_run && !options.assumed.is_empty() {
+        return Err(ApiError::BadRequest("only a dry run can assume objects".to_owned()));
+    }
+    let assumed = options.assumed.iter().map(|object| apimachinery::codec::json::parse(object));
+
     let manager_given = !options.field_manager.is_empty();
     let manager = if manager_given { options.field_manager } else { "unknown".into() };
     Ok(WriteOptions {
         dry_run: options.dry_run,
+        assumed: assumed.map(|object| object.map(Arc::new)).collect::<Result<_, _>>()?,
         manager,
         manager_given,
         validation,

@@ -68,6 +68,11 @@ fn separate_json_objects(text: &str) -> Cow<'_, str> {
     if documents.len() < 2 { text.into() } else { documents.join("\n--- ").into() }
 }
 
+/// Returns whether the dry runs of later objects must assume that one of this kind exists.
+pub fn is_read_by_admission(kind: &str) -> bool {
+    matches!(kind, "Namespace" | "ServiceAccount" | "PriorityClass" | "RuntimeClass")
+}
+
 /// Returns whether `object` has the `apiVersion`, `kind` and `metadata.name` that an apply needs.
 pub fn is_identified(object: &Value) -> bool {
     let (api_version, kind) = meta::type_meta(object);

@@ -236,7 +236,7 @@ impl Client {
         Self { field_manager: field_manager.to_owned(), ..self.clone() }
     }
 
-    /// Returns a client whose creates, updates and patches are checked, but not stored.
+    /// Returns a client whose creates, updates, patches and deletes are checked, but not stored.
     #[must_use]
     pub fn dry_run(&self) -> Self {
         Self { is_dry_run: true, ..self.clone() }
@@ -618,7 +618,7 @@ impl Client {
             resource_version: options.resource_version,
             grace_period_seconds: options.grace_period_seconds,
             propagation_policy: options.propagation.to_owned(),
-            dry_run: false,
+            dry_run: self.is_dry_run,
         };
         self.call_delete(request).await
     }

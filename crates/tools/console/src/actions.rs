@@ -174,7 +174,9 @@ struct Form {
     force: Option<String>,
     delete_emptydir_data: Option<String>,
     yaml: Option<String>,
-    /// Identifies the content that the editor started from, or the diff that an undo showed.
+    /// The YAML that the editor started from.
+    original: String,
+    /// Identifies the diff that an undo showed.
     fingerprint: String,
     /// The object's name, typed to confirm a far-reaching deletion.
     typed_name: String,
@@ -212,7 +214,9 @@ enum ActionError {
     Forward(#[from] ForwardError),
     #[error("{}", crate::cluster::history::describe(.0))]
     History(#[from] HistoryError),
-    #[error("{cause} The {created} objects before it were created.")]
+    #[error("{0}")]
+    Rejected(String),
+    #[error("{cause}\nThe {created} objects before it were created.")]
     PartlyCreated { created: usize, cause: String },
     #[error("None of the pod's containers is running.")]
     NotRunning,
@@ -222,8 +226,6 @@ enum ActionError {
     NotApplicable,
     #[error("The object was deleted and recreated. Close this dialog and check the new object.")]
     Replaced,
-    #[error("The object changed after you opened the editor. Copy your changes and open it again.")]
-    EditConflict,
     #[error("The object changed after you saw the diff. Close this dialog and open it again.")]
     UndoConflict,
     #[error("The YAML is invalid: {0}")]
@@ -352,7 +354,14 @@ async fn delete(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
         _ => None,
     };
 
+    let options = DeleteOptions {
+        uid: meta::uid(object).to_owned(),
+        propagation: "Background",
+        ..DeleteOptions::default()
+    };
+
     if context.step != Step::Confirm {
+        context.cluster.client.dry_run().delete_raw(&resource.kind, key, options).await?;
         return Ok(context.confirmation(&html! {
             p {
                 (warning.unwrap_or("The objects that it owns are deleted with it."))
@@ -375,11 +384,6 @@ async fn delete(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
         return Err(ActionError::NameMismatch);
     }
 
-    let options = DeleteOptions {
-        uid: meta::uid(object).to_owned(),
-        propagation: "Background",
-        ..DeleteOptions::default()
-    };
     context.cluster.client.delete_raw(&resource.kind, key, options).await?;
     Ok(context.done("is being deleted"))
 }

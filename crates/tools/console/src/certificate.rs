@@ -16,6 +16,7 @@ pub(crate) struct Certificate {
     pub(crate) subject: String,
     pub(crate) issuer: String,
     pub(crate) dns_names: Vec<String>,
+    pub(crate) valid_from: Timestamp,
     pub(crate) expires: Timestamp,
 }
 
@@ -37,6 +38,8 @@ impl Certificate {
             subject: certificate.subject().to_string(),
             issuer: certificate.issuer().to_string(),
             dns_names: dns_names.collect(),
+            valid_from: Timestamp::from_second(certificate.validity().not_before.timestamp())
+                .ok()?,
             expires: Timestamp::from_second(certificate.validity().not_after.timestamp()).ok()?,
         })
     }

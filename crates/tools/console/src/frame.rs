@@ -80,6 +80,17 @@ impl Frame {
         self.watch(resource.query_one(namespace, name)).objects.first().cloned()
     }
 
+    /// Returns whether the API server has said that a namespace does not exist.
+    pub(crate) fn lacks_namespace(&mut self, name: &str) -> bool {
+        let Some(namespaces) = self.catalog.get("namespaces").filter(|_| !name.is_empty()) else {
+            return false;
+        };
+
+        let snapshot = self.watch(namespaces.query_one("", name));
+        let is_not_found = snapshot.error.as_ref().is_some_and(client::Error::is_not_found);
+        is_not_found || (snapshot.is_synced && snapshot.objects.is_empty())
+    }
+
     pub(crate) fn watch(&mut self, query: Query) -> Arc<Snapshot> {
         let snapshot = self.subscriptions.read(self.cluster.watch(query));
         match &snapshot.error {

@@ -12,7 +12,7 @@ use tokio_tungstenite::tungstenite::Message;
 
 use crate::cluster::ClusterSession;
 use crate::frame::Frame;
-use crate::logs::{self, LogLine, LogSources};
+use crate::logs::{self, LineSelection, LogLine, LogSources};
 use crate::pages;
 use crate::route::Route;
 use crate::security::Tokens;
@@ -65,10 +65,11 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Arc<
     let (updates, pending_updates) = mpsc::channel(1);
     let (lines, pending_lines) = mpsc::channel(MAX_LOG_BATCH_LINES);
     let log_sources = watch::Sender::default();
+    let channel = &cluster.connection.channel;
 
     tokio::select! {
         _ = render_loop(cluster, &route, &updates, &log_sources) => {}
-        () = logs::follow(&cluster.connection.channel, log_sources.subscribe(), lines) => {}
+        () = logs::follow(channel, LineSelection::of(&route), log_sources.subscribe(), lines) => {}
         _ = batch_log_lines(pending_lines, &updates) => {}
         _ = forward(&mut socket, pending_updates) => {}
     }

@@ -3,20 +3,22 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use axum::body::Bytes;
 use daemon::{Backoff, Channel};
-use futures::StreamExt as _;
 use futures::future::{AbortHandle, abortable};
 use futures::stream::FuturesUnordered;
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 use wire::apiserver::LogsRequest;
 use wire::apiserver::node_client::NodeClient;
 
 use crate::cluster::describe_error;
+use crate::route::Route;
 
-/// Number of existing lines to read from each container.
-const TAIL_LINES: i64 = 200;
+const DEFAULT_TAIL_LINES: i64 = 200;
+pub(crate) const MAX_TAIL_LINES: i64 = 3200;
 
 /// Longer lines are truncated.
 const MAX_LINE_BYTES: usize = 8 << 10;
@@ -25,7 +27,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
 /// One instance of a container.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize, Serialize)]
 pub(crate) struct LogSource {
     pub(crate) namespace: String,
     pub(crate) pod: String,
@@ -36,6 +38,60 @@ pub(crate) struct LogSource {
     pub(crate) previous: bool,
     /// Read the log that the node has kept of a deleted pod.
     pub(crate) deleted: bool,
+}
+
+impl LogSource {
+    fn request(&self) -> LogsRequest {
+        LogsRequest {
+            namespace: self.namespace.clone(),
+            pod: self.pod.clone(),
+            container: self.container.clone(),
+            deleted: self.deleted,
+            previous: self.previous,
+            timestamps: true,
+            ..LogsRequest::default()
+        }
+    }
+
+    fn label(&self) -> String {
+        format!("{}/{}", self.pod, self.container)
+    }
+}
+
+/// The lines of each log that a page shows.
+pub(crate) struct LineSelection {
+    /// In lower case. If there is one, the whole log is searched.
+    filter: String,
+    /// How many of the existing lines are read without a filter.
+    pub(crate) tail: i64,
+}
+
+impl LineSelection {
+    pub(crate) fn of(route: &Route) -> Self {
+        let tail = route.parameter("lines").parse().unwrap_or(0);
+        Self {
+            filter: route.parameter("q").to_lowercase(),
+            tail: tail.clamp(DEFAULT_TAIL_LINES, MAX_TAIL_LINES),
+        }
+    }
+}
+
+/// Returns the whole logs, one after the other.
+pub(crate) fn download(
+    channel: Channel,
+    sources: Vec<LogSource>,
+) -> impl Stream<Item = Result<Bytes, tonic::Status>> {
+    let logs = stream::iter(sources).then(move |source| {
+        let mut client = NodeClient::new(channel.clone());
+        async move {
+            let chunks = client.logs(source.request()).await?.into_inner();
+            let heading = Bytes::from(format!("==> {} <==\n", source.label()));
+            Ok::<_, tonic::Status>(
+                stream::iter([Ok(heading)]).chain(chunks.map_ok(|chunk| chunk.data)),
+            )
+        }
+    });
+    logs.try_flatten()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,6 +115,7 @@ pub(crate) struct LogLine {
 /// Sends the lines of all `sources` to `lines`, and starts and stops streams as the sources change.
 pub(crate) async fn follow(
     channel: &Channel,
+    selection: LineSelection,
     mut sources: watch::Receiver<LogSources>,
     lines: mpsc::Sender<LogLine>,
 ) {
@@ -81,7 +138,13 @@ pub(crate) async fn follow(
         for source in wanted.into_keys() {
             started.entry(source.clone()).or_insert_with(|| {
                 let client = NodeClient::new(channel.clone());
-                let reader = LogReader { client, source, lines: lines.clone(), last_time: None };
+                let reader = LogReader {
+                    client,
+                    source,
+                    selection: &selection,
+                    lines: lines.clone(),
+                    last_time: None,
+                };
                 let (stream, handle) = abortable(reader.run(sources.clone()));
                 streams.push(stream);
                 handle
@@ -90,15 +153,16 @@ pub(crate) async fn follow(
     }
 }
 
-struct LogReader {
+struct LogReader<'a> {
     client: NodeClient<Channel>,
     source: LogSource,
+    selection: &'a LineSelection,
     lines: mpsc::Sender<LogLine>,
     /// The time of the last line sent, after which a broken stream resumes.
     last_time: Option<Timestamp>,
 }
 
-impl LogReader {
+impl LogReader<'_> {
     /// Reads until the container exits. Retries errors, and reports the first of each series.
     async fn run(mut self, sources: watch::Receiver<LogSources>) {
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
@@ -126,19 +190,15 @@ impl LogReader {
 
     async fn read(&mut self) -> Result<(), client::Error> {
         let resume_after = self.last_time;
+        let LineSelection { filter, tail } = self.selection;
         let request = LogsRequest {
-            namespace: self.source.namespace.clone(),
-            pod: self.source.pod.clone(),
-            container: self.source.container.clone(),
             follow: !self.source.previous && !self.source.deleted,
-            deleted: self.source.deleted,
-            previous: self.source.previous,
-            timestamps: true,
             since_time: resume_after.map(apimachinery::time::format).unwrap_or_default(),
-            tail_lines: resume_after.is_none().then_some(TAIL_LINES),
-            ..LogsRequest::default()
+            tail_lines: (resume_after.is_none() && filter.is_empty()).then_some(*tail),
+            ..self.source.request()
         };
 
+        let label = self.source.label();
         let mut chunks = self.client.logs(request).await?.into_inner();
         let mut splitter = LineSplitter::default();
         loop {
@@ -149,7 +209,9 @@ impl LogReader {
                 let time = time.parse().ok();
                 if time > resume_after {
                     self.last_time = time;
-                    self.send(time, text).await;
+                    if format!("{label} {text}").to_lowercase().contains(filter) {
+                        self.send(time, text).await;
+                    }
                 }
             }
 
@@ -160,7 +222,7 @@ impl LogReader {
     }
 
     async fn send(&self, time: Option<Timestamp>, text: &str) {
-        let source = format!("{}/{}", self.source.pod, self.source.container);
+        let source = self.source.label();
 
         // This fails only while the page is closing.
         let _ = self.lines.send(LogLine { source, time, text: text.to_owned() }).await;

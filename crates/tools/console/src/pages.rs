@@ -46,6 +46,17 @@ pub(crate) fn render(frame: &mut Frame, route: &Route) -> BTreeMap<&'static str,
 fn main_content(frame: &mut Frame, route: &Route) -> Option<Markup> {
     let catalog = frame.catalog.clone();
 
+    // The other pages also show what is left of a deleted namespace.
+    let shows_contents = matches!(
+        route.page,
+        Page::Overview | Page::Apps | Page::Map | Page::Certificates | Page::List { .. }
+    );
+    if shows_contents && frame.lacks_namespace(&route.namespace) {
+        let subtitle = format!("The cluster has no namespace {}.", route.namespace);
+        let link = html! { a.button href=(route.in_namespace("")) { "Show all namespaces" } };
+        return Some(page_header("Namespace not found", &subtitle, &link));
+    }
+
     Some(match &route.page {
         Page::Overview => overview::render(frame, route),
         Page::Apps => apps::render(frame, route),

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::{self, Next};
@@ -23,7 +24,7 @@ use tokio::sync::Semaphore;
 use crate::cluster::{ClusterSession, Connection};
 use crate::route::{Page, Route};
 use crate::security::{self, Tokens};
-use crate::{actions, assets, live, search, shell, websocket};
+use crate::{actions, assets, live, logs, search, shell, websocket};
 
 const SHELL_PATH: &str = "/api/shell";
 
@@ -122,6 +123,7 @@ impl Console {
 fn router(state: &Arc<ServerState>) -> Router {
     Router::new()
         .route("/api/action", post(run_action).layer(DefaultBodyLimit::max(MAX_ACTION_BYTES)))
+        .route("/api/logs", post(download_logs))
         .route("/api/search", post(find_objects))
         .route_layer(middleware::from_fn_with_state(state.clone(), require_session))
         .route("/api/session", post(sign_in))
@@ -173,6 +175,13 @@ async fn run_action(
     Json(request): Json<actions::ActionRequest>,
 ) -> Json<actions::Reply> {
     Json(actions::handle(&state.cluster, request).await)
+}
+
+async fn download_logs(
+    State(state): State<Arc<ServerState>>,
+    Json(sources): Json<Vec<logs::LogSource>>,
+) -> Body {
+    Body::from_stream(logs::download(state.cluster.connection.channel.clone(), sources))
 }
 
 async fn find_objects(

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use futures::{SinkExt as _, Stream, StreamExt as _, stream};
+use futures::{SinkExt as _, StreamExt as _, stream};
 use serde::Deserialize;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, SetOnce, mpsc};
 use tokio_tungstenite::tungstenite::Message;
 use wire::apiserver::ExecInput;
 use wire::apiserver::exec_input::{Input, Resize, Start};
@@ -18,16 +18,15 @@ use crate::cluster::{ClusterSession, describe_error};
 use crate::security::Tokens;
 use crate::websocket::{self, WebSocket};
 
-const START_SHELL: &str =
-    "export TERM=xterm-256color; command -v bash >/dev/null && exec bash; exec sh";
+/// Reports its process ID in a sequence that a terminal ignores.
+const START_SHELL: &str = r"printf '\033]7770;%s\007' $$; export TERM=xterm-256color;
+    command -v bash >/dev/null && exec bash; exec sh";
 
 /// Output pauses while the browser has this many messages to draw. WebSockets in a browser have no
 /// flow control, so a flood would otherwise exhaust its memory.
 const MAX_UNDRAWN_MESSAGES: usize = 16;
 
-/// Ctrl-C and Ctrl-D. A shell would otherwise outlive its browser, as it does with kubectl.
-const LOG_OUT: &str = "\x03\x04";
-const LOG_OUT_TIMEOUT: Duration = Duration::from_secs(5);
+const HANG_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 const INPUT_QUEUE_SIZE: usize = 16;
 
@@ -37,6 +36,19 @@ struct Target {
     namespace: String,
     pod: String,
     container: String,
+}
+
+impl Target {
+    fn start(&self, script: &str) -> Start {
+        Start {
+            namespace: self.namespace.clone(),
+            pod: self.pod.clone(),
+            container: self.container.clone(),
+            command: ["sh", "-c", script].map(str::to_owned).into(),
+            stdout: true,
+            ..Start::default()
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -52,10 +64,16 @@ enum Control {
 
 /// Authenticates the browser, and runs a shell until it exits or the browser disconnects.
 pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &ClusterSession) {
-    let Some(target) = websocket::authenticate(&mut socket, tokens).await else { return };
+    let Some(target) = websocket::authenticate::<Target>(&mut socket, tokens).await else { return };
 
-    let (inputs, pending) = mpsc::channel(INPUT_QUEUE_SIZE);
-    let requests = requests(target, pending);
+    let (inputs, mut pending) = mpsc::channel(INPUT_QUEUE_SIZE);
+    let start = Start { stdin: true, tty: true, ..target.start(START_SHELL) };
+    let requests = stream::iter([Input::Start(start)])
+        .chain(stream::poll_fn(move |context| pending.poll_recv(context)))
+        .map(|input| ExecInput { input: Some(input) });
+
+    let mut client = NodeClient::new(cluster.connection.channel.clone());
+    let process_id = SetOnce::new();
     let (mut sink, mut messages) = socket.split();
     let window = Semaphore::new(MAX_UNDRAWN_MESSAGES);
 
@@ -79,13 +97,14 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Clus
             let _ = inputs.send(input).await;
         }
 
-        drop(inputs);
         window.close();
-        tokio::time::sleep(LOG_OUT_TIMEOUT).await;
+        let hung_up = async { hang_up(cluster, &target, *process_id.wait().await).await };
+        if let Ok(Err(error)) = tokio::time::timeout(HANG_UP_TIMEOUT, hung_up).await {
+            tracing::debug!(%error, "failed to end a shell");
+        }
     };
 
     let write_browser = async {
-        let mut client = NodeClient::new(cluster.connection.channel.clone());
         let mut outputs = client.exec(requests).await?.into_inner();
         loop {
             let data = match outputs.message().await?.and_then(|message| message.output) {
@@ -93,6 +112,10 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Clus
                 Some(Output::ExitCode(code)) => return Ok(Some(code)),
                 None => return Ok(None),
             };
+
+            if !process_id.initialized() {
+                let _ = parse_process_id(&data).map(|id| process_id.set(id));
+            }
 
             // Both fail only once the browser has left, which the other half handles.
             if let Ok(permit) = window.acquire().await {
@@ -109,27 +132,19 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Clus
     let _ = sink.send(Message::text(describe_end(result))).await;
 }
 
-/// Starts the shell, passes on the `pending` input, and logs out when that ends.
-fn requests(
-    target: Target,
-    mut pending: mpsc::Receiver<Input>,
-) -> impl Stream<Item = ExecInput> + Send {
-    let Target { namespace, pod, container } = target;
-    let start = Start {
-        namespace,
-        pod,
-        container,
-        command: ["sh", "-c", START_SHELL].map(str::to_owned).into(),
-        stdin: true,
-        stdout: true,
-        tty: true,
-        ..Start::default()
-    };
+fn parse_process_id(output: &[u8]) -> Option<u32> {
+    let output = String::from_utf8_lossy(output);
+    output.split_once("\x1b]7770;")?.1.split_once('\x07')?.0.parse().ok()
+}
 
-    stream::iter([Input::Start(start)])
-        .chain(stream::poll_fn(move |context| pending.poll_recv(context)))
-        .chain(stream::iter([Input::Stdin(LOG_OUT.into()), Input::Detach(true)]))
-        .map(|input| ExecInput { input: Some(input) })
+/// Ends a shell and its jobs, as a closed terminal does. The runtime would keep them running.
+async fn hang_up(cluster: &ClusterSession, target: &Target, id: u32) -> Result<(), tonic::Status> {
+    let start = Input::Start(target.start(&format!("kill -HUP {id}")));
+    let mut client = NodeClient::new(cluster.connection.channel.clone());
+    let mut outputs = client.exec(stream::iter([ExecInput { input: Some(start) }])).await?;
+
+    while outputs.get_mut().message().await?.is_some() {}
+    Ok(())
 }
 
 fn describe_end(result: Result<Option<i32>, client::Error>) -> String {

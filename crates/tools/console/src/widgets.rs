@@ -129,6 +129,19 @@ pub(crate) fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
+pub(crate) fn date_and_time(time: jiff::Timestamp) -> String {
+    time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
+}
+
+/// Shortens the name of a ServiceAccount. Those of access grants stand for a person.
+pub(crate) fn user_name(user: &str) -> String {
+    match user.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':')) {
+        Some((kinds::access_grant::NAMESPACE, name)) => name.to_owned(),
+        Some((namespace, name)) => format!("{name} (ServiceAccount in {namespace})"),
+        None => user.to_owned(),
+    }
+}
+
 /// Shortens text to `max_chars` characters and an ellipsis.
 pub(crate) fn truncate(text: &str, max_chars: usize) -> String {
     match text.char_indices().nth(max_chars) {

@@ -59,7 +59,10 @@ pub(crate) async fn create_preconditions(
     if attrs.old.is_none() && attrs.resource.has_crd() {
         preconditions.push(check_crd(attrs).await?);
     }
-    if attrs.old.is_none() && attrs.resource.namespaced {
+    if attrs.old.is_none()
+        && attrs.resource.namespaced
+        && attrs.assumed("Namespace", "", &attrs.request.namespace).is_none()
+    {
         preconditions.push(check_namespace(attrs).await?);
     }
 

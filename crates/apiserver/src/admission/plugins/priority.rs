@@ -61,13 +61,14 @@ fn resolve_priority(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError>
             .filter(|c| c.bool_at(&["globalDefault"]) == Some(true))
             .min_by_key(|c| c.int_at(&["value"]).unwrap_or(0))
     } else {
-        let Some(class) = cache.get(&class_name) else {
+        let class = cache.get(&class_name).map(|entry| entry.parsed());
+        let Some(class) = class.or_else(|| attrs.assumed("PriorityClass", "", &class_name)) else {
             return Err(
                 attrs.forbidden(format!("no PriorityClass with name {class_name} was found"))
             );
         };
 
-        Some(class.parsed())
+        Some(class)
     };
 
     let priority = class.as_ref().and_then(|c| c.int_at(&["value"])).unwrap_or(0);

@@ -96,8 +96,8 @@ fn runtime_class(attrs: &AdmissionAttributes<'_>) -> Result<Option<Arc<Value>>, 
         .resource_cache(&attrs.storage.resource("node.k8s.io", "v1", "runtimeclasses"))
         .get(name);
 
-    match cached {
-        Some(entry) => Ok(Some(entry.parsed())),
+    match cached.map(|entry| entry.parsed()).or_else(|| attrs.assumed("RuntimeClass", "", name)) {
+        Some(class) => Ok(Some(class)),
         None => Err(attrs.forbidden(format!("pod rejected: RuntimeClass {name:?} not found"))),
     }
 }

@@ -121,6 +121,15 @@ async fn pod_service_account(attrs: &AdmissionAttributes<'_>) -> Result<Arc<Valu
     let cache = storage.resource_cache(&accounts);
     let key = format!("{namespace}/{name}");
 
+    if cache.get(&key).is_none() {
+        if let Some(account) = attrs.assumed("ServiceAccount", namespace, name) {
+            return Ok(account);
+        }
+        if name == "default" && attrs.assumed("Namespace", "", namespace).is_some() {
+            return Ok(Arc::new(Value::object()));
+        }
+    }
+
     if name == "default" && cache.get(&key).is_none() {
         let mut changes = cache.subscribe();
         let created =

@@ -57,7 +57,7 @@ impl Manifests for GrpcService {
         if options.field_manager.is_empty() {
             options.field_manager = DEFAULT_FIELD_MANAGER.into();
         }
-        let context = ApplyContext {
+        let mut context = ApplyContext {
             user,
             default_namespace: namespace_or_default(namespace),
             force,
@@ -74,7 +74,7 @@ impl Manifests for GrpcService {
             }
 
             let description = format!("{} {:?}", object.kind, object.name);
-            match Box::pin(self.apply_object(&context, object)).await {
+            match Box::pin(self.apply_object(&mut context, object)).await {
                 Ok(object) => applied.push(object),
                 Err(error) => {
                     let status = to_grpc_status(&error);
@@ -214,7 +214,7 @@ impl GrpcService {
 
     async fn apply_object(
         &self,
-        context: &ApplyContext,
+        context: &mut ApplyContext,
         object: EncodedObject,
     ) -> Result<pb::AppliedObject, ApiError> {
         let resource = self.find_resource_of(&object).ok_or_else(|| {
@@ -256,6 +256,10 @@ impl GrpcService {
         let Outcome::Object { object: stored, created } = outcome.await? else {
             return Err(ApiError::Internal("not a single object".into()));
         };
+
+        if created && context.options.dry_run && manifest::is_read_by_admission(&object.kind) {
+            context.options.assumed.push(Arc::new(codec::json::parse(&stored.json)?));
+        }
 
         let pb::ItemReply { uid, revision, .. } = item_reply(&stored.json);
         Ok(pb::AppliedObject {

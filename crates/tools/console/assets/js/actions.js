@@ -57,6 +57,7 @@ function showDialog(html) {
 
   if (find("textarea", form)) component = enhanceEditor(find("textarea", form));
   else if (find(".shell", form)) component = openShell(find(".shell", form));
+  else if (find("[data-continue]", form)) runStep("confirm", formFields());
 }
 
 function replaceContent(...nodes) {

@@ -1,8 +1,9 @@
 // Shows the log lines of several containers in the order of their timestamps.
 
-import { create, find } from "./dom.js";
+import { create, find, on, toast } from "./dom.js";
+import { request } from "./session.js";
 
-const MAX_LINES = 3000;
+const MAX_LINES = 5000;
 
 /** The view follows new lines while it is scrolled to within this distance of the end. */
 const FOLLOW_MARGIN_PX = 40;
@@ -17,6 +18,7 @@ const hues = new Map();
 
 export function clearLog() {
   find("#log")?.replaceChildren();
+  find("#log-overflow")?.replaceChildren();
   hues.clear();
 }
 
@@ -24,14 +26,13 @@ export function appendLogLines(lines) {
   const log = find("#log");
   if (!log) return;
 
-  const filter = new URLSearchParams(location.search).get("q")?.toLowerCase() ?? "";
   const isFollowing = log.scrollHeight - log.scrollTop - log.clientHeight < FOLLOW_MARGIN_PX;
 
-  for (const line of lines) {
-    const matches = `${line.source} ${line.text}`.toLowerCase().includes(filter);
-    if (matches || !line.time) insertInOrder(log, renderLine(line));
-  }
+  for (const line of lines) insertInOrder(log, renderLine(line));
 
+  if (log.childElementCount > MAX_LINES) {
+    find("#log-overflow").textContent = ` Only the newest ${MAX_LINES} are shown.`;
+  }
   for (let count = log.childElementCount; count > MAX_LINES; count--) log.firstChild.remove();
   if (isFollowing) log.scrollTop = log.scrollHeight;
 }
@@ -59,3 +60,16 @@ function insertInOrder(log, row) {
   if (previous) previous.after(row);
   else log.prepend(row);
 }
+
+on("click", "[data-download]", async (button) => {
+  try {
+    const response = await request("/api/logs", button.dataset.download);
+    if (!response.ok) return toast(await response.text(), "failing");
+
+    const href = URL.createObjectURL(await response.blob());
+    Object.assign(create("a", ""), { href, download: `${find("#main h1").textContent}.log` }).click();
+    URL.revokeObjectURL(href);
+  } catch {
+    toast("A log could not be read.", "failing");
+  }
+});

@@ -15,7 +15,11 @@ on("click", "body", (_, { target }) => {
   menu.ariaExpanded = menu.contains(target) && menu.ariaExpanded !== "true";
 });
 
-on("click", "[data-close]", (button) => button.closest("dialog").close());
+// As with Escape, the dialog may ask first.
+on("click", "[data-close]", (button) => {
+  const dialog = button.closest("dialog");
+  if (dialog.dispatchEvent(new Event("cancel", { cancelable: true }))) dialog.close();
+});
 
 on("click", "[data-copy]", (button) => {
   navigator.clipboard.writeText(button.previousElementSibling.textContent).then(

@@ -1,6 +1,6 @@
 // Connects xterm.js to a shell in a container. src/shell.rs is the other end.
 
-import { create } from "./dom.js";
+import { create, find } from "./dom.js";
 import { sessionToken } from "./session.js";
 
 /** A pasted text is split, because the console limits the size of a message. */
@@ -24,6 +24,13 @@ export async function openShell(element) {
   terminal.loadAddon(fit);
   terminal.open(element);
   terminal.focus();
+  terminal.attachCustomKeyEventHandler((event) => {
+    if (event.key !== "Tab" || !event.shiftKey) return true;
+
+    event.preventDefault();
+    find("[data-close]", element.closest("dialog")).focus();
+    return false;
+  });
 
   const socket = connect(terminal, element.dataset);
   const observer = new ResizeObserver(() => fit.fit());

@@ -5,6 +5,7 @@ use kinds::{ClusterRecoveryPoint, RecoveryPoint, VolumeRestore};
 use maud::html;
 
 use super::{ActionContext, ActionError, Reply, Step};
+use crate::widgets::date_and_time;
 
 const NAME_PREFIX: &str = "requested-";
 
@@ -43,8 +44,9 @@ pub(super) async fn restore(context: &ActionContext<'_>) -> Result<Reply, Action
         let claims = Vec::from_iter(
             object["status"]["volumes"].items().iter().map(|volume| volume["claimName"].text()),
         );
+        let time = apimachinery::time::parse(object["status"]["time"].text()).unwrap_or_default();
         return Ok(context.confirmation(&html! {
-            p { "These volumes return to " (object["status"]["time"].text()) ": " strong { (claims.join(", ")) } }
+            p { "These volumes return to " (date_and_time(time)) ": " strong { (claims.join(", ")) } }
             p { "Their pods restart. What they have written since then goes to the trash, and newer backups are passed over." }
             label {
                 "Type the name of the namespace to confirm"

@@ -36,6 +36,7 @@ pub(super) fn shell(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
 
     let terminal = html! {
         div.shell data-namespace=(key.namespace) data-pod=(key.name) data-container=(container) {}
+        small.muted { "Shift-Tab leaves the terminal. Closing it ends the shell." }
     };
     Ok(context.dialog(&terminal, &html! {}))
 }

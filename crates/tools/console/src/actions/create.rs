@@ -5,6 +5,7 @@ use apimachinery::{json, manifest, meta};
 use change_history::Diff;
 use client::Kind;
 use maud::html;
+use wire::apiserver::Options;
 use wire::apiserver::objects_client::ObjectsClient;
 
 use super::edit::{editable_yaml, editor, write_options};
@@ -34,20 +35,17 @@ pub(super) async fn run(context: &ActionContext<'_>) -> Result<Reply, ActionErro
     // Nothing is created unless the dry run of every object succeeds.
     let catalog = context.cluster.catalog().borrow().clone();
     let objects = parse(&catalog, &yaml, default_namespace(context))?;
-    let is_new_namespace = |name: &str| {
-        objects
-            .iter()
-            .any(|object| object.resource.id == "namespaces" && meta::name(&object.value) == name)
-    };
 
+    let mut assumed = Vec::new();
     let mut previews = Vec::new();
     for object in &objects {
-        // A dry run cannot see the namespace that an earlier document creates.
-        let result = if is_new_namespace(meta::namespace(&object.value)) {
-            object.value.clone()
-        } else {
-            object.create(context, Step::Preview).await?
-        };
+        let options =
+            Options { assumed: assumed.clone(), ..write_options(context.cluster, Step::Preview) };
+        let result = object.create(context, options).await.map_err(ActionError::Rejected)?;
+
+        if manifest::is_read_by_admission(&object.resource.info.kind) {
+            assumed.push(result.to_bytes().into());
+        }
         previews.push(editable_yaml(object.resource, result));
     }
 
@@ -66,9 +64,9 @@ pub(super) async fn run(context: &ActionContext<'_>) -> Result<Reply, ActionErro
 
     let mut created = Vec::new();
     for object in &objects {
-        let result = object.create(context, Step::Confirm).await.map_err(|error| {
-            ActionError::PartlyCreated { created: created.len(), cause: describe_error(&error) }
-        })?;
+        let result = object.create(context, write_options(context.cluster, Step::Confirm)).await;
+        let result =
+            result.map_err(|cause| ActionError::PartlyCreated { created: created.len(), cause })?;
         created.push(format!("{} {}", object.resource.info.kind, meta::name(&result)));
     }
     Ok(Reply::Done(format!("Created {}", created.join(", "))))
@@ -101,15 +99,12 @@ pub(crate) fn template(resource: &Resource, namespace: &str, name: &str) -> Stri
 struct NewObject<'a> {
     resource: &'a Resource,
     value: Value,
+    line: usize,
 }
 
 impl NewObject<'_> {
-    /// Sends the object with strict field validation. It is a dry run unless `step` is `Confirm`.
-    async fn create(
-        &self,
-        context: &ActionContext<'_>,
-        step: Step,
-    ) -> Result<Value, client::Error> {
+    /// Sends the object. An error says where in the manifest it is.
+    async fn create(&self, context: &ActionContext<'_>, options: Options) -> Result<Value, String> {
         let (_, version) = meta::split_api_version(self.value["apiVersion"].text());
         let kind = Kind { version: version.to_owned(), ..self.resource.kind.clone() };
         let namespace = self.resource.scope(meta::namespace(&self.value));
@@ -117,10 +112,15 @@ impl NewObject<'_> {
         let cluster = context.cluster;
         let mut request =
             cluster.client.create_request(&kind, namespace, self.value.to_bytes().into());
-        request.options = Some(write_options(cluster, step));
+        request.options = Some(options);
 
-        let reply = ObjectsClient::new(cluster.connection.channel.clone()).create(request).await?;
-        parse_json(reply.get_ref())
+        let reply = ObjectsClient::new(cluster.connection.channel.clone()).create(request).await;
+        let created = reply.map_err(Into::into).and_then(|reply| parse_json(reply.get_ref()));
+        created.map_err(|error| {
+            let Self { resource, value, line } = self;
+            let cause = describe_error(&error);
+            format!("{} {} at line {line}: {cause}", resource.info.kind, meta::name(value))
+        })
     }
 }
 
@@ -146,7 +146,7 @@ fn parse<'a>(
         if resource.info.namespaced && meta::namespace(&object).is_empty() {
             object.set_at(&["metadata", "namespace"], namespace);
         }
-        Ok(NewObject { resource, value: object })
+        Ok(NewObject { resource, value: object, line })
     });
     objects.collect()
 }

@@ -1,12 +1,11 @@
 //! Edits an object as YAML: the editor, then the diff of a server-side dry run, then the update.
 //! A fix starts at the diff.
 
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use apimachinery::meta;
 use apimachinery::value::Value;
-use change_history::Diff;
+use change_history::{Diff, Reverted, revert};
 use client::Patch;
 use maud::html;
 use wire::apiserver as pb;
@@ -32,28 +31,42 @@ pub(super) async fn run(context: &ActionContext<'_>) -> Result<Reply, ActionErro
     }
 
     let current = editable_yaml(context.resource, context.object.clone());
+    let original = &context.form.original;
+    let mut overwritten = None;
     let edited = match &context.form.yaml {
-        None if context.action == Action::Fix => &patched_yaml(context).await?,
-        None => return Ok(editor(context, &current, &fingerprint(&current))),
+        None if context.action == Action::Fix => patched_yaml(context).await?,
+        None => return Ok(editor(context, &current, &current)),
         Some(edited) if matches!(context.step, Step::Open | Step::Edit) => {
-            return Ok(editor(context, edited, &context.form.fingerprint));
+            return Ok(editor(context, edited, original));
         }
         // Comparing resource versions instead would make every status update a conflict.
-        Some(_) if context.form.fingerprint != fingerprint(&current) => {
-            return Err(ActionError::EditConflict);
+        Some(edited) if *original != current => {
+            // Reverting the way back from the edit applies it.
+            let Reverted { object, conflicts } =
+                revert(&parse_yaml(edited)?, &parse_yaml(original)?, &parse_yaml(&current)?);
+            overwritten = Some(conflicts);
+            to_yaml(&object)
         }
-        Some(edited) => edited,
+        Some(edited) => edited.clone(),
     };
 
-    let updated = update(context, edited).await?;
-    if context.step == Step::Confirm {
+    let step = if overwritten.is_some() { Step::Preview } else { context.step };
+    let updated = update(context, &edited, step).await?;
+    if step == Step::Confirm {
         return Ok(context.done("saved"));
     }
 
     let result = editable_yaml(context.resource, parse_json(&updated)?);
     let body = html! {
         input type="hidden" name="yaml" value=(edited);
-        input type="hidden" name="fingerprint" value=(fingerprint(&current));
+        input type="hidden" name="original" value=(current);
+        @if let Some(fields) = overwritten {
+            p.banner.degraded {
+                "The object changed after you opened the editor, so nothing is saved yet. This is "
+                "your edit, applied to the new version."
+                @if !fields.is_empty() { " It replaces the new value of " (fields.join(", ")) "." }
+            }
+        }
         @for warning in &updated.warnings { p.banner.degraded { (warning) } }
         @if result == current {
             p { "The dry run found no changes." }
@@ -97,24 +110,24 @@ pub(super) fn editable_yaml(resource: &Resource, mut object: Value) -> String {
     to_yaml(&object)
 }
 
-pub(super) fn fingerprint(yaml: &str) -> String {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one(yaml).to_string()
-}
-
 /// Shows a text area, which `assets/js/editor.js` replaces with CodeMirror.
-pub(super) fn editor(context: &ActionContext<'_>, yaml: &str, fingerprint: &str) -> Reply {
+pub(super) fn editor(context: &ActionContext<'_>, yaml: &str, original: &str) -> Reply {
     let body = html! {
         textarea name="yaml" aria-label="YAML" wrap="off" spellcheck="false" autocomplete="off"
             autofocus {
             (yaml)
         }
-        input type="hidden" name="fingerprint" value=(fingerprint);
+        input type="hidden" name="original" value=(original);
     };
     context.dialog(&body, &html! { button.primary value="preview" { "Review changes" } })
 }
 
 /// Replaces the version of the object that this request read. It is a dry run until `Confirm`.
-async fn update(context: &ActionContext<'_>, yaml: &str) -> Result<pb::Object, ActionError> {
+async fn update(
+    context: &ActionContext<'_>,
+    yaml: &str,
+    step: Step,
+) -> Result<pb::Object, ActionError> {
     let ActionContext { cluster, resource, key, .. } = context;
     let mut object = parse_yaml(yaml)?;
     object.set_at(&["metadata", "resourceVersion"], meta::resource_version(&context.object));
@@ -123,7 +136,7 @@ async fn update(context: &ActionContext<'_>, yaml: &str) -> Result<pb::Object, A
         key: Some(resource.query_one(&key.namespace, &key.name).key()),
         subresource: String::new(),
         json: object.to_bytes().into(),
-        options: Some(write_options(cluster, context.step)),
+        options: Some(write_options(cluster, step)),
     });
     request.set_timeout(UPDATE_TIMEOUT);
 
@@ -136,35 +149,18 @@ pub(super) fn write_options(cluster: &ClusterSession, step: Step) -> pb::Options
         dry_run: step != Step::Confirm,
         field_manager: cluster.client.field_manager().to_owned(),
         field_validation: "Strict".to_owned(),
+        assumed: Vec::new(),
     }
-}
-
-/// Returns whether content follows a document marker. The parser would ignore it.
-fn has_second_document(yaml: &str) -> bool {
-    let is_marker = |line: &&str| matches!(line.split([' ', '\t']).next(), Some("---" | "..."));
-    let is_content = |line: &&str| {
-        let text = if is_marker(line) { &line[3..] } else { *line }.trim();
-        !text.is_empty() && !text.starts_with('#')
-    };
-
-    let after_first_line = yaml.lines().skip_while(|line| !is_content(line)).skip(1);
-    after_first_line.skip_while(|line| !is_marker(line)).any(|line| is_content(&line))
 }
 
 fn parse_yaml(yaml: &str) -> Result<Value, ActionError> {
-    let parsed = apimachinery::codec::yaml::parse(yaml.as_bytes())
+    let objects = apimachinery::manifest::parse(yaml)
         .map_err(|error| ActionError::InvalidYaml(error.to_string()))?;
 
-    if has_second_document(yaml) {
-        return Err(ActionError::InvalidYaml("it must be a single document".to_owned()));
+    match <[_; 1]>::try_from(objects) {
+        Ok([only]) if !meta::name(&only.object).is_empty() => Ok(only.object),
+        _ => Err(ActionError::InvalidYaml("it must be one object with metadata.name".to_owned())),
     }
-    if !parsed.strict_errors.is_empty() {
-        return Err(ActionError::InvalidYaml(parsed.strict_errors.join(", ")));
-    }
-    if meta::name(&parsed.value).is_empty() {
-        return Err(ActionError::InvalidYaml("it must be an object with metadata.name".to_owned()));
-    }
-    Ok(parsed.value)
 }
 
 #[cfg(test)]

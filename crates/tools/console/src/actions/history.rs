@@ -1,10 +1,11 @@
 //! Undoes a change of the history, which for a deletion means undeleting.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
 use change_history::{Diff, History, HistoryError, OnConflict, Outcome, UndoPlan};
 use maud::{Markup, html};
 use wire::apiserver::ObjectKey;
 
-use super::edit::fingerprint;
 use super::{ActionContext, ActionError, Reply, Step};
 use crate::cluster::describe_error;
 use crate::widgets::{count, diff, overflow_note};
@@ -49,7 +50,7 @@ pub(super) async fn undo(context: &ActionContext<'_>) -> Result<Reply, ActionErr
     };
 
     let changes = diff(diff_of_plan(&plan));
-    let shown = fingerprint(&changes.0);
+    let shown = BuildHasherDefault::<DefaultHasher>::default().hash_one(&changes.0).to_string();
     if context.step == Step::Confirm {
         if form.fingerprint != shown {
             return Err(ActionError::UndoConflict);

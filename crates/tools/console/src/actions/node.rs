@@ -1,18 +1,20 @@
 //! Cordons, uncordons and drains nodes.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use maud::{Markup, html};
-use node_drain::DrainOptions;
 use node_drain::plan::{DrainPlan, Outcome, PodPlan, plan_drain};
+use node_drain::{DrainError, DrainEvent, DrainOptions};
 use wire::apiserver::placement_client::PlacementClient;
 
 use super::{ActionContext, ActionError, Reply, Step};
 use crate::health::Health;
 use crate::widgets::health_icon;
 
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(4 * 60);
+/// After this time, a drain reports what it is waiting for, and the browser starts it again.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn cordon(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
     if context.step != Step::Confirm {
@@ -48,8 +50,7 @@ pub(super) async fn drain(context: &ActionContext<'_>) -> Result<Reply, ActionEr
     };
 
     if context.step == Step::Confirm {
-        node_drain::drain(&cluster.client, &key.name, &options, drop).await?;
-        return Ok(context.done("drained"));
+        return continue_drain(context, &options).await;
     }
 
     let scheduler = PlacementClient::new(cluster.connection.channel.clone());
@@ -75,6 +76,34 @@ pub(super) async fn drain(context: &ActionContext<'_>) -> Result<Reply, ActionEr
             Err(error) => p.banner.degraded { "No prediction: " (error) },
         }
     }))
+}
+
+async fn continue_drain(
+    context: &ActionContext<'_>,
+    options: &DrainOptions,
+) -> Result<Reply, ActionError> {
+    let mut waiting = BTreeMap::new();
+    let record = |event: DrainEvent| {
+        match &event {
+            DrainEvent::Evicted(pod) => waiting.remove(pod),
+            DrainEvent::Blocked { pod, .. } | DrainEvent::Terminating(pod) => {
+                waiting.insert(pod.clone(), event.to_string())
+            }
+        };
+    };
+
+    match node_drain::drain(&context.cluster.client, &context.key.name, options, record).await {
+        Ok(()) => Ok(context.done("drained")),
+        Err(DrainError::Timeout { .. }) => Ok(context.confirmation(&html! {
+            @if options.force { input type="hidden" name="force"; }
+            @if options.delete_emptydir_data { input type="hidden" name="delete_emptydir_data"; }
+            p data-continue { "The drain goes on until you cancel it. The node stays cordoned." }
+            div.card.plan {
+                @for state in waiting.values() { p.row { (health_icon(Health::Progressing)) span.sentence { (state) } } }
+            }
+        })),
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn prediction(mut plan: DrainPlan) -> Markup {

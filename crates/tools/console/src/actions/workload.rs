@@ -1,6 +1,8 @@
 //! Scales, restarts and rolls back workloads.
 
 use change_history::Diff;
+use client::client::Scope;
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use maud::{Markup, html};
 use rollouts::{Revision, UndoOutcome, Workload};
 
@@ -10,12 +12,16 @@ use crate::widgets::diff;
 
 pub(super) async fn scale(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
     let ActionContext { cluster, resource, key, form, .. } = context;
+    let autoscaler = autoscaler(context).await?;
 
     if context.step == Step::Confirm {
         let replicas =
             form.replicas.parse().map_err(|_| ActionError::InvalidNumber("replica count"))?;
         rollouts::scale::scale(&cluster.client, &resource.kind, key, replicas).await?;
-        return Ok(context.done(&format!("scaled to {replicas}")));
+        return Ok(context.done(&match autoscaler.filter(|_| replicas > 0) {
+            Some(name) => format!("scaled to {replicas}, until autoscaler {name} changes that"),
+            None => format!("scaled to {replicas}"),
+        }));
     }
 
     let scale = parse_json(&cluster.client.get_scale(&resource.kind, key).await?)?;
@@ -26,6 +32,30 @@ pub(super) async fn scale(context: &ActionContext<'_>) -> Result<Reply, ActionEr
             autofocus;
         }
         p.muted { "The current count is " (replicas) ". Zero stops all pods." }
+        @if let Some(name) = autoscaler {
+            p.banner.degraded {
+                "HorizontalPodAutoscaler " (name) " sets the count, and will change any but zero "
+                "again. To keep another, edit its minReplicas and maxReplicas."
+            }
+        }
+    }))
+}
+
+/// Returns the name of the workload's autoscaler, if it has one that the user may see.
+async fn autoscaler(context: &ActionContext<'_>) -> Result<Option<String>, ActionError> {
+    let ActionContext { cluster, resource, key, .. } = context;
+    let scope = Scope { namespace: key.namespace.clone(), ..Scope::default() };
+    let autoscalers = match cluster.client.list::<HorizontalPodAutoscaler>(&scope).await {
+        Err(error) if error.is_forbidden() => return Ok(None),
+        listed => listed?.0,
+    };
+
+    Ok(autoscalers.into_iter().find_map(|autoscaler| {
+        let target = autoscaler.spec.scale_target_ref;
+        autoscaler
+            .metadata
+            .name
+            .filter(|_| target.kind == resource.info.kind && target.name == key.name)
     }))
 }
 

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use apimachinery::value::Value;
 use collect_btree::CollectBTree as _;
 use kinds::ComposeRelease;
 use kinds::compose_release::{PROJECT_LABEL, ReleasePhase};
 use maud::{Markup, html};
 use wire::apiserver::get_traffic_reply::Route as Traffic;
 
-use super::facts::{items, join, lines, plain};
+use super::facts::{items, join, lines, plain, plain_or};
 use super::{findings, name_link, recovery_points};
 use crate::actions::{Action, ActionButton, RELEASES};
 use crate::cluster::diagnosis::Subject;
@@ -19,7 +20,7 @@ use crate::object::Object;
 use crate::references::pod_template;
 use crate::route::{Page, Route};
 use crate::widgets::{
-    badge, card, empty_state, overflow_note, page_header, placeholder, table, table_card,
+    badge, card, empty_state, overflow_note, page_header, placeholder, table, table_card, user_name,
 };
 
 const WORKLOADS: [&str; 4] =
@@ -43,9 +44,10 @@ pub(super) fn render(frame: &mut Frame, route: &Route) -> Markup {
         (page_header(namespace, "The app in this namespace", &timeline))
         (findings::needs_attention(frame, route, &report))
         (visitors(frame, namespace))
+        (published_ports(frame, namespace))
         (services(frame, namespace))
         (releases(frame, namespace))
-        (recovery_points::render(frame, namespace))
+        (recovery_points::render(frame, route))
     }
 }
 
@@ -178,6 +180,44 @@ fn visitors(frame: &mut Frame, namespace: &str) -> Markup {
     )
 }
 
+/// Lists the ports that are reachable from outside the cluster without a route.
+fn published_ports(frame: &mut Frame, namespace: &str) -> Markup {
+    let row = |resource, object: &Object, addresses: &str, port: &Value, published: &str| {
+        html! {
+            @if port.has(published) {
+                tr {
+                    td { strong { (plain(&port[published])) } "/" (plain(&port["protocol"])) }
+                    td.wrap { (addresses) }
+                    td { a href=(Route::detail(resource, namespace, &object.name)) { (object.name) } }
+                }
+            }
+        }
+    };
+
+    let rows = html! {
+        @for service in frame.list_complete("services", namespace).iter().take(MAX_ROWS) {
+            @let spec = &service.value["spec"];
+            @let assigned = items(&service.value["status"]["loadBalancer"]["ingress"]).iter();
+            @let addresses = assigned.map(|entry| &entry["ip"]).chain(items(&spec["externalIPs"]));
+            @let addresses = join(addresses.map(plain), ", ");
+            @for port in items(&spec["ports"]) {
+                @if !addresses.is_empty() { (row("services", service, &addresses, port, "port")) }
+                @else if spec["type"].text() == "LoadBalancer" { (row("services", service, "No address yet", port, "port")) }
+                (row("services", service, "Every node", port, "nodePort"))
+            }
+        }
+        @for resource in WORKLOADS {
+            @for workload in frame.list_complete(resource, namespace).iter().take(MAX_ROWS) {
+                @let containers = items(&pod_template(&workload.value)["spec"]["containers"]);
+                @for port in containers.iter().flat_map(|container| items(&container["ports"])) {
+                    (row(resource, workload, &plain_or(&port["hostIP"], "The node of each pod"), port, "hostPort"))
+                }
+            }
+        }
+    };
+    table_card("Published ports", &["Port", "Addresses", "Of"], &rows)
+}
+
 fn services(frame: &mut Frame, namespace: &str) -> Markup {
     let rows = html! {
         @for resource in WORKLOADS {
@@ -258,7 +298,7 @@ fn releases(frame: &mut Frame, namespace: &str) -> Markup {
                     (badge(&health.with(phase.to_string())))
                     small.muted { (status.message) }
                 }
-                td { (spec.user) }
+                td title=(spec.user) { (user_name(&spec.user)) }
                 td { code { (format!("{:.10}", spec.origin.commit.as_deref().unwrap_or_default())) } }
                 td.muted { (frame.ago(object.created())) }
                 td.actions {

@@ -6,7 +6,7 @@ use crate::actions::{Action, ActionButton};
 use crate::cluster::describe_error;
 use crate::frame::Frame;
 use crate::route::{Page, Route};
-use crate::widgets::icon;
+use crate::widgets::{icon, user_name};
 
 /// A part of the sidebar.
 struct Section {
@@ -94,7 +94,7 @@ pub(super) fn sidebar(frame: &Frame, route: &Route) -> Markup {
             }
         }
         footer {
-            strong.truncate title=(frame.cluster.username) { (frame.cluster.username) }
+            strong.truncate title=(frame.cluster.username) { (user_name(&frame.cluster.username)) }
             span.truncate.muted { (frame.cluster.connection.server) }
         }
     }

@@ -2,7 +2,7 @@
 
 use client::Key;
 use kinds::condition::find_true;
-use kinds::recovery_point::{PointPhase, VERIFIED};
+use kinds::recovery_point::{PointPhase, Trigger, VERIFIED};
 use kinds::restore::{COMPLETE, FAILED, STALLED};
 use kinds::{RecoveryPoint, VolumeRestore};
 use maud::{Markup, html};
@@ -10,11 +10,13 @@ use maud::{Markup, html};
 use crate::actions::{Action, ActionButton};
 use crate::frame::Frame;
 use crate::health::{Health, Status};
-use crate::widgets::{badge, overflow_note, placeholder, table};
+use crate::route::Route;
+use crate::widgets::{badge, date_and_time, placeholder, table};
 
 const POINTS: &str = "recoverypoints.ironclad.io";
 const RESTORES: &str = "volumerestores.ironclad.io";
 
+/// The parameter `backups` shows the others too.
 const MAX_POINTS: usize = 10;
 
 fn is_verified(point: &RecoveryPoint) -> bool {
@@ -31,7 +33,18 @@ fn status(point: &RecoveryPoint) -> Status {
     }
 }
 
-pub(super) fn render(frame: &mut Frame, namespace: &str) -> Markup {
+fn reason(trigger: Trigger) -> &'static str {
+    match trigger {
+        Trigger::Requested | Trigger::Manual => "on request",
+        Trigger::Release => "before a release",
+        Trigger::Retry => "after a failed release",
+        Trigger::Scheduled => "on schedule",
+    }
+}
+
+pub(super) fn render(frame: &mut Frame, route: &Route) -> Markup {
+    let namespace = &route.namespace;
+    let limit = if route.parameter("backups").is_empty() { MAX_POINTS } else { usize::MAX };
     let objects = frame.list_complete(POINTS, namespace);
     let mut points = Vec::from_iter(
         objects.iter().filter_map(|object| Some((object, object.typed::<RecoveryPoint>()?))),
@@ -39,11 +52,14 @@ pub(super) fn render(frame: &mut Frame, namespace: &str) -> Markup {
     points.sort_by_key(|(_, point)| std::cmp::Reverse((point.is_outstanding(), point.status.time)));
 
     let rows = html! {
-        @for (object, point) in points.iter().take(MAX_POINTS) {
+        @for (object, point) in points.iter().take(limit) {
             @let claims = Vec::from_iter(point.status.volumes.iter().map(|volume| &*volume.claim_name));
             @let has_data = matches!(point.status.phase, PointPhase::Complete | PointPhase::Partial);
             tr id=(object.uid) {
-                td title=(object.name) { (frame.ago(object.value["status"]["time"].text())) }
+                td title=(object.name) {
+                    @if let Some(time) = point.status.time { (date_and_time(time.0)) }
+                    small.muted { (frame.ago(object.value["status"]["time"].text())) " " (reason(point.spec.trigger)) }
+                }
                 td.wrap { (badge(&status(point))) small.muted { (point.status.message) } }
                 td.wrap { (claims.join(", ")) }
                 td.wrap { code { (point.status.location) } }
@@ -68,7 +84,9 @@ pub(super) fn render(frame: &mut Frame, namespace: &str) -> Markup {
         }
         (last_restore(frame, namespace))
         @if !points.is_empty() { (table(&["Taken", "Status", "Volumes", "Location", ""], &rows)) }
-        (overflow_note(points.len(), MAX_POINTS))
+        @if points.len() > limit {
+            p.note { a.reference href=(route.with("backups", "all")) { "Show all " (points.len()) } }
+        }
     };
 
     let back_up = ActionButton::new(Action::BackUp, POINTS, Key::new(namespace, ""));

@@ -1,5 +1,7 @@
 //! The revisions of workloads, which ReplicaSets and ControllerRevisions record.
 
+use std::collections::HashMap;
+
 use apimachinery::meta;
 
 use super::facts::{items, join, plain};
@@ -8,6 +10,9 @@ use crate::object::Object;
 pub(super) const RESOURCES: [&str; 2] = ["replicasets.apps", "controllerrevisions.apps"];
 
 const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
+
+/// The earlier numbers of a ReplicaSet.
+const HISTORY_ANNOTATION: &str = "deployment.kubernetes.io/revision-history";
 
 pub(super) struct Rollout<'a> {
     /// The ReplicaSet or ControllerRevision.
@@ -32,5 +37,43 @@ impl<'a> Rollout<'a> {
                 ", ",
             ),
         })
+    }
+}
+
+/// Adds to each rollout whether a rollback has renumbered it, so that it is older than its number.
+pub(super) fn with_reuse<'a>(
+    rollouts: impl Iterator<Item = Rollout<'a>>,
+) -> impl Iterator<Item = (Rollout<'a>, bool)> {
+    let mut rollouts = Vec::from_iter(rollouts);
+    rollouts.sort_by_key(|rollout| rollout.revision);
+
+    let mut newest_by_owner = HashMap::new();
+    rollouts.into_iter().map(move |rollout| {
+        let created = rollout.object.created();
+        let newest = newest_by_owner.entry(rollout.object.controller_uid()).or_insert(created);
+        *newest = created.max(*newest);
+
+        let has_history = meta::annotation(&rollout.object.value, HISTORY_ANNOTATION).is_some();
+        let is_reused = has_history || created < *newest;
+        (rollout, is_reused)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revision_that_is_older_than_a_lower_one_was_reused() {
+        let objects = [(3, 1), (2, 2), (4, 3)].map(|(revision, day)| {
+            Object::from_yaml(&format!(
+                "{{revision: {revision}, metadata: {{creationTimestamp: '2027-01-0{day}T00:00:00Z'}}}}"
+            ))
+        });
+
+        let rollouts = with_reuse(objects.iter().filter_map(Rollout::new));
+        let reuse =
+            Vec::from_iter(rollouts.map(|(rollout, is_reused)| (rollout.revision, is_reused)));
+        assert_eq!(reuse, [(2, false), (3, true), (4, false)]);
     }
 }

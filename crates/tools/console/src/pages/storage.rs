@@ -24,8 +24,8 @@ use crate::host::HostBackups;
 use crate::object::{Object, quantity};
 use crate::route::{Page, Route};
 use crate::widgets::{
-    badge, card, empty_state, filter_field, health_icon, overflow_note, page_header, placeholder,
-    table, table_card,
+    badge, card, date_and_time, empty_state, filter_field, health_icon, overflow_note, page_header,
+    placeholder, table, table_card,
 };
 
 const CLAIMS: &str = "persistentvolumeclaims";
@@ -33,6 +33,8 @@ const VOLUMES: &str = "persistentvolumes";
 const MOVES: &str = "volumemoves.ironclad.io";
 const CLUSTER_POINTS: &str = "clusterrecoverypoints.ironclad.io";
 const RECOVERY_POINTS: &str = "recoverypoints.ironclad.io";
+
+const PROVISIONER_ANNOTATION: &str = "volume.kubernetes.io/storage-provisioner";
 
 const MAX_ROWS: usize = 100;
 const MAX_USERS: usize = 3;
@@ -263,16 +265,23 @@ pub(super) fn backups(frame: &mut Frame, route: &Route) -> Markup {
 
     let claims = matching_claims(frame, route);
     let volumes = frame.list_complete(VOLUMES, "");
-    let bound = claims.iter().filter_map(|claim| Some((claim, bound_volume(&volumes, claim)?)));
-    let local: Vec<_> = bound.filter(|(_, volume)| local_node(volume).is_some()).collect();
+    let node = |claim| bound_volume(&volumes, claim).and_then(local_node);
+
+    // A namespace's users may not read PersistentVolumes.
+    let local = Vec::from_iter(claims.iter().filter(|claim| {
+        let provisioner = meta::annotation(&claim.value, PROVISIONER_ANNOTATION);
+        let is_built_in =
+            [Some(local::DRIVER), Some(local::DIRECTORY_PROVISIONER)].contains(&provisioner);
+        node(claim).is_some() || (is_built_in && claim.value["spec"].has("volumeName"))
+    }));
 
     let rows = html! {
-        @for (claim, volume) in local.iter().take(MAX_ROWS) {
+        @for claim in local.iter().take(MAX_ROWS) {
             tr id=(claim.uid) {
                 (claim_cell(route, claim))
-                td { (local_node(volume).unwrap_or_default()) }
+                td { (node(claim).unwrap_or("–")) }
                 td { (format_bytes(capacity(claim))) }
-                td.wrap { (backup_state(frame, claim, volume)) }
+                td.wrap { (backup_state(frame, claim)) }
                 td.actions {
                     (backup_button(frame, claim)) " "
                     a.button href=(Route::new(Page::Apps, &claim.namespace)) { "Restore…" }
@@ -280,7 +289,7 @@ pub(super) fn backups(frame: &mut Frame, route: &Route) -> Markup {
             }
         }
     };
-    let volume_backups = placeholder(&claims).or(placeholder(&volumes)).unwrap_or_else(|| {
+    let volume_backups = placeholder(&claims).unwrap_or_else(|| {
         html! {
             @if local.is_empty() {
                 (empty_state("No local volumes", "Backups include those of the built-in driver."))
@@ -322,7 +331,7 @@ fn host_backups(frame: &Frame, backups: &HostBackups) -> Markup {
     let rows = html! {
         @for file in backups.files.iter().take(MAX_ROWS) {
             tr {
-                td title=(file.created_at) { strong { (frame.age_of(file.created_at)) " ago" } }
+                td { (date_and_time(file.created_at)) small.muted { (frame.age_of(file.created_at)) " ago" } }
                 td { (file.trigger) }
                 td { (format_bytes(file.bytes as f64)) }
                 td { @if file.is_encrypted { "Yes" } @else { "No" } }
@@ -335,6 +344,7 @@ fn host_backups(frame: &Frame, backups: &HostBackups) -> Markup {
         p.row.roomy { (health_icon(health)) span.sentence { (backups.summary) "." } }
         @if !backups.files.is_empty() {
             (table(&["Taken", "Trigger", "Size", "Encrypted", "Location"], &rows))
+            (overflow_note(backups.files.len(), MAX_ROWS))
         }
     }
 }
@@ -345,14 +355,15 @@ fn is_excluded(claim: &Object) -> bool {
     is_ephemeral || well_known::annotations::BACKUP.is_disabled(&claim.value)
 }
 
-fn backup_state(frame: &mut Frame, claim: &Object, volume: &Object) -> Markup {
+fn backup_state(frame: &mut Frame, claim: &Object) -> Markup {
     if is_excluded(claim) {
         return badge(&Health::Inactive.with("Excluded"));
     }
 
     let points = frame.list_complete(RECOVERY_POINTS, &claim.namespace);
     let points: Vec<RecoveryPoint> = points.iter().filter_map(Object::typed).collect();
-    let LastBackup { time, problem } = LastBackup::of(&volume.name, &points, frame.now);
+    let volume = claim.value["spec"]["volumeName"].text();
+    let LastBackup { time, problem } = LastBackup::of(volume, &points, frame.now);
     let age = time.map_or("Never".to_owned(), |time| format!("{} ago", frame.age_of(time)));
 
     let status: Status = match time {
@@ -387,7 +398,7 @@ pub(super) fn claim_card(frame: &mut Frame, claim: &Object) -> Markup {
     if let Some(volume) = volume.filter(|volume| local_node(volume).is_some()) {
         let backup = html! {
             span.controls {
-                (backup_state(frame, claim, &volume)) (backup_button(frame, claim))
+                (backup_state(frame, claim)) (backup_button(frame, claim))
             }
         };
         facts = with_location(frame, facts, &volume).with("Last backup", backup);

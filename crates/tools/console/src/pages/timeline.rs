@@ -19,7 +19,9 @@ use crate::cluster::history::{self, Entry, JournalResult};
 use crate::frame::Frame;
 use crate::object::Object;
 use crate::route::Route;
-use crate::widgets::{diff, empty_state, icon, loading, page_header, segment};
+use crate::widgets::{
+    date_and_time, diff, empty_state, icon, loading, page_header, segment, user_name,
+};
 
 /// The number of changes on one page, and the maximum number of rollouts and of warnings.
 const PAGE_SIZE: usize = 50;
@@ -33,7 +35,8 @@ const FILTERS: [&str; 5] = ["", "changes", "deletions", "rollouts", "warnings"];
 enum Item<'a> {
     Change(&'a Entry),
     Gap(&'a pb::Gap),
-    Rollout(Rollout<'a>),
+    /// With whether a rollback has given it a new number since its creation.
+    Rollout(Rollout<'a>, bool),
     Warning(&'a Object),
 }
 
@@ -48,7 +51,7 @@ impl Item<'_> {
         match self {
             Self::Change(entry) => entry.time,
             Self::Gap(gap) => Timestamp::from_millisecond(gap.until_millis).unwrap_or_default(),
-            Self::Rollout(rollout) => end_of_second(rollout.object.created()),
+            Self::Rollout(rollout, _) => end_of_second(rollout.object.created()),
             Self::Warning(event) => end_of_second(event.last_seen()),
         }
     }
@@ -117,7 +120,11 @@ fn card(frame: &mut Frame, route: &Route, object: pb::ObjectKey, kind: Option<&s
     let period = oldest.map_or(Timestamp::MIN, |entry| entry.time)..until;
 
     let mut items: Vec<Item> = entries.iter().map(Item::Change).collect();
-    items.extend(newest(revisions.filter_map(Rollout::new).map(Item::Rollout), &period));
+    let rollouts = rollouts::with_reuse(revisions.filter_map(Rollout::new));
+    items.extend(newest(
+        rollouts.map(|(rollout, is_reused)| Item::Rollout(rollout, is_reused)),
+        &period,
+    ));
     items.extend(newest(warnings.map(Item::Warning), &period));
     items.extend(newest(gaps.map(Item::Gap), &period));
     items.sort_by_cached_key(|item| Reverse(item.time()));
@@ -185,22 +192,22 @@ fn journal_state(journal: &JournalResult) -> Markup {
 }
 
 fn row(frame: &mut Frame, item: &Item) -> Markup {
-    let exact_time = apimachinery::time::format(item.time());
+    let exact_time = date_and_time(item.time());
     let time = html! { time.muted title=(exact_time) { (frame.age_of(item.time())) } };
 
     match item {
         Item::Change(entry) => change_row(frame, entry, &time),
         Item::Warning(event) => events::event_row(frame, event),
-        Item::Rollout(Rollout { object, revision, images }) => html! {
+        Item::Rollout(Rollout { object, revision, images }, is_reused) => html! {
             div.change id=(object.uid) {
                 span.health.progressing { (icon("restart")) }
                 div.grow {
-                    strong { "Revision " (revision) } " of "
+                    strong { @if *is_reused { "Rollout" } @else { "Revision " (revision) } } " of "
                     @if let Some(owner) = meta::controller(&object.value) {
                         @let [kind, name] = ["kind", "name"].map(|field| owner[field].text());
                         (link_by_kind(frame, kind, &object.namespace, name))
                     }
-                    small.muted { (images) }
+                    small.muted { (images) @if *is_reused { " · a later rollback made it revision " (revision) } }
                 }
                 (time)
             }
@@ -243,7 +250,7 @@ fn change_row(frame: &mut Frame, entry: &Entry, time: &Markup) -> Markup {
         div.change.(verb.replace(' ', "-")) id={ "change-" (change.id) } {
             span.health.(tone) { (icon(icon_name)) }
             div.grow {
-                strong { (change.user) } " " (verb) " "
+                strong title=(change.user) { (user_name(&change.user)) } " " (verb) " "
                 (object_link(frame, group, &change.kind, &key.namespace, &key.name))
                 small.muted {
                     "Change " (change.id)

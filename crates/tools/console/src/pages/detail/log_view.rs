@@ -14,7 +14,7 @@ use crate::cluster::history;
 use crate::cluster::reflector::Snapshot;
 use crate::frame::Frame;
 use crate::health::container_statuses;
-use crate::logs::{ContainerState, LogSource};
+use crate::logs::{ContainerState, LineSelection, LogSource, MAX_TAIL_LINES};
 use crate::object::Object;
 use crate::route::Route;
 use crate::widgets::{count, filter_field, placeholder, table_card};
@@ -68,13 +68,32 @@ pub(super) fn render(frame: &mut Frame, route: &Route, snapshot: &Snapshot) -> M
                     (count(total, "container"))
                 }
             }
-            (log_area())
+            (log_area(frame, route))
         }
     }
 }
 
-fn log_area() -> Markup {
+fn log_area(frame: &Frame, route: &Route) -> Markup {
+    let tail = LineSelection::of(route).tail;
+    let is_filtered = !route.parameter("q").is_empty();
+
+    let mut sources = Vec::from_iter(frame.log_sources.keys());
+    sources.sort_by_key(|source| (&source.pod, &source.container));
+
     html! {
+        div.row.note.filtered[is_filtered] {
+            span.grow {
+                @if is_filtered { "The matches in the whole logs." }
+                @else { "Each log starts with its last " (tail) " lines." }
+                span #log-overflow data-client-owned {}
+            }
+            @if !is_filtered && tail < MAX_TAIL_LINES {
+                a.reference href=(route.with("lines", &(tail * 4).to_string())) { "Show earlier lines" }
+            }
+            button type="button" data-download=(serde_json::to_string(&sources).unwrap_or_default()) {
+                "Download"
+            }
+        }
         div #log data-client-owned role="log" aria-live="off" aria-label="Log lines" tabindex="0" {}
     }
 }
@@ -126,7 +145,7 @@ pub(super) fn of_deleted_pod(
                 }
                 (filter_field(route, "q", "search", "Filter lines"))
             }
-            (log_area())
+            (log_area(frame, route))
         }
     })
 }
