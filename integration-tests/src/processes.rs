@@ -47,7 +47,7 @@ pub fn repo_path(path: &str) -> PathBuf {
 }
 
 impl DaemonProcesses {
-    /// Generates certificates and the configuration file as described in docs/operations/install.md.
+    /// Generates certificates and the configuration file as described in docs/operations/daemons.md.
     ///
     /// # Errors
     ///
