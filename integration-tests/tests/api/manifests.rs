@@ -173,3 +173,30 @@ async fn wait_for_rollout_succeeds_only_if_the_rollout_completes() {
     fixture.set_deployment_status(json!({"conditions": [stalled]})).await;
     assert_eq!(outcome(None).await.unwrap_err().code(), Code::FailedPrecondition);
 }
+
+#[tokio::test]
+async fn dry_run_builds_on_the_earlier_objects_of_its_manifest() {
+    const POD_IN_NEW_NAMESPACE: &str = "
+{apiVersion: v1, kind: Namespace, metadata: {name: new, labels: {pod-security.kubernetes.io/enforce: LEVEL}}}
+---
+{apiVersion: v1, kind: ServiceAccount, metadata: {name: app, namespace: new}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: a, namespace: new}, spec: {serviceAccountName: app, containers: [{name: c, image: i}]}}";
+
+    let fixture = Fixture::start().await;
+    let apply = async |level: &str, options: pb::Options| {
+        let manifest = POD_IN_NEW_NAMESPACE.replace("LEVEL", level);
+        let message = pb::ApplyRequest { manifest, options: Some(options), ..Default::default() };
+        fixture.manifests.clone().apply(message).await.map(drop).map_err(|status| status.code())
+    };
+
+    let dry_run = pb::Options { dry_run: true, ..Default::default() };
+    assert_eq!(apply("baseline", dry_run.clone()).await, Ok(()));
+    assert_eq!(apply("restricted", dry_run).await, Err(Code::PermissionDenied));
+
+    let real = pb::Options { assumed: vec!["{}".into()], ..Default::default() };
+    assert_eq!(apply("baseline", real).await, Err(Code::InvalidArgument));
+
+    let namespace = Call::get("v1/namespaces", "", "new");
+    assert_eq!(fixture.admin.send(Frontend::Rest, &namespace).await.code, 404);
+}

@@ -12,6 +12,8 @@ node_field() { kubectl get node "$1" -o "jsonpath={$2}"; }
 
 configure() {
     echo '10.83.0.1 registry.example' >>/etc/hosts
+    # Flannel takes the interface of the default route. No host has this address.
+    ip route add default via 10.83.0.254
     mkdir -p /etc/ironclad
     cat >/etc/ironclad/ironclad.toml <<'TOML'
 [node-agent]
@@ -92,7 +94,9 @@ kill $!
 echo "# Flannel connects the pods"
 run load_flannel
 sed 's/"EnableNFTables": false/"EnableNFTables": true/' "$FLANNEL_MANIFEST" | kubectl apply -f -
-kubectl wait --timeout 180s --for condition=Ready node/n1 node/n2
+kubectl -n kube-flannel rollout status --timeout 90s daemonset/kube-flannel-ds ||
+    { kubectl -n kube-flannel logs --tail 20 --selector app=flannel && false; }
+kubectl wait --timeout 60s --for condition=Ready node/n1 node/n2
 on n1 create_pod one 'nodeName: n1' 'imagePullPolicy: IfNotPresent'
 on n1 create_pod two 'nodeName: n2' 'imagePullPolicy: IfNotPresent'
 on n1 expose one 30001
