@@ -2,6 +2,7 @@
 
 mod apps;
 mod browser;
+mod hosts;
 mod kinds;
 mod pages;
 mod running_pods;

@@ -65,7 +65,7 @@ pub(crate) fn trials() -> Vec<Trial> {
 }
 
 /// Returns where `deploy/packages.sh` installs rclone, the S3 server.
-fn rclone() -> PathBuf {
+pub(crate) fn rclone() -> PathBuf {
     host::cache_path("ironclad-rclone/bin/rclone")
 }
 
@@ -442,10 +442,10 @@ fn backs_up_before_upgrade() -> anyhow::Result<()> {
 }
 
 /// An S3 server that keeps its buckets in a directory. It is killed when dropped.
-struct S3Server(Child);
+pub(crate) struct S3Server(Child);
 
 impl S3Server {
-    fn start(dir: &Path, address: &str) -> anyhow::Result<Self> {
+    pub(crate) fn start(dir: &Path, address: &str) -> anyhow::Result<Self> {
         let mut command = command_with_pdeathsig(&rclone().to_string_lossy());
         command.args(["serve", "s3", "--config", "", "--addr", address]);
         command.arg(format!("--auth-key={S3_KEY_ID},{S3_SECRET}")).arg(dir).stderr(Stdio::null());
@@ -460,14 +460,19 @@ impl Drop for S3Server {
     }
 }
 
+/// Returns the section that sends backups to `s3://bucket/lab` on an [`S3Server`].
+pub(crate) fn s3_settings(address: &str) -> String {
+    format!(
+        "[backup.s3]\nurl = 's3://bucket/lab'\nendpoint = 'http://{address}'\n\
+         access_key_id = '{S3_KEY_ID}'\nsecret_access_key = '{S3_SECRET}'\n"
+    )
+}
+
 fn schedule_uploads() -> anyhow::Result<()> {
     let buckets = tempfile::tempdir()?;
     fs::create_dir(buckets.path().join("bucket"))?;
     let address = format!("127.0.0.1:{}", integration_tests::ports::reserve()?);
-    let s3_settings = format!(
-        "[backup.s3]\nurl = 's3://bucket/lab'\nendpoint = 'http://{address}'\n\
-         access_key_id = '{S3_KEY_ID}'\nsecret_access_key = '{S3_SECRET}'\n"
-    );
+    let s3_settings = s3_settings(&address);
 
     let key = ::host::settings::RecoveryKey::generate();
     let recipient = &key.recipient;

@@ -116,7 +116,7 @@ fn netns_lab() -> anyhow::Result<()> {
 }
 
 /// A host that has joined the cluster. It is purged when dropped.
-struct JoinedHost {
+pub(crate) struct JoinedHost {
     host: NetnsHost,
     dir: tempfile::TempDir,
     /// Environment variables that skew its clock.
@@ -125,7 +125,7 @@ struct JoinedHost {
 
 impl JoinedHost {
     /// Joins with the command printed by `ironclad token create`.
-    fn new(name: &str, host: NetnsHost, command: &str) -> anyhow::Result<Self> {
+    pub(crate) fn new(name: &str, host: NetnsHost, command: &str) -> anyhow::Result<Self> {
         Self::with_clock_skew(name, host, command, 0)
     }
 

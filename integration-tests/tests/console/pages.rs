@@ -25,7 +25,7 @@ pub(super) fn trials() -> Vec<Trial> {
     missing
         .extend((!host::command_succeeds("/bin/busybox", &["true"])).then_some("busybox-static"));
 
-    host::trials_unless_missing(
+    let mut trials = host::trials_unless_missing(
         &missing,
         vec![
             ("root_node_console_shows_and_operates_workloads", workloads),
@@ -34,7 +34,13 @@ pub(super) fn trials() -> Vec<Trial> {
             }),
             ("root_console_lists_edits_and_protects_objects", objects),
         ],
-    )
+    );
+
+    missing.extend((!std::path::Path::new("/usr/bin/pebble").exists()).then_some("pebble"));
+    missing.extend((!crate::cluster::backup::rclone().exists()).then_some("rclone"));
+    let name = "root_node_console_fails_over_and_shows_a_bucket_and_acme";
+    trials.push(host::trial_unless_missing(&missing, name, || host::block_on(super::hosts::run())));
+    trials
 }
 
 fn workloads() -> anyhow::Result<()> {
