@@ -44,7 +44,7 @@ fn settings(dir: &Path) -> String {
     let recipient = ::host::settings::RecoveryKey::generate().recipient;
     format!(
         "[backup]\nrecipients = ['{recipient}']\n{}\n[ingress.acme]\nemail = 'admin@shop.test'\n\
-         directory = 'https://{ACME_ADDRESS}/dir'\nca_file = '{}/tls.crt'\n",
+         directory = 'https://{ACME_ADDRESS}/dir'\nca_file = '{}/tls.crt'\nself_check = false\n",
         s3_settings(S3_ADDRESS),
         dir.display()
     )

@@ -12,8 +12,6 @@ node_field() { kubectl get node "$1" -o "jsonpath={$2}"; }
 
 configure() {
     echo '10.83.0.1 registry.example' >>/etc/hosts
-    # Flannel takes the interface of the default route. No host has this address.
-    ip route add default via 10.83.0.254
     mkdir -p /etc/ironclad
     cat >/etc/ironclad/ironclad.toml <<'TOML'
 [node-agent]
@@ -61,7 +59,8 @@ load_flannel() {
     mapfile -t images < <(sed -n 's/^ *image: //p' "$FLANNEL_MANIFEST" | sort -u)
     mkdir -p "$ROOTFS/opt/bin"
     add_shell
-    add_binaries /usr/sbin/nft
+    add_binaries /usr/sbin/{nft,iptables,ip6tables}
+    add_directories /usr/lib/*/xtables
     add_libraries "$GO_DIR"/bin/{flannel,cni-plugin}
     cp "$GO_DIR/bin/flannel" "$ROOTFS/opt/bin/flanneld"
     cp "$GO_DIR/bin/install_conf" "$ROOTFS/opt/bin/install-conf"
