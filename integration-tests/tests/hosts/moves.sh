@@ -117,8 +117,8 @@ run remote volume move db --to n2
 
 echo "# the worker is lost"
 kubectl cordon n1
-create_claim scratch local-path 1Gi && start_database scratch && connect scratch
-kubectl annotate pvc scratch ironclad.io/backup=false
+create_claim scratch local-path 1Gi && kubectl annotate pvc scratch ironclad.io/backup=false
+start_database scratch && connect scratch
 kubectl uncordon n1
 connect db && start_load && mark_recovery_point
 run on n1 ironclad backup create
