@@ -27,7 +27,7 @@ use testkit::wait::{eventually, eventually_within};
 use crate::cluster::multi_node::config_map;
 
 const DAY_S: i64 = 86400;
-const DISK_MOUNT_OPTIONS: &str = "size=800m";
+const DISK_MOUNT_OPTIONS: &str = "size=800m,nr_inodes=30000";
 
 /// Time allowed for the cluster to notice that the disk is full or has space again.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(45);
@@ -39,14 +39,50 @@ pub(crate) const LOW_FREE_BYTES: u64 = 32 << 20;
 const DISK_FULL_DURATION: Duration = Duration::from_secs(12);
 
 pub(crate) fn trials() -> Vec<Trial> {
-    host::trials(vec![("root_node_recovers_from_a_full_disk", || {
-        let dir = tempfile::tempdir()?;
-        let disk = dir.path().display().to_string();
-        host::output("mount", &["-t", "tmpfs", "-o", DISK_MOUNT_OPTIONS, "disk", &disk])?;
-        let result = host::block_on(recovers_from_full_disk(dir.path()));
-        host::output("umount", &[&disk])?;
-        result
-    })])
+    host::trials(vec![
+        ("root_node_recovers_from_a_full_disk", || {
+            on_small_disk(|disk| host::block_on(recovers_from_full_disk(disk)))
+        }),
+        ("root_restarts_without_free_blocks_or_inodes", || {
+            on_small_disk(|disk| host::block_on(restarts_on_exhausted_disk(disk)))
+        }),
+    ])
+}
+
+fn on_small_disk(test: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let disk = dir.path().display().to_string();
+    host::output("mount", &["-t", "tmpfs", "-o", DISK_MOUNT_OPTIONS, "disk", &disk])?;
+    let result = test(dir.path());
+    host::output("umount", &[&disk])?;
+    result
+}
+
+async fn restarts_on_exhausted_disk(disk: &Path) -> anyhow::Result<()> {
+    let cluster = Cluster::from_dir(disk.join("data")).with_args(&["--no-node"]);
+    cluster.up()?;
+    cluster.client()?.create(&config_map("before")).await?;
+    let is_serving = async || Ok(cluster.client()?.get::<ConfigMap>("default", "before").await?);
+
+    // The restarted process reports its saved flags to a log that cannot grow.
+    let fill = "fallocate --length $(df --output=avail -B1 $0 | tail -n 1) $0/filler
+                ! cat /dev/zero >>$0/data/ironclad.log";
+    host::output("sh", &["-c", fill, &disk.to_string_lossy()])?;
+    let pid_file = cluster.dir().join("ironclad.pid");
+    let crashed = host::read_pid(&pid_file)?;
+    host::kill(&[crashed])?;
+    eventually("the watchdog restarts the cluster", async || {
+        ensure!(host::read_pid(&pid_file)? != crashed);
+        is_serving().await
+    })
+    .await?;
+
+    std::fs::remove_file(disk.join("filler"))?;
+    cluster.run_cli(&["down"])?;
+    let created = (0..).take_while(|number| File::create(disk.join(format!("{number}"))).is_ok());
+    ensure!(created.count() > 0);
+    cluster.up()?;
+    is_serving().await.map(drop)
 }
 
 /// Returns libfaketime variables that shift the clock by `ahead_s` seconds. containerd is

@@ -130,14 +130,13 @@ fn parse(arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
 
 /// Prints what the host libraries report.
 fn print_report(message: host::report::Message<'_>) {
-    match message {
-        host::report::Message::Progress(text) => daemon::outln!("{text}"),
-        // The log may be on a full disk, where `eprintln!` would panic.
-        host::report::Message::Warning(text) => {
-            let line = format!("warning: {text}\n");
-            let _ignored = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
-        }
-    }
+    use std::io::Write as _;
+
+    // The output may be a log on a full disk, which must not stop the work.
+    let _ignored = match message {
+        host::report::Message::Progress(text) => writeln!(std::io::stdout(), "{text}"),
+        host::report::Message::Warning(text) => writeln!(std::io::stderr(), "warning: {text}"),
+    };
 }
 
 fn main() -> ExitCode {

@@ -18,21 +18,32 @@ pub const MARKER_FILE: &str = ".ironclad-data-dir";
 
 /// Directories that Ironclad creates in a data directory, in the order in which a purge deletes
 /// them. The PKI is last: while it exists, an interrupted purge cannot be started as a new cluster.
-pub const MANAGED_DIRECTORIES: [&str; 9] =
-    ["node", "proxy", "wireguard", "plan", "history", "releases", "upgrade", "store", "pki"];
+pub const MANAGED_DIRECTORIES: [&str; 10] = [
+    "node",
+    "spare",
+    "proxy",
+    "wireguard",
+    "plan",
+    "history",
+    "releases",
+    "upgrade",
+    "store",
+    "pki",
+];
 
 /// The names, without their extensions, of what Ironclad creates in each managed directory.
-const MANAGED_ENTRIES: [(&str, &str); 11] = [
+const MANAGED_ENTRIES: [(&str, &str); 12] = [
     (
         "node",
         "containerd deleted-pod-logs device-plugins dns-zone exec logs network pins plugins \
-         plugins_registry pods pulls registry resource_claims routes",
+         plugins_registry pod-resources pods pulls registry resource_claims routes",
     ),
     (
         "plan",
         "apiserver apiserver-urls applied backup-secrets controller-manager dns host-agent ingress \
          ironclad node-agent proxy restart scheduler store store-urls",
     ),
+    ("spare", "inodes"),
     ("proxy", "load-balancer-ports peers"),
     ("wireguard", "enforced keys report"),
     ("history", "journal"),

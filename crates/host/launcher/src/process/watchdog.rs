@@ -55,8 +55,10 @@ async fn watch(data_dir: &DataDir) -> anyhow::Result<ExitStatus> {
     }
 
     // Without the file, `down` could not cancel a restart, so there is none.
-    data_dir.make_room_to_start();
-    let pid_file = PidFile::create(data_dir.watchdog_pid_file());
+    let pid_file = PidFile::create(data_dir.watchdog_pid_file()).or_else(|_| {
+        data_dir.make_room_to_start();
+        PidFile::create(data_dir.watchdog_pid_file())
+    });
     if let Err(error) = &pid_file {
         host::warning!("the cluster will not be restarted after a crash: {error:#}");
     }
