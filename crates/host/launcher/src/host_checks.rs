@@ -110,12 +110,14 @@ impl HostChecker {
 
         let mut shortages = Vec::new();
         for (device, (usage, path)) in tokio::task::spawn_blocking(measure).await.ok()? {
+            let volumes = self.largest_volume.as_mut().filter(|own| own.is_on(device));
             let Some(shortage) = self.disks.entry(device).or_default().observe(usage) else {
+                volumes.into_iter().for_each(LargestVolume::forget);
                 continue;
             };
             shortages.push(format!("the disk of {} {shortage}", path.display()));
 
-            if let Some(volumes) = self.largest_volume.as_mut().filter(|own| own.is_on(device)) {
+            if let Some(volumes) = volumes {
                 shortages.extend(volumes.describe(time).await);
             }
         }

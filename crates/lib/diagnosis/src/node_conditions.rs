@@ -22,8 +22,8 @@ pub const NODE_FAULTS: [NodeFault; 5] = [
     },
     NodeFault {
         condition: "DiskPressure",
-        predicate: "is low on disk space",
-        advice: "Free disk space on the host",
+        predicate: "is low on disk space or inodes",
+        advice: "Delete files on the host. 'ironclad why' without an object names the largest volume",
     },
     NodeFault {
         condition: "PIDPressure",

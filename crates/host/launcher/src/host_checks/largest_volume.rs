@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::task::JoinHandle;
 
@@ -27,20 +27,39 @@ pub(super) struct LargestVolume {
     measuring: Option<JoinHandle<Option<String>>>,
     /// On the monotonic clock.
     measured_at: Option<Duration>,
+    /// The modification time of `root`, which changes when a volume is created or deleted.
+    volumes_changed_at: Option<SystemTime>,
     description: Option<String>,
 }
 
 impl LargestVolume {
     pub(super) fn new(root: PathBuf) -> Self {
-        Self { root, measuring: None, measured_at: None, description: None }
+        Self {
+            root,
+            measuring: None,
+            measured_at: None,
+            volumes_changed_at: None,
+            description: None,
+        }
     }
 
     pub(super) fn is_on(&self, device: u64) -> bool {
         self.root.metadata().is_ok_and(|metadata| metadata.dev() == device)
     }
 
+    /// Drops the result, which would say nothing about the next shortage.
+    pub(super) fn forget(&mut self) {
+        *self = Self::new(std::mem::take(&mut self.root));
+    }
+
     /// Returns a clause about the largest volume, if there is one and it is known by now.
     pub(super) async fn describe(&mut self, now: Duration) -> Option<String> {
+        let changed_at = self.root.metadata().and_then(|metadata| metadata.modified()).ok();
+        if self.measuring.is_none() && changed_at != self.volumes_changed_at {
+            self.forget();
+            self.volumes_changed_at = changed_at;
+        }
+
         if self.measuring.is_none() && self.measured_at.is_none_or(|time| now > time + MAX_AGE) {
             let root = self.root.clone();
             self.measuring = Some(tokio::task::spawn_blocking(move || describe(&measure(&root))));
@@ -106,5 +125,19 @@ mod tests {
             describe(&measure(root.path())).unwrap(),
             "its largest volume is that of claim shop/db, with 3 MiB, and mail/spool has 10 files"
         );
+    }
+
+    #[tokio::test]
+    async fn deleted_volume_is_no_longer_named() {
+        let root = tempfile::tempdir().unwrap();
+        let volume = root.path().join("pvc-1_shop_db");
+        std::fs::create_dir(&volume).unwrap();
+        std::fs::File::open(&root).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+
+        let mut largest = LargestVolume::new(root.path().to_owned());
+        while largest.describe(Duration::ZERO).await.is_none() {}
+
+        std::fs::remove_dir(volume).unwrap();
+        assert_eq!(largest.describe(Duration::ZERO).await, None);
     }
 }
