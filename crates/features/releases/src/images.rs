@@ -43,6 +43,11 @@ pub struct ImagePull<'a> {
     names: Vec<String>,
 }
 
+/// Leaves out the start of a back-off message, where Kubernetes names the helper's own image.
+fn pull_failure(message: &str) -> String {
+    printable(message.split_once(": ErrImagePull: ").map_or(message, |(_, cause)| cause))
+}
+
 fn slot(index: usize) -> String {
     format!("image-{index}")
 }
@@ -118,7 +123,7 @@ impl<'a> ImagePull<'a> {
             let status = containers(&self.helper.pod).find(|container| container.name == slot);
             let result =
                 match status.and_then(|container| container.state.as_ref()?.waiting.clone()) {
-                    Some(waiting) => Err(printable(&waiting.message.unwrap_or_default())),
+                    Some(waiting) => Err(pull_failure(&waiting.message.unwrap_or_default())),
                     None => read(self.project, self.helper.container(&slot), &slot)
                         .await
                         .map_err(|error| error.to_string()),
