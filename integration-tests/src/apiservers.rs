@@ -289,6 +289,20 @@ impl Target {
     ///
     /// Fails if the certificates are unusable.
     pub fn new(address: &str, pki: &Path, name: &str, alpn: &str) -> anyhow::Result<Self> {
+        Self::with_identity(address, pki, Some(name), alpn)
+    }
+
+    /// Like [`Self::new`], with a client certificate only if there is a `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a certificate cannot be read.
+    pub fn with_identity(
+        address: &str,
+        pki: &Path,
+        name: Option<&str>,
+        alpn: &str,
+    ) -> anyhow::Result<Self> {
         daemon::net::tls::install_provider();
         let file = |name: &str| std::fs::read(pki.join(name));
         let mut roots = rustls::RootCertStore::empty();
@@ -297,13 +311,18 @@ impl Target {
             roots.add(ca?)?;
         }
 
-        let chain = file(&format!("{name}.crt"))?;
-        let chain = CertificateDer::pem_slice_iter(&chain).collect::<Result<_, _>>()?;
-        let key = PrivateKeyDer::from_pem_slice(&file(&format!("{name}.key"))?)?;
-        let mut config = rustls::ClientConfig::builder_with_provider(daemon::net::tls::provider())
+        let builder = rustls::ClientConfig::builder_with_provider(daemon::net::tls::provider())
             .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_client_auth_cert(chain, key)?;
+            .with_root_certificates(roots);
+        let mut config = match name {
+            Some(name) => {
+                let chain = file(&format!("{name}.crt"))?;
+                let chain = CertificateDer::pem_slice_iter(&chain).collect::<Result<_, _>>()?;
+                let key = PrivateKeyDer::from_pem_slice(&file(&format!("{name}.key"))?)?;
+                builder.with_client_auth_cert(chain, key)?
+            }
+            None => builder.with_no_client_auth(),
+        };
 
         config.alpn_protocols = vec![alpn.as_bytes().to_vec()];
         Ok(Self { address: address.to_owned(), tls: Arc::new(config).into() })

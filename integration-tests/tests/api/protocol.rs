@@ -8,7 +8,7 @@ use bytes::{Buf as _, Bytes};
 use futures::StreamExt as _;
 use http_body_util::BodyExt as _;
 use hyper::Method;
-use integration_tests::apiservers::{ApiServers, RestClient, WatchStream};
+use integration_tests::apiservers::{ApiServers, RestClient, Target, WatchStream};
 use integration_tests::host;
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
@@ -156,8 +156,8 @@ async fn watch_works_over_websocket_with_bearer_subprotocol() {
         let offer = format!("base64url.bearer.authorization.k8s.io.{token}, base64.binary.k8s.io");
         request.headers_mut().insert("sec-websocket-protocol", offer.parse().unwrap());
 
-        let stream = servers.target(0, "http/1.1").unwrap().dial().await.unwrap();
-        tokio_tungstenite::client_async(request, stream).await
+        let target = Target::with_identity(&servers.address(0), &servers.pki(), None, "http/1.1");
+        tokio_tungstenite::client_async(request, target.unwrap().dial().await.unwrap()).await
     };
     assert!(open("barley").await.unwrap_err().to_string().contains("401"));
 
