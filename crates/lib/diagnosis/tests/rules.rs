@@ -34,6 +34,8 @@ struct FakeCluster {
     created: Option<ObjectRef>,
     /// The object that was updated then.
     updated: Option<ObjectRef>,
+    /// The path of the field that this changed, if not `spec`.
+    updated_field: Option<&'static str>,
     log: Option<&'static str>,
     /// Whether the node has a newer container than the status shows, which has logged nothing yet.
     is_restarting: bool,
@@ -124,6 +126,7 @@ impl ClusterReader for FakeCluster {
         if self.updated.as_ref() == Some(object) {
             return Ok(vec![diagnosis::Change {
                 kind: diagnosis::ChangeKind::Updated,
+                fields: vec![self.updated_field.unwrap_or("spec").to_owned()],
                 ..creation
             }]);
         }

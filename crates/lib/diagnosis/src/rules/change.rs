@@ -166,8 +166,20 @@ fn is_relevant(
         ChangeKind::Updated if finding.reason == "CertificateExpiring" => false,
         // Only their agents change these.
         ChangeKind::Updated if object.kind.group == kinds::GROUP => false,
-        ChangeKind::Updated => !is_missing(),
+        ChangeKind::Updated => {
+            !is_missing() && change.fields.iter().any(|field| can_break(object, field))
+        }
     }
+}
+
+/// Returns whether the cluster acts on a field. Most labels and annotations only describe an object.
+fn can_break(object: &ObjectRef, field: &str) -> bool {
+    if field.starts_with("metadata.labels") {
+        return matches!(&*object.kind.kind, "Namespace" | "Node" | "Pod");
+    }
+    let is_option = ["kubernetes.io/", "ironclad.io/"].iter().any(|domain| field.contains(domain));
+    !field.starts_with("metadata.annotations")
+        || (is_option && !field.contains("kubectl.kubernetes.io/"))
 }
 
 /// Returns whether a finding began with a change, as far as its objects tell.

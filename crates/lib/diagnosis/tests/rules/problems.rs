@@ -644,6 +644,29 @@ fn full_disk_is_not_blamed_on_a_change_of_the_node() {
 }
 
 #[test]
+fn wrong_port_is_the_fault_of_the_ingress_and_not_of_its_labels() {
+    for (field, is_blamed) in [
+        ("spec.defaultBackend.service.port.number", true),
+        ("metadata.annotations.nginx.ingress.kubernetes.io/backend-protocol", true),
+        ("metadata.annotations.owner", false),
+        ("metadata.labels.team", false),
+    ] {
+        let mut cluster = FakeCluster { updated_field: Some(field), ..FakeCluster::default() };
+        cluster.add("Service/shop/web", json!({"spec": {"ports": [{"port": 80}]}}));
+        let backend = json!({"service": {"name": "web", "port": {"number": 81}}});
+        let spec = json!({"spec": {"defaultBackend": backend}});
+        let ingress = cluster.add("Ingress.networking.k8s.io/shop/web", spec);
+        cluster.updated = Some(ingress.clone());
+
+        let findings = diagnosis::diagnose(&cluster, &ingress, NOW).result.findings;
+        let finding = findings.iter().find(|finding| finding.reason == "ServicePortNotFound");
+        let finding = finding.unwrap();
+        assert_eq!(finding.root, ingress);
+        assert_eq!(format!("{:?}", finding.fixes).contains("ironclad undo"), is_blamed, "{field}");
+    }
+}
+
+#[test]
 fn errors_right_after_a_host_falls_silent_are_its_problem() {
     for (age, is_effect) in [(15, false), (40, true), (100, false)] {
         let build = || FakeCluster {
