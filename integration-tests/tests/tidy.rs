@@ -128,6 +128,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "node-agent",
         &[
+            "config-file",
             "file-transfer",
             "local-storage",
             "oci",
@@ -289,6 +290,7 @@ const CRATES: &[(&str, &[&str])] = &[
         "sandbox",
         &[
             "access-grants",
+            "api",
             "apimachinery",
             "apiserver",
             "auth",

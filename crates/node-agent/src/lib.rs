@@ -46,6 +46,7 @@ mod startup;
 mod static_pods;
 pub mod stats;
 mod status_manager;
+mod token_request;
 mod unix_server;
 mod usage_history;
 pub mod volumes;

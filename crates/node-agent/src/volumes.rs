@@ -38,7 +38,7 @@ use client::local_volumes::{self, LocalVolume, VolumeFormat};
 use client::{Client, EventType, Key, Recorder, Subresource};
 use daemon::{Clock, Context, Tasks};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
+use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{
     Container, ObjectReference, Pod, ServiceAccount, ServiceAccountTokenProjection, Volume,
     VolumeDevice, VolumeMount,
@@ -56,7 +56,8 @@ use crate::pod::env::{self, EnvSources};
 use crate::pod::limits::SetupError;
 use crate::pod::node_info::NodeInfo;
 use crate::pod::runtime_config::{Device, Mount, Propagation, resolve_recursive_read_only};
-use crate::pod::{WaitingReason, is_projected, name, namespace, uid};
+use crate::pod::{WaitingReason, is_projected, namespace, uid};
+use crate::token_request::pod_token_request;
 use csi::registry::CsiDriverRegistry;
 use error::VolumeError;
 use pod_certificate::PodCertificate;
@@ -870,22 +871,6 @@ impl VolumeManager {
         let refresh_at = now.checked_add(lifetime).map_err(VolumeError::TokenLifetime)?;
         Ok(CachedToken { token: text.into_bytes(), refresh_at, expires_at: expires.0 })
     }
-}
-
-/// Returns the request for a token that is bound to `pod`. Without an audience, it is for the API server.
-pub(crate) fn pod_token_request(pod: &Pod, audience: Option<&str>, seconds: i64) -> TokenRequest {
-    let spec = TokenRequestSpec {
-        attestations: None,
-        audiences: Some(audience.into_iter().map(str::to_owned).collect()),
-        expiration_seconds: Some(seconds),
-        bound_object_ref: Some(BoundObjectReference {
-            api_version: Some("v1".to_owned()),
-            kind: Some("Pod".to_owned()),
-            name: Some(name(pod).to_owned()),
-            uid: Some(uid(pod).to_owned()),
-        }),
-    };
-    TokenRequest { spec: Some(spec), ..TokenRequest::default() }
 }
 
 /// Returns the containerd snapshot key of an image volume.

@@ -9,6 +9,8 @@ use regex::Regex;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 
+use crate::qos::{has_pod_level_resources, is_pod_level_resource};
+
 /// Sets the defaults of a Pod.
 pub fn default_pod(pod: &mut Value) {
     drop_init_container_annotations(pod);
@@ -219,18 +221,6 @@ pub fn default_pod_level_resources(spec: &mut Value) {
             spec.set_at(&["resources", "limits", key], request.max(*total).to_string());
         }
     }
-}
-
-/// Returns whether a pod has a request or a limit of its own. Upstream: `IsPodLevelResourcesSet`.
-pub fn has_pod_level_resources(spec: &Value) -> bool {
-    let lists = ["requests", "limits"].into_iter();
-    lists
-        .flat_map(|list| spec["resources"][list].members())
-        .any(|(key, _)| is_pod_level_resource(key))
-}
-
-fn is_pod_level_resource(key: &str) -> bool {
-    matches!(key, "cpu" | "memory") || key.starts_with("hugepages-")
 }
 
 fn default_container(container: &mut Value) {

@@ -8,7 +8,7 @@ use apimachinery::value::Value;
 /// requests and limits.
 pub fn qos_class(spec: &Value) -> &'static str {
     let pod_level = &spec["resources"];
-    let resource_blocks: Vec<&Value> = if crate::pod_defaults::has_pod_level_resources(spec) {
+    let resource_blocks: Vec<&Value> = if has_pod_level_resources(spec) {
         vec![pod_level]
     } else {
         let lists = [&spec["containers"], &spec["initContainers"]];
@@ -41,4 +41,16 @@ pub fn qos_class(spec: &Value) -> &'static str {
         (true, true) => "Guaranteed",
         (true, false) => "Burstable",
     }
+}
+
+/// Returns whether a pod has a request or a limit of its own. Upstream: `IsPodLevelResourcesSet`.
+pub(crate) fn has_pod_level_resources(spec: &Value) -> bool {
+    let lists = ["requests", "limits"].into_iter();
+    lists
+        .flat_map(|list| spec["resources"][list].members())
+        .any(|(key, _)| is_pod_level_resource(key))
+}
+
+pub(crate) fn is_pod_level_resource(key: &str) -> bool {
+    matches!(key, "cpu" | "memory") || key.starts_with("hugepages-")
 }

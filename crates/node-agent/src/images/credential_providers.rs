@@ -21,7 +21,7 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 
 use crate::pod::{namespace, uid};
-use crate::volumes::pod_token_request;
+use crate::token_request::pod_token_request;
 use config::{GoDuration, PROTOCOL_VERSION, ProviderConfig, TokenAttributes, TokenCacheType};
 
 /// How long a provider may run, as upstream.
