@@ -27,6 +27,7 @@ pub(super) async fn run() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     fs::write(cluster.dir().join("ironclad.toml"), settings(dir))?;
     let session = Session::start(cluster).await?;
+    let _others = [join(&session, 2)?, join(&session, 3)?];
 
     // Only with the data directory does the console know the host's files and the other servers.
     let mut command = command_with_pdeathsig(&binary_path("ironclad")?.to_string_lossy());
@@ -38,6 +39,13 @@ pub(super) async fn run() -> anyhow::Result<()> {
     missing_certificate_is_replaced_by_an_issued_one(&session).await?;
     open_page_follows_another_api_server(&session).await?;
     session.browser.check_faults().await
+}
+
+fn join(session: &Session, number: u8) -> anyhow::Result<JoinedHost> {
+    let port = format!("port{number}");
+    let namespace = NetnsHost::new(&port, &format!("10.77.0.{number}/24"))?;
+    host::output("ip", &["link", "set", &port, "master", "switch"])?;
+    JoinedHost::new(&format!("n{number}"), namespace, &session.cli("token create --control-plane")?)
 }
 
 fn settings(dir: &Path) -> String {
@@ -91,15 +99,6 @@ async fn missing_certificate_is_replaced_by_an_issued_one(session: &Session) -> 
 }
 
 async fn open_page_follows_another_api_server(session: &Session) -> anyhow::Result<()> {
-    let command = session.cli("token create --control-plane")?;
-    let join = |number: u8| {
-        let port = format!("port{number}");
-        let namespace = NetnsHost::new(&port, &format!("10.77.0.{number}/24"))?;
-        host::output("ip", &["link", "set", &port, "master", "switch"])?;
-        JoinedHost::new(&format!("n{number}"), namespace, &command)
-    };
-    let _others = [join(2)?, join(3)?];
-
     let browser = &session.browser;
     browser.open("/resources/namespaces").await?;
     browser.sees("td", "kube-system").await?;
