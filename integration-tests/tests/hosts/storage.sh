@@ -183,7 +183,11 @@ add_difficult_files() (
     echo linked >first && ln first second && chown 123:456 first && chmod 4750 first
     setfattr --name user.color --value blue first
     truncate --size 200M sparse && echo end >>sparse
-    ln -s /etc outside && ln -s $'caf\xe9' latin1 && mkfifo pipe
+    ln -s /etc outside && ln -s $'caf\xe9' latin1 && mkfifo pipe && ln pipe second-pipe
+    setfattr --no-dereference --name trusted.color --value red outside
+    setfattr --name $'user.caf\xe9' --value black sparse
+    touch --date @10000000000 future
+    perl -MSocket -e 'socket S, AF_UNIX, SOCK_STREAM, 0; bind S, pack_sockaddr_un "socket" or die'
 )
 
 check_difficult_files() (
@@ -192,6 +196,10 @@ check_difficult_files() (
     prints '^blue$' getfattr --only-values --name user.color second
     prints '^/etc$' readlink outside
     [ "$(readlink latin1)" = $'caf\xe9' ]
+    prints '^red$' getfattr --no-dereference --only-values --name trusted.color outside
+    prints '^black$' getfattr --only-values --name $'user.caf\xe9' sparse
+    prints '^10000000000$' stat --format %Y future
+    test -S socket -a pipe -ef second-pipe
     [ -p pipe ] && [ "$(tail --bytes 4 sparse)" = end ] && (($(du -k sparse | cut -f1) < 10000))
 )
 

@@ -8,23 +8,19 @@
 //! swapping a directory for a symlink. Nothing else writes to the destination.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::ffi::{CStr, CString, OsString};
-use std::fs::{self, File, FileTimes, Metadata};
+use std::ffi::OsString;
+use std::fs::{self, File, Metadata};
 use std::io;
-use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{
-    DirEntryExt as _, FileExt as _, MetadataExt as _, PermissionsExt as _, fchown, lchown,
-};
+use std::os::unix::fs::{DirEntryExt as _, FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use daemon::pacing::WritePacer;
 use nix::sys::inotify::WatchDescriptor;
-use rustix::fs::{
-    AtFlags, FallocateFlags, FileType, Mode, OFlags, SeekFrom, Timespec, Timestamps, XattrFlags,
-};
+use rustix::fs::{FallocateFlags, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 
+use crate::attributes::{Attributes, XATTR_BYTES, fd_path};
 use crate::changes::{ChangeTracker, Changes};
 use crate::error::{Error, Result};
 use crate::host::{self, if_exists};
@@ -38,11 +34,6 @@ const MAX_HOLE_BYTES: u64 = 1 << 40;
 const CHUNK_BYTES: usize = 1 << 20;
 /// What a disk is assumed to do for even the smallest file, as the bytes that it could write instead.
 const FILE_COST_BYTES: usize = 8 << 10;
-/// The kernel's limit on an extended attribute, and on the list of their names.
-const XATTR_BYTES: usize = 64 << 10;
-
-/// The label depends on where a file is, and the runtime sets it again.
-const SELINUX_LABEL: &CStr = c"security.selinux";
 
 /// Identifies one version of a file: any change updates its `ctime`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -392,7 +383,8 @@ impl Pass<'_> {
         if metadata.is_file() {
             self.copy_file(&File::open(fd_path(entry))?, destination)?;
         } else {
-            copy_special_file(entry, destination, &mut self.buffer[..XATTR_BYTES])?;
+            let buffer = &mut self.buffer[..XATTR_BYTES];
+            Attributes::read(entry, buffer)?.create(destination, buffer)?;
         }
 
         let inode = destination.symlink_metadata()?.ino();
@@ -470,79 +462,10 @@ impl Pass<'_> {
         Ok(copy.set_len(length)?)
     }
 
-    /// The order matters: changing the owner clears the setuid bit and file capabilities.
     fn copy_metadata(&mut self, source: &File, copy: &File) -> Result<()> {
-        let metadata = source.metadata()?;
-        fchown(copy, Some(metadata.uid()), Some(metadata.gid()))?;
-
-        copy_xattrs(source, copy, &mut self.buffer[..XATTR_BYTES])?;
-        copy.set_permissions(metadata.permissions())?;
-        let times = FileTimes::new().set_accessed(metadata.accessed()?);
-        Ok(copy.set_times(times.set_modified(metadata.modified()?))?)
+        let buffer = &mut self.buffer[..XATTR_BYTES];
+        Attributes::read(source, buffer)?.apply(copy, buffer)
     }
-}
-
-/// Recreates a symlink, socket, pipe or device node.
-fn copy_special_file(entry: &File, destination: &Path, buffer: &mut [u8]) -> Result<()> {
-    let metadata = entry.metadata()?;
-    if metadata.is_symlink() {
-        rustix::fs::symlink(rustix::fs::readlinkat(entry, "", Vec::new())?, destination)?;
-    } else {
-        let file_type = FileType::from_raw_mode(metadata.mode());
-        rustix::fs::mknodat(
-            rustix::fs::CWD,
-            destination,
-            file_type,
-            Mode::empty(),
-            metadata.rdev(),
-        )?;
-    }
-
-    lchown(destination, Some(metadata.uid()), Some(metadata.gid()))?;
-    let copy = rustix::fs::open(
-        destination,
-        OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
-        Mode::empty(),
-    )?;
-    copy_xattrs(entry, &copy.into(), buffer)?;
-    if !metadata.is_symlink() {
-        fs::set_permissions(destination, fs::Permissions::from_mode(metadata.mode()))?;
-    }
-
-    let times = Timestamps {
-        last_access: Timespec { tv_sec: metadata.atime(), tv_nsec: metadata.atime_nsec() },
-        last_modification: Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() },
-    };
-    Ok(rustix::fs::utimensat(rustix::fs::CWD, destination, &times, AtFlags::SYMLINK_NOFOLLOW)?)
-}
-
-/// Goes through `/proc`, which also works for an `O_PATH` descriptor, and ends at a symlink itself.
-fn copy_xattrs(source: &File, copy: &File, buffer: &mut [u8]) -> Result<()> {
-    let [source, copy] = [source, copy].map(fd_path);
-    let names = xattr_names(&source, buffer)?;
-    for stale in xattr_names(&copy, buffer)?.iter().filter(|name| !names.contains(name)) {
-        rustix::fs::removexattr(&copy, stale)?;
-    }
-
-    for name in &names {
-        match rustix::fs::getxattr(&source, name, &mut *buffer) {
-            Ok(size) => rustix::fs::setxattr(&copy, name, &buffer[..size], XattrFlags::empty())?,
-            Err(Errno::NODATA) => {}
-            Err(errno) => return Err(errno.into()),
-        }
-    }
-    Ok(())
-}
-
-fn xattr_names(file: &Path, buffer: &mut [u8]) -> Result<Vec<CString>> {
-    let size = match rustix::fs::listxattr(file, &mut *buffer) {
-        Err(Errno::OPNOTSUPP) => 0,
-        result => result?,
-    };
-
-    let names = buffer[..size].split_inclusive(|byte| *byte == 0);
-    let names = names.filter_map(|name| CStr::from_bytes_with_nul(name).ok());
-    Ok(names.filter(|name| *name != SELINUX_LABEL).map(CStr::to_owned).collect())
 }
 
 /// Deletes whatever is at `path` in the destination, whose depth is bounded.
@@ -554,11 +477,6 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns a path that leads to an open file, wherever it has moved.
-fn fd_path(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
-}
-
 /// Deletes the contents of a directory that no pod uses.
 pub(crate) fn clear(dir: &Path) -> Result<()> {
     fs::read_dir(dir)?.try_for_each(|entry| host::remove_tree(&entry?.path()))
@@ -566,8 +484,10 @@ pub(crate) fn clear(dir: &Path) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
     use std::sync::atomic::{AtomicBool, Ordering};
+
+    use rustix::fs::{AtFlags, Timespec, Timestamps, XattrFlags};
 
     use super::*;
 

@@ -1,13 +1,16 @@
 //! The errors of the storage driver. Users see the messages in events and in the CLI.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use client::local_volumes::{ACCEPT_DATA_LOSS, CREATE_ANNOTATION};
 use shell::command;
 use tonic::{Code, Status};
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// A status has room for only so much of a path that a pod has chosen.
+const MAX_PATH_CHARS: usize = 200;
 
 /// Why an operation on a local volume failed.
 #[derive(Debug, thiserror::Error)]
@@ -128,6 +131,22 @@ pub enum Error {
     #[error("the volume has {0}")]
     TooComplex(&'static str),
 
+    /// A backup would not give a file back as it is.
+    #[error("cannot back up {path:?}: {cause}. Change or delete that file")]
+    Unsaved {
+        /// The start of its path in the volume.
+        path: String,
+        /// What is wrong with it.
+        cause: Box<Self>,
+    },
+
+    /// A volume of a fixed size has no room for a restore or a move.
+    #[error(
+        "the data does not fit into the volume. Request more storage in the claim. With restic \
+         0.14, a sparse file takes its full size until the restore ends"
+    )]
+    VolumeFull,
+
     /// The daemon is stopping, or the peer has disconnected.
     #[error("the operation was interrupted")]
     Interrupted,
@@ -148,6 +167,13 @@ pub enum Error {
         /// The end of its error output.
         output: String,
     },
+}
+
+impl Error {
+    pub(crate) fn unsaved(path: &Path, cause: Self) -> Self {
+        let path = path.to_string_lossy().chars().take(MAX_PATH_CHARS).collect();
+        Self::Unsaved { path, cause: Box::new(cause) }
+    }
 }
 
 impl From<rustix::io::Errno> for Error {

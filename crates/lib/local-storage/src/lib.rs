@@ -9,6 +9,7 @@
 //!
 //! The contents of a volume are hostile input. Nothing here follows a symlink in it.
 
+mod attributes;
 mod changes;
 mod copies;
 mod copy;
@@ -16,6 +17,7 @@ pub mod csi;
 mod directory;
 mod error;
 mod folder;
+mod holes;
 mod host;
 mod image;
 mod last_write;
@@ -23,9 +25,9 @@ mod linked_volumes;
 mod pause;
 mod record;
 mod rendezvous;
-mod restic_gaps;
 mod snapshot;
 mod store;
+mod supplement;
 pub mod tools;
 mod trash;
 

@@ -95,6 +95,10 @@ impl Contents {
         matches!(self.0, Location::Image(_))
     }
 
+    pub(crate) fn has_own_file_system(&self) -> bool {
+        matches!(self.0, Location::Mounted(_))
+    }
+
     /// Checks that more data may be written. A file system in an image has its own limit.
     pub(crate) fn check_free_space(&self) -> Result<()> {
         match &self.0 {

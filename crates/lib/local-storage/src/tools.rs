@@ -25,9 +25,8 @@ use tokio::process::{Child, Command};
 use tokio::task::spawn_blocking;
 
 use crate::error::{Error, Result};
-use crate::host;
-use crate::restic_gaps::{self, RawLinks};
 use crate::store::Contents;
+use crate::{holes, host, supplement};
 
 /// A backup gets a tenth of the default CPU weight. A move gets the default, because pods wait for it.
 const RESTIC_NICE: i32 = 10;
@@ -35,8 +34,8 @@ const RESTIC_NICE: i32 = 10;
 /// The name under which a tool sees the volume, and so the top directory of a backup.
 const DATA_DIR: &str = "data";
 
-/// The directory that holds it has room only for [`RawLinks`].
-const TOP_DIR_OPTIONS: &str = "size=16m,nr_inodes=8";
+/// The directory that holds it has room only for the [`supplement`].
+const TOP_DIR_BYTES: usize = supplement::MAX_BYTES + (1 << 20);
 
 /// The helpers. The tools run in a subdirectory of the one with the FIFOs. rsync waits for its helper
 /// to exit when the peer has finished, and restic when it has finished itself. restic takes the end
@@ -61,6 +60,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const BUFFER_BYTES: usize = 256 << 10;
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
+/// A volume with less free space counts as full.
+const FULL_VOLUME_BYTES: u64 = 1 << 20;
 
 /// The exit code of `setsid` and `sh` for a binary that does not exist.
 const NOT_FOUND_CODE: i32 = 127;
@@ -120,11 +121,11 @@ impl RestoreOptions {
 
 /// What a restic command needs besides its arguments, for a restore to be exact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Supplement {
+enum ExtraStep {
     None,
-    SaveLinks,
-    RepairLinks,
-    RepairLinksAndHoles,
+    SaveSupplement,
+    ApplySupplement,
+    ApplySupplementAndPunchHoles,
 }
 
 /// A command to run.
@@ -137,7 +138,7 @@ pub struct Tool<'a> {
     volume: Option<(&'a Contents, Access)>,
     /// An exit code besides 0 that means success.
     accepted_code: Option<i32>,
-    supplement: Supplement,
+    extra_step: ExtraStep,
     nice: i32,
 }
 
@@ -146,8 +147,8 @@ impl<'a> Tool<'a> {
         let command = command.iter().map(ToString::to_string).collect();
         let bridge = if name == "rsync" { RSYNC_BRIDGE } else { RESTIC_BRIDGE };
         let files = vec![("bridge", bridge.to_owned())];
-        let supplement = Supplement::None;
-        Self { name, command, files, volume: None, accepted_code: None, supplement, nice: 0 }
+        let extra_step = ExtraStep::None;
+        Self { name, command, files, volume: None, accepted_code: None, extra_step, nice: 0 }
     }
 
     /// Returns an rsync daemon that sends `contents` to one peer.
@@ -250,7 +251,11 @@ impl<'a> Tool<'a> {
         });
         let arguments = ["backup", "--force"].into_iter().chain(paths.iter().map(String::as_str));
         let tool = Self::restic(password, &Vec::from_iter(arguments));
-        Self { volume: Some((contents, Access::Read)), supplement: Supplement::SaveLinks, ..tool }
+        Self {
+            volume: Some((contents, Access::Read)),
+            extra_step: ExtraStep::SaveSupplement,
+            ..tool
+        }
     }
 
     /// Returns a restic command that restores a snapshot into `contents`.
@@ -263,12 +268,12 @@ impl<'a> Tool<'a> {
     ) -> Self {
         let command = ["restore", "--no-lock", "--verify", "--target", "."];
         let arguments = [&command[..], &options.0, &["--", snapshot]].concat();
-        let supplement = match options.0.contains(&"--sparse") {
-            true => Supplement::RepairLinks,
-            false => Supplement::RepairLinksAndHoles,
+        let extra_step = match options.0.contains(&"--sparse") {
+            true => ExtraStep::ApplySupplement,
+            false => ExtraStep::ApplySupplementAndPunchHoles,
         };
         let tool = Self::restic(password, &arguments);
-        Self { volume: Some((contents, Access::Write)), supplement, ..tool }
+        Self { volume: Some((contents, Access::Write)), extra_step, ..tool }
     }
 
     /// Runs the tool with a temporary directory in `scratch`. Dropping the future kills it.
@@ -294,8 +299,8 @@ impl<'a> Tool<'a> {
         let from_tool = pipe::OpenOptions::new().open_receiver(&output)?;
         let output_writer = pipe::OpenOptions::new().open_sender(&output)?;
 
-        let links = self.find_raw_links().await?;
-        let (mut child, top_dir) = self.spawn(dir.path(), &links)?;
+        let supplement = self.create_supplement().await?;
+        let (mut child, top_dir) = self.spawn(dir.path(), supplement)?;
         let group = ProcessGroup(child.id().map(|pid| Pid::from_raw(pid.cast_signed())));
         let (mut from_peer, mut to_peer) = tokio::io::split(peer);
 
@@ -346,31 +351,34 @@ impl<'a> Tool<'a> {
         Ok(())
     }
 
-    async fn find_raw_links(&self) -> Result<RawLinks> {
-        let (Some((contents, _)), Supplement::SaveLinks) = (self.volume, self.supplement) else {
-            return Ok(RawLinks::default());
+    async fn create_supplement(&self) -> Result<Option<Vec<u8>>> {
+        let (Some((contents, _)), ExtraStep::SaveSupplement) = (self.volume, self.extra_step)
+        else {
+            return Ok(None);
         };
 
         let root = contents.path().to_owned();
         let entries = contents.entries().map(<[_]>::to_vec);
-        let find = move || RawLinks::find(&root, entries.as_deref());
-        spawn_blocking(find).await.or(Err(Error::Interrupted))
+        let create = move || supplement::create(&root, entries.as_deref());
+        spawn_blocking(create).await.unwrap_or(Err(Error::Interrupted))
     }
 
     /// Completes a restore. `top_dir` is where restic has put what the backup has besides the volume.
     async fn repair(&self, top_dir: File) -> Result<()> {
-        let supplement = self.supplement;
-        let (Some((contents, _)), Supplement::RepairLinks | Supplement::RepairLinksAndHoles) =
-            (self.volume, supplement)
+        let extra_step = self.extra_step;
+        let (
+            Some((contents, _)),
+            ExtraStep::ApplySupplement | ExtraStep::ApplySupplementAndPunchHoles,
+        ) = (self.volume, extra_step)
         else {
             return Ok(());
         };
 
         let root = contents.path().to_owned();
         let repair = move || {
-            RawLinks::load(&top_dir)?.restore(&root)?;
-            if supplement == Supplement::RepairLinksAndHoles {
-                restic_gaps::punch_holes(&root)?;
+            supplement::apply(&top_dir, &root)?;
+            if extra_step == ExtraStep::ApplySupplementAndPunchHoles {
+                holes::punch_holes(&root)?;
             }
             Ok(())
         };
@@ -378,14 +386,14 @@ impl<'a> Tool<'a> {
     }
 
     /// Returns the tool's process, and its working directory as it sees that.
-    fn spawn(&self, dir: &Path, links: &RawLinks) -> Result<(Child, File)> {
+    fn spawn(&self, dir: &Path, supplement: Option<Vec<u8>>) -> Result<(Child, File)> {
         let working_dir = dir.join("work");
         fs::create_dir(&working_dir)?;
 
         // Without a session of its own, restic would take over the terminal.
         let mut command = Command::new("setsid");
         command.args(&self.command).current_dir(&working_dir).env_clear().env("TMPDIR", dir);
-        command.args((!links.is_empty()).then_some(RawLinks::FILE_NAME));
+        command.args(supplement.is_some().then_some(supplement::FILE_NAME));
         command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.envs(RESTIC_ENVIRONMENT);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -398,7 +406,9 @@ impl<'a> Tool<'a> {
                 let _best_effort = rustix::process::setpriority_process(None, self.nice);
                 if let Some((contents, access)) = self.volume {
                     confine(&working_dir, contents.path(), access)?;
-                    links.save(&working_dir)?;
+                }
+                if let Some(bytes) = &supplement {
+                    fs::write(working_dir.join(supplement::FILE_NAME), bytes)?;
                 }
 
                 let _guard = runtime.enter();
@@ -434,11 +444,20 @@ impl<'a> Tool<'a> {
             ("restic", _) if output.contains("stdio connection already closed") => {
                 Err(Error::Interrupted)
             }
+            _ if self.has_filled_volume() => Err(Error::VolumeFull),
             _ => Err(Error::ToolFailed {
                 tool: self.name,
                 output: host::one_line(output.as_bytes()),
             }),
         }
+    }
+
+    /// Returns whether the tool writes to a file system of the volume's own, and has left no room there.
+    fn has_filled_volume(&self) -> bool {
+        let Some((contents, Access::Write)) = self.volume else { return false };
+        let space = rustix::fs::statvfs(contents.path());
+        contents.has_own_file_system()
+            && space.is_ok_and(|space| space.f_bavail * space.f_frsize < FULL_VOLUME_BYTES)
     }
 
     async fn wait_for_full_disk(&self) -> Error {
@@ -490,7 +509,8 @@ fn confine(dir: &Path, volume: &Path, access: Access) -> Result<()> {
 
     let data = dir.join(DATA_DIR);
     let mut flags = MOUNT_NO_SYMLINKS | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | MsFlags::MS_NOSUID;
-    mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(TOP_DIR_OPTIONS))?;
+    let options = format!("size={TOP_DIR_BYTES},nr_inodes=8");
+    mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(options.as_str()))?;
     fs::create_dir(&data)?;
     mount(Some(volume), &data, none, MsFlags::MS_BIND, none)?;
 
@@ -567,7 +587,7 @@ mod tests {
         tool.command = ["sh", "-c", "nice >&2"].map(str::to_owned).into();
 
         let dir = tempfile::tempdir().unwrap();
-        let (child, _) = tool.spawn(dir.path(), &RawLinks::default()).unwrap();
+        let (child, _) = tool.spawn(dir.path(), None).unwrap();
         let output = child.wait_with_output().await.unwrap();
         let nice: i32 = String::from_utf8_lossy(&output.stderr).trim().parse().unwrap();
         assert!(nice >= RESTIC_NICE, "{nice}");
