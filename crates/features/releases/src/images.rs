@@ -167,3 +167,14 @@ pub(crate) async fn check_available(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pull_failure_does_not_name_the_image_of_the_helper() {
+        let message = r#"Back-off pulling image "pause": ErrImagePull: shop:2 was not found"#;
+        assert_eq!(pull_failure(message), "shop:2 was not found");
+    }
+}

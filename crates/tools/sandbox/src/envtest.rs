@@ -71,7 +71,10 @@ pub fn run_if_requested() -> Option<ExitCode> {
         return Some(ExitCode::SUCCESS);
     }
     if has("--version") {
-        daemon::outln!("Kubernetes {}", daemon::version::GIT_VERSION);
+        match name {
+            ETCD => daemon::outln!("Ironclad {} in place of etcd", daemon::version::RELEASE),
+            _ => daemon::outln!("Kubernetes {}", daemon::version::GIT_VERSION),
+        }
         return Some(ExitCode::SUCCESS);
     }
 

@@ -34,7 +34,7 @@ const DISK_RULE: ConditionRule = ConditionRule {
     reason: "DiskFillingUp",
     severity: Health::Degraded,
     predicate: "is running out of disk space",
-    advice: "Enlarge the disk, or free space, for example with 'ironclad image prune'",
+    advice: "Enlarge the disk, delete data from a volume, or run 'ironclad image prune'",
 };
 
 const CONDITION_RULES: [ConditionRule; 7] = [

@@ -305,10 +305,21 @@ fn setup_failure(pod: &PodContext) -> Vec<Finding> {
 
         let detail = event.message.split_once(": ").map_or(&*event.message, |(_, detail)| detail);
         let cause = format!("The node cannot {action}: {}.", text::clause(detail));
+        let advice = certificate_signer(pod, &event.message).map_or(advice.to_owned(), |signer| {
+            format!("Check that a controller signs for {signer:?}, and see 'kubectl describe podcertificaterequests'")
+        });
         Some(pod.finding(&event.reason, cause).events([event]).advice(advice))
     });
 
     Vec::from_iter(finding)
+}
+
+/// Returns the signer of the pod certificate in the volume that an Event's `message` names.
+fn certificate_signer<'a>(pod: &'a PodContext, message: &str) -> Option<&'a str> {
+    let mut volumes = pod.spec.volumes.iter().flatten();
+    let volume = volumes.find(|volume| message.contains(&format!("volume {:?}", volume.name)))?;
+    let mut sources = volume.projected.as_ref()?.sources.iter().flatten();
+    sources.find_map(|source| Some(source.pod_certificate.as_ref()?.signer_name.as_str()))
 }
 
 fn readiness_gates(pod: &PodContext) -> Vec<Finding> {
