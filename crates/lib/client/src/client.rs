@@ -207,6 +207,8 @@ pub struct Client {
     objects: ObjectsClient<Channel>,
     field_manager: String,
     is_dry_run: bool,
+    /// The objects that a dry run treats as stored.
+    assumed: Vec<Bytes>,
     metrics: Option<Arc<RequestMetrics>>,
 }
 
@@ -221,7 +223,13 @@ impl Client {
     #[must_use]
     pub fn new(channel: Channel, field_manager: &str) -> Self {
         let objects = ObjectsClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        Self { objects, field_manager: field_manager.to_owned(), is_dry_run: false, metrics: None }
+        Self {
+            objects,
+            field_manager: field_manager.to_owned(),
+            is_dry_run: false,
+            assumed: Vec::new(),
+            metrics: None,
+        }
     }
 
     /// Records this client's requests in the daemon's `rest_client_*` metrics.
@@ -240,6 +248,11 @@ impl Client {
     #[must_use]
     pub fn dry_run(&self) -> Self {
         Self { is_dry_run: true, ..self.clone() }
+    }
+
+    /// Has the further requests of a [`Self::dry_run`] client treat the result of an earlier one as stored.
+    pub fn assume(&mut self, object: pb::Object) {
+        self.assumed.push(object.json);
     }
 
     /// Returns the field manager used for writes.
@@ -682,6 +695,7 @@ impl Client {
         Some(pb::Options {
             field_manager: self.field_manager.clone(),
             dry_run: self.is_dry_run,
+            assumed: self.assumed.clone(),
             ..Default::default()
         })
     }

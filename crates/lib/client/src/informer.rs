@@ -26,6 +26,7 @@
 //! # }
 //! ```
 
+mod dynamic;
 pub(crate) mod store;
 
 use std::any::{Any, TypeId};
@@ -43,7 +44,9 @@ use wire::apiserver as pb;
 use wire::apiserver::watch_event::Type;
 
 use crate::client::{Client, Error, Key, Kind, Object, OpenWatch, Scope};
-use store::{CachedObject, IndexFn, Store, StoreChange, Version};
+pub use dynamic::DynamicInformer;
+pub use store::CachedObject;
+use store::{IndexFn, Store, StoreChange, Version};
 
 const INITIAL_WATCH_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_WATCH_BACKOFF: Duration = Duration::from_secs(10);
@@ -159,9 +162,8 @@ impl<T: Object> InformerSpec<T> {
     }
 
     pub(crate) fn into_store(self) -> Store {
-        let decode = move |json: &[u8], revision: i64| {
-            let mut object =
-                T::read(json).or_else(|_| T::read(&drop_conditions_without_time(json)?))?;
+        let decode = move |json: &[u8], revision: i64, _cells: &[String]| {
+            let mut object = read_leniently(json, T::read)?;
             object.metadata_mut().resource_version = Some(revision.to_string());
             (self.trim)(&mut object);
             Ok(Arc::new(object) as Arc<dyn CachedObject>)
@@ -170,18 +172,24 @@ impl<T: Object> InformerSpec<T> {
     }
 
     fn into_informer(mut self) -> Informer {
+        let scope = std::mem::take(&mut self.scope);
         Informer {
-            name: T::KIND,
-            kind: Kind::of::<T>(),
-            scope: std::mem::take(&mut self.scope),
             compact: self.compact,
             required_in_partial_list: self.required_in_partial_list.take(),
-            store: RwLock::new(self.into_store()),
-            received_objects: AtomicU64::new(0),
-            handlers: RwLock::default(),
-            watch_start_handlers: RwLock::default(),
+            ..Informer::new(T::KIND, Kind::of::<T>(), scope, self.into_store())
         }
     }
+}
+
+/// Decodes an object with `read`, if necessary without the conditions that its Rust type rejects.
+///
+/// # Errors
+/// If anything else does not match the type.
+pub fn read_leniently<T>(
+    json: &[u8],
+    read: fn(&[u8]) -> serde_json::Result<T>,
+) -> serde_json::Result<T> {
+    read(json).or_else(|_| read(&drop_conditions_without_time(json)?))
 }
 
 /// Removes conditions without a `lastTransitionTime`. The API accepts them on a Service, but the
@@ -318,6 +326,8 @@ struct Informer {
     received_objects: AtomicU64,
     handlers: RwLock<Vec<EventHandler>>,
     watch_start_handlers: RwLock<Vec<WatchStartHandler>>,
+    /// Why the last watch failed, until another one starts.
+    failure: watch::Sender<Option<Error>>,
 }
 
 #[derive(Default)]
@@ -685,6 +695,21 @@ async fn wait_until(counter: &watch::Sender<u64>, done: impl Fn() -> bool) {
 }
 
 impl Informer {
+    fn new(name: &'static str, kind: Kind, scope: Scope, store: Store) -> Self {
+        Self {
+            name,
+            kind,
+            scope,
+            compact: false,
+            required_in_partial_list: None,
+            store: RwLock::new(store),
+            received_objects: AtomicU64::new(0),
+            handlers: RwLock::default(),
+            watch_start_handlers: RwLock::default(),
+            failure: watch::Sender::default(),
+        }
+    }
+
     fn has_observed(&self, expectation: &Expectation) -> bool {
         let store = self.store.read();
         if store.revision() < expectation.revision {
@@ -759,12 +784,13 @@ impl Informer {
                     self.store.write().begin_relist();
                     continue;
                 }
-                Err(error) => {
+                Err(WatchError::Request(error)) => {
                     let failure = Some((from_revision, error.to_string()));
                     if retry == Retry::Backoff || failure != logged_failure {
                         tracing::info!(kind = self.name, from_revision, %error, "watch failed");
                     }
                     logged_failure = failure;
+                    self.failure.send_replace(Some(error));
                 }
                 Ok(()) => tracing::debug!(kind = self.name, from_revision, "watch ended"),
             }
@@ -800,6 +826,7 @@ impl Informer {
             return Err(WatchError::HistoryChanged);
         }
 
+        self.failure.send_if_modified(|failure| failure.take().is_some());
         self.watch_start_handlers.read().iter().for_each(|handler| handler());
 
         let mut repaired = std::pin::pin!(self.wait_until_listable(client));
@@ -895,7 +922,7 @@ impl Informer {
                 changes.extend(self.store.write().remove(&key, revision));
             }
             Type::Added | Type::Modified => {
-                let decoded = self.store.read().decode(&object.json, revision);
+                let decoded = self.store.read().decode(&object.json, revision, &object.cells);
                 let json = self.compact.then_some(&*object.json);
                 let version = Version::new(revision, &object.json);
                 match decoded {

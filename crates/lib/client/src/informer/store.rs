@@ -27,7 +27,8 @@ const MAX_NEWLY_PARSED: usize = 256;
 const MAX_PARSED_BY_QUERIES: usize = 8192;
 
 /// A cached object of any kind.
-pub(crate) trait CachedObject: Any + Send + Sync {
+pub trait CachedObject: Any + Send + Sync {
+    /// Returns its metadata, which has at least the namespace and the name.
     fn meta(&self) -> &ObjectMeta;
 }
 
@@ -39,8 +40,8 @@ impl<T: Object> CachedObject for T {
 
 type DecodeResult = serde_json::Result<Arc<dyn CachedObject>>;
 
-/// Decodes an object from its JSON and revision.
-pub(crate) type DecodeFn = Box<dyn Fn(&[u8], i64) -> DecodeResult + Send + Sync>;
+/// Decodes an object from its JSON, its revision and its table cells.
+pub(crate) type DecodeFn = Box<dyn Fn(&[u8], i64, &[String]) -> DecodeResult + Send + Sync>;
 
 /// Returns the values under which an object is indexed.
 pub(crate) type IndexFn = Box<dyn Fn(&dyn CachedObject) -> Vec<String> + Send + Sync>;
@@ -163,9 +164,9 @@ impl Store {
     }
 
     /// Decodes an object into the type of this store.
-    pub(crate) fn decode(&self, json: &[u8], revision: i64) -> DecodeResult {
+    pub(crate) fn decode(&self, json: &[u8], revision: i64, cells: &[String]) -> DecodeResult {
         self.decodes.inc();
-        (self.decode)(json, revision)
+        (self.decode)(json, revision, cells)
     }
 
     /// Returns whether an object is missing or stale, because the server or `decode` cannot read it.
@@ -206,7 +207,7 @@ impl Store {
     fn peek(&self, entry: &StoreEntry) -> Arc<dyn CachedObject> {
         entry.parsed.get().cloned().unwrap_or_else(|| {
             let compressed = entry.compressed.as_ref().expect("an evicted object keeps its JSON");
-            self.decode(&compressed.decompress(), entry.version.revision)
+            self.decode(&compressed.decompress(), entry.version.revision, &[])
                 .expect("the JSON was decoded successfully before")
         })
     }
