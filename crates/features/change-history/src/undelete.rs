@@ -120,9 +120,30 @@ impl Undelete {
             check_claims(history, root, &plan.objects[0].saved, is_planned).await?;
         }
 
-        plan.objects[0].check(&history.client).await?;
+        let mut dry_run = history.client.dry_run();
+        plan.objects[0].check(&mut dry_run).await?;
         revival::sort(&mut plan.objects);
+        if on_conflict == OnConflict::Fail {
+            plan.check_contents(root, dry_run).await?;
+        }
         Ok(plan)
+    }
+
+    /// Fails if the API server would reject one of the objects that were deleted with `root`.
+    async fn check_contents(&self, root: &Change, mut dry_run: Client) -> Result<(), HistoryError> {
+        for object in self.objects.iter().filter(|object| meta::uid(&object.saved) != root.uid) {
+            match object.check(&mut dry_run).await {
+                Err(error) if error.is_unavailable() => return Err(error.into()),
+                // A dry run cannot assume the Role of a binding.
+                Err(error) if error.is_not_found() && is_role_binding(object) => {}
+                Err(error) => {
+                    let advice = "Nothing was created. Add --force to restore the others";
+                    return Err(irreversible(root, format!("{}: {error}. {advice}", object.name)));
+                }
+                Ok(()) => {}
+            }
+        }
+        Ok(())
     }
 
     /// Leaves out the RoleBindings that `access grant` could not see while they were deleted.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use apimachinery::history::{content, has_tracked_change, tracked};
+use apimachinery::manifest::is_read_by_admission;
 use apimachinery::value::Value;
 use client::{Client, Patch};
 use serde_json::json;
@@ -37,21 +38,23 @@ impl Outcome {
 }
 
 impl Restoration {
-    /// Creates it in a dry run.
+    /// Creates it with a [`Client::dry_run`], which from then on assumes that it exists.
     ///
     /// # Errors
     /// If the API server would reject it.
-    pub async fn check(&self, client: &Client) -> Result<(), client::Error> {
+    pub async fn check(&self, dry_run: &mut Client) -> Result<(), client::Error> {
         let mut manifest = self.manifest();
         if self.resource() == ("", "services") {
             release_addresses(&mut manifest);
         }
 
         let body = manifest.to_bytes().into();
-        match client.dry_run().create_raw(&self.kind, &self.key.namespace, body).await {
-            Err(error) if !error.is_already_exists() => Err(error),
-            _ => Ok(()),
+        match dry_run.create_raw(&self.kind, &self.key.namespace, body).await {
+            Ok(created) if is_read_by_admission(manifest["kind"].text()) => dry_run.assume(created),
+            Err(error) if !error.is_already_exists() => return Err(error),
+            _ => {}
         }
+        Ok(())
     }
 
     pub(crate) async fn create(&self, client: &Client) -> Result<Outcome, client::Error> {
