@@ -15,11 +15,13 @@ mod workload;
 
 use std::sync::Arc;
 
-use apimachinery::meta;
 use apimachinery::value::Value;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use change_history::HistoryError;
+use client::Key;
 use client::client::DeleteOptions;
-use client::{Key, Object as _};
+use k8s_openapi::api::core::v1::Secret;
 use kinds::ComposeRelease;
 use maud::{Markup, html};
 use node_drain::DrainError;
@@ -29,8 +31,8 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::discovery::{CRDS, Resource};
 use crate::cluster::port_forward::ForwardError;
 use crate::cluster::{ClusterSession, describe_error};
-use crate::object::parse_json;
-use crate::secrets;
+use crate::object::{Object, Variant, parse, parse_json};
+use crate::secrets::SecretSummary;
 use crate::widgets::copy_button;
 pub(crate) use button::ActionButton;
 pub(crate) use create::template;
@@ -68,15 +70,14 @@ pub(crate) enum Action {
 
 impl Action {
     /// Returns the actions for an object's page header.
-    pub(crate) fn available(resource: &Resource, object: &Value) -> Vec<Self> {
+    pub(crate) fn available(resource: &Resource, object: &Object) -> Vec<Self> {
         use Action::*;
 
-        let is_cordoned = object["spec"]["unschedulable"].as_bool() == Some(true);
-        let toggle = if is_cordoned { Uncordon } else { Cordon };
+        let toggle = if object.is_cordoned() { Uncordon } else { Cordon };
         let actions = [
             Shell, Forward, RunNow, Scale, Restart, Rollback, Restore, toggle, Drain, Edit, Delete,
         ];
-        actions.into_iter().filter(|action| action.applies_to(resource, object)).collect()
+        actions.into_iter().filter(|action| action.applies_to(resource, Some(object))).collect()
     }
 
     /// Returns whether the action is about an object that exists.
@@ -84,17 +85,21 @@ impl Action {
         !matches!(self, Self::Stop | Self::BackUp | Self::Create | Self::Undo | Self::Undelete)
     }
 
-    fn applies_to(self, resource: &Resource, object: &Value) -> bool {
+    fn applies_to(self, resource: &Resource, object: Option<&Object>) -> bool {
         let id = resource.id.as_str();
-        let is_running_pod = id == "pods" && object["status"]["phase"].text() == "Running";
+        let is_running_pod = id == "pods" && object.is_some_and(|pod| pod.phase() == "Running");
 
         match self {
             Self::Shell => is_running_pod,
-            Self::Forward => is_running_pod || (id == "services" && object["spec"].has("selector")),
+            Self::Forward => {
+                is_running_pod
+                    || (id == "services" && object.and_then(Object::pod_selector).is_some())
+            }
             Self::RunNow => id == "cronjobs.batch",
             Self::Scale => resource.has_subresource("scale"),
-            Self::Rollback if id == RELEASES => ComposeRelease::read(&object.to_bytes())
-                .is_ok_and(|own| own.phase().may_have_succeeded()),
+            Self::Rollback if id == RELEASES => object
+                .and_then(Object::get::<ComposeRelease>)
+                .is_some_and(|own| own.phase().may_have_succeeded()),
             Self::Restart | Self::Rollback => {
                 matches!(id, "deployments.apps" | "statefulsets.apps" | "daemonsets.apps")
             }
@@ -105,7 +110,7 @@ impl Action {
             Self::Restore => id == "recoverypoints.ironclad.io",
             Self::Edit | Self::Fix => resource.has_verb("update"),
             Self::Delete => resource.has_verb("delete"),
-            Self::Reveal => secrets::is_secret(object),
+            Self::Reveal => object.and_then(Object::get::<SecretSummary>).is_some(),
             Self::Stop | Self::Create | Self::Undo | Self::Undelete => true,
         }
     }
@@ -241,19 +246,28 @@ struct ActionContext<'a> {
     cluster: &'a Arc<ClusterSession>,
     resource: &'a Resource,
     key: Key,
-    /// Read directly from the API server, so a Secret has its values. Null unless the action
-    /// `needs_object`.
-    object: Value,
+    /// `None` unless the action `needs_object`.
+    object: Option<Object>,
+    /// The same as the API server has sent it, so a Secret has its values. Otherwise null.
+    manifest: Value,
     action: Action,
     step: Step,
     form: Form,
 }
 
 impl ActionContext<'_> {
+    fn object(&self) -> Result<&Object, ActionError> {
+        self.object.as_ref().ok_or(ActionError::NotApplicable)
+    }
+
+    fn typed<T: Variant>(&self) -> Result<&T, ActionError> {
+        self.object()?.get().ok_or(ActionError::NotApplicable)
+    }
+
     fn dialog(&self, body: &Markup, buttons: &Markup) -> Reply {
         let dialog = html! {
             header {
-                h2 #action-title data-uid=(meta::uid(&self.object)) {
+                h2 #action-title data-uid=(self.object.as_ref().map_or("", |object| &object.uid)) {
                     (self.action.label()) " " (self.key.name)
                 }
                 p.muted {
@@ -301,14 +315,17 @@ async fn run_step(
     let catalog = cluster.catalog().borrow().clone();
     let resource = catalog.get(&resource).ok_or(ActionError::NotApplicable)?;
 
-    let mut object = Value::Null;
+    let mut object = None;
+    let mut manifest = Value::Null;
     if action.needs_object() {
-        object = parse_json(&cluster.client.get_raw(&resource.kind, &namespace, &name).await?)?;
+        let current = cluster.client.get_raw(&resource.kind, &namespace, &name).await?;
+        object = Some(Object::read(&current, cluster.clock.now())?);
+        manifest = parse_json(&current)?;
     }
-    if !uid.is_empty() && meta::uid(&object) != uid {
+    if !uid.is_empty() && object.as_ref().is_none_or(|object| object.uid != uid) {
         return Err(ActionError::Replaced);
     }
-    if !action.applies_to(resource, &object) {
+    if !action.applies_to(resource, object.as_ref()) {
         return Err(ActionError::NotApplicable);
     }
 
@@ -317,6 +334,7 @@ async fn run_step(
         resource,
         key: Key { namespace, name },
         object,
+        manifest,
         action,
         step,
         form,
@@ -345,7 +363,8 @@ async fn run_step(
 }
 
 async fn delete(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
-    let ActionContext { resource, key, object, .. } = context;
+    let ActionContext { resource, key, .. } = context;
+    let object = context.object()?;
     let warning = match resource.id.as_str() {
         "namespaces" => Some("Everything in the namespace is deleted with it."),
         "nodes" => Some("Its pods are deleted without a drain."),
@@ -355,7 +374,7 @@ async fn delete(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
     };
 
     let options = DeleteOptions {
-        uid: meta::uid(object).to_owned(),
+        uid: object.uid.clone(),
         propagation: "Background",
         ..DeleteOptions::default()
     };
@@ -367,9 +386,9 @@ async fn delete(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
                 (warning.unwrap_or("The objects that it owns are deleted with it."))
                 " While the deletion is in the timeline, you can undelete it there."
             }
-            @if let Some(owner) = meta::controller(object) {
+            @if let Some(owner) = object.controller() {
                 p.muted {
-                    (owner["kind"].text()) " " (owner["name"].text()) " may create a replacement."
+                    (owner.kind) " " (owner.name) " may create a replacement."
                 }
             }
             @if warning.is_some() {
@@ -391,13 +410,16 @@ async fn delete(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
 /// Shows one value of a Secret.
 fn reveal(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
     let key = &context.form.key;
-    let encoded = context.object["data"].get(key).ok_or(ActionError::NotApplicable)?.text();
-    let text = secrets::decode_text(encoded);
+    let secret: Secret = parse(&context.manifest.to_bytes())?;
+    let value =
+        secret.data.and_then(|mut data| data.remove(key)).ok_or(ActionError::NotApplicable)?;
+    let text = str::from_utf8(&value.0).ok();
+    let encoded = BASE64_STANDARD.encode(&value.0);
 
     let body = html! {
         div {
             strong { (key) } @if text.is_none() { span.muted { " (binary, shown as base64)" } }
-            div.snippet { pre { span { (text.as_deref().unwrap_or(encoded)) } } (copy_button()) }
+            div.snippet { pre { span { (text.unwrap_or(&encoded)) } } (copy_button()) }
         }
     };
     Ok(context.dialog(&body, &html! {}))

@@ -1,8 +1,5 @@
 //! The public facts of the certificate in a TLS Secret.
 
-use apimachinery::value::Value;
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use jiff::{SignedDuration, Timestamp};
 use x509_parser::extensions::GeneralName;
 
@@ -21,10 +18,9 @@ pub(crate) struct Certificate {
 }
 
 impl Certificate {
-    /// Parses the first certificate in the key `tls.crt`.
-    pub(crate) fn of_secret(secret: &Value) -> Option<Self> {
-        let pem = BASE64_STANDARD.decode(secret["data"]["tls.crt"].as_str()?).ok()?;
-        let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).ok()?;
+    /// Parses the first certificate of a PEM file.
+    pub(crate) fn from_pem(pem: &[u8]) -> Option<Self> {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(pem).ok()?;
         let certificate = pem.parse_x509().ok()?;
 
         let alternatives = certificate.subject_alternative_name().ok().flatten();

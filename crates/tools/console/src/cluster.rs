@@ -6,7 +6,8 @@ pub(crate) mod discovery;
 pub(crate) mod feed;
 pub(crate) mod history;
 pub(crate) mod port_forward;
-pub(crate) mod reflector;
+pub(crate) mod query;
+pub(crate) mod snapshot;
 pub(crate) mod usage;
 
 use std::sync::Arc;
@@ -23,7 +24,8 @@ use discovery::Catalog;
 use feed::{Feed, Feeds, Polled, Publisher};
 use history::JournalResult;
 use port_forward::Forward;
-use reflector::{Query, Snapshot};
+use query::Query;
+use snapshot::Snapshot;
 use usage::{CurrentUsage, Sample, VolumeUsage};
 
 /// How long an unused watch keeps running, so that the next page finds it ready.
@@ -115,7 +117,7 @@ impl ClusterSession {
 
     pub(crate) fn watch(&self, query: Query) -> Feed<Snapshot> {
         self.watches.subscribe(query, |query, publisher| {
-            reflector::run(self.client.clone(), self.clock.clone(), query, publisher)
+            snapshot::run(self.client.clone(), self.clock.clone(), query, publisher)
         })
     }
 

@@ -13,7 +13,8 @@ use crate::cluster::diagnosis::{Report, Subject};
 use crate::cluster::discovery::Catalog;
 use crate::cluster::feed::{Feed, Polled, Subscriptions, loaded};
 use crate::cluster::history::JournalResult;
-use crate::cluster::reflector::{Query, Snapshot, is_rejection};
+use crate::cluster::query::Query;
+use crate::cluster::snapshot::{Snapshot, is_rejection};
 use crate::cluster::usage::CurrentUsage;
 use crate::health::Health;
 use crate::logs::LogSources;
@@ -107,9 +108,9 @@ impl Frame {
         let own = self.list_complete("problems.ironclad.io", namespace);
         let shared = self.list_complete("clusterproblems.ironclad.io", "");
 
-        let own = own.iter().filter_map(Object::typed::<Problem>).map(|problem| problem.spec);
-        let shared = shared.iter().filter_map(Object::typed::<ClusterProblem>);
-        ProblemIndex::new(own.chain(shared.map(|problem| problem.spec)).collect())
+        let own = own.typed::<Problem>().map(|(_, problem)| &problem.spec);
+        let shared = shared.typed::<ClusterProblem>().map(|(_, problem)| &problem.spec);
+        ProblemIndex::new(own.chain(shared).cloned().collect())
     }
 
     /// Gives objects the health that they have on the map.
@@ -131,7 +132,7 @@ impl Frame {
     /// A workload's own status does not distinguish pods that are starting from pods that are failing.
     fn roll_up_pods(&mut self, snapshot: Arc<Snapshot>, namespace: &str) -> Arc<Snapshot> {
         let is_undecided = |object: &&Object| {
-            object.health() == Health::Progressing && object.value["spec"].has("template")
+            object.health() == Health::Progressing && object.pod_template().is_some()
         };
         let undecided: Vec<&Object> = snapshot.iter().filter(is_undecided).collect();
         if undecided.is_empty() {
@@ -192,14 +193,14 @@ impl Frame {
         })
     }
 
-    /// Formats the time since an RFC 3339 timestamp as kubectl does.
-    pub(crate) fn age(&self, time: &str) -> String {
-        apimachinery::time::parse(time).map(|time| self.age_of(time)).unwrap_or_default()
+    /// Formats the time since `time` as kubectl does. Empty if there is no time.
+    pub(crate) fn age(&self, time: Option<Timestamp>) -> String {
+        time.map(|time| self.age_of(time)).unwrap_or_default()
     }
 
-    /// Like `age`, as in `5m ago`. Empty if there is no time.
-    pub(crate) fn ago(&self, time: &str) -> String {
-        apimachinery::time::parse(time).map(|time| self.age_of(time) + " ago").unwrap_or_default()
+    /// Like `age`, as in `5m ago`.
+    pub(crate) fn ago(&self, time: Option<Timestamp>) -> String {
+        time.map(|time| self.age_of(time) + " ago").unwrap_or_default()
     }
 
     pub(crate) fn age_of(&self, time: Timestamp) -> String {

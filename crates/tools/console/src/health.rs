@@ -1,9 +1,10 @@
 //! Summarizes an object's own status, as kubectl's columns do. `problems` adds what is wrong with it.
 
-use apimachinery::meta;
-use apimachinery::value::Value;
 use diagnosis::node_conditions::NODE_FAULTS;
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+
+use crate::object::{Object, Replicas, Text as _, Typed, container_statuses};
 
 /// A pod that is not ready this long after its creation is no longer just starting.
 const POD_STARTUP_GRACE: SignedDuration = SignedDuration::from_secs(60);
@@ -47,98 +48,87 @@ pub(crate) struct Status {
 }
 
 /// Returns the status of an object, or `None` if it reports none.
-pub(crate) fn assess(object: &Value, now: Timestamp) -> Option<Status> {
-    if meta::deletion_timestamp(object).is_some() {
+pub(crate) fn assess(object: &Object, now: Timestamp) -> Option<Status> {
+    if object.metadata.deletion_timestamp.is_some() {
         return Some(Health::Inactive.with("Terminating"));
     }
+    if let Some(replicas) = object.replicas() {
+        return Some(workload_status(object, replicas));
+    }
 
-    match meta::type_meta(object) {
-        ("v1", "Pod") => Some(pod_status(object, now)),
-        ("v1", "Node") => Some(node_status(object)),
-        ("v1", "Namespace" | "PersistentVolume" | "PersistentVolumeClaim") => {
-            Some(phase_status(object))
+    match object.typed() {
+        Typed::Pod(pod) => Some(pod_status(object, pod, now)),
+        Typed::Node(_) => Some(node_status(object)),
+        Typed::Namespace(_) | Typed::PersistentVolume(_) | Typed::PersistentVolumeClaim(_) => {
+            Some(phase_status(object.phase()))
         }
-        ("apps/v1", "Deployment" | "StatefulSet" | "ReplicaSet" | "DaemonSet")
-        | ("v1", "ReplicationController") => Some(workload_status(object)),
-        ("batch/v1", "Job" | "CronJob") => Some(job_status(object)),
+        Typed::Job(_) | Typed::CronJob(_) => Some(job_status(object)),
         _ => conventional_status(object),
     }
 }
 
-/// Returns whether the object has this condition with the status `True`.
-pub(crate) fn is_true(object: &Value, condition: &str) -> bool {
-    meta::condition(object, condition).is_some_and(|found| found["status"].text() == "True")
+fn condition_reason<'a>(object: &'a Object, condition: &str) -> &'a str {
+    object.condition(condition).map_or("", |found| found.reason.text())
 }
 
-fn condition_reason<'a>(object: &'a Value, condition: &str) -> &'a str {
-    meta::condition(object, condition).map_or("", |found| found["reason"].text())
-}
-
-/// Returns the statuses of a pod's init containers and containers.
-pub(crate) fn container_statuses(pod: &Value) -> impl Iterator<Item = &Value> {
-    let status = &pod["status"];
-    status["initContainerStatuses"].items().iter().chain(status["containerStatuses"].items())
-}
-
-/// Judges one item of `container_statuses`.
-pub(crate) fn container_status(container: &Value) -> Status {
-    let state = &container["state"];
-    if let Some(exit_code) = state["terminated"]["exitCode"].as_int() {
-        let health = if exit_code == 0 { Health::Inactive } else { Health::Failing };
-        return health.with(state["terminated"]["reason"].as_str().unwrap_or("Terminated"));
+pub(crate) fn container_status(container: &ContainerStatus) -> Status {
+    let state = container.state.as_ref();
+    if let Some(exit) = state.and_then(|state| state.terminated.as_ref()) {
+        let health = if exit.exit_code == 0 { Health::Inactive } else { Health::Failing };
+        return health.with(exit.reason.as_deref().unwrap_or("Terminated"));
     }
 
-    match state["waiting"]["reason"].as_str() {
+    match state.and_then(|state| state.waiting.as_ref()?.reason.as_deref()) {
         Some(reason @ ("ContainerCreating" | "PodInitializing")) => {
             Health::Progressing.with(reason)
         }
         Some(reason) => Health::Failing.with(reason),
-        None if container["ready"].as_bool() == Some(true) => Health::Healthy.with("Running"),
+        None if container.ready => Health::Healthy.with("Running"),
         None => Health::Progressing.with("Not ready"),
     }
 }
 
-fn pod_status(pod: &Value, now: Timestamp) -> Status {
-    let phase = pod["status"]["phase"].text();
+fn pod_status(object: &Object, pod: &Pod, now: Timestamp) -> Status {
+    let phase = object.phase();
+    let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
     match phase {
         "Succeeded" => return Health::Inactive.with("Completed"),
-        "Failed" => return Health::Failing.with(pod["status"]["reason"].as_str().unwrap_or(phase)),
+        "Failed" => return Health::Failing.with(reason.unwrap_or(phase)),
         _ => {}
     }
 
-    let mut containers = container_statuses(pod).map(container_status);
+    let mut containers = container_statuses(object).map(container_status);
     if let Some(failure) = containers.find(|status| status.health == Health::Failing) {
         return failure;
     }
-    if is_true(pod, "Ready") {
+    if object.is_true("Ready") {
         return Health::Healthy.with("Running");
     }
-    if condition_reason(pod, "PodScheduled") == "Unschedulable" {
+    if condition_reason(object, "PodScheduled") == "Unschedulable" {
         return Health::Failing.with("Unschedulable");
     }
 
-    let created = meta::creation_timestamp(pod).and_then(apimachinery::time::parse);
-    let is_late = created.is_some_and(|created| now.duration_since(created) > POD_STARTUP_GRACE);
+    let is_late =
+        object.created().is_some_and(|created| now.duration_since(created) > POD_STARTUP_GRACE);
     let health = if is_late { Health::Degraded } else { Health::Progressing };
     health.with(if phase == "Running" { "Not ready" } else { "Pending" })
 }
 
-fn node_status(node: &Value) -> Status {
+fn node_status(node: &Object) -> Status {
     let mut faults = NODE_FAULTS.iter().map(|fault| fault.condition);
 
-    if !is_true(node, "Ready") {
+    if !node.is_true("Ready") {
         Health::Failing.with("NotReady")
-    } else if let Some(fault) = faults.find(|fault| is_true(node, fault)) {
+    } else if let Some(fault) = faults.find(|fault| node.is_true(fault)) {
         Health::Degraded.with(fault)
-    } else if node["spec"]["unschedulable"].as_bool() == Some(true) {
+    } else if node.is_cordoned() {
         Health::Degraded.with("Cordoned")
     } else {
         Health::Healthy.with("Ready")
     }
 }
 
-fn phase_status(object: &Value) -> Status {
-    let phase = object["status"]["phase"].text();
+fn phase_status(phase: &str) -> Status {
     let health = match phase {
         "Active" | "Available" | "Bound" => Health::Healthy,
         "Pending" => Health::Progressing,
@@ -148,25 +138,15 @@ fn phase_status(object: &Value) -> Status {
     health.with(phase)
 }
 
-fn workload_status(workload: &Value) -> Status {
-    let count = |field| workload["status"][field].as_int().unwrap_or(0);
-    let kind = workload["kind"].text();
-    let desired = workload["spec"]["replicas"].as_int().unwrap_or(count("desiredNumberScheduled"));
-    let ready = count(if kind == "DaemonSet" { "numberReady" } else { "readyReplicas" });
-
-    let has_old_pods = match kind {
-        "Deployment" | "StatefulSet" => count("updatedReplicas") < count("replicas"),
-        "DaemonSet" => count("updatedNumberScheduled") < count("currentNumberScheduled"),
-        _ => false,
-    };
-    let is_stalled = is_true(workload, "ReplicaFailure")
+fn workload_status(workload: &Object, Replicas { desired, ready, outdated }: Replicas) -> Status {
+    let is_stalled = workload.is_true("ReplicaFailure")
         || condition_reason(workload, "Progressing") == "ProgressDeadlineExceeded";
 
     let summary = format!("{ready}/{desired} ready");
     if is_stalled {
         let health = if ready == 0 { Health::Failing } else { Health::Degraded };
         health.with(summary + ", stalled")
-    } else if has_old_pods {
+    } else if outdated > 0 {
         Health::Progressing.with(summary + ", updating")
     } else if ready != desired {
         Health::Progressing.with(summary)
@@ -177,14 +157,14 @@ fn workload_status(workload: &Value) -> Status {
     }
 }
 
-fn job_status(job: &Value) -> Status {
-    if is_true(job, "Failed") {
+fn job_status(job: &Object) -> Status {
+    if job.is_true("Failed") {
         Health::Failing.with("Failed")
-    } else if is_true(job, "Complete") {
+    } else if job.is_true("Complete") {
         Health::Inactive.with("Completed")
-    } else if job["spec"]["suspend"].as_bool() == Some(true) {
+    } else if job.is_suspended() {
         Health::Inactive.with("Suspended")
-    } else if job["kind"].text() == "CronJob" {
+    } else if job.kind() == "CronJob" {
         Health::Healthy.with("Scheduled")
     } else {
         Health::Progressing.with("Running")
@@ -192,9 +172,9 @@ fn job_status(job: &Value) -> Status {
 }
 
 /// Judges other kinds, such as custom resources, by the conventional condition types.
-fn conventional_status(object: &Value) -> Option<Status> {
+fn conventional_status(object: &Object) -> Option<Status> {
     ["Ready", "Available", "Established"].into_iter().find_map(|name| {
-        Some(match meta::condition(object, name)?["status"].text() {
+        Some(match object.condition(name)?.status.as_str() {
             "True" => Health::Healthy.with(name),
             "False" => Health::Failing.with(format!("Not {}", name.to_lowercase())),
             _ => Health::Progressing.with("Unknown"),
@@ -229,7 +209,7 @@ mod tests {
             (custom, "conditions: [{type: Ready, status: 'False'}]", Some(Failing)),
         ] {
             let yaml = format!("{{{object}, status: {{{status}}}}}");
-            let object = apimachinery::codec::yaml::parse(yaml.as_bytes()).unwrap().value;
+            let object = Object::from_yaml(&yaml);
             let status = assess(&object, Timestamp::from_second(61).unwrap());
 
             assert_eq!(status.map(|status| status.health), expected, "{yaml}");

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use apimachinery::meta;
 use kinds::problem::{ObjectName, ProblemSpec, Severity};
 
 use crate::health::{Health, Status};
@@ -32,9 +31,8 @@ impl ProblemIndex {
 
     /// Returns the status that a Problem gives an object, if that is worse than `health`.
     pub(crate) fn worse_status(&self, object: &Object, health: Health) -> Option<Status> {
-        let (group, _) = meta::split_api_version(object.value["apiVersion"].text());
         let name = ObjectName {
-            group: group.to_owned(),
+            group: object.group().to_owned(),
             kind: object.kind().to_owned(),
             namespace: object.namespace.clone(),
             name: object.name.clone(),

@@ -1,10 +1,11 @@
-//! Finds the objects that an object names or selects, for the "Used by" card.
+//! Finds the objects that an object names, for the "Used by" card.
 
-use apimachinery::meta;
-use apimachinery::selector::LabelSelector;
-use apimachinery::value::Value;
+use k8s_openapi::api::core::v1::{Container, PodSpec};
+use k8s_openapi::api::networking::v1::{IngressBackend, IngressSpec};
+use k8s_openapi::api::rbac::v1::{RoleRef, Subject};
 
-use crate::object::Object;
+use crate::object::gateway::Target;
+use crate::object::{Items as _, Object, Typed, containers};
 
 /// An object that another one names.
 #[derive(Debug, PartialEq, Eq)]
@@ -24,114 +25,135 @@ impl Reference<'_> {
     }
 }
 
-/// The path of a field that holds a name, the kind that it names, and the purpose. If the kind is a
-/// default, then `kind` and `namespace` may stand beside the name.
-type Field = (&'static str, &'static str, &'static str);
-
-const POD_FIELDS: &[Field] = &[
-    ("serviceAccountName", "ServiceAccount", "identity"),
-    ("priorityClassName", "PriorityClass", "priority"),
-    ("imagePullSecrets.name", "Secret", "image pulls"),
-    ("volumes.configMap.name", "ConfigMap", "volume"),
-    ("volumes.secret.secretName", "Secret", "volume"),
-    ("volumes.persistentVolumeClaim.claimName", "PersistentVolumeClaim", "volume"),
-    ("volumes.projected.sources.configMap.name", "ConfigMap", "volume"),
-    ("volumes.projected.sources.secret.name", "Secret", "volume"),
-];
-
-const CONTAINER_FIELDS: &[Field] = &[
-    ("env.valueFrom.configMapKeyRef.name", "ConfigMap", "environment"),
-    ("env.valueFrom.secretKeyRef.name", "Secret", "environment"),
-    ("envFrom.configMapRef.name", "ConfigMap", "environment"),
-    ("envFrom.secretRef.name", "Secret", "environment"),
-];
-
-fn fields_of(kind: &str) -> &'static [Field] {
-    match kind {
-        "Ingress" => &[
-            ("spec.defaultBackend.service.name", "Service", "backend"),
-            ("spec.rules.http.paths.backend.service.name", "Service", "backend"),
-            ("spec.tls.secretName", "Secret", "TLS certificate"),
-            ("spec.ingressClassName", "IngressClass", "class"),
-        ],
-        "HTTPRoute" | "GRPCRoute" | "TLSRoute" | "TCPRoute" | "UDPRoute" => &[
-            ("spec.parentRefs.name", "Gateway", "attached route"),
-            ("spec.rules.backendRefs.name", "Service", "backend"),
-        ],
-        "Gateway" => &[
-            ("spec.listeners.tls.certificateRefs.name", "Secret", "TLS certificate"),
-            ("spec.gatewayClassName", "GatewayClass", "class"),
-        ],
-        "RoleBinding" | "ClusterRoleBinding" => {
-            &[("roleRef.name", "Role", "grants it"), ("subjects.name", "User", "grants it a role")]
-        }
-        "HorizontalPodAutoscaler" => &[("spec.scaleTargetRef.name", "Deployment", "scales it")],
-        "PersistentVolumeClaim" => &[
-            ("spec.volumeName", "PersistentVolume", "bound"),
-            ("spec.storageClassName", "StorageClass", "class"),
-        ],
-        "StatefulSet" => &[("spec.serviceName", "Service", "DNS names")],
-        "ServiceAccount" => &[("imagePullSecrets.name", "Secret", "image pulls")],
-        _ => &[],
-    }
-}
-
-/// Returns a pod itself, or the pod template of a workload. Other objects are returned as they are.
-pub(crate) fn pod_template(object: &Value) -> &Value {
-    let fields = ["jobTemplate", "template"];
-    fields.iter().fold(object, |owner, field| owner["spec"].get(field).unwrap_or(owner))
-}
-
-/// Returns the init containers and containers of a pod spec.
-pub(crate) fn containers(spec: &Value) -> impl Iterator<Item = &Value> {
-    spec["initContainers"].items().iter().chain(spec["containers"].items())
-}
-
 /// Returns the objects that `object` names. One may occur several times.
-pub(crate) fn references(object: &Value) -> Vec<Reference<'_>> {
-    let spec = &pod_template(object)["spec"];
-    let roots = [(object, fields_of(object["kind"].text())), (spec, POD_FIELDS)];
-    let roots =
-        roots.into_iter().chain(containers(spec).map(|container| (container, CONTAINER_FIELDS)));
+pub(crate) fn references(object: &Object) -> Vec<Reference<'_>> {
+    let mut found = Collector { namespace: &object.namespace, references: Vec::new() };
 
-    let mut found = Vec::new();
-    for (root, fields) in roots {
-        for &(path, kind, purpose) in fields {
-            let mut segments = path.split('.');
-            let name_field = segments.next_back().unwrap_or_default();
-
-            for holder in segments.fold(vec![root], descend) {
-                let Some(name) = holder[name_field].as_str() else { continue };
-                let kind = holder["kind"].as_str().unwrap_or(kind);
-                let namespace = holder["namespace"].as_str().unwrap_or(meta::namespace(object));
-                found.push(Reference { kind, namespace, name, purpose });
+    match object.typed() {
+        Typed::Ingress(ingress) => ingress.spec.iter().for_each(|spec| found.ingress(spec)),
+        Typed::GatewayRoute(route) => {
+            found.targets(&route.spec.parent_refs, "Gateway", "attached route");
+            for rule in &route.spec.rules {
+                found.targets(&rule.backend_refs, "Service", "backend");
             }
         }
+        Typed::Gateway(gateway) => {
+            for listener in &gateway.spec.listeners {
+                found.targets(&listener.tls.certificate_refs, "Secret", "TLS certificate");
+            }
+            found.add("GatewayClass", [&gateway.spec.gateway_class_name], "class");
+        }
+        Typed::RoleBinding(binding) => found.binding(&binding.role_ref, binding.subjects.items()),
+        Typed::ClusterRoleBinding(binding) => {
+            found.binding(&binding.role_ref, binding.subjects.items());
+        }
+        Typed::HorizontalPodAutoscaler(autoscaler) => {
+            let target = &autoscaler.spec.scale_target_ref;
+            found.add(&target.kind, [&target.name], "scales it");
+        }
+        Typed::PersistentVolumeClaim(claim) => {
+            if let Some(spec) = &claim.spec {
+                found.add("PersistentVolume", &spec.volume_name, "bound");
+                found.add("StorageClass", &spec.storage_class_name, "class");
+            }
+        }
+        Typed::StatefulSet(set) => found.add("Service", &set.spec.service_name, "DNS names"),
+        Typed::ServiceAccount(account) => {
+            let names = account.image_pull_secrets.items().iter().map(|secret| &secret.name);
+            found.add("Secret", names, "image pulls");
+        }
+        _ => {}
     }
-    found
+
+    if let Some(spec) = object.pod_spec() {
+        found.pod(spec);
+    }
+    found.references
 }
 
-/// Returns a field of each value. A list stands for its items.
-fn descend<'a>(values: Vec<&'a Value>, field: &str) -> Vec<&'a Value> {
-    let children = values.into_iter().filter_map(|value| value.get(field));
-    children.flat_map(|child| child.as_array().unwrap_or(std::slice::from_ref(child))).collect()
+/// Returns the backends of an Ingress's paths, and its default backend.
+fn ingress_backends(spec: &IngressSpec) -> impl Iterator<Item = &IngressBackend> {
+    let paths = spec.rules.items().iter().flat_map(|rule| &rule.http).flat_map(|http| &http.paths);
+    paths.map(|path| &path.backend).chain(&spec.default_backend)
 }
 
-/// Returns the selector with which a workload, Service or policy chooses the pods of its namespace.
-pub(crate) fn pod_selector(object: &Value) -> Option<LabelSelector> {
-    let selector = &object["spec"]["selector"];
-    match meta::type_meta(object) {
-        ("networking.k8s.io/v1", "NetworkPolicy") => match object["spec"].get("podSelector") {
-            Some(selector) => LabelSelector::from_object(selector).ok(),
-            None => LabelSelector::parse("").ok(),
-        },
-        ("v1", "Service" | "ReplicationController") => {
-            Some(LabelSelector::from_map(selector)).filter(|selector| !selector.is_empty())
+struct Collector<'a> {
+    /// That of the referring object.
+    namespace: &'a str,
+    references: Vec<Reference<'a>>,
+}
+
+impl<'a> Collector<'a> {
+    fn add(
+        &mut self,
+        kind: &'a str,
+        names: impl IntoIterator<Item = &'a String>,
+        purpose: &'static str,
+    ) {
+        let namespace = self.namespace;
+        let references = names.into_iter().map(|name| Reference { kind, namespace, name, purpose });
+        self.references.extend(references);
+    }
+
+    fn targets(&mut self, targets: &'a [Target], default_kind: &'a str, purpose: &'static str) {
+        for Target { kind, namespace, name, .. } in targets {
+            let kind = kind.as_deref().unwrap_or(default_kind);
+            let namespace = namespace.as_deref().unwrap_or(self.namespace);
+            self.references.push(Reference { kind, namespace, name, purpose });
         }
-        ("apps/v1" | "batch/v1" | "policy/v1", _) if !selector.is_null() => {
-            LabelSelector::from_object(selector).ok()
+    }
+
+    fn ingress(&mut self, spec: &'a IngressSpec) {
+        let services = ingress_backends(spec).flat_map(|backend| &backend.service);
+        self.add("Service", services.map(|service| &service.name), "backend");
+
+        let secrets = spec.tls.items().iter().flat_map(|tls| &tls.secret_name);
+        self.add("Secret", secrets, "TLS certificate");
+        self.add("IngressClass", &spec.ingress_class_name, "class");
+    }
+
+    fn binding(&mut self, role: &'a RoleRef, subjects: &'a [Subject]) {
+        self.add(&role.kind, [&role.name], "grants it");
+        for Subject { kind, namespace, name, .. } in subjects {
+            let namespace = namespace.as_deref().unwrap_or(self.namespace);
+            self.references.push(Reference { kind, namespace, name, purpose: "grants it a role" });
         }
-        _ => None,
+    }
+
+    fn pod(&mut self, spec: &'a PodSpec) {
+        self.add("ServiceAccount", &spec.service_account_name, "identity");
+        self.add("PriorityClass", &spec.priority_class_name, "priority");
+        let pull_secrets = spec.image_pull_secrets.items().iter();
+        self.add("Secret", pull_secrets.map(|secret| &secret.name), "image pulls");
+
+        for volume in spec.volumes.items() {
+            let claim = volume.persistent_volume_claim.iter().map(|claim| &claim.claim_name);
+            self.add("PersistentVolumeClaim", claim, "volume");
+            self.add("ConfigMap", volume.config_map.iter().map(|source| &source.name), "volume");
+            self.add(
+                "Secret",
+                volume.secret.iter().flat_map(|source| &source.secret_name),
+                "volume",
+            );
+
+            for part in volume.projected.iter().flat_map(|projected| projected.sources.items()) {
+                self.add("ConfigMap", part.config_map.iter().map(|source| &source.name), "volume");
+                self.add("Secret", part.secret.iter().map(|source| &source.name), "volume");
+            }
+        }
+        containers(spec).for_each(|container| self.environment(container));
+    }
+
+    fn environment(&mut self, container: &'a Container) {
+        let purpose = "environment";
+        for source in container.env.items().iter().flat_map(|variable| &variable.value_from) {
+            self.add("ConfigMap", source.config_map_key_ref.iter().map(|key| &key.name), purpose);
+            self.add("Secret", source.secret_key_ref.iter().map(|key| &key.name), purpose);
+        }
+        for source in container.env_from.items() {
+            self.add("ConfigMap", source.config_map_ref.iter().map(|all| &all.name), purpose);
+            self.add("Secret", source.secret_ref.iter().map(|all| &all.name), purpose);
+        }
     }
 }
 
@@ -143,19 +165,19 @@ mod tests {
     fn references_are_found_in_templates_lists_and_other_namespaces() {
         for (yaml, expected) in [
             (
-                "kind: CronJob, spec: {jobTemplate: {spec: {template: {spec: {
+                "apiVersion: batch/v1, kind: CronJob, spec: {jobTemplate: {spec: {template: {spec: {
                    volumes: [{projected: {sources: [{secret: {name: a}}]}}, {emptyDir: {}}],
                    initContainers: [{envFrom: [{configMapRef: {name: b}}]}]}}}}}",
                 "Secret shop/a, ConfigMap shop/b",
             ),
             (
-                "kind: HTTPRoute, spec: {parentRefs: [{name: a, namespace: edge}],
+                "apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, spec: {parentRefs: [{name: a, namespace: edge}],
                    rules: [{backendRefs: [{name: b}, {name: c, kind: Bucket}]}]}",
                 "Gateway edge/a, Service shop/b, Bucket shop/c",
             ),
         ] {
             let object = Object::from_yaml(&format!("{{metadata: {{namespace: shop}}, {yaml}}}"));
-            let found = references(&object.value).into_iter();
+            let found = references(&object).into_iter();
             let found = found.map(|reference| {
                 format!("{} {}/{}", reference.kind, reference.namespace, reference.name)
             });

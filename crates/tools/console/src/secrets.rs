@@ -4,8 +4,29 @@ use apimachinery::meta;
 use apimachinery::value::Value;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use k8s_openapi::api::core::v1::Secret;
+
+use crate::certificate::Certificate;
 
 const PLACEHOLDER: &str = "(hidden)";
+
+/// What the pages may know of a Secret's data.
+#[derive(Debug)]
+pub(crate) struct SecretSummary {
+    pub(crate) keys: Vec<String>,
+    /// The one in the key `tls.crt`.
+    pub(crate) certificate: Option<Certificate>,
+}
+
+impl SecretSummary {
+    pub(crate) fn new(secret: &Secret) -> Self {
+        let pem = secret.data.as_ref().and_then(|data| data.get("tls.crt"));
+        Self {
+            keys: secret.data.iter().flatten().map(|(key, _)| key.clone()).collect(),
+            certificate: pem.and_then(|pem| Certificate::from_pem(&pem.0)),
+        }
+    }
+}
 
 pub(crate) fn is_secret(object: &Value) -> bool {
     meta::type_meta(object) == ("v1", "Secret")
@@ -29,7 +50,7 @@ pub(crate) fn redact(object: &mut Value) {
 }
 
 /// Decodes one value of a Secret, unless it is binary.
-pub(crate) fn decode_text(encoded: &str) -> Option<String> {
+fn decode_text(encoded: &str) -> Option<String> {
     String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()
 }
 

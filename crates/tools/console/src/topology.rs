@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use apimachinery::meta;
-use apimachinery::value::Value;
 use collect_btree::CollectBTree as _;
+use component_helpers::label_selector::Labels;
+use k8s_openapi::api::core::v1::Service;
 
 use crate::health::{Health, Status};
-use crate::object::Object;
+use crate::object::{Items as _, Object, Typed};
 use crate::problems::ProblemIndex;
+use crate::references::references;
 
 /// The objects to link.
 #[derive(Default)]
@@ -156,18 +157,13 @@ fn roll_up_pods(mut workload: Workload<'_>) -> Workload<'_> {
                 .filter(|run| run.controller.is_some_and(|job| job.health() != Health::Inactive));
             combine(latest.iter().flat_map(|run| &run.pods).map(|pod| pod.status.health))
         }
-        _ => {
-            combine(workload.pods().filter(|pod| !has_terminated(pod)).map(|pod| pod.status.health))
-        }
+        _ => combine(
+            workload.pods().filter(|pod| !pod.object.has_terminated()).map(|pod| pod.status.health),
+        ),
     };
 
     workload.vertex.status.health = own.max(rolled_up);
     workload
-}
-
-/// Returns whether a pod has exited for good. Its controller replaces it.
-fn has_terminated(pod: &Vertex) -> bool {
-    matches!(pod.object.value["status"]["phase"].text(), "Succeeded" | "Failed")
 }
 
 /// Returns the health of a set of replicas or backends. It is only degraded while one works.
@@ -183,53 +179,57 @@ fn combine(parts: impl Iterator<Item = Health>) -> Health {
 #[derive(Clone, Copy)]
 struct Backend<'a> {
     workload_uid: &'a str,
-    labels: &'a Value,
+    labels: &'a Labels,
     /// `Inactive` for a template, which links a workload that has no pods.
     health: Health,
 }
 
 /// Backends by label name and value, so that a Service is not compared with every pod.
-struct LabelIndex<'a>(HashMap<(&'a str, &'a str), Vec<Backend<'a>>>);
+struct LabelIndex<'a>(HashMap<(&'a String, &'a String), Vec<Backend<'a>>>);
 
 impl<'a> LabelIndex<'a> {
     fn new(workloads: &[Workload<'a>]) -> Self {
         let mut index: HashMap<_, Vec<_>> = HashMap::new();
         for workload in workloads {
-            let template = (&workload.vertex.object.value["spec"]["template"], Health::Inactive);
-            let pods = workload.pods().filter(|pod| !has_terminated(pod));
+            let pods = workload.pods().filter(|pod| !pod.object.has_terminated());
+            let template = workload.vertex.object.pod_template().map(|_| workload.vertex.object);
+            let template = template.map(|object| (object, Health::Inactive));
 
-            for (pod, health) in
-                pods.map(|pod| (&pod.object.value, pod.status.health)).chain([template])
-            {
-                let labels = &pod["metadata"]["labels"];
+            for (pod, health) in pods.map(|pod| (pod.object, pod.status.health)).chain(template) {
+                let Some(labels) = pod.pod_labels() else { continue };
                 let backend = Backend { workload_uid: workload.vertex.uid(), labels, health };
-                meta::labels(pod).for_each(|label| index.entry(label).or_default().push(backend));
+                for label in labels {
+                    index.entry(label).or_default().push(backend);
+                }
             }
         }
 
         Self(index)
     }
 
-    fn select(&self, selector: &'a Value) -> Vec<Backend<'a>> {
-        let candidates =
-            selector.members().filter_map(|(name, value)| self.0.get(&(name, value.text())));
+    fn select(&self, selector: &'a Labels) -> Vec<Backend<'a>> {
+        let candidates = selector.iter().filter_map(|label| self.0.get(&label));
         let mut backends = candidates.min_by_key(|list| list.len()).cloned().unwrap_or_default();
 
         backends.retain(|backend| {
-            selector.members().all(|(name, value)| backend.labels[name] == *value)
+            selector.iter().all(|(name, value)| backend.labels.get(name) == Some(value))
         });
         backends
     }
 }
 
 fn link_service<'a>(service: &'a Object, index: &LabelIndex<'a>) -> Vertex<'a> {
-    let spec = &service.value["spec"];
-    if spec["type"].text() == "ExternalName" || spec["selector"].members().next().is_none() {
-        let status = Health::Inactive.with(spec["externalName"].as_str().unwrap_or("No selector"));
-        return Vertex { status, ..Vertex::new(service) };
-    }
+    let spec = service.get::<Service>().and_then(|service| service.spec.as_ref());
+    let alias = spec.filter(|spec| spec.type_.as_deref() == Some("ExternalName"));
+    let alias = alias.and_then(|spec| spec.external_name.as_deref());
+    let selector = spec.and_then(|spec| spec.selector.as_ref()).filter(|labels| !labels.is_empty());
 
-    let backends = index.select(&spec["selector"]);
+    let (Some(selector), None) = (selector, alias) else {
+        let status = Health::Inactive.with(alias.unwrap_or("No selector"));
+        return Vertex { status, ..Vertex::new(service) };
+    };
+
+    let backends = index.select(selector);
     let pods = backends.iter().map(|pod| pod.health).filter(|health| *health != Health::Inactive);
     let ready = pods.clone().filter(|health| *health == Health::Healthy).count();
     let health = combine(pods.clone());
@@ -247,27 +247,26 @@ fn link_service<'a>(service: &'a Object, index: &LabelIndex<'a>) -> Vertex<'a> {
 }
 
 fn link_ingress<'a>(ingress: &'a Object, services: &HashMap<&str, &Vertex<'a>>) -> Vertex<'a> {
-    let spec = &ingress.value["spec"];
-    let paths = spec["rules"].items().iter().flat_map(|rule| rule["http"]["paths"].items());
-    let backends = paths.map(|path| &path["backend"]).chain([&spec["defaultBackend"]]);
-    let mut names: Vec<&str> =
-        backends.filter_map(|backend| backend["service"]["name"].as_str()).collect();
-
     // The map shows one namespace.
-    let references = spec["rules"].items().iter().flat_map(|rule| rule["backendRefs"].items());
-    let local = references.filter(|reference| {
-        reference["namespace"].as_str().is_none_or(|namespace| namespace == ingress.namespace)
+    let backends = references(ingress).into_iter().filter(|reference| {
+        reference.kind == "Service" && reference.namespace == ingress.namespace
     });
-    names.extend(local.filter_map(|reference| reference["name"].as_str()));
+    let names: Vec<&str> = backends.map(|reference| reference.name).collect();
 
     let health_of =
         |name| services.get(name).map_or(Health::Failing, |service| service.status.health);
     let health = combine(names.iter().copied().map(health_of));
-    let host = spec["rules"].items().iter().find_map(|rule| rule["host"].as_str());
-    let host = host.or_else(|| spec["hostnames"].items().first()?.as_str());
+    let host = match ingress.typed() {
+        Typed::Ingress(ingress) => {
+            let mut rules = ingress.spec.iter().flat_map(|spec| spec.rules.items());
+            rules.find_map(|rule| rule.host.as_ref())
+        }
+        Typed::GatewayRoute(route) => route.spec.hostnames.first(),
+        _ => None,
+    };
     let status = match names.iter().find(|name| !services.contains_key(**name)) {
         Some(missing) => health.with(format!("No Service {missing}")),
-        None => health.with(host.unwrap_or("Any host")),
+        None => health.with(host.map_or("Any host", String::as_str)),
     };
 
     let targets = names.iter().filter_map(|name| Some(services.get(name)?.uid())).collect_set();
@@ -316,12 +315,18 @@ mod tests {
     use super::*;
 
     fn object(kind: &str, name: &str, owner: &str, spec: serde_json::Value) -> Object {
-        let value = json!({"kind": kind, "spec": spec, "metadata": {
+        let api_version = match kind {
+            "Ingress" => "networking.k8s.io/v1",
+            "Deployment" | "ReplicaSet" => "apps/v1",
+            _ => "v1",
+        };
+        let value = json!({"apiVersion": api_version, "kind": kind, "spec": spec, "metadata": {
             "name": name, "uid": name, "labels": {"app": "web"},
             "ownerReferences": [{"uid": owner, "controller": true}],
         }});
-        let object = Object::new(value.into(), Vec::new(), jiff::Timestamp::UNIX_EPOCH);
-        Object { status: Some(Healthy.with("")), ..object }
+        let mut object = Object::from_yaml(&value.to_string());
+        object.status = Some(Healthy.with(""));
+        object
     }
 
     /// Returns the health of each application's vertices, for a Deployment with pods on two nodes.
@@ -333,9 +338,10 @@ mod tests {
         let replica_set = object("ReplicaSet", "rs", "deploy", json!({}));
         let pods = [0, 1]
             .map(|i| object("Pod", &format!("p{i}"), "rs", json!({"nodeName": format!("n{i}")})));
-        let nodes = [0, 1].map(|i| Object {
-            status: Some(nodes[i].with("")),
-            ..object("Node", &format!("n{i}"), "", json!({}))
+        let nodes = [0, 1].map(|i| {
+            let mut node = object("Node", &format!("n{i}"), "", json!({}));
+            node.status = Some(nodes[i].with(""));
+            node
         });
 
         let applications = build(&Inventory {
@@ -366,10 +372,10 @@ mod tests {
         let ingress = object("Ingress", "web", "", json!({}));
         let deployments = ["web", "worker"].map(|name| object("Deployment", name, "", json!({})));
         let problems = json!([
-            {"severity": "Failing", "reason": "ServerErrors", "root": {"kind": "Deployment", "name": "web"},
-                "affected": [{"kind": "Ingress", "name": "web"}]},
-            {"severity": "Degraded", "reason": "CertificateExpiring", "root": {"kind": "Ingress", "name": "web"}},
-            {"severity": "Failing", "root": {"kind": "Deployment", "namespace": "other", "name": "worker"}},
+            {"severity": "Failing", "reason": "ServerErrors", "root": {"group": "apps", "kind": "Deployment", "name": "web"},
+                "affected": [{"group": "networking.k8s.io", "kind": "Ingress", "name": "web"}]},
+            {"severity": "Degraded", "reason": "CertificateExpiring", "root": {"group": "networking.k8s.io", "kind": "Ingress", "name": "web"}},
+            {"severity": "Failing", "root": {"group": "apps", "kind": "Deployment", "namespace": "other", "name": "worker"}},
         ]);
 
         let applications = build(&Inventory {

@@ -4,7 +4,7 @@ use change_history::{Diff, DiffLine};
 use maud::{Markup, html};
 
 use crate::cluster::describe_error;
-use crate::cluster::reflector::Snapshot;
+use crate::cluster::snapshot::Snapshot;
 use crate::health::{Health, Status};
 use crate::route::Route;
 

@@ -5,6 +5,7 @@ use kinds::{ClusterRecoveryPoint, RecoveryPoint, VolumeRestore};
 use maud::html;
 
 use super::{ActionContext, ActionError, Reply, Step};
+use crate::object::When as _;
 use crate::widgets::date_and_time;
 
 const NAME_PREFIX: &str = "requested-";
@@ -38,13 +39,12 @@ pub(super) async fn back_up(context: &ActionContext<'_>) -> Result<Reply, Action
 
 /// Returns the volumes of a namespace to the RecoveryPoint of the context.
 pub(super) async fn restore(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
-    let ActionContext { key, object, form, .. } = context;
+    let ActionContext { key, form, .. } = context;
 
     if context.step != Step::Confirm {
-        let claims = Vec::from_iter(
-            object["status"]["volumes"].items().iter().map(|volume| volume["claimName"].text()),
-        );
-        let time = apimachinery::time::parse(object["status"]["time"].text()).unwrap_or_default();
+        let status = &context.typed::<RecoveryPoint>()?.status;
+        let claims = Vec::from_iter(status.volumes.iter().map(|volume| &*volume.claim_name));
+        let time = status.time.when().unwrap_or_default();
         return Ok(context.confirmation(&html! {
             p { "These volumes return to " (date_and_time(time)) ": " strong { (claims.join(", ")) } }
             p { "Their pods restart. What they have written since then goes to the trash, and newer backups are passed over." }

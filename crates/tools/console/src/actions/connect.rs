@@ -1,28 +1,30 @@
 //! Opens a shell in a container, and starts and stops port forwards.
 
-use apimachinery::meta;
+use k8s_openapi::api::core::v1::Service;
 use maud::html;
 
 use super::{ActionContext, ActionError, Reply, Step};
 use crate::cluster::port_forward::{self, Target};
-use crate::health::container_statuses;
-use crate::references::containers;
+use crate::object::{Items as _, Text as _, container_statuses, containers};
 
 const DEFAULT_CONTAINER_ANNOTATION: &str = "kubectl.kubernetes.io/default-container";
 
 /// Shows the terminal, which `assets/js/shell.js` connects. With several containers, it asks first.
 pub(super) fn shell(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
-    let ActionContext { key, object, form, .. } = context;
-    let running = container_statuses(object).filter(|status| status["state"].has("running"));
-    let names: Vec<&str> = running.map(|status| status["name"].text()).collect();
+    let ActionContext { key, form, .. } = context;
+    let pod = context.object()?;
+    let running = container_statuses(pod)
+        .filter(|status| status.state.as_ref().is_some_and(|state| state.running.is_some()));
+    let names: Vec<&str> = running.map(|status| status.name.as_str()).collect();
 
     let container = match names[..] {
         [] => return Err(ActionError::NotRunning),
         [only] => only,
         _ if context.step == Step::Confirm => &form.container,
         _ => {
-            let default = meta::annotation(object, DEFAULT_CONTAINER_ANNOTATION);
-            let default = default.or(object["spec"]["containers"].items()[0]["name"].as_str());
+            let first = pod.pod_spec().and_then(|spec| spec.containers.first());
+            let default = pod.annotation(DEFAULT_CONTAINER_ANNOTATION);
+            let default = default.or(first.map(|container| container.name.as_str()));
             return Ok(context.confirmation(&html! {
                 label {
                     "Container"
@@ -42,7 +44,7 @@ pub(super) fn shell(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
 }
 
 pub(super) async fn forward(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
-    let ActionContext { cluster, resource, key, object, form, .. } = context;
+    let ActionContext { cluster, resource, key, form, .. } = context;
 
     if context.step == Step::Confirm {
         let port = parse_port(&form.port)?;
@@ -52,12 +54,16 @@ pub(super) async fn forward(context: &ActionContext<'_>) -> Result<Reply, Action
         return Ok(context.done(&format!("is reachable at 127.0.0.1:{local_port}")));
     }
 
-    let spec = &object["spec"];
-    let declared = containers(spec).chain([spec]).flat_map(|owner| owner["ports"].items());
-    let ports: Vec<i64> = declared
-        .filter(|port| port["protocol"].text() == "TCP")
-        .filter_map(|port| port["containerPort"].as_int().or(port["port"].as_int()))
-        .collect();
+    let object = context.object()?;
+    let of_pod = object.pod_spec().into_iter().flat_map(containers);
+    let of_pod = of_pod.flat_map(|container| container.ports.items());
+    let of_pod =
+        of_pod.filter(|port| port.protocol.text() == "TCP").map(|port| port.container_port);
+
+    let of_service = object.get::<Service>().into_iter().flat_map(|service| &service.spec);
+    let of_service = of_service.flat_map(|spec| spec.ports.items());
+    let of_service = of_service.filter(|port| port.protocol.text() == "TCP").map(|port| port.port);
+    let ports: Vec<i32> = of_pod.chain(of_service).collect();
 
     Ok(context.confirmation(&html! {
         label {

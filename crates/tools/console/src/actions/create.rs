@@ -1,9 +1,12 @@
 //! Creates objects from YAML, and Jobs from CronJobs.
 
 use apimachinery::value::Value;
-use apimachinery::{json, manifest, meta};
+use apimachinery::{manifest, meta};
 use change_history::Diff;
 use client::Kind;
+use k8s_openapi::Resource as _;
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use maud::html;
 use wire::apiserver::Options;
 use wire::apiserver::objects_client::ObjectsClient;
@@ -12,7 +15,7 @@ use super::edit::{editable_yaml, editor, write_options};
 use super::{ActionContext, ActionError, Reply, Step};
 use crate::cluster::describe_error;
 use crate::cluster::discovery::{Catalog, Resource};
-use crate::object::parse_json;
+use crate::object::{Items as _, Text as _, parse_json};
 use crate::widgets::{count, diff};
 
 /// Maximum number of objects in one manifest.
@@ -105,7 +108,7 @@ struct NewObject<'a> {
 impl NewObject<'_> {
     /// Sends the object. An error says where in the manifest it is.
     async fn create(&self, context: &ActionContext<'_>, options: Options) -> Result<Value, String> {
-        let (_, version) = meta::split_api_version(self.value["apiVersion"].text());
+        let (_, version) = meta::split_api_version(meta::type_meta(&self.value).0);
         let kind = Kind { version: version.to_owned(), ..self.resource.kind.clone() };
         let namespace = self.resource.scope(meta::namespace(&self.value));
 
@@ -153,32 +156,39 @@ fn parse<'a>(
 
 /// Creates a Job from a CronJob's template. Upstream: `kubectl create job --from`.
 pub(super) async fn run_cron_job(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
-    let ActionContext { cluster, resource, key, object, .. } = context;
+    let ActionContext { cluster, key, .. } = context;
+    let CronJob { metadata, spec, status } = context.typed()?;
     if context.step != Step::Confirm {
-        let is_running = !object["status"]["active"].items().is_empty();
+        let is_running = status.as_ref().is_some_and(|status| !status.active.items().is_empty());
         return Ok(context.confirmation(&html! {
             p { "This starts a Job from the template. The schedule does not change." }
             @if is_running { p.banner.degraded { "A Job is already running, and will continue." } }
         }));
     }
 
-    let template = &object["spec"]["jobTemplate"];
-    let prefix: String = key.name.chars().take(MAX_JOB_PREFIX_CHARS).collect();
-    let mut job = json!({
-        "apiVersion": "batch/v1", "kind": "Job", "spec": template["spec"],
-        "metadata": {
-            "generateName": format!("{prefix}-manual-"),
-            "labels": template["metadata"]["labels"],
-            "annotations": template["metadata"]["annotations"],
-            "ownerReferences": [{
-                "apiVersion": "batch/v1", "kind": "CronJob", "name": key.name,
-                "uid": meta::uid(object), "controller": true,
-            }],
-        },
-    });
-    job.set_at(&["metadata", "annotations", "cronjob.kubernetes.io/instantiate"], "manual");
+    let template = spec.job_template.clone();
+    let ObjectMeta { labels, mut annotations, .. } = template.metadata.unwrap_or_default();
+    let marker = "cronjob.kubernetes.io/instantiate".to_owned();
+    annotations.get_or_insert_default().insert(marker, "manual".to_owned());
 
-    let jobs = Kind { resource: "jobs".to_owned(), ..resource.kind.clone() };
-    let job = cluster.client.create_raw(&jobs, &key.namespace, job.to_bytes().into()).await?;
-    Ok(Reply::Done(format!("Job {} started", job.name)))
+    let owner = OwnerReference {
+        api_version: CronJob::API_VERSION.to_owned(),
+        kind: CronJob::KIND.to_owned(),
+        name: key.name.clone(),
+        uid: metadata.uid.text().to_owned(),
+        controller: Some(true),
+        block_owner_deletion: None,
+    };
+    let prefix: String = key.name.chars().take(MAX_JOB_PREFIX_CHARS).collect();
+    let metadata = ObjectMeta {
+        namespace: Some(key.namespace.clone()),
+        generate_name: Some(format!("{prefix}-manual-")),
+        labels,
+        annotations,
+        owner_references: Some(vec![owner]),
+        ..ObjectMeta::default()
+    };
+
+    let job = cluster.client.create(&Job { metadata, spec: template.spec, status: None }).await?;
+    Ok(Reply::Done(format!("Job {} started", job.metadata.name.text())))
 }

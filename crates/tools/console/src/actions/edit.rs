@@ -21,7 +21,7 @@ use crate::widgets::diff;
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
-    if context.step == Step::Open && secrets::is_secret(&context.object) {
+    if context.step == Step::Open && secrets::is_secret(&context.manifest) {
         let warning = html! {
             p { "The editor shows all values of this Secret." }
             input type="hidden" name="patch" value=(context.form.patch);
@@ -30,7 +30,7 @@ pub(super) async fn run(context: &ActionContext<'_>) -> Result<Reply, ActionErro
             .dialog(&warning, &html! { button.primary value="edit" { "Show values and edit" } }));
     }
 
-    let current = editable_yaml(context.resource, context.object.clone());
+    let current = editable_yaml(context.resource, context.manifest.clone());
     let original = &context.form.original;
     let mut overwritten = None;
     let edited = match &context.form.yaml {
@@ -130,7 +130,7 @@ async fn update(
 ) -> Result<pb::Object, ActionError> {
     let ActionContext { cluster, resource, key, .. } = context;
     let mut object = parse_yaml(yaml)?;
-    object.set_at(&["metadata", "resourceVersion"], meta::resource_version(&context.object));
+    object.set_at(&["metadata", "resourceVersion"], meta::resource_version(&context.manifest));
 
     let mut request = tonic::Request::new(pb::UpdateRequest {
         key: Some(resource.query_one(&key.namespace, &key.name).key()),

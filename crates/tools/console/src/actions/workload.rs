@@ -2,12 +2,13 @@
 
 use change_history::Diff;
 use client::client::Scope;
+use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use maud::{Markup, html};
 use rollouts::{Revision, UndoOutcome, Workload};
 
 use super::{ActionContext, ActionError, Reply, Step};
-use crate::object::parse_json;
+use crate::object::{CustomWorkload, parse};
 use crate::widgets::diff;
 
 pub(super) async fn scale(context: &ActionContext<'_>) -> Result<Reply, ActionError> {
@@ -24,8 +25,8 @@ pub(super) async fn scale(context: &ActionContext<'_>) -> Result<Reply, ActionEr
         }));
     }
 
-    let scale = parse_json(&cluster.client.get_scale(&resource.kind, key).await?)?;
-    let replicas = scale["spec"]["replicas"].as_int().unwrap_or(0);
+    let scale: Scale = parse(&cluster.client.get_scale(&resource.kind, key).await?.json)?;
+    let replicas = scale.spec.and_then(|spec| spec.replicas).unwrap_or(0);
     Ok(context.confirmation(&html! {
         label {
             "Replicas" input type="number" name="replicas" min="0" value=(replicas) required
@@ -108,9 +109,9 @@ fn workload(context: &ActionContext<'_>) -> Result<Workload, ActionError> {
 fn revision_option(revision: &Revision, current: &Revision, selected: Option<i64>) -> Markup {
     let is_current = revision.revision == current.revision;
     let is_selected = Some(revision.revision) == selected;
-    let containers = revision.patch["spec"]["template"]["spec"]["containers"].as_array();
-    let images =
-        containers.into_iter().flatten().filter_map(|container| container["image"].as_str());
+    let patch = client::json::from_value::<CustomWorkload>(revision.patch.clone()).ok();
+    let specs = patch.iter().flat_map(|patch| &patch.spec.template.spec);
+    let images = specs.flat_map(|spec| &spec.containers).filter_map(|each| each.image.as_deref());
     let details: Vec<&str> = images.chain(revision.cause.as_deref()).collect();
 
     html! {

@@ -4,10 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Client, Key, Kind};
+use k8s_openapi::Resource;
+use k8s_openapi::api::authentication::v1::SelfSubjectReview;
+use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::ClusterSession;
+use crate::object::parse;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -57,27 +62,20 @@ pub(super) async fn is_allowed(
     permission: &Permission,
 ) -> Result<bool, client::Error> {
     let body = json!({"spec": {"resourceAttributes": permission}});
-    let status = review(client, "authorization.k8s.io", "SelfSubjectAccessReview", body).await?;
-    Ok(status["allowed"] == true)
+    let reply: SelfSubjectAccessReview = review(client, body).await?;
+    Ok(reply.status.is_some_and(|status| status.allowed))
 }
 
 pub(super) async fn username(client: &Client) -> Option<String> {
-    let status = review(client, "authentication.k8s.io", "SelfSubjectReview", json!({})).await;
-    Some(status.ok()?["userInfo"]["username"].as_str()?.to_owned())
+    let reply: SelfSubjectReview = review(client, json!({})).await.ok()?;
+    reply.status?.user_info?.username
 }
 
-/// Creates a self-review and returns its status.
-async fn review(
+async fn review<T: Resource + DeserializeOwned>(
     client: &Client,
-    group: &str,
-    kind: &str,
     mut body: Value,
-) -> Result<Value, client::Error> {
-    body["apiVersion"] = format!("{group}/v1").into();
-    body["kind"] = kind.into();
-
-    let resource =
-        Kind { group: group.into(), version: "v1".into(), resource: kind.to_lowercase() + "s" };
-    let reply = client.create_raw(&resource, "", body.to_string().into()).await?;
-    Ok(serde_json::from_slice::<Value>(&reply.json).unwrap_or_default()["status"].clone())
+) -> Result<T, client::Error> {
+    body["apiVersion"] = T::API_VERSION.into();
+    body["kind"] = T::KIND.into();
+    parse(&client.create_raw(&Kind::of::<T>(), "", body.to_string().into()).await?.json)
 }

@@ -8,7 +8,7 @@ use wire::apiserver::diagnosis_client::DiagnosisClient;
 
 use super::ClusterSession;
 use super::feed::{Publisher, Subscriptions};
-use super::reflector::Query;
+use super::query::Query;
 
 /// The resources whose changes trigger a diagnosis. Most others have an effect on one of these.
 const TRIGGERS: [&str; 13] = [

@@ -9,7 +9,7 @@ use wire::apiserver as pb;
 
 use super::ClusterSession;
 use super::feed::{Publisher, Subscriptions};
-use super::reflector::Query;
+use super::query::Query;
 
 pub(crate) const CRDS: &str = "customresourcedefinitions.apiextensions.k8s.io";
 

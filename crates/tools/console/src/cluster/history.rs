@@ -7,11 +7,12 @@ use change_history::DiffLine::{Added, Context, Removed};
 use change_history::{Diff, DiffLine, History, HistoryError, diff_of, object_of};
 use client::Key;
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
 use wire::apiserver as pb;
 
 use super::feed::Publisher;
 use super::{ClusterSession, describe_error};
-use crate::references::containers;
+use crate::object::{containers, parse};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -52,9 +53,9 @@ impl Entry {
         let length = |(Added(text) | Removed(text) | Context(text)): &DiffLine| text.len();
         let bytes: usize = diff.hunks.iter().flatten().map(length).sum();
 
-        let before = apimachinery::codec::json::parse(&change.before).unwrap_or_default();
-        let names =
-            containers(&before["spec"]).map(|container| container["name"].text().to_owned());
+        let pod = (resource == "pods").then(|| parse::<Pod>(&change.before).ok()).flatten();
+        let specs = pod.iter().flat_map(|pod| &pod.spec);
+        let names = specs.flat_map(containers).map(|container| container.name.clone());
 
         Self {
             time: Timestamp::from_millisecond(change.time_millis).unwrap_or_default(),

@@ -4,14 +4,13 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use apimachinery::meta;
-use apimachinery::selector::LabelSelector;
-use apimachinery::value::Value;
 use axum::serve::Listener;
 use client::client::Scope;
 use client::{Key, Kind};
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt as _, stream};
+use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::net::{TcpListener, TcpStream};
@@ -21,8 +20,7 @@ use wire::apiserver::node_client::NodeClient;
 use wire::apiserver::port_forward_input::{Input, Start};
 
 use super::{ClusterSession, describe_error};
-use crate::health::is_true;
-use crate::object::parse_json;
+use crate::object::{Items as _, Object};
 
 const MAX_FORWARDS: usize = 16;
 
@@ -165,38 +163,39 @@ async fn resolve(cluster: &ClusterSession, target: &Target) -> Result<Start, For
         return Ok(start(name, (*port).into()));
     }
 
-    let service = parse_json(&cluster.client.get_raw(kind, namespace, name).await?)?;
-    let selector = LabelSelector::from_map(&service["spec"]["selector"]);
-    let mut ports = service["spec"]["ports"].items().iter();
-    let service_port = ports.find(|declared| declared["port"].as_int() == Some((*port).into()));
-    let target_port = &service_port.filter(|_| !selector.is_empty());
-    let target_port = &target_port.ok_or(ForwardError::NoBackend)?["targetPort"];
+    let spec = cluster.client.get::<Service>(namespace, name).await?.spec.unwrap_or_default();
+    let labels = spec.selector.iter().flatten().map(|(name, value)| format!("{name}={value}"));
+    let labels = Vec::from_iter(labels).join(",");
+    let declared = spec.ports.items().iter().find(|declared| declared.port == i32::from(*port));
+    let target_port = declared.and_then(|declared| declared.target_port.as_ref());
+    let target_port = target_port.filter(|_| !labels.is_empty()).ok_or(ForwardError::NoBackend)?;
 
-    let pods = Kind { resource: "pods".to_owned(), ..kind.clone() };
     let scope = Scope {
         namespace: namespace.clone(),
-        labels: selector.to_string(),
+        labels,
         projection: ["metadata.deletionTimestamp", "spec.containers.ports", "status.conditions"]
             .map(str::to_owned)
             .into(),
         ..Scope::default()
     };
 
-    let (pods, _) = cluster.client.list_raw(&pods, &scope).await?;
-    let mut ready = pods
-        .iter()
-        .flat_map(parse_json)
-        .filter(|pod| is_true(pod, "Ready") && meta::deletion_timestamp(pod).is_none());
-    let backend =
-        ready.find_map(|pod| Some(start(meta::name(&pod), port_number(&pod, target_port)?)));
+    let (pods, _) = cluster.client.list_raw(&Kind::of::<Pod>(), &scope).await?;
+    let pods = pods.iter().flat_map(|pod| Object::read(pod, cluster.clock.now()));
+    let mut ready =
+        pods.filter(|pod| pod.is_true("Ready") && pod.metadata.deletion_timestamp.is_none());
+    let backend = ready.find_map(|pod| Some(start(&pod.name, port_number(&pod, target_port)?)));
     backend.ok_or(ForwardError::NoBackend)
 }
 
 /// Resolves a `targetPort`, which is a number or the name of a container port.
-fn port_number(pod: &Value, port: &Value) -> Option<u32> {
-    let mut ports =
-        pod["spec"]["containers"].items().iter().flat_map(|container| container["ports"].items());
-    let named =
-        ports.find(|declared| declared["name"] == *port).map(|declared| &declared["containerPort"]);
-    named.unwrap_or(port).as_int()?.try_into().ok()
+fn port_number(pod: &Object, port: &IntOrString) -> Option<u32> {
+    let number = match port {
+        IntOrString::Int(number) => *number,
+        IntOrString::String(name) => {
+            let containers = pod.pod_spec()?.containers.iter();
+            let mut ports = containers.flat_map(|container| container.ports.items());
+            ports.find(|declared| declared.name.as_ref() == Some(name))?.container_port
+        }
+    };
+    number.try_into().ok()
 }

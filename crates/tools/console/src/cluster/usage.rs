@@ -1,22 +1,24 @@
 //! Reads the current CPU and memory usage, its history, how full volumes are, and
 //! what the trash of a node holds.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use apimachinery::value::Value;
 use client::client::Scope;
 use client::{Error, Key, Kind};
 use component_helpers::pod_resources::{ContainerKind, PodTotal};
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, PodSpec, ResourceRequirements};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use serde::Deserialize;
 use wire::apiserver as pb;
 use wire::apiserver::node_client::NodeClient;
 use wire::apiserver::volumes_client::VolumesClient;
 
 use super::ClusterSession;
-use super::reflector::Query;
-use crate::object::{Object, parse_json, quantity};
+use super::query::Query;
+use crate::object::{Amounts, Items as _, Object, parse};
 
 /// The API server caches metrics for this long.
 pub(super) const CURRENT_INTERVAL: Duration = Duration::from_secs(10);
@@ -36,8 +38,8 @@ pub(crate) struct Usage {
 
 impl Usage {
     /// Reads a `ResourceList`, such as a node's `status.allocatable`.
-    pub(crate) fn parse(list: &Value) -> Self {
-        Self { cores: quantity(&list["cpu"]), bytes: quantity(&list["memory"]) }
+    pub(crate) fn of(list: &impl Amounts) -> Self {
+        Self { cores: list.amount("cpu"), bytes: list.amount("memory") }
     }
 }
 
@@ -59,26 +61,39 @@ pub(crate) struct Bounds {
 }
 
 impl Bounds {
-    pub(crate) fn of_container(container: &Value) -> Self {
-        let amount = |field| Usage::parse(&container["resources"][field]);
-        Self { request: amount("requests"), limit: amount("limits") }
+    pub(crate) fn of_resources(resources: Option<&ResourceRequirements>) -> Self {
+        resources.map_or_default(|resources| Self {
+            request: Usage::of(&resources.requests),
+            limit: Usage::of(&resources.limits),
+        })
     }
 
     /// Returns the bounds of a pod or a node.
     pub(crate) fn of(object: &Object) -> Self {
-        if object.kind() == "Node" {
-            return Self {
-                limit: Usage::parse(&object.value["status"]["allocatable"]),
-                ..Self::default()
-            };
+        if let Some(status) = object.get::<Node>().and_then(|node| node.status.as_ref()) {
+            return Self { limit: Usage::of(&status.allocatable), ..Self::default() };
         }
+        let Some(spec) = object.pod_spec() else { return Self::default() };
 
-        let spec = &object.value["spec"];
-        let amount = |field| Usage {
-            cores: pod_total(spec, field, "cpu"),
-            bytes: pod_total(spec, field, "memory"),
+        // One container without a limit leaves the pod unlimited.
+        let own = Self::of_resources(spec.resources.as_ref());
+        let limit = |amount: fn(Self) -> f64| {
+            let mut all =
+                spec.containers.iter().map(|each| Self::of_resources(each.resources.as_ref()));
+            let is_limited = amount(own) > 0.0 || all.all(|bounds| amount(bounds) > 0.0);
+            if is_limited { pod_total(spec, amount) } else { 0.0 }
         };
-        Self { request: amount("requests"), limit: amount("limits") }
+
+        Self {
+            request: Usage {
+                cores: pod_total(spec, |bounds| bounds.request.cores),
+                bytes: pod_total(spec, |bounds| bounds.request.bytes),
+            },
+            limit: Usage {
+                cores: limit(|bounds| bounds.limit.cores),
+                bytes: limit(|bounds| bounds.limit.bytes),
+            },
+        }
     }
 
     /// Adds up the bounds of objects. If one of them has no limit, neither has the sum.
@@ -99,26 +114,32 @@ impl Bounds {
     }
 }
 
-/// Returns the effective `requests` or `limits` of a pod for one resource.
-fn pod_total(spec: &Value, field: &str, resource: &str) -> f64 {
-    let milli = |owner: &Value| (1000.0 * quantity(&owner["resources"][field][resource])) as i64;
-    if milli(spec) > 0 {
-        return milli(spec) as f64 / 1000.0;
-    }
+/// Returns a pod's effective request or limit, which `amount` selects.
+fn pod_total(spec: &PodSpec, amount: fn(Bounds) -> f64) -> f64 {
+    let milli = |resources| (1000.0 * amount(Bounds::of_resources(resources))) as i64;
 
     let mut total = PodTotal::<i64>::default();
-    for container in spec["initContainers"].items() {
-        let kind = ContainerKind::of_init_container(container["restartPolicy"].as_str());
-        total.add_container(kind, milli(container));
+    for container in spec.init_containers.items() {
+        let kind = ContainerKind::of_init_container(container.restart_policy.as_deref());
+        total.add_container(kind, milli(container.resources.as_ref()));
     }
-    for container in spec["containers"].items() {
-        if field == "limits" && milli(container) == 0 {
-            return 0.0;
-        }
-        total.add_container(ContainerKind::App, milli(container));
+    for container in &spec.containers {
+        total.add_container(ContainerKind::App, milli(container.resources.as_ref()));
+    }
+    if let own @ 1.. = milli(spec.resources.as_ref()) {
+        total.set_pod_level(own);
     }
 
     total.total() as f64 / 1000.0
+}
+
+/// A NodeMetrics, a PodMetrics, or one of its containers.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Metrics {
+    name: String,
+    usage: Option<BTreeMap<String, Quantity>>,
+    containers: Vec<Self>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -171,11 +192,10 @@ pub(super) async fn current(
 
     let mut parts = HashMap::new();
     for object in cluster.client.list_raw(&kind, &scope).await?.0 {
-        let metrics = parse_json(&object)?;
-        let own = metrics.has("usage").then_some(&metrics);
-        let usages = metrics["containers"].items().iter().chain(own);
-        let usages =
-            usages.map(|usage| (usage["name"].text().to_owned(), Usage::parse(&usage["usage"])));
+        let metrics: Metrics = parse(&object.json)?;
+        let own = metrics.usage.is_some().then_some(&metrics);
+        let usages = metrics.containers.iter().chain(own);
+        let usages = usages.map(|part| (part.name.clone(), Usage::of(&part.usage)));
         parts.insert(Key::new(object.namespace, object.name), usages.collect());
     }
 
@@ -207,6 +227,33 @@ pub(crate) struct FileSystem {
 /// The file system of each claim.
 pub(crate) type VolumeUsage = HashMap<Key, FileSystem>;
 
+/// The parts of the kubelet's Summary API that are about claims.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Summary {
+    pods: Option<Vec<PodStats>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PodStats {
+    volume: Vec<VolumeStats>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct VolumeStats {
+    pvc_ref: Option<ClaimReference>,
+    used_bytes: Option<f64>,
+    capacity_bytes: f64,
+}
+
+#[derive(Deserialize)]
+struct ClaimReference {
+    namespace: String,
+    name: String,
+}
+
 /// Reads the usage of the claims that are mounted on a node.
 pub(super) async fn volumes(
     cluster: Arc<ClusterSession>,
@@ -215,14 +262,14 @@ pub(super) async fn volumes(
     let page = "stats/summary".to_owned();
     let request = pb::StatsRequest { page, node, only_cpu_and_memory: false };
     let reply = NodeClient::new(cluster.connection.channel.clone()).stats(request).await?;
-    let summary = parse_json(&pb::Object { json: reply.into_inner().body, ..Default::default() })?;
+    let summary: Summary = parse(&reply.into_inner().body)?;
 
-    let volumes = summary["pods"].items().iter().flat_map(|pod| pod["volume"].items());
-    let claims = volumes.filter_map(|volume| {
-        let claim = volume.get("pvcRef")?;
-        let key = Key::new(claim["namespace"].text(), claim["name"].text());
-        let used_bytes = volume["usedBytes"].as_int()? as f64;
-        let capacity_bytes = volume["capacityBytes"].as_int().filter(|bytes| *bytes > 0)? as f64;
+    let volumes = summary.pods.items().iter().flat_map(|pod| &pod.volume);
+    let claims = volumes.filter(|volume| volume.capacity_bytes > 0.0).filter_map(|volume| {
+        let claim = volume.pvc_ref.as_ref()?;
+        let key = Key::new(&claim.namespace, &claim.name);
+        let used_bytes = volume.used_bytes?;
+        let capacity_bytes = volume.capacity_bytes;
         Some((key, FileSystem { used_bytes, capacity_bytes }))
     });
     Ok(claims.collect())
@@ -245,8 +292,11 @@ mod tests {
     fn container_without_a_limit_leaves_its_pod_and_workload_unlimited() {
         let both = "{resources: {requests: {cpu: 500m}, limits: {cpu: '1', memory: 1Ki}}}";
         let cpu_only = "{resources: {limits: {cpu: '2'}}}";
-        let pods = [format!("[{both}]"), format!("[{both}, {cpu_only}]")]
-            .map(|containers| Object::from_yaml(&format!("spec: {{containers: {containers}}}")));
+        let pods = [format!("[{both}]"), format!("[{both}, {cpu_only}]")].map(|containers| {
+            Object::from_yaml(&format!(
+                "{{apiVersion: v1, kind: Pod, spec: {{containers: {containers}}}}}"
+            ))
+        });
 
         assert_eq!(Bounds::of(&pods[0]).limit.bytes, 1024.0);
         let Bounds { request, limit } = Bounds::of_all(pods.iter());

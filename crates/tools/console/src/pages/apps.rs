@@ -2,22 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use apimachinery::value::Value;
-use collect_btree::CollectBTree as _;
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::networking::v1::Ingress;
 use kinds::ComposeRelease;
 use kinds::compose_release::{PROJECT_LABEL, ReleasePhase};
 use maud::{Markup, html};
 use wire::apiserver::get_traffic_reply::Route as Traffic;
 
-use super::facts::{items, join, lines, plain, plain_or};
+use super::facts::{join, lines, plain, plain_or, shown};
 use super::{findings, name_link, recovery_points};
 use crate::actions::{Action, ActionButton, RELEASES};
 use crate::cluster::diagnosis::Subject;
 use crate::cluster::feed::loaded;
 use crate::frame::Frame;
 use crate::health::Health;
-use crate::object::Object;
-use crate::references::pod_template;
+use crate::object::{Items as _, Object, Text as _, Typed};
 use crate::route::{Page, Route};
 use crate::widgets::{
     badge, card, empty_state, overflow_note, page_header, placeholder, table, table_card, user_name,
@@ -96,29 +95,33 @@ fn list(frame: &mut Frame) -> Markup {
 
 /// Returns the URLs of an Ingress or an HTTPRoute. The scheme of the latter is up to its Gateway.
 fn urls(route: &Object) -> BTreeSet<String> {
-    let spec = &route.value["spec"];
-    let mut urls = items(&spec["hostnames"])
-        .iter()
-        .map(|host| format!("http://{}/", host.text()))
-        .collect_set();
+    match route.typed() {
+        Typed::Ingress(ingress) => ingress_urls(ingress),
+        Typed::GatewayRoute(route) => {
+            route.spec.hostnames.iter().map(|host| format!("http://{host}/")).collect()
+        }
+        _ => BTreeSet::new(),
+    }
+}
 
-    let addresses = items(&route.value["status"]["loadBalancer"]["ingress"]);
-    let address =
-        addresses.iter().filter_map(|entry| entry["ip"].as_str()).find(|ip| !ip.contains(':'));
-    if spec.has("defaultBackend") {
+fn ingress_urls(Ingress { spec, status, .. }: &Ingress) -> BTreeSet<String> {
+    let mut urls = BTreeSet::new();
+    let Some(spec) = spec else { return urls };
+
+    let balancers = status.iter().flat_map(|status| &status.load_balancer);
+    let mut addresses = balancers.flat_map(|own| own.ingress.items()).flat_map(|entry| &entry.ip);
+    let address = addresses.find(|ip| !ip.contains(':'));
+    if spec.default_backend.is_some() {
         urls.extend(address.map(|address| format!("http://{address}/")));
     }
 
-    for rule in items(&spec["rules"]) {
-        let Some(host) = rule["host"].as_str().or(address) else { continue };
-        let mut secured = items(&spec["tls"]).iter().flat_map(|tls| items(&tls["hosts"]));
-        let scheme = if secured.any(|name| name.text() == host) { "https" } else { "http" };
+    for rule in shown(spec.rules.items()) {
+        let Some(host) = rule.host.as_ref().or(address) else { continue };
+        let is_secured = spec.tls.items().iter().any(|tls| tls.hosts.items().contains(host));
+        let scheme = if is_secured { "https" } else { "http" };
 
-        for path in items(&rule["http"]["paths"]) {
-            urls.insert(format!(
-                "{scheme}://{host}/{}",
-                path["path"].text().trim_start_matches('/')
-            ));
+        for path in rule.http.iter().flat_map(|http| shown(&http.paths)) {
+            urls.insert(format!("{scheme}://{host}/{}", path.path.text().trim_start_matches('/')));
         }
     }
     urls
@@ -180,37 +183,63 @@ fn visitors(frame: &mut Frame, namespace: &str) -> Markup {
     )
 }
 
-/// Lists the ports that are reachable from outside the cluster without a route.
-fn published_ports(frame: &mut Frame, namespace: &str) -> Markup {
-    let row = |resource, object: &Object, addresses: &str, port: &Value, published: &str| {
-        html! {
-            @if port.has(published) {
-                tr {
-                    td { strong { (plain(&port[published])) } "/" (plain(&port["protocol"])) }
-                    td.wrap { (addresses) }
-                    td { a href=(Route::detail(resource, namespace, &object.name)) { (object.name) } }
-                }
-            }
-        }
+/// A port that is reachable from outside the cluster without a route.
+struct PublishedPort<'a> {
+    number: i32,
+    protocol: &'a str,
+    addresses: String,
+}
+
+/// Returns the published ports of a Service or a workload.
+fn published_ports_of(object: &Object) -> Vec<PublishedPort<'_>> {
+    let Some(Service { spec: Some(spec), status, .. }) = object.get() else {
+        let containers = object.pod_spec().into_iter().flat_map(|spec| &spec.containers);
+        let ports = containers.flat_map(|container| container.ports.items()).filter_map(|port| {
+            let addresses = plain_or(&port.host_ip, "The node of each pod");
+            Some(PublishedPort {
+                number: port.host_port?,
+                protocol: port.protocol.text(),
+                addresses,
+            })
+        });
+        return ports.collect();
     };
 
-    let rows = html! {
-        @for service in frame.list_complete("services", namespace).iter().take(MAX_ROWS) {
-            @let spec = &service.value["spec"];
-            @let assigned = items(&service.value["status"]["loadBalancer"]["ingress"]).iter();
-            @let addresses = assigned.map(|entry| &entry["ip"]).chain(items(&spec["externalIPs"]));
-            @let addresses = join(addresses.map(plain), ", ");
-            @for port in items(&spec["ports"]) {
-                @if !addresses.is_empty() { (row("services", service, &addresses, port, "port")) }
-                @else if spec["type"].text() == "LoadBalancer" { (row("services", service, "No address yet", port, "port")) }
-                (row("services", service, "Every node", port, "nodePort"))
-            }
+    let balancers = status.iter().flat_map(|status| &status.load_balancer);
+    let assigned = balancers.flat_map(|own| own.ingress.items());
+    let assigned = assigned.filter_map(|entry| entry.ip.as_ref().or(entry.hostname.as_ref()));
+    let mut addresses = join(assigned.chain(spec.external_ips.items()).map(plain), ", ");
+    if addresses.is_empty() && spec.type_.text() == "LoadBalancer" {
+        addresses = "No address yet".to_owned();
+    }
+
+    let mut published = Vec::new();
+    for port in spec.ports.items() {
+        let protocol = port.protocol.text();
+        if !addresses.is_empty() {
+            published.push(PublishedPort {
+                number: port.port,
+                protocol,
+                addresses: addresses.clone(),
+            });
         }
-        @for resource in WORKLOADS {
-            @for workload in frame.list_complete(resource, namespace).iter().take(MAX_ROWS) {
-                @let containers = items(&pod_template(&workload.value)["spec"]["containers"]);
-                @for port in containers.iter().flat_map(|container| items(&container["ports"])) {
-                    (row(resource, workload, &plain_or(&port["hostIP"], "The node of each pod"), port, "hostPort"))
+        if let Some(number) = port.node_port {
+            published.push(PublishedPort { number, protocol, addresses: "Every node".to_owned() });
+        }
+    }
+    published
+}
+
+fn published_ports(frame: &mut Frame, namespace: &str) -> Markup {
+    let rows = html! {
+        @for resource in ["services"].into_iter().chain(WORKLOADS) {
+            @for object in frame.list_complete(resource, namespace).iter().take(MAX_ROWS) {
+                @for port in shown(&published_ports_of(object)) {
+                    tr {
+                        td { strong { (port.number) } "/" (port.protocol) }
+                        td.wrap { (port.addresses) }
+                        td { a href=(Route::detail(resource, namespace, &object.name)) { (object.name) } }
+                    }
                 }
             }
         }
@@ -246,9 +275,8 @@ fn services(frame: &mut Frame, namespace: &str) -> Markup {
 
 /// Lists a workload's images without their digests.
 fn images(workload: &Object) -> String {
-    let template = pod_template(&workload.value);
-    let images =
-        items(&template["spec"]["containers"]).iter().map(|container| plain(&container["image"]));
+    let containers = workload.pod_spec().into_iter().flat_map(|spec| &spec.containers);
+    let images = containers.map(|container| plain(&container.image));
     join(images.map(|image| image.split('@').next().unwrap_or_default().to_owned()), ", ")
 }
 
@@ -257,10 +285,10 @@ fn running_projects(frame: &mut Frame, namespace: &str) -> BTreeSet<String> {
     let mut projects = BTreeSet::new();
     for resource in WORKLOADS {
         for workload in frame.list_complete(resource, namespace).iter() {
-            let spec = &workload.value["spec"];
-            if spec["replicas"].as_int() != Some(0) && spec["suspend"].as_bool() != Some(true) {
-                projects
-                    .insert(workload.value["metadata"]["labels"][PROJECT_LABEL].text().to_owned());
+            // A DaemonSet on no node is stopped too.
+            let has_no_replicas = workload.replicas().is_some_and(|count| count.desired == 0);
+            if !has_no_replicas && !workload.is_suspended() {
+                projects.extend(workload.label(PROJECT_LABEL).map(str::to_owned));
             }
         }
     }
@@ -269,9 +297,7 @@ fn running_projects(frame: &mut Frame, namespace: &str) -> BTreeSet<String> {
 
 fn releases(frame: &mut Frame, namespace: &str) -> Markup {
     let objects = frame.list_complete(RELEASES, namespace);
-    let mut releases = Vec::from_iter(
-        objects.iter().filter_map(|object| Some((object, object.typed::<ComposeRelease>()?))),
-    );
+    let mut releases = Vec::from_iter(objects.typed::<ComposeRelease>());
     releases.sort_by_key(|(object, release)| {
         std::cmp::Reverse((object.created(), release.spec.number))
     });
@@ -321,9 +347,30 @@ mod tests {
     #[test]
     fn urls_follow_the_tls_section_and_the_address() {
         let ingress = Object::from_yaml(
-            "{kind: Ingress, status: {loadBalancer: {ingress: [{ip: 192.0.2.1}]}}, spec: {tls: [{hosts: [a.example]}],
+            "{apiVersion: networking.k8s.io/v1, kind: Ingress, status: {loadBalancer: {ingress: [{ip: 192.0.2.1}]}}, spec: {tls: [{hosts: [a.example]}],
               rules: [{host: a.example, http: {paths: [{path: /api}]}}, {http: {paths: [{path: /}]}}]}}",
         );
         assert_eq!(Vec::from_iter(urls(&ingress)), ["http://192.0.2.1/", "https://a.example/api"]);
+    }
+
+    #[test]
+    fn ports_are_published_by_load_balancers_node_ports_and_host_ports() {
+        let service = "apiVersion: v1, kind: Service";
+        let balancer = "spec: {type: LoadBalancer, ports: [{port: 80, nodePort: 30080}]}";
+        let assigned = "status: {loadBalancer: {ingress: [{ip: 192.0.2.1}]}}";
+        let workload = "apiVersion: apps/v1, kind: Deployment, spec: {template: {spec: {containers:
+            [{ports: [{containerPort: 1}, {containerPort: 2, hostPort: 5432, hostIP: 127.0.0.1}]}]}}}";
+
+        for (yaml, expected) in [
+            (format!("{service}, spec: {{ports: [{{port: 80}}]}}"), ""),
+            (format!("{service}, {balancer}"), "80 No address yet, 30080 Every node"),
+            (format!("{service}, {balancer}, {assigned}"), "80 192.0.2.1, 30080 Every node"),
+            (workload.to_owned(), "5432 127.0.0.1"),
+        ] {
+            let object = Object::from_yaml(&format!("{{{yaml}}}"));
+            let ports = published_ports_of(&object).into_iter();
+            let ports = ports.map(|port| format!("{} {}", port.number, port.addresses));
+            assert_eq!(join(ports, ", "), expected);
+        }
     }
 }

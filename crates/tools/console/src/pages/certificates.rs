@@ -1,18 +1,19 @@
 //! The certificates in TLS Secrets, and those of the cluster's components, soonest to expire first.
 
-use apimachinery::value::Value;
+use jiff::Timestamp;
 use maud::{Markup, html};
 
 use super::facts::{Facts, lines};
 use super::{describe_scope, from_host, link_by_kind, name_link};
 use crate::certificate::{Certificate, expiry_status};
-use crate::cluster::reflector::Snapshot;
+use crate::cluster::snapshot::Snapshot;
 use crate::frame::Frame;
 use crate::health::Health;
 use crate::host::HostCertificate;
-use crate::object::Object;
+use crate::object::{Items as _, Object, Text as _, Typed};
 use crate::references::references;
 use crate::route::Route;
+use crate::secrets::SecretSummary;
 use crate::widgets::{
     badge, card, date_and_time, empty_state, overflow_note, page_header, placeholder, table,
     table_card,
@@ -47,11 +48,11 @@ fn missing_certificates(frame: &mut Frame, secrets: &Snapshot, namespace: &str) 
     let lists = USERS.map(|resource| frame.list_complete(resource, namespace));
     let rows = html! {
         @for user in lists.iter().flat_map(|list| list.iter()) {
-            @for wanted in references(&user.value) {
+            @for wanted in references(user) {
                 @let is_listed = wanted.kind == "Secret" && ["", wanted.namespace].contains(&namespace);
                 @if is_listed && secrets.get(wanted.namespace, wanted.name).is_none() {
                     tr {
-                        td { (lines(hosts_of_secret(&user.value["spec"], wanted.name))) }
+                        td { (lines(hosts_of_secret(user, wanted.name))) }
                         td { (badge(&Health::Failing.with(format!("No TLS Secret {}", wanted.name)))) }
                         td { (link_by_kind(frame, user.kind(), &user.namespace, &user.name)) }
                     }
@@ -62,15 +63,26 @@ fn missing_certificates(frame: &mut Frame, secrets: &Snapshot, namespace: &str) 
     table_card("Hosts without a certificate", &["Hosts", "Status", "Used by"], &rows)
 }
 
-/// Returns the hosts for which the spec of an Ingress or a Gateway names a Secret.
-fn hosts_of_secret<'a>(spec: &'a Value, secret: &'a str) -> impl Iterator<Item = &'a str> {
-    let entries = spec["tls"].items().iter().filter(move |tls| tls["secretName"].text() == secret);
-    let listeners = spec["listeners"].items().iter().filter(move |listener| {
-        listener["tls"]["certificateRefs"].items().iter().any(|to| to["name"].text() == secret)
-    });
+/// Returns the hosts for which an Ingress or a Gateway names a Secret.
+fn hosts_of_secret<'a>(user: &'a Object, secret: &str) -> Vec<&'a String> {
+    match user.typed() {
+        Typed::Ingress(ingress) => {
+            let entries = ingress.spec.iter().flat_map(|spec| spec.tls.items());
+            let entries = entries.filter(|tls| tls.secret_name.text() == secret);
+            entries.flat_map(|tls| tls.hosts.items()).collect()
+        }
+        Typed::Gateway(gateway) => {
+            let listeners = gateway.spec.listeners.iter().filter(|listener| {
+                listener.tls.certificate_refs.iter().any(|target| target.name == secret)
+            });
+            listeners.flat_map(|listener| &listener.hostname).collect()
+        }
+        _ => Vec::new(),
+    }
+}
 
-    let hosts = entries.flat_map(|tls| tls["hosts"].items());
-    hosts.chain(listeners.map(|listener| &listener["hostname"])).map(Value::text)
+fn certificate_of(secret: &Object) -> Option<&Certificate> {
+    secret.get::<SecretSummary>()?.certificate.as_ref()
 }
 
 fn secret_table(frame: &mut Frame, snapshot: &Snapshot, namespace: &str) -> Markup {
@@ -83,7 +95,7 @@ fn secret_table(frame: &mut Frame, snapshot: &Snapshot, namespace: &str) -> Mark
 
     let lists = USERS.map(|resource| frame.list_complete(resource, namespace));
     let users = lists.iter().flat_map(|list| list.iter());
-    let users: Vec<_> = users.map(|user| (user, references(&user.value))).collect();
+    let users: Vec<_> = users.map(|user| (user, references(user))).collect();
     let used_by = |secret: &Object| {
         let found =
             users.iter().filter(|(_, named)| named.iter().any(|reference| reference.is(secret)));
@@ -95,8 +107,7 @@ fn secret_table(frame: &mut Frame, snapshot: &Snapshot, namespace: &str) -> Mark
     };
 
     let mut secrets: Vec<&Object> = snapshot.iter().collect();
-    secrets
-        .sort_by_key(|secret| secret.certificate.as_ref().map(|certificate| certificate.expires));
+    secrets.sort_by_key(|secret| certificate_of(secret).map(|certificate| certificate.expires));
 
     let rows = html! {
         @for secret in secrets.iter().take(MAX_ROWS) {
@@ -105,10 +116,10 @@ fn secret_table(frame: &mut Frame, snapshot: &Snapshot, namespace: &str) -> Mark
                     (name_link("secrets", secret))
                     @if namespace.is_empty() { small.muted { (secret.namespace) } }
                 }
-                @if let Some(certificate) = &secret.certificate {
+                @if let Some(certificate) = certificate_of(secret) {
                     td { (lines(certificate.dns_names.iter().take(MAX_NAMES))) }
                     td { (certificate.issuer) }
-                    td { (validity(frame, certificate)) }
+                    td { (validity(frame.now, certificate)) }
                 } @else {
                     td colspan="3" {
                         (badge(&Health::Failing.with("tls.crt is not a certificate")))
@@ -134,16 +145,16 @@ fn host_table(frame: &Frame, certificates: &[HostCertificate]) -> Markup {
             tr {
                 td { strong { (certificate.file) } }
                 td { (certificate.subject) }
-                td { (expiry(frame, certificate.expires)) }
+                td { (expiry(frame.now, certificate.expires)) }
             }
         }
     };
     table(&["File", "Subject", "Expires"], &rows)
 }
 
-fn validity(frame: &Frame, certificate: &Certificate) -> Markup {
-    if frame.now >= certificate.valid_from {
-        return expiry(frame, certificate.expires);
+fn validity(now: Timestamp, certificate: &Certificate) -> Markup {
+    if now >= certificate.valid_from {
+        return expiry(now, certificate.expires);
     }
     badge(
         &Health::Failing
@@ -151,9 +162,9 @@ fn validity(frame: &Frame, certificate: &Certificate) -> Markup {
     )
 }
 
-fn expiry(frame: &Frame, expires: jiff::Timestamp) -> Markup {
+fn expiry(now: Timestamp, expires: Timestamp) -> Markup {
     html! {
-        span.controls { (expires.strftime("%Y-%m-%d")) (badge(&expiry_status(expires, frame.now))) }
+        span.controls { (expires.strftime("%Y-%m-%d")) (badge(&expiry_status(expires, now))) }
     }
 }
 
@@ -163,6 +174,30 @@ pub(super) fn secret_card(frame: &Frame, certificate: &Certificate) -> Markup {
         .with("Hosts", lines(&certificate.dns_names))
         .with("Subject", &certificate.subject)
         .with("Issuer", &certificate.issuer)
-        .with("Expires", validity(frame, certificate))
+        .with("Expires", validity(frame.now, certificate))
         .card("Certificate")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificate_is_healthy_only_while_it_is_valid() {
+        let day = |number: i64| Timestamp::from_second(number * 86_400).unwrap();
+        let certificate = Certificate {
+            subject: String::new(),
+            issuer: String::new(),
+            dns_names: Vec::new(),
+            valid_from: day(10),
+            expires: day(100),
+        };
+
+        for (today, expected) in
+            [(9, "failing"), (10, "healthy"), (99, "degraded"), (100, "failing")]
+        {
+            let badge = validity(day(today), &certificate).into_string();
+            assert!(badge.contains(expected), "day {today}: {badge}");
+        }
+    }
 }

@@ -134,7 +134,7 @@ pub(super) fn render(
     samples.retain(|sample| latest.is_none_or(|latest| sample.time < latest.time));
     samples.extend(latest);
 
-    let is_running = |pod: &&Object| pod.value["status"]["phase"].text() == "Running";
+    let is_running = |pod: &&Object| pod.phase() == "Running";
     if samples.is_empty() && !is_of_nodes && !objects.iter().any(is_running) {
         return html! {};
     }

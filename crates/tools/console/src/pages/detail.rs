@@ -1,6 +1,7 @@
 //! The page of one object, with tabs for its summary, events, logs, YAML and history.
 
 mod capacity;
+mod gateway;
 mod log_view;
 mod network;
 mod pod_spec;
@@ -14,6 +15,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use client::Key;
+use component_helpers::label_selector::matches;
+use k8s_openapi::api::core::v1::Event;
 use maud::{Markup, html};
 use wire::apiserver::UsageHistoryRequest;
 
@@ -22,11 +25,11 @@ use crate::actions::{Action, ActionButton};
 use crate::cluster::diagnosis::Subject;
 use crate::cluster::discovery::{CRDS, Resource};
 use crate::cluster::feed::{Polled, loaded};
-use crate::cluster::reflector::{Query, Snapshot};
+use crate::cluster::query::Query;
+use crate::cluster::snapshot::Snapshot;
 use crate::cluster::usage::CurrentUsage;
 use crate::frame::Frame;
-use crate::object::Object;
-use crate::references::{pod_selector, pod_template};
+use crate::object::{Object, Text as _, Typed};
 use crate::route::{Page, Route};
 use crate::widgets::{badge, card, empty_state, icon, page_header, placeholder};
 
@@ -68,7 +71,7 @@ pub(super) fn render(frame: &mut Frame, route: &Route, resource: &Resource, name
             (log_view::render(frame, route, pods))
             (log_view::deleted_pods(frame, object.kind(), &object.key()))
         },
-        ("yaml", _) => yaml_view::render(&object.value),
+        ("yaml", _) => yaml_view::render(object),
         ("history", _) => timeline::of_object(frame, route, resource, &object.key()),
         _ => summary_tab(frame, route, resource, object, related.as_ref()),
     };
@@ -127,7 +130,7 @@ fn header(frame: &mut Frame, resource: &Resource, object: &Object) -> Markup {
                 }
                 p.muted {
                     (resource.info.kind)
-                    @if !object.created().is_empty() {
+                    @if object.created().is_some() {
                         " · created " (frame.ago(object.created()))
                     }
                 }
@@ -140,7 +143,7 @@ fn header(frame: &mut Frame, resource: &Resource, object: &Object) -> Markup {
                 } @else if resource.id == "namespaces" {
                     a.button href=(Route::new(Page::Map, &object.name)) { (icon("map")) "Open map" }
                 }
-                @for action in Action::available(resource, &object.value) {
+                @for action in Action::available(resource, object) {
                     (ActionButton::for_object(action, &resource.id, object).render(frame))
                 }
             }
@@ -152,24 +155,24 @@ fn related_pods(frame: &mut Frame, own: &Arc<Snapshot>, object: &Object) -> Opti
     let resource = frame.catalog.get("pods")?;
     let mut query = resource.query(&object.namespace);
 
-    let pods = match apimachinery::meta::type_meta(&object.value) {
-        ("v1", "Pod") => {
+    let pods = match object.typed() {
+        Typed::Pod(_) => {
             query = resource.query_one(&object.namespace, &object.name);
             own.clone()
         }
-        ("v1", "Node") => {
+        Typed::Node(_) => {
             query = query.matching("spec.nodeName", &object.name);
             frame.watch(query.clone())
         }
-        ("batch/v1", "CronJob") => {
+        Typed::CronJob(_) => {
             let jobs = intermediate_uids(frame, object);
             let is_owned =
                 |pod: &Object| pod.controller_uid().is_some_and(|uid| jobs.contains(uid));
             Arc::new(frame.watch(query.clone()).filter(is_owned))
         }
         _ => {
-            let selector = pod_selector(&object.value)?;
-            Arc::new(frame.watch(query.clone()).filter(|pod| selector.matches(&pod.value)))
+            let selector = object.pod_selector()?;
+            Arc::new(frame.watch(query.clone()).filter(|pod| matches(&selector, pod.pod_labels())))
         }
     };
     Some(RelatedPods { pods, query })
@@ -214,9 +217,7 @@ fn summary_tab(
             div.stack {
                 (findings::diagnosis(frame, &report))
                 (charts(frame, object, own_query, &usage, pods))
-                @if resource.is_built_in() || resource.kind.group.starts_with("gateway.") {
-                    (main_cards(frame, object, pods))
-                }
+                (main_cards(frame, object, pods).unwrap_or_default())
                 @if let Some(table) = pod_table { (card("Pods", &table)) }
                 (pod_spec::containers(frame, object, loaded(&usage)))
                 (pod_spec::volumes(frame, object))
@@ -228,7 +229,7 @@ fn summary_tab(
             }
             div.stack {
                 (summary::properties(frame, resource, object))
-                (side_cards(frame, object))
+                (side_cards(frame, object).unwrap_or_default())
                 (used_by::render(frame, object))
                 (pod_spec::settings(frame, object))
                 (summary::metadata(resource, object))
@@ -251,8 +252,7 @@ fn charts(
         return chart::render(frame, request, &usage, &[object]);
     }
 
-    let has_template = pod_template(&object.value)["spec"].has("containers");
-    let Some(pods) = pods.filter(|_| has_template) else { return html! {} };
+    let (Some(pods), Some(_)) = (pods, object.pod_spec()) else { return html! {} };
 
     let mut uids = Vec::from_iter(intermediate_uids(frame, object));
     uids.sort();
@@ -265,39 +265,45 @@ fn charts(
 }
 
 /// Renders what is specific to a kind, for the wide column.
-fn main_cards(frame: &mut Frame, object: &Object, pods: Option<&Snapshot>) -> Markup {
-    match (object.kind(), pods, &object.certificate) {
-        ("CronJob", ..) => workload::jobs(frame, object),
-        ("HorizontalPodAutoscaler", ..) => workload::autoscaler(frame, object),
-        ("Service", ..) => network::service(frame, object),
-        ("Ingress", ..) => network::ingress(frame, object),
-        ("Gateway", ..) => network::gateway(frame, object),
-        (kind, ..) if kind.ends_with("Route") => network::route(frame, object),
-        ("NetworkPolicy", ..) => network::network_policy(object),
-        ("Secret", _, Some(certificate)) => certificates::secret_card(frame, certificate),
-        ("PersistentVolumeClaim", ..) => storage::claim_card(frame, object),
-        ("PersistentVolume", ..) => storage::volume_card(frame, object),
-        ("Node", Some(pods), _) => capacity::allocation(object, pods),
-        ("Namespace", ..) => capacity::namespace(frame, object),
-        ("ResourceQuota", ..) => capacity::quota(object),
-        ("LimitRange", ..) => capacity::limit_range(object),
-        ("Role" | "ClusterRole", ..) => rbac::rules("Rules", object),
-        ("RoleBinding" | "ClusterRoleBinding", ..) => rbac::binding(frame, object),
-        ("ServiceAccount", ..) => rbac::permissions(frame, object),
-        _ => html! {},
-    }
+fn main_cards(frame: &mut Frame, object: &Object, pods: Option<&Snapshot>) -> Option<Markup> {
+    let Object { namespace, name, .. } = object;
+    Some(match object.typed() {
+        Typed::CronJob(_) => workload::jobs(frame, object),
+        Typed::HorizontalPodAutoscaler(hpa) => workload::autoscaler(frame, namespace, hpa),
+        Typed::Service(service) => network::service(frame, object, service.spec.as_ref()?),
+        Typed::Ingress(ingress) => network::ingress(frame, namespace, ingress.spec.as_ref()?),
+        Typed::NetworkPolicy(policy) => network::network_policy(policy.spec.as_ref()?),
+        Typed::Gateway(fields) => gateway::listeners(frame, namespace, fields),
+        Typed::GatewayRoute(route) => gateway::route(frame, namespace, route),
+        Typed::SecretSummary(secret) => {
+            certificates::secret_card(frame, secret.certificate.as_ref()?)
+        }
+        Typed::PersistentVolumeClaim(claim) => {
+            storage::claim_card(frame, object, claim.spec.as_ref()?)
+        }
+        Typed::PersistentVolume(volume) => {
+            storage::volume_card(frame, object, volume.spec.as_ref()?)
+        }
+        Typed::Node(node) => capacity::allocation(node, pods?),
+        Typed::Namespace(_) => capacity::namespace(frame, object),
+        Typed::ResourceQuota(quota) => capacity::quota(name, quota),
+        Typed::LimitRange(range) => capacity::limit_range(name, range),
+        Typed::Role(_) | Typed::ClusterRole(_) => rbac::rules("Rules", object),
+        Typed::RoleBinding(_) | Typed::ClusterRoleBinding(_) => rbac::binding(frame, object),
+        Typed::ServiceAccount(_) => rbac::permissions(frame, object),
+        _ => return None,
+    })
 }
 
 /// Renders what is specific to a kind, for the narrow column.
-fn side_cards(frame: &Frame, object: &Object) -> Markup {
-    match apimachinery::meta::type_meta(&object.value) {
-        ("apps/v1", _) => workload::rollout(object),
-        ("batch/v1", "Job") => workload::job(frame, object),
-        ("batch/v1", "CronJob") => workload::schedule(frame, object),
-        ("v1", "Service") => network::service_settings(object),
-        ("v1", "Node") => capacity::node_settings(object),
-        _ => html! {},
-    }
+fn side_cards(frame: &Frame, object: &Object) -> Option<Markup> {
+    Some(match object.typed() {
+        Typed::Job(job) => workload::job(frame, object, job),
+        Typed::CronJob(cron_job) => workload::schedule(frame, cron_job),
+        Typed::Service(service) => network::service_settings(object, service.spec.as_ref()?),
+        Typed::Node(node) => capacity::node_settings(node),
+        _ => workload::rollout(object),
+    })
 }
 
 /// Renders the Events of an object, of its pods, and of the ReplicaSets or Jobs between them.
@@ -306,10 +312,9 @@ fn event_tab(frame: &mut Frame, object: &Object, pods: Option<&Snapshot>) -> Mar
     uids.extend(pods.into_iter().flat_map(Snapshot::iter).map(|pod| pod.uid.clone()));
 
     // The object itself is matched by name, because the Events of a node need not have its UID.
-    let is_relevant = |event: &Object| {
-        let subject = |field| event.value["involvedObject"][field].text();
-        uids.contains(subject("uid"))
-            || (subject("kind") == object.kind() && subject("name") == object.name)
+    let is_relevant = |Event { involved_object: subject, .. }: &Event| {
+        uids.contains(subject.uid.text())
+            || (subject.kind.text() == object.kind() && subject.name.text() == object.name)
     };
 
     let all = frame.list("events", &object.namespace);

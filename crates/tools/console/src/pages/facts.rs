@@ -1,7 +1,10 @@
 //! Helpers that show fields of an object, and leave out those that are not set.
 
-use apimachinery::value::Value;
+use apimachinery::selector::LabelSelector as ParsedSelector;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use maud::{Markup, Render, html};
+use serde::Serialize;
+use serde_json::Value;
 
 use crate::widgets::{optional_card, truncate};
 
@@ -23,11 +26,9 @@ impl Facts {
         self
     }
 
-    /// Adds fields of `object`, given by label and dotted path.
-    pub(super) fn fields(self, object: &Value, fields: &[(&str, &str)]) -> Self {
-        fields.iter().fold(self, |facts, (label, path)| {
-            facts.with(label, plain(path.split('.').fold(object, |value, field| &value[field])))
-        })
+    /// Adds a field of any type, if it is set.
+    pub(super) fn field(self, label: &str, value: &impl Serialize) -> Self {
+        self.with(label, plain(value))
     }
 
     pub(super) fn card(&self, title: &str) -> Markup {
@@ -42,29 +43,39 @@ impl Render for Facts {
 }
 
 /// Returns the items of a list that a page shows.
-pub(super) fn items(list: &Value) -> &[Value] {
-    &list.items()[..list.items().len().min(MAX_ENTRIES)]
+pub(super) fn shown<T>(list: &[T]) -> &[T] {
+    &list[..list.len().min(MAX_ENTRIES)]
 }
 
-/// Formats a value on one line: a list as `a, b`, and a map as `a=1, b=2`.
-pub(super) fn plain(value: &Value) -> String {
-    let text = if let Some(text) = value.as_str() {
-        text.to_owned()
-    } else if value.as_array().is_some() {
-        join(items(value).iter().map(plain), ", ")
-    } else if value.as_object().is_some() {
-        join(value.members().map(|(key, value)| format!("{key}={}", plain(value))), ", ")
-    } else if value.is_null() {
-        String::new()
-    } else {
-        value.to_string()
+/// Formats a field on one line: a list as `a, b`, and a map or a struct as `a=1, b=2`.
+pub(super) fn plain(value: &impl Serialize) -> String {
+    format_json(&serde_json::to_value(value).unwrap_or_default())
+}
+
+fn format_json(value: &Value) -> String {
+    let text = match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        Value::Array(items) => join(items.iter().map(format_json), ", "),
+        Value::Object(members) => {
+            join(members.iter().map(|(key, value)| format!("{key}={}", format_json(value))), ", ")
+        }
+        Value::Bool(_) | Value::Number(_) => value.to_string(),
     };
     truncate(&text, MAX_VALUE_CHARS)
 }
 
 /// Like `plain`, with a default for a field that is not set.
-pub(super) fn plain_or(value: &Value, default: &str) -> String {
+pub(super) fn plain_or(value: &impl Serialize, default: &str) -> String {
     Some(plain(value)).filter(|text| !text.is_empty()).unwrap_or_else(|| default.to_owned())
+}
+
+/// Returns the fields of a struct that are set, by their names in the API.
+pub(super) fn set_fields(value: &impl Serialize) -> serde_json::Map<String, Value> {
+    match serde_json::to_value(value) {
+        Ok(Value::Object(members)) => members,
+        _ => serde_json::Map::new(),
+    }
 }
 
 /// Joins the parts that are not empty.
@@ -79,9 +90,9 @@ pub(super) fn lines<T: Render>(items: impl IntoIterator<Item = T>) -> Markup {
 }
 
 /// Formats a `LabelSelector`. An empty one selects `everything`.
-pub(super) fn selector(selector: &Value, everything: &str) -> String {
-    let parsed = apimachinery::selector::LabelSelector::from_object(selector).ok();
-    let parsed = parsed.filter(|parsed| !selector.is_null() && !parsed.is_empty());
-    parsed
-        .map_or(everything.to_owned(), |selector| truncate(&selector.to_string(), MAX_VALUE_CHARS))
+pub(super) fn selector(selector: Option<&LabelSelector>, everything: &str) -> String {
+    let json = selector.map(|selector| Value::Object(set_fields(selector)).into());
+    let parsed = json.and_then(|json| ParsedSelector::from_object(&json).ok());
+    let parsed = parsed.filter(|parsed| !parsed.is_empty());
+    parsed.map_or(everything.to_owned(), |parsed| truncate(&parsed.to_string(), MAX_VALUE_CHARS))
 }

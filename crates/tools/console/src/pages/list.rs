@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use apimachinery::quantity::Quantity;
 use apimachinery::selector::LabelSelector;
 use client::Key;
+use jiff::Timestamp;
 use maud::{Markup, html};
 
 use super::chart::Metric;
@@ -13,14 +14,15 @@ use super::{describe_scope, name_link};
 use crate::actions::{Action, ActionButton};
 use crate::cluster::discovery::Resource;
 use crate::cluster::feed::loaded;
-use crate::cluster::reflector::Snapshot;
+use crate::cluster::snapshot::Snapshot;
 use crate::cluster::usage::{Bounds, CurrentUsage};
 use crate::frame::Frame;
 use crate::health::Health;
-use crate::object::Object;
+use crate::object::{Object, Typed, When as _};
 use crate::route::Route;
 use crate::widgets::{
-    empty_state, filter_field, health_icon, icon, page_header, placeholder, segment, truncate,
+    date_and_time, empty_state, filter_field, health_icon, icon, page_header, placeholder, segment,
+    truncate,
 };
 
 const PAGE_ROWS: usize = 100;
@@ -87,9 +89,9 @@ fn filtered(frame: &Frame, route: &Route, table: &Table, snapshot: &Snapshot) ->
     };
 
     let search = route.parameter("q").to_lowercase();
-    let objects = snapshot
-        .iter()
-        .filter(|object| selector.matches(&object.value) && matches_search(object, &search));
+    let objects = snapshot.iter().filter(|object| {
+        selector.matches_with(|name| object.label(name)) && matches_search(object, &search)
+    });
     table.render(frame, route, objects.collect())
 }
 
@@ -210,13 +212,15 @@ impl<'a> Column<'a> {
     }
 
     /// Returns the timestamp behind a column that shows an age, because the cell does not advance.
-    fn timestamp<'o>(&self, object: &'o Object) -> Option<&'o str> {
-        match (self.name, object.kind()) {
-            ("Age", _) => Some(object.created()),
-            ("Last Seen", "Event") => Some(object.last_seen()),
-            ("Last Schedule", "CronJob") => object.value["status"]["lastScheduleTime"].as_str(),
-            ("Duration", "Job") if object.health() == Health::Progressing => {
-                object.value["status"]["startTime"].as_str()
+    fn timestamp(&self, object: &Object) -> Option<Timestamp> {
+        match (self.name, object.typed()) {
+            ("Age", _) => object.created(),
+            ("Last Seen", Typed::Event(_) | Typed::NewEvent(_)) => object.last_seen(),
+            ("Last Schedule", Typed::CronJob(cron_job)) => {
+                cron_job.status.as_ref()?.last_schedule_time.when()
+            }
+            ("Duration", Typed::Job(job)) if object.health() == Health::Progressing => {
+                job.status.as_ref()?.start_time.when()
             }
             _ => None,
         }
@@ -254,7 +258,7 @@ fn heading(route: &Route, column: &Column) -> Markup {
 
 fn cell(frame: &Frame, resource: &Resource, column: &Column, object: &Object) -> Markup {
     if let Some(time) = column.timestamp(object) {
-        return html! { td.muted title=(time) { (frame.age(time)) } };
+        return html! { td.muted title=(date_and_time(time)) { (frame.age_of(time)) } };
     }
 
     if let Source::Usage(metric, Some(usage)) = column.source
@@ -317,11 +321,16 @@ fn pager(route: &Route, page: usize, total: usize) -> Markup {
 mod tests {
     use super::*;
 
+    fn with_cell(object: &serde_json::Value, cell: &str) -> Object {
+        let json = object.to_string();
+        Object::decode(json.as_bytes(), &[cell.to_owned()], Timestamp::UNIX_EPOCH).unwrap()
+    }
+
     #[test]
     fn quantities_sort_by_amount() {
         let volumes = ["1Gi", "1k", "500Mi"].map(|size| {
             let volume = serde_json::json!({"metadata": {"name": size}});
-            Object::new(volume.into(), vec![size.into()], jiff::Timestamp::UNIX_EPOCH)
+            with_cell(&volume, size)
         });
 
         let mut objects: Vec<&Object> = volumes.iter().collect();
@@ -331,13 +340,14 @@ mod tests {
 
     #[test]
     fn columns_sort_by_number_and_by_time() {
-        let pods = [("a", "10 (3s ago)", "2026-01-01"), ("b", "9", "2026-01-02")].map(
-            |(name, restarts, created)| {
-                let pod =
-                    serde_json::json!({"metadata": {"name": name, "creationTimestamp": created}});
-                Object::new(pod.into(), vec![restarts.into()], jiff::Timestamp::UNIX_EPOCH)
-            },
-        );
+        let pods = [
+            ("a", "10 (3s ago)", "2026-01-01T00:00:00Z"),
+            ("b", "9", "2026-01-02T00:00:00Z"),
+        ]
+        .map(|(name, restarts, created)| {
+            let pod = serde_json::json!({"metadata": {"name": name, "creationTimestamp": created}});
+            with_cell(&pod, restarts)
+        });
         let columns = [
             Column { name: "Restarts", source: Source::Cell(0) },
             Column { name: "Age", source: Source::Cell(1) },

@@ -4,13 +4,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use apimachinery::meta;
 use collect_btree::CollectBTree as _;
+use k8s_openapi::api::core::v1::Service;
 use maud::{Markup, html};
 use well_known::workloads::WORKLOADS;
 
 use super::overview::tile;
-use crate::cluster::reflector::Snapshot;
+use super::rollouts::revision_of;
+use crate::cluster::snapshot::Snapshot;
 use crate::frame::Frame;
 use crate::health::Health;
 use crate::object::Object;
@@ -190,14 +191,15 @@ fn id_list(prefix: &str, names: impl IntoIterator<Item = impl AsRef<str>>) -> St
 }
 
 fn detail_route(frame: &Frame, object: &Object) -> Option<Route> {
-    let (group, _) = meta::split_api_version(object.value["apiVersion"].text());
-    let resource = frame.catalog.by_kind(group, object.kind())?;
+    let resource = frame.catalog.by_kind(object.group(), object.kind())?;
     Some(Route::detail(&resource.id, &object.namespace, &object.name))
 }
 
 fn vertex_box(frame: &Frame, vertex: &Vertex, targets: &str) -> Markup {
     let Vertex { object, status, .. } = vertex;
-    let kind = object.value["spec"]["type"].as_str().unwrap_or(object.kind());
+    let service_type =
+        object.get::<Service>().and_then(|service| service.spec.as_ref()?.type_.as_deref());
+    let kind = service_type.unwrap_or(object.kind());
 
     html! {
         a.box.(status.health.name()) id=(object.uid) data-item data-targets=(targets)
@@ -214,7 +216,7 @@ fn workload_row(frame: &Frame, workload: &Workload) -> Markup {
     let object = workload.vertex.object;
     let mut groups: Vec<_> = workload.groups.iter().collect();
     groups.sort_by_key(|(_, group)| {
-        Reverse(group.controller.map(|owner| (revision(owner), owner.created())))
+        Reverse(group.controller.map(|owner| (revision_of(owner), owner.created())))
     });
     let groups = least_healthy(groups, MAX_GROUPS_PER_WORKLOAD, |(_, group)| worst_health(group));
 
@@ -236,10 +238,6 @@ fn workload_row(frame: &Frame, workload: &Workload) -> Markup {
     }
 }
 
-fn revision(replica_set: &Object) -> Option<i64> {
-    meta::annotation(&replica_set.value, "deployment.kubernetes.io/revision")?.parse().ok()
-}
-
 fn worst_health(group: &PodGroup) -> Health {
     group.pods.iter().map(|pod| pod.status.health).max().unwrap_or(Health::Inactive)
 }
@@ -256,7 +254,7 @@ fn pod_group(frame: &Frame, id: &str, group: &PodGroup) -> Markup {
             @if let Some(controller) = group.controller {
                 a.kind href=[detail_route(frame, controller)] title=(controller.name) {
                     span.truncate {
-                        @if let Some(number) = revision(controller) { "Revision " (number) }
+                        @if let Some(number) = revision_of(controller) { "Revision " (number) }
                         @else { (controller.name) }
                     }
                     span { (count(total, "pod")) }

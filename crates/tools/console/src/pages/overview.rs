@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 
 use client::Key;
+use k8s_openapi::api::core::v1::ComponentStatus;
 use maud::{Markup, html};
 use wire::apiserver::UsageHistoryRequest;
 
@@ -12,11 +13,11 @@ use super::{describe_scope, events, findings};
 use crate::actions::{Action, ActionButton};
 use crate::cluster::diagnosis::Subject;
 use crate::cluster::feed::loaded;
-use crate::cluster::reflector::Snapshot;
+use crate::cluster::snapshot::Snapshot;
 use crate::cluster::usage::{Bounds, CurrentUsage, Usage};
 use crate::frame::Frame;
 use crate::health::Health;
-use crate::object::Object;
+use crate::object::{Items as _, Object, Text as _};
 use crate::route::{Page, Route};
 use crate::widgets::{badge, card, empty_state, icon, overflow_note, page_header, placeholder};
 
@@ -144,8 +145,9 @@ fn component_row(frame: &Frame, component: &Object) -> Markup {
         other => other,
     };
 
-    let conditions = component.value["conditions"].items();
-    let failure = conditions.iter().find(|condition| condition["status"].text() != "True");
+    let conditions =
+        component.get::<ComponentStatus>().map_or_default(|status| status.conditions.items());
+    let failure = conditions.iter().find(|condition| condition.status != "True");
     let status = match failure {
         _ if frame.outage.is_some() => Health::Inactive.with("Unknown"),
         Some(_) => Health::Failing.with("Unhealthy"),
@@ -156,7 +158,7 @@ fn component_row(frame: &Frame, component: &Object) -> Markup {
         div.row {
             span.grow {
                 (name) @if let Some(failure) = failure {
-                    small.muted { (failure["message"].text()) }
+                    small.muted { (failure.message.text()) }
                 }
             }
             (badge(&status))

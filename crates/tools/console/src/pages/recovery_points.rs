@@ -10,6 +10,7 @@ use maud::{Markup, html};
 use crate::actions::{Action, ActionButton};
 use crate::frame::Frame;
 use crate::health::{Health, Status};
+use crate::object::When as _;
 use crate::route::Route;
 use crate::widgets::{badge, date_and_time, placeholder, table};
 
@@ -46,9 +47,7 @@ pub(super) fn render(frame: &mut Frame, route: &Route) -> Markup {
     let namespace = &route.namespace;
     let limit = if route.parameter("backups").is_empty() { MAX_POINTS } else { usize::MAX };
     let objects = frame.list_complete(POINTS, namespace);
-    let mut points = Vec::from_iter(
-        objects.iter().filter_map(|object| Some((object, object.typed::<RecoveryPoint>()?))),
-    );
+    let mut points = Vec::from_iter(objects.typed::<RecoveryPoint>());
     points.sort_by_key(|(_, point)| std::cmp::Reverse((point.is_outstanding(), point.status.time)));
 
     let rows = html! {
@@ -58,7 +57,7 @@ pub(super) fn render(frame: &mut Frame, route: &Route) -> Markup {
             tr id=(object.uid) {
                 td title=(object.name) {
                     @if let Some(time) = point.status.time { (date_and_time(time.0)) }
-                    small.muted { (frame.ago(object.value["status"]["time"].text())) " " (reason(point.spec.trigger)) }
+                    small.muted { (frame.ago(point.status.time.when())) " " (reason(point.spec.trigger)) }
                 }
                 td.wrap { (badge(&status(point))) small.muted { (point.status.message) } }
                 td.wrap { (claims.join(", ")) }
@@ -70,15 +69,13 @@ pub(super) fn render(frame: &mut Frame, route: &Route) -> Markup {
         }
     };
 
-    let verified = points
-        .iter()
-        .find(|(_, point)| is_verified(point))
-        .map(|(object, _)| &object.value["status"]);
+    let verified =
+        points.iter().find(|(_, point)| is_verified(point)).map(|(_, point)| &point.status);
     let body = html! {
         p.row.roomy {
             @if let Some(status) = verified {
-                "The last verified backup was taken " (frame.ago(status["time"].text()))
-                @if status.has("checkTime") { ", and found in its target " (frame.ago(status["checkTime"].text())) }
+                "The last verified backup was taken " (frame.ago(status.time.when()))
+                @if status.check_time.is_some() { ", and found in its target " (frame.ago(status.check_time.when())) }
                 "."
             } @else { "There is no verified backup." }
         }
@@ -100,9 +97,8 @@ pub(super) fn render(frame: &mut Frame, route: &Route) -> Markup {
 
 fn last_restore(frame: &mut Frame, namespace: &str) -> Markup {
     let objects = frame.list_complete(RESTORES, namespace);
-    let restores =
-        objects.iter().filter_map(|object| Some((object, object.typed::<VolumeRestore>()?)));
-    let last = restores
+    let last = objects
+        .typed::<VolumeRestore>()
         .filter(|(_, restore)| !restore.spec.options.dry_run)
         .max_by_key(|(object, _)| object.created());
     let Some((object, VolumeRestore { status, .. })) = last else { return html! {} };

@@ -2,10 +2,8 @@
 
 use std::collections::HashMap;
 
-use apimachinery::meta;
-
-use super::facts::{items, join, plain};
-use crate::object::Object;
+use super::facts::{join, plain};
+use crate::object::{Object, Typed};
 
 pub(super) const RESOURCES: [&str; 2] = ["replicasets.apps", "controllerrevisions.apps"];
 
@@ -23,20 +21,17 @@ pub(super) struct Rollout<'a> {
 
 impl<'a> Rollout<'a> {
     pub(super) fn new(object: &'a Object) -> Option<Self> {
-        let value = &object.value;
-        let annotated =
-            meta::annotation(value, REVISION_ANNOTATION).and_then(|revision| revision.parse().ok());
-        let containers =
-            &value.get("data").unwrap_or(value)["spec"]["template"]["spec"]["containers"];
+        let containers = object.pod_spec().into_iter().flat_map(|spec| &spec.containers);
+        let images = join(containers.map(|container| plain(&container.image)), ", ");
+        Some(Self { object, revision: revision_of(object)?, images })
+    }
+}
 
-        Some(Self {
-            object,
-            revision: value["revision"].as_int().or(annotated)?,
-            images: join(
-                items(containers).iter().map(|container| plain(&container["image"])),
-                ", ",
-            ),
-        })
+/// Returns the number of a ReplicaSet or a ControllerRevision.
+pub(super) fn revision_of(object: &Object) -> Option<i64> {
+    match object.typed() {
+        Typed::Revision(revision) => Some(revision.revision),
+        _ => object.annotation(REVISION_ANNOTATION)?.parse().ok(),
     }
 }
 
@@ -53,7 +48,7 @@ pub(super) fn with_reuse<'a>(
         let newest = newest_by_owner.entry(rollout.object.controller_uid()).or_insert(created);
         *newest = created.max(*newest);
 
-        let has_history = meta::annotation(&rollout.object.value, HISTORY_ANNOTATION).is_some();
+        let has_history = rollout.object.annotation(HISTORY_ANNOTATION).is_some();
         let is_reused = has_history || created < *newest;
         (rollout, is_reused)
     })
@@ -67,7 +62,7 @@ mod tests {
     fn revision_that_is_older_than_a_lower_one_was_reused() {
         let objects = [(3, 1), (2, 2), (4, 3)].map(|(revision, day)| {
             Object::from_yaml(&format!(
-                "{{revision: {revision}, metadata: {{creationTimestamp: '2027-01-0{day}T00:00:00Z'}}}}"
+                "{{apiVersion: apps/v1, kind: ControllerRevision, revision: {revision}, metadata: {{creationTimestamp: '2027-01-0{day}T00:00:00Z'}}}}"
             ))
         });
 

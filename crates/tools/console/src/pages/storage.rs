@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use apimachinery::meta;
 use client::Key;
 use client::local_volumes::{self as local, NODE_LABEL};
 use jiff::Timestamp;
-use kinds::recovery_point::{LastBackup, RecoveryPoint};
+use k8s_openapi::api::core::v1::{
+    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeSpec,
+};
+use kinds::recovery_point::{ClusterRecoveryPoint, LastBackup, RecoveryPoint};
 use kinds::volume_move::{STALLED, VolumeMove};
 use maud::{Markup, html};
 use wire::apiserver::TrashRequest;
@@ -16,12 +18,12 @@ use super::facts::{Facts, plain, plain_or};
 use super::{describe_scope, from_host, link_by_kind, name_link};
 use crate::actions::{Action, ActionButton};
 use crate::cluster::feed::loaded;
-use crate::cluster::reflector::Snapshot;
+use crate::cluster::snapshot::Snapshot;
 use crate::cluster::usage::FileSystem;
 use crate::frame::Frame;
 use crate::health::{Health, Status};
 use crate::host::HostBackups;
-use crate::object::{Object, quantity};
+use crate::object::{Amounts as _, Items as _, Object, Text as _};
 use crate::route::{Page, Route};
 use crate::widgets::{
     badge, card, date_and_time, empty_state, filter_field, health_icon, overflow_note, page_header,
@@ -55,11 +57,13 @@ impl<'a> Mounts<'a> {
     fn new(pods: &'a Snapshot) -> Self {
         let mut mounts = Self { pods: BTreeMap::new(), measured_nodes: BTreeSet::new() };
         for pod in pods.iter() {
-            let volumes = pod.value["spec"]["volumes"].items().iter();
-            for name in
-                volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
-            {
-                mounts.pods.entry(Key::new(&pod.namespace, name)).or_default().push(pod);
+            let volumes = pod.pod_spec().into_iter().flat_map(|spec| spec.volumes.items());
+            for claim in volumes.flat_map(|volume| &volume.persistent_volume_claim) {
+                mounts
+                    .pods
+                    .entry(Key::new(&pod.namespace, &claim.claim_name))
+                    .or_default()
+                    .push(pod);
             }
         }
         mounts
@@ -71,7 +75,7 @@ impl<'a> Mounts<'a> {
 
     /// Renders the size of a claim, with its usage if a node reports that to the user.
     fn meter(&mut self, frame: &mut Frame, claim: &Key, capacity: f64) -> Markup {
-        let running = self.pods(claim).find(|pod| pod.value["status"]["phase"].text() == "Running");
+        let running = self.pods(claim).find(|pod| pod.phase() == "Running");
         let node = running.map(Object::node_name).filter(|node| {
             self.measured_nodes.len() < MAX_MEASURED_NODES || self.measured_nodes.contains(node)
         });
@@ -100,18 +104,29 @@ impl<'a> Mounts<'a> {
     }
 }
 
+fn claim_spec(claim: &Object) -> Option<&PersistentVolumeClaimSpec> {
+    claim.get::<PersistentVolumeClaim>()?.spec.as_ref()
+}
+
+fn volume_name(claim: &Object) -> &str {
+    claim_spec(claim).map_or("", |spec| spec.volume_name.text())
+}
+
+/// Returns the size of a claim's volume in bytes or, until it has one, the requested size.
 fn capacity(claim: &Object) -> f64 {
-    let requested = &claim.value["spec"]["resources"]["requests"]["storage"];
-    quantity(claim.value["status"]["capacity"].get("storage").unwrap_or(requested))
+    let status = claim.get::<PersistentVolumeClaim>().and_then(|claim| claim.status.as_ref());
+    let granted = status.map(|status| status.capacity.amount("storage")).filter(|size| *size > 0.0);
+    let resources = claim_spec(claim).and_then(|spec| spec.resources.as_ref());
+    granted.unwrap_or(resources.map_or(0.0, |resources| resources.requests.amount("storage")))
 }
 
 fn bound_volume<'a>(volumes: &'a Snapshot, claim: &Object) -> Option<&'a Object> {
-    volumes.get("", claim.value["spec"]["volumeName"].text())
+    volumes.get("", volume_name(claim))
 }
 
 /// Returns the node of a volume of the built-in driver.
 fn local_node(volume: &Object) -> Option<&str> {
-    meta::label(&volume.value, NODE_LABEL)
+    volume.label(NODE_LABEL)
 }
 
 /// Returns the claims that match the page's search.
@@ -135,7 +150,7 @@ pub(super) fn volumes(frame: &mut Frame, route: &Route) -> Markup {
     let volumes = frame.list_complete(VOLUMES, "");
     let pods = frame.list("pods", &route.namespace);
     let mut mounts = Mounts::new(&pods);
-    let moves = volume_moves(frame, &route.namespace);
+    let moves = frame.list_complete(MOVES, &route.namespace);
 
     let rows = html! {
         @for claim in claims.iter().take(MAX_ROWS) {
@@ -143,7 +158,7 @@ pub(super) fn volumes(frame: &mut Frame, route: &Route) -> Markup {
             tr id=(claim.uid) {
                 (claim_cell(route, claim))
                 td { (mounts.meter(frame, &claim.key(), capacity(claim))) }
-                td { (plain_or(&claim.value["spec"]["storageClassName"], "–")) }
+                td { (plain_or(&claim_spec(claim).map(|spec| &spec.storage_class_name), "–")) }
                 td { (volume.and_then(local_node).unwrap_or("–")) }
                 td {
                     @for pod in mounts.pods(&claim.key()).take(MAX_USERS) {
@@ -151,7 +166,7 @@ pub(super) fn volumes(frame: &mut Frame, route: &Route) -> Markup {
                     }
                 }
                 td.wrap {
-                    (plain(&claim.value["status"]["phase"]))
+                    (claim.phase())
                     @if let Some(volume) = volume { (activity(volume)) }
                     (move_activity(&moves, &claim.key()))
                 }
@@ -181,26 +196,20 @@ pub(super) fn volumes(frame: &mut Frame, route: &Route) -> Markup {
 
 /// Says what the volume controller is doing with a volume, and why that fails.
 fn activity(volume: &Object) -> Markup {
-    let annotation = |name| meta::annotation(&volume.value, name);
+    let annotation = |name| volume.annotation(name);
     html! {
         @if let Some(text) = annotation(local::PROGRESS_ANNOTATION) { small.muted { (text) } }
         @if let Some(text) = annotation(local::ERROR_ANNOTATION) { small.tinted.failing { (text) } }
     }
 }
 
-fn volume_moves(frame: &mut Frame, namespace: &str) -> Vec<VolumeMove> {
-    let moves = frame.list_complete(MOVES, namespace);
-    moves.iter().filter_map(Object::typed).collect()
-}
-
 /// Says what the move of a claim is doing, if it has one.
-fn move_activity(moves: &[VolumeMove], claim: &Key) -> Markup {
-    let moving = moves.iter().find(|object| {
-        object.metadata.namespace.as_ref() == Some(&claim.namespace)
-            && object.is_moving(&claim.name)
+fn move_activity(moves: &Snapshot, claim: &Key) -> Markup {
+    let moving = moves.typed::<VolumeMove>().find(|(object, fields)| {
+        object.namespace == claim.namespace && fields.is_moving(&claim.name)
     });
     html! {
-        @if let Some(VolumeMove { status, .. }) = moving {
+        @if let Some((_, VolumeMove { status, .. })) = moving {
             @if status.true_condition(STALLED).is_some() { small.tinted.failing { (status.activity()) } }
             @else { small.muted { (status.activity()) } }
         }
@@ -208,20 +217,20 @@ fn move_activity(moves: &[VolumeMove], claim: &Key) -> Markup {
 }
 
 fn unclaimed_volumes(frame: &Frame, route: &Route, volumes: &Snapshot) -> Markup {
-    let unclaimed = volumes.iter().filter(|volume| {
-        let namespace = volume.value["spec"]["claimRef"]["namespace"].text();
-        volume.value["status"]["phase"].text() != "Bound"
-            && ["", namespace].contains(&&*route.namespace)
+    let volumes = volumes.typed::<PersistentVolume>();
+    let volumes = volumes.filter_map(|(object, volume)| Some((object, volume.spec.as_ref()?)));
+    let unclaimed = volumes.filter(|(volume, spec)| {
+        let namespace = spec.claim_ref.as_ref().map_or("", |claim| claim.namespace.text());
+        volume.phase() != "Bound" && ["", namespace].contains(&&*route.namespace)
     });
 
     let rows = html! {
-        @for volume in unclaimed.take(MAX_ROWS) {
-            @let spec = &volume.value["spec"];
+        @for (volume, spec) in unclaimed.take(MAX_ROWS) {
             tr {
                 td { (name_link(VOLUMES, volume)) }
-                td { (format_bytes(quantity(&spec["capacity"]["storage"]))) }
-                td { (plain_or(&spec["claimRef"]["name"], "–")) }
-                td { (plain(&volume.value["status"]["phase"])) }
+                td { (format_bytes(spec.capacity.amount("storage"))) }
+                td { (spec.claim_ref.as_ref().map_or("–", |claim| claim.name.text())) }
+                td { (volume.phase()) }
                 td.muted { (frame.age(volume.created())) }
             }
         }
@@ -269,10 +278,10 @@ pub(super) fn backups(frame: &mut Frame, route: &Route) -> Markup {
 
     // A namespace's users may not read PersistentVolumes.
     let local = Vec::from_iter(claims.iter().filter(|claim| {
-        let provisioner = meta::annotation(&claim.value, PROVISIONER_ANNOTATION);
+        let provisioner = claim.annotation(PROVISIONER_ANNOTATION);
         let is_built_in =
             [Some(local::DRIVER), Some(local::DIRECTORY_PROVISIONER)].contains(&provisioner);
-        node(claim).is_some() || (is_built_in && claim.value["spec"].has("volumeName"))
+        node(claim).is_some() || (is_built_in && !volume_name(claim).is_empty())
     }));
 
     let rows = html! {
@@ -309,11 +318,10 @@ pub(super) fn backups(frame: &mut Frame, route: &Route) -> Markup {
         (page_header("Backups", &subtitle, &filter_field(route, "q", "search", "Search volumes")))
         section.card #cluster-backups {
             header { h2 { "Cluster backups" } span.grow {} (back_up.render(frame)) }
-            @if let Some(request) = requests.iter().max_by_key(|request| request.created()) {
-                @let status = &request.value["status"];
+            @if let Some((request, ClusterRecoveryPoint { status, .. })) = requests.typed().max_by_key(|(request, _)| request.created()) {
                 p.row {
-                    "Requested " (frame.ago(request.created())) ": " (plain_or(&status["phase"], "Pending"))
-                    span.muted { (status["message"].text()) }
+                    "Requested " (frame.ago(request.created())) ": " (plain(&status.phase))
+                    span.muted { (status.message) }
                 }
             }
             (cluster_backups)
@@ -350,9 +358,8 @@ fn host_backups(frame: &Frame, backups: &HostBackups) -> Markup {
 }
 
 fn is_excluded(claim: &Object) -> bool {
-    let is_ephemeral =
-        meta::controller(&claim.value).is_some_and(|owner| owner["kind"].text() == "Pod");
-    is_ephemeral || well_known::annotations::BACKUP.is_disabled(&claim.value)
+    let is_ephemeral = claim.controller().is_some_and(|owner| owner.kind == "Pod");
+    is_ephemeral || well_known::annotations::BACKUP.is_disabled(&claim.metadata)
 }
 
 fn backup_state(frame: &mut Frame, claim: &Object) -> Markup {
@@ -361,9 +368,8 @@ fn backup_state(frame: &mut Frame, claim: &Object) -> Markup {
     }
 
     let points = frame.list_complete(RECOVERY_POINTS, &claim.namespace);
-    let points: Vec<RecoveryPoint> = points.iter().filter_map(Object::typed).collect();
-    let volume = claim.value["spec"]["volumeName"].text();
-    let LastBackup { time, problem } = LastBackup::of(volume, &points, frame.now);
+    let points: Vec<RecoveryPoint> = points.iter().filter_map(Object::get).cloned().collect();
+    let LastBackup { time, problem } = LastBackup::of(volume_name(claim), &points, frame.now);
     let age = time.map_or("Never".to_owned(), |time| format!("{} ago", frame.age_of(time)));
 
     let status: Status = match time {
@@ -382,19 +388,22 @@ fn backup_button(frame: &mut Frame, claim: &Object) -> Markup {
     html! { @if !is_excluded(claim) { (button.render(frame)) } }
 }
 
-pub(super) fn claim_card(frame: &mut Frame, claim: &Object) -> Markup {
-    let spec = &claim.value["spec"];
+pub(super) fn claim_card(
+    frame: &mut Frame,
+    claim: &Object,
+    spec: &PersistentVolumeClaimSpec,
+) -> Markup {
     let pods = frame.list("pods", &claim.namespace);
-    let source = |field| spec["dataSourceRef"][field].text();
+    let source = spec.data_source_ref.clone().unwrap_or_default();
 
     let mut facts = Facts::default()
         .with("Size", Mounts::new(&pods).meter(frame, &claim.key(), capacity(claim)))
-        .with("Volume", link_by_kind(frame, "PersistentVolume", "", spec["volumeName"].text()))
-        .with("Class", link_by_kind(frame, "StorageClass", "", spec["storageClassName"].text()))
-        .with("Copied from", link_by_kind(frame, source("kind"), &claim.namespace, source("name")))
-        .fields(spec, &[("Access modes", "accessModes")]);
+        .with("Volume", link_by_kind(frame, "PersistentVolume", "", spec.volume_name.text()))
+        .with("Class", link_by_kind(frame, "StorageClass", "", spec.storage_class_name.text()))
+        .with("Copied from", link_by_kind(frame, &source.kind, &claim.namespace, &source.name))
+        .field("Access modes", &spec.access_modes);
 
-    let volume = frame.get(VOLUMES, "", spec["volumeName"].text());
+    let volume = frame.get(VOLUMES, "", spec.volume_name.text());
     if let Some(volume) = volume.filter(|volume| local_node(volume).is_some()) {
         let backup = html! {
             span.controls {
@@ -406,29 +415,23 @@ pub(super) fn claim_card(frame: &mut Frame, claim: &Object) -> Markup {
     facts.card("Storage")
 }
 
-pub(super) fn volume_card(frame: &Frame, volume: &Object) -> Markup {
-    let spec = &volume.value["spec"];
-    let claim = |field| spec["claimRef"][field].text();
+pub(super) fn volume_card(frame: &Frame, volume: &Object, spec: &PersistentVolumeSpec) -> Markup {
+    let claim = spec.claim_ref.clone().unwrap_or_default();
+    let claim =
+        link_by_kind(frame, "PersistentVolumeClaim", claim.namespace.text(), claim.name.text());
+    let csi = spec.csi.clone().unwrap_or_default();
 
     let facts = Facts::default()
-        .with(
-            "Claim",
-            link_by_kind(frame, "PersistentVolumeClaim", claim("namespace"), claim("name")),
-        )
-        .with("Class", link_by_kind(frame, "StorageClass", "", spec["storageClassName"].text()))
-        .fields(
-            spec,
-            &[
-                ("Driver", "csi.driver"),
-                ("Handle", "csi.volumeHandle"),
-                ("File system", "csi.fsType"),
-                ("Attributes", "csi.volumeAttributes"),
-                ("Path", "local.path"),
-                ("Host path", "hostPath.path"),
-                ("NFS", "nfs"),
-                ("Mount options", "mountOptions"),
-            ],
-        );
+        .with("Claim", claim)
+        .with("Class", link_by_kind(frame, "StorageClass", "", spec.storage_class_name.text()))
+        .field("Driver", &csi.driver)
+        .field("Handle", &csi.volume_handle)
+        .field("File system", &csi.fs_type)
+        .field("Attributes", &csi.volume_attributes)
+        .field("Path", &spec.local.as_ref().map(|local| &local.path))
+        .field("Host path", &spec.host_path.as_ref().map(|host| &host.path))
+        .field("NFS", &spec.nfs)
+        .field("Mount options", &spec.mount_options);
     with_location(frame, facts, volume).card("Storage")
 }
 

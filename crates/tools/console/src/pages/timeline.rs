@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use apimachinery::meta;
 use client::Key;
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Event;
 use maud::{Markup, html};
 use wire::apiserver as pb;
 use wire::apiserver::change::Operation;
@@ -17,7 +17,7 @@ use crate::actions::{Action, ActionButton};
 use crate::cluster::discovery::Resource;
 use crate::cluster::history::{self, Entry, JournalResult};
 use crate::frame::Frame;
-use crate::object::Object;
+use crate::object::{Object, Text as _};
 use crate::route::Route;
 use crate::widgets::{
     date_and_time, diff, empty_state, icon, loading, page_header, segment, user_name,
@@ -37,14 +37,14 @@ enum Item<'a> {
     Gap(&'a pb::Gap),
     /// With whether a rollback has given it a new number since its creation.
     Rollout(Rollout<'a>, bool),
-    Warning(&'a Object),
+    Warning(&'a Object, &'a Event),
 }
 
 impl Item<'_> {
     fn time(&self) -> Timestamp {
         // Objects have whole seconds. They are the effect of a change in the same second.
-        let end_of_second = |time| {
-            let seconds = apimachinery::time::parse(time).unwrap_or_default().as_second();
+        let end_of_second = |time: Option<Timestamp>| {
+            let seconds = time.unwrap_or_default().as_second();
             Timestamp::new(seconds, 999_999_999).unwrap_or_default()
         };
 
@@ -52,7 +52,7 @@ impl Item<'_> {
             Self::Change(entry) => entry.time,
             Self::Gap(gap) => Timestamp::from_millisecond(gap.until_millis).unwrap_or_default(),
             Self::Rollout(rollout, _) => end_of_second(rollout.object.created()),
-            Self::Warning(event) => end_of_second(event.last_seen()),
+            Self::Warning(event, _) => end_of_second(event.last_seen()),
         }
     }
 }
@@ -85,10 +85,8 @@ pub(super) fn of_object(
 fn card(frame: &mut Frame, route: &Route, object: pb::ObjectKey, kind: Option<&str>) -> Markup {
     let filter = route.parameter("show");
     let shows = |name| ["", name].contains(&filter);
-    let is_subject = |reference: &apimachinery::value::Value| {
-        kind.is_none_or(|kind| {
-            reference["kind"].text() == kind && reference["name"].text() == object.name
-        })
+    let is_subject = |its_kind: &str, name: &str| {
+        kind.is_none_or(|kind| its_kind == kind && name == object.name)
     };
 
     let request = pb::ListChangesRequest {
@@ -106,11 +104,15 @@ fn card(frame: &mut Frame, route: &Route, object: pb::ObjectKey, kind: Option<&s
 
     let revisions = rollouts::RESOURCES.map(|resource| frame.list(resource, &object.namespace));
     let revisions = revisions.iter().flat_map(|list| list.iter()).filter(|revision| {
-        shows("rollouts") && meta::controller(&revision.value).is_some_and(is_subject)
+        shows("rollouts")
+            && revision.controller().is_some_and(|owner| is_subject(&owner.kind, &owner.name))
     });
     let all_events = frame.list("events", &object.namespace);
-    let warnings = all_events.iter().filter(|event| {
-        shows("warnings") && events::is_warning(event) && is_subject(&event.value["involvedObject"])
+    let warnings = all_events.typed::<Event>().filter(|(_, event)| {
+        let subject = &event.involved_object;
+        shows("warnings")
+            && events::is_warning(event)
+            && is_subject(subject.kind.text(), subject.name.text())
     });
     let gaps = journal.iter().flatten().flat_map(|journal| &journal.gaps);
 
@@ -125,7 +127,7 @@ fn card(frame: &mut Frame, route: &Route, object: pb::ObjectKey, kind: Option<&s
         rollouts.map(|(rollout, is_reused)| Item::Rollout(rollout, is_reused)),
         &period,
     ));
-    items.extend(newest(warnings.map(Item::Warning), &period));
+    items.extend(newest(warnings.map(|(object, event)| Item::Warning(object, event)), &period));
     items.extend(newest(gaps.map(Item::Gap), &period));
     items.sort_by_cached_key(|item| Reverse(item.time()));
 
@@ -197,15 +199,14 @@ fn row(frame: &mut Frame, item: &Item) -> Markup {
 
     match item {
         Item::Change(entry) => change_row(frame, entry, &time),
-        Item::Warning(event) => events::event_row(frame, event),
+        Item::Warning(object, event) => events::event_row(frame, object, event),
         Item::Rollout(Rollout { object, revision, images }, is_reused) => html! {
             div.change id=(object.uid) {
                 span.health.progressing { (icon("restart")) }
                 div.grow {
                     strong { @if *is_reused { "Rollout" } @else { "Revision " (revision) } } " of "
-                    @if let Some(owner) = meta::controller(&object.value) {
-                        @let [kind, name] = ["kind", "name"].map(|field| owner[field].text());
-                        (link_by_kind(frame, kind, &object.namespace, name))
+                    @if let Some(owner) = object.controller() {
+                        (link_by_kind(frame, &owner.kind, &object.namespace, &owner.name))
                     }
                     small.muted { (images) @if *is_reused { " · a later rollback made it revision " (revision) } }
                 }

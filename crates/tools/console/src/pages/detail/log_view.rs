@@ -3,19 +3,18 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use apimachinery::value::Value;
 use client::Key;
 use collect_btree::CollectBTree as _;
+use k8s_openapi::api::core::v1::ContainerStatus;
 use maud::{Markup, html};
 use wire::apiserver as pb;
 
 use crate::cluster::discovery::Resource;
 use crate::cluster::history;
-use crate::cluster::reflector::Snapshot;
+use crate::cluster::snapshot::Snapshot;
 use crate::frame::Frame;
-use crate::health::container_statuses;
 use crate::logs::{ContainerState, LineSelection, LogSource, MAX_TAIL_LINES};
-use crate::object::Object;
+use crate::object::{Object, container_statuses};
 use crate::route::Route;
 use crate::widgets::{count, filter_field, placeholder, table_card};
 
@@ -37,10 +36,11 @@ pub(super) fn render(frame: &mut Frame, route: &Route, snapshot: &Snapshot) -> M
     let mut sources = Vec::new();
     let mut names = BTreeSet::new();
     for pod in pods {
-        for container in container_statuses(&pod.value) {
-            names.insert(container["name"].text());
+        for container in container_statuses(pod) {
+            names.insert(container.name.as_str());
 
-            let is_running = container["state"].has("running") && !wants_previous(route);
+            let is_running = container.state.as_ref().is_some_and(|state| state.running.is_some())
+                && !wants_previous(route);
             let state = if is_running { ContainerState::Running } else { ContainerState::Exited };
             sources.extend(log_source(route, pod, container).map(|source| (source, state)));
         }
@@ -187,8 +187,7 @@ fn intermediate_controllers(
 ) -> BTreeSet<String> {
     let present = frame.list(resource, &key.namespace);
     let present = present.iter().filter(|object| {
-        let owner = apimachinery::meta::controller(&object.value);
-        owner.is_some_and(|owner| owner["kind"].text() == kind && owner["name"].text() == key.name)
+        object.controller().is_some_and(|owner| owner.kind == kind && owner.name == key.name)
     });
 
     let owner = format!("{kind}/{}", key.name);
@@ -205,11 +204,11 @@ fn wants_previous(route: &Route) -> bool {
 }
 
 /// Returns the log of a container, if the route selects it and it has one.
-fn log_source(route: &Route, pod: &Object, status: &Value) -> Option<LogSource> {
-    let name = status["name"].text();
+fn log_source(route: &Route, pod: &Object, status: &ContainerStatus) -> Option<LogSource> {
+    let name = status.name.as_str();
     let previous = wants_previous(route);
     let is_selected = ["", name].contains(&route.parameter("container"));
-    if !is_selected || (previous && status["restartCount"].as_int().unwrap_or(0) == 0) {
+    if !is_selected || (previous && status.restart_count == 0) {
         return None;
     }
 
@@ -217,7 +216,7 @@ fn log_source(route: &Route, pod: &Object, status: &Value) -> Option<LogSource> 
         namespace: pod.namespace.clone(),
         pod: pod.name.clone(),
         container: name.to_owned(),
-        container_id: status["containerID"].as_str()?.to_owned(),
+        container_id: status.container_id.clone()?,
         previous,
         deleted: false,
     })

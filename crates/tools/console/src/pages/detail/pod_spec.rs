@@ -1,37 +1,40 @@
 //! The containers, volumes and scheduling rules of a pod, or of a workload's pod template.
 
-use apimachinery::value::Value;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{
+    Container, ContainerPort, ContainerStatus, EnvVarSource, Pod, Probe, Toleration, Volume,
+    VolumeMount, VolumeProjection,
+};
 use maud::{Markup, html};
 
 use crate::cluster::usage::{Bounds, CurrentUsage};
 use crate::frame::Frame;
 use crate::health;
-use crate::object::Object;
+use crate::object::{Items as _, Object, Text as _, When as _, container_statuses};
 use crate::pages::chart::Metric;
-use crate::pages::facts::{Facts, items, join, lines, plain, plain_or};
+use crate::pages::facts::{Facts, join, lines, plain, plain_or, set_fields, shown};
 use crate::pages::link_by_kind;
-use crate::references::pod_template;
 use crate::widgets::{badge, count, optional_card, table_card};
 
 /// A longer environment is collapsed.
 const MAX_OPEN_VARIABLES: usize = 6;
 
-const PROBES: [(&str, &str); 3] =
-    [("Startup", "startupProbe"), ("Readiness", "readinessProbe"), ("Liveness", "livenessProbe")];
-
 pub(super) fn containers(frame: &Frame, object: &Object, usage: Option<&CurrentUsage>) -> Markup {
-    let spec = &pod_template(&object.value)["spec"];
+    let Some(spec) = object.pod_spec() else { return html! {} };
+    let section =
+        |container: &Container, role| container_section(frame, object, container, role, usage);
+
+    // An EphemeralContainer has all fields of a Container.
+    let ephemeral = shown(spec.ephemeral_containers.items()).iter();
+    let ephemeral =
+        ephemeral.flat_map(|container| client::json::from_value(set_fields(container).into()));
+
     let sections = html! {
-        @for field in ["initContainers", "containers", "ephemeralContainers"] {
-            @for container in items(&spec[field]) {
-                @let role = match field {
-                    "containers" => "",
-                    _ if container.has("restartPolicy") => "sidecar",
-                    _ => field.trim_end_matches("Containers"),
-                };
-                (container_section(frame, object, container, role, usage))
-            }
+        @for container in shown(spec.init_containers.items()) {
+            (section(container, if container.restart_policy.is_some() { "sidecar" } else { "init" }))
         }
+        @for container in shown(&spec.containers) { (section(container, "")) }
+        @for container in ephemeral { (section(&container, "ephemeral")) }
     };
     optional_card("Containers", &sections)
 }
@@ -39,17 +42,16 @@ pub(super) fn containers(frame: &Frame, object: &Object, usage: Option<&CurrentU
 fn container_section(
     frame: &Frame,
     object: &Object,
-    container: &Value,
+    container: &Container,
     role: &str,
     usage: Option<&CurrentUsage>,
 ) -> Markup {
-    let name = container["name"].text();
-    let status =
-        health::container_statuses(&object.value).find(|status| status["name"].text() == name);
+    let name = &container.name;
+    let status = container_statuses(object).find(|status| status.name == *name);
     let used = usage.and_then(|usage| usage.of_container(object, name));
-    let bounds = Bounds::of_container(container);
+    let bounds = Bounds::of_resources(container.resources.as_ref());
 
-    let mut facts = Facts::default().with("Image", html! { code { (plain(&container["image"])) } });
+    let mut facts = Facts::default().with("Image", html! { code { (plain(&container.image)) } });
     for metric in Metric::ALL {
         let bounds_text = Some(metric.describe(bounds)).filter(|text| !text.is_empty());
         let line = html! {
@@ -59,27 +61,25 @@ fn container_section(
         facts = facts.with(metric.title(), html! { span.controls { (line) } });
     }
 
-    let words = items(&container["command"]).iter().chain(items(&container["args"]));
+    let words = container.command.items().iter().chain(container.args.items());
     let command = join(words.map(plain), " ");
-    facts = facts
-        .with("Last exit", status.map(|status| last_exit(frame, status)).unwrap_or_default())
+    let facts = facts
+        .with("Last exit", status.map_or_default(|status| last_exit(frame, status)))
         .with("Command", html! { @if !command.is_empty() { code { (command) } } })
-        .with("Ports", join(items(&container["ports"]).iter().map(port), ", "));
-    for (label, field) in PROBES {
-        facts = facts.with(label, container.get(field).map(probe).unwrap_or_default());
-    }
-    facts = facts
+        .with("Ports", join(container.ports.items().iter().map(port), ", "))
+        .with("Startup", container.startup_probe.as_ref().map_or_default(probe))
+        .with("Readiness", container.readiness_probe.as_ref().map_or_default(probe))
+        .with("Liveness", container.liveness_probe.as_ref().map_or_default(probe))
         .with("Environment", environment(frame, &object.namespace, container))
-        .with("Mounts", lines(items(&container["volumeMounts"]).iter().map(mount)))
-        .fields(container, &[("Security", "securityContext")]);
+        .with("Mounts", lines(container.volume_mounts.items().iter().map(mount)))
+        .field("Security", &container.security_context);
 
     html! {
         div.container {
             div.row {
                 span.grow { strong { (name) } @if !role.is_empty() { " " span.chip { (role) } } }
                 @if let Some(status) = status {
-                    @let restarts = status["restartCount"].as_int().unwrap_or(0);
-                    span.muted { (count(restarts.try_into().unwrap_or(0), "restart")) }
+                    span.muted { (count(status.restart_count.try_into().unwrap_or(0), "restart")) }
                     (badge(&health::container_status(status)))
                 }
             }
@@ -88,66 +88,67 @@ fn container_section(
     }
 }
 
-fn last_exit(frame: &Frame, status: &Value) -> Markup {
-    let exit = status["state"].get("terminated").or(status["lastState"].get("terminated"));
+fn last_exit(frame: &Frame, status: &ContainerStatus) -> Markup {
+    let mut states = status.state.iter().chain(&status.last_state);
     html! {
-        @if let Some(exit) = exit {
-            (plain(&exit["reason"])) " with code " (plain(&exit["exitCode"])) ", "
-            (frame.age(exit["finishedAt"].text())) " ago"
+        @if let Some(exit) = states.find_map(|state| state.terminated.as_ref()) {
+            (plain(&exit.reason)) " with code " (exit.exit_code) ", " (frame.ago(exit.finished_at.when()))
         }
     }
 }
 
-fn port(port: &Value) -> String {
-    let number = format!("{}/{}", plain(&port["containerPort"]), plain(&port["protocol"]));
-    let host = port.get("hostPort").map(|host| format!("on host port {}", plain(host)));
-    join([plain(&port["name"]), number, host.unwrap_or_default()], " ")
+fn port(port: &ContainerPort) -> String {
+    let number = format!("{}/{}", port.container_port, port.protocol.text());
+    let host = port.host_port.map_or_default(|host| format!("on host port {host}"));
+    join([plain(&port.name), number, host], " ")
 }
 
-fn probe(probe: &Value) -> Markup {
-    let check = if let Some(http) = probe.get("httpGet") {
-        format!("GET :{}{}", plain(&http["port"]), plain(&http["path"]))
-    } else if let Some(tcp) = probe.get("tcpSocket") {
-        format!("TCP :{}", plain(&tcp["port"]))
-    } else if let Some(grpc) = probe.get("grpc") {
-        format!("gRPC :{}", plain(&grpc["port"]))
+fn probe(probe: &Probe) -> Markup {
+    let check = if let Some(http) = &probe.http_get {
+        format!("GET :{}{}", plain(&http.port), plain(&http.path))
+    } else if let Some(tcp) = &probe.tcp_socket {
+        format!("TCP :{}", plain(&tcp.port))
+    } else if let Some(grpc) = &probe.grpc {
+        format!("gRPC :{}", grpc.port)
     } else {
-        join(items(&probe["exec"]["command"]).iter().map(plain), " ")
+        join(probe.exec.iter().flat_map(|exec| exec.command.items()).map(plain), " ")
     };
 
     html! {
         code { (check) }
         span.muted {
-            " every " (plain(&probe["periodSeconds"])) "s"
-            @if let Some(delay) = probe.get("initialDelaySeconds") { " after " (plain(delay)) "s" }
-            ", timeout " (plain(&probe["timeoutSeconds"])) "s, fails after "
-            (plain(&probe["failureThreshold"]))
+            " every " (plain(&probe.period_seconds)) "s"
+            @if let Some(delay) = probe.initial_delay_seconds { " after " (delay) "s" }
+            ", timeout " (plain(&probe.timeout_seconds)) "s, fails after "
+            (plain(&probe.failure_threshold))
         }
     }
 }
 
-fn environment(frame: &Frame, namespace: &str, container: &Value) -> Markup {
-    // Both `configMapRef` and `configMapKeyRef` name a ConfigMap.
-    let source = |holder: &Value| {
+fn environment(frame: &Frame, namespace: &str, container: &Container) -> Markup {
+    let link = |kind, name: &str| link_by_kind(frame, kind, namespace, name);
+    let key =
+        |kind, name: &str, key: &str| html! { (link(kind, name)) span.muted { " key " (key) } };
+    let source = |source: &EnvVarSource| {
         html! {
-            @for (field, source) in holder.members().filter(|(field, _)| field.ends_with("Ref")) {
-                @if source.has("name") {
-                    @let kind = if field.starts_with("secret") { "Secret" } else { "ConfigMap" };
-                    (link_by_kind(frame, kind, namespace, source["name"].text()))
-                    @if let Some(key) = source.get("key") { span.muted { " key " (plain(key)) } }
-                } @else {
-                    span.muted { (plain(source.get("fieldPath").unwrap_or(source))) }
-                }
-            }
+            @if let Some(entry) = &source.config_map_key_ref { (key("ConfigMap", &entry.name, &entry.key)) }
+            @if let Some(entry) = &source.secret_key_ref { (key("Secret", &entry.name, &entry.key)) }
+            @if let Some(field) = &source.field_ref { span.muted { (field.field_path) } }
+            span.muted { (plain(&source.resource_field_ref)) (plain(&source.file_key_ref)) }
         }
     };
 
-    let imports =
-        items(&container["envFrom"]).iter().map(|import| html! { "All of " (source(import)) });
-    let variables = items(&container["env"]).iter().map(|variable| {
+    let imports = shown(container.env_from.items()).iter().map(|import| {
         html! {
-            code { (plain(&variable["name"])) "=" (plain(&variable["value"])) }
-            (source(&variable["valueFrom"]))
+            "All of "
+            @if let Some(all) = &import.config_map_ref { (link("ConfigMap", &all.name)) }
+            @if let Some(all) = &import.secret_ref { (link("Secret", &all.name)) }
+        }
+    });
+    let variables = shown(container.env.items()).iter().map(|variable| {
+        html! {
+            code { (plain(&variable.name)) "=" (plain(&variable.value)) }
+            (variable.value_from.as_ref().map_or_default(source))
         }
     });
 
@@ -158,91 +159,101 @@ fn environment(frame: &Frame, namespace: &str, container: &Value) -> Markup {
     html! { details { summary { (entries.len()) " entries" } (lines(entries)) } }
 }
 
-fn mount(mount: &Value) -> Markup {
+fn mount(mount: &VolumeMount) -> Markup {
     html! {
-        code { (plain(&mount["mountPath"])) }
+        code { (plain(&mount.mount_path)) }
         span.muted {
-            " from " (join([plain(&mount["name"]), plain(&mount["subPath"])], "/"))
-            @if mount["readOnly"].as_bool() == Some(true) { ", read-only" }
+            " from " (join([plain(&mount.name), plain(&mount.sub_path)], "/"))
+            @if mount.read_only == Some(true) { ", read-only" }
         }
     }
 }
 
 pub(super) fn volumes(frame: &Frame, object: &Object) -> Markup {
+    let volumes = object.pod_spec().map_or_default(|spec| spec.volumes.items());
+    let claims =
+        object.get::<StatefulSet>().map_or_default(|set| set.spec.volume_claim_templates.items());
+
     let rows = html! {
-        @for volume in items(&pod_template(&object.value)["spec"]["volumes"]) {
-            @for (kind, source) in volume.members().filter(|(field, _)| *field != "name") {
+        @for volume in shown(volumes) {
+            @for (kind, fields) in set_fields(volume).iter().filter(|(field, _)| *field != "name") {
                 tr {
-                    td { strong { (plain(&volume["name"])) } }
+                    td { strong { (volume.name) } }
                     td { (kind) }
-                    td.wrap { (volume_source(frame, &object.namespace, kind, source)) }
+                    td.wrap {
+                        (volume_source(frame, &object.namespace, volume).unwrap_or_else(|| html! { (plain_or(fields, "–")) }))
+                    }
                 }
             }
         }
-        @for claim in items(&object.value["spec"]["volumeClaimTemplates"]) {
+        @for claim in shown(claims) {
+            @let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
             tr {
-                td { strong { (plain(&claim["metadata"]["name"])) } }
+                td { strong { (claim.metadata.name.text()) } }
                 td { "claim for each pod" }
-                td.wrap { (plain(&claim["spec"]["resources"]["requests"]["storage"])) }
+                td.wrap { (plain(&requests.and_then(|requests| requests.get("storage")))) }
             }
         }
     };
     table_card("Volumes", &["Name", "Type", "Source"], &rows)
 }
 
-fn volume_source(frame: &Frame, namespace: &str, kind: &str, source: &Value) -> Markup {
-    let link = |kind, field: &Value| link_by_kind(frame, kind, namespace, field.text());
-    match kind {
-        "configMap" => link("ConfigMap", &source["name"]),
-        "secret" => link("Secret", source.get("secretName").unwrap_or(&source["name"])),
-        "persistentVolumeClaim" => link("PersistentVolumeClaim", &source["claimName"]),
-        "serviceAccountToken" => html! { "Service account token" },
-        "downwardAPI" => html! { "Fields of the pod" },
-        "projected" => {
-            let parts = items(&source["sources"]).iter().flat_map(Value::members);
-            lines(parts.map(|(kind, source)| volume_source(frame, namespace, kind, source)))
+/// Describes a volume whose contents come from the API.
+fn volume_source(frame: &Frame, namespace: &str, volume: &Volume) -> Option<Markup> {
+    let link = |kind, name: &str| link_by_kind(frame, kind, namespace, name);
+    let projection = |part: &VolumeProjection| {
+        html! {
+            @if let Some(source) = &part.config_map { (link("ConfigMap", &source.name)) }
+            @if let Some(source) = &part.secret { (link("Secret", &source.name)) }
+            @if part.service_account_token.is_some() { "Service account token" }
+            @if part.downward_api.is_some() { "Fields of the pod" }
+            (plain(&part.cluster_trust_bundle)) (plain(&part.pod_certificate))
         }
-        _ => html! { (plain_or(source, "–")) },
+    };
+
+    match volume {
+        Volume { config_map: Some(source), .. } => Some(link("ConfigMap", &source.name)),
+        Volume { secret: Some(source), .. } => Some(link("Secret", source.secret_name.text())),
+        Volume { persistent_volume_claim: Some(source), .. } => {
+            Some(link("PersistentVolumeClaim", &source.claim_name))
+        }
+        Volume { downward_api: Some(_), .. } => Some(html! { "Fields of the pod" }),
+        Volume { projected: Some(source), .. } => {
+            Some(lines(source.sources.items().iter().map(projection)))
+        }
+        _ => None,
     }
 }
 
 /// Renders the fields of the pod spec that decide where and as whom it runs.
 pub(super) fn settings(frame: &Frame, object: &Object) -> Markup {
-    let spec = &pod_template(&object.value)["spec"];
-    if !spec.has("containers") {
-        return html! {};
-    }
-
+    let Some(spec) = object.pod_spec() else { return html! {} };
     let account =
-        link_by_kind(frame, "ServiceAccount", &object.namespace, spec["serviceAccountName"].text());
+        link_by_kind(frame, "ServiceAccount", &object.namespace, spec.service_account_name.text());
+    let status = object.get::<Pod>().and_then(|pod| pod.status.as_ref());
+
     // Admission gives every pod two such tolerations.
-    let is_default = |toleration: &&Value| {
-        toleration["key"].text().starts_with("node.kubernetes.io/")
-            && toleration.has("tolerationSeconds")
+    let is_default = |toleration: &Toleration| {
+        toleration.key.text().starts_with("node.kubernetes.io/")
+            && toleration.toleration_seconds.is_some()
     };
-    let tolerations =
-        items(&spec["tolerations"]).iter().filter(|toleration| !is_default(toleration));
+    let tolerations = spec.tolerations.items().iter().filter(|toleration| !is_default(toleration));
     let tolerations = tolerations.map(|toleration| {
-        join([plain_or(&toleration["key"], "any taint"), plain(&toleration["value"])], "=")
+        join([plain_or(&toleration.key, "any taint"), plain(&toleration.value)], "=")
     });
-    let spread = items(&spec["topologySpreadConstraints"]).iter();
+    let spread = spec.topology_spread_constraints.items().iter();
 
     Facts::default()
         .with("Identity", account)
-        .fields(&object.value, &[("QoS class", "status.qosClass")])
-        .fields(
-            spec,
-            &[
-                ("Priority class", "priorityClassName"),
-                ("Runtime class", "runtimeClassName"),
-                ("Restart policy", "restartPolicy"),
-                ("Host network", "hostNetwork"),
-                ("Security", "securityContext"),
-                ("Node selector", "nodeSelector"),
-            ],
-        )
-        .with("Affinity", lines(spec["affinity"].members().map(|(kind, _)| kind)))
-        .with("Spread over", lines(spread.map(|constraint| plain(&constraint["topologyKey"]))))
+        .with("QoS class", status.map_or("", |status| status.qos_class.text()))
+        .field("Priority class", &spec.priority_class_name)
+        .field("Runtime class", &spec.runtime_class_name)
+        .field("Restart policy", &spec.restart_policy)
+        .field("Host network", &spec.host_network)
+        .field("Security", &spec.security_context)
+        .field("Node selector", &spec.node_selector)
+        .with("Affinity", lines(set_fields(&spec.affinity).keys()))
+        .with("Spread over", lines(spread.map(|constraint| &constraint.topology_key)))
         .with("Tolerates", lines(tolerations))
         .card("Pod settings")
 }

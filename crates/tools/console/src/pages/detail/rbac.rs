@@ -1,32 +1,36 @@
 //! The cards of roles, role bindings and ServiceAccounts.
 
+use k8s_openapi::api::rbac::v1::{RoleRef, Subject};
 use maud::{Markup, html};
 
 use crate::frame::Frame;
-use crate::object::Object;
-use crate::pages::facts::{MAX_ENTRIES, items, plain};
+use crate::object::{Items as _, Object, Text as _, Typed};
+use crate::pages::facts::{MAX_ENTRIES, plain, shown};
 use crate::pages::link_by_kind;
+use crate::references::references;
 use crate::widgets::table_card;
 
 pub(super) fn rules(title: &str, role: &Object) -> Markup {
+    let rules = match role.typed() {
+        Typed::Role(role) => role.rules.items(),
+        Typed::ClusterRole(role) => role.rules.items(),
+        _ => &[],
+    };
+
     let rows = html! {
-        @for rule in items(&role.value["rules"]) {
-            @let groups = items(&rule["apiGroups"]).iter().map(|group| match group.text() {
+        @for rule in shown(rules) {
+            @let groups = shown(rule.api_groups.items()).iter().map(|group| match group.as_str() {
                 "" => "core",
                 group => group,
             });
             tr {
                 td.wrap {
-                    strong { (list(&rule["resources"])) (list(&rule["nonResourceURLs"])) }
-                    @if rule.has("resourceNames") {
-                        small.muted { "Only " (list(&rule["resourceNames"])) }
-                    }
+                    strong { (list(rule.resources.items())) (list(rule.non_resource_urls.items())) }
+                    @if let Some(names) = &rule.resource_names { small.muted { "Only " (list(names)) } }
                 }
                 td.muted { (groups.collect::<Vec<_>>().join(", ")) }
                 td.wrap {
-                    span.chips {
-                        @for verb in items(&rule["verbs"]) { span.chip { (plain(verb)) } }
-                    }
+                    span.chips { @for verb in shown(&rule.verbs) { span.chip { (plain(verb)) } } }
                 }
             }
         }
@@ -35,19 +39,25 @@ pub(super) fn rules(title: &str, role: &Object) -> Markup {
 }
 
 /// Unlike `plain`, this shows a long list completely, because each entry grants access.
-fn list(names: &apimachinery::value::Value) -> String {
-    items(names).iter().map(plain).collect::<Vec<_>>().join(", ")
+fn list(names: &[String]) -> String {
+    shown(names).iter().map(plain).collect::<Vec<_>>().join(", ")
+}
+
+fn role_and_subjects(binding: &Object) -> Option<(&RoleRef, &[Subject])> {
+    match binding.typed() {
+        Typed::RoleBinding(binding) => Some((&binding.role_ref, binding.subjects.items())),
+        Typed::ClusterRoleBinding(binding) => Some((&binding.role_ref, binding.subjects.items())),
+        _ => None,
+    }
 }
 
 pub(super) fn binding(frame: &mut Frame, binding: &Object) -> Markup {
     let subjects = html! {
-        @for subject in items(&binding.value["subjects"]) {
-            @let namespace = subject["namespace"].as_str().unwrap_or(&binding.namespace);
+        @for subject in role_and_subjects(binding).map_or_default(|(_, subjects)| shown(subjects)) {
+            @let namespace = subject.namespace.as_ref().unwrap_or(&binding.namespace);
             tr {
-                td {
-                    (link_by_kind(frame, subject["kind"].text(), namespace, subject["name"].text()))
-                }
-                td.muted { (plain(&subject["namespace"])) }
+                td { (link_by_kind(frame, &subject.kind, namespace, &subject.name)) }
+                td.muted { (subject.namespace.text()) }
             }
         }
     };
@@ -60,8 +70,7 @@ pub(super) fn binding(frame: &mut Frame, binding: &Object) -> Markup {
 
 /// Renders the rules of the role that a binding grants.
 fn granted_rules(frame: &mut Frame, binding: &Object) -> Markup {
-    let kind = binding.value["roleRef"]["kind"].text();
-    let name = binding.value["roleRef"]["name"].text();
+    let Some((RoleRef { kind, name, .. }, _)) = role_and_subjects(binding) else { return html! {} };
     let resource = format!("{}s.rbac.authorization.k8s.io", kind.to_lowercase());
     let scope = match binding.namespace.as_str() {
         "" => "the whole cluster".to_owned(),
@@ -77,9 +86,10 @@ pub(super) fn permissions(frame: &mut Frame, account: &Object) -> Markup {
     let lists = ["rolebindings", "clusterrolebindings"].map(|kind| {
         frame.list_complete(&format!("{kind}.rbac.authorization.k8s.io"), &account.namespace)
     });
-    let bindings = lists.iter().flat_map(|list| list.iter()).filter(|binding| {
-        crate::references::references(&binding.value).iter().any(|reference| reference.is(account))
-    });
+    let bindings = lists
+        .iter()
+        .flat_map(|list| list.iter())
+        .filter(|binding| references(binding).iter().any(|reference| reference.is(account)));
 
     html! { @for binding in bindings.take(MAX_ENTRIES) { (granted_rules(frame, binding)) } }
 }

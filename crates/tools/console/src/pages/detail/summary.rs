@@ -6,11 +6,10 @@ use maud::{Markup, html};
 use crate::actions::{Action, ActionButton};
 use crate::cluster::discovery::Resource;
 use crate::frame::Frame;
-use crate::object::Object;
-use crate::pages::facts::{MAX_ENTRIES, MAX_VALUE_CHARS};
+use crate::object::{Items as _, Object, Text as _, Typed};
+use crate::pages::facts::{MAX_ENTRIES, MAX_VALUE_CHARS, shown};
 use crate::pages::object_link;
 use crate::route::Route;
-use crate::secrets;
 use crate::widgets::{card, optional_card, overflow_note, table_card, truncate};
 
 /// The YAML tab shows what this limit leaves out.
@@ -41,7 +40,7 @@ pub(super) fn properties(frame: &Frame, resource: &Resource, object: &Object) ->
     });
 
     let rows = html! {
-        dt { "API version" } dd { (object.value["apiVersion"].text()) }
+        dt { "API version" } dd { (object.api_version) }
         @for (name, text) in cells {
             dt { (name) }
             dd {
@@ -49,13 +48,12 @@ pub(super) fn properties(frame: &Frame, resource: &Resource, object: &Object) ->
                 @else { (truncate(text, MAX_VALUE_CHARS)) }
             }
         }
-        @for owner in meta::owner_references(&object.value).iter().take(MAX_ENTRIES) {
-            @let (group, _) = meta::split_api_version(owner["apiVersion"].text());
-            @let kind = owner["kind"].text();
+        @for owner in shown(object.metadata.owner_references.items()) {
+            @let (group, _) = meta::split_api_version(&owner.api_version);
             dt { "Owner" }
-            dd { (object_link(frame, group, kind, &object.namespace, owner["name"].text())) }
+            dd { (object_link(frame, group, &owner.kind, &object.namespace, &owner.name)) }
         }
-        @for finalizer in meta::finalizers(&object.value).take(MAX_ENTRIES) {
+        @for finalizer in shown(object.metadata.finalizers.items()) {
             dt { "Finalizer" } dd { (finalizer) }
         }
     };
@@ -66,18 +64,18 @@ pub(super) fn properties(frame: &Frame, resource: &Resource, object: &Object) ->
 pub(super) fn metadata(resource: &Resource, object: &Object) -> Markup {
     let list = Route::list(&resource.id, &object.namespace);
     let labels = html! {
-        @for (name, value) in meta::labels(&object.value).take(MAX_ENTRIES) {
+        @for (name, value) in object.metadata.labels.iter().flatten().take(MAX_ENTRIES) {
             @let label = format!("{name}={value}");
             a.chip href=(list.with("labels", &label)) { (label) }
         }
     };
 
     let annotations = html! {
-        @for (name, value) in object.value["metadata"]["annotations"].members().take(MAX_ENTRIES) {
+        @for (name, value) in object.metadata.annotations.iter().flatten().take(MAX_ENTRIES) {
             div.row {
                 span.grow {
                     small.muted { (name) }
-                    @if name != LAST_APPLIED { (truncate(value.text(), MAX_VALUE_CHARS)) }
+                    @if name != LAST_APPLIED { (truncate(value, MAX_VALUE_CHARS)) }
                 }
             }
         }
@@ -91,10 +89,9 @@ pub(super) fn metadata(resource: &Resource, object: &Object) -> Markup {
 
 /// Renders the entries of a ConfigMap, or the keys of a Secret.
 pub(super) fn data(frame: &mut Frame, resource: &Resource, object: &Object) -> Markup {
-    let data = &object.value["data"];
-    let rows = html! {
-        @for (key, value) in data.members().take(MAX_ENTRIES) {
-            @if secrets::is_secret(&object.value) {
+    let rows = match object.typed() {
+        Typed::SecretSummary(secret) => html! {
+            @for key in shown(&secret.keys) {
                 div.row {
                     strong.grow { (key) }
                     span.muted aria-hidden="true" { "••••••••" }
@@ -102,30 +99,35 @@ pub(super) fn data(frame: &mut Frame, resource: &Resource, object: &Object) -> M
                         .with("key", key)
                         .render(frame))
                 }
-            } @else if let Some(text) = value.as_str() {
+            }
+            (overflow_note(secret.keys.len(), MAX_ENTRIES))
+        },
+        Typed::ConfigMap(config_map) => html! {
+            @for (key, text) in config_map.data.iter().flatten().take(MAX_ENTRIES) {
                 div.row {
                     div.grow {
                         strong { (key) } div.snippet { pre { (truncate(text, MAX_DATA_CHARS)) } }
                     }
                 }
             }
-        }
-        (overflow_note(data.members().count(), MAX_ENTRIES))
+            (overflow_note(config_map.data.iter().flatten().count(), MAX_ENTRIES))
+        },
+        _ => html! {},
     };
     optional_card("Data", &rows)
 }
 
 pub(super) fn conditions(frame: &Frame, object: &Object) -> Markup {
     let rows = html! {
-        @for condition in object.value["status"]["conditions"].items().iter().take(MAX_ENTRIES) {
+        @for condition in shown(&object.conditions) {
             tr {
-                td { strong { (condition["type"].text()) } }
-                td { (condition["status"].text()) }
+                td { strong { (condition.type_) } }
+                td { (condition.status) }
                 td.wrap {
-                    (condition["reason"].text())
-                    small.muted { (truncate(condition["message"].text(), MAX_DATA_CHARS)) }
+                    (condition.reason.text())
+                    small.muted { (truncate(condition.message.text(), MAX_DATA_CHARS)) }
                 }
-                td.muted { (frame.age(condition["lastTransitionTime"].text())) }
+                td.muted { (frame.age(condition.since())) }
             }
         }
     };

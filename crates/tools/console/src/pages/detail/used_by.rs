@@ -1,12 +1,13 @@
 //! The "Used by" card: the objects that name an object, or select its pods.
 
+use component_helpers::label_selector::matches;
 use maud::{Markup, html};
 
 use crate::frame::Frame;
 use crate::object::Object;
 use crate::pages::facts::join;
 use crate::pages::link_by_kind;
-use crate::references::{pod_selector, pod_template, references};
+use crate::references::references;
 use crate::widgets::{card, health_icon, overflow_note};
 
 const MAX_USERS: usize = 20;
@@ -70,7 +71,7 @@ pub(super) fn render(frame: &mut Frame, object: &Object) -> Markup {
         .map(|user| (user, purposes(user, object)))
         .filter(|(_, purposes)| !purposes.is_empty())
         .collect();
-    if users.is_empty() && pod_template(&object.value)["spec"].has("containers") {
+    if users.is_empty() && object.pod_spec().is_some() {
         return html! {};
     }
 
@@ -113,14 +114,13 @@ fn purposes(user: &Object, object: &Object) -> String {
         return String::new();
     }
 
-    let template = pod_template(&object.value);
-    if template["spec"].has("containers")
-        && pod_selector(&user.value).is_some_and(|selector| selector.matches(template))
+    if object.pod_spec().is_some()
+        && user.pod_selector().is_some_and(|selector| matches(&selector, object.pod_labels()))
     {
         return if object.kind() == "Pod" { "selects it" } else { "selects its pods" }.to_owned();
     }
 
-    let named = references(&user.value).into_iter().filter(|reference| reference.is(object));
+    let named = references(user).into_iter().filter(|reference| reference.is(object));
     let mut purposes: Vec<&str> = named.map(|reference| reference.purpose).collect();
     purposes.dedup();
     purposes.join(", ")

@@ -2,14 +2,17 @@
 
 use std::cmp::Reverse;
 
-use apimachinery::value::Value;
 use component_helpers::cron::Schedule;
 use jiff::tz::TimeZone;
+use k8s_openapi::api::autoscaling::v2::{
+    HorizontalPodAutoscaler, MetricSpec, MetricStatus, MetricValueStatus,
+};
+use k8s_openapi::api::batch::v1::{CronJob, Job};
 use maud::{Markup, html};
 
 use crate::frame::Frame;
-use crate::object::Object;
-use crate::pages::facts::{Facts, items, join, plain, plain_or};
+use crate::object::{Items as _, Object, Typed, When as _};
+use crate::pages::facts::{Facts, plain_or, shown};
 use crate::pages::rollouts::{self, Rollout};
 use crate::pages::{link_by_kind, name_link};
 use crate::widgets::{badge, table_card};
@@ -17,20 +20,43 @@ use crate::widgets::{badge, table_card};
 const MAX_ROWS: usize = 10;
 
 pub(super) fn rollout(object: &Object) -> Markup {
-    let fields = [
-        ("Strategy", "spec.strategy.type"),
-        ("Strategy", "spec.updateStrategy.type"),
-        ("Max surge", "spec.strategy.rollingUpdate.maxSurge"),
-        ("Max unavailable", "spec.strategy.rollingUpdate.maxUnavailable"),
-        ("Max unavailable", "spec.updateStrategy.rollingUpdate.maxUnavailable"),
-        ("Partition", "spec.updateStrategy.rollingUpdate.partition"),
-        ("Pod order", "spec.podManagementPolicy"),
-        ("Service", "spec.serviceName"),
-        ("Min ready (s)", "spec.minReadySeconds"),
-        ("Deadline (s)", "spec.progressDeadlineSeconds"),
-        ("Paused", "spec.paused"),
-    ];
-    Facts::default().fields(&object.value, &fields).card("Rollout")
+    let facts = Facts::default();
+    let facts = match object.typed() {
+        Typed::Deployment(deployment) => {
+            let spec = &deployment.spec;
+            let strategy = spec.strategy.clone().unwrap_or_default();
+            let rolling = strategy.rolling_update.unwrap_or_default();
+            facts
+                .field("Strategy", &strategy.type_)
+                .field("Max surge", &rolling.max_surge)
+                .field("Max unavailable", &rolling.max_unavailable)
+                .field("Min ready (s)", &spec.min_ready_seconds)
+                .field("Deadline (s)", &spec.progress_deadline_seconds)
+                .field("Paused", &spec.paused)
+        }
+        Typed::StatefulSet(set) => {
+            let strategy = set.spec.update_strategy.clone().unwrap_or_default();
+            let rolling = strategy.rolling_update.unwrap_or_default();
+            facts
+                .field("Strategy", &strategy.type_)
+                .field("Max unavailable", &rolling.max_unavailable)
+                .field("Partition", &rolling.partition)
+                .field("Pod order", &set.spec.pod_management_policy)
+                .field("Service", &set.spec.service_name)
+                .field("Min ready (s)", &set.spec.min_ready_seconds)
+        }
+        Typed::DaemonSet(set) => {
+            let strategy = set.spec.update_strategy.clone().unwrap_or_default();
+            let rolling = strategy.rolling_update.unwrap_or_default();
+            facts
+                .field("Strategy", &strategy.type_)
+                .field("Max surge", &rolling.max_surge)
+                .field("Max unavailable", &rolling.max_unavailable)
+                .field("Min ready (s)", &set.spec.min_ready_seconds)
+        }
+        _ => facts,
+    };
+    facts.card("Rollout")
 }
 
 pub(super) fn revisions(frame: &mut Frame, workload: &Object) -> Markup {
@@ -55,47 +81,39 @@ pub(super) fn revisions(frame: &mut Frame, workload: &Object) -> Markup {
     table_card("Revisions", &["Revision", "Images", "", "Age"], &rows)
 }
 
-pub(super) fn job(frame: &Frame, job: &Object) -> Markup {
+pub(super) fn job(frame: &Frame, object: &Object, job: &Job) -> Markup {
+    let Some(spec) = &job.spec else { return html! {} };
+    let status = job.status.clone().unwrap_or_default();
+
     Facts::default()
-        .with("Started", frame.ago(job.value["status"]["startTime"].text()))
-        .with("Duration", duration(frame, job))
-        .fields(
-            &job.value,
-            &[
-                ("Active", "status.active"),
-                ("Succeeded", "status.succeeded"),
-                ("Failed", "status.failed"),
-                ("Parallelism", "spec.parallelism"),
-                ("Retries", "spec.backoffLimit"),
-                ("Deadline (s)", "spec.activeDeadlineSeconds"),
-                ("Kept for (s)", "spec.ttlSecondsAfterFinished"),
-            ],
-        )
+        .with("Started", frame.ago(status.start_time.when()))
+        .with("Duration", duration(frame, object).unwrap_or_default())
+        .field("Active", &status.active)
+        .field("Succeeded", &status.succeeded)
+        .field("Failed", &status.failed)
+        .field("Parallelism", &spec.parallelism)
+        .field("Retries", &spec.backoff_limit)
+        .field("Deadline (s)", &spec.active_deadline_seconds)
+        .field("Kept for (s)", &spec.ttl_seconds_after_finished)
         .card("Run")
 }
 
-fn duration(frame: &Frame, job: &Object) -> String {
-    let time = |value: &Value| apimachinery::time::parse(value.text());
-    let status = &job.value["status"];
-    let failed = apimachinery::meta::condition(&job.value, "Failed");
-    let end = time(&status["completionTime"])
-        .or(failed.and_then(|condition| time(&condition["lastTransitionTime"])));
-
-    let seconds =
-        time(&status["startTime"]).map(|start| end.unwrap_or(frame.now).duration_since(start));
-    seconds.map(|seconds| apimachinery::time::human_duration(seconds.as_secs())).unwrap_or_default()
+fn duration(frame: &Frame, job: &Object) -> Option<String> {
+    let status = job.get::<Job>()?.status.as_ref()?;
+    let end = status.completion_time.when().or_else(|| job.condition("Failed")?.since());
+    let duration = end.unwrap_or(frame.now).duration_since(status.start_time.when()?);
+    Some(apimachinery::time::human_duration(duration.as_secs()))
 }
 
-pub(super) fn schedule(frame: &Frame, cron_job: &Object) -> Markup {
-    let spec = &cron_job.value["spec"];
-    let status = &cron_job.value["status"];
+pub(super) fn schedule(frame: &Frame, cron_job: &CronJob) -> Markup {
+    let spec = &cron_job.spec;
+    let status = cron_job.status.clone().unwrap_or_default();
 
     // Without a time zone, the schedule is in that of the controller manager, which is unknown.
-    let zone = spec["timeZone"].as_str().and_then(|name| TimeZone::get(name).ok());
-    let schedule = Schedule::parse(spec["schedule"].text()).ok();
-    let schedule = schedule.filter(|schedule| {
-        schedule.interval_seconds().is_none() && spec["suspend"].as_bool() != Some(true)
-    });
+    let zone = spec.time_zone.as_ref().and_then(|name| TimeZone::get(name).ok());
+    let schedule = Schedule::parse(&spec.schedule).ok();
+    let schedule = schedule
+        .filter(|schedule| schedule.interval_seconds().is_none() && spec.suspend != Some(true));
     let next = schedule
         .and_then(|schedule| schedule.next(frame.now, zone.as_ref().unwrap_or(&TimeZone::UTC)));
     let next = html! {
@@ -107,16 +125,11 @@ pub(super) fn schedule(frame: &Frame, cron_job: &Object) -> Markup {
 
     Facts::default()
         .with("Next run", next)
-        .with("Last run", frame.ago(status["lastScheduleTime"].text()))
-        .with("Last success", frame.ago(status["lastSuccessfulTime"].text()))
-        .fields(
-            spec,
-            &[
-                ("Concurrency", "concurrencyPolicy"),
-                ("Keeps successes", "successfulJobsHistoryLimit"),
-                ("Keeps failures", "failedJobsHistoryLimit"),
-            ],
-        )
+        .with("Last run", frame.ago(status.last_schedule_time.when()))
+        .with("Last success", frame.ago(status.last_successful_time.when()))
+        .field("Concurrency", &spec.concurrency_policy)
+        .field("Keeps successes", &spec.successful_jobs_history_limit)
+        .field("Keeps failures", &spec.failed_jobs_history_limit)
         .card("Schedule")
 }
 
@@ -131,7 +144,7 @@ pub(super) fn jobs(frame: &mut Frame, cron_job: &Object) -> Markup {
             tr {
                 td { (name_link("jobs.batch", job)) }
                 td { @if let Some(status) = &job.status { (status.summary) } }
-                td { (duration(frame, job)) }
+                td { (duration(frame, job).unwrap_or_default()) }
                 td.muted { (frame.age(job.created())) }
             }
         }
@@ -139,25 +152,30 @@ pub(super) fn jobs(frame: &mut Frame, cron_job: &Object) -> Markup {
     table_card("Jobs", &["Name", "Status", "Duration", "Age"], &rows)
 }
 
-pub(super) fn autoscaler(frame: &Frame, autoscaler: &Object) -> Markup {
-    let spec = &autoscaler.value["spec"];
-    let status = &autoscaler.value["status"];
-    let target = |field| spec["scaleTargetRef"][field].text();
+pub(super) fn autoscaler(
+    frame: &Frame,
+    namespace: &str,
+    HorizontalPodAutoscaler { spec, status, .. }: &HorizontalPodAutoscaler,
+) -> Markup {
+    let status = status.clone().unwrap_or_default();
+    let target = &spec.scale_target_ref;
+    let minimum = spec.min_replicas.unwrap_or(1);
 
     let facts = Facts::default()
-        .with("Scales", link_by_kind(frame, target("kind"), &autoscaler.namespace, target("name")))
-        .with("Range", format!("{} to {} replicas", spec["minReplicas"], spec["maxReplicas"]))
-        .fields(status, &[("Current", "currentReplicas"), ("Desired", "desiredReplicas")])
-        .with("Last scaled", frame.ago(status["lastScaleTime"].text()));
+        .with("Scales", link_by_kind(frame, &target.kind, namespace, &target.name))
+        .with("Range", format!("{minimum} to {} replicas", spec.max_replicas))
+        .field("Current", &status.current_replicas)
+        .field("Desired", &status.desired_replicas)
+        .with("Last scaled", frame.ago(status.last_scale_time.when()));
 
     let rows = html! {
-        @for metric in items(&spec["metrics"]) {
-            @let mut reported = items(&status["currentMetrics"]).iter();
-            @let current = reported.find(|status| metric_name(status) == metric_name(metric));
+        @for target in shown(spec.metrics.items()).iter().filter_map(NamedValue::of_target) {
+            @let mut reported = status.current_metrics.items().iter().filter_map(NamedValue::of_status);
+            @let current = reported.find(|current| current.name == target.name);
             tr {
-                td { strong { (metric_name(metric)) } }
-                td { (metric_value(&metric_source(current.unwrap_or(metric))["current"])) }
-                td { (metric_value(&metric_source(metric)["target"])) }
+                td { strong { (target.name) } }
+                td { (current.map_or("unknown".to_owned(), |current| current.value)) }
+                td { (target.value) }
             }
         }
     };
@@ -166,19 +184,60 @@ pub(super) fn autoscaler(frame: &Frame, autoscaler: &Object) -> Markup {
     }
 }
 
-/// Returns the one field of a metric that its `type` selects.
-fn metric_source(metric: &Value) -> &Value {
-    metric.members().find(|(field, _)| *field != "type").map_or(metric, |(_, source)| source)
+/// The target or the current value of an autoscaler's metric, as text.
+struct NamedValue {
+    name: String,
+    value: String,
 }
 
-fn metric_name(metric: &Value) -> String {
-    let source = metric_source(metric);
-    join([&source["container"], &source["name"], &source["metric"]["name"]].map(plain), " ")
-}
+impl NamedValue {
+    fn of_target(metric: &MetricSpec) -> Option<Self> {
+        let (name, target) = match metric {
+            MetricSpec { resource: Some(source), .. } => (source.name.clone(), &source.target),
+            MetricSpec { container_resource: Some(source), .. } => {
+                (format!("{} {}", source.container, source.name), &source.target)
+            }
+            MetricSpec { pods: Some(source), .. } => (source.metric.name.clone(), &source.target),
+            MetricSpec { object: Some(source), .. } => (source.metric.name.clone(), &source.target),
+            MetricSpec { external: Some(source), .. } => {
+                (source.metric.name.clone(), &source.target)
+            }
+            _ => return None,
+        };
 
-fn metric_value(value: &Value) -> String {
-    match value.get("averageUtilization") {
-        Some(percent) => format!("{}% of the request", plain(percent)),
-        None => plain_or(value.get("averageValue").unwrap_or(&value["value"]), "unknown"),
+        let value = MetricValueStatus {
+            average_utilization: target.average_utilization,
+            average_value: target.average_value.clone(),
+            value: target.value.clone(),
+        };
+        Some(Self::new(name, &value))
+    }
+
+    fn of_status(metric: &MetricStatus) -> Option<Self> {
+        let (name, current) = match metric {
+            MetricStatus { resource: Some(source), .. } => (source.name.clone(), &source.current),
+            MetricStatus { container_resource: Some(source), .. } => {
+                (format!("{} {}", source.container, source.name), &source.current)
+            }
+            MetricStatus { pods: Some(source), .. } => {
+                (source.metric.name.clone(), &source.current)
+            }
+            MetricStatus { object: Some(source), .. } => {
+                (source.metric.name.clone(), &source.current)
+            }
+            MetricStatus { external: Some(source), .. } => {
+                (source.metric.name.clone(), &source.current)
+            }
+            _ => return None,
+        };
+        Some(Self::new(name, current))
+    }
+
+    fn new(name: String, value: &MetricValueStatus) -> Self {
+        let value = match value.average_utilization {
+            Some(percent) => format!("{percent}% of the request"),
+            None => plain_or(&value.average_value.as_ref().or(value.value.as_ref()), "unknown"),
+        };
+        Self { name, value }
     }
 }

@@ -1,16 +1,15 @@
 //! The YAML tab.
 
-use apimachinery::value::Value;
 use maud::{Markup, html};
 
-use crate::object::to_yaml;
+use crate::object::{Object, to_yaml};
 use crate::widgets::copy_button;
 
 /// A longer document is one text node, without line numbers and colors.
 const MAX_HIGHLIGHTED_LINES: usize = 3000;
 
-pub(super) fn render(object: &Value) -> Markup {
-    let yaml = to_yaml(object);
+pub(super) fn render(object: &Object) -> Markup {
+    let yaml = to_yaml(&apimachinery::codec::json::parse(&object.json).unwrap_or_default());
 
     html! {
         section.card.yaml {
