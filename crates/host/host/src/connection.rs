@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use client::Client;
-use daemon::Channel;
 use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::ClientIdentity;
+use daemon::{Channel, ServerUrls};
 use wire::apiserver::ResourceKind;
 
 use crate::apiserver_endpoints;
@@ -165,8 +165,22 @@ impl SelectedCluster {
     /// # Errors
     /// Fails if the server's URL or the credentials are invalid.
     pub fn channel(&self) -> anyhow::Result<Channel> {
+        connect(&self.connection, &self.servers())
+    }
+
+    /// Like [`Self::channel`], for a command that runs for days. It also follows hosts that join later.
+    ///
+    /// # Errors
+    /// Fails if the server's URL or the credentials are invalid.
+    pub fn lasting_channel(&self) -> anyhow::Result<Channel> {
+        let Some(data_dir) = &self.local else { return self.channel() };
+        let file = apiserver_endpoints::failover_file(data_dir);
+        connect(&self.connection, &self.servers().with_file(&file))
+    }
+
+    fn servers(&self) -> ServerUrls {
         let known_servers = self.local.as_ref().map(apiserver_endpoints::saved_urls);
-        connect(&self.connection, known_servers.unwrap_or_default())
+        servers(&self.connection, known_servers.unwrap_or_default())
     }
 
     /// Connects, and returns the channel with the server's resources. The list is empty if the
@@ -300,7 +314,8 @@ pub fn kubeconfig_variable() -> Vec<PathBuf> {
 /// # Errors
 /// If the host's kubeconfig is missing, unreadable or invalid.
 pub fn admin_channel(data_dir: &DataDir) -> anyhow::Result<Channel> {
-    connect(&host_connection(data_dir)?, apiserver_endpoints::saved_urls(data_dir))
+    let connection = host_connection(data_dir)?;
+    connect(&connection, &servers(&connection, apiserver_endpoints::saved_urls(data_dir)))
 }
 
 /// Connects with the host's own credentials to its API server only, for health checks.
@@ -308,7 +323,8 @@ pub fn admin_channel(data_dir: &DataDir) -> anyhow::Result<Channel> {
 /// # Errors
 /// If the host's kubeconfig is missing, unreadable or invalid.
 pub fn local_admin_channel(data_dir: &DataDir) -> anyhow::Result<Channel> {
-    connect(&host_connection(data_dir)?, Vec::new())
+    let connection = host_connection(data_dir)?;
+    connect(&connection, &servers(&connection, Vec::new()))
 }
 
 /// Returns the connection of Ironclad's own tasks on a control-plane host. They use `admin.crt` in
@@ -365,17 +381,20 @@ pub fn kubeconfig_path(data_dir: &DataDir) -> anyhow::Result<PathBuf> {
     })
 }
 
-/// Connects to the connection's server, or to one of its cluster's `known_servers` if it is down.
-fn connect(connection: &Connection, known_servers: Vec<String>) -> anyhow::Result<Channel> {
-    daemon::net::tls::install_provider();
-
+/// Returns the connection's server and its cluster's `known_servers`, with a reachable one first.
+fn servers(connection: &Connection, known_servers: Vec<String>) -> ServerUrls {
     let mut urls = vec![connection.server.clone()];
     if known_servers.len() > 1 {
         urls.extend(known_servers);
         apiserver_endpoints::reachable_first(&mut urls);
     }
+    ServerUrls::new(urls)
+}
 
-    let channel = daemon::net::channel::connect(&urls.join(","), Some(&connection.tls))?;
+fn connect(connection: &Connection, servers: &ServerUrls) -> anyhow::Result<Channel> {
+    daemon::net::tls::install_provider();
+
+    let channel = daemon::net::channel::connect(&servers.to_string(), Some(&connection.tls))?;
     match &connection.token {
         Some(token) => daemon::net::channel::with_bearer_token(channel, token),
         None => Ok(channel),

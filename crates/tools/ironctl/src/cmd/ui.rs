@@ -35,7 +35,8 @@ pub(crate) fn main(args: &Args, support: &dyn HostSupport) -> anyhow::Result<()>
     let cluster = args.target.selection().resolve()?;
 
     daemon::runtime()?.block_on(async {
-        let (channel, resources) = cluster.open().await?;
+        let (_, resources) = cluster.open().await?;
+        let channel = cluster.lasting_channel()?;
         let server = cluster.connection.server;
         let namespace = args.target.namespace.clone().or(cluster.connection.namespace);
         let namespace = namespace.unwrap_or_else(|| "default".to_owned());
