@@ -37,7 +37,7 @@ pub(super) async fn run() -> anyhow::Result<()> {
 
     browser.open("/apps").await?;
     browser.sees("tr:has(.requests)", "://shop.test/").await?;
-    browser.screenshot("apps").await?;
+    browser.check_layout("apps").await?;
     browser.click("td [href='/apps?namespace=shop']").await?;
 
     session.confirm("rollback", "Release 3 is returning to release 1").await?;
@@ -51,12 +51,12 @@ pub(super) async fn run() -> anyhow::Result<()> {
 
     browser.click("[data-action=restore]").await?;
     browser.fill("[name=typed_name]", "shop").await?;
-    browser.screenshot("restore").await?;
+    browser.check_layout("restore").await?;
     browser.click(CONFIRM).await?;
     browser.sees(".restore", "Complete").await?;
     eventually("the app runs again", async || in_web("env")).await?;
     ensure!(in_web("cat /data/later").is_err());
 
-    browser.screenshot("app").await?;
+    browser.check_layout("app").await?;
     browser.check_faults().await
 }

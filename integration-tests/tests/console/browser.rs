@@ -8,6 +8,7 @@ use anyhow::{Context as _, ensure};
 use fantoccini::actions::{InputSource as _, KeyAction, KeyActions};
 use fantoccini::{Client, ClientBuilder, Locator};
 use hyper_util::client::legacy::connect::HttpConnector;
+use integration_tests::host;
 use integration_tests::netns::command_with_pdeathsig;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -32,6 +33,14 @@ const RECORD_FAULTS: &str = "
     for (const type of ['error', 'unhandledrejection', 'securitypolicyviolation']) {
         addEventListener(type, (e) => faults.push(`${e.message ?? e.reason ?? e.violatedDirective}`));
     }";
+
+/// Returns the text of each button that lies beyond the window's edge, and of each cut-off message.
+const FIND_CLIPPED: &str = "
+    const visible = (selector) => [...document.querySelectorAll(selector)].filter((e) => e.checkVisibility());
+    const buttons = visible('#main :is(button, .button), dialog button')
+        .filter((e) => e.getBoundingClientRect().right > innerWidth);
+    const texts = visible('body, .event p').filter((e) => e.scrollWidth > e.clientWidth + 1);
+    return [...buttons, ...texts].map((e) => e.textContent.slice(0, 60));";
 
 /// ChromeDriver and its browser. Dropping this kills their process group.
 struct Driver {
@@ -112,10 +121,30 @@ impl Browser {
         Ok(self.client.execute(script, Vec::new()).await?)
     }
 
-    /// Saves a picture of the page for a review, if `CONSOLE_SCREENSHOTS` names a directory.
-    pub(super) async fn screenshot(&self, name: &str) -> anyhow::Result<()> {
-        let Ok(directory) = std::env::var("CONSOLE_SCREENSHOTS") else { return Ok(()) };
-        Ok(std::fs::write(format!("{directory}/{name}.png"), self.client.screenshot().await?)?)
+    /// Checks that nothing is cut off on a laptop or a phone. If `CONSOLE_SCREENSHOTS` names a
+    /// directory, it saves a picture of each there.
+    pub(super) async fn check_layout(&self, name: &str) -> anyhow::Result<()> {
+        for (width, height) in [(1280, 900), (390, 1600)] {
+            let screen =
+                json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
+            self.devtools("Emulation.setDeviceMetricsOverride", &screen).await?;
+
+            if let Ok(directory) = std::env::var("CONSOLE_SCREENSHOTS") {
+                let picture = self.client.screenshot().await?;
+                std::fs::write(format!("{directory}/{name}-{width}.png"), picture)?;
+            }
+            let clipped = self.run(FIND_CLIPPED).await?;
+            ensure!(clipped == json!([]), "{name} at {width} px cuts off {clipped}");
+        }
+        self.devtools("Emulation.clearDeviceMetricsOverride", &json!({})).await
+    }
+
+    /// Sends a command that WebDriver lacks. A window cannot be as narrow as a phone.
+    async fn devtools(&self, command: &str, parameters: &Value) -> anyhow::Result<()> {
+        let session = self.client.session_id().await?.context("no session")?;
+        let url = format!("http://127.0.0.1:{DRIVER_PORT}/session/{session}/goog/cdp/execute");
+        let body = json!({"cmd": command, "params": parameters}).to_string();
+        host::output("curl", &["-fsS", "--noproxy", "*", "--json", &body, &url]).map(drop)
     }
 
     /// Repeats `step` until it succeeds. The timeout error includes the text of the page.

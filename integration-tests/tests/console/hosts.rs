@@ -27,13 +27,13 @@ pub(super) async fn run() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     fs::write(cluster.dir().join("ironclad.toml"), settings(dir))?;
     let session = Session::start(cluster).await?;
-    let _others = [join(&session, 2)?, join(&session, 3)?];
 
     // Only with the data directory does the console know the host's files and the other servers.
     let mut command = command_with_pdeathsig(&binary_path("ironclad")?.to_string_lossy());
     command.args(["ui", "--no-open", "--data-dir"]).arg(session.cluster.dir());
     let mut console = ConsoleProcess::spawn(&mut command)?;
     session.browser.open(&console.next_link()?).await?;
+    let _others = [join(&session, 2)?, join(&session, 3)?];
 
     backup_is_listed_with_its_bucket(&session).await?;
     missing_certificate_is_replaced_by_an_issued_one(&session).await?;
@@ -78,7 +78,7 @@ async fn backup_is_listed_with_its_bucket(session: &Session) -> anyhow::Result<(
     session.cli("backup create")?;
     session.browser.open("/backups").await?;
     session.browser.sees("#cluster-backups tr", "s3://bucket/lab").await?;
-    session.browser.screenshot("backups").await
+    session.browser.check_layout("backups").await
 }
 
 async fn missing_certificate_is_replaced_by_an_issued_one(session: &Session) -> anyhow::Result<()> {
@@ -95,7 +95,7 @@ async fn missing_certificate_is_replaced_by_an_issued_one(session: &Session) -> 
     session.cli("annotate ingress shop kubernetes.io/tls-acme=true")?;
     browser.sees("tr:has(.badge.healthy)", "Pebble").await?;
     browser.counts(".badge.failing", "", 0).await?;
-    browser.screenshot("certificates").await
+    browser.check_layout("certificates").await
 }
 
 async fn open_page_follows_another_api_server(session: &Session) -> anyhow::Result<()> {

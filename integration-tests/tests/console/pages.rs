@@ -51,6 +51,7 @@ fn workloads() -> anyhow::Result<()> {
         overview_shows_usage_and_root_causes(&session).await?;
         running_pods::run(&session).await?;
         running_pods::chart_starts_with_the_history(&session).await?;
+        pages_fit_a_laptop_and_a_phone(&session).await?;
         logs_follow_all_pods(&session).await?;
         workload_is_restarted_and_rolled_back(&session).await?;
         node_is_cordoned_and_drained(&session).await?;
@@ -104,6 +105,30 @@ async fn overview_shows_usage_and_root_causes(session: &Session) -> anyhow::Resu
     session.sees_escaped_markup(".finding .evidence").await?;
     browser.click(".tabs [href$=logs]").await?;
     session.sees_escaped_markup("#log").await
+}
+
+async fn pages_fit_a_laptop_and_a_phone(session: &Session) -> anyhow::Result<()> {
+    let tab = |name: &str| format!("{DEPLOYMENT}&tab={name}");
+    for (name, url, loaded) in [
+        ("overview", "/", ".finding"),
+        ("map", MAP, ".pod"),
+        ("timeline", "/timeline?namespace=default", ".change"),
+        ("volumes", "/volumes", ".card"),
+        ("resources", "/resources", ".card"),
+        ("pods", "/resources/pods", "td"),
+        ("events", "/resources/events", "td"),
+        ("node", "/resources/nodes/n1", ".plot"),
+        ("service", "/resources/services/web?namespace=default", "td"),
+        ("workload", DEPLOYMENT, ".plot"),
+        ("workload-events", &tab("events"), ".event"),
+        ("workload-logs", &tab("logs"), "#log"),
+        ("workload-yaml", &tab("yaml"), ".yaml"),
+    ] {
+        session.browser.open(url).await?;
+        session.browser.sees(loaded, "").await?;
+        session.browser.check_layout(name).await?;
+    }
+    Ok(())
 }
 
 async fn logs_follow_all_pods(session: &Session) -> anyhow::Result<()> {

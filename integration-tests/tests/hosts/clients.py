@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The clients of upgrade-drill.sh and system.sh. Each runs until it is killed, and prints one line per outcome.
+"""The clients of the upgrade and system drills. Each runs until it is killed, and prints one line per outcome.
 
     clients.py visit PATH ADDRESS...     requests a page from each Ingress in turn, and never retries
     clients.py write PKI ADDRESS...      creates ConfigMaps, and prints the name of each acknowledged one

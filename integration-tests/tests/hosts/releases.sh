@@ -6,6 +6,8 @@ REPO=$(realpath "$(dirname "$0")/../../..")
 SCRATCH=$(mktemp -d)
 ARCH=$(dpkg --print-architecture)
 WAIT_SECONDS=120
+CLIENTS=$(dirname "$0")/clients.py
+CONTROL_PLANE=(10.83.0.{1,2,3})
 
 # The hosts get the releases from the test's own address.
 RELEASES=http://10.83.0.254:8000
@@ -128,6 +130,34 @@ check_release() {
 # all_run VERSION
 all_run() {
     for host in "${hosts[@]}"; do run on "$host" check_release "$1"; done
+}
+
+create_site() {
+    ironclad apply -f - <<YAML
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: site}
+spec:
+  replicas: 5
+  selector: {matchLabels: {app: site}}
+  template:
+    metadata: {labels: {app: site}}
+    spec:
+      topologySpreadConstraints:
+        - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: DoNotSchedule,
+           nodeTaintsPolicy: Honor, labelSelector: {matchLabels: {app: site}}}
+      containers:
+        - name: web
+          image: ironclad/demo:0.1.0
+          env: [{name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
+          readinessProbe: {httpGet: {path: /readyz, port: 8080}, periodSeconds: 1, timeoutSeconds: 5}
+---
+{apiVersion: v1, kind: Service, metadata: {name: site}, spec: {selector: {app: site}, ports: [{port: 80, targetPort: 8080}]}}
+---
+{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: site},
+ spec: {defaultBackend: {service: {name: site, port: {number: 80}}}}}
+YAML
+    timeout 120 ironclad rollout status deployment/site
 }
 
 # rejects REGEX COMMAND...: checks that a command fails, and that a line of its output matches.

@@ -3,9 +3,6 @@
 # requests and a client writes, the cluster is upgraded, a broken release rolls back, and a host loses power.
 source "$(dirname "$0")/releases.sh"
 
-CLIENTS=$(dirname "$0")/clients.py
-CONTROL_PLANE=(10.83.0.{1,2,3})
-
 # The path of the site's requests, which the packet capture is searched for.
 MARKER=plaintext-marker
 
@@ -13,34 +10,6 @@ MARKER=plaintext-marker
 add_wireguard_go() {
     cp "$(command -v wireguard-go)" "$(root_of "$1")/usr/bin/"
     on "$1" sh -c 'mkdir -p /dev/net && mknod -m 666 /dev/net/tun c 10 200'
-}
-
-create_site() {
-    ironclad apply -f - <<YAML
-apiVersion: apps/v1
-kind: Deployment
-metadata: {name: site}
-spec:
-  replicas: 5
-  selector: {matchLabels: {app: site}}
-  template:
-    metadata: {labels: {app: site}}
-    spec:
-      topologySpreadConstraints:
-        - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: DoNotSchedule,
-           nodeTaintsPolicy: Honor, labelSelector: {matchLabels: {app: site}}}
-      containers:
-        - name: web
-          image: ironclad/demo:0.1.0
-          env: [{name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
-          readinessProbe: {httpGet: {path: /readyz, port: 8080}, periodSeconds: 1, timeoutSeconds: 5}
----
-{apiVersion: v1, kind: Service, metadata: {name: site}, spec: {selector: {app: site}, ports: [{port: 80, targetPort: 8080}]}}
----
-{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: site},
- spec: {defaultBackend: {service: {name: site, port: {number: 80}}}}}
-YAML
-    timeout 120 ironclad rollout status deployment/site
 }
 
 # reaches_every_node ADDRESS: checks that an Ingress gets responses from the pods of all five nodes.

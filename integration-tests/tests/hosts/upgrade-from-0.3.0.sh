@@ -1,6 +1,6 @@
 #!/bin/bash
 # Three control-plane hosts and a worker of release 0.3.0, whose binary is $IRONCLAD_OLD_BINARY, upgrade to this build with
-# their own command.
+# their own command, while a site gets requests.
 source "$(dirname "$0")/releases.sh"
 
 prepare_releases
@@ -22,11 +22,20 @@ on n1 wait_until_ready pod/web
 on n1 ironclad exec web -- /demo write /data/row kept
 on n1 ironclad apply -f - <<<'{apiVersion: v1, kind: Node, metadata: {name: gone}}'
 on n1 ironclad node delete gone --force
+run on n1 create_site
+for address in "${CONTROL_PLANE[@]}"; do run eventually fetch --output /dev/null "http://$address/"; done
 before=$(containers)
 
 eventually on n2 ironclad cluster upgrade $RELEASES/0.4.0 --dry-run
+"$CLIENTS" visit / "${CONTROL_PLANE[@]}" >"$SCRATCH/visits" &
+visitor=$!
 run on n2 ironclad cluster upgrade $RELEASES/0.4.0
 all_run 0.4.0
+
+kill $visitor
+echo "# $(wc -l <"$SCRATCH/visits") requests, of which the slowest took $(cut -d' ' -f2 "$SCRATCH/visits" | sort -n | tail -n 1) s"
+fails grep -v ' ok 200 ' "$SCRATCH/visits"
+test "$(wc -l <"$SCRATCH/visits")" -gt 100
 test "$(containers)" = "$before"
 
 echo "# the volume is intact"
