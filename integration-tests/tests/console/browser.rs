@@ -34,11 +34,13 @@ const RECORD_FAULTS: &str = "
         addEventListener(type, (e) => faults.push(`${e.message ?? e.reason ?? e.violatedDirective}`));
     }";
 
-/// Returns the text of each button that lies beyond the window's edge, and of each cut-off message.
+/// Returns the text of each button that lies beyond its card's edge, and of each cut-off message.
 const FIND_CLIPPED: &str = "
     const visible = (selector) => [...document.querySelectorAll(selector)].filter((e) => e.checkVisibility());
-    const buttons = visible('#main :is(button, .button), dialog button')
-        .filter((e) => e.getBoundingClientRect().right > innerWidth);
+    // On a phone, a table may scroll.
+    const cells = innerWidth > 1000 ? ', td.wrap' : '';
+    const buttons = visible('#main :is(button, .button), dialog button' + cells)
+        .filter((e) => e.getBoundingClientRect().right > (e.closest('.card') ?? document.body).getBoundingClientRect().right);
     const texts = visible('body, .event p').filter((e) => e.scrollWidth > e.clientWidth + 1);
     return [...buttons, ...texts].map((e) => e.textContent.slice(0, 60));";
 

@@ -54,7 +54,8 @@ pub(super) fn render(frame: &mut Frame, route: &Route, resource: &Resource) -> M
         resource,
         namespace: &route.namespace,
         usage: usage.as_deref().and_then(loaded),
-        omitted: &[],
+        // As in kubectl, the message needs the room of the generated name.
+        omitted: if resource.info.kind == "Event" { &["Name"] } else { &[] },
     };
 
     let is_creatable =
@@ -275,6 +276,9 @@ fn cell(frame: &Frame, resource: &Resource, column: &Column, object: &Object) ->
         ("Status", _) if object.health() > Health::Healthy => {
             html! { td.tinted.(object.health().name()) { (text) } }
         }
+        ("Reason", _) if object.kind() == "Event" => html! {
+            td { a.name data-item href=(Route::detail(&resource.id, &object.namespace, &object.name)) { (text) } }
+        },
         ("Type", "Warning") => html! { td.tinted.degraded { (text) } },
         ("Message", _) => html! { td.wrap { (text) } },
         _ => html! { td title=(text) { (text) } },
