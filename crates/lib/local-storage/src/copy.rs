@@ -305,6 +305,10 @@ impl Pass<'_> {
                 self.note_links(if_exists(destination.symlink_metadata())?.as_ref());
                 Ok(remove(destination)?)
             }
+            Err(Error::Io(error)) if error.kind() == io::ErrorKind::InvalidFilename => {
+                let path = destination.strip_prefix(self.root).unwrap_or(destination);
+                Err(Error::unsaved(path, error.into()))
+            }
             result => result,
         }
     }

@@ -131,8 +131,8 @@ pub enum Error {
     #[error("the volume has {0}")]
     TooComplex(&'static str),
 
-    /// A backup would not give a file back as it is.
-    #[error("cannot back up {path:?}: {cause}. Change or delete that file")]
+    /// A snapshot or a backup would not give a file back as it is.
+    #[error("cannot save {path:?}: {cause}. Change or delete that file")]
     Unsaved {
         /// The start of its path in the volume.
         path: String,

@@ -32,6 +32,9 @@ const MAX_ENTRY_BYTES: usize = 16 << 20;
 /// restic sets a time as 64 bits of nanoseconds, which last from 1678 to 2262.
 const MAX_RESTIC_SECONDS: u64 = i64::MAX.cast_unsigned() / 1_000_000_000 - 1;
 
+/// restic restores to absolute paths, so a path in the volume must leave room within the kernel's 4,095 bytes.
+const MAX_PATH_BYTES: usize = 3900;
+
 /// The kernel's limits on a symlink's target, and on the name of an extended attribute.
 const MAX_TARGET_BYTES: usize = 4095;
 const MAX_XATTR_NAME_BYTES: usize = 255;
@@ -49,6 +52,10 @@ impl Entry {
     /// Reads the file at `path` below `root`. Returns `None` if there is none.
     fn read(root: &File, path: &Path, buffer: &mut [u8]) -> Result<Option<Self>> {
         let Some(file) = open_beneath(root, path)? else { return Ok(None) };
+        if path.as_os_str().len() > MAX_PATH_BYTES {
+            return Err(Error::Invalid("its path has more than 3,900 bytes"));
+        }
+
         let attributes = Attributes::read(&file, buffer)?;
         let metadata = file.metadata()?;
 
@@ -222,7 +229,6 @@ pub(crate) fn apply(dir: &File, root: &Path) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
     use std::os::unix::net::UnixListener;
     use std::process::Command;
 
@@ -299,10 +305,15 @@ mod tests {
 
     #[test]
     fn file_that_could_not_be_restored_fails_the_backup_by_name() {
-        let dir = tempfile::tempdir().unwrap();
-        symlink(OsStr::from_bytes(&[0xe9; 2000]), dir.path().join("today")).unwrap();
+        let long_target = r#"ln -s "$(printf '\xe9%.0s' {1..2000})" today"#;
+        let long_path = r#"mkdir -p "today$(printf '/%0250d' {1..16})""#;
 
-        let error = create(dir.path(), None).unwrap_err().to_string();
-        assert!(error.starts_with("cannot back up \"today\""), "{error}");
+        for script in [long_target, long_path] {
+            let dir = tempfile::tempdir().unwrap();
+            run(dir.path(), script);
+
+            let error = create(dir.path(), None).unwrap_err().to_string();
+            assert!(error.starts_with("cannot save \"today"), "{error}");
+        }
     }
 }
