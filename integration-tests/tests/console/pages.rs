@@ -479,8 +479,12 @@ async fn namespace_user_has_only_their_own_access(session: &Session) -> anyhow::
     browser.sees("[data-action=delete]:disabled[title*='may not delete']", "").await?;
     browser.counts(".page-header [data-action]:enabled", "", 0).await?;
 
+    session.apply(
+        "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: uploads, namespace: team},
+          spec: {volumeName: hidden, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}",
+    )?;
     browser.open("/backups").await?;
-    browser.sees("#main", "No local volumes").await?;
+    browser.sees("tr:has(.name)", "uploads").await?;
 
     browser.open("/resources/secrets").await?;
     browser.sees("#main", "No access").await?;

@@ -2,6 +2,7 @@
 
 pub(crate) mod gateway;
 mod optional;
+mod status;
 mod typed;
 mod workload;
 
@@ -13,12 +14,13 @@ use client::{Key, json};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use wire::apiserver as pb;
 
-use crate::health::{self, Health, Status};
+use crate::health::{Health, Status};
 use crate::secrets;
 pub(crate) use optional::{Amounts, Items, Text, When, quantity};
+pub(crate) use status::{assess, container_status};
 pub(crate) use typed::{CustomWorkload, Typed, Variant};
 pub(crate) use workload::{Replicas, container_statuses, containers};
 
@@ -75,7 +77,15 @@ struct ConventionalObject {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ConventionalStatus {
-    conditions: Vec<Condition>,
+    conditions: Vec<ListedCondition>,
+}
+
+/// One malformed condition must not hide the others.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum ListedCondition {
+    Valid(Condition),
+    Malformed(IgnoredAny),
 }
 
 impl CachedObject for Object {
@@ -89,6 +99,11 @@ impl Object {
         let Header { api_version, kind, mut metadata } = json::from_slice(raw)?;
         let typed = Typed::decode(&api_version, &kind, raw);
         let conventional: ConventionalObject = json::from_slice(raw).unwrap_or_default();
+        let conditions =
+            conventional.status.conditions.into_iter().filter_map(|listed| match listed {
+                ListedCondition::Valid(condition) => Some(condition),
+                ListedCondition::Malformed(_) => None,
+            });
 
         let mut shown = Arc::from(raw);
         if (&*api_version, &*kind) == ("v1", "Secret") {
@@ -105,13 +120,13 @@ impl Object {
             api_version,
             kind,
             metadata,
-            conditions: conventional.status.conditions,
+            conditions: conditions.collect(),
             typed: Arc::new(typed),
             json: shown,
             cells: cells.to_vec(),
             status: None,
         };
-        object.status = health::assess(&object, now);
+        object.status = assess(&object, now);
         Ok(object)
     }
 
@@ -246,5 +261,8 @@ mod tests {
         let custom =
             "{apiVersion: example.com/v1, kind: Pod, metadata: {name: a}, spec: 1, status: fine}";
         assert_eq!(Object::from_yaml(custom).name, "a");
+
+        let mixed = "status: {conditions: [7, {type: Other, status: true}, {type: Ready, status: 'False'}]}";
+        assert_eq!(Object::from_yaml(mixed).health(), Health::Failing);
     }
 }

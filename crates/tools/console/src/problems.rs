@@ -30,6 +30,8 @@ impl ProblemIndex {
     }
 
     /// Returns the status that a Problem gives an object, if that is worse than `health`.
+    ///
+    /// An object that its pods have degraded still has some that work, so it only gets the reason.
     pub(crate) fn worse_status(&self, object: &Object, health: Health) -> Option<Status> {
         let name = ObjectName {
             group: object.group().to_owned(),
@@ -37,10 +39,30 @@ impl ProblemIndex {
             namespace: object.namespace.clone(),
             name: object.name.clone(),
         };
-        self.0.get(&name).filter(|status| status.health > health).cloned()
+        let status = self.0.get(&name).filter(|status| status.health > health)?;
+        let still_works =
+            health == Health::Degraded && object.kind() != "Pod" && object.kind() != "Node";
+        Some(if still_works { health.with(&status.summary) } else { status.clone() })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::object::parse_yaml;
+
+    #[test]
+    fn service_with_a_working_pod_is_only_degraded_by_a_failing_one() {
+        let service = Object::from_yaml("{apiVersion: v1, kind: Service, metadata: {name: web}}");
+        let problems = ProblemIndex::new(parse_yaml(
+            "[{severity: Failing, reason: SecretKeyNotFound, root: {kind: Service, name: web}}]",
+        ));
+
+        let status = problems.worse_status(&service, Health::Degraded);
+        assert_eq!(status, Some(Health::Degraded.with("SecretKeyNotFound")));
     }
 }

@@ -82,6 +82,14 @@ fn describe(plan: &UndoPlan) -> Markup {
                 "Undoing a creation deletes the object, with everything that it owns or contains."
             },
             UndoPlan::Undelete(undelete) => {
+                @if !undelete.rejected.is_empty() {
+                    div.banner.degraded {
+                        div {
+                            "These fail their dry run, and come back only if they just lacked one of the others:"
+                            @for reason in undelete.rejected.iter().take(MAX_LISTED_OBJECTS) { p { (reason) } }
+                        }
+                    }
+                }
                 p { "This recreates " (count(undelete.objects.len(), "object")) ":" }
                 div.chips {
                     @for object in undelete.objects.iter().take(MAX_LISTED_OBJECTS) {

@@ -10,8 +10,8 @@ use tokio::time::sleep;
 
 use super::feed::Publisher;
 use super::query::Query;
-use crate::health::{self, Health};
-use crate::object::{Object, Variant};
+use crate::health::Health;
+use crate::object::{Object, Variant, assess};
 
 /// Events that arrive within this interval are published together.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
@@ -162,7 +162,7 @@ impl SnapshotSource {
 
         let now = self.clock.now();
         for object in objects.iter_mut().filter(|object| object.health() == Health::Progressing) {
-            let status = health::assess(object, now);
+            let status = assess(object, now);
             if status != object.status {
                 Arc::make_mut(object).status = status;
             }

@@ -36,8 +36,6 @@ const MOVES: &str = "volumemoves.ironclad.io";
 const CLUSTER_POINTS: &str = "clusterrecoverypoints.ironclad.io";
 const RECOVERY_POINTS: &str = "recoverypoints.ironclad.io";
 
-const PROVISIONER_ANNOTATION: &str = "volume.kubernetes.io/storage-provisioner";
-
 const MAX_ROWS: usize = 100;
 const MAX_USERS: usize = 3;
 
@@ -276,12 +274,9 @@ pub(super) fn backups(frame: &mut Frame, route: &Route) -> Markup {
     let volumes = frame.list_complete(VOLUMES, "");
     let node = |claim| bound_volume(&volumes, claim).and_then(local_node);
 
-    // A namespace's users may not read PersistentVolumes.
+    // A namespace's users may not read PersistentVolumes, so they see each claim that has one.
     let local = Vec::from_iter(claims.iter().filter(|claim| {
-        let provisioner = claim.annotation(PROVISIONER_ANNOTATION);
-        let is_built_in =
-            [Some(local::DRIVER), Some(local::DIRECTORY_PROVISIONER)].contains(&provisioner);
-        node(claim).is_some() || (is_built_in && !volume_name(claim).is_empty())
+        node(claim).is_some() || (volumes.error.is_some() && !volume_name(claim).is_empty())
     }));
 
     let rows = html! {

@@ -9,8 +9,9 @@ use maud::{Markup, html};
 
 use crate::cluster::usage::{Bounds, CurrentUsage};
 use crate::frame::Frame;
-use crate::health;
-use crate::object::{Items as _, Object, Text as _, When as _, container_statuses};
+use crate::object::{
+    Items as _, Object, Text as _, When as _, container_status, container_statuses,
+};
 use crate::pages::chart::Metric;
 use crate::pages::facts::{Facts, join, lines, plain, plain_or, set_fields, shown};
 use crate::pages::link_by_kind;
@@ -47,7 +48,9 @@ fn container_section(
     usage: Option<&CurrentUsage>,
 ) -> Markup {
     let name = &container.name;
-    let status = container_statuses(object).find(|status| status.name == *name);
+    let pod_status = object.get::<Pod>().and_then(|pod| pod.status.as_ref());
+    let ephemeral = pod_status.map_or_default(|status| status.ephemeral_container_statuses.items());
+    let status = container_statuses(object).chain(ephemeral).find(|status| status.name == *name);
     let used = usage.and_then(|usage| usage.of_container(object, name));
     let bounds = Bounds::of_resources(container.resources.as_ref());
 
@@ -80,7 +83,9 @@ fn container_section(
                 span.grow { strong { (name) } @if !role.is_empty() { " " span.chip { (role) } } }
                 @if let Some(status) = status {
                     span.muted { (count(status.restart_count.try_into().unwrap_or(0), "restart")) }
-                    (badge(&health::container_status(status)))
+                    // An ephemeral container has no readiness.
+                    @let ready = status.ready || role == "ephemeral";
+                    (badge(&container_status(&ContainerStatus { ready, ..status.clone() })))
                 }
             }
             (facts)

@@ -10,7 +10,7 @@ use crate::object::{Items as _, Object, Text as _, Typed};
 use crate::pages::facts::{MAX_ENTRIES, MAX_VALUE_CHARS, shown};
 use crate::pages::object_link;
 use crate::route::Route;
-use crate::widgets::{card, optional_card, overflow_note, table_card, truncate};
+use crate::widgets::{card, count, optional_card, overflow_note, table_card, truncate};
 
 /// The YAML tab shows what this limit leaves out.
 const MAX_DATA_CHARS: usize = 2000;
@@ -109,6 +109,9 @@ pub(super) fn data(frame: &mut Frame, resource: &Resource, object: &Object) -> M
                         strong { (key) } div.snippet { pre { (truncate(text, MAX_DATA_CHARS)) } }
                     }
                 }
+            }
+            @for (key, bytes) in config_map.binary_data.iter().flatten().take(MAX_ENTRIES) {
+                div.row { strong.grow { (key) } span.muted { (count(bytes.0.len(), "byte")) } }
             }
             (overflow_note(config_map.data.iter().flatten().count(), MAX_ENTRIES))
         },
