@@ -15,6 +15,7 @@ use kinds::condition::printable;
 use kinds::problem::ObjectName;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
 
 pub(crate) type Labels = BTreeMap<String, String>;
 
@@ -255,8 +256,10 @@ impl Object {
         self.is_finished
     }
 
+    /// Leaves out the malformed ones, which a custom resource can have.
     pub(crate) fn conditions(&self) -> Vec<Condition> {
-        self.field(&["status", "conditions"])
+        let listed: Vec<Box<RawValue>> = self.field(&["status", "conditions"]);
+        listed.iter().filter_map(|condition| serde_json::from_str(condition.get()).ok()).collect()
     }
 
     pub(crate) fn condition(&self, type_: &str) -> Option<Condition> {

@@ -177,6 +177,10 @@ fn can_break(object: &ObjectRef, field: &str) -> bool {
     if field.starts_with("metadata.labels") {
         return matches!(&*object.kind.kind, "Namespace" | "Node" | "Pod");
     }
+    // `kubectl debug` adds these, and nothing can remove them.
+    if field.starts_with("spec.ephemeralContainers") {
+        return false;
+    }
     let is_option = ["kubernetes.io/", "ironclad.io/"].iter().any(|domain| field.contains(domain));
     !field.starts_with("metadata.annotations")
         || (is_option && !field.contains("kubectl.kubernetes.io/"))

@@ -197,8 +197,8 @@ pub(super) fn assess_cron_job(cluster: &CachedCluster, cron_job: &Object) -> Ass
         findings.push(finding.fix(fix, command::edit(this)));
     }
 
-    let history =
-        last_run.map_or("has not run yet".to_owned(), |t| format!("last ran {}", cluster.ago(t)));
+    let history = last_run
+        .map_or("has had no scheduled run".to_owned(), |t| format!("last ran {}", cluster.ago(t)));
     Assessment::new(format!("{history}, with the schedule {:?}", spec.schedule), findings)
 }
 
