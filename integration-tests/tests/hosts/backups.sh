@@ -140,6 +140,7 @@ run load_postgresql n2 --node n2
 eventually prints n2 node_of db
 check_database db
 on n2 check_difficult_files db
+eventually prints n2 node_of limited
 connect limited
 prints 42 sql 'select * from note'
 eventually prints 'restored objects.*namespace shop.*another time' on n2 sh -c 'ironclad why --all-namespaces || true'
