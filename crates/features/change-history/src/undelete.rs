@@ -33,6 +33,9 @@ pub struct Undelete {
     pub objects: Vec<Restoration>,
     /// For each object that stays deleted, its name and why.
     pub skipped: Vec<String>,
+    /// For each object whose dry run has failed, its name and why. That is no proof that it will
+    /// fail, because a policy or a webhook may need one of the other objects.
+    pub rejected: Vec<String>,
     /// Adds every line of the object whose deletion is undone.
     pub diff: Diff,
     on_conflict: OnConflict,
@@ -75,6 +78,7 @@ impl Undelete {
         let mut plan = Self {
             objects: vec![first],
             skipped: Vec::new(),
+            rejected: Vec::new(),
             diff,
             on_conflict,
             undecided_bindings: 0,
@@ -123,23 +127,22 @@ impl Undelete {
         let mut dry_run = history.client.dry_run();
         plan.objects[0].check(&mut dry_run).await?;
         revival::sort(&mut plan.objects);
-        if on_conflict == OnConflict::Fail {
-            plan.check_contents(root, dry_run).await?;
-        }
+        plan.check_contents(root, dry_run).await?;
         Ok(plan)
     }
 
-    /// Fails if the API server would reject one of the objects that were deleted with `root`.
-    async fn check_contents(&self, root: &Change, mut dry_run: Client) -> Result<(), HistoryError> {
+    /// Records which of the objects that were deleted with `root` the API server rejects in a dry run.
+    async fn check_contents(
+        &mut self,
+        root: &Change,
+        mut dry_run: Client,
+    ) -> Result<(), HistoryError> {
         for object in self.objects.iter().filter(|object| meta::uid(&object.saved) != root.uid) {
             match object.check(&mut dry_run).await {
                 Err(error) if error.is_unavailable() => return Err(error.into()),
                 // A dry run cannot assume the Role of a binding.
                 Err(error) if error.is_not_found() && is_role_binding(object) => {}
-                Err(error) => {
-                    let advice = "Nothing was created. Add --force to restore the others";
-                    return Err(irreversible(root, format!("{}: {error}. {advice}", object.name)));
-                }
+                Err(error) => self.rejected.push(format!("{}: {error}", object.name)),
                 Ok(()) => {}
             }
         }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use apimachinery::history::{content, has_tracked_change, tracked};
 use apimachinery::manifest::is_read_by_admission;
+use apimachinery::meta;
 use apimachinery::value::Value;
 use client::{Client, Patch};
 use serde_json::json;
@@ -51,10 +52,18 @@ impl Restoration {
         let body = manifest.to_bytes().into();
         match dry_run.create_raw(&self.kind, &self.key.namespace, body).await {
             Ok(created) if is_read_by_admission(manifest["kind"].text()) => dry_run.assume(created),
-            Err(error) if !error.is_already_exists() => return Err(error),
+            Err(error) if !self.is_due_to_itself(&error, dry_run).await => return Err(error),
             _ => {}
         }
         Ok(())
+    }
+
+    /// Returns whether a create has failed because the object exists. Its own use of a quota or an
+    /// address is rejected before its name is.
+    async fn is_due_to_itself(&self, error: &client::Error, client: &Client) -> bool {
+        let is_live = |current: Value| meta::deletion_timestamp(&current).is_none();
+        error.is_already_exists()
+            || (!error.is_unavailable() && self.get(client).await.is_ok_and(is_live))
     }
 
     pub(crate) async fn create(&self, client: &Client) -> Result<Outcome, client::Error> {
@@ -80,13 +89,10 @@ impl Restoration {
                 self.patch(client, (&manifest).into()).await?;
                 return Ok(Outcome::Restored);
             }
-            Err(error) if error.is_already_exists() => return Ok(Outcome::Exists),
+            Err(error) if self.is_due_to_itself(&error, client).await => {
+                return Ok(Outcome::Exists);
+            }
             Err(error) if error.is_invalid() && self.resource() == ("", "services") => {
-                // An existing Service holds the addresses too, and is reported the same way.
-                if self.get(client).await.is_ok() {
-                    return Ok(Outcome::Exists);
-                }
-
                 release_addresses(&mut manifest);
                 create(&manifest).await?;
                 Outcome::RestoredWithNewAddresses

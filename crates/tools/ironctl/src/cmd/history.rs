@@ -460,6 +460,9 @@ async fn run_undo(history: &History, change: &Change, flags: &ConfirmFlags) -> a
 
     print(&format!("{}\n{}\n", headline(change), format_plan(&plan)));
     if flags.dry_run {
+        if matches!(&plan, UndoPlan::Undelete(undelete) if !undelete.rejected.is_empty()) {
+            bail!("the dry run has failed for the objects above");
+        }
         return Ok(());
     }
     if !flags.yes {
@@ -513,6 +516,11 @@ fn format_plan(plan: &UndoPlan) -> String {
     if !undelete.skipped.is_empty() {
         text += "These stay deleted:\n";
         text.extend(undelete.skipped.iter().map(|reason| format!("  {reason}\n")));
+    }
+    if !undelete.rejected.is_empty() {
+        text +=
+            "These fail their dry run, and come back only if they just lacked one of the others:\n";
+        text.extend(undelete.rejected.iter().map(|reason| format!("  {reason}\n")));
     }
     text
 }
