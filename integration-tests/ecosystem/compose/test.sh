@@ -254,8 +254,8 @@ rolled_out -n old statefulset/db
 kubectl exec -n old db-0 -- sh -c 'mkdir /tables && echo rows >/tables/one && echo photo >/library/one'
 
 echo "services: {db: {image: sh, command: [-c, sleep 9999], stop_grace_period: 1s, volumes: [./library:/library, /tables]}}" >compose.yaml
-rejected 'would lose the data' ironclad compose restart
-rejected 'would lose the data' ironclad compose down
+rejected 'would lose any data' ironclad compose restart
+rejected 'would lose any data' ironclad compose down
 ironclad compose up
 prints $'rows\nphoto' ironclad compose exec db cat /tables/one /library/one
 [[ $(kubectl get -n old controllerrevisions,composereleases -o yaml) != *hunter2* ]] || fail "a viewer can read an old variable"

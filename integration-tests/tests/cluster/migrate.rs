@@ -82,9 +82,16 @@ fn objects(source: &Source, resources: &str) -> anyhow::Result<BTreeMap<String, 
     let list: Value = serde_json::from_str(&source.kubectl("admin", &line)?)?;
 
     let items = list["items"].as_array().into_iter().flatten();
-    Ok(items
-        .map(|item| (format!("{} {}", item["kind"], item["metadata"]["name"]), item.clone()))
-        .collect())
+    let name = |item: &Value| format!("{} {}", item["kind"], item["metadata"]["name"]);
+    Ok(items.map(|item| (name(item), with_newer_defaults(item.clone()))).collect())
+}
+
+/// Sets what Kubernetes 1.37 defaults, and the older release of the source does not.
+fn with_newer_defaults(mut object: Value) -> Value {
+    if let Some(Value::Object(rolling)) = object.pointer_mut("/spec/updateStrategy/rollingUpdate") {
+        rolling.entry("maxUnavailable").or_insert(1.into());
+    }
+    object
 }
 
 /// Returns the UID and the spec or data of the workloads and what they have created.
