@@ -9,13 +9,14 @@ use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{
     ComponentStatus, ConfigMap, Event, LimitRange, Namespace, Node, PersistentVolume,
     PersistentVolumeClaim, Pod, PodTemplateSpec, ReplicationController, ResourceQuota, Secret,
-    Service, ServiceAccount,
+    Service, ServiceAccount, Volume,
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::events::v1::Event as NewEvent;
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::{
     ClusterProblem, ClusterRecoveryPoint, ComposeRelease, Problem, RecoveryPoint, VolumeMove,
     VolumeRestore,
@@ -98,6 +99,7 @@ impl Typed {
         let decoded = match (apimachinery::meta::split_api_version(api_version).0, kind) {
             ("", "Secret") => read::<Secret>(raw)
                 .map(|secret| Self::SecretSummary(SecretSummary::new(&secret).into())),
+            ("", "Pod") => read(raw).map(compact).map(Self::Pod),
             ("apps", "ControllerRevision") => read(raw).map(Self::Revision),
             (gateway::GROUP, "Gateway") => read(raw).map(Self::Gateway),
             (gateway::GROUP, _) if kind.ends_with("Route") => read(raw).map(Self::GatewayRoute),
@@ -106,6 +108,27 @@ impl Typed {
         };
         decoded.unwrap_or(Self::Other)
     }
+}
+
+/// Frees what a list of many pods would waste: the `Object` has the metadata and the conditions too,
+/// and a decoded list has room for four containers.
+fn compact(mut pod: Box<Pod>) -> Box<Pod> {
+    pod.metadata = ObjectMeta::default();
+    if let Some(spec) = &mut pod.spec {
+        spec.containers.shrink_to_fit();
+        spec.init_containers.iter_mut().for_each(Vec::shrink_to_fit);
+        if let Some(volumes) = &mut spec.volumes {
+            // A summary has nothing of a volume that is not a claim.
+            volumes.retain(|volume| *volume != Volume::default());
+            volumes.shrink_to_fit();
+        }
+    }
+    if let Some(status) = &mut pod.status {
+        status.conditions = None;
+        status.container_statuses.iter_mut().for_each(Vec::shrink_to_fit);
+        status.init_container_statuses.iter_mut().for_each(Vec::shrink_to_fit);
+    }
+    pod
 }
 
 fn read<T: DeserializeOwned>(raw: &[u8]) -> Option<Box<T>> {
