@@ -112,7 +112,9 @@ impl Entry {
         if mode.map_or(FileType::Socket, FileType::from_raw_mode) != file_type {
             return Ok(());
         }
-        if let Some(file) = restored.filter(|_| !self.attributes.is_special()) {
+        if let Some(file) = restored
+            && !self.attributes.is_special()
+        {
             return self.attributes.apply(&file, buffer);
         }
 

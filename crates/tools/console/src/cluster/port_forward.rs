@@ -166,9 +166,13 @@ async fn resolve(cluster: &ClusterSession, target: &Target) -> Result<Start, For
     let spec = cluster.client.get::<Service>(namespace, name).await?.spec.unwrap_or_default();
     let labels = spec.selector.iter().flatten().map(|(name, value)| format!("{name}={value}"));
     let labels = Vec::from_iter(labels).join(",");
+    if labels.is_empty() {
+        return Err(ForwardError::NoBackend);
+    }
+
     let declared = spec.ports.items().iter().find(|declared| declared.port == i32::from(*port));
     let target_port = declared.and_then(|declared| declared.target_port.as_ref());
-    let target_port = target_port.filter(|_| !labels.is_empty()).ok_or(ForwardError::NoBackend)?;
+    let target_port = target_port.ok_or(ForwardError::NoBackend)?;
 
     let scope = Scope {
         namespace: namespace.clone(),

@@ -97,6 +97,7 @@ fn summary_fields(kind: &Kind) -> Vec<String> {
             "deprecatedLastTimestamp",
             "eventTime",
         ],
+
         ("apps", "replicasets") => &[
             "metadata.annotations",
             "spec.replicas",
@@ -110,6 +111,7 @@ fn summary_fields(kind: &Kind) -> Vec<String> {
         ("apps" | "batch", _) | ("", "replicationcontrollers") => {
             &["spec.replicas", "spec.suspend", "spec.template.metadata.labels", "status"]
         }
+
         ("networking.k8s.io", "ingresses") => &["spec.rules", "spec.defaultBackend"],
         ("gateway.networking.k8s.io", _) => {
             &["spec.hostnames", "spec.parentRefs", "spec.rules.backendRefs", "status"]
