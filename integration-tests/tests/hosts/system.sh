@@ -37,6 +37,7 @@ record() {
 
 set_up() {
     local host
+    mkdir "$SCRATCH/revoked"
     start_internet shop.example
     prepare_releases
     publish_release
@@ -114,8 +115,7 @@ play_round() {
 judge() {
     local number
     record audited
-    kubectl exec -n shop db-0 -- psql --host /tmp --username postgres --no-align --tuples-only --command 'select id from visits' \
-        >"$SCRATCH/stored-commits" || rm "$SCRATCH/stored-commits"
+    query shop 'select id from visits' >"$SCRATCH/stored-commits" || rm "$SCRATCH/stored-commits"
     for number in 1 2 3; do
         kubectl --server "https://10.83.0.$number:6443" get secrets --no-headers --chunk-size 0 | cut -d' ' -f1 \
             >"$SCRATCH/stored-writes-n$number" || rm "$SCRATCH/stored-writes-n$number"

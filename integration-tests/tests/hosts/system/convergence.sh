@@ -42,13 +42,25 @@ has_no_stop_timeout() {
     fails grep "^ironclad.*'stop-sigterm' timed out" < <(journalctl --quiet --boot --output cat _PID=1)
 }
 
+rejects_revoked_tokens() {
+    local token number
+    for token in "$SCRATCH"/revoked/*; do
+        [ -e "$token" ] || continue
+        for number in 1 2 3; do
+            prints '^401$' curl --silent --max-time 10 --output /dev/null --write-out '%{http_code}' --cacert "$SCRATCH/pki/ca.crt" \
+                --oauth2-bearer "$(<"$token")" "https://10.83.0.$number:6443/api" || return
+        done
+    done
+}
+
 has_converged() {
     local pods host uids
     site_works shop || return
     pods=$(kubectl get pods --all-namespaces --no-headers -o custom-columns=:spec.nodeName,:metadata.uid,:status.phase) || return
-    prints "^$((WEB_REPLICAS + 1))$" grep --count -v Failed <<<"$pods" || return
+    prints "^$((WEB_REPLICAS + 1))$" grep --count -v -e Failed -e Succeeded <<<"$pods" || return
     operation='' target='' hosts_are_back || return
     remote why --all-namespaces --exit-code || return
+    rejects_revoked_tokens || return
 
     for host in "${ALL_HOSTS[@]}"; do
         mapfile -t uids < <(awk -v host="$host" '$1 == host && $3 == "Running" { print $2 }' <<<"$pods")

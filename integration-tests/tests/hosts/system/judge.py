@@ -35,7 +35,8 @@ DISK_PRESSURE_S = 300
 DETECTION_S = 120
 
 # These stop the database. The commands return before PostgreSQL has replayed its WAL.
-DISRUPTIVE_OPERATIONS = {"move", "restore"}
+RESTORING_OPERATIONS = {"restore", "roll_back_with_data"}
+DISRUPTIVE_OPERATIONS = {"move", "undelete", *RESTORING_OPERATIONS}
 DATABASE_START_S = 30
 
 # These keep a host from sending a notification.
@@ -73,6 +74,7 @@ class Round:
     database_hosts: set = field(default_factory=set)
     faults: list = field(default_factory=list)
     downtime: Period | None = None
+    deletes_app: bool = False
 
     def excuses_failure(self, moment):
         if not self.period.covers(moment, VISIT_TIMEOUT_S):
@@ -86,7 +88,10 @@ class Round:
         unwell = {host for fault in active for host in fault.victims}
         return bool(unwell & self.database_hosts) or len(unwell & CONTROL_PLANE) >= 2
 
-    def silences_all(self, moment):
+    def needs_no_problem(self, moment):
+        if self.deletes_app and self.downtime.covers(moment):
+            return True
+
         active = [fault for fault in self.faults if fault.name in SILENCING_FAULTS and fault.period.covers(moment)]
         return CONTROL_PLANE <= {host for fault in active for host in fault.victims}
 
@@ -126,11 +131,14 @@ class Timeline:
 
             case ["recovery_point"]:
                 self.given_up.append(Period(moment))
-            case ["started", operation, _] if operation in DISRUPTIVE_OPERATIONS:
+            case ["deleted"]:
                 current.downtime = Period(moment)
+                current.deletes_app = True
+            case ["started", operation, _] if operation in DISRUPTIVE_OPERATIONS:
+                current.downtime = current.downtime or Period(moment)
             case ["succeeded", operation] if operation in DISRUPTIVE_OPERATIONS:
                 current.downtime.end = moment
-                if operation == "restore":
+                if operation in RESTORING_OPERATIONS:
                     self.given_up[-1].end = moment
 
 
@@ -175,7 +183,7 @@ def undetected_failures(timeline, visits, messages):
     undetected = []
     outage_start = None
     for moment, result in visits:
-        if result == "ok" or any(round.silences_all(moment) for round in timeline.rounds):
+        if result == "ok" or any(round.needs_no_problem(moment) for round in timeline.rounds):
             outage_start = None
         elif outage_start is None:
             outage_start = moment

@@ -11,6 +11,9 @@ operate() { at "$operator" timeout $COMMAND_SECONDS ironclad "$@"; }
 database_node() { kubectl get pod -n shop db-0 -o 'jsonpath={.spec.nodeName}'; }
 database_claim() { kubectl get pvc -n shop -o 'jsonpath={.items[0].metadata.name}'; }
 
+# query NAMESPACE SQL
+query() { kubectl exec -n "$1" db-0 -- psql --host /tmp --username postgres --no-align --tuples-only --command "$2"; }
+
 # once STEP COMMAND...: runs a step of an operation, unless it has succeeded in an earlier attempt.
 once() {
     [ ! -e "$SCRATCH/$1-in-$round" ] || return 0
@@ -20,19 +23,24 @@ once() {
 # The round has only its fault.
 nothing() { true; }
 
-deploy() {
+# $web_command and $schema change the release.
+write_project() {
     mkdir -p "$SCRATCH/shop"
     cat >"$SCRATCH/shop/compose.yaml" <<YAML
+x-ironclad: {on_failure: rollback}
 services:
   web:
     image: app:1
-    command: [app]
+    command: [${web_command:-app}]
     restart: always
     expose: [8000]
     environment: {RELEASE: '$round', SECRET_KEY: key, PGHOST: db, PGUSER: shop, PGPASSWORD: secret, PGDATABASE: postgres}
-    depends_on: [db]
+    depends_on: {db: {condition: service_started}, migrate: {condition: service_completed_successfully}}
     deploy: {replicas: 3}
     x-ironclad: {host: shop.example}
+  migrate:
+    image: app:1
+    command: [sh, -c, 'echo ${schema:-first}']
   db:
     image: app:1
     command: [database]
@@ -44,10 +52,53 @@ services:
 volumes:
   data:
 YAML
-    remote compose -f "$SCRATCH/shop/compose.yaml" up
 }
 
+# Prints the number and the phase of each release, oldest first.
+releases() {
+    kubectl get composereleases -n shop --no-headers -o custom-columns=:metadata.name,:status.phase | sed s/^shop-// | sort -n
+}
+newest_release() { releases | awk 'END { print $1 }'; }
+newest_phase() { releases | awk 'END { print $2 }'; }
+has_release_after() { [ "$(newest_release)" -gt "$1" ]; }
+
+# release_ends_as PHASE
+release_ends_as() {
+    WAIT_SECONDS=$COMMAND_SECONDS POLL_SECONDS=2 eventually prints 'Succeeded|Rejected|RolledBack|Failed' newest_phase || return
+    prints "$1" newest_phase
+}
+
+runs_this_round() { prints "^RELEASE=$round\$" kubectl exec -n shop deployment/web -- env; }
+
+deploy() { write_project && remote compose -f "$SCRATCH/shop/compose.yaml" up; }
+
+# The client is killed as soon as its release exists, and the cluster must finish it.
+deploy_without_client() {
+    local previous client
+    previous=$(newest_release) || return
+    write_project
+    (exec -a ironclad "$SCRATCH/binary" compose -f "$SCRATCH/shop/compose.yaml" up) &
+    client=$!
+
+    eventually has_release_after "$previous" || true
+    kill -KILL $client || true
+    release_ends_as Succeeded && runs_this_round
+}
+
+# A release that crashes must be undone without a failed visit. The next one closes its Problem.
+undo_crash() { web_command=/bin/false fails deploy && release_ends_as RolledBack; }
+deploy_crash() { once undone undo_crash && deploy; }
+
 roll_back() { remote compose -p shop rollback --yes; }
+
+# The rollback gives up the commits since the snapshot that the migration causes.
+prepare_roll_back_with_data() {
+    good_release=$(newest_release)
+    record recovery_point
+    schema=$round deploy >/dev/null
+}
+roll_back_with_data() { remote compose -p shop rollback "$good_release" --with-data --yes; }
+
 back_up() { operate backup create; }
 
 # The restore gives up the commits since the start of this backup.
@@ -57,6 +108,32 @@ prepare_restore() {
     restore_time=$(date --utc +%FT%TZ)
 }
 restore() { remote backup restore -n shop --at "$restore_time" --replace; }
+
+prepare_copy() { remote backup create -n shop >/dev/null; }
+copy() {
+    once copied remote backup restore -n shop --to staging --start db || return
+    once read eventually prints '^t$' query staging 'select count(*) > 0 from visits' || return
+    kubectl delete namespace staging --ignore-not-found --timeout ${COMMAND_SECONDS}s
+}
+
+# No commit may be lost, because the volume waits in the trash.
+prepare_undelete() {
+    record deleted
+    kubectl delete namespace shop --timeout ${COMMAND_SECONDS}s >/dev/null
+}
+undelete() { remote undelete namespace shop --yes; }
+
+# Each round reuses the name. has_converged checks that no token of an earlier one works again.
+grant_access() {
+    remote access grant ci --role deployer -n shop >"$SCRATCH/ci.kubeconfig" || return
+    kubectl --kubeconfig "$SCRATCH/ci.kubeconfig" get pods -n shop || return
+    kubectl --kubeconfig "$SCRATCH/ci.kubeconfig" config view --raw -o 'jsonpath={.users[0].user.token}' >"$SCRATCH/revoked/$round"
+}
+revoke_access() {
+    once granted grant_access || return
+    # An earlier attempt may have lost only the response.
+    remote access revoke ci || omits '^ci ' remote access list
+}
 
 prepare_move() {
     claim=$(database_claim)

@@ -16,9 +16,15 @@ HOSTS = [*CONTROL_PLANE, "n4"]
 # The operations, and for how many seconds after their start a fault is likely to hit them.
 OPERATIONS = {
     "deploy": 15,
+    "deploy_without_client": 15,
+    "deploy_crash": 15,
     "roll_back": 10,
+    "roll_back_with_data": 15,
     "back_up": 5,
     "restore": 7,
+    "copy": 10,
+    "undelete": 2,
+    "revoke_access": 1,
     "move": 10,
     "rotate_encryption_key": 7,
     "rotate_certificates": 3,
@@ -39,6 +45,15 @@ FAULTS = [
     "bucket_outage",
     "bucket_loss",
 ]
+
+# No repair brings back what these operations need: a backup, or the trash, which a full disk empties.
+MILDER_FAULTS = {
+    ("restore", "bucket_loss"): "bucket_outage",
+    ("roll_back_with_data", "bucket_loss"): "bucket_outage",
+    ("copy", "bucket_loss"): "bucket_outage",
+    ("undelete", "full_disk"): "power_cut",
+}
+
 NODE_DAEMONS = ["host-agent", "node-agent", "proxy", "dns"]
 CONTROL_PLANE_DAEMONS = ["store", "apiserver", "scheduler", "controller-manager", "ingress"]
 
@@ -78,10 +93,7 @@ def choose_victims(rng, fault):
 def rounds(seed):
     rng = random.Random(seed)
     for operation, fault in zip(deal(rng, OPERATIONS), deal(rng, FAULTS)):
-        # No repair brings back the backup that this restore needs.
-        if (operation, fault) == ("restore", "bucket_loss"):
-            fault = "bucket_outage"
-
+        fault = MILDER_FAULTS.get((operation, fault), fault)
         target = rng.choice(HOSTS)
         operator = rng.choice([host for host in CONTROL_PLANE if host != target])
         victims = choose_victims(rng, fault)

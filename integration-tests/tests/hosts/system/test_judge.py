@@ -34,7 +34,10 @@ class JudgeTest(unittest.TestCase):
             (fault("bucket_loss", "-"), 110, False),
             (["50 destroyed n3", *fault("frozen", "n2")], 200, True),
             (["10 started move n2", "50 succeeded move"], 40, True),
+            (["10 deleted", "30 started undelete n2", "50 succeeded undelete"], 20, True),
+            (["10 deleted", "30 started undelete n2", "50 succeeded undelete"], 90, False),
             (["10 started upgrade n2"], 40, False),
+            (["10 started deploy_crash n2"], 40, False),
         ]:
             failures = judge.unexcused_failures(timeline(*events), [(moment, "failed")])
             self.assertEqual(not failures, is_excused, (events, moment))
@@ -53,6 +56,13 @@ class JudgeTest(unittest.TestCase):
         ]:
             undetected = judge.undetected_failures(timeline(*fault("power_cut", victims)), visits, messages)
             self.assertEqual(bool(undetected), is_violated, (victims, messages))
+
+    def test_deleted_app_needs_a_problem_only_once_it_is_back(self):
+        visits = [(moment, "failed") for moment in range(100, 300)]
+
+        for undeleted, is_violated in [(250, False), (150, True)]:
+            events = timeline("100 deleted", "110 started undelete n2", f"{undeleted} succeeded undelete")
+            self.assertEqual(bool(judge.undetected_failures(events, visits, [])), is_violated, undeleted)
 
     def test_seed_repeats_a_schedule_that_has_every_operation(self):
         count = len(schedule.OPERATIONS)
