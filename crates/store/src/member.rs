@@ -349,7 +349,6 @@ fn start_threads(
         log_start,
         entries,
         applied: applied_id.index,
-        seed: rand::random(),
     })?;
 
     let incarnation: u64 = rand::random();

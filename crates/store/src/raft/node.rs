@@ -21,7 +21,8 @@ use crate::entry::EntryId;
 use crate::membership::{RaftConfiguration, RoleChange};
 use crate::storage::wal::{Entry, EntryKind, RaftHardState};
 
-/// Base election timeout in ticks, before randomization.
+/// Ticks after a leader's last message during which a follower ignores candidates. It campaigns
+/// itself before twice as many have passed.
 pub const ELECTION_TICKS: usize = 10;
 const HEARTBEAT_TICKS: usize = 1;
 
@@ -52,8 +53,6 @@ pub struct RaftStartState {
     pub entries: Vec<Entry>,
     /// The applied index.
     pub applied: u64,
-    /// Seed for election timeouts, so that simulations are reproducible.
-    pub seed: u64,
 }
 
 /// A Raft message to another member.
@@ -139,7 +138,6 @@ impl From<raft::Error> for RaftNodeError {
 pub struct RaftNode {
     raw: RawNode<MemoryStorage>,
     ready: Option<raft::Ready>,
-    seed: u64,
 }
 
 impl RaftNode {
@@ -163,11 +161,10 @@ impl RaftNode {
             ..Default::default()
         };
 
-        let seed = start.seed;
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, MemoryStorage::new(start), &logger)?;
-        let mut node = Self { raw, ready: None, seed };
-        node.reseed_election_timeout();
+        let mut node = Self { raw, ready: None };
+        node.stagger_election_timeout();
 
         if is_sole_voter {
             node.raw.campaign()?;
@@ -179,7 +176,7 @@ impl RaftNode {
     /// Advances Raft's logical clock by one tick.
     pub fn tick(&mut self) {
         self.raw.tick();
-        self.reseed_election_timeout();
+        self.stagger_election_timeout();
     }
 
     /// Processes a message from a peer and returns the sender's ID.
@@ -190,7 +187,7 @@ impl RaftNode {
         let message = Message::parse_from_carllerche_bytes(bytes)?;
         let from = message.from;
         self.raw.step(message)?;
-        self.reseed_election_timeout();
+        self.stagger_election_timeout();
         Ok(from)
     }
 
@@ -334,7 +331,7 @@ impl RaftNode {
     /// Reports that all committed entries were handed to the state machine.
     pub fn advance_apply(&mut self) {
         self.raw.advance_apply();
-        self.reseed_election_timeout();
+        self.stagger_election_timeout();
     }
 
     /// Drops entries up to `index` from memory.
@@ -399,13 +396,20 @@ impl RaftNode {
         self.raw.raft.raft_log.committed
     }
 
-    /// Replaces Raft's random election timeout with one derived from our seed and the term.
-    fn reseed_election_timeout(&mut self) {
-        let jitter = mix(self.seed ^ mix(self.raw.raft.term)) % ELECTION_TICKS as u64;
-        let timeout_ticks = ELECTION_TICKS + usize::try_from(jitter).unwrap_or(0);
-        if self.raw.raft.randomized_election_timeout() != timeout_ticks {
-            self.raw.raft.set_randomized_election_timeout(timeout_ticks);
-        }
+    /// Replaces Raft's random election timeout, with which two voters can campaign at once and split
+    /// the vote. Voters take turns in the order of their IDs, and each term starts with the next.
+    fn stagger_election_timeout(&mut self) {
+        let raft = &mut self.raw.raft;
+        let voters = raft.prs().conf().voters().ids();
+        let count = voters.len().max(2);
+        let position = voters.iter().filter(|id| *id < raft.id).count();
+        let first = usize::try_from(raft.term % count as u64).unwrap_or(0);
+        let turn = (position + count - first) % count;
+
+        // Members do not tick in step, so the others ignore a candidate for up to one more tick.
+        let earliest = ELECTION_TICKS + 1;
+        let latest = 2 * ELECTION_TICKS - 1;
+        raft.set_randomized_election_timeout(earliest + (latest - earliest) * turn / (count - 1));
     }
 }
 
@@ -431,14 +435,6 @@ fn snapshot_id(message: &Message) -> Option<EntryId> {
     let metadata = message.get_snapshot().get_metadata();
     let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
     is_snapshot.then_some(EntryId { index: metadata.index, term: metadata.term })
-}
-
-/// The splitmix64 mixing function.
-fn mix(n: u64) -> u64 {
-    let mut n = n.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    n = (n ^ (n >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    n = (n ^ (n >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    n ^ (n >> 31)
 }
 
 fn to_conf_change(change: &RoleChange) -> ConfChangeSingle {

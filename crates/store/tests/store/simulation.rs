@@ -22,12 +22,6 @@ use member::Bug;
 /// Number of seeds that CI runs.
 const SEEDS: u64 = 200;
 
-/// Regression seeds, each with the bug that it exposed.
-const REGRESSION_SEEDS: [u64; 1] = [
-    // A leader that had removed itself kept writing, and Raft looked up its missing progress.
-    206_008_544,
-];
-
 /// Number of parallel tests that the seeds are split across.
 const SHARDS: u64 = 4;
 
@@ -77,13 +71,6 @@ fn run_shard(shard: u64) -> Coverage {
 fn assert_coverage(coverage: &Coverage) {
     if env_number("SEED").is_none() {
         assert!(coverage.min_count() > 0, "some of these never happened: {coverage:?}");
-    }
-}
-
-#[test]
-fn regression_seeds_pass() {
-    for seed in REGRESSION_SEEDS {
-        run_checked(Scenario::Replication, seed);
     }
 }
 

@@ -38,7 +38,6 @@ fn open(dir: &Path, id: u64, members: &Membership, first: EntryId) -> Replica {
         log_start: first,
         entries: recovered.entries,
         applied: first.index,
-        seed: id,
     };
     Replica::new(id, id << 32, RaftNode::new(start).unwrap(), log, members.clone(), first.index)
 }
@@ -213,6 +212,27 @@ fn lost_proposal_fails_when_new_leader_commits() {
     assert_eq!(cluster.committed_ops(follower), [(Some(8), Bytes::from_static(b"next"))]);
 }
 
+/// All members tick in step, so equal election timeouts would split the vote.
+#[test]
+fn crashed_leader_is_replaced_in_one_election() {
+    for count in [3, 5, 7] {
+        let mut cluster = TestCluster::new(count);
+        for _ in 0..30 {
+            let leader = cluster.elect_leader();
+            let crashed = cluster.members.remove(&leader).unwrap();
+            let term = crashed.replica.node().term();
+
+            cluster.ticks(2 * ELECTION_TICKS as u64);
+            let mut nodes = cluster.members.values().map(|state| state.replica.node());
+            let leader_term = nodes.find(|node| node.is_leader()).map(RaftNode::term);
+            assert_eq!(leader_term, Some(term + 1), "{count} voters");
+
+            cluster.members.insert(leader, crashed);
+            cluster.ticks(2);
+        }
+    }
+}
+
 #[test]
 fn leader_only_proposal_is_rejected_in_later_term() {
     let mut cluster = TestCluster::new(3);
@@ -262,6 +282,28 @@ fn learner_catches_up_by_snapshot_and_is_promoted() {
     cluster.step(1, ReplicaInput::Transfer(2));
     cluster.ticks(3);
     assert!(cluster.members[&2].replica.node().is_leader());
+}
+
+/// The leader appends the entry that leaves joint consensus after it has applied its own removal.
+#[test]
+fn leader_that_is_removed_by_a_joint_change_steps_down() {
+    let mut cluster = TestCluster::new(4);
+    let leader = cluster.elect_leader();
+    let follower = 1 + leader % 4;
+
+    // The first change only demotes the leader, which would transfer leadership at a second tick.
+    for (request_id, other) in
+        [(1, MemberOp::Remove(follower)), (2, MemberOp::Add(member(5, true)))]
+    {
+        let change = MembershipChange::from_ops([MemberOp::Remove(leader), other]);
+        cluster.step(leader, ReplicaInput::Change(request_id, change));
+        cluster.deliver_messages();
+        cluster.ticks(1);
+    }
+
+    let removed = &cluster.members[&leader];
+    assert_eq!(removed.failed, []);
+    assert!(!removed.replica.node().is_leader());
 }
 
 #[test]

@@ -205,7 +205,6 @@ impl SimMember {
             log_start,
             entries,
             applied: entry_id.index,
-            seed: rng.next_u64(),
         };
 
         let node = RaftNode::new(start).map_err(io::Error::other)?;

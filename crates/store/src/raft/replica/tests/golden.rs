@@ -10,7 +10,7 @@ use std::path::Path;
 
 use super::*;
 
-/// Ticks within which an election must finish, for any randomized timeout.
+/// Ticks within which an election must finish.
 const MAX_ELECTION_TICKS: usize = 3 * ELECTION_TICKS;
 
 struct Case {
