@@ -437,7 +437,10 @@ pub fn install(from: &Path, to: &Path, root: &Path) -> anyhow::Result<()> {
 
     // `ldd` fails for static binaries.
     let Ok(libraries) = output("ldd", &[&source]) else { return Ok(()) };
-    for library in libraries.split_whitespace().filter(|library| library.starts_with('/')) {
+    let libraries = libraries.split_whitespace().filter(|library| library.starts_with('/'));
+
+    // Only the loader's cache leads to a library outside the default directories.
+    for library in libraries.chain(["/etc/ld.so.cache"]) {
         let destination = root.join(&library[1..]);
         if !destination.exists() {
             std::fs::create_dir_all(destination.parent().context("a path without a directory")?)?;

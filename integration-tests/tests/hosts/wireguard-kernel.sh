@@ -14,7 +14,8 @@ ironclad() { "$binary" "$@"; }
 # add_program PATH NAME: copies a program and its libraries into the VM.
 add_program() {
     strip -o "$work/initramfs/sbin/$2" "$1"
-    ldd "$1" | grep -o '/[^ ]*' | xargs cp --parents --dereference --target-directory "$work/initramfs"
+    # Only the loader's cache leads to a library outside the default directories.
+    ldd "$1" | grep -o '/[^ ]*' | xargs cp --parents --dereference --target-directory "$work/initramfs" /etc/ld.so.cache
 }
 
 boot() {
