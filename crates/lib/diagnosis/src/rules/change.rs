@@ -159,6 +159,7 @@ fn is_relevant(
             field.starts_with("spec.")
                 && field != "spec.replicas"
                 && !field.ends_with("/restartedAt")
+                && can_cause(&finding.reason, field)
         }),
         // No change of a Node stops its agent or fills its disk.
         ChangeKind::Updated if HOST_REASONS.contains(&&*finding.reason) => false,
@@ -170,6 +171,22 @@ fn is_relevant(
             !is_missing() && change.fields.iter().any(|field| can_break(object, field))
         }
     }
+}
+
+/// Returns whether a field of a workload can cause a finding. A mistake in a pod template outlasts
+/// the changes of its other fields, although each of them replaces the failing pods.
+fn can_cause(reason: &str, field: &str) -> bool {
+    let causes: &[&str] = match reason {
+        "CommandMalformed" => &[".command", ".args", ".image"],
+        "RunAsRoot" => &[".securityContext", ".image"],
+        "VariableNotExpanded" | "VariableOverridden" => &[".env", ".command", ".args"],
+        "SubPathNotFound" | "VolumeNotMounted" => &[".volume"],
+        _ => return true,
+    };
+
+    let last_segment = field.rsplit('.').next().unwrap_or(field);
+    let is_whole_container = last_segment.to_lowercase().contains("containers");
+    is_whole_container || causes.iter().any(|cause| field.contains(cause))
 }
 
 /// Returns whether the cluster acts on a field. Most labels and annotations only describe an object.

@@ -667,6 +667,30 @@ fn wrong_port_is_the_fault_of_the_ingress_and_not_of_its_labels() {
 }
 
 #[test]
+fn mistake_in_a_template_is_not_blamed_on_its_other_fields() {
+    for (field, is_blamed) in [
+        ("spec.template.spec.containers[c].command", true),
+        ("spec.template.spec.containers[c]", true),
+        ("spec.template.spec.initContainers", true),
+        ("spec.template.spec.containers[c].env[MODE]", false),
+        ("spec.template.spec.tolerations", false),
+    ] {
+        let mut cluster = FakeCluster { updated_field: Some(field), ..FakeCluster::with_node() };
+        cluster.updated = Some(cluster.add("StatefulSet.apps/shop/web", json!({})));
+
+        let mut pod = crashed_pod();
+        pod["metadata"] = owned_by("apps/v1", "StatefulSet", "web");
+        pod["spec"]["containers"][0]["command"] = json!(["sh", "-c", "sleep", "60"]);
+        let pod = cluster.add("Pod/shop/web-0", pod);
+
+        let findings = diagnosis::diagnose(&cluster, &pod, NOW).result.findings;
+        let finding = findings.iter().find(|finding| finding.reason == "CommandMalformed");
+        let fixes = format!("{:?}", finding.unwrap().fixes);
+        assert_eq!(fixes.contains("ironclad undo"), is_blamed, "{field}");
+    }
+}
+
+#[test]
 fn errors_right_after_a_host_falls_silent_are_its_problem() {
     for (age, is_effect) in [(15, false), (40, true), (100, false)] {
         let build = || FakeCluster {
