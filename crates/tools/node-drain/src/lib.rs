@@ -72,7 +72,7 @@ pub enum DrainError {
     #[error(transparent)]
     Api(#[from] client::Error),
     /// Some pods need an option that was not set. No pod was evicted.
-    #[error("cannot drain node {node}:\n  {}", .reasons.join("\n  "))]
+    #[error("cannot drain node {node}, which stays cordoned:\n  {}", .reasons.join("\n  "))]
     ProtectedPods {
         /// The node's name.
         node: String,
