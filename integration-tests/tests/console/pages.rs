@@ -340,6 +340,10 @@ async fn edit_is_a_dry_run_until_saved(session: &Session) -> anyhow::Result<()> 
     session.preview_edit("color: green", "color: black").await?;
     browser.click("#action [data-close]").await?;
     browser.client.dismiss_alert().await?;
+    for _ in 0..3 {
+        browser.press(ESCAPE).await?;
+        browser.client.dismiss_alert().await?;
+    }
     browser.sees(".diff ins", "black").await?;
     browser.click("#action [data-close]").await?;
     Ok(browser.client.accept_alert().await?)

@@ -89,8 +89,15 @@ form.addEventListener("submit", (event) => {
 on("input", "#action [name=yaml]", () => (hasUnsavedEdits = true));
 addEventListener("beforeunload", (event) => hasUnsavedEdits && event.preventDefault());
 
-dialog.addEventListener("cancel", (event) => {
-  if (hasUnsavedEdits && !confirm("Discard your changes?")) event.preventDefault();
+const mayClose = () => !hasUnsavedEdits || confirm("Discard your changes?");
+dialog.addEventListener("cancel", (event) => mayClose() || event.preventDefault());
+
+// A browser lets a page reject only one "cancel" in a row, so Escape must not cause one.
+document.addEventListener("keydown", (event) => {
+  if (event.key !== "Escape" || event.defaultPrevented || !hasUnsavedEdits) return;
+
+  event.preventDefault();
+  if (mayClose()) dialog.close();
 });
 
 // Closing stops a drain or a shell, and removes revealed Secret values from the page. The "close"
