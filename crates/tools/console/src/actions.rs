@@ -37,6 +37,9 @@ use crate::widgets::copy_button;
 pub(crate) use button::ActionButton;
 pub(crate) use create::template;
 
+/// How often an edit is repeated after a conflict.
+const MAX_RETRIES: u32 = 5;
+
 pub(crate) const RELEASES: &str = "composereleases.ironclad.io";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -157,7 +160,7 @@ enum Step {
     Confirm,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 pub(crate) struct ActionRequest {
     action: Action,
     step: Step,
@@ -171,7 +174,7 @@ pub(crate) struct ActionRequest {
 }
 
 /// The fields of all dialogs. A checkbox is present only if it is checked.
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 struct Form {
     replicas: String,
@@ -304,7 +307,15 @@ impl ActionContext<'_> {
 
 /// Runs one step of an action.
 pub(crate) async fn handle(cluster: &Arc<ClusterSession>, request: ActionRequest) -> Reply {
-    run_step(cluster, request).await.unwrap_or_else(|error| Reply::Error(error.to_string()))
+    // A controller may write between an edit's read and its update. The next attempt compares anew.
+    let mut retries =
+        if matches!(request.action, Action::Edit | Action::Fix) { MAX_RETRIES } else { 0 };
+    loop {
+        match run_step(cluster, request.clone()).await {
+            Err(ActionError::Api(error)) if error.is_conflict() && retries > 0 => retries -= 1,
+            result => return result.unwrap_or_else(|error| Reply::Error(error.to_string())),
+        }
+    }
 }
 
 async fn run_step(
