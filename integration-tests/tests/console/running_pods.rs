@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use integration_tests::host;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use testkit::wait::{eventually, eventually_within};
 use wire::apiserver::UsageHistoryRequest;
 use wire::apiserver::node_client::NodeClient;
 
+use super::ConsoleProcess;
 use super::browser::{ENTER, SHIFT, TAB};
 use super::session::{CONFIRM, Session};
 
@@ -36,6 +39,7 @@ pub(super) async fn run(session: &Session) -> anyhow::Result<()> {
     session.cli("wait --for=condition=Ready pod/shell --timeout 120s")?;
 
     shell_runs_commands_and_exits_with_its_dialog(session).await?;
+    shell_exits_with_the_console(session).await?;
     service_port_is_forwarded_until_stopped(session).await?;
     fix_shows_its_diff_first(session).await?;
     fix_changes_an_init_container(session).await?;
@@ -55,8 +59,7 @@ async fn shell_runs_commands_and_exits_with_its_dialog(session: &Session) -> any
     browser.press(&format!("seq 100000; printf '\\e[38;2;1;2;3m%s' $((6*7))x{ENTER}")).await?;
     browser.sees(".xterm-rows span[style*='rgb(1, 2, 3)']", "42x").await?;
 
-    let shell_is_running = || session.cli("exec shell -- busybox pidof sh").is_ok();
-    ensure!(shell_is_running());
+    ensure!(shell_is_running(session));
 
     // Neither Ctrl-C nor Ctrl-D would end this.
     browser.press(&format!("trap '' INT; echo $((6*8))x; sleep 1000{ENTER}")).await?;
@@ -64,8 +67,31 @@ async fn shell_runs_commands_and_exits_with_its_dialog(session: &Session) -> any
     browser.press(&format!("{SHIFT}{TAB}")).await?;
     browser.sees("[data-close]:focus", "Close").await?;
     browser.press(ENTER).await?;
+    wait_until_the_shell_exits(session).await
+}
+
+async fn shell_exits_with_the_console(session: &Session) -> anyhow::Result<()> {
+    let browser = &session.browser;
+    let first_console = browser.client.current_url().await?;
+    let mut console = ConsoleProcess::start(&session.cluster.dir().join("admin.kubeconfig"))?;
+    browser.open(&console.next_link()?).await?;
+    browser.open("/resources/pods/shell?namespace=default").await?;
+    browser.click("[data-action=shell]").await?;
+    browser.sees(".xterm-rows", "/ #").await?;
+
+    kill(Pid::from_raw(console.child.id().try_into()?), Signal::SIGINT)?;
+    ensure!(console.child.wait()?.success());
+    wait_until_the_shell_exits(session).await?;
+    browser.open(first_console.as_str()).await
+}
+
+fn shell_is_running(session: &Session) -> bool {
+    session.cli("exec shell -- busybox pidof sh").is_ok()
+}
+
+async fn wait_until_the_shell_exits(session: &Session) -> anyhow::Result<()> {
     eventually("the shell exits", async || {
-        ensure!(!shell_is_running());
+        ensure!(!shell_is_running(session));
         Ok(())
     })
     .await
@@ -131,9 +157,14 @@ async fn filter_and_download_cover_the_whole_log(session: &Session) -> anyhow::R
     browser.open("/resources/pods/shell?namespace=default&tab=logs").await?;
     browser.counts("#log > div", "", 200).await?;
     browser.click("[href*='lines=']").await?;
-    browser.sees("#log", "needle").await?;
+    browser.counts("#log > div", "", 301).await?;
+    let line_in_view = "const { x, y, height } = document.querySelector('#log').getBoundingClientRect();
+        return Number(document.elementFromPoint(x + 40, y + height / 2).closest('div').lastChild.data)";
+    let line = browser.run(line_in_view).await?;
+    ensure!(matches!(line.as_u64(), Some(99..=103)), "the view has moved to line {line}");
 
-    browser.open("/resources/pods/shell?namespace=default&tab=logs&q=NEEDLE").await?;
+    // The pod's name has this letter too.
+    browser.open("/resources/pods/shell?namespace=default&tab=logs&q=E").await?;
     browser.counts("#log > div", "", 1).await?;
 
     browser.run("URL.createObjectURL = (blob) => (blob.text().then((text) => (document.querySelector('#log').textContent = text)), 'data:,')").await?;

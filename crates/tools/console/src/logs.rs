@@ -198,7 +198,6 @@ impl LogReader<'_> {
             ..self.source.request()
         };
 
-        let label = self.source.label();
         let mut chunks = self.client.logs(request).await?.into_inner();
         let mut splitter = LineSplitter::default();
         loop {
@@ -209,7 +208,7 @@ impl LogReader<'_> {
                 let time = time.parse().ok();
                 if time > resume_after {
                     self.last_time = time;
-                    if format!("{label} {text}").to_lowercase().contains(filter) {
+                    if text.to_lowercase().contains(filter) {
                         self.send(time, text).await;
                     }
                 }

@@ -9,6 +9,7 @@ use futures::{SinkExt as _, StreamExt as _, stream};
 use serde::Deserialize;
 use tokio::sync::{Semaphore, SetOnce, mpsc};
 use tokio_tungstenite::tungstenite::Message;
+use tokio_util::sync::CancellationToken;
 use wire::apiserver::ExecInput;
 use wire::apiserver::exec_input::{Input, Resize, Start};
 use wire::apiserver::exec_output::Output;
@@ -62,8 +63,14 @@ enum Control {
     Drawn,
 }
 
-/// Authenticates the browser, and runs a shell until it exits or the browser disconnects.
-pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &ClusterSession) {
+/// Authenticates the browser, and runs a shell until it exits, the browser disconnects or
+/// `shutdown` is cancelled.
+pub(crate) async fn serve(
+    mut socket: WebSocket,
+    tokens: &Tokens,
+    cluster: &ClusterSession,
+    shutdown: &CancellationToken,
+) {
     let Some(target) = websocket::authenticate::<Target>(&mut socket, tokens).await else { return };
 
     let (inputs, mut pending) = mpsc::channel(INPUT_QUEUE_SIZE);
@@ -96,6 +103,10 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Clus
             // This fails only if the session has ended, which the other half reports.
             let _ = inputs.send(input).await;
         }
+    };
+
+    let read_and_hang_up = async {
+        shutdown.run_until_cancelled(read_browser).await;
 
         window.close();
         let hung_up = async { hang_up(cluster, &target, *process_id.wait().await).await };
@@ -126,7 +137,7 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Clus
     };
 
     let result = tokio::select! {
-        () = read_browser => return,
+        () = read_and_hang_up => return,
         result = write_browser => result,
     };
     let _ = sink.send(Message::text(describe_end(result))).await;
@@ -137,7 +148,7 @@ fn parse_process_id(output: &[u8]) -> Option<u32> {
     output.split_once("\x1b]7770;")?.1.split_once('\x07')?.0.parse().ok()
 }
 
-/// Ends a shell and its jobs, as a closed terminal does. The runtime would keep them running.
+/// Ends a shell and its command, as a closed terminal does. The runtime would keep them running.
 async fn hang_up(cluster: &ClusterSession, target: &Target, id: u32) -> Result<(), tonic::Status> {
     let start = Input::Start(target.start(&format!("kill -HUP {id}")));
     let mut client = NodeClient::new(cluster.connection.channel.clone());

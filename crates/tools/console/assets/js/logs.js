@@ -16,6 +16,11 @@ const TERMINAL_ESCAPES = /\x1b\[[0-9;?]*[A-Za-z]/g;
 const timeFormat = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
 const hues = new Map();
 
+/** The time of the line that was first before "Show earlier lines". The view returns to it. */
+let anchorTime;
+
+const isAtEnd = (log) => log.scrollHeight - log.scrollTop - log.clientHeight < FOLLOW_MARGIN_PX;
+
 export function clearLog() {
   find("#log")?.replaceChildren();
   find("#log-overflow")?.replaceChildren();
@@ -26,7 +31,7 @@ export function appendLogLines(lines) {
   const log = find("#log");
   if (!log) return;
 
-  const isFollowing = log.scrollHeight - log.scrollTop - log.clientHeight < FOLLOW_MARGIN_PX;
+  const isFollowing = isAtEnd(log);
 
   for (const line of lines) insertInOrder(log, renderLine(line));
 
@@ -35,7 +40,16 @@ export function appendLogLines(lines) {
   }
   for (let count = log.childElementCount; count > MAX_LINES; count--) log.firstChild.remove();
   if (isFollowing) log.scrollTop = log.scrollHeight;
+
+  const anchor = anchorTime && find(`time[title="${anchorTime}"]`, log);
+  if (anchor) {
+    const offset = anchor.getBoundingClientRect().top - log.getBoundingClientRect().top;
+    log.scrollTop += offset - log.clientHeight / 2;
+    if (!isAtEnd(log)) anchorTime = null;
+  }
 }
+
+on("click", "[data-earlier]", () => (anchorTime = find("#log time")?.title));
 
 /** Renders a line. One without a time is an error message from the console. */
 function renderLine({ source, time, text }) {

@@ -88,7 +88,9 @@ fn log_area(frame: &Frame, route: &Route) -> Markup {
                 span #log-overflow data-client-owned {}
             }
             @if !is_filtered && tail < MAX_TAIL_LINES {
-                a.reference href=(route.with("lines", &(tail * 4).to_string())) { "Show earlier lines" }
+                a.reference data-earlier href=(route.with("lines", &(tail * 4).to_string())) {
+                    "Show earlier lines"
+                }
             }
             button type="button" data-download=(serde_json::to_string(&sources).unwrap_or_default()) {
                 "Download"
