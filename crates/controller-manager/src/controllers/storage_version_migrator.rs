@@ -11,7 +11,7 @@ use client::client::Scope;
 use client::plan::Op;
 use client::{Action, Client, Error, Executor, Key, Kind, Patch, Plan, Subresource};
 use daemon::{Backoff, Context};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -25,6 +25,8 @@ pub(super) const GROUP: &str = "storagemigration.k8s.io";
 
 /// Time allowed for all API servers to observe a CRD's new storage version.
 const CRD_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
+/// How long after its creation a migration waits for its resource to be served, as upstream's does.
+const DISCOVERY_TIMEOUT: SignedDuration = SignedDuration::from_mins(1);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -87,6 +89,8 @@ struct CrdVersion {
 #[derive(Debug)]
 enum Progress {
     Started,
+    /// The resource is not served, or cannot be patched. Its CRD may be about to appear.
+    NotServed,
     /// All objects were rewritten. Holds the CRD as it was before the first write, or `None` for a
     /// built-in resource.
     Rewritten(Option<Box<Crd>>),
@@ -106,9 +110,15 @@ pub async fn run(
         loop {
             changed.notified().await;
             let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-            while let Err(error) = migrate_all(&client, &executor, &ctx).await {
-                tracing::info!(%error, "storage version migration failed, will retry");
-                tokio::time::sleep(backoff.delay()).await;
+            loop {
+                match migrate_all(&client, &executor, &ctx).await {
+                    Ok(0) => break,
+                    Ok(_) => {}
+                    Err(error) => {
+                        tracing::info!(%error, "storage version migration failed, will retry")
+                    }
+                }
+                let _ = tokio::time::timeout(backoff.delay(), changed.notified()).await;
             }
         }
     };
@@ -119,14 +129,16 @@ pub async fn run(
     }
 }
 
-/// Runs all unfinished migrations. A failure does not block the others.
-async fn migrate_all(client: &Client, executor: &Executor, ctx: &Context) -> Result<(), Error> {
+/// Runs all unfinished migrations, and returns how many of their resources are not served. A failure
+/// does not block the others.
+async fn migrate_all(client: &Client, executor: &Executor, ctx: &Context) -> Result<usize, Error> {
     let migrations = match client.list_raw(&migration_resource(), &Scope::default()).await {
-        Err(error) if error.is_not_found() => return Ok(()),
+        Err(error) if error.is_not_found() => return Ok(0),
         listed => listed?.0,
     };
 
     let mut failure = None;
+    let mut not_served = 0;
     for object in migrations {
         let migration: Migration = decode(&object)?;
         if is_finished(&migration) {
@@ -137,6 +149,7 @@ async fn migrate_all(client: &Client, executor: &Executor, ctx: &Context) -> Res
             executor.run(reconcile(&migration, &Progress::Started, ctx.clock.now())).await;
         let error = match rewrite_objects(client, &migration.spec.resource).await {
             Ok(progress) => {
+                not_served += usize::from(matches!(progress, Progress::NotServed));
                 executor.run(reconcile(&migration, &progress, ctx.clock.now())).await.error
             }
             Err(error) => Some(error),
@@ -144,7 +157,7 @@ async fn migrate_all(client: &Client, executor: &Executor, ctx: &Context) -> Res
         failure = failure.or(started.error).or(error);
     }
 
-    failure.map_or(Ok(()), Err)
+    failure.map_or(Ok(not_served), Err)
 }
 
 /// Sends an empty patch to each object, serially to limit the load on the cluster.
@@ -162,7 +175,7 @@ async fn rewrite_objects(client: &Client, target: &GroupResource) -> Result<Prog
     tokio::time::sleep(CRD_PROPAGATION_DELAY).await;
 
     let Some(kind) = find_served_resource(client.resources().await?, group, resource) else {
-        return Ok(Progress::Failed("the resource is not served, or cannot be patched".into()));
+        return Ok(Progress::NotServed);
     };
 
     let names_only = Scope { projection: vec!["metadata.name".into()], ..Scope::default() };
@@ -182,7 +195,16 @@ async fn rewrite_objects(client: &Client, target: &GroupResource) -> Result<Prog
 
 /// Plans the status updates for a migration's progress.
 fn reconcile(migration: &Migration, progress: &Progress, now: Timestamp) -> Plan {
+    let created = migration.metadata.creation_timestamp.as_ref();
+    let is_new = created.is_some_and(|created| now.duration_since(created.0) < DISCOVERY_TIMEOUT);
+
     let (kind, reason, message) = match progress {
+        Progress::NotServed if is_new => return Plan::new(),
+        Progress::NotServed => (
+            "Failed",
+            "StorageVersionMigrationFailed",
+            "the resource is not served, or cannot be patched",
+        ),
         Progress::Started => ("Running", "StorageVersionMigrationInProgress", ""),
         Progress::Rewritten(_) => ("Succeeded", "StorageVersionMigrationSucceeded", ""),
         Progress::Failed(why) => ("Failed", "StorageVersionMigrationFailed", why.as_str()),
@@ -314,6 +336,15 @@ mod tests {
         assert_eq!(migrations.len(), 1);
         assert!(has_condition(&migrations[0], "Failed"));
         assert_eq!(migrations[0]["status"]["conditions"][0]["message"], "why");
+    }
+
+    #[test]
+    fn migration_waits_a_minute_for_its_resource() {
+        let created_at = |time: &str| json!({"metadata": {"creationTimestamp": time}});
+        assert!(patches(&created_at("1969-12-31T23:59:01Z"), &Progress::NotServed).is_empty());
+
+        let migrations = patches(&created_at("1969-12-31T23:59:00Z"), &Progress::NotServed);
+        assert!(has_condition(&migrations[0], "Failed"));
     }
 
     proptest::proptest! {
