@@ -307,7 +307,7 @@ impl ActionContext<'_> {
 
 /// Runs one step of an action.
 pub(crate) async fn handle(cluster: &Arc<ClusterSession>, request: ActionRequest) -> Reply {
-    // A controller may write between an edit's read and its update. The next attempt compares anew.
+    // A controller may write between an edit's read and its update. A retry reads the new version.
     let mut retries =
         if matches!(request.action, Action::Edit | Action::Fix) { MAX_RETRIES } else { 0 };
     loop {
