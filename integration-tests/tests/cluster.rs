@@ -1,5 +1,6 @@
 //! Tests of the cluster lifecycle: start, join, install, leave and purge.
 
+pub(crate) mod admin_certificate;
 pub(crate) mod api_vip;
 pub(crate) mod backup;
 pub(crate) mod certificates;

@@ -1,7 +1,6 @@
 //! The host agent on a control-plane host: publishes `cluster-info`, tracks the store's members and
 //! the API servers, applies manifests, schedules backups, and detects expiring certificates.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -22,8 +21,8 @@ use crate::config::Config;
 use crate::node_role;
 use crate::reload::Reload;
 
-/// The interval between checks for a requested renewal and of the wall clock, which may be set or may
-/// jump after a suspend.
+/// The interval between checks for a requested renewal and for due certificates. The wall clock may be
+/// set, or may jump after a suspend.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 const PUBLISH_INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -68,8 +67,7 @@ pub(crate) struct ControlPlaneAgent {
     /// The name of the host's Node, if it has one.
     node_name: Option<String>,
     connections: Connections,
-    /// The period, in Unix seconds, in which none of the certificates is due.
-    usable_period: Range<i64>,
+    certificates: issue::RenewedCertificates,
 }
 
 impl ControlPlaneAgent {
@@ -177,7 +175,7 @@ impl ControlPlaneAgent {
         }
 
         Ok(Self {
-            usable_period: issue::usable_period(&data_dir)?,
+            certificates: issue::RenewedCertificates::new(&data_dir, cluster, host),
             data_dir,
             node_name,
             connections,
@@ -203,7 +201,7 @@ impl ControlPlaneAgent {
         }
 
         let certificates_due = async {
-            while self.usable_period.contains(&ctx.clock.now().as_second())
+            while !self.certificates.is_any_due(ctx.clock.now().as_second())
                 && !issue::is_renewal_requested(&self.data_dir)
             {
                 tokio::time::sleep(RENEWAL_CHECK_INTERVAL).await;

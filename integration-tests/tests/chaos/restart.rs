@@ -11,6 +11,8 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use testkit::wait::eventually;
 
+use crate::cluster::admin_certificate;
+
 pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![
         ("root_node_resumes_rollout_after_a_kill", || host::block_on(resumes_rollout())),
@@ -20,21 +22,12 @@ pub(crate) fn trials() -> Vec<Trial> {
 
 async fn renews_certificates() -> anyhow::Result<()> {
     let cluster = Cluster::new()?;
-
-    // Backdate the certificates so that they are due for renewal in a few seconds.
-    let dir = cluster.dir().join("pki");
-    let age_s = i64::try_from(auth::pki::LEAF_VALIDITY.as_secs())? / 10 * 7;
-    auth::cert_dir::CertDir::open(&dir, jiff::Timestamp::now().as_second() - age_s + 95)?
-        .ensure_component_credentials()?;
-
-    let old = std::fs::read(dir.join("admin.crt"))?;
     cluster.up()?;
+    let old = admin_certificate::make_due(&cluster)?;
 
     let renewed = async || {
-        ensure!(
-            cluster.log()?.contains("certificates are due")
-                && std::fs::read(dir.join("admin.crt"))? != old
-        );
+        ensure!(cluster.log()?.contains("certificates are due"), "{}", cluster.log()?);
+        ensure!(admin_certificate::read(&cluster)? != old);
         Ok(cluster.client()?.list::<Pod>(&client::client::Scope::default()).await?)
     };
 

@@ -11,6 +11,8 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use testkit::wait::eventually;
 
+use super::admin_certificate;
+
 pub(crate) fn trials() -> Vec<Trial> {
     let mut trials = host::trials_unless_missing(
         &host::missing_among(&["root"]),
@@ -274,31 +276,21 @@ fn old_backup_is_rejected() -> anyhow::Result<()> {
 
 /// A package upgrade replaces the binary, and then the cluster restarts to renew its certificates.
 fn restart_survives_replaced_binary() -> anyhow::Result<()> {
-    /// Certificates are backdated by five minutes, and are due after 70% of their whole validity.
-    const BACKDATING_SECONDS: i64 = 90;
-    const DUE_IN_SECONDS: i64 = 8;
-
     let scratch = tempfile::tempdir()?;
     let binary = scratch.path().join("ironclad");
     fs::copy(binary_path("ironclad")?, &binary)?;
 
     let cluster = Cluster::new()?;
-    let pki = cluster.dir().join("pki");
-    let age_when_due =
-        i64::try_from(auth::pki::LEAF_VALIDITY.as_secs())? / 10 * 7 - BACKDATING_SECONDS;
-    let issued = jiff::Timestamp::now().as_second() - age_when_due + DUE_IN_SECONDS;
-    auth::cert_dir::CertDir::open(&pki, issued)?.ensure_component_credentials()?;
-    let old_certificate = fs::read(pki.join("admin.crt"))?;
-
     let dir = cluster.dir().to_string_lossy();
     let up =
         ["up", "--detach", "--api-only", "--api-listen", &cluster.address(), "--data-dir", &dir];
     host::output(&binary.to_string_lossy(), &up)?;
     fs::remove_file(&binary)?;
     fs::write(&binary, "not the running version")?;
+    let old_certificate = admin_certificate::make_due(&cluster)?;
 
     host::block_on(eventually("the cluster serves with renewed certificates", async || {
-        ensure!(fs::read(pki.join("admin.crt"))? != old_certificate, "{}", cluster.log()?);
+        ensure!(admin_certificate::read(&cluster)? != old_certificate, "{}", cluster.log()?);
         cluster.run_cli(&["get", "namespaces"]).map(drop)
     }))
 }

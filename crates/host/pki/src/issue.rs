@@ -1,9 +1,9 @@
 //! Issues the certificates that a control-plane host's daemons start with.
 
 use std::net::IpAddr;
-use std::ops::Range;
+use std::path::PathBuf;
 
-use auth::cert_dir::{API_HOSTS, COMPONENTS, CertDir, read_pair, write_file};
+use auth::cert_dir::{API_HOSTS, COMPONENTS, CertDir, read_pair, usable_period, write_file};
 use auth::node_component::CONTROL_PLANE_CREDENTIAL_ID;
 use auth::pki::Subject;
 use host::address;
@@ -105,18 +105,36 @@ fn configured_api_subject(cluster: &ClusterSection, host: &HostFacts) -> Subject
         .serving(&cluster.tls_san)
 }
 
-/// Returns the period, in Unix seconds, in which none of the host's certificates is due.
-///
-/// # Errors
-/// If a CA is missing or invalid.
-pub fn usable_period(data_dir: &DataDir) -> anyhow::Result<Range<i64>> {
-    let cluster = open_pki(&data_dir.pki())?.usable_period();
-    if !data_dir.store_pki().join("ca.key").exists() {
-        return Ok(cluster);
+/// The files of the certificates that [`ensure_certificates`] renews. The directories may hold others,
+/// such as those of a node that the host no longer runs.
+pub struct RenewedCertificates(Vec<PathBuf>);
+
+impl RenewedCertificates {
+    /// Lists them for a control-plane host.
+    #[must_use]
+    pub fn new(data_dir: &DataDir, cluster: &ClusterSection, host: &HostFacts) -> Self {
+        let path = |dir: PathBuf, name: &str| dir.join(format!("{name}.crt"));
+
+        let mut names = COMPONENTS.map(|(file, ..)| file).to_vec();
+        names.push(API_CERT);
+        if host.has_node {
+            names.extend([NODE_CERT, SERVING_CERT]);
+        }
+
+        let mut files: Vec<_> = names.iter().map(|name| path(data_dir.pki(), name)).collect();
+        if cluster.store_endpoints.is_empty() {
+            files.push(path(data_dir.store_pki(), members::CERTIFICATE));
+        }
+        Self(files)
     }
 
-    let store = open_pki(&data_dir.store_pki())?.usable_period();
-    Ok(cluster.start.max(store.start)..cluster.end.min(store.end))
+    /// Returns whether one of them is due at `now`, in Unix seconds, or not yet valid. It reads the
+    /// files, because time passes and the clock may be set between their issue and the daemons' start.
+    #[must_use]
+    pub fn is_any_due(&self, now: i64) -> bool {
+        let certificates = self.0.iter().filter_map(|file| std::fs::read_to_string(file).ok());
+        certificates.filter_map(|cert| usable_period(&cert)).any(|period| !period.contains(&now))
+    }
 }
 
 /// Returns whether `ironclad certificate rotate` waits for new certificates.

@@ -203,19 +203,6 @@ impl CertDir {
             && (subject.hosts.is_empty() || pair.cert.ends_with(&self.chain))
     }
 
-    /// Returns the period, in Unix seconds, in which none of the directory's current certificates
-    /// needs renewal. The clock leaves it by advancing, or by being set back.
-    #[must_use]
-    pub fn usable_period(&self) -> Range<i64> {
-        let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let periods =
-            files.filter_map(|file| usable_period(&fs::read_to_string(file.path()).ok()?));
-
-        periods
-            .filter(|period| period.contains(&self.now))
-            .fold(i64::MIN..i64::MAX, |all, one| all.start.max(one.start)..all.end.min(one.end))
-    }
-
     /// Ensures that the certificates of all `COMPONENTS` and the service account signing key exist.
     ///
     /// # Errors
@@ -469,8 +456,9 @@ mod tests {
             let ca_validity = validity_period(second.ca()).unwrap();
             assert!(ca_validity.contains(NOW) && ca_validity.contains(wrong_time), "{wrong_time}");
             assert!(validity_period(&renewed.cert).unwrap().contains(NOW), "{wrong_time}");
-            assert!(second.usable_period().contains(&NOW));
-            assert!(!second.usable_period().contains(&(NOW - 3600)));
+
+            let period = usable_period(&renewed.cert).unwrap();
+            assert!(period.contains(&NOW) && !period.contains(&(NOW - 3600)), "{wrong_time}");
 
             let fingerprint = |pki: &CertDir| crate::pubkey_pin::fingerprint(pki.ca()).unwrap();
             assert_eq!(fingerprint(&first), fingerprint(&second));
