@@ -35,8 +35,8 @@ pub fn parse(text: &str) -> Result<Vec<ManifestObject>> {
         // Two objects without a `---` between them would otherwise count as the second alone.
         if let Some(duplicates) = decoded.strict_errors.first() {
             return Err(ApiError::BadRequest(format!(
-                "line {line}: the document has duplicate keys. If it holds several objects, \
-                 separate them with '---'. {duplicates}"
+                "{duplicates}\nIf the document that starts at line {line} holds several objects, \
+                 separate them with '---'."
             )));
         }
 
@@ -110,7 +110,8 @@ mod tests {
         for (text, expected) in [
             ("a: 1\nb: c: d\n", " at line 2 "),
             ("# first\na: 1\n---\n\n--- # third\nb: 2\nc: d: e\n", " at line 7 "),
-            ("a: 1\n---\nkind: A\nkind: B\n", "line 2: the document has duplicate keys"),
+            ("a: 1\n---\nkind: A\nkind: B\n", "line 4: key \"kind\" already set in map\nIf"),
+            ("a: 1\n---\nkind: A\nkind: B\n", "the document that starts at line 2 "),
         ] {
             let message = parse(text).unwrap_err().message();
             assert!(message.contains(expected), "{text:?}: {message}");
