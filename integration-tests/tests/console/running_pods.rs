@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use integration_tests::host;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use testkit::wait::{eventually, eventually_within};
 use wire::apiserver::UsageHistoryRequest;
 use wire::apiserver::node_client::NodeClient;
@@ -39,7 +37,7 @@ pub(super) async fn run(session: &Session) -> anyhow::Result<()> {
     session.cli("wait --for=condition=Ready pod/shell --timeout 120s")?;
 
     shell_runs_commands_and_exits_with_its_dialog(session).await?;
-    shell_exits_with_the_console(session).await?;
+    shell_exits_when_the_console_is_killed(session).await?;
     service_port_is_forwarded_until_stopped(session).await?;
     fix_shows_its_diff_first(session).await?;
     fix_changes_an_init_container(session).await?;
@@ -70,7 +68,7 @@ async fn shell_runs_commands_and_exits_with_its_dialog(session: &Session) -> any
     wait_until_the_shell_exits(session).await
 }
 
-async fn shell_exits_with_the_console(session: &Session) -> anyhow::Result<()> {
+async fn shell_exits_when_the_console_is_killed(session: &Session) -> anyhow::Result<()> {
     let browser = &session.browser;
     let first_console = browser.client.current_url().await?;
     let mut console = ConsoleProcess::start(&session.cluster.dir().join("admin.kubeconfig"))?;
@@ -78,9 +76,14 @@ async fn shell_exits_with_the_console(session: &Session) -> anyhow::Result<()> {
     browser.open("/resources/pods/shell?namespace=default").await?;
     browser.click("[data-action=shell]").await?;
     browser.sees(".xterm-rows", "/ #").await?;
+    eventually("the watchdog runs", async || {
+        let ids = session.cli("exec shell -- busybox pidof sh")?;
+        ensure!(ids.split_whitespace().count() == 2, "{ids}");
+        Ok(())
+    })
+    .await?;
 
-    kill(Pid::from_raw(console.child.id().try_into()?), Signal::SIGINT)?;
-    ensure!(console.child.wait()?.success());
+    console.child.kill()?;
     wait_until_the_shell_exits(session).await?;
     browser.open(first_console.as_str()).await
 }

@@ -20,7 +20,6 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{ClusterSession, Connection};
 use crate::route::{Page, Route};
@@ -30,7 +29,7 @@ use crate::{actions, assets, live, logs, search, shell, websocket};
 const SHELL_PATH: &str = "/api/shell";
 
 const MAX_HTTP_CONNECTIONS: usize = 256;
-const MAX_WEBSOCKETS: u8 = 128;
+const MAX_WEBSOCKETS: usize = 128;
 
 /// Maximum size of an action request, which may contain an object as YAML.
 const MAX_ACTION_BYTES: usize = 8 << 20;
@@ -58,8 +57,6 @@ struct ServerState {
     tokens: Tokens,
     tasks: Tasks,
     websocket_slots: Arc<Semaphore>,
-    /// Closes all WebSockets.
-    shutdown: CancellationToken,
 }
 
 impl Console {
@@ -77,8 +74,7 @@ impl Console {
             cluster: ClusterSession::connect(connection, &tasks).await,
             tokens: Tokens::generate(),
             tasks,
-            websocket_slots: Arc::new(Semaphore::new(MAX_WEBSOCKETS.into())),
-            shutdown: CancellationToken::new(),
+            websocket_slots: Arc::new(Semaphore::new(MAX_WEBSOCKETS)),
         };
         Ok(Self { listener, address, state: Arc::new(state) })
     }
@@ -98,7 +94,7 @@ impl Console {
     }
 
     /// Accepts connections until the future is dropped.
-    pub async fn serve(&mut self) {
+    pub async fn serve(mut self) {
         let service = TowerToHyperService::new(router(&self.state));
         let slots = Arc::new(Semaphore::new(MAX_HTTP_CONNECTIONS));
 
@@ -121,12 +117,6 @@ impl Console {
                 drop(slot);
             });
         }
-    }
-
-    /// Closes the WebSockets, and waits until their shells have been ended.
-    pub async fn shut_down(self) {
-        self.state.shutdown.cancel();
-        let _all_slots = self.state.websocket_slots.acquire_many(MAX_WEBSOCKETS.into()).await;
     }
 }
 
@@ -212,12 +202,9 @@ async fn open_websocket(State(state): State<Arc<ServerState>>, request: Request)
 
     state.tasks.clone().spawn(async move {
         let is_shell = request.uri().path() == SHELL_PATH;
-        let ServerState { tokens, cluster, shutdown, .. } = &*state;
         match websocket::upgrade(request).await {
-            Some(socket) if is_shell => shell::serve(socket, tokens, cluster, shutdown).await,
-            Some(socket) => {
-                shutdown.run_until_cancelled(live::serve(socket, tokens, cluster)).await;
-            }
+            Some(socket) if is_shell => shell::serve(socket, &state.tokens, &state.cluster).await,
+            Some(socket) => live::serve(socket, &state.tokens, &state.cluster).await,
             None => {}
         }
         drop(slot);

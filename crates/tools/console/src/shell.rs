@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use futures::{SinkExt as _, StreamExt as _, stream};
+use futures::{FutureExt as _, SinkExt as _, StreamExt as _, stream};
 use serde::Deserialize;
 use tokio::sync::{Semaphore, SetOnce, mpsc};
 use tokio_tungstenite::tungstenite::Message;
@@ -27,6 +27,7 @@ const START_SHELL: &str = r"printf '\033]7770;%s\007' $$; export TERM=xterm-256c
 /// flow control, so a flood would otherwise exhaust its memory.
 const MAX_UNDRAWN_MESSAGES: usize = 16;
 
+/// How long the session of a closed dialog waits for the watchdog, which may not have started yet.
 const HANG_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 const INPUT_QUEUE_SIZE: usize = 16;
@@ -63,14 +64,8 @@ enum Control {
     Drawn,
 }
 
-/// Authenticates the browser, and runs a shell until it exits, the browser disconnects or
-/// `shutdown` is cancelled.
-pub(crate) async fn serve(
-    mut socket: WebSocket,
-    tokens: &Tokens,
-    cluster: &ClusterSession,
-    shutdown: &CancellationToken,
-) {
+/// Authenticates the browser, and runs a shell until it exits or the browser disconnects.
+pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &ClusterSession) {
     let Some(target) = websocket::authenticate::<Target>(&mut socket, tokens).await else { return };
 
     let (inputs, mut pending) = mpsc::channel(INPUT_QUEUE_SIZE);
@@ -105,14 +100,22 @@ pub(crate) async fn serve(
         }
     };
 
-    let read_and_hang_up = async {
-        shutdown.run_until_cancelled(read_browser).await;
+    let ended = CancellationToken::new();
+    let _end_on_return = ended.drop_guard_ref();
 
+    let read_and_end = async {
+        read_browser.await;
         window.close();
-        let hung_up = async { hang_up(cluster, &target, *process_id.wait().await).await };
-        if let Ok(Err(error)) = tokio::time::timeout(HANG_UP_TIMEOUT, hung_up).await {
-            tracing::debug!(%error, "failed to end a shell");
+        ended.cancel();
+        tokio::time::sleep(HANG_UP_TIMEOUT).await;
+    };
+
+    let watchdog = async {
+        let id = *process_id.wait().await;
+        if let Err(error) = run_watchdog(cluster, &target, id, ended.clone()).await {
+            tracing::debug!(%error, "lost the watchdog of a shell");
         }
+        ended.cancelled().await;
     };
 
     let write_browser = async {
@@ -137,7 +140,8 @@ pub(crate) async fn serve(
     };
 
     let result = tokio::select! {
-        () = read_and_hang_up => return,
+        () = read_and_end => return,
+        () = watchdog => return,
         result = write_browser => result,
     };
     let _ = sink.send(Message::text(describe_end(result))).await;
@@ -148,11 +152,24 @@ fn parse_process_id(output: &[u8]) -> Option<u32> {
     output.split_once("\x1b]7770;")?.1.split_once('\x07')?.0.parse().ok()
 }
 
-/// Ends a shell and its command, as a closed terminal does. The runtime would keep them running.
-async fn hang_up(cluster: &ClusterSession, target: &Target, id: u32) -> Result<(), tonic::Status> {
-    let start = Input::Start(target.start(&format!("kill -HUP {id}")));
+/// Runs a second process in the container, which sends SIGHUP to the shell `id` once `ended` is
+/// cancelled or the connection is lost.
+///
+/// When a client disconnects, the runtime leaves a terminal open, but closes a plain stdin.
+async fn run_watchdog(
+    cluster: &ClusterSession,
+    target: &Target,
+    id: u32,
+    ended: CancellationToken,
+) -> Result<(), tonic::Status> {
+    let start = Start { stdin: true, ..target.start(&format!("read _; kill -HUP {id}")) };
+    let close = ended.cancelled_owned().map(|()| Input::StdinClosed(true));
+    let requests = stream::iter([Input::Start(start)])
+        .chain(stream::once(close))
+        .map(|input| ExecInput { input: Some(input) });
+
     let mut client = NodeClient::new(cluster.connection.channel.clone());
-    let mut outputs = client.exec(stream::iter([ExecInput { input: Some(start) }])).await?;
+    let mut outputs = client.exec(requests).await?;
 
     while outputs.get_mut().message().await?.is_some() {}
     Ok(())

@@ -1,13 +1,12 @@
 //! `ironclad ui`: serves the web console on this host.
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::Write as _;
 use std::process::Stdio;
 
 use anyhow::{Context as _, ensure};
 use console::{Connection, Console};
 use daemon::{Tasks, outln};
 use futures::{Stream, StreamExt as _};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::ClusterFlags;
@@ -45,27 +44,18 @@ pub(crate) fn main(args: &Args, support: &dyn HostSupport) -> anyhow::Result<()>
         let connection = Connection { channel, server: server.clone(), namespace, resources, host };
 
         let tasks = Tasks::new(CancellationToken::new());
-        let mut console = Console::bind(args.port.unwrap_or(0), connection, tasks).await?;
+        let console = Console::bind(args.port.unwrap_or(0), connection, tasks).await?;
         let links = console.sign_in_links(args.target.namespace.as_deref().unwrap_or_default());
         outln!("Serving the console for {server}. Press Ctrl-C to stop.");
 
         tokio::select! {
             biased;
             () = daemon::wait_for_shutdown_signal() => {}
-            Ok(()) = wait_for_hangup(), if std::io::stdout().is_terminal() => {}
             () = announce_links(args, links) => {}
             () = console.serve() => {}
         }
-
-        console.shut_down().await;
         Ok(())
     })
-}
-
-/// Waits until the terminal is closed. Listening for that would undo the effect of `nohup`.
-async fn wait_for_hangup() -> std::io::Result<()> {
-    signal(SignalKind::hangup())?.recv().await;
-    Ok(())
 }
 
 /// Prints each sign-in link, and opens the first in a browser.
