@@ -340,10 +340,12 @@ async fn edit_is_a_dry_run_until_saved(session: &Session) -> anyhow::Result<()> 
     session.preview_edit("color: green", "color: black").await?;
     browser.click("#action [data-close]").await?;
     browser.client.dismiss_alert().await?;
-    for _ in 0..3 {
-        browser.press(ESCAPE).await?;
-        browser.client.dismiss_alert().await?;
-    }
+
+    // WebDriver cannot release a key while a prompt is open, so a script dismisses these.
+    browser.run("window.prompts = 0; window.ask = confirm; confirm = () => !++prompts").await?;
+    browser.press(&ESCAPE.repeat(3)).await?;
+    ensure!(browser.run("confirm = ask; return prompts").await? == 3);
+
     browser.sees(".diff ins", "black").await?;
     browser.click("#action [data-close]").await?;
     Ok(browser.client.accept_alert().await?)
