@@ -201,10 +201,13 @@ fn admit_pod_certificate_request(attrs: &AdmissionAttributes<'_>, node: &str) ->
 /// A node may write only the status of its own Host, and only if that is a worker's.
 fn admit_host(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     let is_status = attrs.request.subresource == Some(Subresource::Status);
-    let is_worker = attrs.old.is_some_and(|old| old["spec"]["role"].text() != "ControlPlane");
-    if !is_status || !is_worker || target_name(attrs) != node {
+    if !is_status || target_name(attrs) != node {
+        return Err(Denial(format!("node {node:?} can only update the status of its own Host")));
+    }
+    if attrs.old.is_none_or(|old| old["spec"]["role"].text() == "ControlPlane") {
         return Err(Denial(format!(
-            "node {node:?} can only update the status of its own worker Host"
+            "{node:?} is the name of a control-plane host, so a worker with that name cannot report \
+             its status or be upgraded. Join the worker with another --node-name"
         )));
     }
 
