@@ -219,7 +219,7 @@ clean_up() {
 }
 
 trap clean_up EXIT
-ironclad up --detach --no-node --advertise-address 10.83.0.254 --data-dir "$work"
+ironclad up --detach --no-node --node-name control --advertise-address 10.83.0.254 --data-dir "$work"
 export KUBECONFIG=$work/admin.kubeconfig
 read -ra join_flags <<<"$(ironclad token create --data-dir "$work" | sed -n 's/.*join //p')"
 
