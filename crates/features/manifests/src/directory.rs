@@ -183,7 +183,7 @@ mod tests {
             ("{apiVersion: v1, kind: List, items: []}".to_owned(), "has no objects"),
             (format!("{valid}---\nkind: A\n  x: y\n"), "line 6"),
             (format!("{valid}---\nkind: A\n"), "line 4: an object must have"),
-            (format!("{valid}{valid}"), "duplicate keys"),
+            (format!("{valid}{valid}"), "separate them with '---'"),
         ] {
             let dir = tempfile::tempdir().unwrap();
             std::fs::write(dir.path().join("a.yaml"), text).unwrap();
