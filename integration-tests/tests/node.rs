@@ -5,6 +5,7 @@ pub(crate) mod apparmor_selinux;
 pub(crate) mod cgroup2;
 pub(crate) mod containerd_settings;
 pub(crate) mod dra;
+pub(crate) mod exec_orphans;
 pub(crate) mod external_cri_cni;
 pub(crate) mod pods;
 pub(crate) mod pushed_images;
@@ -21,6 +22,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         cgroup2::trials(),
         containerd_settings::trials(),
         dra::trials(),
+        exec_orphans::trials(),
         external_cri_cni::trials(),
         pods::trials(),
         pushed_images::trials(),

@@ -298,7 +298,7 @@ pub async fn local_image_service(
         socket.display()
     );
 
-    let scratch = config.data_dir.join("exec");
+    let scratch = config.data_dir.join(server::EXEC_DIR);
     Ok(server::ImageService::new(Runtime::new(channel), ctx.clone(), scratch))
 }
 

@@ -583,7 +583,7 @@ impl Runtime {
             return ignore_not_found(removed);
         }
 
-        let deleted = containerd::exec::delete_leaked_task(&self.channel, id).await;
+        let deleted = containerd::containers::delete_leaked_task(&self.channel, id).await;
         deleted.map_err(|error| {
             Status::unknown(format!("delete a leaked containerd task: {error:#}"))
         })?;

@@ -9,6 +9,7 @@ pub(crate) mod attach;
 mod blobs;
 mod container_root;
 mod containers;
+pub(crate) mod exec;
 mod exec_overrides;
 mod host_ports;
 pub(crate) mod http_endpoints;
@@ -34,10 +35,8 @@ use nix::sched::{CloneFlags, setns};
 use parking_lot::Mutex;
 use procfs::{Current as _, CurrentSI as _, KernelStats, Meminfo};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use wire::apiserver as pb;
 use wire::apiserver::containers_server::ContainersServer;
@@ -51,7 +50,7 @@ use crate::logs::{LogOptions, LogReader, symlinks};
 use crate::pod::node_info::NodeInfo;
 use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState};
 use crate::prober::manager::ProbeMetrics;
-use crate::runtime::containerd::exec::{ExecCommand, ExecProcess};
+use crate::runtime::containerd::exec::ExecCommand;
 use crate::runtime::{Error, Runtime};
 use crate::stats::{NodeUsage, StatsSample};
 use crate::usage_history::{self, UsageHistory};
@@ -61,14 +60,15 @@ use idle_timeout::{IdleTimeout, MessageStream};
 pub use images::ImageService;
 pub use volumes::VolumeService;
 
+/// The directory, in the agent's data directory, of running execs and uploaded archives.
+pub(crate) const EXEC_DIR: &str = "exec";
+
 /// How often a followed log is polled.
 const FOLLOW_PERIOD: Duration = Duration::from_millis(100);
 
 /// Number of idle polls of a log between checks that its container is still running.
 const POLLS_PER_LIVENESS_CHECK: u32 = 10;
 
-/// How long to keep reading output after an exec process has exited.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 const STREAM_QUEUE_SIZE: usize = 16;
 const CHUNK_BYTES: usize = 32 << 10;
@@ -271,8 +271,9 @@ impl NodeService {
             .map_err(|e| Status::not_found(format!("failed to open the log: {e}")))?;
         let follow = Some(FollowedContainer { pod_uid: uid.to_owned(), id: container.id.clone() });
 
-        let output =
-            self.stream_log(reader, follow).map(|chunk| chunk.map(|chunk| stdout(chunk.data)));
+        let output = self
+            .stream_log(reader, follow)
+            .map(|chunk| chunk.map(|chunk| exec::stdout(chunk.data)));
         Ok(Response::new(Box::pin(output)))
     }
 
@@ -323,16 +324,17 @@ impl NodeService {
         idle: IdleTimeout,
         input: MessageStream<pb::ExecInput>,
     ) -> Result<Response<MessageStream<pb::ExecOutput>>, Status> {
-        let session = session.map_err(|e| Status::internal(format!("{e:#}")))?;
+        let mut session = session.map_err(|e| Status::internal(format!("{e:#}")))?;
         let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);
         let shutdown = self.ctx.shutdown.clone();
 
         self.ctx.tasks.spawn(async move {
             tokio::select! {
-                () = attach::relay(session, input, &tx) => {}
+                () = attach::relay(&mut session, input, &tx) => {}
                 () = tx.closed() => {}
                 () = shutdown.cancelled() => {}
             }
+            session.close().await;
         });
 
         Ok(Response::new(idle.wrap_output(ReceiverStream::new(rx))))
@@ -485,153 +487,6 @@ async fn send_log(
             () = tokio::time::sleep(FOLLOW_PERIOD) => {}
         }
     }
-}
-
-fn stdout(data: Bytes) -> pb::ExecOutput {
-    pb::ExecOutput { output: Some(pb::exec_output::Output::Stdout(data)) }
-}
-
-fn stderr(data: Bytes) -> pb::ExecOutput {
-    pb::ExecOutput { output: Some(pb::exec_output::Output::Stderr(data)) }
-}
-
-/// Copies a pipe into the response until EOF.
-///
-/// Without `wrap` or a client, the output is discarded, so that a full pipe does not block the
-/// command.
-async fn copy_output(
-    pipe: Option<pipe::Receiver>,
-    mut wrap: Option<fn(Bytes) -> pb::ExecOutput>,
-    tx: Sender<pb::ExecOutput>,
-) {
-    let Some(mut pipe) = pipe else { return };
-    let mut buffer = vec![0; CHUNK_BYTES];
-    loop {
-        match pipe.read(&mut buffer).await {
-            Ok(0) => return,
-            Ok(n) => {
-                if let Some(message) = wrap.map(|wrap| wrap(Bytes::copy_from_slice(&buffer[..n])))
-                    && tx.send(Ok(message)).await.is_err()
-                {
-                    wrap = None;
-                }
-            }
-            Err(error) => {
-                tracing::debug!(%error, "failed to read exec output");
-                return;
-            }
-        }
-    }
-}
-
-/// Forwards the client's input and resize messages to an exec process until the input ends.
-/// Cancels `detached` if the client says that it is leaving.
-async fn copy_input(
-    process: &mut ExecProcess,
-    mut input: MessageStream<pb::ExecInput>,
-    start: &pb::exec_input::Start,
-    detached: &CancellationToken,
-) {
-    use pb::exec_input::Input;
-
-    // An error means that the client disconnected.
-    while let Ok(Some(message)) = input.try_next().await {
-        match message.input {
-            Some(Input::Stdin(data)) => {
-                let Some(stdin) = &mut process.stdin else { continue };
-                if let Err(error) = stdin.write_all(&data).await {
-                    tracing::debug!(%error, "failed to write exec input");
-                    process.stdin = None;
-                }
-            }
-            Some(Input::StdinClosed(_)) => close_stdin(process, start).await,
-            Some(Input::Resize(size)) => {
-                // A short-lived command may exit before the first resize arrives.
-                if let Err(error) = process.resize(size.width, size.height).await {
-                    tracing::debug!(%error, "failed to resize terminal");
-                }
-            }
-            Some(Input::Detach(_)) => {
-                detached.cancel();
-                break;
-            }
-            Some(Input::Start(_)) | None => {}
-        }
-    }
-
-    close_stdin(process, start).await;
-}
-
-/// Closes the stdin of an exec process. A terminal stays open, because a hangup would kill the
-/// command.
-async fn close_stdin(process: &mut ExecProcess, start: &pb::exec_input::Start) {
-    if !start.tty
-        && process.stdin.is_some()
-        && let Err(error) = process.close_stdin().await
-    {
-        tracing::debug!(%error, "failed to close exec input");
-    }
-}
-
-/// Streams an exec process until it exits, then sends its exit code.
-///
-/// As with containerd's CRI plugin, the command outlives its client and the node agent.
-async fn run_exec(
-    service: NodeService,
-    mut process: ExecProcess,
-    start: pb::exec_input::Start,
-    input: MessageStream<pb::ExecInput>,
-    detached: CancellationToken,
-    tx: Sender<pb::ExecOutput>,
-) {
-    let tasks = &service.ctx.tasks;
-    let mut copies = [
-        tasks.spawn(copy_output(process.stdout.take(), start.stdout.then_some(stdout), tx.clone())),
-        tasks.spawn(copy_output(process.stderr.take(), start.stderr.then_some(stderr), tx.clone())),
-    ];
-
-    let exit = process.wait_owned();
-    let forward_input = async {
-        copy_input(&mut process, input, &start, &detached).await;
-        std::future::pending().await
-    };
-
-    let code = tokio::select! {
-        code = exit => code,
-        never = forward_input => never,
-        () = service.ctx.shutdown.cancelled() => Err(anyhow::anyhow!("shutting down")),
-    };
-
-    if code.is_ok() {
-        // A surviving child may keep the pipes open, so limit the wait. Time spent waiting for a
-        // slow client does not count.
-        let mut drained = futures::future::join_all(&mut copies);
-        let mut remaining = DRAIN_TIMEOUT;
-        while !remaining.is_zero()
-            && tokio::time::timeout(FOLLOW_PERIOD, &mut drained).await.is_err()
-        {
-            if tx.capacity() > 0 || tx.is_closed() || service.ctx.shutdown.is_cancelled() {
-                remaining = remaining.saturating_sub(FOLLOW_PERIOD);
-            }
-        }
-
-        process.finish().await;
-    } else {
-        close_stdin(&mut process, &start).await;
-        process.abandon();
-    }
-
-    for copy in &copies {
-        copy.abort();
-    }
-
-    let final_message = match code {
-        Ok(code) => Ok(pb::ExecOutput { output: Some(pb::exec_output::Output::ExitCode(code)) }),
-        Err(error) => Err(Status::internal(format!("{error:#}"))),
-    };
-
-    // The client may have disconnected.
-    drop(tx.send(final_message).await);
 }
 
 /// Connects to a port inside the network namespace of process `pid`.
@@ -812,20 +667,11 @@ impl Node for NodeService {
             args: start.command.clone(),
             stdin: start.stdin,
             tty: start.tty,
+            on_disconnect: exec::disconnect_action(&start),
             overrides,
         };
-
-        let id = format!("exec-{:016x}", rand::random::<u64>());
-        let process = ExecProcess::start(self.runtime.channel(), &command, &id, &self.scratch_dir)
-            .await
-            .map_err(|e| Status::internal(format!("{e:#}")))?;
-        let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);
-
-        let detached = CancellationToken::new();
-        let output = ReceiverStream::new(rx).take_until(detached.clone().cancelled_owned());
-
-        self.ctx.tasks.spawn(run_exec(self.clone(), process, start, input, detached, tx));
-        Ok(Response::new(idle.wrap_output(output.boxed())))
+        let output = self.start_exec(command, start, input).await?;
+        Ok(Response::new(idle.wrap_output(output)))
     }
 
     async fn attach(

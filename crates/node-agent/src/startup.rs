@@ -46,7 +46,7 @@ use crate::runtime::Runtime;
 use crate::runtime::containerd::snapshots::Snapshots;
 use crate::runtime::containerd::{cgroup_driver, snapshotter};
 use crate::server::tunnel_targets::TunnelTargets;
-use crate::server::{BlobService, NodeService};
+use crate::server::{BlobService, EXEC_DIR, NodeService, exec};
 use crate::volumes;
 use crate::volumes::csi::registry;
 use crate::volumes::watch_manager::WatchManager;
@@ -73,6 +73,10 @@ pub(crate) async fn start_agent(
     if config.containerd_address.is_none() {
         ctx.tasks.spawn_critical("containerd", embedded_containerd(config).supervise(ctx.clone()));
         daemon::log_rotation::start(embedded_containerd(config).log_file(), ctx);
+    }
+
+    if runtime.is_containerd() {
+        exec::adopt_orphans(&runtime, &config.data_dir.join(EXEC_DIR), ctx);
     }
 
     let pull_settings = puller::PullSettings {
@@ -484,7 +488,7 @@ impl Wiring<'_> {
             self.client,
             self.cache,
             self.ctx.clone(),
-            self.config.data_dir.join("exec"),
+            self.config.data_dir.join(EXEC_DIR),
             NodeInfo::clone(&self.node),
         );
 

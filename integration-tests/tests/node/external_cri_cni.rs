@@ -15,7 +15,9 @@ use testkit::wait::eventually;
 use tokio::net::UnixListener;
 use tonic::transport::Channel;
 use tower::ServiceExt as _;
+use wire::apiserver::exec_input::Start;
 
+use crate::node::exec_orphans::open_session;
 use crate::node::pods::pod;
 
 pub(crate) fn trials() -> Vec<Trial> {
@@ -92,6 +94,7 @@ async fn check_pods(containerd: &EmbeddedContainerd, socket: &Path) -> anyhow::R
     );
 
     let id = container_status(web, "c")["containerID"].as_str().context("no container")?;
+    hang_up_ends_a_command(&cluster, id).await?;
     host::kill(&host::container_processes(id)?)?;
     let restarted = watcher.wait_for("the container restarts", |watcher| {
         watcher.pods("web").pop().filter(|pod| container_status(pod, "c")["restartCount"] == 1)
@@ -101,4 +104,21 @@ async fn check_pods(containerd: &EmbeddedContainerd, socket: &Path) -> anyhow::R
     let restarted = tokio::time::timeout(std::time::Duration::from_secs(20), restarted).await;
     restarted.context("the exit was not detected")??;
     cluster.check_log(&[])
+}
+
+async fn hang_up_ends_a_command(cluster: &Cluster, container_id: &str) -> anyhow::Result<()> {
+    let has_processes = |count: usize| {
+        let processes = host::container_processes(container_id)?;
+        let is_cat = |pid: &&i32| host::command_line(**pid).starts_with("/demo cat");
+        ensure!(processes.iter().filter(is_cat).count() == count, "{processes:?}");
+        Ok(())
+    };
+
+    let command = ["/demo", "cat"].map(str::to_owned).into();
+    let start = Start { command, tty: true, hang_up: true, ..Start::default() };
+    let session = open_session(cluster, "web", start).await?;
+    eventually("the command runs", async || has_processes(1)).await?;
+
+    drop(session);
+    eventually("the command exits", async || has_processes(0)).await
 }

@@ -648,9 +648,12 @@ impl ContainerStarter {
                 edited.map_err(|error| anyhow::anyhow!("CDI device injection failed: {error}"))
             };
 
-            let edited =
-                crate::runtime::containerd::exec::edit_oci_spec(runtime.channel(), &id, change)
-                    .await;
+            let edited = crate::runtime::containerd::containers::edit_oci_spec(
+                runtime.channel(),
+                &id,
+                change,
+            )
+            .await;
             edited.map_err(|error| failed(format!("{error:#}")))?;
         }
 

@@ -1,6 +1,7 @@
 //! Features that need containerd's own API in addition to CRI.
 
 pub mod cgroup_driver;
+pub(crate) mod containers;
 pub(crate) mod events;
 pub mod exec;
 pub mod process;
@@ -8,6 +9,8 @@ pub mod registries;
 pub(crate) mod snapshots;
 pub mod snapshotter;
 mod unit;
+
+use std::time::Duration;
 
 use containerd_client::services::v1::ListImagesRequest;
 use containerd_client::services::v1::images_client::ImagesClient;
@@ -20,6 +23,9 @@ pub const NAMESPACE: &str = "k8s.io";
 /// The pause image that the embedded containerd is configured with. Its tag does not follow the
 /// release, as upstream's does not.
 pub const PAUSE_IMAGE: &str = "docker.io/ironclad/pause:0.1.0";
+
+/// Generous, because an exec starts under its container's CPU limit, which may be 10 millicores.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Builds a request in containerd's `k8s.io` namespace, under `lease` if given.
 pub(crate) fn with_namespace<T>(message: T, lease: Option<&str>) -> Request<T> {

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
 use well_known::annotations::NETWORK_OF;
 
-use super::containerd::exec::get_container;
+use super::containerd::containers::get_container;
 use super::convert::{POD_NAMESPACE, POD_UID};
 use super::{Error, Result, Runtime, cri};
 use crate::pod::options::network_owner_labels;

@@ -42,6 +42,10 @@ const RESIZE_CHANNEL: u8 = 4;
 /// How long the runtime may take to attach a session that it has accepted.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Ctrl-C and Ctrl-D, which stand in for a hang-up, because CRI cannot signal a command.
+const LOG_OUT: &[u8] = b"\x03\x04";
+const LOG_OUT_TIMEOUT: Duration = Duration::from_secs(5);
+
 type Socket = WebSocketStream<TcpStream>;
 type Sink = SplitSink<Socket, Message>;
 
@@ -50,6 +54,8 @@ type Sink = SplitSink<Socket, Message>;
 pub(crate) struct StreamSession {
     outputs: Outputs,
     inputs: Inputs,
+    /// Whether `close` types `LOG_OUT`.
+    logs_out: bool,
 }
 
 #[derive(Debug)]
@@ -116,7 +122,23 @@ impl StreamSession {
         start: &pb::exec_input::Start,
     ) -> anyhow::Result<Self> {
         let Connection { socket, is_v5 } = connect(&runtime.exec_url(id, start).await?).await?;
-        Ok(Self::new(socket, None, SessionKind::Exec { is_v5 }))
+        let session = Self::new(socket, None, SessionKind::Exec { is_v5 });
+        Ok(Self { logs_out: start.hang_up && start.tty, ..session })
+    }
+
+    /// Ends the session, and logs out if the client has asked for a hang-up.
+    pub(crate) async fn close(mut self) {
+        if !self.logs_out {
+            return;
+        }
+
+        // Dropping the socket with unread output would discard the keys.
+        let log_out = async {
+            self.inputs.forward(Input::Stdin(LOG_OUT.into())).await?;
+            while self.outputs.next().await?.is_some() {}
+            anyhow::Ok(())
+        };
+        let _may_have_exited = tokio::time::timeout(LOG_OUT_TIMEOUT, log_out).await;
     }
 
     fn new(output: Socket, input: Option<Socket>, kind: SessionKind) -> Self {
@@ -127,7 +149,8 @@ impl StreamSession {
 
         let (sink, output) = output.split();
         let outputs = Outputs { unread: None, output, is_exec: exec_is_v5.is_some() };
-        Self { outputs, inputs: Inputs { output: sink, input, stdin_once, exec_is_v5 } }
+        let inputs = Inputs { output: sink, input, stdin_once, exec_is_v5 };
+        Self { outputs, inputs, logs_out: false }
     }
 }
 
@@ -236,11 +259,11 @@ async fn wait_until_attached(output: &mut Socket) -> anyhow::Result<Option<Messa
 
 /// Copies input to the container and its output back, until either side ends the session.
 pub(crate) async fn relay(
-    session: StreamSession,
+    session: &mut StreamSession,
     mut input: MessageStream<pb::ExecInput>,
     output_tx: &mpsc::Sender<Result<pb::ExecOutput, Status>>,
 ) {
-    let StreamSession { mut outputs, mut inputs } = session;
+    let StreamSession { outputs, inputs, .. } = session;
 
     // Run both directions concurrently: a process may stop reading until its output is consumed.
     let forward_input = async {

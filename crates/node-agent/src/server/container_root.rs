@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use tonic::Status;
 
 use crate::runtime::Runtime;
-use crate::runtime::containerd::exec::native_pid;
+use crate::runtime::containerd::containers::native_pid;
 
 /// The largest /etc/passwd or /etc/group.
 const MAX_TEXT_BYTES: u64 = 1 << 20;

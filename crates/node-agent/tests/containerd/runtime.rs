@@ -17,7 +17,7 @@ use node_agent::pod::RuntimeState;
 use node_agent::pod::runtime_config::{
     ConfinementProfile, ContainerRunSpec, SandboxSpec, SecuritySettings,
 };
-use node_agent::runtime::containerd::exec::{ExecCommand, ExecProcess};
+use node_agent::runtime::containerd::exec::{DisconnectAction, ExecCommand, ExecProcess};
 use node_agent::runtime::containerd::process::EmbeddedContainerd;
 use node_agent::runtime::{ExecOutput, Runtime, RuntimeEvent};
 use testkit::wait::eventually_within;
@@ -258,11 +258,12 @@ async fn check_exec(runtime: &Runtime, scratch: &Path, id: &str) -> anyhow::Resu
         args: vec!["/demo".into(), "cat".into()],
         stdin: true,
         tty: false,
+        on_disconnect: DisconnectAction::CloseStdin,
         overrides: Default::default(),
     };
 
     let mut process =
-        ExecProcess::start(runtime.channel(), &command, "exec-1", &scratch.join("exec")).await?;
+        ExecProcess::start(runtime.channel(), &command, &scratch.join("exec")).await?;
     let mut stdin = process.stdin.take().context("no stdin")?;
     stdin.write_all(b"through a pipe").await?;
     drop(stdin);
@@ -272,7 +273,7 @@ async fn check_exec(runtime: &Runtime, scratch: &Path, id: &str) -> anyhow::Resu
     let mut stdout = process.stdout.take().context("no stdout")?;
     tokio::time::timeout(Duration::from_secs(5), stdout.read_to_string(&mut output)).await??;
 
-    let code = process.wait_owned().await?;
+    let code = process.wait().await?;
     process.finish().await;
     ensure!(code == 0 && output == "through a pipe", "{code} {output:?}");
     Ok(())

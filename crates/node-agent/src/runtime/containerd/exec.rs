@@ -1,6 +1,7 @@
-//! Exec and OCI spec edits through containerd's native API.
+//! Exec through containerd's native API.
 //!
-//! An exec is an additional process in the container's task, with FIFOs for its standard streams.
+//! An exec is an additional process in the container's task. Its directory holds FIFOs for its
+//! standard streams, and an `ExecRecord`, until containerd has deleted the process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -8,25 +9,31 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use collect_btree::CollectBTree as _;
-use containerd_client::services::v1::containers_client::ContainersClient;
 use containerd_client::services::v1::tasks_client::TasksClient;
 use containerd_client::services::v1::{
-    CloseIoRequest, Container, DeleteProcessRequest, DeleteTaskRequest, ExecProcessRequest,
-    GetContainerRequest, GetRequest, KillRequest, ListContainersRequest, ResizePtyRequest,
-    StartRequest, UpdateContainerRequest, WaitRequest,
+    CloseIoRequest, DeleteProcessRequest, ExecProcessRequest, GetRequest, KillRequest,
+    ResizePtyRequest, StartRequest, WaitRequest,
 };
+use containerd_client::types::v1::Status as ProcessStatus;
 use nix::errno::Errno;
+use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::net::unix::pipe;
 use tonic::transport::Channel;
+use tonic::{Request, Status};
 
-use crate::runtime::containerd::with_namespace;
+use super::containers::get_container;
+use super::{CALL_TIMEOUT, with_namespace};
+use crate::runtime::Error;
 
-/// Generous, because an exec starts under its container's CPU limit, which may be 10 millicores.
-const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-const SIGKILL: u32 = 9;
+/// Starts the ID of an exec, which is also the name of its directory.
+const ID_PREFIX: &str = "exec-";
+const RECORD_FILE: &str = "record.json";
+const STDIN_FIFO: &str = "in";
+const STDOUT_FIFO: &str = "out";
+const STDERR_FIFO: &str = "err";
 
 /// How often [`StdinFifo::connect`] looks for the reader.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -42,8 +49,29 @@ pub struct ExecCommand {
     pub stdin: bool,
     /// Whether to allocate a TTY.
     pub tty: bool,
+    /// What happens to the command when its client is gone.
+    pub on_disconnect: DisconnectAction,
     /// How the command differs from the container's own process.
     pub overrides: ExecOverrides,
+}
+
+/// What happens to a command that is still running when its client is gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DisconnectAction {
+    /// Nothing. This is for a terminal, because closing it would kill the command.
+    Ignore,
+    /// The command reads the end of its input.
+    CloseStdin,
+    /// The command gets SIGHUP, and its input or terminal is closed.
+    HangUp,
+}
+
+/// What the next node agent needs in order to adopt an exec.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ExecRecord {
+    container_id: String,
+    on_disconnect: DisconnectAction,
 }
 
 /// What an exec does not inherit from its container.
@@ -58,7 +86,7 @@ pub struct ExecOverrides {
 }
 
 /// The `user` of an OCI process.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ExecUser {
     /// The user ID.
@@ -102,11 +130,12 @@ impl StdinFifo {
     }
 }
 
-/// A running exec process. End it with `ExecProcess::finish` or `ExecProcess::abandon`.
+/// A running exec process. `finish` and `reap` remove it. If it is dropped instead, it keeps running,
+/// and the next node agent adopts it.
 #[derive(Debug)]
 pub struct ExecProcess {
-    channel: Channel,
-    container: String,
+    tasks: TasksClient<Channel>,
+    record: ExecRecord,
     exec_id: String,
     dir: PathBuf,
     /// The process's stdin. Use `ExecProcess::close_stdin` to close it.
@@ -118,64 +147,24 @@ pub struct ExecProcess {
 }
 
 impl ExecProcess {
-    /// Starts a command. `id` must be unique on this node, and `dir` holds the FIFOs.
+    /// Starts a command, with its directory in `parent`.
     ///
     /// # Errors
     /// If the container is not running or the command cannot be started.
     pub async fn start(
         channel: &Channel,
         command: &ExecCommand,
-        id: &str,
-        dir: &Path,
+        parent: &Path,
     ) -> anyhow::Result<Self> {
         let spec = exec_spec(channel, command).await?;
-        let dir = dir.join(id);
-        std::fs::create_dir_all(&dir).context("cannot create the FIFO directory")?;
-
-        let fifo = |name: &str, needed: bool| -> anyhow::Result<String> {
-            if !needed {
-                return Ok(String::new());
-            }
-
-            let path = dir.join(name);
-            nix::unistd::mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR)
-                .context("cannot create a FIFO")?;
-            Ok(path.to_string_lossy().into_owned())
-        };
-
-        let stdin = fifo("in", command.stdin)?;
-        let stdout = fifo("out", true)?;
-        let stderr = fifo("err", !command.tty)?;
-        let reader = |path: &str| pipe::OpenOptions::new().open_receiver(path);
-
-        let mut process = Self {
-            channel: channel.clone(),
-            container: command.container.clone(),
-            exec_id: id.to_owned(),
-            dir: dir.clone(),
-            stdin: None,
-            stdout: Some(reader(&stdout).context("cannot open output")?),
-            stderr: None,
-        };
-
-        if !command.tty {
-            process.stderr = Some(reader(&stderr).context("cannot open error output")?);
-        }
-
-        let stdin_fifo = command.stdin.then(|| StdinFifo::open(Path::new(&stdin)));
-        let stdin_fifo = stdin_fifo.transpose().context("cannot open input")?;
-
-        let request = ExecProcessRequest {
+        let exec_id = format!("{ID_PREFIX}{:016x}", rand::random::<u64>());
+        let record = ExecRecord {
             container_id: command.container.clone(),
-            stdin,
-            stdout,
-            stderr,
-            terminal: command.tty,
-            spec: Some(spec),
-            exec_id: id.to_owned(),
+            on_disconnect: command.on_disconnect,
         };
 
-        match process.launch(request, stdin_fifo).await {
+        let mut process = Self::new(channel, record, exec_id, parent);
+        match process.launch(command, spec).await {
             Ok(()) => Ok(process),
             Err(error) => {
                 process.finish().await;
@@ -184,28 +173,96 @@ impl ExecProcess {
         }
     }
 
+    /// Returns the execs that an earlier node agent has left in `parent`, with their output open.
+    pub(crate) fn adopt_all(channel: &Channel, parent: &Path) -> Vec<Self> {
+        let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
+        let ids = entries.filter_map(|entry| entry.file_name().into_string().ok());
+
+        let mut adopted = Vec::new();
+        for exec_id in ids.filter(|id| id.starts_with(ID_PREFIX)) {
+            let dir = parent.join(&exec_id);
+            let text = std::fs::read(dir.join(RECORD_FILE)).unwrap_or_default();
+
+            // The record is written before the process starts, and a power cut ends the process.
+            let Ok(record) = serde_json::from_slice(&text) else {
+                remove_directory(&dir);
+                continue;
+            };
+
+            let mut process = Self::new(channel, record, exec_id, parent);
+            process.stdout = process.open_output(STDOUT_FIFO).ok();
+            process.stderr = process.open_output(STDERR_FIFO).ok();
+            adopted.push(process);
+        }
+        adopted
+    }
+
+    fn new(channel: &Channel, record: ExecRecord, exec_id: String, parent: &Path) -> Self {
+        Self {
+            tasks: TasksClient::new(channel.clone()),
+            record,
+            dir: parent.join(&exec_id),
+            exec_id,
+            stdin: None,
+            stdout: None,
+            stderr: None,
+        }
+    }
+
+    fn open_output(&self, name: &str) -> io::Result<pipe::Receiver> {
+        pipe::OpenOptions::new().open_receiver(self.dir.join(name))
+    }
+
+    fn create_fifo(&self, name: &str) -> anyhow::Result<String> {
+        let path = self.dir.join(name);
+        nix::unistd::mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR)
+            .context("cannot create a FIFO")?;
+        Ok(path.to_string_lossy().into_owned())
+    }
+
     async fn launch(
         &mut self,
-        request: ExecProcessRequest,
-        stdin_fifo: Option<StdinFifo>,
+        command: &ExecCommand,
+        spec: prost_types::Any,
     ) -> anyhow::Result<()> {
-        let mut tasks = TasksClient::new(self.channel.clone());
-        let call = tasks.exec(with_namespace(request, None));
-        tokio::time::timeout(CALL_TIMEOUT, call)
-            .await
-            .context("containerd request timed out")??;
+        std::fs::create_dir_all(&self.dir).context("cannot create the FIFO directory")?;
+        std::fs::write(self.dir.join(RECORD_FILE), serde_json::to_vec(&self.record)?)
+            .context("cannot record the command")?;
 
-        let container_id = self.container.clone();
-        let exec_id = self.exec_id.clone();
-        let call = tasks.start(with_namespace(StartRequest { container_id, exec_id }, None));
-        tokio::time::timeout(CALL_TIMEOUT, call)
-            .await
-            .context("containerd request timed out")??;
+        let mut request = ExecProcessRequest {
+            container_id: self.container_id(),
+            exec_id: self.exec_id.clone(),
+            stdout: self.create_fifo(STDOUT_FIFO)?,
+            terminal: command.tty,
+            spec: Some(spec),
+            ..ExecProcessRequest::default()
+        };
+        self.stdout = Some(self.open_output(STDOUT_FIFO).context("cannot open output")?);
 
-        if let Some(fifo) = stdin_fifo {
+        if !command.tty {
+            request.stderr = self.create_fifo(STDERR_FIFO)?;
+            self.stderr = Some(self.open_output(STDERR_FIFO).context("cannot open error output")?);
+        }
+
+        let mut stdin = None;
+        if command.stdin {
+            request.stdin = self.create_fifo(STDIN_FIFO)?;
+            stdin = Some(StdinFifo::open(Path::new(&request.stdin)).context("cannot open input")?);
+        }
+
+        self.tasks.exec(with_timeout(request)).await?;
+        let start =
+            StartRequest { container_id: self.container_id(), exec_id: self.exec_id.clone() };
+        self.tasks.start(with_timeout(start)).await?;
+
+        if let Some(fifo) = stdin {
             self.stdin = self.connect_stdin(fifo).await?;
         }
         Ok(())
+    }
+
+    fn container_id(&self) -> String {
+        self.record.container_id.clone()
     }
 
     /// Returns `None` if the process exits first, after which the shim need not open its stdin.
@@ -216,227 +273,136 @@ impl ExecProcess {
                 let connected = connected.context("containerd has not opened the command's input")?;
                 connected.map(Some).context("cannot open input")
             }
-            exit_code = self.wait() => exit_code.map(|_| None),
+            exit_code = self.wait() => Ok(exit_code.map(|_| None)?),
         }
     }
 
-    /// Waits for the process to exit and returns its exit code.
+    /// Waits for the process to exit and returns its exit code. The future does not borrow `self`,
+    /// so that input can be written in the meantime.
     ///
     /// # Errors
     /// If the connection to containerd is lost.
-    pub async fn wait(&self) -> anyhow::Result<i32> {
-        self.wait_owned().await
-    }
-
-    /// Like `wait`, but does not borrow `self`, so that input can be written in the meantime.
-    pub fn wait_owned(&self) -> impl Future<Output = anyhow::Result<i32>> + Send + use<> {
-        let container_id = self.container.clone();
-        let exec_id = self.exec_id.clone();
-        let mut tasks = TasksClient::new(self.channel.clone());
+    pub fn wait(&self) -> impl Future<Output = Result<i32, Status>> + Send + use<> {
+        let request =
+            WaitRequest { container_id: self.container_id(), exec_id: self.exec_id.clone() };
+        let mut tasks = self.tasks.clone();
 
         async move {
-            let request = WaitRequest { container_id, exec_id };
             let reply = tasks.wait(with_namespace(request, None)).await?.into_inner();
             Ok(i32::try_from(reply.exit_status).unwrap_or(-1))
         }
     }
 
-    /// Closes the process's stdin.
+    /// Closes the process's stdin, or its terminal.
     ///
     /// # Errors
     /// If containerd returns an error.
-    pub async fn close_stdin(&mut self) -> anyhow::Result<()> {
+    pub async fn close_stdin(&mut self) -> Result<(), Status> {
         self.stdin = None;
-        let container_id = self.container.clone();
         let exec_id = self.exec_id.clone();
-        let mut tasks = TasksClient::new(self.channel.clone());
-        let request = CloseIoRequest { container_id, exec_id, stdin: true };
-        let call = tasks.close_io(with_namespace(request, None));
-
-        tokio::time::timeout(CALL_TIMEOUT, call)
-            .await
-            .context("containerd request timed out")??;
-        Ok(())
+        let request = CloseIoRequest { container_id: self.container_id(), exec_id, stdin: true };
+        self.tasks.close_io(with_timeout(request)).await.map(drop)
     }
 
     /// Resizes the process's terminal.
     ///
     /// # Errors
     /// If containerd returns an error.
-    pub async fn resize(&self, width: u32, height: u32) -> anyhow::Result<()> {
-        let container_id = self.container.clone();
+    pub async fn resize(&mut self, width: u32, height: u32) -> Result<(), Status> {
         let exec_id = self.exec_id.clone();
-        let mut tasks = TasksClient::new(self.channel.clone());
-        let request = ResizePtyRequest { container_id, exec_id, width, height };
-        let call = tasks.resize_pty(with_namespace(request, None));
-
-        tokio::time::timeout(CALL_TIMEOUT, call)
-            .await
-            .context("containerd request timed out")??;
-        Ok(())
+        let request =
+            ResizePtyRequest { container_id: self.container_id(), exec_id, width, height };
+        self.tasks.resize_pty(with_timeout(request)).await.map(drop)
     }
 
-    /// Kills the process if it is still running, and removes its state and FIFOs.
-    pub async fn finish(self) {
-        let mut tasks = TasksClient::new(self.channel.clone());
-        let container_id = self.container.clone();
-        let exec_id = self.exec_id.clone();
-        let id = container_id.clone();
-        let exec = exec_id.clone();
-        let kill = KillRequest { container_id: id, exec_id: exec, signal: SIGKILL, all: false };
+    async fn signal(&mut self, signal: Signal) -> Result<(), Status> {
+        let request = KillRequest {
+            container_id: self.container_id(),
+            exec_id: self.exec_id.clone(),
+            signal: signal as u32,
+            all: false,
+        };
+        self.tasks.kill(with_timeout(request)).await.map(drop)
+    }
 
-        let cleanup = async {
-            if tasks.kill(with_namespace(kill, None)).await.is_ok()
-                && let Err(error) = self.wait().await
-            {
-                tracing::debug!(%error, "failed to wait for killed exec process");
+    /// Performs the process's `DisconnectAction`.
+    ///
+    /// # Errors
+    /// If containerd returns an error.
+    pub(crate) async fn disconnect(&mut self) -> Result<(), Status> {
+        match self.record.on_disconnect {
+            DisconnectAction::Ignore => Ok(()),
+            DisconnectAction::CloseStdin => self.close_stdin().await,
+            // The shim closes a terminal only after the process has read all input.
+            DisconnectAction::HangUp => {
+                self.close_stdin().await?;
+                ignore_not_found(self.signal(Signal::SIGHUP).await)
             }
+        }
+    }
 
-            tasks
-                .delete_process(with_namespace(
-                    DeleteProcessRequest { container_id, exec_id },
-                    None,
-                ))
-                .await
+    /// Disconnects a process that has no client, waits for it to exit, and removes it.
+    ///
+    /// # Errors
+    /// If containerd returns an error. The call can be repeated.
+    pub(crate) async fn reap(&mut self) -> Result<(), Status> {
+        let exited = async {
+            let exec_id = self.exec_id.clone();
+            let request = GetRequest { container_id: self.container_id(), exec_id };
+            let process = self.tasks.get(with_timeout(request)).await?.into_inner().process;
+
+            // A process that was never started would never exit.
+            let status = process.unwrap_or_default().status();
+            if !matches!(status, ProcessStatus::Created | ProcessStatus::Stopped) {
+                self.disconnect().await?;
+                self.wait().await?;
+            }
+            Ok(())
         };
 
-        if let Ok(Err(status)) = tokio::time::timeout(CALL_TIMEOUT, cleanup).await
-            && status.code() != tonic::Code::NotFound
-        {
+        ignore_not_found(exited.await)?;
+        self.delete().await
+    }
+
+    /// Kills the process if it is still running, and removes it.
+    pub async fn finish(mut self) {
+        if self.signal(Signal::SIGKILL).await.is_ok() {
+            let _deleted_in_any_case = tokio::time::timeout(CALL_TIMEOUT, self.wait()).await;
+        }
+
+        if let Err(status) = self.delete().await {
             tracing::debug!(%status, "failed to delete exec process");
         }
-
-        self.abandon();
     }
 
-    /// Removes the FIFOs and leaves the process running. containerd forgets it with its container.
-    pub fn abandon(self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.dir) {
-            tracing::debug!(%error, dir = %self.dir.display(), "failed to remove exec FIFOs");
-        }
-    }
-}
+    async fn delete(&mut self) -> Result<(), Status> {
+        let exec_id = self.exec_id.clone();
+        let request = DeleteProcessRequest { container_id: self.container_id(), exec_id };
+        ignore_not_found(self.tasks.delete_process(with_timeout(request)).await.map(drop))?;
 
-/// Returns the network namespace path of every container in containerd, by ID.
-///
-/// # Errors
-/// If containerd does not respond.
-pub(crate) async fn list_network_namespaces(
-    channel: &Channel,
-) -> anyhow::Result<BTreeMap<String, PathBuf>> {
-    let mut containers = ContainersClient::new(channel.clone());
-    let call = containers.list(with_namespace(ListContainersRequest::default(), None));
-    let reply = tokio::time::timeout(CALL_TIMEOUT, call)
-        .await
-        .context("containerd request timed out")??;
-
-    let network = |container: &Container| -> Option<PathBuf> {
-        let spec: Value = serde_json::from_slice(&container.spec.as_ref()?.value).ok()?;
-        let mut namespaces = spec["linux"]["namespaces"].as_array()?.iter();
-        Some(namespaces.find(|namespace| namespace["type"] == "network")?["path"].as_str()?.into())
-    };
-
-    let listed = reply.into_inner().containers.into_iter();
-    Ok(listed.map(|c| (c.id.clone(), network(&c).unwrap_or_default())).collect_map())
-}
-
-/// Kills and deletes the task of a container that CRI reports as not running. containerd 1.6 leaks
-/// such a task if the start call is cancelled, and then refuses to remove the container.
-///
-/// # Errors
-/// If containerd times out or the task cannot be deleted.
-pub(crate) async fn delete_leaked_task(channel: &Channel, id: &str) -> anyhow::Result<()> {
-    let mut tasks = TasksClient::new(channel.clone());
-    let calls = async {
-        let kill = KillRequest {
-            container_id: id.into(),
-            signal: SIGKILL,
-            all: true,
-            ..Default::default()
-        };
-        tasks.kill(with_namespace(kill, None)).await?;
-
-        tasks
-            .wait(with_namespace(
-                WaitRequest { container_id: id.into(), ..Default::default() },
-                None,
-            ))
-            .await?;
-
-        tasks.delete(with_namespace(DeleteTaskRequest { container_id: id.into() }, None)).await
-    };
-
-    match tokio::time::timeout(CALL_TIMEOUT, calls).await.context("containerd request timed out")? {
-        Err(status) if status.code() != tonic::Code::NotFound => Err(status.into()),
-        _ => Ok(()),
+        remove_directory(&self.dir);
+        Ok(())
     }
 }
 
-/// Returns containerd's record of a container and its OCI spec.
-pub(crate) async fn get_container(
-    channel: &Channel,
-    id: &str,
-) -> anyhow::Result<(Container, Value)> {
-    let request = GetContainerRequest { id: id.to_owned() };
-    let mut containers = ContainersClient::new(channel.clone());
-    let call = containers.get(with_namespace(request, None));
-    let reply = tokio::time::timeout(CALL_TIMEOUT, call)
-        .await
-        .context("containerd request timed out")??;
-    let container = reply.into_inner().container.context("containerd returned no container")?;
-    let spec = container.spec.as_ref().context("the container has no OCI spec")?;
-    let spec: Value =
-        serde_json::from_slice(&spec.value).context("cannot read the container's spec")?;
-
-    Ok((container, spec))
-}
-
-/// Returns the PID of a running container whose processes are those of the host's kernel.
-///
-/// # Errors
-/// If the container is not running, or is in a sandbox such as gVisor's or Kata's.
-pub(crate) async fn native_pid(channel: &Channel, id: &str) -> anyhow::Result<u32> {
-    use containerd_client::types::v1::Status;
-
-    let (container, _) = get_container(channel, id).await?;
-    let shim = container.runtime.unwrap_or_default().name;
-    anyhow::ensure!(shim == "io.containerd.runc.v2", "the runtime {shim} is not supported");
-
-    let request = GetRequest { container_id: id.to_owned(), exec_id: String::new() };
-    let mut request = with_namespace(request, None);
+fn with_timeout<T>(message: T) -> Request<T> {
+    let mut request = with_namespace(message, None);
     request.set_timeout(CALL_TIMEOUT);
-    let reply = TasksClient::new(channel.clone()).get(request).await;
-    let reply = reply.map_err(|status| anyhow::anyhow!("{}", status.message()))?;
-
-    let process = reply.into_inner().process.unwrap_or_default();
-    let is_running = matches!(process.status(), Status::Running | Status::Paused);
-    anyhow::ensure!(is_running, "the container is not running");
-    Ok(process.pid)
+    request
 }
 
-/// Edits the OCI spec of a container that has not started yet.
-///
-/// # Errors
-/// If `change` fails or containerd returns an error.
-pub(crate) async fn edit_oci_spec(
-    channel: &Channel,
-    id: &str,
-    change: impl FnOnce(&mut Value) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let (mut container, mut spec) = get_container(channel, id).await?;
-    change(&mut spec)?;
-
-    if let Some(old) = &mut container.spec {
-        old.value = spec.to_string().into_bytes();
+/// Accepts that the process has exited, or that its container is gone.
+fn ignore_not_found(result: Result<(), Status>) -> Result<(), Status> {
+    match result {
+        Err(status) if Error::from(status.clone()).not_found => Ok(()),
+        result => result,
     }
+}
 
-    let update_mask = Some(prost_types::FieldMask { paths: vec!["spec".to_owned()] });
-    let request = UpdateContainerRequest { container: Some(container), update_mask };
-    let mut containers = ContainersClient::new(channel.clone());
-    let call = containers.update(with_namespace(request, None));
-    tokio::time::timeout(CALL_TIMEOUT, call).await.context("containerd request timed out")??;
-
-    Ok(())
+fn remove_directory(dir: &Path) {
+    if let Err(error) = std::fs::remove_dir_all(dir) {
+        tracing::debug!(%error, dir = %dir.display(), "failed to remove exec FIFOs");
+    }
 }
 
 /// Returns the container's OCI process spec with the exec command substituted.

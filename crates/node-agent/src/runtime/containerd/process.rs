@@ -483,7 +483,7 @@ impl EmbeddedContainerd {
         shims: &BTreeMap<String, i32>,
         network_files: &[PathBuf],
     ) -> anyhow::Result<()> {
-        let netns_by_id = crate::runtime::containerd::exec::list_network_namespaces(
+        let netns_by_id = crate::runtime::containerd::containers::list_network_namespaces(
             &crate::runtime::unix_channel(&self.socket()),
         )
         .await?;
