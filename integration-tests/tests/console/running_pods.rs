@@ -76,12 +76,7 @@ async fn shell_exits_when_the_console_is_killed(session: &Session) -> anyhow::Re
     browser.open("/resources/pods/shell?namespace=default").await?;
     browser.click("[data-action=shell]").await?;
     browser.sees(".xterm-rows", "/ #").await?;
-    eventually("the watchdog runs", async || {
-        let ids = session.cli("exec shell -- busybox pidof sh")?;
-        ensure!(ids.split_whitespace().count() == 2, "{ids}");
-        Ok(())
-    })
-    .await?;
+    ensure!(shell_is_running(session));
 
     console.child.kill()?;
     wait_until_the_shell_exits(session).await?;

@@ -3,13 +3,10 @@
 //! Binary messages carry the terminal's bytes. The browser sends a `Control` as a text message, and
 //! the console sends one text message that says why the session ended.
 
-use std::time::Duration;
-
-use futures::{FutureExt as _, SinkExt as _, StreamExt as _, stream};
+use futures::{SinkExt as _, StreamExt as _, stream};
 use serde::Deserialize;
-use tokio::sync::{Semaphore, SetOnce, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 use tokio_tungstenite::tungstenite::Message;
-use tokio_util::sync::CancellationToken;
 use wire::apiserver::ExecInput;
 use wire::apiserver::exec_input::{Input, Resize, Start};
 use wire::apiserver::exec_output::Output;
@@ -19,16 +16,12 @@ use crate::cluster::{ClusterSession, describe_error};
 use crate::security::Tokens;
 use crate::websocket::{self, WebSocket};
 
-/// Reports its process ID in a sequence that a terminal ignores.
-const START_SHELL: &str = r"printf '\033]7770;%s\007' $$; export TERM=xterm-256color;
-    command -v bash >/dev/null && exec bash; exec sh";
+const START_SHELL: &str =
+    "export TERM=xterm-256color; command -v bash >/dev/null && exec bash; exec sh";
 
 /// Output pauses while the browser has this many messages to draw. WebSockets in a browser have no
 /// flow control, so a flood would otherwise exhaust its memory.
 const MAX_UNDRAWN_MESSAGES: usize = 16;
-
-/// How long the session of a closed dialog waits for the watchdog, which may not have started yet.
-const HANG_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 const INPUT_QUEUE_SIZE: usize = 16;
 
@@ -38,19 +31,6 @@ struct Target {
     namespace: String,
     pod: String,
     container: String,
-}
-
-impl Target {
-    fn start(&self, script: &str) -> Start {
-        Start {
-            namespace: self.namespace.clone(),
-            pod: self.pod.clone(),
-            container: self.container.clone(),
-            command: ["sh", "-c", script].map(str::to_owned).into(),
-            stdout: true,
-            ..Start::default()
-        }
-    }
 }
 
 #[derive(Deserialize)]
@@ -69,13 +49,22 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Clus
     let Some(target) = websocket::authenticate::<Target>(&mut socket, tokens).await else { return };
 
     let (inputs, mut pending) = mpsc::channel(INPUT_QUEUE_SIZE);
-    let start = Start { stdin: true, tty: true, ..target.start(START_SHELL) };
+    let start = Start {
+        namespace: target.namespace,
+        pod: target.pod,
+        container: target.container,
+        command: ["sh", "-c", START_SHELL].map(str::to_owned).into(),
+        stdin: true,
+        stdout: true,
+        tty: true,
+        hang_up: true,
+        ..Start::default()
+    };
     let requests = stream::iter([Input::Start(start)])
         .chain(stream::poll_fn(move |context| pending.poll_recv(context)))
         .map(|input| ExecInput { input: Some(input) });
 
     let mut client = NodeClient::new(cluster.connection.channel.clone());
-    let process_id = SetOnce::new();
     let (mut sink, mut messages) = socket.split();
     let window = Semaphore::new(MAX_UNDRAWN_MESSAGES);
 
@@ -100,24 +89,6 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Clus
         }
     };
 
-    let ended = CancellationToken::new();
-    let _end_on_return = ended.drop_guard_ref();
-
-    let read_and_end = async {
-        read_browser.await;
-        window.close();
-        ended.cancel();
-        tokio::time::sleep(HANG_UP_TIMEOUT).await;
-    };
-
-    let watchdog = async {
-        let id = *process_id.wait().await;
-        if let Err(error) = run_watchdog(cluster, &target, id, ended.clone()).await {
-            tracing::debug!(%error, "lost the watchdog of a shell");
-        }
-        ended.cancelled().await;
-    };
-
     let write_browser = async {
         let mut outputs = client.exec(requests).await?.into_inner();
         loop {
@@ -127,11 +98,7 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Clus
                 None => return Ok(None),
             };
 
-            if !process_id.initialized() {
-                let _ = parse_process_id(&data).map(|id| process_id.set(id));
-            }
-
-            // Both fail only once the browser has left, which the other half handles.
+            // The semaphore stays open, and the other half notices when the browser leaves.
             if let Ok(permit) = window.acquire().await {
                 permit.forget();
                 let _ = sink.send(Message::Binary(data)).await;
@@ -140,39 +107,10 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Clus
     };
 
     let result = tokio::select! {
-        () = read_and_end => return,
-        () = watchdog => return,
+        () = read_browser => return,
         result = write_browser => result,
     };
     let _ = sink.send(Message::text(describe_end(result))).await;
-}
-
-fn parse_process_id(output: &[u8]) -> Option<u32> {
-    let output = String::from_utf8_lossy(output);
-    output.split_once("\x1b]7770;")?.1.split_once('\x07')?.0.parse().ok()
-}
-
-/// Runs a second process in the container, which sends SIGHUP to the shell `id` once `ended` is
-/// cancelled or the connection is lost.
-///
-/// When a client disconnects, the runtime leaves a terminal open, but closes a plain stdin.
-async fn run_watchdog(
-    cluster: &ClusterSession,
-    target: &Target,
-    id: u32,
-    ended: CancellationToken,
-) -> Result<(), tonic::Status> {
-    let start = Start { stdin: true, ..target.start(&format!("read _; kill -HUP {id}")) };
-    let close = ended.cancelled_owned().map(|()| Input::StdinClosed(true));
-    let requests = stream::iter([Input::Start(start)])
-        .chain(stream::once(close))
-        .map(|input| ExecInput { input: Some(input) });
-
-    let mut client = NodeClient::new(cluster.connection.channel.clone());
-    let mut outputs = client.exec(requests).await?;
-
-    while outputs.get_mut().message().await?.is_some() {}
-    Ok(())
 }
 
 fn describe_end(result: Result<Option<i32>, client::Error>) -> String {
