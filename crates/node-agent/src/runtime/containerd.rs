@@ -40,6 +40,11 @@ pub(crate) fn with_namespace<T>(message: T, lease: Option<&str>) -> Request<T> {
     request
 }
 
+/// Returns containerd's message alone. A `Status` displays itself with debug output.
+fn status_message(status: Status) -> anyhow::Error {
+    anyhow::anyhow!("{}", status.message())
+}
+
 /// Returns containerd's names for the image that a reference with a digest, such as
 /// `web:1@sha256:…`, means. Returns none for other references.
 pub(super) async fn names_with_digest(

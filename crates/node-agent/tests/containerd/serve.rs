@@ -274,8 +274,10 @@ async fn check_exec(client: Client) -> anyhow::Result<()> {
     ensure!(code == 7, "exit code {code}");
 
     let missing = run_exec(client, vec![exec_start(&["/no-such-program"], false)]).await;
-    let error = missing.err().context("expected an error for a missing binary")?.to_string();
-    ensure!(error.contains("no such file"), "{error}");
+    let error = missing.err().context("expected an error for a missing binary")?;
+    let status: tonic::Status = error.downcast()?;
+    ensure!(status.message().starts_with("OCI runtime exec failed"), "{status}");
+    ensure!(status.message().contains("no such file"), "{status}");
     Ok(())
 }
 

@@ -16,7 +16,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 use tonic::transport::Channel;
 
-use super::{CALL_TIMEOUT, with_namespace};
+use super::{CALL_TIMEOUT, status_message, with_namespace};
 
 /// Returns the network namespace path of every container in containerd, by ID.
 ///
@@ -105,7 +105,7 @@ pub(crate) async fn native_pid(channel: &Channel, id: &str) -> anyhow::Result<u3
     let mut request = with_namespace(request, None);
     request.set_timeout(CALL_TIMEOUT);
     let reply = TasksClient::new(channel.clone()).get(request).await;
-    let reply = reply.map_err(|status| anyhow::anyhow!("{}", status.message()))?;
+    let reply = reply.map_err(status_message)?;
 
     let process = reply.into_inner().process.unwrap_or_default();
     let is_running = matches!(process.status(), Status::Running | Status::Paused);

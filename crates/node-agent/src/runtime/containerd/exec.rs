@@ -25,7 +25,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use super::containers::get_container;
-use super::{CALL_TIMEOUT, with_namespace};
+use super::{CALL_TIMEOUT, status_message, with_namespace};
 use crate::runtime::Error;
 
 /// Starts the ID of an exec, which is also the name of its directory.
@@ -250,10 +250,10 @@ impl ExecProcess {
             stdin = Some(StdinFifo::open(Path::new(&request.stdin)).context("cannot open input")?);
         }
 
-        self.tasks.exec(with_timeout(request)).await?;
+        self.tasks.exec(with_timeout(request)).await.map_err(status_message)?;
         let start =
             StartRequest { container_id: self.container_id(), exec_id: self.exec_id.clone() };
-        self.tasks.start(with_timeout(start)).await?;
+        self.tasks.start(with_timeout(start)).await.map_err(status_message)?;
 
         if let Some(fifo) = stdin {
             self.stdin = self.connect_stdin(fifo).await?;
@@ -273,7 +273,7 @@ impl ExecProcess {
                 let connected = connected.context("containerd has not opened the command's input")?;
                 connected.map(Some).context("cannot open input")
             }
-            exit_code = self.wait() => Ok(exit_code.map(|_| None)?),
+            exit_code = self.wait() => exit_code.map(|_| None).map_err(status_message),
         }
     }
 
