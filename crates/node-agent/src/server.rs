@@ -15,6 +15,7 @@ mod host_ports;
 pub(crate) mod http_endpoints;
 pub(crate) mod idle_timeout;
 pub(crate) mod images;
+mod read_ahead;
 mod state_metrics;
 mod system_logs;
 pub(crate) mod tunnel_targets;
@@ -58,6 +59,7 @@ use attach::StreamSession;
 pub use blobs::BlobService;
 use idle_timeout::{IdleTimeout, MessageStream};
 pub use images::ImageService;
+use read_ahead::ReadAhead;
 pub use volumes::VolumeService;
 
 /// The directory, in the agent's data directory, of running execs and uploaded archives.
@@ -321,9 +323,8 @@ impl NodeService {
     fn relay(
         &self,
         session: anyhow::Result<StreamSession>,
-        idle: IdleTimeout,
         input: MessageStream<pb::ExecInput>,
-    ) -> Result<Response<MessageStream<pb::ExecOutput>>, Status> {
+    ) -> Result<MessageStream<pb::ExecOutput>, Status> {
         let mut session = session.map_err(|e| Status::internal(format!("{e:#}")))?;
         let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);
         let shutdown = self.ctx.shutdown.clone();
@@ -337,7 +338,7 @@ impl NodeService {
             session.close().await;
         });
 
-        Ok(Response::new(idle.wrap_output(ReceiverStream::new(rx))))
+        Ok(ReceiverStream::new(rx).boxed())
     }
 
     pub(crate) async fn sample(&self) -> Result<StatsSample, Status> {
@@ -654,24 +655,25 @@ impl Node for NodeService {
         let container = self.running_container(&start).await?;
         let overrides = self.exec_overrides(&start, &container).await?;
 
-        if !self.runtime.is_containerd() {
-            return self.relay(
-                StreamSession::exec(&self.runtime, &container.id, &start).await,
-                idle,
-                input,
-            );
+        let read_ahead = ReadAhead::default();
+        if start.hang_up {
+            input = read_ahead.wrap_input(input, &self.ctx);
         }
 
-        let command = ExecCommand {
-            container: container.id,
-            args: start.command.clone(),
-            stdin: start.stdin,
-            tty: start.tty,
-            on_disconnect: exec::disconnect_action(&start),
-            overrides,
+        let output = if self.runtime.is_containerd() {
+            let command = ExecCommand {
+                container: container.id,
+                args: start.command.clone(),
+                stdin: start.stdin,
+                tty: start.tty,
+                on_disconnect: exec::disconnect_action(&start),
+                overrides,
+            };
+            self.start_exec(command, start, input).await?
+        } else {
+            self.relay(StreamSession::exec(&self.runtime, &container.id, &start).await, input)?
         };
-        let output = self.start_exec(command, start, input).await?;
-        Ok(Response::new(idle.wrap_output(output)))
+        Ok(Response::new(idle.wrap_output(read_ahead.wrap_output(output))))
     }
 
     async fn attach(
@@ -691,7 +693,7 @@ impl Node for NodeService {
         }
 
         let session = StreamSession::attach(&self.runtime, &container.id, &spec, start.stdin).await;
-        self.relay(session, idle, input)
+        Ok(Response::new(idle.wrap_output(self.relay(session, input)?)))
     }
 
     async fn port_forward(

@@ -29,8 +29,19 @@ enum Interruption {
 
 /// Both halves of an `Exec` call. Dropping them cancels it.
 pub(super) struct ExecSession {
-    _input: mpsc::UnboundedSender<ExecInput>,
+    input: mpsc::UnboundedSender<ExecInput>,
     output: Streaming<ExecOutput>,
+}
+
+impl ExecSession {
+    /// Sends lines, of which a terminal buffers only a few.
+    fn paste(&self, mebibytes: usize) -> anyhow::Result<()> {
+        let chunk = Input::Stdin("1234567\n".repeat(1024).into());
+        for _ in 0..mebibytes * 128 {
+            self.input.unbounded_send(ExecInput { input: Some(chunk.clone()) })?;
+        }
+        Ok(())
+    }
 }
 
 /// Starts a command in `pod`, with an input that stays open.
@@ -50,7 +61,7 @@ pub(super) async fn open_session(
     input.unbounded_send(ExecInput { input: Some(Input::Start(start)) })?;
 
     let output = NodeClient::new(cluster.channel()?).exec(requests).await?.into_inner();
-    Ok(ExecSession { _input: input, output })
+    Ok(ExecSession { input, output })
 }
 
 async fn orphans_are_disconnected_and_reaped() -> anyhow::Result<()> {
@@ -81,6 +92,32 @@ async fn orphans_are_disconnected_and_reaped() -> anyhow::Result<()> {
             .await
             .with_context(|| format!("{interruption:?}"))?;
     }
+    unread_input_does_not_prevent_a_hang_up(&cluster, id).await
+}
+
+async fn unread_input_does_not_prevent_a_hang_up(
+    cluster: &Cluster,
+    container_id: &str,
+) -> anyhow::Result<()> {
+    let command = ["/sh", "-c", "sleep 999"].map(str::to_owned).into();
+    let start = Start { command, tty: true, hang_up: true, ..Start::default() };
+
+    // This exceeds the flow control windows, so a cancellation would wait behind it.
+    let session = open_session(cluster, "sh", start.clone()).await?;
+    session.paste(3)?;
+    drop(session);
+    wait_until_all_are_reaped(cluster, container_id).await.context("cancelled")?;
+
+    let mut session = open_session(cluster, "sh", start).await?;
+    session.paste(8)?;
+    wait_until_all_are_reaped(cluster, container_id).await.context("overflowed")?;
+    let status = loop {
+        match session.output.message().await {
+            Ok(message) => ensure!(message.is_some(), "the call ended without an error"),
+            Err(status) => break status,
+        }
+    };
+    ensure!(status.message().contains("has left 4 MiB of input unread"), "{status}");
     Ok(())
 }
 
@@ -121,6 +158,14 @@ async fn interrupt_sessions(
 
     let shell = |script: &str| cluster.run_cli(&["exec", "sh", "--", "/sh", "-c", script]);
     eventually("exec works", async || shell("touch /tmp/go")).await?;
+    wait_until_all_are_reaped(cluster, container_id).await?;
+
+    let finished = shell("cat /tmp/finished; rm /tmp/go /tmp/finished")?;
+    ensure!(finished == "ok\nok\n", "{finished:?}");
+    Ok(())
+}
+
+async fn wait_until_all_are_reaped(cluster: &Cluster, container_id: &str) -> anyhow::Result<()> {
     eventually("only the container's own process is left", async || {
         let processes = host::container_processes(container_id)?;
         ensure!(
@@ -133,9 +178,5 @@ async fn interrupt_sessions(
         ensure!(directories == 0, "{directories} exec directories are left");
         Ok(())
     })
-    .await?;
-
-    let finished = shell("cat /tmp/finished; rm /tmp/go /tmp/finished")?;
-    ensure!(finished == "ok\nok\n", "{finished:?}");
-    Ok(())
+    .await
 }
