@@ -11,7 +11,7 @@ use wire::apiserver::node_client::NodeClient;
 
 use super::ConsoleProcess;
 use super::browser::{ENTER, SHIFT, TAB};
-use super::session::{CONFIRM, Session};
+use super::session::{ALERT, CONFIRM, Session};
 
 /// A node agent takes a sample once a minute.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -59,6 +59,18 @@ async fn shell_runs_commands_and_exits_with_its_dialog(session: &Session) -> any
 
     ensure!(shell_is_running(session));
 
+    let hidden_pixels = "const { bottom, height } = document.querySelector('.shell').getBoundingClientRect();
+        const border = (height - document.querySelector('.shell').clientHeight) / 2;
+        return document.querySelector('.xterm-screen').getBoundingClientRect().bottom - (bottom - border)";
+    let hidden_pixels = browser.run(hidden_pixels).await?;
+    ensure!(hidden_pixels.as_f64().is_some_and(|pixels| pixels < 1.0), "{hidden_pixels}");
+
+    let paste = "const clipboardData = new DataTransfer();
+        clipboardData.setData('text/plain', 'exit\\n'.repeat(300000));
+        document.querySelector('.xterm textarea').dispatchEvent(new ClipboardEvent('paste', { clipboardData }))";
+    browser.run(paste).await?;
+    browser.sees(ALERT, "Nothing was pasted").await?;
+
     // Neither Ctrl-C nor Ctrl-D would end this.
     browser.press(&format!("trap '' INT; echo $((6*8))x; sleep 1000{ENTER}")).await?;
     browser.sees(".xterm-rows", "48x").await?;
@@ -79,6 +91,7 @@ async fn shell_exits_when_the_console_is_killed(session: &Session) -> anyhow::Re
     ensure!(shell_is_running(session));
 
     console.child.kill()?;
+    browser.sees(ALERT, "which ends the shell").await?;
     wait_until_the_shell_exits(session).await?;
     browser.open(first_console.as_str()).await
 }

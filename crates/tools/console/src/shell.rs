@@ -90,12 +90,18 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Clus
     };
 
     let write_browser = async {
-        let mut outputs = client.exec(requests).await?.into_inner();
+        let mut outputs = match client.exec(requests).await {
+            Ok(outputs) => outputs.into_inner(),
+            Err(status) => return ShellEnd::NotStarted(status.into()),
+        };
+
         loop {
-            let data = match outputs.message().await?.and_then(|message| message.output) {
-                Some(Output::Stdout(data) | Output::Stderr(data)) => data,
-                Some(Output::ExitCode(code)) => return Ok(Some(code)),
-                None => return Ok(None),
+            let output = outputs.message().await.map(|message| message?.output);
+            let data = match output {
+                Ok(Some(Output::Stdout(data) | Output::Stderr(data))) => data,
+                Ok(Some(Output::ExitCode(code))) => return ShellEnd::Exited(code),
+                Ok(None) => return ShellEnd::Disconnected(None),
+                Err(status) => return ShellEnd::Disconnected(Some(status.into())),
             };
 
             // The semaphore stays open, and the other half notices when the browser leaves.
@@ -106,21 +112,32 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Clus
         }
     };
 
-    let result = tokio::select! {
+    let end = tokio::select! {
         () = read_browser => return,
-        result = write_browser => result,
+        end = write_browser => end,
     };
-    let _ = sink.send(Message::text(describe_end(result))).await;
+    let _ = sink.send(Message::text(end.describe())).await;
 }
 
-fn describe_end(result: Result<Option<i32>, client::Error>) -> String {
-    match result {
-        Ok(Some(code)) => format!("The shell exited with code {code}."),
-        Ok(None) => "The connection to the container was lost.".to_owned(),
-        Err(error) if error.to_string().contains("executable file not found") => {
-            "This image has no shell. Use 'kubectl debug' to add a container that has one."
-                .to_owned()
+enum ShellEnd {
+    NotStarted(client::Error),
+    Exited(i32),
+    Disconnected(Option<client::Error>),
+}
+
+impl ShellEnd {
+    fn describe(&self) -> String {
+        match self {
+            Self::NotStarted(error) if error.to_string().contains("executable file not found") => {
+                "This image has no shell. Use 'kubectl debug' to add a container that has one."
+                    .to_owned()
+            }
+            Self::NotStarted(error) => describe_error(error),
+            Self::Exited(code) => format!("The shell exited with code {code}."),
+            Self::Disconnected(error) => {
+                let cause = error.as_ref().map(describe_error).unwrap_or_default();
+                format!("The connection to the container was lost, which ends the shell.\n{cause}")
+            }
         }
-        Err(error) => describe_error(&error),
     }
 }

@@ -6,6 +6,11 @@ import { sessionToken } from "./session.js";
 /** A pasted text is split, because the console limits the size of a message. */
 const MAX_MESSAGE_BYTES = 8192;
 
+/** The node agent ends a shell that leaves a few times as much unread. */
+const MAX_PASTE_BYTES = 1 << 20;
+
+const HIDE_CURSOR = "\x1b[?25l";
+
 const OPTIONS = {
   fontFamily: 'ui-monospace, "SF Mono", Menlo, Consolas, "DejaVu Sans Mono", monospace',
   fontSize: 13,
@@ -32,7 +37,8 @@ export async function openShell(element) {
     return false;
   });
 
-  const socket = connect(terminal, element.dataset);
+  const alert = find("[role=alert]", element.closest("dialog"));
+  const socket = connect(terminal, element.dataset, alert);
   const observer = new ResizeObserver(() => fit.fit());
   observer.observe(element);
 
@@ -51,14 +57,14 @@ function explainMissingTerminal(element) {
   element.replaceWith(create("p", "", hint), create("pre", "", command));
 }
 
-function connect(terminal, target) {
+function connect(terminal, target, alert) {
   const socket = new WebSocket(`ws://${location.host}/api/shell`);
   socket.binaryType = "arraybuffer";
 
   const send = (data) => socket.readyState === WebSocket.OPEN && socket.send(data);
   const sendSize = () =>
     send(JSON.stringify({ resize: { width: terminal.cols, height: terminal.rows } }));
-  let reason = "The console closed the connection.";
+  let reason = "The connection to 'ironclad ui' was lost, which ends the shell.";
 
   socket.onopen = () => {
     send(JSON.stringify({ token: sessionToken(), ...target }));
@@ -68,11 +74,22 @@ function connect(terminal, target) {
     if (typeof data === "string") reason = data;
     else terminal.write(new Uint8Array(data), () => send('"drawn"'));
   };
-  socket.onclose = () => terminal.write(`\r\n\x1b[2m${reason}\x1b[0m\x1b[?25l`);
+  socket.onclose = () => {
+    alert.textContent = reason;
+    terminal.write(HIDE_CURSOR);
+  };
 
   terminal.onResize(sendSize);
   terminal.onData((text) => {
+    if (socket.readyState !== WebSocket.OPEN) return;
+
     const bytes = new TextEncoder().encode(text);
+    if (bytes.length > MAX_PASTE_BYTES) {
+      alert.textContent = "Nothing was pasted, because the text exceeds 1 MiB. Use 'kubectl cp'.";
+      return;
+    }
+
+    alert.replaceChildren();
     for (let start = 0; start < bytes.length; start += MAX_MESSAGE_BYTES) {
       send(bytes.subarray(start, start + MAX_MESSAGE_BYTES));
     }
