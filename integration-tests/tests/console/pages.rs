@@ -362,6 +362,8 @@ async fn create_checks_objects_that_need_each_other(session: &Session) -> anyhow
     let browser = &session.browser;
     browser.open("/?namespace=fresh").await?;
     browser.sees("h1", "Namespace not found").await?;
+    browser.open("/timeline?namespace=fresh").await?;
+    browser.sees("#main .banner", "The cluster has no namespace fresh").await?;
 
     browser.open("/").await?;
     browser.click("[data-action=create]").await?;
@@ -369,7 +371,12 @@ async fn create_checks_objects_that_need_each_other(session: &Session) -> anyhow
     browser.sees(ALERT, "Pod app at line").await?;
     ensure!(session.cli("get namespace fresh").is_err());
 
-    session.preview_edit("imgae", "image").await?;
+    const DUPLICATE: &str =
+        "image: a}]}}\n---\n{apiVersion: v1, kind: Namespace, metadata: {name: fresh}}";
+    session.preview_edit("imgae: a}]}}", DUPLICATE).await?;
+    browser.sees(ALERT, "Namespace fresh is at line 1 and at line 7").await?;
+
+    session.preview_edit(DUPLICATE, "image: a}]}}").await?;
     browser.sees("#action", "The dry run succeeded").await?;
     browser.click(CONFIRM).await?;
     browser.sees(".toast", "ServiceAccount app, Pod app").await?;

@@ -46,18 +46,21 @@ pub(crate) fn render(frame: &mut Frame, route: &Route) -> BTreeMap<&'static str,
 fn main_content(frame: &mut Frame, route: &Route) -> Option<Markup> {
     let catalog = frame.catalog.clone();
 
-    // The other pages also show what is left of a deleted namespace.
     let shows_contents = matches!(
         route.page,
         Page::Overview | Page::Apps | Page::Map | Page::Certificates | Page::List { .. }
     );
-    if shows_contents && frame.lacks_namespace(&route.namespace) {
-        let subtitle = format!("The cluster has no namespace {}.", route.namespace);
+    let shows_remains = matches!(route.page, Page::Timeline | Page::Volumes | Page::Backups);
+    let lacks_namespace =
+        (shows_contents || shows_remains) && frame.lacks_namespace(&route.namespace);
+    let no_namespace = format!("The cluster has no namespace {}.", route.namespace);
+
+    if shows_contents && lacks_namespace {
         let link = html! { a.button href=(route.in_namespace("")) { "Show all namespaces" } };
-        return Some(page_header("Namespace not found", &subtitle, &link));
+        return Some(page_header("Namespace not found", &no_namespace, &link));
     }
 
-    Some(match &route.page {
+    let page = match &route.page {
         Page::Overview => overview::render(frame, route),
         Page::Apps => apps::render(frame, route),
         Page::Map => map::render(frame, route),
@@ -71,6 +74,13 @@ fn main_content(frame: &mut Frame, route: &Route) -> Option<Markup> {
             detail::render(frame, route, catalog.get(resource)?, name)
         }
         Page::NotFound => return None,
+    };
+
+    Some(html! {
+        @if lacks_namespace {
+            p.banner.degraded { (no_namespace) " If it was deleted, this page shows what is left." }
+        }
+        (page)
     })
 }
 

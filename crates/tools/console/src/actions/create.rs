@@ -1,5 +1,7 @@
 //! Creates objects from YAML, and Jobs from CronJobs.
 
+use std::collections::BTreeMap;
+
 use apimachinery::value::Value;
 use apimachinery::{manifest, meta};
 use change_history::Diff;
@@ -151,7 +153,28 @@ fn parse<'a>(
         }
         Ok(NewObject { resource, value: object, line })
     });
-    objects.collect()
+    let objects = objects.collect::<Result<Vec<_>, ActionError>>()?;
+
+    reject_duplicates(&objects)?;
+    Ok(objects)
+}
+
+/// Each would pass its dry run, which does not see the other.
+fn reject_duplicates(objects: &[NewObject<'_>]) -> Result<(), ActionError> {
+    let mut lines = BTreeMap::new();
+    for NewObject { resource, value, line } in objects {
+        let name = meta::name(value);
+        let identity = (&resource.id, resource.scope(meta::namespace(value)), name);
+
+        if let Some(first) = lines.insert(identity, line)
+            && !name.is_empty()
+        {
+            let kind = &resource.info.kind;
+            let cause = format!("{kind} {name} is at line {first} and at line {line}. Remove one.");
+            return Err(ActionError::InvalidYaml(cause));
+        }
+    }
+    Ok(())
 }
 
 /// Creates a Job from a CronJob's template. Upstream: `kubectl create job --from`.

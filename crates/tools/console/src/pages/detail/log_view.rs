@@ -93,7 +93,7 @@ fn log_area(frame: &Frame, route: &Route) -> Markup {
                 }
             }
             button type="button" data-download=(serde_json::to_string(&sources).unwrap_or_default()) {
-                "Download"
+                "Download all"
             }
         }
         div #log data-client-owned role="log" aria-live="off" aria-label="Log lines" tabindex="0" {}
