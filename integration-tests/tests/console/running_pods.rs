@@ -38,6 +38,7 @@ pub(super) async fn run(session: &Session) -> anyhow::Result<()> {
 
     shell_runs_commands_and_exits_with_its_dialog(session).await?;
     shell_exits_when_the_console_is_killed(session).await?;
+    shell_shows_its_last_output_and_exit_code(session).await?;
     service_port_is_forwarded_until_stopped(session).await?;
     fix_shows_its_diff_first(session).await?;
     fix_changes_an_init_container(session).await?;
@@ -94,6 +95,24 @@ async fn shell_exits_when_the_console_is_killed(session: &Session) -> anyhow::Re
     browser.sees(ALERT, "which ends the shell").await?;
     wait_until_the_shell_exits(session).await?;
     browser.open(first_console.as_str()).await
+}
+
+async fn shell_shows_its_last_output_and_exit_code(session: &Session) -> anyhow::Result<()> {
+    let browser = &session.browser;
+    browser.open("/resources/pods/shell?namespace=default").await?;
+    browser.click("[data-action=shell]").await?;
+    browser.sees(".xterm-rows", "/ #").await?;
+
+    // The browser is still sending when the shell exits, and must not get a connection reset.
+    let keep_sending = "const { send } = WebSocket.prototype;
+        WebSocket.prototype.send = function (data) {
+            for (let i = 0; data === '\"drawn\"' && i < 200; i++) send.call(this, '{}');
+            send.call(this, data);
+        }";
+    browser.run(keep_sending).await?;
+    browser.press(&format!("seq 5000; echo $((7*7))x; exit 3{ENTER}")).await?;
+    browser.sees(ALERT, "The shell exited with code 3.").await?;
+    browser.sees(".xterm-rows", "49x").await
 }
 
 fn shell_is_running(session: &Session) -> bool {

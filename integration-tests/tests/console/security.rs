@@ -79,7 +79,11 @@ impl<'a> Caller<'a> {
             "token": self.token, "url": "/", "namespace": "default", "pod": "a", "container": "a",
         });
         socket.send(Message::text(request.to_string()))?;
-        Ok(socket.read()?.to_string())
+        let reply = socket.read()?.to_string();
+
+        // No shell can start, so that was the last message.
+        ensure!(path != "shell" || socket.read()?.is_close(), "no closing handshake");
+        Ok(reply)
     }
 }
 
@@ -96,6 +100,7 @@ fn foreign_requests_are_rejected() -> anyhow::Result<()> {
     // The user passes the checks, so the missing body is the first error.
     user.expect("POST /api/action", 415)?;
     ensure!(user.subscribe("live")?.contains("Overview"));
+    ensure!(user.subscribe("shell")?.contains("not found"));
 
     for stranger in [with_code, Caller { token: "", ..user }, Caller { token: &token[1..], ..user }]
     {

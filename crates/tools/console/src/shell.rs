@@ -65,7 +65,7 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Clus
         .map(|input| ExecInput { input: Some(input) });
 
     let mut client = NodeClient::new(cluster.connection.channel.clone());
-    let (mut sink, mut messages) = socket.split();
+    let (mut sink, mut messages) = (&mut socket).split();
     let window = Semaphore::new(MAX_UNDRAWN_MESSAGES);
 
     let read_browser = async {
@@ -116,7 +116,8 @@ pub(crate) async fn serve(mut socket: WebSocket, tokens: &Tokens, cluster: &Clus
         () = read_browser => return,
         end = write_browser => end,
     };
-    let _ = sink.send(Message::text(end.describe())).await;
+    drop((sink, messages));
+    websocket::close(&mut socket, &end.describe()).await;
 }
 
 enum ShellEnd {
@@ -135,8 +136,8 @@ impl ShellEnd {
             Self::NotStarted(error) => describe_error(error),
             Self::Exited(code) => format!("The shell exited with code {code}."),
             Self::Disconnected(error) => {
-                let cause = error.as_ref().map(describe_error).unwrap_or_default();
-                format!("The connection to the container was lost, which ends the shell.\n{cause}")
+                let cause = error.as_ref().map_or("the node closed it".to_owned(), describe_error);
+                format!("The session was interrupted, which ends the shell.\nCause: {cause}")
             }
         }
     }

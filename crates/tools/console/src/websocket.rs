@@ -23,6 +23,9 @@ use crate::security::Tokens;
 /// How long a connection may remain unauthenticated.
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long the browser may take to confirm that a connection is closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Maximum size of a message from the browser.
 const MAX_MESSAGE_BYTES: usize = 16 << 10;
 
@@ -69,8 +72,20 @@ pub(crate) async fn authenticate<T: DeserializeOwned>(
     let message = serde_json::from_slice::<FirstMessage<T>>(&message.into_data()).ok();
     let message = message.filter(|message| tokens.is_session_token(&message.token));
     if message.is_none() {
-        socket.send(Message::text(r#"{"type":"unauthorized"}"#)).await.ok()?;
+        close(socket, r#"{"type":"unauthorized"}"#).await;
     }
 
     Some(message?.request)
+}
+
+/// Sends a last message, and performs the closing handshake. Dropping a socket with unread input
+/// would reset the connection, and the browser would lose the messages that it has not read yet.
+pub(crate) async fn close(socket: &mut WebSocket, last_message: &str) {
+    let handshake = async {
+        socket.send(Message::text(last_message)).await.ok()?;
+        socket.close(None).await.ok()?;
+        while let Some(Ok(_)) = socket.next().await {}
+        Some(())
+    };
+    let _browser_may_have_left = tokio::time::timeout(CLOSE_TIMEOUT, handshake).await;
 }
